@@ -137,7 +137,7 @@ class Bench:
     def mount(self, cache_bytes: int) -> Iterator[tuple[str, int]]:
         """Like `agent`, for a read-only mount."""
         mount = self.cluster.mount(f"mount-{next(self.numbers)}", ["--cache-size", cache_bytes, "-o", "ro"])
-        yield str(mount.point), mount.process.pid
+        yield str(mount.point), mount.server_pid
         mount.stop()
         self.cluster.mounts.remove(mount)
 

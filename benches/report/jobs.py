@@ -110,7 +110,7 @@ def agent(cluster: Any, cache_bytes: int, version: Version = CURRENT) -> Iterato
 def mount(cluster: Any, cache_bytes: int) -> Iterator[FrontEnd]:
     """A new read-only mount with an empty cache."""
     mounted = cluster.mount(f"mount-{len(cluster.mounts)}", ["-o", "ro", "--cache-size", cache_bytes])
-    yield FrontEnd(str(mounted.point), mounted.process.pid)
+    yield FrontEnd(str(mounted.point), mounted.server_pid)
     mounted.stop()
 
 

@@ -577,9 +577,13 @@ fn signal(child: Option<&Child>, signal: rustix::process::Signal) {
 }
 
 /// Sends SIGSTOP and waits until no thread runs. The signal takes effect only when its receiving thread is scheduled.
-pub(crate) fn freeze(child: Option<&Child>) {
-    signal(child, rustix::process::Signal::STOP);
-    let threads = format!("/proc/{}/task", child.expect("it runs").id());
+fn freeze(child: Option<&Child>) {
+    freeze_process(rustix::process::Pid::from_child(child.expect("it runs")));
+}
+
+pub(crate) fn freeze_process(pid: rustix::process::Pid) {
+    rustix::process::kill_process(pid, rustix::process::Signal::STOP).expect("it takes signals");
+    let threads = format!("/proc/{}/task", pid.as_raw_nonzero());
     let is_still = |thread: std::fs::DirEntry| {
         // A thread that has ended meanwhile has no state.
         let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();

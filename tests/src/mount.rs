@@ -1,7 +1,8 @@
 //! A `torchfs mount` process.
 
-use crate::cluster::{Cluster, freeze, run};
+use crate::cluster::{Cluster, freeze_process, run};
 use crate::waiting::wait_until;
+use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -140,13 +141,26 @@ impl Mount {
         self.point.join(path)
     }
 
-    /// Kills the process with SIGKILL and leaves the dead mountpoint.
+    /// The server: the only child of the keeper, if the mount has one.
+    fn server(&self) -> Pid {
+        let started = self.process.as_ref().expect("it runs").id();
+        let processes = std::fs::read_dir("/proc").expect("lists").flatten();
+        let mut ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let child = ids.find(|&id| stat_fields(id).get(1) == Some(&started.to_string()));
+        Pid::from_raw(child.unwrap_or(started) as i32).expect("a process")
+    }
+
+    /// Kills the keeper with SIGKILL, which ends its server, and leaves the dead mountpoint.
     ///
     /// # Panics
     /// If that fails.
     pub fn crash(&mut self) {
+        let server = self.server().as_raw_nonzero().get() as u32;
         self.process.as_mut().expect("it runs").kill().expect("it can be killed");
         self.wait_for_end();
+        // The last thread closes the files.
+        let has_ended = |fields: Vec<String>| fields.is_empty() || (fields[0] == "Z" && fields[17] == "1");
+        wait_until("the server has ended", || has_ended(stat_fields(server)));
     }
 
     /// Like [`Mount::crash`], and cleans the mountpoint.
@@ -159,13 +173,13 @@ impl Mount {
         assert!(unmounted.success());
     }
 
-    /// Suspends the process with SIGSTOP, like a hung machine; [`Mount::thaw`] resumes it. Returns when all threads are
+    /// Suspends the server with SIGSTOP, like a hung machine; [`Mount::thaw`] resumes it. Returns when all threads are
     /// suspended: a thread that still receives a request would block the program that sent it, even after a SIGKILL.
     ///
     /// # Panics
     /// If it does not run.
     pub fn freeze(&self) {
-        freeze(self.process.as_ref());
+        freeze_process(self.server());
     }
 
     /// Resumes the process after [`Mount::freeze`].
@@ -173,7 +187,7 @@ impl Mount {
     /// # Panics
     /// If it does not run.
     pub fn thaw(&self) {
-        self.signal(rustix::process::Signal::CONT);
+        kill_process(self.server(), Signal::CONT).expect("it can be signalled");
     }
 
     /// Interrupts the process with SIGINT, like Ctrl-C.
@@ -181,7 +195,7 @@ impl Mount {
     /// # Panics
     /// If it does not run.
     pub fn interrupt(&self) {
-        self.signal(rustix::process::Signal::INT);
+        self.signal(Signal::INT);
     }
 
     /// Sends SIGTERM to the process, like a service manager.
@@ -189,12 +203,12 @@ impl Mount {
     /// # Panics
     /// If it does not run.
     pub fn terminate(&self) {
-        self.signal(rustix::process::Signal::TERM);
+        self.signal(Signal::TERM);
     }
 
-    fn signal(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_child(self.process.as_ref().expect("it runs"));
-        rustix::process::kill_process(pid, signal).expect("it can be signalled");
+    fn signal(&self, signal: Signal) {
+        let pid = Pid::from_child(self.process.as_ref().expect("it runs"));
+        kill_process(pid, signal).expect("it can be signalled");
     }
 
     /// Returns the current number of threads.
@@ -203,7 +217,7 @@ impl Mount {
     /// If it does not run.
     #[must_use]
     pub fn threads(&self) -> usize {
-        let id = self.process.as_ref().expect("it runs").id();
+        let id = self.server().as_raw_nonzero();
         std::fs::read_dir(format!("/proc/{id}/task")).expect("every process has it").count()
     }
 
@@ -221,7 +235,7 @@ impl Mount {
     /// If the process has ended.
     #[must_use]
     pub fn resident_bytes_peak(&self) -> u64 {
-        let id = self.process.as_ref().expect("it runs").id();
+        let id = self.server().as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("it runs");
         let bytes = |field| {
             let kilobytes = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
@@ -249,6 +263,12 @@ impl Mount {
         wait_until("the mount's process ends", || self.has_ended());
         self.process.take().expect("it was started").wait().expect("it has ended")
     }
+}
+
+/// The fields of /proc/ID/stat from the state on, or none if there is no such process.
+fn stat_fields(id: u32) -> Vec<String> {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").into_iter().flat_map(|(_, fields)| fields.split(' ')).map(str::to_owned).collect()
 }
 
 fn mounts_on(point: &Path) -> usize {

@@ -98,7 +98,7 @@ def on_mount(cluster: Cluster) -> str:
         with open(mount.point / path, "wb") as file:
             file.writelines(content)
 
-    return train(group, mount.process.pid, (mount.point / ".torchfs/schedule").write_bytes, read, write)
+    return train(group, mount.server_pid, (mount.point / ".torchfs/schedule").write_bytes, read, write)
 
 
 class AgentConnection:

@@ -67,6 +67,11 @@ class Mount:
         wait_until(f"{self.point} is mounted", lambda: self.process.poll() is not None or os.path.ismount(self.point))
         expect(self.process.poll() is None, f"the mount ended: {self.log.read_text()[-400:]}")
 
+    @property
+    def server_pid(self):
+        """The process that answers the kernel. `process` is its keeper."""
+        return int(os.getxattr(self.point, "system.torchfs.pid"))
+
     def stop(self):
         """Unmounts like a user. Fails if any data could not be committed."""
         self.cluster.torchfs("umount", self.point)

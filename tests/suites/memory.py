@@ -63,7 +63,7 @@ def piece(number, salt=b""):
 def summary(mount, group, start):
     """Returns the speed. Fails if the client has ended or exceeded its limit."""
     expect(mount.process.poll() is None and group.kills() == 0, f"the client was killed ({group.kills()} for memory)")
-    status = Path(f"/proc/{mount.process.pid}/status").read_text()
+    status = Path(f"/proc/{mount.server_pid}/status").read_text()
     resident = int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
     return f"{FILE / 1e6 / (time.monotonic() - start):.0f} MB/s, resident {resident} MiB, group {group.peak()} MiB at most"
 

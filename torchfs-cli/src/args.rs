@@ -89,6 +89,12 @@ impl Cli {
     }
 }
 
+/// The command line of this process, as one of `torchfs`.
+pub fn own_words() -> Vec<OsString> {
+    let words: Vec<_> = std::env::args_os().collect();
+    translate_mount_helper(&words).unwrap_or(words)
+}
+
 /// Makes an empty environment variable count as unset, as templates of jobs often leave them.
 fn without_empty_variables(command: Command) -> Command {
     let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
@@ -149,6 +155,9 @@ pub enum CliCommand {
     Store(StoreArgs),
     /// Mount the file system
     Mount(MountArgs),
+    /// Hold the descriptors of a mount for `torchfs mount --keeper` in another container
+    #[command(hide = true)]
+    MountKeeper { socket: PathBuf },
     /// Unmount after all writes are committed; also cleans up after a killed mount
     #[command(arg(without_cluster()))]
     Umount(UmountArgs),
@@ -372,6 +381,7 @@ Examples:
   torchfs mount -o ro,noallow_other /mnt/torchfs
   torchfs mount --subdir /images /mnt/images  mounts only this directory
   torchfs mount -o remount,ro /mnt/torchfs    changes an existing mount
+  torchfs mount --upgrade /mnt/torchfs        this program takes over the mount
   torchfs mount -o soft,timeo=30 /mnt/torchfs
   torchfs mount --cache-group job7 /mnt/torchfs
                                               on many machines: storage sends
@@ -416,6 +426,10 @@ Mount options for -o, as in fstab(5):
   timeo=SECONDS            time limit of soft (default 60)
   umount_timeo=SECONDS     how long an unmount waits for the cluster
                            (default and maximum 60)
+  restarts=N               give up after N servers in a row that last less than
+                           a second (default 5; 0: one process, no restarts)
+
+If the server of the mount crashes or is killed, programs pause and go on with the next one.
 
 While the cluster does not answer, programs that use the mount wait. They continue when it is back. Cached files \
 remain readable. Ctrl-C and kill end a waiting program. The cluster may also be down when the mount starts.
@@ -458,6 +472,13 @@ pub struct MountArgs {
     /// Run in the background. The command returns when the mount is usable, or after 5 s if the cluster does not answer
     #[arg(long)]
     pub background: bool,
+    /// Replace the program that serves an existing mount by this one, under running jobs. Its options stay
+    /// (docs/restarts.md)
+    #[arg(long, conflicts_with_all = ["background", "options", "subdir", "cache_dir", "metrics", "eviction", "prefetch"])]
+    pub upgrade: bool,
+    /// The socket of a `torchfs mount-keeper`, whose mount this process continues if it has one.
+    #[arg(long, hide = true, value_name = "SOCKET", conflicts_with = "background")]
+    pub keeper: Option<PathBuf>,
     /// Check the options without mounting, as `mount -f` asks of its helpers.
     #[arg(long, hide = true)]
     pub fake: bool,

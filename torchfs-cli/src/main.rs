@@ -44,8 +44,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     memory::return_freed_memory();
-    let words: Vec<_> = std::env::args_os().collect();
-    let cli = match args::Cli::from_words(args::translate_mount_helper(&words).unwrap_or(words)) {
+    let cli = match args::Cli::from_words(args::own_words()) {
         Ok(cli) => cli,
         Err(error) => return args::report_refusal(error),
     };

@@ -3,13 +3,19 @@
 use crate::exit::{CommandError, CommandResult, Exit};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
+use std::sync::Arc;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Semaphore;
 use torchfs_core::IoContext;
 
 /// The signals that stop this process. While this value exists, their default action is disabled.
 pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
+    /// A permit for each signal that the keeper of a mount has passed on.
+    relay: Arc<Semaphore>,
+    /// The signals that this process has got itself, and those that were passed on.
+    counts: [u32; 2],
 }
 
 impl StopSignals {
@@ -20,14 +26,29 @@ impl StopSignals {
     pub fn listen() -> CommandResult<StopSignals> {
         let interrupt = signal(SignalKind::interrupt()).io(|| "install a handler for SIGINT")?;
         let terminate = signal(SignalKind::terminate()).io(|| "install a handler for SIGTERM")?;
-        Ok(StopSignals { interrupt, terminate })
+        Ok(StopSignals { interrupt, terminate, relay: Arc::new(Semaphore::new(0)), counts: [0; 2] })
+    }
+
+    /// Each permit counts as a signal. One that also reaches this process itself, like Ctrl-C, counts once.
+    pub fn relay(&self) -> Arc<Semaphore> {
+        self.relay.clone()
     }
 
     /// Waits for the next signal. Returns at once if one has already arrived.
     pub async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
+        loop {
+            let is_relayed = tokio::select! {
+                _ = self.interrupt.recv() => false,
+                _ = self.terminate.recv() => false,
+                Ok(permit) = self.relay.acquire() => {
+                    permit.forget();
+                    true
+                }
+            };
+            self.counts[usize::from(is_relayed)] += 1;
+            if self.counts[usize::from(is_relayed)] > self.counts[usize::from(!is_relayed)] {
+                return;
+            }
         }
     }
 

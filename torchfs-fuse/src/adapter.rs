@@ -7,24 +7,29 @@ mod errno;
 mod init;
 mod locks;
 mod notifier;
+mod once;
 mod reply;
+mod resume;
 
 pub use notifier::FuseNotifier;
+pub use resume::KeptConnection;
 
 use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
 use crate::fs::signals::{ExitingThreads, Interrupts};
 use crate::fs::special::{COMMIT_ATTRIBUTE, CREDENTIALS_ATTRIBUTE, ControlInode};
-use crate::fs::volume::{ListedEntry, SeekTarget, Volume};
+use crate::fs::volume::{ListedEntry, OpenReply, SeekTarget, Volume, WritePosition};
+use crate::journal::is_resent;
 use bytes::Bytes;
 use convert::{call, caller, new_inode, open_request};
-use errno::logged_errno;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
     OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
     ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
     TimeOrNow, WriteFlags,
 };
+use locks::lock_range;
+use once::{changes_attributes, changes_content, changes_name};
 use reply::{GENERATION, ListingReply, NEW_INODE_TTL, Reply, SizedXattrReply};
 use rustix::fs::{OFlags, XattrFlags};
 use std::ffi::OsStr;
@@ -40,7 +45,7 @@ use torchfs_core::{InodeId, Result};
 use torchfs_trace::TracedOp;
 
 /// The callbacks of one connection to the kernel.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Adapter {
     volume: Arc<Volume>,
     mode: AdapterMode,
@@ -115,7 +120,8 @@ impl Filesystem for Adapter {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
-        self.answer(call(TracedOp::Getattr, request, ino), reply, |volume, ino| async move { volume.attr(ino).await });
+        let call = call(TracedOp::Getattr, request, ino).repeatable(resume::GETATTR, [0; 3]);
+        self.answer(call, reply, |volume, ino| async move { volume.attr(ino).await });
     }
 
     fn setattr(
@@ -139,9 +145,16 @@ impl Filesystem for Adapter {
     ) {
         let (mode, atime, mtime) = (mode.map(|mode| mode & 0o7777), atime.map(convert::time), mtime.map(convert::time));
         let (handle, change) = (handle.map(|handle| handle.0), AttrChange { mode, uid, gid, atime, mtime });
-        self.answer(call(TracedOp::Setattr, request, ino), reply, |volume, ino| async move {
-            volume.set_attr(ino, size, handle, change).await
-        });
+        // truncate(2) commits before it changes other attributes.
+        let commits = size.is_some() && handle.is_none();
+        let (concerns, rest): (fn(&_) -> _, _) =
+            if commits { (changes_content, change.clone()) } else { (changes_attributes, AttrChange::default()) };
+        self.answer_once(
+            (call(TracedOp::Setattr, request, ino), concerns),
+            reply,
+            |volume, ino| async move { volume.set_attr(ino, size, handle, change).await },
+            |volume, ino, _| async move { volume.set_attr(ino, None, None, rest).await },
+        );
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
@@ -164,9 +177,12 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let (name, kind) = (convert::name(name), convert::node_kind(mode, rdev));
-        self.answer(call(TracedOp::Mknod, request, parent), reply, |volume, parent| async move {
-            volume.make(parent, name?, new_inode(kind?, mode, owner)).await
-        });
+        self.answer_once(
+            (call(TracedOp::Mknod, request, parent), changes_name),
+            reply,
+            |volume, parent| async move { volume.make(parent, name?, new_inode(kind?, mode, owner)).await },
+            Volume::made,
+        );
     }
 
     fn mkdir(
@@ -180,9 +196,9 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let name = convert::name(name);
-        self.answer(call(TracedOp::Mkdir, request, parent), reply, |volume, parent| async move {
+        self.answer_once((call(TracedOp::Mkdir, request, parent), changes_name), reply, |volume, parent| async move {
             volume.make(parent, name?, new_inode(NewKind::Directory, mode, owner)).await
-        });
+        }, Volume::made);
     }
 
     fn symlink(
@@ -195,21 +211,24 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let (name, kind) = (convert::name(name), NewKind::Symlink(target.as_os_str().as_bytes().to_vec()));
-        self.answer(call(TracedOp::Symlink, request, parent), reply, |volume, parent| async move {
-            volume.make(parent, name?, new_inode(kind, 0o777, owner)).await
-        });
+        self.answer_once(
+            (call(TracedOp::Symlink, request, parent), changes_name),
+            reply,
+            |volume, parent| async move { volume.make(parent, name?, new_inode(kind, 0o777, owner)).await },
+            Volume::made,
+        );
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = convert::name(name);
-        self.answer(call(TracedOp::Unlink, request, parent), reply, |volume, parent| async move {
+        self.confirm_once(call(TracedOp::Unlink, request, parent), reply, |volume, parent| async move {
             volume.unlink(parent, name?).await
         });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = convert::name(name);
-        self.answer(call(TracedOp::Rmdir, request, parent), reply, |volume, parent| async move {
+        self.confirm_once(call(TracedOp::Rmdir, request, parent), reply, |volume, parent| async move {
             volume.rmdir(parent, name?).await
         });
     }
@@ -236,16 +255,19 @@ impl Filesystem for Adapter {
         };
         let (name, new_parent, new_name) = (convert::name(name), self.ino(new_parent), convert::name(new_name));
         let caller = Caller(request.pid());
-        self.answer(call(TracedOp::Rename, request, parent), reply, |volume, parent| async move {
+        self.confirm_once(call(TracedOp::Rename, request, parent), reply, |volume, parent| async move {
             volume.rename((parent, name?), (new_parent, new_name?), mode, caller).await
         });
     }
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (ino, name) = (self.ino(ino), convert::name(name));
-        self.answer(call(TracedOp::Link, request, parent), reply, |volume, parent| async move {
-            volume.link(ino, parent, name?).await
-        });
+        self.answer_once(
+            (call(TracedOp::Link, request, parent), changes_name),
+            reply,
+            |volume, parent| async move { volume.link(ino, parent, name?).await },
+            Volume::made,
+        );
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
@@ -254,10 +276,10 @@ impl Filesystem for Adapter {
         }
         let open = open_request(request, flags);
         if let Some(inode) = ControlInode::of(self.ino(ino)) {
-            return match self.volume.open_control(inode, open, self.tasks.len() as u64) {
-                Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO),
-                Err(error) => reply.error(logged_errno("open", &error)),
-            };
+            let in_flight = self.tasks.len() as u64;
+            return self.answer(call(TracedOp::Open, request, INodeNo(inode.ino().0)), reply, |volume, _| async move {
+                volume.open_control(inode, open, in_flight).map(OpenReply::of_control)
+            });
         }
         // For O_RDONLY, the kernel checks this only after the truncation.
         if open.truncate && flags.acc_mode() == OpenAccMode::O_RDONLY && self.volume.handles.is_executed(self.ino(ino))
@@ -282,10 +304,15 @@ impl Filesystem for Adapter {
     ) {
         let (name, open) = (convert::name(name), open_request(request, OpenFlags(flags)));
         let is_exclusive = flags & OFlags::EXCL.bits() as i32 != 0;
-        self.answer(call(TracedOp::Create, request, parent), reply, |volume, parent| async move {
-            let created = volume.create(parent, name?, new_inode(NewKind::File, mode, owner), open).await;
-            created.map_err(|error| if is_exclusive { error } else { convert::retried_if_exists(error) })
-        });
+        self.answer_once(
+            (call(TracedOp::Create, request, parent), changes_name),
+            reply,
+            |volume, parent| async move {
+                let created = volume.create(parent, name?, new_inode(NewKind::File, mode, owner), open).await;
+                created.map_err(|error| if is_exclusive { error } else { convert::retried_if_exists(error) })
+            },
+            move |volume, parent, ino| volume.created(parent, ino, open),
+        );
     }
 
     fn tmpfile(
@@ -345,11 +372,14 @@ impl Filesystem for Adapter {
         let writer = WritingThread { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
         let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(writer);
         let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len);
-        self.answer(call, reply, |volume, _| async move {
+        let at = convert::write_at(offset, flags);
+        let record = matches!(at, WritePosition::End(_)).then(|| self.record_of(&call)).flatten();
+        self.answer_holding(call, reply, record.clone().map(|it| it as _), |volume, _| async move {
             if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
                 volume.remove_set_id(handle.0).await?;
             }
-            volume.write(handle.0, convert::write_at(offset, flags), data, caller).await.map(|()| len)
+            let at = record.map_or(at, |record| volume.fix_position(handle.0, at, &record));
+            volume.write(handle.0, at, data, caller).await.map(|()| len)
         });
     }
 
@@ -358,7 +388,9 @@ impl Filesystem for Adapter {
             return reply.error(Errno::ENOSYS);
         }
         let caller = WritingThread { thread: caller(request), descriptors: Some(owner.0) };
-        self.answer(call(TracedOp::Flush, request, ino).through(handle), reply, |volume, ino| async move {
+        let call =
+            call(TracedOp::Flush, request, ino).through(handle).repeatable(resume::FLUSH, [handle.0, 0, owner.0]);
+        self.answer(call, reply, |volume, ino| async move {
             let flushed = volume.flush(handle.0, caller).await;
             volume.client.namespace().locks().release_owner(ino, owner.0).await;
             flushed
@@ -370,9 +402,8 @@ impl Filesystem for Adapter {
             // Nothing was written. The kernel sends no further FSYNC, and lets fsync(2) succeed.
             return reply.error(Errno::ENOSYS);
         }
-        self.answer(call(TracedOp::Fsync, request, ino).through(handle), reply, |volume, _| async move {
-            volume.sync(handle.0).await
-        });
+        let call = call(TracedOp::Fsync, request, ino).through(handle).repeatable(resume::FSYNC, [handle.0, 0, 0]);
+        self.answer(call, reply, |volume, _| async move { volume.sync(handle.0).await });
     }
 
     fn release(
@@ -385,9 +416,8 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.answer(call(TracedOp::Release, request, ino).through(handle), reply, |volume, ino| async move {
-            volume.release_with_locks(ino, handle.0).await
-        });
+        let call = call(TracedOp::Release, request, ino).through(handle).repeatable(resume::RELEASE, [handle.0, 0, 0]);
+        self.answer(call, reply, |volume, ino| async move { volume.release_with_locks(ino, handle.0).await });
     }
 
     fn setlk(
@@ -404,7 +434,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let action = if sleep { LockAction::Queue } else { LockAction::Try };
-        self.set_lock(request, handle.0, self.lock_range(owner, pid, start, end), kind, action, reply);
+        self.set_lock(request, handle.0, lock_range(owner, pid, start, end), kind, action, reply);
     }
 
     fn getlk(
@@ -419,7 +449,7 @@ impl Filesystem for Adapter {
         pid: u32,
         reply: ReplyLock,
     ) {
-        self.test_lock(request, handle.0, self.lock_range(owner, pid, start, end), kind, reply);
+        self.test_lock(request, handle.0, lock_range(owner, pid, start, end), kind, reply);
     }
 
     fn fallocate(
@@ -485,7 +515,11 @@ impl Filesystem for Adapter {
         if self.skips_open() {
             return reply.error(Errno::ENOSYS);
         }
-        let handle = self.volume.handles.insert(Handle::Directory(Arc::new(OpenDir::new(self.ino(ino)))));
+        let id = request.request_id().0;
+        if is_resent(id) {
+            self.volume.drop_undelivered(id);
+        }
+        let handle = self.volume.handles.insert(id, Handle::Directory(Arc::new(OpenDir::new(self.ino(ino)))));
         self.note(call(TracedOp::Opendir, request, ino).through(FileHandle(handle)));
         reply.opened(FileHandle(handle), FopenFlags::empty());
     }
@@ -494,6 +528,7 @@ impl Filesystem for Adapter {
         let (reply, entries) = ListingReply::new(reply);
         let dir = self.listed_dir(ino, handle);
         let call = call(TracedOp::Readdir, request, ino).through(handle).at(offset, 0);
+        let call = call.repeatable(resume::READDIR, [handle.0, offset, resume::LISTING_BYTES]);
         self.answer(call, reply, |volume, _| async move {
             let add = |entry: ListedEntry<'_>| {
                 let (kind, name) = (convert::file_type(entry.kind), OsStr::from_bytes(entry.name));
@@ -507,6 +542,7 @@ impl Filesystem for Adapter {
         let (reply, entries) = ListingReply::new(reply);
         let dir = self.listed_dir(ino, handle);
         let call = call(TracedOp::Readdir, request, ino).through(handle).at(offset, 0);
+        let call = call.repeatable(resume::READDIRPLUS, [handle.0, offset, resume::LISTING_BYTES]);
         self.answer(call, reply, |volume, _| async move {
             let add = |entry: ListedEntry<'_>| {
                 let (ttl, attr) = match &entry.attr {
@@ -561,7 +597,7 @@ impl Filesystem for Adapter {
             _ => XattrMode::Either,
         };
         let (name, value) = (convert::xattr_name(name), value.to_vec());
-        self.answer(call(TracedOp::Setxattr, request, ino), reply, |volume, ino| async move {
+        self.confirm_once(call(TracedOp::Setxattr, request, ino), reply, |volume, ino| async move {
             volume.set_xattr(ino, name?, value, mode).await
         });
     }
@@ -599,7 +635,7 @@ impl Filesystem for Adapter {
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = convert::xattr_name(name);
-        self.answer(call(TracedOp::Removexattr, request, ino), reply, |volume, ino| async move {
+        self.confirm_once(call(TracedOp::Removexattr, request, ino), reply, |volume, ino| async move {
             volume.remove_xattr(ino, name?).await
         });
     }

@@ -1,8 +1,9 @@
 //! Mounts in the kernel, with type `fuse.torchfs` and the cluster as source, as mount(8) and findmnt(8) expect.
 
 use crate::MountOptions;
-use crate::adapter::Adapter;
-use crate::unmount::torchfs_mount_on;
+use crate::adapter::{Adapter, KeptConnection};
+use crate::kept::{ConnectionRole, KeptDevices};
+use crate::unmount::{device, torchfs_mount_on};
 use fuser::{BackgroundSession, Config, MountOption, Session, SessionACL};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
@@ -10,32 +11,46 @@ use rustix::process::{getgid, getuid};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
 
-/// Mounts with type `fuse.SUBTYPE`, and serves requests in the background.
+/// Mounts with type `fuse.SUBTYPE`, or continues a connection of `kept`, and serves requests in the background. Also
+/// returns the number of the device.
 pub fn attach(
-    adapter: Adapter,
+    adapter: &Adapter,
     mountpoint: &Path,
     options: &MountOptions,
-    subtype: &str,
-) -> io::Result<BackgroundSession> {
+    (subtype, role): (&str, ConnectionRole),
+    mut kept: Option<&mut KeptDevices>,
+) -> io::Result<(BackgroundSession, Option<String>)> {
     let config = config(options, subtype);
-    let device = match mount_device(mountpoint, options, subtype) {
-        // Non-root users mount through fusermount3, which fuser runs.
-        Err(error) if error.raw_os_error() == Some(Errno::PERM.raw_os_error()) => {
-            return Session::new(adapter, mountpoint, &config)?.spawn();
+    let KeptConnection { device: earlier, clone } = kept.as_mut().map(|kept| kept.take(role)).unwrap_or_default();
+    let (session, number) = match (&earlier, &kept) {
+        (Some(earlier), Some(kept)) => {
+            (adapter.resume(earlier.as_fd(), clone, config), kept.numbers[role as usize].clone())
         }
-        device => device?,
+        _ => match mount_device(mountpoint, options, subtype) {
+            // Non-root users mount through fusermount3, which fuser runs.
+            Err(error) if error.raw_os_error() == Some(Errno::PERM.raw_os_error()) => {
+                (Ok(Session::new(adapter.clone(), mountpoint, &config)?), device(mountpoint))
+            }
+            mounted => (Session::from_fd(adapter.clone(), mounted?, config.acl, config), device(mountpoint)),
+        },
     };
-    let session = Session::from_fd(adapter, device, config.acl, config).and_then(Session::spawn);
-    if session.is_err() {
+    let session = session.and_then(|session| {
+        if let Some(kept) = kept {
+            kept.put(role, adapter.keep(&session)?);
+            kept.numbers[role as usize].clone_from(&number);
+        }
+        session.spawn()
+    });
+    if session.is_err() && earlier.is_none() {
         let _ = unmount(mountpoint, UnmountFlags::DETACH);
     }
-    session
+    Ok((session?, number))
 }
 
 /// Mounts a new connection to the kernel. fuser itself would mount it with type `fuse`.

@@ -11,6 +11,7 @@ use crate::MountOptions;
 use crate::adapter::{Adapter, AdapterMode};
 use crate::attach::attach;
 use crate::fs::volume::Volume;
+use crate::kept::{ConnectionRole, KeptDevices};
 use crate::unmount::{detach_control, device};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,19 +38,24 @@ impl ControlMount {
     ///
     /// # Errors
     /// If the directory cannot be created or mounted on.
-    pub fn start(dir: &Path, volume: Arc<Volume>, tasks: TaskTracker, options: &MountOptions) -> Result<Self> {
-        detach_control(dir);
-        make_private(dir)?;
+    pub fn start(
+        dir: &Path,
+        volume: Arc<Volume>,
+        tasks: TaskTracker,
+        options: &MountOptions,
+        kept: Option<&mut KeptDevices>,
+    ) -> Result<Self> {
+        if volume.inherited_journal().is_none() {
+            detach_control(dir);
+            make_private(dir)?;
+        }
         let options = MountOptions { read_only: false, no_exec: true, threads: 1, ..options.clone() };
-        let session = attach(Adapter::new(volume, AdapterMode::ControlFiles, tasks), dir, &options, SUBTYPE);
-        let session = session.io(|| format!("mount {}", dir.display()))?;
+        let adapter = Adapter::new(volume, AdapterMode::ControlFiles, tasks);
+        let attached = attach(&adapter, dir, &options, (SUBTYPE, ConnectionRole::Control), kept);
+        let (session, device) = attached.io(|| format!("mount {}", dir.display()))?;
         let thread = std::thread::Builder::new().name("torchfs-control".to_owned());
         let thread = thread.spawn(move || session.join()).inspect_err(|_| detach_control(dir));
-        Ok(ControlMount {
-            dir: dir.to_owned(),
-            device: device(dir),
-            thread: thread.io(|| "cannot start the mount of .torchfs")?,
-        })
+        Ok(ControlMount { dir: dir.to_owned(), device, thread: thread.io(|| "cannot start the mount of .torchfs")? })
     }
 }
 

@@ -4,7 +4,7 @@
 //! the kernel's caches. No other crate uses fuser.
 //!
 //! `fs` is the file system, without types of the kernel interface. `adapter` turns the kernel's requests into calls of
-//! `fs::volume`, and their results into replies.
+//! `fs::volume`, and their results into replies. `journal` has what the next server needs if this process dies.
 //!
 //! ```no_run
 //! # async fn run() -> torchfs_core::Result<()> {
@@ -22,15 +22,23 @@ mod attach;
 mod control_mount;
 mod credentials;
 mod fs;
+mod journal;
+mod kept;
 mod mount_process;
 mod unmount;
 
 pub use attach::{RemountOptions, remount};
 #[doc(hidden)]
 pub use credentials::reload_credentials;
+#[doc(hidden)]
+pub use journal::{JOURNAL_FORMATS, Journal};
+#[doc(hidden)]
+pub use kept::{KeptDevices, KeptMount};
 pub use mount_process::MountHolder;
 pub use torchfs_core::config::mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
 pub use torchfs_core::control;
+#[doc(hidden)]
+pub use unmount::keeper_address;
 pub use unmount::{BusyPolicy, UnmountReport, Unmounted, cache_dirs, clear_mountpoint, unmount, unmount_with_report};
 
 use adapter::{Adapter, AdapterMode, FuseNotifier};
@@ -38,12 +46,15 @@ use control_mount::ControlMount;
 use fs::kernel_release::KernelRelease;
 use fs::volume::{Volume, VolumeSettings};
 use fs::{read_only_watcher, watcher};
+use futures::TryFutureExt;
+use kept::ConnectionRole;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use torchfs_core::blocking::blocking;
 use torchfs_core::client::Outage;
@@ -57,6 +68,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long saving each unstored file for `torchfs recover` may take.
 const SAVE_DEADLINE: Duration = Duration::from_secs(20);
+
+/// By this time after a restart, the kernel has resent all requests.
+const RESEND_TIME: Duration = Duration::from_secs(60);
 
 /// Directives for a log filter that hide irrelevant messages of fuser.
 ///
@@ -122,6 +136,8 @@ pub struct MountSession {
     unmount_patience: Duration,
     /// The error of a failed connection to the cluster.
     failure: Arc<OnceLock<Error>>,
+    /// Cancelled when the background tasks have ended.
+    is_served: CancellationToken,
 }
 
 /// Mounts the file system of `client` on the directory `mountpoint`. When this returns, the mount is usable. First
@@ -153,23 +169,57 @@ pub fn mount_ahead(
     mountpoint: &Path,
     options: MountOptions,
 ) -> Result<MountSession> {
-    check_mountpoint(mountpoint)?;
+    start(connecting, mountpoint, options, None)
+}
+
+/// [`mount_ahead`] with a journal. If that is inherited, this continues the mount on `devices`, and `mountpoint` must
+/// be canonical. Afterwards, `devices` has what the next server needs. A `client` is the result of `connecting`.
+#[doc(hidden)]
+pub fn mount_kept(
+    (connecting, client): (impl Future<Output = Result<Client>> + Send + 'static, Option<Client>),
+    mountpoint: &Path,
+    options: MountOptions,
+    (kept, devices): (KeptMount, &mut KeptDevices),
+) -> Result<MountSession> {
+    let journal = kept.journal;
+    client.iter().try_for_each(|client| journal.attach(client))?;
+    let mounted = start(connecting, mountpoint, options, Some((kept, devices)))?;
+    client.into_iter().for_each(|client| mounted.volume.client.connect(client));
+    Ok(mounted)
+}
+
+fn start(
+    connecting: impl Future<Output = Result<Client>> + Send + 'static,
+    mountpoint: &Path,
+    options: MountOptions,
+    kept: Option<(KeptMount, &mut KeptDevices)>,
+) -> Result<MountSession> {
+    let (kept, mut devices) = kept.unzip();
+    let abandon = kept.as_ref().filter(|kept| kept.journal.is_inherited()).map(|kept| kept.abandon);
+    // Nobody would answer a request for the mountpoint of an earlier server.
+    let mountpoint_path = match abandon {
+        Some(_) => mountpoint.to_owned(),
+        None => check_mountpoint(mountpoint).map(|()| canonical_path(mountpoint))?,
+    };
     let tasks = TaskTracker::new();
-    let mountpoint_path = canonical_path(mountpoint);
     let volume = Arc::new(Volume::new(VolumeSettings {
         control_dir: options.read_only.then(|| unmount::control_dir(&mountpoint_path)),
         mountpoint: mountpoint_path.clone(),
         kernel_ttl: options.kernel_ttl,
         kernel_release: KernelRelease::current()?,
         has_local_locks: options.local_locks,
+        kept,
     }));
-    let control = volume.control_dir.as_deref();
-    let control = control.map(|dir| ControlMount::start(dir, volume.clone(), tasks.clone(), &options)).transpose()?;
+    let start_control = |dir| ControlMount::start(dir, volume.clone(), tasks.clone(), &options, devices.as_deref_mut());
+    let control = volume.control_dir.as_deref().map(start_control).transpose()?;
     let mode = if options.read_only { AdapterMode::FilesWithoutOpen } else { AdapterMode::Files };
     let adapter = Adapter::new(volume.clone(), mode, tasks.clone());
-    let session = attach::attach(adapter, mountpoint, &options, unmount::SUBTYPE);
-    let session = session.map_err(|error| mount_error(mountpoint, error))?;
-    let device = unmount::device(mountpoint);
+    let attached = attach::attach(&adapter, mountpoint, &options, (unmount::SUBTYPE, ConnectionRole::Files), devices);
+    let (session, device) = attached.map_err(|error| {
+        let error = mount_error(mountpoint, error);
+        // Dropping `control` would unmount it.
+        abandon.map_or_else(|| error.clone(), |abandon| abandon(&error))
+    })?;
     if let Some(device) = &device {
         volume.kernel.readahead.start(format!("/sys/class/bdi/{device}/read_ahead_kb").into());
     }
@@ -199,6 +249,7 @@ pub fn mount_ahead(
         volume,
         unmount_patience: options.unmount_patience,
         failure: Arc::default(),
+        is_served: CancellationToken::new(),
     };
     mounted.tasks.spawn(mounted.serve(connecting, mountpoint_path, options.commit_interval));
     Ok(mounted)
@@ -217,9 +268,12 @@ impl MountSession {
     {
         let (volume, failure, mut ended) = (self.volume.clone(), self.failure.clone(), self.ended.clone());
         let (mountpoint, device) = (self.mountpoint.clone(), self.device.clone());
+        let (served, patience) = (self.is_served.clone().drop_guard(), self.unmount_patience);
         async move {
+            let _served = served;
             let work = async {
-                match connecting.await {
+                let take_over = |client: Client| async { Box::pin(volume.take_over(&client)).await.map(|()| client) };
+                match connecting.and_then(take_over).await {
                     Ok(client) => {
                         if volume.control_dir.is_none() {
                             client.vfs().start_queue();
@@ -228,6 +282,9 @@ impl MountSession {
                         volume.client.connect(client);
                     }
                     Err(error) => {
+                        if let Some(kept) = volume.kept.as_ref().filter(|kept| kept.journal.is_inherited()) {
+                            (kept.abandon)(&error);
+                        }
                         let _ = failure.set(error);
                         let release = move || unmount::release_device(&mountpoint, device.as_deref());
                         if let Ok(Err(error)) = tokio::task::spawn_blocking(release).await {
@@ -240,10 +297,20 @@ impl MountSession {
                     return read_only_watcher::run(&volume).await;
                 }
                 let _commits = (!commit_interval.is_zero()).then(|| volume.commit_appended_every(commit_interval));
-                watcher::run(&volume).await;
+                let forget_requests = async {
+                    tokio::time::sleep(RESEND_TIME).await;
+                    volume.journal.inspect(|journal| journal.requests.forget_inherited());
+                };
+                tokio::join!(watcher::run(&volume), forget_requests);
+            };
+            let end = async {
+                let _ = ended.wait_for(Option::is_some).await;
+                if let Err(error) = commit_inherited(&volume, patience).await {
+                    let _ = failure.set(error);
+                }
             };
             tokio::select! {
-                _ = ended.wait_for(Option::is_some) => (),
+                () = end => (),
                 () = work => (),
             }
             if let Some(client) = volume.client.connected() {
@@ -257,6 +324,26 @@ impl MountSession {
     /// work. Call it before programs use the mount.
     pub fn hide_snapshots(&self) {
         self.volume.hides_snapshots.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Returns when requests are answered.
+    #[doc(hidden)]
+    pub async fn serves(&self) {
+        self.volume.client.wait().await;
+    }
+
+    /// Returns when the end of this process loses nothing. All later changes wait for the next server. `waits` is told
+    /// what takes long.
+    #[doc(hidden)]
+    pub async fn hand_over(&self, waits: impl FnMut(&str)) -> Result<()> {
+        self.volume.hand_over(waits).await
+    }
+
+    /// The ids of the entries that all its servers have left for `torchfs recover`, if the mount was restarted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn entries_of_all_servers(&self) -> Vec<String> {
+        self.volume.entries_of_all_servers()
     }
 
     /// The client, once it is connected.
@@ -282,6 +369,9 @@ impl MountSession {
             Ok(result) => result.clone().unwrap_or(Ok(())),
             Err(_) => Err(Error::new(ErrorKind::Io, "the mount's thread failed")),
         };
+        if self.volume.inherited_journal().is_some() {
+            self.is_served.run_until_cancelled(self.serves()).await;
+        }
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
@@ -340,6 +430,22 @@ impl Drop for MountSession {
             tracing::warn!("{error}");
         }
     }
+}
+
+/// Commits the changes of an earlier server, if the file system was unmounted before this one had taken over. The
+/// kernel then resends no close.
+async fn commit_inherited(volume: &Volume, patience: Duration) -> Result<()> {
+    let files = volume.inherited_journal().map_or(0, |journal| journal.logs.inodes().len());
+    if files == 0 || volume.client.connected().is_some() {
+        return Ok(());
+    }
+    if timeout(patience, volume.client.wait()).await.is_err() {
+        let message = format!("the cluster does not answer: the uncommitted writes to {files} files are lost");
+        return Err(Error::new(ErrorKind::Unavailable, message));
+    }
+    // Writes that are not stored are saved for `torchfs recover`.
+    drop(volume.commit_all().await);
+    Ok(())
 }
 
 /// Converts the result of fuser's session. A connection that was shut down is no error.

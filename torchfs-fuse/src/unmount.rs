@@ -4,7 +4,8 @@
 
 use crate::UNMOUNT_PATIENCE;
 use crate::fs::special::{
-    CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE, RECORDED_ATTRIBUTE,
+    CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
+    RECORDED_ATTRIBUTE,
 };
 use crate::mount_process::{MountHolder, Process, holders_of};
 use rustix::fs::{getxattr, syncfs};
@@ -130,6 +131,8 @@ pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Res
         }
     }
     let Some(process) = process else { return Ok(UnmountReport { unmounted: Unmounted::default(), ..report }) };
+    // The keeper ends after its last server.
+    let process = server.keeper.as_ref().filter(|keeper| keeper.is_running()).unwrap_or(process);
     wait_while(|| process.is_running(), began + END_DEADLINE).await;
     if process.is_running() {
         let (pid, seconds) = (process.pid, END_DEADLINE.as_secs());
@@ -347,6 +350,26 @@ pub fn cache_dirs() -> Result<Vec<PathBuf>> {
     Ok(dirs.into_iter().collect())
 }
 
+/// The abstract socket at which the keeper of a mount takes upgrades, and the device of the mount. Blocks the thread,
+/// for seconds if the mount hangs.
+///
+/// # Errors
+/// `NotFound` if nothing is mounted there, `Unsupported` without a keeper, `Unavailable` if the mount does not answer.
+pub fn keeper_address(mountpoint: &Path) -> Result<(String, String)> {
+    let (mount, at) = (torchfs_mount_on(mountpoint)?, mountpoint.display());
+    let (kind, state) = match mount_status(&mount.point) {
+        MountStatus::Served(MountServer { keeper_address: Some(address), .. }) => return Ok((address, mount.device)),
+        MountStatus::Served(MountServer { pid: None, .. }) => (ErrorKind::PermissionDenied, "belongs to another user"),
+        MountStatus::Served(_) => (
+            ErrorKind::Unsupported,
+            "has no keeper: it is of an earlier release, of `torchfs up` or another program, or has `-o restarts=0`",
+        ),
+        MountStatus::Hung => (ErrorKind::Unavailable, "does not answer"),
+        MountStatus::Dead => (ErrorKind::Unavailable, "was killed: mount it again"),
+    };
+    Err(Error::new(kind, format!("the mount on {at} {state}")))
+}
+
 /// Whether the process of a mount answers.
 #[derive(Debug)]
 enum MountStatus {
@@ -361,6 +384,8 @@ struct MountServer {
     pid: Option<u32>,
     /// `None` if the process is unknown, or does not end with its mount.
     process: Option<Process>,
+    keeper: Option<Process>,
+    keeper_address: Option<String>,
     cache_dir: Option<PathBuf>,
     has_queued_changes: bool,
     unsettled: Vec<String>,
@@ -384,7 +409,12 @@ fn mount_status(point: &Path) -> MountStatus {
                 let value = read_attribute(&path, name).ok().filter(|value| !value.is_empty());
                 value.map(|value| PathBuf::from(OsString::from_vec(value)))
             };
-            let process = pid.and_then(|pid| Process::find(pid, path_in(PID_NAMESPACE_ATTRIBUTE).as_deref()));
+            let find = |pid| Process::find(pid, path_in(PID_NAMESPACE_ATTRIBUTE).as_deref());
+            let kept =
+                String::from_utf8(read_attribute(&path, KEEPER_ATTRIBUTE).unwrap_or_default()).unwrap_or_default();
+            let (keeper, keeper_address) = kept.split_once(' ').unzip();
+            let (process, keeper) = (pid.and_then(find), keeper.and_then(|pid| find(pid.parse().ok()?)));
+            let keeper_address = keeper_address.map(str::to_owned);
             let queue =
                 String::from_utf8(read_attribute(&path, QUEUE_ATTRIBUTE).unwrap_or_default()).unwrap_or_default();
             let (queue, inherited) = queue.split_once('\n').unwrap_or((&queue, ""));
@@ -392,7 +422,16 @@ fn mount_status(point: &Path) -> MountStatus {
             let mut words = queue.split_whitespace();
             let has_queued_changes = words.next().is_some_and(|count| count != "0");
             let unsettled = words.map(str::to_owned).collect();
-            MountServer { pid, process, cache_dir: path_in(CACHE_ATTRIBUTE), has_queued_changes, unsettled, inherited }
+            MountServer {
+                pid,
+                process,
+                keeper,
+                keeper_address,
+                cache_dir: path_in(CACHE_ATTRIBUTE),
+                has_queued_changes,
+                unsettled,
+                inherited,
+            }
         });
         drop(answer.send(found));
     });

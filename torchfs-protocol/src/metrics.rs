@@ -96,6 +96,7 @@ table! {
     MOUNT_OPENS: Counter = "torchfs_mount_opens_total", "opened files";
     MOUNT_OPERATION_SECONDS: Histogram["operation"] = "torchfs_mount_operation_seconds",
         "time from a request of the kernel to its answer";
+    MOUNT_RESTARTS: Counter["cause"] = "torchfs_mount_restarts_total", "restarts of the mount's server";
 
     // Metadata and storage nodes.
     SERVER_REQUEST_SECONDS: Histogram["request"] = "torchfs_server_request_seconds",

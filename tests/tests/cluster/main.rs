@@ -46,6 +46,7 @@ mod reader_time;
 mod recover;
 mod reference;
 mod repair;
+mod restarts;
 mod restore;
 mod revocation;
 mod round_trip;

@@ -16,6 +16,9 @@ use torchfs_fuse::UNMOUNT_PATIENCE;
 /// The default of `timeo`.
 const SOFT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The default of `restarts`.
+const RESTARTS_DEFAULT: u32 = 5;
+
 /// Smaller read buffers are a size without its unit. 0 turns readahead off.
 const READ_BUFFER_BYTES_MIN: u64 = 1 << 20;
 
@@ -64,6 +67,8 @@ pub enum MountOption {
     Timeout(Duration),
     /// `umount_timeo=SECONDS`
     UnmountTimeout(Duration),
+    /// `restarts=N`
+    Restarts(u32),
     /// Options that are accepted but have no effect on the file system.
     Ignored,
 }
@@ -137,6 +142,9 @@ impl FromStr for MountOption {
             ("umount_timeo", Some(seconds)) => {
                 seconds_in(seconds, 0..=UNMOUNT_PATIENCE.as_secs()).map(MountOption::UnmountTimeout)
             }
+            ("restarts", Some(count)) => {
+                count.parse().map(MountOption::Restarts).map_err(|_| format!("'{count}' is not a number like 5"))
+            }
             ("cache_dir", Some(dir)) if !dir.is_empty() => Ok(MountOption::CacheDir(dir.into())),
             ("cache_size", Some(size)) => size.parse().map(MountOption::CacheSize),
             ("cache_group", Some(name)) => group_name(name).map(MountOption::CacheGroup),
@@ -163,7 +171,8 @@ impl FromStr for MountOption {
                 let known = "ro, rw, allow_other, noallow_other, cache_dir=DIR, cache_size=SIZE, eviction=POLICY";
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
                             hard, soft, timeo=SECONDS, umount_timeo=SECONDS, memory=SIZE, read_buffers=SIZE, \
-                            hide_snapshots, instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR";
+                            hide_snapshots, instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR, \
+                            restarts=N";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -267,6 +276,11 @@ impl MountArgs {
     /// How long an unmount waits for the cluster.
     pub fn unmount_patience(&self) -> Duration {
         last!(self, UnmountTimeout).copied().unwrap_or(UNMOUNT_PATIENCE)
+    }
+
+    /// How many servers in a row may end at once. With 0, the mount has no keeper.
+    pub fn restarts_max(&self) -> u32 {
+        last!(self, Restarts).copied().unwrap_or(RESTARTS_DEFAULT)
     }
 
     /// Whether origins may be read with the role of the instance.

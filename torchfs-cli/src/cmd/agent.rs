@@ -4,6 +4,8 @@ mod identity;
 mod launch;
 mod status;
 
+pub use identity::absolute_paths;
+
 use super::unsaved::{check_own_writes, check_unsaved_writes};
 use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics};
 use crate::args::{

@@ -9,6 +9,7 @@ use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandl
 use parking_lot::Mutex;
 use std::sync::LazyLock;
 use std::time::Duration;
+use tokio::net::TcpListener;
 use torchfs_core::IoContext;
 
 /// Upper bounds of the histogram buckets in seconds: from a read of cached data to the longest deadline.
@@ -28,7 +29,11 @@ pub fn set_waiting_for(reason: Option<String>) {
 
 /// Serves metrics and probes at an address until the runtime ends. Must be called before anything is counted.
 pub async fn serve(addr: &str) -> CommandResult {
-    let listener = listen("--metrics", addr).await?;
+    serve_on(listen("--metrics", addr).await?)
+}
+
+/// [`serve`] on a socket that listens already.
+pub fn serve_on(listener: TcpListener) -> CommandResult {
     let addr = listener.local_addr().io(|| "listen for Prometheus")?;
     let cannot_serve = |error: BuildError| CommandError::new(Exit::Failed, format!("cannot serve metrics: {error}"));
     let builder = PrometheusBuilder::new().set_buckets(BUCKETS_SECONDS);

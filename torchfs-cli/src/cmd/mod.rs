@@ -97,11 +97,17 @@ const NULL_DEVICE: (u32, u32) = (1, 3);
 /// # Errors
 /// The failure of the command.
 pub fn run(cli: Cli) -> CommandResult {
-    if cli.command.is_server() || matches!(cli.command, CliCommand::Mount(_)) {
+    if cli.command.is_server() || matches!(cli.command, CliCommand::Mount(_) | CliCommand::MountKeeper { .. }) {
         log::never_wait_for_readers();
     }
     start_logging(&cli)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().io(|| "start the runtime")?;
+    let mut runtime = match &cli.command {
+        // These only wait.
+        CliCommand::MountKeeper { .. } => tokio::runtime::Builder::new_current_thread(),
+        CliCommand::Mount(args) if mount::is_keeper(args) => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    let runtime = runtime.enable_all().build().io(|| "start the runtime")?;
     let outcome = runtime.block_on(Box::pin(run_to_end(cli)));
     runtime.shutdown_timeout(END_DEADLINE);
     outcome
@@ -146,6 +152,7 @@ fn dispatch<'a>(
         CliCommand::Meta(args) => Box::pin(meta::run(global, args, stop)),
         CliCommand::Store(args) => Box::pin(store::run(global, args, stop)),
         CliCommand::Mount(args) => Box::pin(mount::run(global, args, stop)),
+        CliCommand::MountKeeper { socket } => Box::pin(async move { mount::holder::run(&socket, stop).await }),
         CliCommand::Agent(args) => Box::pin(agent::run(global, args, stop)),
         CliCommand::Demo(args) => Box::pin(demo::run(global, args, stop)),
         CliCommand::Put(args) => Box::pin(put::run(global, args, stop)),

@@ -1,36 +1,44 @@
 //! `torchfs mount`: mounts in the foreground until it is unmounted or stopped, or in the background.
+//!
+//! The process is a *keeper*, and starts itself again as the *server* of the mount (docs/restarts.md).
 
 mod background;
+pub mod holder;
+mod keeper;
+mod keeper_link;
+mod link;
 mod log_file;
+mod server_process;
+mod start;
+mod upgrade;
 
 pub use log_file::LogFile;
 
 use super::compact::run_daily;
-use super::unsaved::check_own_writes;
-use super::{CLEANUP_DEADLINE, blocking, cannot_connect, disk_bytes, endpoint, make_files_private, metas, metrics};
-use crate::args::{GlobalArgs, MemorySize, MountArgs, MountOption};
+use super::unsaved::{check_entries as check_unsaved, is_own_write};
+use super::{CLEANUP_DEADLINE, blocking, endpoint, make_files_private, metrics};
+use crate::args::{GlobalArgs, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
 use crate::signal::StopSignals;
-use futures::TryFutureExt;
+use keeper_link::{KeeperLink, abandon, is_server};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
-use torchfs_core::cache::{Cache, check_entries};
+use torchfs_core::cache::check_entries;
 use torchfs_core::private_dir::make_private;
-use torchfs_core::rpc::PeerKind;
 use torchfs_core::security::{ClientAccess, Role};
-use torchfs_core::{Client, Context, ErrorKind, IoContext, config};
-use torchfs_fuse::{MountOptions, MountSession, RemountOptions, clear_mountpoint, mount, mount_ahead, remount};
-
-/// After this time without an answer of the cluster, the file system is mounted without it.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+use torchfs_core::{Context, ErrorKind, IoContext, config};
+use torchfs_fuse::{MountSession, RemountOptions, clear_mountpoint, remount};
 
 /// The message for a mount without a cluster.
 const WAITING: &str = "the cluster does not answer yet: programs that use the mount wait for it";
 
-pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignals) -> CommandResult {
+pub async fn run(global: &GlobalArgs, args: MountArgs, stop: &mut StopSignals) -> CommandResult {
+    if args.upgrade {
+        return stop.or_interrupted(upgrade::run(global, args.mountpoint)).await;
+    }
     args.group().check()?;
     if args.fake {
         return Ok(());
@@ -40,26 +48,69 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
         return blocking(move || Ok(remount(&args.mountpoint, change)?)).await;
     }
     make_files_private();
-    if args.serve_background {
-        return background::serve(global, &args, stop).await;
+    if args.serve_background && !is_server() {
+        // This fails only if the process already leads its group, which is fine.
+        let _ = rustix::process::setsid();
     }
-    let Some(is_reader) = stop.before(has_read_only_access(global)).await else { return Ok(()) };
-    if is_reader && !is_for_binds() && args.read_only() != Some(true) {
-        // Otherwise writes would fail only after write(2), which many programs do not notice.
-        args.options.push(MountOption::ReadOnly(true));
-        remark!(global, "this user has read-only access to the cluster, so the mount is read-only");
+    if is_keeper(&args) {
+        return Box::pin(keeper::run(&args, stop)).await;
+    } else if !is_server() {
+        return Box::pin(serve(global, args, None, stop)).await;
+    }
+    let (keeper, inheritance) = KeeperLink::open(stop).await?;
+    let outcome = match inheritance.map(|inheritance| start::resume(global, &args, &keeper, inheritance)) {
+        Some(Ok(served)) => Box::pin(serve_kept(&served, Some(&keeper), stop)).await,
+        Some(Err(failure)) => abandon(&failure.message),
+        None => Box::pin(serve(global, args, Some(&keeper), stop)).await,
+    };
+    keeper.end().await;
+    outcome
+}
+
+/// Whether this process only starts the servers of a mount.
+pub fn is_keeper(args: &MountArgs) -> bool {
+    let mounts = !args.upgrade && !args.is_remount() && !args.background;
+    mounts && args.restarts_max() > 0 && !is_server()
+}
+
+/// Mounts, or starts the process that does.
+async fn serve(
+    global: &GlobalArgs,
+    mut args: MountArgs,
+    keeper: Option<&KeeperLink>,
+    stop: &mut StopSignals,
+) -> CommandResult {
+    if !args.serve_background {
+        let Some(is_reader) = stop.before(has_read_only_access(global)).await else { return Ok(()) };
+        if is_reader && !is_for_binds() && args.read_only() != Some(true) {
+            // Otherwise writes would fail only after write(2), which many programs do not notice.
+            args.options.push(MountOption::ReadOnly(true));
+            remark!(global, "this user has read-only access to the cluster, so the mount is read-only");
+        }
     }
     if args.background {
         return stop.or_interrupted(background::start(global, &args)).await;
     }
-    let Some(started) = stop.before(Box::pin(start(global, &args))).await else { return Ok(()) };
+    let Some(started) = stop.before(Box::pin(start::first(global, &args, keeper))).await else { return Ok(()) };
+    if args.serve_background {
+        return serve_kept(&background::report(started)?, keeper, stop).await;
+    }
     let served = started?;
     let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
     remark!(global, "mounted on {shown}; Ctrl-C or `torchfs umount {quoted}` stops it");
     if served.mounted.client().is_none() {
         remark!(global, "{WAITING}");
     }
-    served.until_stopped(stop).await
+    serve_kept(&served, keeper, stop).await
+}
+
+async fn serve_kept(served: &RunningMount, keeper: Option<&KeeperLink>, stop: &mut StopSignals) -> CommandResult {
+    let Some(keeper) = keeper else { return Box::pin(served.until_stopped(stop)).await };
+    tokio::select! {
+        biased;
+        never = Box::pin(keeper.serve(&served.mounted)) => match never {},
+        ended = Box::pin(served.until_stopped(stop)) => ended,
+    }
 }
 
 /// The CSI driver binds a mount read-only itself. `-o ro` would put `.torchfs` out of the reach of its pods.
@@ -97,7 +148,8 @@ impl RunningMount {
         client.release_uncommitted(CLEANUP_DEADLINE).await;
         let cache_dir = client.cache_dir().unwrap_or(&self.cache_dir);
         ended?;
-        check_own_writes(cache_dir, client)?;
+        let (is_own, earlier) = (is_own_write(client), self.mounted.entries_of_all_servers());
+        check_unsaved(cache_dir, |entry| is_own(entry) || earlier.iter().any(|id| id == entry.id()))?;
         // This reports a queue that has no entry there.
         stop.or_interrupted(async { Ok(client.sync_all_jobs().await?) }).await
     }
@@ -109,81 +161,6 @@ impl RunningMount {
         }
         note!("programs still use the mount: it ends when they do, or at once with another Ctrl-C");
         Ok(unmounting.await?)
-    }
-}
-
-/// Connects and mounts. Mounts also if the cluster does not answer.
-///
-/// This process never opens or reads a path on its own mount. SIGKILL does not end a thread whose request to the mount
-/// was received, and that request keeps `/dev/fuse` open: the process would wait for its own reply.
-async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMount> {
-    let mountpoint = mountpoint(global, args).await?;
-    let metas = metas(global)?;
-    if let Some(addr) = args.metrics() {
-        metrics::serve(addr).await?;
-    }
-    // The same source as in fstab(5), so that `mount -a` recognizes the mount.
-    let source = match &args.subdir {
-        Some(subdir) => format!("{}:{}", metas.join(","), String::from_utf8_lossy(subdir.bytes())),
-        None => metas.join(","),
-    };
-    let cache_dir = cache_dir(args, &mountpoint)?;
-    let cache_bytes = args.cache_size().of(disk_bytes(&cache_dir)?);
-    let cache = Cache::builder(&cache_dir).max_bytes(cache_bytes).eviction(args.eviction()).prefetch(args.prefetch());
-    let listed_as = PeerKind::Mount(mountpoint.display().to_string());
-    let mut client = Client::builder().metadata_addrs(metas).cache(cache).listed_as(listed_as);
-    client = client.memory(MemorySize::budget(args.memory()));
-    if let Some(group) = args.group().options(cache_bytes) {
-        client = client.cache_group(group);
-    }
-    if let Some(bytes) = args.read_buffer_bytes() {
-        client = client.read_buffer_bytes(bytes);
-    }
-    client = client.patience(args.patience()).encryption(global.encryption);
-    let mut access = global.origin_access.clone();
-    access.instance_credentials |= args.has_instance_credentials();
-    client = client.origin_access(access);
-    if let Some(subdir) = &args.subdir {
-        client = client.directory(subdir.bytes());
-    }
-    let mut connecting = Box::pin(client.connect());
-    let connected = tokio::time::timeout(CONNECT_PATIENCE, &mut connecting).await;
-    let mut options = mount_options(args, source);
-    // Only then does access(2) deny writes: the kernel answers it from the mode, and for root not even from that.
-    if let (Ok(Ok(client)), Some(_), None) = (&connected, &args.subdir, args.read_only())
-        && !is_for_binds()
-    {
-        options.read_only = client.stat("/").await.map_err(|error| cannot_connect(global, error))?.is_frozen();
-    }
-    let read_only = options.read_only;
-    let mounted = match connected {
-        Ok(client) => {
-            let mounted = mount(client.map_err(|error| cannot_connect(global, error))?, &mountpoint, options)?;
-            metrics::set_waiting_for(None);
-            mounted
-        }
-        Err(_) => {
-            metrics::set_waiting_for(Some(WAITING.to_owned()));
-            mount_ahead(connecting.inspect_ok(|_| metrics::set_waiting_for(None)), &mountpoint, options)?
-        }
-    };
-    if args.hides_snapshots() {
-        mounted.hide_snapshots();
-    }
-    Ok(RunningMount { mounted, cache_dir, read_only })
-}
-
-fn mount_options(args: &MountArgs, source: String) -> MountOptions {
-    let default = MountOptions::default();
-    MountOptions {
-        source,
-        read_only: args.read_only().unwrap_or(default.read_only),
-        no_exec: args.no_exec().unwrap_or(default.no_exec),
-        allow_other: args.allow_other().unwrap_or(default.allow_other),
-        commit_interval: args.commit_interval().unwrap_or(default.commit_interval),
-        local_locks: args.has_local_locks(),
-        unmount_patience: args.unmount_patience(),
-        ..default
     }
 }
 

@@ -29,6 +29,9 @@ const QUEUE_HINT: &str = "`torchfs recover put ID` repeats queued changes, and `
 const LOST_HINT: &str = "check the files that were closed there since then, and acknowledge the loss with `torchfs \
                          recover drop ID`. Until then, their jobs and directories refuse changes on this machine";
 
+const LOST_FILE_HINT: &str = "a file whose writes are lost has what was committed before. Its entry goes when it is \
+                              written again or removed, or with `torchfs recover drop ID`";
+
 /// How long the list waits for the cluster, which only turns inode numbers into paths.
 const PATHS_DEADLINE: Duration = Duration::from_secs(3);
 
@@ -123,7 +126,8 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
         let mut rows = table(&["id", "when", "size", "written", "file", "why it was not stored"], "<<>><<");
         for aside in &found.whole {
             let size = if aside.is_queue() { "-".to_owned() } else { size_text(aside.size()) };
-            let written = size_text(aside.written_bytes());
+            let is_lost_file = aside.is_lost() && !aside.is_queue();
+            let written = if is_lost_file { "lost".to_owned() } else { size_text(aside.written_bytes()) };
             let why = printable(aside.why().as_bytes());
             rows.add_row([aside.id().to_owned(), short_time_text(aside.at()), size, written, file(aside), why]);
         }
@@ -134,8 +138,11 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
     if !as_json && !global.quiet && found.whole.iter().any(|aside| aside.is_queue() && !aside.is_lost()) {
         note!("  hint: {QUEUE_HINT}");
     }
-    if !as_json && !global.quiet && found.whole.iter().any(UnsavedWrite::is_lost) {
+    if !as_json && !global.quiet && found.whole.iter().any(|aside| aside.is_queue() && aside.is_lost()) {
         note!("  hint: {LOST_HINT}");
+    }
+    if !as_json && !global.quiet && found.whole.iter().any(|aside| !aside.is_queue() && aside.is_lost()) {
+        note!("  hint: {LOST_FILE_HINT}");
     }
     for dir in found.private.iter().filter(|_| !global.quiet) {
         note!("  hint: {} is private: use sudo torchfs recover --cache-dir {}", dir.display(), shell_quoted(dir));
@@ -178,7 +185,7 @@ fn write_json(aside: &UnsavedWrite) -> impl Serialize {
         why: aside.why(),
         /// Whether these are the changes of a write-back queue. `name` then counts them, and `ino` is 0.
         is_queue: aside.is_queue(),
-        /// Whether the changes of that queue were not saved. They were in or below the directories with these inodes.
+        /// Whether the changes were not saved. Those of a queue were in or below the directories with these inodes.
         is_lost: aside.is_lost(),
         lost_in: aside.lost_in().iter().map(|ino| ino.0).collect::<Vec<_>>(),
     }

@@ -20,7 +20,7 @@ use torchfs_core::control::OutageStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{CacheGroupStats, Error, ErrorKind, MemoryStats, WriteBackStats};
-use torchfs_fuse::control::{MountReport, MountStats};
+use torchfs_fuse::control::{MountReport, MountStats, RestartStats};
 
 /// Lines between repeated table headers.
 const LINES_PER_HEAD: u64 = 20;
@@ -109,6 +109,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     } else {
         let (group, holder) = (report.cache_group.as_ref(), report.awaited_holder.as_ref());
         write_text(out, owner, &report.stats, report.traffic, group, holder)?;
+        report.restarts.iter().try_for_each(|restarts| write_restarts(out, restarts))?;
         report.memory.iter().try_for_each(|memory| write_memory(out, memory))?;
         write_origin(out, report.origin.unwrap_or_default())?;
         write_queue(out, &report.write_back.clone().unwrap_or_default())?;
@@ -233,6 +234,13 @@ fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()>
     }
     let spares = counted(traffic.spare_requests, "spare request", "spare requests");
     writeln!(out, "\n{spares} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
+}
+
+fn write_restarts(out: &mut impl Write, restarts: &RestartStats) -> io::Result<()> {
+    let Some(last) = &restarts.last else { return Ok(()) };
+    let causes: Vec<String> = restarts.causes.iter().map(|(cause, count)| format!("{cause} {count}")).collect();
+    let text = format!("{} ({}); last time, {last}", counted(restarts.count, "restart", "restarts"), causes.join(", "));
+    writeln!(out, "\n{}\nall other counters began then", printable(text.as_bytes()))
 }
 
 fn write_memory(out: &mut impl Write, memory: &MemoryStats) -> io::Result<()> {

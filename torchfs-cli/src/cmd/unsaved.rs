@@ -16,10 +16,15 @@ pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
     check_entries(cache_dir, |aside| aside.pid() == pid)
 }
 
-/// The same for the client of this process. An earlier process may have had the same id, as in containers.
+/// The same for the client of this process.
 pub fn check_own_writes(cache_dir: &Path, client: &Client) -> CommandResult {
+    check_entries(cache_dir, is_own_write(client))
+}
+
+/// An earlier process may have had the same id, as in containers.
+pub fn is_own_write(client: &Client) -> impl Fn(&UnsavedWrite) -> bool + use<> {
     let inherited = client.write_back_stats().unwrap_or_default().inherited;
-    check_entries(cache_dir, |aside| aside.pid() == std::process::id() && !inherited.iter().any(|id| id == aside.id()))
+    move |aside| aside.pid() == std::process::id() && !inherited.iter().any(|id| id == aside.id())
 }
 
 pub fn recover_command(cache_dir: &Path) -> String {
@@ -36,6 +41,11 @@ pub fn check_entries(cache_dir: &Path, counts: impl Fn(&UnsavedWrite) -> bool) -
         let message = format!("queued changes (write-back) may be lost: {}", lost.why());
         let hint = format!("`{command}` says when and where; `{command} drop {}` acknowledges it", lost.id());
         return Err(CommandError::new(Exit::Failed, message).hint(hint));
+    }
+    if let Some(lost) = files.iter().find(|file| file.is_lost()) {
+        let count = counted(files.iter().filter(|file| file.is_lost()).count() as u64, "file", "files");
+        let message = format!("writes to {count} are lost: {}", lost.why());
+        return Err(CommandError::new(Exit::Failed, message).hint(format!("`{command}` lists them")));
     }
     let files_text = counted(files.len() as u64, "file", "files");
     let what = match (files.len(), queues.len()) {

@@ -1,6 +1,6 @@
 //! [`CacheBuilder`]: the settings of a [`Cache`].
 
-use super::Cache;
+use super::{Cache, CacheLock};
 use crate::error::Result;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
 use crate::policy::prefetch::Prefetch;
@@ -18,6 +18,7 @@ pub struct CacheBuilder {
     pub(super) prefetch: Prefetch,
     pub(super) source_id: u128,
     pub(crate) read_buffer_bytes: Option<u64>,
+    pub(super) lock: Option<CacheLock>,
 }
 
 impl CacheBuilder {
@@ -25,7 +26,15 @@ impl CacheBuilder {
         // Later changes of the working directory must not affect the path.
         let dir = std::path::absolute(&dir).unwrap_or(dir);
         let (eviction, prefetch) = (EvictionKind::default().policy(), Prefetch::default());
-        CacheBuilder { dir, max_bytes: CACHE_BYTES_DEFAULT, eviction, prefetch, source_id: 0, read_buffer_bytes: None }
+        CacheBuilder {
+            dir,
+            max_bytes: CACHE_BYTES_DEFAULT,
+            eviction,
+            prefetch,
+            source_id: 0,
+            read_buffer_bytes: None,
+            lock: None,
+        }
     }
 
     /// Limits the size of the cached files. Default: 10 GiB. In any case 5 % of the disk, at most 1 GiB, stay free.
@@ -65,6 +74,14 @@ impl CacheBuilder {
     #[must_use]
     pub fn source_id(mut self, id: u128) -> Self {
         self.source_id = id;
+        self
+    }
+
+    /// Uses the directory of a lock that this process has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn locked(mut self, lock: CacheLock) -> Self {
+        self.lock = Some(lock);
         self
     }
 

@@ -13,7 +13,7 @@
 
 use super::chunks::uncovered;
 use super::index_file::{IndexFile, IndexRecord, MEMBER_BYTES_MAX, StoredIndex};
-use super::instance_dir::{check_without_index, lock_instance_dir};
+use super::instance_dir::{CacheLock, check_without_index};
 use crate::direct_io::{AlignedBuffer, direct_alignment};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
@@ -90,7 +90,14 @@ impl Disk {
     /// `Conflict` if too many processes use the directory, `InvalidInput` if it contains anything but a cache, or what
     /// the operating system reports.
     pub fn open(root: &Path, cluster: ClusterId) -> Result<(Disk, Vec<IndexRecord>)> {
-        let (dir, lock) = lock_instance_dir(root)?;
+        Disk::open_locked(CacheLock::take(root)?, cluster)
+    }
+
+    /// [`Disk::open`] for a directory that is locked already.
+    pub fn open_locked(
+        CacheLock { dir, file: lock }: CacheLock,
+        cluster: ClusterId,
+    ) -> Result<(Disk, Vec<IndexRecord>)> {
         let dir = dir.as_path();
         let files = dir.join("files");
         let records = match IndexFile::read(dir, cluster)? {

@@ -6,13 +6,22 @@ use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::private_dir::{foreign_entry, list, make_private, restrict};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
+use rustix::process::Signal;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Most processes that can use one directory at the same time.
 const INSTANCES_MAX: u32 = 16;
+
+/// Where the file `lock` has the id of its holder. The cache punches its first byte, to find out whether it can.
+const HOLDER_OFFSET: u64 = 8;
+
+/// A holder that was killed gets five seconds to end.
+const KILLED_HOLDER_ATTEMPTS: u32 = 500;
+const KILLED_HOLDER_PAUSE: Duration = Duration::from_millis(10);
 
 /// The directory with the shards that a cache node keeps for its group.
 pub(crate) const GROUP_DIRECTORY: &str = "cache-group";
@@ -54,15 +63,46 @@ fn instance_dir(root: &Path, number: u32) -> PathBuf {
     if number == 1 { root.to_owned() } else { root.join("mounts").join(number.to_string()) }
 }
 
-/// Locks the first directory that no other process has locked.
-pub(super) fn lock_instance_dir(root: &Path) -> Result<(PathBuf, File)> {
+/// The directory of one process, and its lock. A mount passes it from one server to the next.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct CacheLock {
+    /// The cache directory, or one inside it.
+    pub dir: PathBuf,
+    /// It is locked.
+    pub file: File,
+}
+
+impl CacheLock {
+    /// Locks the first directory that no other process has locked. Blocks on the disk.
+    ///
+    /// # Errors
+    /// As [`CacheBuilder::open`](super::CacheBuilder::open).
+    pub fn take(root: &Path) -> Result<CacheLock> {
+        lock_instance_dir(root)
+    }
+
+    /// Makes this process the holder of a lock that it has received. Takes a new one if the directory was deleted.
+    ///
+    /// # Errors
+    /// As [`CacheLock::take`].
+    pub fn inherit(self, root: &Path) -> Result<CacheLock> {
+        if self.file.metadata().is_ok_and(|found| found.nlink() == 0) {
+            return CacheLock::take(root);
+        }
+        note_holder(&self.file);
+        Ok(self)
+    }
+}
+
+fn lock_instance_dir(root: &Path) -> Result<CacheLock> {
     for number in 1..=INSTANCES_MAX {
         let dir = instance_dir(root, number);
         make_private(&dir)?;
         check_entries(&dir)?;
         restrict(&dir)?;
-        if let Some(lock) = take_lock(&dir)? {
-            return Ok((dir, lock));
+        if let Some(file) = take_lock(&dir)? {
+            return Ok(CacheLock { dir, file });
         }
     }
     let message = format!(
@@ -118,17 +158,42 @@ fn not_a_cache(dir: &Path, other: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message)
 }
 
-/// Returns `None` if another process has the lock.
+/// Returns `None` if another process has the lock. Waits for one that is killed: the server of a mount ends a moment
+/// after the process that its user has killed.
+#[expect(clippy::disallowed_methods, reason = "the callers are threads that may block")]
 fn take_lock(dir: &Path) -> Result<Option<File>> {
     let path = dir.join("lock");
     let no_link = OFlags::NOFOLLOW.bits() as i32;
-    let lock = File::options().write(true).create(true).truncate(false).custom_flags(no_link).open(&path);
+    let lock = File::options().read(true).write(true).create(true).truncate(false).custom_flags(no_link).open(&path);
     let lock = lock.io(|| format!("open {}", path.display()))?;
-    match rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(lock)),
-        Err(Errno::WOULDBLOCK) => Ok(None),
-        Err(error) => Err(Error::io(format!("lock {}", path.display()), error.into())),
+    for attempt in 0..=KILLED_HOLDER_ATTEMPTS {
+        // Asked before the lock, because the holder may end in between.
+        let is_last = attempt > 0 && !is_holder_killed(&lock);
+        match rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => {
+                note_holder(&lock);
+                return Ok(Some(lock));
+            }
+            Err(Errno::WOULDBLOCK) if is_last => break,
+            Err(Errno::WOULDBLOCK) if attempt == 0 => {}
+            Err(Errno::WOULDBLOCK) => std::thread::sleep(KILLED_HOLDER_PAUSE),
+            Err(error) => return Err(Error::io(format!("lock {}", path.display()), error.into())),
+        }
     }
+    Ok(None)
+}
+
+/// If this fails, others do not wait for the end of this process.
+fn note_holder(lock: &File) {
+    let _ = lock.write_all_at(&std::process::id().to_le_bytes(), HOLDER_OFFSET);
+}
+
+fn is_holder_killed(lock: &File) -> bool {
+    let mut pid = [0; 4];
+    let _ = lock.read_exact_at(&mut pid, HOLDER_OFFSET);
+    let status = std::fs::read_to_string(format!("/proc/{}/status", u32::from_le_bytes(pid))).unwrap_or_default();
+    let pending = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:")?.trim(), 16).ok());
+    pending.is_some_and(|signals| signals & 1 << (Signal::KILL.as_raw() - 1) != 0)
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ pub(crate) use epochs::Availability;
 pub use epochs::{EpochRow, EpochStats};
 pub use instance_dir::check_entries;
 #[doc(hidden)]
-pub use instance_dir::root_of_instance;
+pub use instance_dir::{CacheLock, root_of_instance};
 pub(crate) use instance_dir::{GROUP_DIRECTORY, instance_dirs};
 pub(crate) use passing::{FileWorth, PassingSource};
 pub(crate) use pins::PinnedPath;
@@ -320,9 +320,11 @@ impl Cache {
     }
 
     fn new(settings: CacheBuilder) -> Result<Cache> {
-        let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes } = settings;
+        let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes, lock } =
+            settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
-        let (disk, records) = Disk::open(&dir, cluster)?;
+        let (disk, records) =
+            lock.map_or_else(|| Disk::open(&dir, cluster), |lock| Disk::open_locked(lock, cluster))?;
         let pins = PinFile::new(disk.dir().to_owned(), cluster);
         let pin_set = if pins.read().is_empty() { PinSet::default() } else { PinSet::Unknown };
         let mut index = Index {

@@ -17,7 +17,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::group::GroupLink;
 use crate::ids::{ClusterId, InodeId};
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::meta::{MetaStore, Subdirectory};
+use crate::meta::{ClientIdentity, MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
@@ -41,6 +41,8 @@ const UMASK_DEFAULT: u32 = 0o022;
 pub struct ClientBuilder {
     metas: Vec<String>,
     directory: Option<Vec<u8>>,
+    root: Option<InodeId>,
+    identity: Option<ClientIdentity>,
     cache: Option<CacheBuilder>,
     group: Option<CacheGroupOptions>,
     group_link: Option<Arc<dyn GroupLink>>,
@@ -70,6 +72,22 @@ impl ClientBuilder {
     #[must_use]
     pub fn directory(mut self, path: impl Into<Vec<u8>>) -> Self {
         self.directory = Some(path.into());
+        self
+    }
+
+    /// The number of the [directory](ClientBuilder::directory), which may have another name by now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn root(mut self, ino: InodeId) -> Self {
+        self.root = Some(ino);
+        self
+    }
+
+    /// A later generation changes nothing before [`Vfs::take_over`](super::Vfs::take_over).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn identity(mut self, identity: ClientIdentity) -> Self {
+        self.identity = Some(identity);
         self
     }
 
@@ -267,14 +285,18 @@ impl ClientBuilder {
             let requests = Arc::new(RequestCounters::of_client());
             let (meta, root) = match &self.directory {
                 Some(path) => {
-                    let directory = Subdirectory::open(meta, path).await.context(|| shown(path))?;
+                    let directory = match self.root {
+                        Some(ino) => Subdirectory::at(meta, ino),
+                        None => Subdirectory::open(meta, path).await.context(|| shown(path))?,
+                    };
                     let ino = directory.ino();
                     (Arc::new(directory) as Arc<dyn MetaStore>, ino)
                 }
                 None => (meta, InodeId::ROOT),
             };
             let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
-            let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
+            let identity = self.identity.unwrap_or_else(ClientIdentity::random);
+            let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE), identity);
             let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
             let memory = if home_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
             namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
@@ -339,6 +361,7 @@ impl ClientBuilder {
                 requests,
                 patience: self.patience,
                 queue: OnceLock::new(),
+                witness: OnceLock::new(),
                 reporter: OpenFileReporter::start(client.clone(), interval),
                 connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
             });

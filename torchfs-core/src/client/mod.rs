@@ -18,7 +18,7 @@
 //! | `orders` | announced epochs and records, warming, pins |
 //! | `batch` | reads of many files or ranges at once |
 //! | `lazy` | filling of lazily imported files |
-//! | `vfs`, `stats` | hooks for mounts; statistics |
+//! | `vfs`, `takeover`, `stats` | hooks for mounts, also after a restart; statistics |
 
 mod append_hold;
 mod batch;
@@ -32,6 +32,7 @@ mod orders;
 mod paths;
 mod recovery;
 mod stats;
+mod takeover;
 mod vfs;
 mod write_back;
 mod writing;
@@ -44,6 +45,8 @@ pub use builder::ClientBuilder;
 pub use files::async_io::{FileReader, FileWriter};
 pub use files::options::OpenOptions;
 pub use files::periodic::PeriodicCommits;
+#[doc(hidden)]
+pub use files::witness::CommitWitness;
 pub use files::{File, OpenMode};
 pub use lazy::FillReport;
 pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
@@ -144,6 +147,7 @@ struct Inner {
     requests: Arc<RequestCounters>,
     patience: Patience,
     reporter: OpenFileReporter,
+    witness: OnceLock<&'static dyn CommitWitness>,
     /// The write-back queue, once it is allowed. Dropping the guard commits it.
     queue: OnceLock<(Arc<ChangeQueue>, DropGuard)>,
     /// `None` for a client without a network.

@@ -15,7 +15,7 @@ mod stats;
 pub use order_text::parse_order;
 pub use schedule::{OrderInput, OrderTerms, ScheduleFile};
 pub use session::{ControlAnswer, ControlFile, ControlRequest, ControlSession};
-pub use stats::{MountReport, MountStats, OutageStats};
+pub use stats::{MountReport, MountStats, OutageStats, RestartStats};
 
 use input::ByteBudget;
 use serde::Serialize;

@@ -12,8 +12,9 @@ use crate::serial::serial_times;
 use crate::traffic::TrafficStats;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
-/// Counters since the mount began. The JSON may get new fields, but no field changes its meaning.
+/// Counters since the mount's server began. The JSON may get new fields, but no field changes its meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountStats {
     /// Seconds since it was mounted.
@@ -75,6 +76,21 @@ pub struct MountReport {
     pub memory: Option<MemoryStats>,
     /// The cache group. `None` without one.
     pub cache_group: Option<CacheGroupStats>,
+    /// The restarts of the mount's server. `None` if nothing would restart it.
+    pub restarts: Option<RestartStats>,
+}
+
+/// How often the server of a mount was replaced. The other counters begin with each server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RestartStats {
+    /// All restarts.
+    pub count: u64,
+    /// Their number by cause: `crash`, `kill`, `memory`, `upgrade` or `container`.
+    pub causes: BTreeMap<String, u64>,
+    /// The reason for the last one, in words.
+    pub last: Option<String>,
 }
 
 impl MountReport {
@@ -100,7 +116,7 @@ impl MountReport {
         let awaited_holder = client.awaited_holder().map(|(part, time)| OutageStats { part, seconds: time.as_secs() });
         let (write_back, memory) = (client.write_back_stats(), client.memory().stats());
         let cache_group = client.cache_group_stats();
-        MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group }
+        MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group, restarts: None }
     }
 
     /// Returns the report as text.
@@ -120,6 +136,7 @@ impl Serialize for MountReport {
         fields["awaited_holder"] = serde_json::to_value(&self.awaited_holder).map_err(ser::Error::custom)?;
         fields["memory"] = serde_json::to_value(&self.memory).map_err(ser::Error::custom)?;
         fields["cache_group"] = serde_json::to_value(&self.cache_group).map_err(ser::Error::custom)?;
+        fields["restarts"] = serde_json::to_value(&self.restarts).map_err(ser::Error::custom)?;
         if let Some(times) = serial_times() {
             fields["serial"] = serde_json::to_value(times).map_err(ser::Error::custom)?;
         }
@@ -138,8 +155,9 @@ impl<'de> Deserialize<'de> for MountReport {
         let awaited_holder = Deserialize::deserialize(&fields["awaited_holder"]).map_err(de::Error::custom)?;
         let memory = Deserialize::deserialize(&fields["memory"]).map_err(de::Error::custom)?;
         let cache_group = Deserialize::deserialize(&fields["cache_group"]).map_err(de::Error::custom)?;
+        let restarts = Deserialize::deserialize(&fields["restarts"]).map_err(de::Error::custom)?;
         let epochs = epochs.unwrap_or_default();
-        Ok(MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group })
+        Ok(MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group, restarts })
     }
 }
 

@@ -69,6 +69,8 @@ pub enum MemoryUse {
     OriginParts,
     /// Written bytes of open and queued files.
     Staging,
+    /// Copies of uncommitted writes, for the next server of a mount.
+    Journal,
     /// The content of stripes that are being sent.
     SentStripes,
     /// The content in the write-back queue.
@@ -114,7 +116,7 @@ const COMMON_SHARES: [ShareRow; 10] = [
 ];
 
 /// Sequential writes fill one stripe while others are sent.
-const MOUNT_SHARES: [ShareRow; 1] = [(MemoryUse::Staging, 20, 512, 100)];
+const MOUNT_SHARES: [ShareRow; 2] = [(MemoryUse::Staging, 20, 512, 100), (MemoryUse::Journal, 4, 32, 100)];
 
 /// An agent stages only queued files.
 const AGENT_SHARES: [ShareRow; 9] = [
@@ -177,7 +179,7 @@ impl MemoryBudget {
     }
 
     /// The same budget, of which the home of a cache node gets parts. Its smallest caps exceed the smallest budget:
-    /// they take 309 MiB, and 327 MiB in an agent.
+    /// they take 313 MiB, and 327 MiB in an agent.
     pub(crate) fn for_cache_node(self) -> Self {
         MemoryBudget { is_cache_node: true, ..self }
     }
@@ -244,7 +246,7 @@ mod tests {
         for bytes in [256 * MIB, 327 * MIB, 1 << 30, 8 << 30] {
             for budget in both(bytes).map(MemoryBudget::for_cache_node) {
                 let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
-                assert!(sum <= bytes.max(if budget.is_agent { 327 * MIB } else { 309 * MIB }), "{budget:?}: {sum}");
+                assert!(sum <= bytes.max(if budget.is_agent { 327 * MIB } else { 313 * MIB }), "{budget:?}: {sum}");
                 assert!(budget.share_bytes(MemoryUse::GroupFetches) >= crate::settings::SHARD_BYTES_MAX as u64);
             }
         }

@@ -3,6 +3,10 @@
 //! Metadata decides about locks. The table repeats requests until a lock is free, determines which locks to release
 //! when a file is closed, and tracks files that have lost a lock.
 
+mod witness;
+
+pub use witness::{LockEntry, LockWitness};
+
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
@@ -11,7 +15,7 @@ use crate::settings::META_DEADLINE;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -43,6 +47,7 @@ pub struct LockTable {
     is_ended: CancellationToken,
     /// Starts the watcher, whose requests keep the locks from expiring.
     watch_needed: Arc<Notify>,
+    witness: OnceLock<&'static dyn LockWitness>,
 }
 
 #[derive(Debug, Default)]
@@ -56,8 +61,8 @@ struct LockTableState {
 #[derive(Debug, Default)]
 struct LockedFile {
     locks: FileLocks,
-    /// The handle through which each owner requested a lock last.
-    handles: HashMap<u64, u64>,
+    /// The last request of each owner, and the handle through which it came.
+    handles: HashMap<u64, (u64, FileLock)>,
     /// The kernel has no pages of versions before this one.
     fresh: Option<Version>,
     has_lost: bool,
@@ -91,6 +96,7 @@ impl LockTable {
             tasks: TaskTracker::new(),
             is_ended: CancellationToken::new(),
             watch_needed,
+            witness: OnceLock::new(),
         })
     }
 
@@ -122,7 +128,7 @@ impl LockTable {
             ino,
             lock,
             action,
-            changed: self.requested(ino, owner, handle),
+            changed: self.requested(ino, lock, handle),
             is_cancelled: self.is_ended.child_token(),
         };
         let is_cancelled = request.is_cancelled.clone();
@@ -211,10 +217,11 @@ impl LockTable {
     }
 
     /// Records a lock request of an owner through a handle. Returns a notification for changed locks on the file.
-    fn requested(&self, ino: InodeId, owner: u64, handle: u64) -> Arc<Notify> {
+    fn requested(&self, ino: InodeId, lock: FileLock, handle: u64) -> Arc<Notify> {
         let mut state = self.state.lock();
         let file = state.files.entry(ino).or_default();
-        file.handles.insert(owner, handle);
+        file.handles.insert(lock.owner.number, (handle, lock));
+        self.tell_witness(ino, Some(file));
         self.watch_needed.notify_one();
         file.changed.clone()
     }
@@ -250,6 +257,7 @@ impl LockTable {
         if let Some(file) = self.state.lock().files.get_mut(&ino) {
             // The limit on locks cannot be exceeded here, because metadata enforces the same one.
             let _ = file.locks.replace(range, new);
+            self.tell_witness(ino, Some(file));
             file.changed.notify_waiters();
         }
     }
@@ -267,7 +275,7 @@ impl LockTable {
     /// Closes a handle. Returns the owners whose latest request used it, or `None` if the file had no lock requests.
     pub fn close_handle(&self, ino: InodeId, handle: u64) -> Option<Vec<u64>> {
         let mut state = self.state.lock();
-        let closed = state.files.get_mut(&ino)?.handles.extract_if(|_, through| *through == handle);
+        let closed = state.files.get_mut(&ino)?.handles.extract_if(|_, (through, _)| *through == handle);
         Some(closed.map(|(owner, _)| owner).collect())
     }
 
@@ -301,10 +309,11 @@ impl LockTable {
     /// Called when the last handle of a file is closed. A file that had lost a lock becomes writable again.
     pub fn close_file(self: &Arc<Self>, ino: InodeId) {
         let mut state = self.state.lock();
-        if state.files.get(&ino).is_some_and(|file| file.handles.values().any(|handle| *handle == FILE_HANDLE)) {
+        if state.files.get(&ino).is_some_and(|file| file.handles.values().any(|(handle, _)| *handle == FILE_HANDLE)) {
             return;
         }
         let closed = state.files.remove(&ino);
+        self.tell_witness(ino, None);
         drop(state);
         if closed.is_some_and(|file| file.has_lost) {
             self.forget_loss(ino);

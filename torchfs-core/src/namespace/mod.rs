@@ -19,6 +19,8 @@ pub(crate) use changes::ChangeAcceptor;
 pub use frozen::refuse_frozen;
 pub use listing::DirectoryPages;
 pub(crate) use locks::FILE_HANDLE;
+#[doc(hidden)]
+pub use locks::{LockEntry, LockWitness};
 pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
 #[doc(hidden)]
@@ -32,7 +34,7 @@ pub use watch::ChangeSubscription;
 
 use crate::error::Result;
 use crate::ids::{ClientId, ClusterId};
-use crate::meta::{MetaSession, MetaStore};
+use crate::meta::{ClientIdentity, MetaSession, MetaStore};
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -71,8 +73,8 @@ pub struct Namespace {
 
 impl Namespace {
     /// `store` may take up to `deadline` for a change.
-    pub(crate) fn new(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
-        let (watcher, task) = Watcher::start(store, deadline);
+    pub(crate) fn new(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
+        let (watcher, task) = Watcher::start(MetaSession::with_identity(store, deadline, identity), deadline);
         Namespace { watcher, queue: Arc::default(), _task: Arc::new(task) }
     }
 

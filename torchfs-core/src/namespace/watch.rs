@@ -8,7 +8,7 @@ use super::locks::LockTable;
 use crate::backoff::Backoff;
 use crate::error::{ErrorKind, Result};
 use crate::gather::Batcher;
-use crate::meta::{ChangedObject, LeaseRequest, MetaSession, MetaStore, WatchAnswer};
+use crate::meta::{ChangedObject, LeaseRequest, MetaSession, WatchAnswer};
 use crate::settings::{LEASE, WATCH_WAIT};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::Mutex;
@@ -101,8 +101,7 @@ impl ChangeSubscription {
 
 impl Watcher {
     /// Starts the task. When the guard is dropped, the task returns its lease and ends.
-    pub fn start(store: Arc<dyn MetaStore>, deadline: Duration) -> (Arc<Watcher>, DropGuard) {
-        let session = MetaSession::with_deadline(store, deadline);
+    pub fn start(session: MetaSession, deadline: Duration) -> (Arc<Watcher>, DropGuard) {
         let (is_needed, is_dropped) = (Arc::<Notify>::default(), CancellationToken::new());
         let locks = LockTable::new(session.clone(), is_needed.clone());
         let shared = (session.clone(), locks.clone());

@@ -1,14 +1,15 @@
 //! Runs requests of the kernel as tasks and sends their replies.
 
-use super::Adapter;
 use super::convert::KernelRequest;
 use super::errno::logged_errno;
 use super::reply::{ErrorReply, Reply, SizedXattrReply};
+use super::{Adapter, AdapterMode};
 use crate::fs::caller::Caller;
 use crate::fs::job::job_of;
 use crate::fs::kernel_cache::PermissionCheck;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::Volume;
+use crate::journal::{RepeatableRequest, crash_point, is_resent};
 use fuser::{Errno, INodeNo};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -35,6 +36,17 @@ fn stores_data(op: TracedOp) -> bool {
     matches!(op, TracedOp::Setattr | TracedOp::Flush | TracedOp::Fsync | TracedOp::Fsyncdir | TracedOp::Release)
 }
 
+/// Whether an operation can change what the end of the server would lose.
+fn changes_files(op: TracedOp) -> bool {
+    use TracedOp::*;
+    let changes_names = matches!(op, Create | Mknod | Mkdir | Symlink | Link | Unlink | Rmdir | Rename);
+    let changes_content = matches!(op, OpenWrite | Write | Fallocate | CopyFileRange | Flush | Fsync | Release);
+    changes_names || changes_content || matches!(op, Setattr | Setxattr | Removexattr)
+}
+
+/// What stays in the journal until the reply is sent.
+type HeldRecord = Option<Arc<dyn Send + Sync>>;
+
 impl Adapter {
     /// Runs `work` as a task and sends its result. If a signal ends the caller first, the reply is EINTR.
     pub fn answer<T, R, W>(&self, request: KernelRequest, reply: R, work: impl FnOnce(Arc<Volume>, InodeId) -> W)
@@ -43,10 +55,32 @@ impl Adapter {
         R: Reply<T>,
         W: Future<Output = Result<T>> + Send + 'static,
     {
+        self.answer_holding(request, reply, self.repeatable_record(&request), work);
+    }
+
+    fn repeatable_record(&self, request: &KernelRequest) -> HeldRecord {
+        let is_needed = !self.volume.kernel_release.resends_requests() && self.mode != AdapterMode::ControlFiles;
+        let (opcode, argument) = request.repeatable.filter(|_| is_needed)?;
+        let repeatable =
+            RepeatableRequest { opcode, thread: request.record.thread, node: request.record.ino.0, argument };
+        Some(self.volume.journal?.requests.begin_repeatable(request.id, repeatable))
+    }
+
+    pub(super) fn answer_holding<T, R, W>(
+        &self,
+        request: KernelRequest,
+        reply: R,
+        held: HeldRecord,
+        work: impl FnOnce(Arc<Volume>, InodeId) -> W,
+    ) where
+        T: Send + 'static,
+        R: Reply<T>,
+        W: Future<Output = Result<T>> + Send + 'static,
+    {
         let pending = self.begin_record(request);
         // Boxed at once: the future has kilobytes, and each layer around it would copy them.
         let work = Box::pin(work(self.volume.clone(), self.ino(INodeNo(request.record.ino.0))));
-        self.run(request, pending, reply, work);
+        self.run(request, pending, reply, held, work);
     }
 
     /// All requests with the same kind of reply share this code.
@@ -55,14 +89,20 @@ impl Adapter {
         request: KernelRequest,
         pending: Option<PendingRecord>,
         reply: R,
+        held: HeldRecord,
         work: BoxFuture<'static, Result<T>>,
     ) {
         let (call, volume) = (request.record, self.volume.clone());
         let (caller, exits, interrupts) = (Caller(call.thread), self.exits.clone(), self.interrupts.clone());
         let began = Instant::now();
+        let is_change = volume.journal.is_some() && changes_files(call.op) && ControlInode::of(call.ino).is_none();
         let mut task: BoxFuture<'static, ()> = Box::pin(async move {
             let mut work = pin!(measured(async {
                 waiting_for(WaitCause::Metadata, volume.client.wait()).await;
+                let _turn = if is_change { Some(volume.changes.read().await) } else { None };
+                if is_resent(request.id) {
+                    volume.drop_undelivered(request.id);
+                }
                 Job::scope_of_thread(caller.0, job_of, work).await.map_err(|error| logged_errno(call.op.name(), &error))
             }));
             // Requests that need no waiting never poll this.
@@ -86,10 +126,13 @@ impl Adapter {
                     |errno: &Errno| OperationOutcome { errno: errno.code() as u16, ..OperationOutcome::default() };
                 pending.answered(result.as_ref().map_or_else(failed, R::outcome));
             }
+            crash_point();
             match result {
                 Ok(answer) => reply.send(answer, &volume),
                 Err(errno) => reply.error(errno),
             }
+            crash_point();
+            drop(held);
             if !is_answered && stores_data(call.op) {
                 // A failure is logged, and unstored writes are saved for `torchfs recover`.
                 drop(work.await);
@@ -123,7 +166,8 @@ impl Adapter {
 
     /// Notes what a request shows of its user's groups, and begins its record. Operations on files of `.torchfs` are
     /// not recorded.
-    fn begin_record(&self, KernelRequest { record: call, uid, .. }: KernelRequest) -> Option<PendingRecord> {
+    fn begin_record(&self, KernelRequest { id, record: call, uid, .. }: KernelRequest) -> Option<PendingRecord> {
+        self.note_request(id);
         let check = match call.op {
             TracedOp::Lookup | TracedOp::Open | TracedOp::OpenWrite | TracedOp::Opendir => Some(PermissionCheck::Now),
             TracedOp::Read | TracedOp::Readdir if self.skips_open() => Some(PermissionCheck::AtOpen),

@@ -34,12 +34,18 @@ pub struct KernelRequest {
     pub id: u64,
     pub record: OperationRecord,
     pub uid: u32,
+    /// Its opcode and argument, if the next server can make it up.
+    pub repeatable: Option<(u32, [u64; 3])>,
 }
 
 impl KernelRequest {
     /// Adds the handle that the request names.
     pub fn through(self, handle: FileHandle) -> Self {
         KernelRequest { record: OperationRecord { handle: handle.0, ..self.record }, ..self }
+    }
+
+    pub fn repeatable(self, opcode: u32, argument: [u64; 3]) -> Self {
+        KernelRequest { repeatable: Some((opcode, argument)), ..self }
     }
 
     /// Adds the range that the request names.
@@ -50,7 +56,7 @@ impl KernelRequest {
 
 pub fn call(op: TracedOp, request: &Request, number: INodeNo) -> KernelRequest {
     let record = OperationRecord { thread: request.pid(), ino: InodeId(number.0), ..OperationRecord::of(op) };
-    KernelRequest { id: request.request_id().0, record, uid: ids(request).0 }
+    KernelRequest { id: request.request_id().0, record, uid: ids(request).0, repeatable: None }
 }
 
 pub fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {
@@ -59,7 +65,15 @@ pub fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {
     let access = if writes { AccessMode::Write } else { AccessMode::Read };
     let is_readable = flags.acc_mode() != OpenAccMode::O_WRONLY;
     let is_executed = flags.0 & FMODE_EXEC != 0;
-    OpenRequest { truncate, access, is_readable, is_executed, caller: caller(request), ids: ids(request) }
+    OpenRequest {
+        id: request.request_id().0,
+        truncate,
+        access,
+        is_readable,
+        is_executed,
+        caller: caller(request),
+        ids: ids(request),
+    }
 }
 
 /// The byte range whose pages the kernel locks until the read is answered. With O_DIRECT, the kernel caches no pages.

@@ -26,7 +26,9 @@ impl Adapter {
         let locks = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
         // Without open requests, the kernel does not report that a file is closed, so its locks would never end.
         let locks = if self.volume.has_local_locks || self.skips_open() { &[][..] } else { &locks };
+        let mut agreed = InitFlags::empty();
         for &flag in wanted.iter().chain(locks) {
+            agreed |= flag;
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!("the kernel does not offer {flag:?}");
             }
@@ -34,6 +36,8 @@ impl Adapter {
         let maps_direct_handles = self.volume.kernel_release >= KernelRelease::DIRECT_MAPPINGS
             && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         self.volume.maps_direct_handles.store(maps_direct_handles, Ordering::Relaxed);
+        agreed.set(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP, maps_direct_handles);
+        self.record_agreement(config, agreed);
         // If a value is out of range, the setter returns the nearest valid one.
         if let Err(nearest) = config.set_max_write(WRITE_BYTES_MAX) {
             let _ = config.set_max_write(nearest);

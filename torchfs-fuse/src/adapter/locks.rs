@@ -6,10 +6,12 @@
 use super::Adapter;
 use super::convert::caller;
 use super::errno::logged_errno;
+use crate::fs::signals::SignalWatch;
+use crate::fs::volume::Volume;
 use fuser::{Errno, LockOwner, ReplyEmpty, ReplyLock, Request};
 use std::pin::pin;
 use torchfs_core::meta::{FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner as Owner};
-use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_core::{ClientId, Error, ErrorKind, Result};
 
 const F_RDLCK: i32 = 0;
 const F_WRLCK: i32 = 1;
@@ -25,13 +27,23 @@ fn lock_mode(kind: i32) -> Result<Option<LockMode>> {
     }
 }
 
-impl Adapter {
-    /// The byte range and owner of a request.
-    pub fn lock_range(&self, owner: LockOwner, pid: u32, start: u64, end: u64) -> FileLock {
-        let owner = Owner { client: self.volume.client.namespace().client_id(), number: owner.0 };
-        FileLock { owner, pid, mode: LockMode::Exclusive, start, end: end.min(LOCK_END_MAX) }
-    }
+/// The byte range and owner of a request. Its client is not known yet.
+pub fn lock_range(owner: LockOwner, pid: u32, start: u64, end: u64) -> FileLock {
+    let owner = Owner { client: ClientId(0), number: owner.0 };
+    FileLock { owner, pid, mode: LockMode::Exclusive, start, end: end.min(LOCK_END_MAX) }
+}
 
+/// Waits for the client of a server that has just taken over, and adds it to a range. `None` after a signal.
+async fn with_client(volume: &Volume, range: FileLock, signals: &SignalWatch) -> Option<FileLock> {
+    tokio::select! {
+        biased;
+        () = volume.client.wait() => {}
+        () = signals.ending_signal(|| volume.outage()) => return None,
+    }
+    Some(FileLock { owner: Owner { client: volume.client.namespace().client_id(), ..range.owner }, ..range })
+}
+
+impl Adapter {
     /// Answers F_SETLK and F_SETLKW.
     pub fn set_lock(
         &self,
@@ -44,6 +56,7 @@ impl Adapter {
     ) {
         let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
+            let Some(range) = with_client(&volume, range, &signals).await else { return reply.error(Errno::EINTR) };
             let is_done = match lock_mode(kind) {
                 Ok(Some(mode)) => volume.lock(handle, FileLock { mode, ..range }, action, signals).await,
                 Ok(None) => {
@@ -75,6 +88,7 @@ impl Adapter {
     pub fn test_lock(&self, request: &Request, handle: u64, range: FileLock, kind: i32, reply: ReplyLock) {
         let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
+            let Some(range) = with_client(&volume, range, &signals).await else { return reply.error(Errno::EINTR) };
             let found = match lock_mode(kind) {
                 Ok(Some(mode)) => tokio::select! {
                     biased;

@@ -147,9 +147,10 @@ impl WriterList {
 }
 
 impl WriterProcesses {
-    /// Adds the process of a writer.
-    pub fn add(&self, writer: WritingThread) {
+    /// Adds the process of a writer. Returns whether it is new.
+    pub fn add(&self, writer: WritingThread) -> bool {
         let mut list = self.0.lock();
+        let before = (list.processes.len(), list.tables.len(), list.has_unknown);
         match list.process(writer.thread) {
             Some(process) if !list.processes.contains(&process) => list.processes.push(process),
             Some(_) => {}
@@ -160,6 +161,24 @@ impl WriterProcesses {
                 }
             }
         }
+        before != (list.processes.len(), list.tables.len(), list.has_unknown)
+    }
+
+    /// For the journal: whether a writer is unknown, four processes and a descriptor table. Further writers count as
+    /// unknown, so their close(2) still commits.
+    pub fn words(&self) -> [u64; 4] {
+        let list = self.0.lock();
+        let process = |at: usize| u64::from(list.processes.get(at).copied().unwrap_or(0));
+        let has_unknown = list.has_unknown || list.processes.len() > 4;
+        let table = if let [only] = list.tables[..] { only } else { 0 };
+        [has_unknown.into(), process(0) | process(1) << 32, process(2) | process(3) << 32, table]
+    }
+
+    pub fn from_words([has_unknown, first, second, table]: [u64; 4]) -> Self {
+        let processes = [first, first >> 32, second, second >> 32].map(|process| process as u32);
+        let processes = processes.into_iter().filter(|process| *process != 0).collect();
+        let tables = Some(table).filter(|table| *table != 0).into_iter().collect();
+        WriterProcesses(Mutex::new(WriterList { latest: None, processes, has_unknown: has_unknown != 0, tables }))
     }
 
     /// Whether /proc did not show one of the writers.
@@ -226,7 +245,11 @@ mod tests {
         let writers = WriterProcesses::default();
         writers.add(Caller(0).into());
         assert!(writers.close(child), "it may have opened the file");
-        [parent, parent, other].into_iter().for_each(|writer| writers.add(writer));
+        assert_eq!([parent, parent].map(|writer| writers.add(writer)), [true, false]);
+        let restored = WriterProcesses::from_words(writers.words());
+        assert_eq!([child, parent].map(|closer| restored.close(closer)), [false, true]);
+        writers.add(other);
+        assert!(WriterProcesses::from_words(writers.words()).close(other));
         assert_eq!([child, other, other, parent].map(|closer| writers.close(closer)), [false, true, false, true]);
         assert!(writers.close(child), "no other close is to come");
     }

@@ -2,18 +2,24 @@
 
 mod directory;
 mod recent_listings;
+mod record;
 
 pub use directory::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after};
 pub use recent_listings::RecentListings;
+pub use record::InheritedFile;
 
 use crate::control::{ControlSession, OrderInput};
 use crate::fs::caller::WriterProcesses;
+use crate::journal::{Journal, Slot, unique};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::serial::SerialMutex;
 use torchfs_core::{Error, ErrorKind, File, InodeId, Result};
+
+/// Each server of a mount has 2 to the power of this many numbers, so that none repeats.
+const GENERATION_SHIFT: u32 = 40;
 
 /// The open file or directory behind a handle.
 #[derive(Clone, Debug)]
@@ -28,6 +34,8 @@ pub enum Handle {
     Schedule(Arc<OpenSchedule>),
     /// `.torchfs/control`.
     Control(Arc<ControlSession>),
+    /// A file of an earlier server that was not restored. [`Handles::get`] fails for it.
+    Lost,
 }
 
 /// An open file. All handles of an inode share its content. Each handle tracks its own changes, because closing one
@@ -119,12 +127,15 @@ impl OpenFile {
 #[derive(Debug, Default)]
 pub struct Handles {
     tables: SerialMutex<HandleTables>,
+    journal: Option<&'static Journal>,
 }
 
 #[derive(Debug, Default)]
 struct HandleTables {
     last: u64,
-    open: HashMap<u64, Handle>,
+    open: HashMap<u64, (Handle, Option<Slot>)>,
+    /// The handles of earlier servers, by the request that has opened them.
+    inherited: HashMap<u64, u64>,
 }
 
 /// The error for a request that a handle does not support.
@@ -133,17 +144,70 @@ pub fn bad_handle(number: u64) -> Error {
 }
 
 impl Handles {
-    /// Adds a handle, and returns its number.
-    pub fn insert(&self, handle: Handle) -> u64 {
+    /// Has the handles of the journal. Its files are [lost](Handle::Lost) until they are [restored](Handles::restore).
+    pub fn new(journal: Option<&'static Journal>) -> Self {
+        let last = journal.map_or(0, Journal::generation) << GENERATION_SHIFT;
+        let mut tables = HandleTables { last, ..HandleTables::default() };
+        for slot in journal.iter().flat_map(|journal| journal.handles.occupied()) {
+            let directory = || Handle::Directory(Arc::new(OpenDir::new(InodeId(slot.get(record::INODE_AT)))));
+            let handle = if record::is_directory(slot) { directory() } else { Handle::Lost };
+            tables.open.insert(slot.get(record::NUMBER_AT), (handle, Some(slot)));
+            tables.inherited.insert(slot.get(record::REQUEST_AT), slot.get(record::NUMBER_AT));
+        }
+        Handles { tables: SerialMutex::new(tables), journal }
+    }
+
+    /// Adds the handle that a request of the kernel opens, and returns its number.
+    pub fn insert(&self, request: u64, handle: Handle) -> u64 {
         let mut tables = self.tables.lock();
         tables.last += 1;
         let number = tables.last;
-        tables.open.insert(number, handle);
+        let slot = self.journal.and_then(|journal| record::insert(journal.handles, number, unique(request), &handle));
+        tables.open.insert(number, (handle, slot));
         number
     }
 
     pub fn get(&self, number: u64) -> Result<Handle> {
-        self.tables.lock().open.get(&number).cloned().ok_or_else(|| bad_handle(number))
+        let tables = self.tables.lock();
+        match tables.open.get(&number) {
+            Some((Handle::Lost, _)) => {
+                let message = "the mount was restarted, and could not restore this open file: see `torchfs recover`";
+                Err(Error::new(ErrorKind::Io, message))
+            }
+            Some((handle, _)) => Ok(handle.clone()),
+            None if number >> GENERATION_SHIFT < tables.last >> GENERATION_SHIFT => {
+                Err(Error::new(ErrorKind::Stale, "the mount was restarted: open this file of .torchfs again"))
+            }
+            None => Err(bad_handle(number)),
+        }
+    }
+
+    pub fn has(&self, number: u64) -> bool {
+        self.tables.lock().open.contains_key(&number)
+    }
+
+    /// Call this when the writers of a file have changed.
+    pub fn record_writers(&self, number: u64) {
+        if let Some((Handle::File(open), Some(slot))) = self.tables.lock().open.get(&number) {
+            record::update_writers(*slot, &open.writers);
+        }
+    }
+
+    /// The files to restore. Call it before this server opens any.
+    pub fn inherited_files(&self) -> Vec<InheritedFile> {
+        self.tables.lock().open.values().filter_map(|(_, slot)| InheritedFile::of((*slot)?)).collect()
+    }
+
+    pub fn restore(&self, number: u64, restored: Handle) {
+        if let Some((handle, _)) = self.tables.lock().open.get_mut(&number) {
+            *handle = restored;
+        }
+    }
+
+    /// Removes the handle that an earlier server has opened for a request.
+    pub fn remove_inherited(&self, request: u64) -> Option<Handle> {
+        let number = self.tables.lock().inherited.remove(&unique(request))?;
+        self.remove(number)
     }
 
     /// The file behind a handle.
@@ -164,7 +228,7 @@ impl Handles {
 
     /// All files that are open for writing.
     pub fn writable_files(&self) -> Vec<Arc<OpenFile>> {
-        let writable = |handle: &Handle| match handle {
+        let writable = |(handle, _): &(Handle, _)| match handle {
             Handle::File(open) if open.access == AccessMode::Write => Some(open.clone()),
             _ => None,
         };
@@ -174,11 +238,12 @@ impl Handles {
     /// Whether the file is a running program.
     pub fn is_executed(&self, ino: InodeId) -> bool {
         let runs = |handle: &Handle| matches!(handle, Handle::File(open) if open.is_executed && open.file.ino() == ino);
-        self.tables.lock().open.values().any(runs)
+        self.tables.lock().open.values().any(|(handle, _)| runs(handle))
     }
 
-    pub fn remove(&self, number: u64) {
-        // Dropped after the lock.
-        let _removed = self.tables.lock().open.remove(&number);
+    pub fn remove(&self, number: u64) -> Option<Handle> {
+        let (handle, slot) = self.tables.lock().open.remove(&number)?;
+        slot.into_iter().for_each(Slot::free);
+        Some(handle)
     }
 }

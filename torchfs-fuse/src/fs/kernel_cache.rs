@@ -10,6 +10,7 @@ pub use groups::PermissionCheck;
 pub use readahead::{KernelReadahead, READAHEAD_BYTES};
 
 use crate::fs::handles::{AccessMode, OpenFile};
+use crate::journal::{Journal, Slot, SlotTable};
 use groups::AccessRule;
 use pages::{PagePolicy, PagePreload};
 use parking_lot::{Condvar, Mutex};
@@ -23,6 +24,9 @@ use tokio::sync::Notify;
 use torchfs_core::meta::{Attr, ChangedObject, Name, Timestamp};
 use torchfs_core::{File, InodeId, Version};
 use torchfs_trace::TraceRecorder;
+
+/// In the journal, the lookups of an inode have this bit if it [has no name](KernelCache::note_unlinked).
+const UNLINKED: u64 = 1 << 63;
 
 /// Invalidates and fills the kernel's caches of one mount.
 pub trait KernelNotifier: Debug + Send + Sync {
@@ -70,6 +74,8 @@ struct CacheTables {
     dropping: HashMap<InodeId, bool>,
     /// Users, with the groups that they have shown to be in.
     memberships: BTreeSet<(u32, u32)>,
+    /// The inodes in the journal, each with its lookups.
+    journal: Option<&'static SlotTable>,
 }
 
 /// State shared by all handles of an inode.
@@ -114,6 +120,17 @@ struct CachedInode {
     preload: Option<PagePreload>,
     /// The permissions that were sent last.
     access: Option<AccessRule>,
+    slot: Option<Slot>,
+}
+
+impl CachedInode {
+    /// Call this when the kernel is about to know an inode, or has forgotten some of its lookups.
+    fn record(&mut self, ino: InodeId, journal: Option<&'static SlotTable>) {
+        match self.slot {
+            Some(slot) => slot.set(1, slot.get(1) & UNLINKED | self.lookups),
+            None => self.slot = journal.map(|table| table.insert(&[ino.0, self.lookups])),
+        }
+    }
 }
 
 /// Identifies the content and attributes of an inode at one moment.
@@ -152,6 +169,28 @@ impl KernelCache {
             page_policy: PagePolicy::default(),
             recorder,
         }
+    }
+
+    /// Records the inodes that the kernel knows from now on. Of those that earlier servers have recorded, it may cache
+    /// any version.
+    pub fn use_journal(&self, journal: &Journal) {
+        let mut tables = self.tables.lock();
+        tables.journal = Some(journal.inodes);
+        tables.cached.reserve(journal.inodes.occupied().count());
+        tables.cached.extend(journal.inodes.occupied().map(|slot| {
+            let lookups = slot.get(1) & !UNLINKED;
+            (InodeId(slot.get(0)), CachedInode { lookups, slot: Some(slot), ..CachedInode::default() })
+        }));
+    }
+
+    /// Tells the next server of a read-only mount to keep a file without a name open.
+    pub fn note_unlinked(&self, ino: InodeId) {
+        self.tables.lock().cached.get(&ino).and_then(|it| it.slot).inspect(|slot| slot.set(1, slot.get(1) | UNLINKED));
+    }
+
+    pub fn unlinked_inodes(&self) -> Vec<InodeId> {
+        let slots = self.tables.lock().journal.into_iter().flat_map(SlotTable::occupied);
+        slots.filter(|slot| slot.get(1) & UNLINKED != 0).map(|slot| InodeId(slot.get(0))).collect()
     }
 
     /// Call this when the kernel opens a file. Waits while pages of the file are being stored. Returns whether the
@@ -235,7 +274,9 @@ impl KernelCache {
     pub fn directory_accessed(&self, dir: InodeId) {
         // Other directories are known since their lookup.
         if dir == InodeId::ROOT {
-            self.tables.lock().cached(dir, Version::NEW);
+            let mut tables = self.tables.lock();
+            let journal = tables.journal;
+            tables.cached(dir, Version::NEW).record(dir, journal);
         }
     }
 
@@ -243,7 +284,10 @@ impl KernelCache {
     /// which the kernel forgets later.
     pub fn entry_sent(&self, parent: InodeId, attr: &Attr) {
         let mut tables = self.tables.lock();
-        tables.attributes_sent(attr, self.ttl).lookups += 1;
+        let journal = tables.journal;
+        let cached = tables.attributes_sent(attr, self.ttl);
+        cached.lookups += 1;
+        cached.record(attr.ino, journal);
         tables.cached(parent, Version::NEW).names_until = Instant::now().checked_add(self.ttl);
     }
 
@@ -255,7 +299,10 @@ impl KernelCache {
         cached.lookups = cached.lookups.saturating_sub(lookups);
         let is_last = cached.lookups == 0 && ino != InodeId::ROOT;
         if is_last {
+            cached.slot.into_iter().for_each(Slot::free);
             tables.cached.remove(&ino);
+        } else {
+            cached.record(ino, None);
         }
         is_last
     }

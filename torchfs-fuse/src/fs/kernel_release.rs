@@ -13,6 +13,9 @@ impl KernelRelease {
     /// The first that can map files which were opened for direct I/O (FUSE_DIRECT_IO_ALLOW_MMAP).
     pub const DIRECT_MAPPINGS: KernelRelease = KernelRelease(6, 6);
 
+    /// The first that can send requests again (FUSE_NOTIFY_RESEND).
+    const RESEND: KernelRelease = KernelRelease(6, 9);
+
     /// The first that can invalidate all names at once (FUSE_NOTIFY_INC_EPOCH). This is necessary when too many names
     /// changed to list them.
     pub const NAME_EPOCHS: KernelRelease = KernelRelease(6, 16);
@@ -30,6 +33,10 @@ impl KernelRelease {
         let message = || format!("{ASSUMED_VARIABLE} is {assumed:?}: expected a release of Linux, such as 5.15");
         let parsed = assumed.to_str().and_then(KernelRelease::parse);
         Ok(running.min(parsed.ok_or_else(|| Error::new(ErrorKind::InvalidInput, message()))?))
+    }
+
+    pub fn resends_requests(self) -> bool {
+        self >= KernelRelease::RESEND
     }
 
     fn parse(text: &str) -> Option<KernelRelease> {

@@ -118,6 +118,7 @@ async fn keep_unlinked(volume: &Volume, mut lists: mpsc::Receiver<Vec<InodeId>>)
                 && let Ok(file) = volume.client.open_inode(ino).await
             {
                 volume.files.keep_unlinked(file);
+                volume.kernel.note_unlinked(ino);
                 if !volume.kernel.has(ino) {
                     volume.files.forget(ino);
                 }

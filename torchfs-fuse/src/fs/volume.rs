@@ -5,11 +5,13 @@
 //! caches after that: see docs/decisions/0027-one-content.md of the repository.
 
 mod content;
+mod handover;
 pub mod inode_files;
 mod listing;
 mod locks;
 mod refused_renames;
 mod request;
+mod takeover;
 mod xattrs;
 
 pub use listing::ListedEntry;
@@ -22,9 +24,11 @@ use crate::fs::kernel_cache::KernelCache;
 use crate::fs::kernel_release::KernelRelease;
 use crate::fs::late_client::LateClient;
 use crate::fs::special::{
-    CACHE_ATTRIBUTE, ControlInode, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE, RECORDED_ATTRIBUTE,
-    not_permitted,
+    CACHE_ATTRIBUTE, ControlInode, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
+    RECORDED_ATTRIBUTE, RESTARTS_ATTRIBUTE, not_permitted,
 };
+use crate::journal::{FileChange, FileLogs, Journal};
+use crate::kept::KeptMount;
 use inode_files::InodeFiles;
 use parking_lot::Mutex;
 use refused_renames::RefusedRenames;
@@ -42,7 +46,7 @@ use torchfs_core::metrics::{InstanceCounter, MOUNT_OPENS};
 use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::policy::DataFile;
 use torchfs_core::security::TokenId;
-use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result, UserCredentials};
+use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result, UserCredentials, Version};
 use torchfs_trace::TraceRecorder;
 
 /// How long to wait for the root's attributes, before the last known ones are used.
@@ -67,8 +71,15 @@ pub struct OpenReply {
     pub next: Option<DataFile>,
 }
 
+impl OpenReply {
+    /// The size of a file in `.torchfs` is unknown, so the kernel must send each read. Its close may announce an order.
+    pub fn of_control(handle: u64) -> Self {
+        OpenReply { handle, keep_pages: false, bytes: 0, may_change: true, is_direct: true, next: None }
+    }
+}
+
 /// Settings of a [`Volume`].
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct VolumeSettings {
     pub mountpoint: PathBuf,
     /// On a read-only mount: the mountpoint of `.torchfs`.
@@ -78,6 +89,7 @@ pub struct VolumeSettings {
     pub kernel_release: KernelRelease,
     /// Whether locks apply to this machine only.
     pub has_local_locks: bool,
+    pub kept: Option<KeptMount>,
 }
 
 #[cfg(test)]
@@ -90,6 +102,7 @@ impl VolumeSettings {
             kernel_ttl: Duration::from_secs(1),
             kernel_release: KernelRelease::NAME_EPOCHS,
             has_local_locks: false,
+            kept: None,
         }
     }
 }
@@ -122,7 +135,12 @@ pub struct Volume {
     pub control_dir: Option<PathBuf>,
     pub opens: InstanceCounter,
     small_files_written: Latency,
+    /// When this server began, and when the mount did.
     began: (Instant, SystemTime),
+    pub kept: Option<KeptMount>,
+    pub journal: Option<&'static Journal>,
+    /// With a journal, requests that change something share it. An upgrade takes it for good.
+    pub changes: tokio::sync::RwLock<()>,
 }
 
 impl Volume {
@@ -132,11 +150,13 @@ impl Volume {
         let recorder = Arc::<TraceRecorder>::default();
         let caches_forever = settings.control_dir.is_some() && settings.kernel_release >= KernelRelease::NAME_EPOCHS;
         let ttl = if caches_forever { FOREVER } else { settings.kernel_ttl };
+        let (kernel, journal) = (KernelCache::new(ttl, recorder.clone()), settings.kept.as_ref().map(|it| it.journal));
+        journal.inspect(|journal| kernel.use_journal(journal));
         Volume {
             client: LateClient::default(),
-            handles: Handles::default(),
+            handles: Handles::new(journal),
             listings: Mutex::default(),
-            kernel: Arc::new(KernelCache::new(ttl, recorder.clone())),
+            kernel: Arc::new(kernel),
             kernel_release: settings.kernel_release,
             maps_direct_handles: AtomicBool::new(false),
             has_local_locks: settings.has_local_locks,
@@ -151,14 +171,44 @@ impl Volume {
             control_dir: settings.control_dir,
             opens: InstanceCounter::new(&MOUNT_OPENS),
             small_files_written: Latency::default(),
-            began: (Instant::now(), SystemTime::now()),
+            began: (Instant::now(), journal.map_or_else(SystemTime::now, Journal::began)),
+            kept: settings.kept,
+            journal,
+            changes: tokio::sync::RwLock::default(),
         }
+    }
+
+    /// The journal, unless this server is the first.
+    pub fn inherited_journal(&self) -> Option<&'static Journal> {
+        self.journal.filter(|journal| journal.is_inherited())
+    }
+
+    fn logs(&self) -> Option<&'static FileLogs> {
+        self.journal.map(|journal| &journal.logs)
+    }
+
+    /// Call this after a change of an open file, for the next server.
+    fn log(&self, file: &File, handle: u64, change: FileChange, data: &[u8]) {
+        if let Some(logs) = self.logs() {
+            logs.record(file, handle, change, data);
+        }
+    }
+
+    /// The ids of the entries that the servers of this mount have left for `torchfs recover`, if it was restarted.
+    pub fn entries_of_all_servers(&self) -> Vec<String> {
+        let (Some(journal), Some(client)) = (self.inherited_journal(), self.client.connected()) else {
+            return Vec::new();
+        };
+        let entries = client.vfs().unsaved_since(journal.began().into()).inspect_err(|error| tracing::warn!("{error}"));
+        entries.iter().flatten().map(|entry| entry.id().to_owned()).collect()
     }
 
     fn stats(&self, operations_in_flight: u64) -> MountReport {
         let mut report = MountReport::of(&self.client);
+        report.restarts = self.kept.as_ref().map(|kept| kept.restarts.clone());
+        let since_first_server = self.inherited_journal().and_then(|_| self.began.1.elapsed().ok());
         report.stats = MountStats {
-            uptime_seconds: self.began.0.elapsed().as_secs(),
+            uptime_seconds: since_first_server.unwrap_or_else(|| self.began.0.elapsed()).as_secs(),
             opens: self.opens.get(),
             operations_in_flight,
             small_files_written: self.small_files_written.stats(),
@@ -175,14 +225,14 @@ impl Volume {
         let user = || UserCredentials { uid, gid, groups: groups() };
         let text = match inode {
             ControlInode::Control => {
-                return Ok(self.handles.insert(Handle::Control(Arc::new(self.control.open(user())))));
+                return Ok(self.handles.insert(request.id, Handle::Control(Arc::new(self.control.open(user())))));
             }
             ControlInode::Schedule if request.access == AccessMode::Write => {
                 let open = OpenSchedule {
                     order: self.schedule.open_by(user(), request.caller.process()),
                     writers: WriterProcesses::default(),
                 };
-                return Ok(self.handles.insert(Handle::Schedule(Arc::new(open))));
+                return Ok(self.handles.insert(request.id, Handle::Schedule(Arc::new(open))));
             }
             _ if request.access == AccessMode::Write => return Err(not_permitted()),
             ControlInode::Directory | ControlInode::Link => {
@@ -192,13 +242,13 @@ impl Volume {
                 self.recorder.open()?;
                 // The kernel must look up all names again, so that the trace has them.
                 self.kernel.expire_all_names();
-                return Ok(self.handles.insert(Handle::Trace));
+                return Ok(self.handles.insert(request.id, Handle::Trace));
             }
             ControlInode::Version => format!("{}\n", env!("CARGO_PKG_VERSION")),
             ControlInode::Stats => self.stats(operations_in_flight).text(),
             ControlInode::Schedule => self.schedule.text(&self.client, &user()),
         };
-        Ok(self.handles.insert(Handle::Text(text.into())))
+        Ok(self.handles.insert(request.id, Handle::Text(text.into())))
     }
 
     /// Ends the recording and all control sessions before an unmount. Programs that record or wait for an answer would
@@ -218,13 +268,19 @@ impl Volume {
             }
             CACHE_ATTRIBUTE => {
                 let cache_dir = self.client.connected().and_then(Client::cache_dir);
+                let cache_dir = cache_dir.or(self.kept.as_ref().map(|kept| kept.cache_dir.as_path()));
                 Some(cache_dir.map_or_else(Vec::new, |dir| dir.as_os_str().as_bytes().to_vec()))
             }
             QUEUE_ATTRIBUTE => {
-                let queue = self.client.connected().and_then(Client::write_back_stats).unwrap_or_default();
+                let mut queue = self.client.connected().and_then(Client::write_back_stats).unwrap_or_default();
+                let own = self.entries_of_all_servers();
+                queue.inherited.retain(|id| !own.contains(id));
+                queue.unsettled.extend(own);
                 let (unsettled, inherited) = (queue.unsettled.join(" "), queue.inherited.join(" "));
                 Some(format!("{} {unsettled}\n{inherited}", queue.queued_changes).into_bytes())
             }
+            KEEPER_ATTRIBUTE => self.kept.as_ref().map(|it| format!("{} {}", it.keeper_pid, it.keeper_address).into()),
+            RESTARTS_ATTRIBUTE => Some(self.journal.map_or(0, Journal::generation).to_string().into()),
             RECORDED_ATTRIBUTE => Some(if self.recorder.stop() { b"yes".to_vec() } else { b"no".to_vec() }),
             _ => None,
         }
@@ -353,7 +409,16 @@ impl Volume {
         if change == AttrChange::default() {
             return self.attr(ino).await;
         }
-        let attr = self.client.vfs().set_attr_or_defer(ino, change).await?;
+        let attr = self.client.vfs().set_attr_or_defer(ino, change.clone()).await?;
+        // Only new files defer attributes. In others, repeated writes would move the time.
+        let logged = if attr.version == Version::NEW {
+            change
+        } else {
+            AttrChange { mtime: change.mtime, ..AttrChange::default() }
+        };
+        if let Some(file) = self.kernel.open_file(ino).filter(|_| logged != AttrChange::default()) {
+            self.log(&file, 0, FileChange::Attributes(logged), &[]);
+        }
         Ok(self.send(attr).await)
     }
 
@@ -361,6 +426,26 @@ impl Volume {
         ControlInode::refuse_name_change(parent, &name)?;
         let attr = self.client.namespace().create(parent, name.clone(), inode, IfExists::Fail).await?;
         Ok(self.send_entry(parent, &name, attr).await)
+    }
+
+    /// The reply to a request for a new name, which an earlier server has made.
+    pub async fn made(self: Arc<Self>, parent: InodeId, ino: InodeId) -> Result<Attr> {
+        let attr = self.current(self.client.namespace().attr(ino).await?).await;
+        self.kernel.entry_sent(parent, &attr);
+        Ok(attr)
+    }
+
+    /// The same for [`Volume::create`].
+    pub async fn created(
+        self: Arc<Self>,
+        parent: InodeId,
+        ino: InodeId,
+        request: OpenRequest,
+    ) -> Result<(Attr, OpenReply)> {
+        let file = self.client.open_inode(ino).await?;
+        let attr = self.current(file.attr()).await;
+        self.kernel.entry_sent(parent, &attr);
+        Ok((attr, self.opened(file, OpenRequest { truncate: false, ..request }).await?))
     }
 
     /// open(2) with O_CREAT, for a name that does not exist.
@@ -434,8 +519,9 @@ impl Volume {
             AccessMode::Write => (self.kernel.pages_are_of(attr.ino, attr.version) && !request.truncate, None),
         };
         let bytes = if request.truncate { 0 } else { attr.size };
-        let is_direct = open.is_direct;
-        let handle = self.handles.insert(Handle::File(Arc::new(open)));
+        let (is_direct, truncated) = (open.is_direct, request.truncate.then(|| open.file.clone()));
+        let handle = self.handles.insert(request.id, Handle::File(Arc::new(open)));
+        truncated.inspect(|file| self.log(file, handle, FileChange::Truncate { size: 0 }, &[]));
         Ok(OpenReply { handle, keep_pages, bytes, may_change, is_direct, next })
     }
 

@@ -38,8 +38,10 @@ mod permissions;
 mod query;
 mod quota;
 mod recall_waits;
+mod receipt;
 mod repair;
 mod request;
+mod request_numbers;
 mod session;
 mod session_added;
 mod session_layer;
@@ -104,8 +106,12 @@ pub use quota::{
 pub use quota::{Quota, QuotaUsage, SnapshotUsage};
 #[doc(hidden)]
 pub use recall_waits::RecallWaits;
+#[doc(hidden)]
+pub use receipt::Receipt;
 pub use repair::{RepairStatus, ShardMove};
 pub use request::{Command, MetaRequest, MetaResponse};
+#[doc(hidden)]
+pub use request_numbers::{ClientIdentity, EarlierOutcome, SentOp};
 pub use session::MetaSession;
 #[doc(hidden)]
 pub use session_layer::SessionLayer;

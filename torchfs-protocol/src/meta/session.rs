@@ -2,24 +2,25 @@
 //! batches concurrent requests, and has a typed method for each operation.
 
 use super::cache::{Freshness, MetaCache};
+use super::receipt::{self, CarriedReceipts};
+use super::request_numbers::{ClientIdentity, EarlierOutcome, RequestNumbers, SentOp};
 use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
-    Attr, AttrChange, ChangeObserver, ChangedObject, Command, Content, ContentChange, ExtendedOp, ExtendedResponse,
-    FileLock, IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore, Name, NewInode,
-    OpReply, QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode,
-    XattrName,
+    Attr, AttrChange, ChangeObserver, ChangedObject, Content, ContentChange, ExtendedOp, ExtendedResponse, FileLock,
+    IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore, Name, NewInode, OpReply,
+    QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
-use crate::ids::{ClientId, InodeId, RequestId};
+use crate::ids::{ClientId, InodeId};
 use crate::layout::Profile;
 use crate::security::{SecurityOp, SecurityState, TokenId};
 use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE};
 use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -30,7 +31,7 @@ use tokio::time::Instant;
 pub struct MetaSession {
     sender: Arc<RequestSender>,
     uncommitted: Arc<UncommittedStripes>,
-    gather: Arc<Batcher<MetaOp, OpReply>>,
+    gather: Arc<Batcher<(MetaOp, CarriedReceipts), OpReply>>,
     freshness: Freshness,
 }
 
@@ -39,28 +40,10 @@ pub struct MetaSession {
 struct RequestSender {
     cache: Arc<MetaCache>,
     client: ClientId,
-    numbers: Arc<Mutex<RequestNumbers>>,
+    numbers: Arc<RequestNumbers>,
     deadline: Duration,
     program_watched: Mutex<Option<Instant>>,
     layer: OnceLock<Weak<dyn SessionLayer>>,
-}
-
-#[derive(Debug, Default)]
-struct RequestNumbers {
-    last: u64,
-    open: BTreeSet<u64>,
-}
-
-/// Marks a request as finished when it ends, also when its future is dropped.
-struct OpenRequest<'a> {
-    sender: &'a RequestSender,
-    sequence: u64,
-}
-
-impl Drop for OpenRequest<'_> {
-    fn drop(&mut self) {
-        self.sender.numbers.lock().open.remove(&self.sequence);
-    }
 }
 
 pub(super) fn unexpected<T>(answer: impl std::fmt::Debug) -> Result<T> {
@@ -96,16 +79,10 @@ impl RequestSender {
 
     fn send_now(&self, op: MetaRequest) -> BoxFuture<'_, Result<ExtendedResponse>> {
         Box::pin(async move {
-            let (sequence, answered_below) = {
-                let mut numbers = self.numbers.lock();
-                numbers.last += 1;
-                let sequence = numbers.last;
-                numbers.open.insert(sequence);
-                (sequence, numbers.open.first().copied().unwrap_or(sequence))
-            };
-            let _open = OpenRequest { sender: self, sequence };
-            let request = RequestId { client: self.client, sequence };
-            self.cache.apply(Command { request, answered_below, op }).await
+            let (command, open) = self.numbers.open(op).await;
+            let open = Arc::new(open);
+            receipt::issue(&open);
+            self.cache.apply(command).await
         })
     }
 
@@ -121,12 +98,17 @@ impl RequestSender {
         })
     }
 
-    async fn send_group(&self, mut ops: Vec<MetaOp>) -> Vec<Result<OpReply>> {
+    async fn send_group(&self, group: Vec<(MetaOp, CarriedReceipts)>) -> Vec<Result<OpReply>> {
+        let (mut ops, mut carried) = (Vec::new(), Vec::new());
+        for (op, receipts) in group {
+            carried.extend(receipts.into_iter().map(|(_, receipt)| (ops.len(), receipt)));
+            ops.push(op);
+        }
         if ops.len() == 1 {
-            return vec![self.send_single(ops.remove(0)).await];
+            return vec![receipt::carrying(carried, self.send_single(ops.remove(0))).await];
         }
         let count = ops.len();
-        self.send_batch(ops).await.unwrap_or_else(|error| vec![Err(error); count])
+        receipt::carrying(carried, self.send_batch(ops)).await.unwrap_or_else(|error| vec![Err(error); count])
     }
 }
 
@@ -151,8 +133,15 @@ impl MetaSession {
     /// [`MetaSession::new`] over a store that may take up to `deadline` for a change.
     #[must_use]
     pub fn with_deadline(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
-        let cache = Arc::new(MetaCache::new(store));
-        let (client, (numbers, program_watched, layer)) = (ClientId::random(), Default::default());
+        MetaSession::with_identity(store, deadline, ClientIdentity::random())
+    }
+
+    /// [`MetaSession::with_deadline`]. The changes of a later generation wait for [`MetaSession::fence`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_identity(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
+        let (cache, numbers) = (Arc::new(MetaCache::new(store)), Arc::new(RequestNumbers::new(identity)));
+        let (client, (program_watched, layer)) = (identity.client, Default::default());
         MetaSession::over(RequestSender { cache, client, numbers, deadline, program_watched, layer }, Arc::default())
     }
 
@@ -192,7 +181,12 @@ impl MetaSession {
             self.sender.admit(std::slice::from_ref(&op)).await?;
             let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
             let answer = waiting_for(WaitCause::Metadata, async {
-                if op.rules().is_batched { self.gather.ask(op).await } else { self.sender.send_single(op).await }
+                let receipts = receipt::expected(std::slice::from_ref(&op));
+                if op.rules().is_batched {
+                    self.gather.ask((op, receipts)).await
+                } else {
+                    receipt::carrying(receipts, self.sender.send_single(op)).await
+                }
             });
             let answer = answer.await;
             commit_guard.answered(std::slice::from_ref(&answer));
@@ -232,8 +226,8 @@ impl MetaSession {
     pub async fn batch(&self, ops: Vec<MetaOp>) -> Result<Vec<Result<OpReply>>> {
         self.sender.admit(&ops).await?;
         let commit_guard = self.uncommitted.begin_commit(&ops)?;
-        let count = ops.len();
-        let answer = waiting_for(WaitCause::Metadata, self.sender.send_batch(ops)).await;
+        let (count, receipts) = (ops.len(), receipt::expected(&ops));
+        let answer = waiting_for(WaitCause::Metadata, receipt::carrying(receipts, self.sender.send_batch(ops))).await;
         match &answer {
             Ok(replies) => commit_guard.answered(replies),
             Err(error) => commit_guard.answered(&vec![Err(error.clone()); count]),
@@ -586,6 +580,20 @@ impl MetaSession {
     pub async fn security(&self) -> Result<SecurityState> {
         let answer = self.store().query(MetaQuery::Security).await?;
         expect_variant!(answer, QueryReply::Security(state) => state)
+    }
+}
+
+/// For a later [generation](ClientIdentity::generation) of a client. Both fail if metadata does not answer.
+#[doc(hidden)]
+impl MetaSession {
+    /// The outcome of an operation for which an earlier process had a [receipt](super::Receipt). Ask before the fence.
+    pub async fn earlier_outcome(&self, sent: SentOp) -> Result<EarlierOutcome> {
+        self.sender.numbers.earlier_outcome(&**self.store(), sent).await
+    }
+
+    /// Makes metadata refuse all requests of earlier processes that are still on their way. Call it once.
+    pub async fn fence(&self) -> Result<()> {
+        self.sender.numbers.fence(&**self.store()).await
     }
 }
 

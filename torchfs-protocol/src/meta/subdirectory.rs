@@ -40,6 +40,13 @@ impl Subdirectory {
         }
     }
 
+    /// The directory with this number in the whole file system, whatever its name is by now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn at(inner: Arc<dyn MetaStore>, ino: InodeId) -> Self {
+        Subdirectory { inner, ino, holder: None }
+    }
+
     /// The directory's number in the whole file system.
     #[must_use]
     pub fn ino(&self) -> InodeId {

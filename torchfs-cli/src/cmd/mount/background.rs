@@ -1,10 +1,9 @@
 //! A background mount: this program starts itself again in a new session. The new process reports on its stdout that
 //! the mount is usable, that it waits for the cluster, or why it failed.
 
-use super::{LogFile, WAITING, cache_dir};
+use super::{LogFile, RunningMount, WAITING, cache_dir};
 use crate::args::{GlobalArgs, MountArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::signal::StopSignals;
 use rustix::fs::OFlags;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -31,7 +30,7 @@ const START_DEADLINE: Duration = META_DEADLINE.saturating_add(Duration::from_sec
 /// Starts the serving process and returns when the mount is usable.
 pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     // Errors of the command line are reported by this process.
-    let metas = super::metas(global)?.join(",");
+    let metas = crate::cmd::metas(global)?.join(",");
     let mountpoint = super::mountpoint(global, args).await?;
     let dir = cache_dir(args, &mountpoint)?;
     let log = LogFile::path(&dir);
@@ -96,7 +95,7 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
     if patience < Duration::MAX {
         command.arg(format!("-osoft,timeo={}", patience.as_secs()));
     }
-    command.arg(format!("-oumount_timeo={unmount_patience}"));
+    command.arg(format!("-oumount_timeo={unmount_patience},restarts={}", args.restarts_max()));
     if let Some(allow) = args.allow_other() {
         command.arg(if allow { "-oallow_other" } else { "-onoallow_other" });
     }
@@ -124,23 +123,19 @@ async fn first_words(child: &mut Child) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&said).into_owned())
 }
 
-/// The serving process: starts a new session, mounts, reports the result, and serves until it is unmounted or stopped.
-pub async fn serve(global: &GlobalArgs, args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
-    // This fails only if the process already leads its group, which is fine.
-    let _ = rustix::process::setsid();
-    let Some(started) = stop.before(Box::pin(super::start(global, args))).await else { return Ok(()) };
+/// Tells the process that has started this one whether the file system is mounted.
+pub fn report(started: CommandResult<RunningMount>) -> CommandResult<RunningMount> {
     let served = match started {
         Ok(served) => served,
         Err(failure) => {
-            let exit = failure.exit;
             say(&encode(&failure))?;
-            return Err(CommandError::silent(exit));
+            return Err(CommandError::silent(failure.exit));
         }
     };
-    say(if served.mounted.client().is_some() { USABLE } else { UNCONNECTED })?;
     // The working directory would keep its file system busy.
     std::env::set_current_dir("/").io(|| "leave the working directory")?;
-    served.until_stopped(stop).await
+    say(if served.mounted.client().is_some() { USABLE } else { UNCONNECTED })?;
+    Ok(served)
 }
 
 fn say(text: &str) -> CommandResult {

@@ -44,6 +44,8 @@ struct CommitSnapshot {
     base: Arc<FileContent>,
     last_commit: LastCommit,
     trigger: CommitTrigger,
+    /// The number of changes of the file, unless the commit leaves out some of them.
+    changes: Option<u64>,
 }
 
 /// Restores the state before the commit on drop, unless the commit succeeded. This covers cancelled futures.
@@ -172,8 +174,14 @@ impl File {
 
     async fn commit_once(&self, trigger: CommitTrigger) -> Result<Attr> {
         let mut rollback = CommitRollback { open: Some(&self.open) };
+        self.witness().inspect(|witness| witness.commit_begins(self.ino()));
         let snapshot = self.take_snapshot(trigger).await?;
-        let (change, attr) = self.store_and_publish(&snapshot).await?;
+        let receipt = snapshot.changes.and_then(|changes| self.commit_receipt(changes));
+        let storing = Box::pin(self.store_and_publish(&snapshot));
+        let (change, attr) = match &receipt {
+            Some(receipt) => receipt.clone().scope(storing).await?,
+            None => storing.await?,
+        };
         rollback.open = None;
         let base = self.new_base(&change, attr).await;
         let attr = base.attr.clone();
@@ -188,6 +196,9 @@ impl File {
             _ => LastCommit::Requested,
         };
         drop(state);
+        if let (Some(witness), Some(changes)) = (self.witness(), snapshot.changes) {
+            witness.committed(self.ino(), changes);
+        }
         self.note_refusal();
         Ok(attr)
     }
@@ -215,8 +226,9 @@ impl File {
             }
         };
         let (base, last_commit) = (state.latest.clone(), state.last_commit);
+        let changes = (end >= state.size()).then_some(state.changes);
         let (number, pieces, change) = state.begin_commit(end);
-        Ok(CommitSnapshot { number, pieces, change, base, last_commit, trigger })
+        Ok(CommitSnapshot { number, pieces, change, base, last_commit, trigger, changes })
     }
 
     async fn store_and_publish(&self, snapshot: &CommitSnapshot) -> Result<(ContentChange, Attr)> {

@@ -20,6 +20,7 @@ pub(super) mod shared;
 mod staging_room;
 pub(super) mod table;
 pub(super) mod unstored;
+pub(super) mod witness;
 pub(super) mod write;
 
 use super::Client;

@@ -4,8 +4,8 @@
 //! partial file in the place of a good one.
 
 use super::File;
-use crate::client::Vfs;
-use crate::error::{Error, IfFound, Result};
+use crate::client::{UnsavedWrite, Vfs};
+use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
 use crate::meta::{Attr, FileKind};
 use parking_lot::Mutex;
@@ -50,7 +50,7 @@ impl File {
     }
 
     /// Records that the committed version is not what the writer has saved.
-    pub(super) fn note_unstored(&self, error: Error) {
+    pub(in crate::client) fn note_unstored(&self, error: Error) {
         let (ino, version) = (self.ino(), self.latest().attr.version);
         let is_replaced = self.open.state().drops_content();
         let mut files = self.client.inner.unstored.0.lock();
@@ -66,6 +66,19 @@ impl File {
 }
 
 impl Vfs<'_> {
+    /// Records the failed save of an earlier process.
+    pub(in crate::client) fn note_unsaved(self, write: &UnsavedWrite) {
+        let (ino, version, error) = (write.ino(), write.version(), Error::new(ErrorKind::Io, write.why()));
+        let root = self.cluster_inode(InodeId::ROOT);
+        let directory = write.name().map(|&(directory, _)| if directory == root { InodeId::ROOT } else { directory });
+        let is_replaced = write.record.visible == 0 && version != Version::NEW;
+        let expiry = is_replaced.then(|| Instant::now() + OLD_CONTENT_TIME);
+        let mut files = self.client.inner.unstored.0.lock();
+        if files.len() < FILES_MAX {
+            files.push_back(UnstoredFile { ino, version, directory, error, expiry });
+        }
+    }
+
     /// Whether [`Vfs::require_stored`] may fail for any inode. Call it first: it forgets failures that have expired.
     #[doc(hidden)]
     #[must_use]

@@ -1,7 +1,9 @@
 //! Lists, reads and removes the entries of a directory `recover`. Any process may do that, without a client.
 
 use super::queue_mark::{MARK_EXTENSION, MarkRecord};
-use super::record::{RECORD_BYTES_MAX, RangeLocation, RecoveryRecord, SAVED_PART_BYTES_MAX, SavedRange, decode};
+use super::record::{
+    RECORD_BYTES_MAX, RangeLocation, RecoveryRecord, SAVED_PART_BYTES_MAX, SavedRange, decode, is_loss,
+};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{InodeId, Version};
 use crate::meta::{Name, Timestamp, WRITE_BACK_INODE};
@@ -23,7 +25,7 @@ pub struct UnsavedWrite {
     pub(in crate::client) record: RecoveryRecord,
     /// Allocated size on disk.
     pub(super) bytes: u64,
-    /// The directories of a lost queue.
+    /// Set if the changes are lost: the directories of a queue, or none for a file.
     lost_in: Option<Vec<InodeId>>,
     lost_programs: Option<Vec<u64>>,
 }
@@ -138,8 +140,9 @@ impl UnsavedWrite {
         }
         let Some(bytes) = private_dir::read_bounded(path, RECORD_BYTES_MAX).map_err(damaged)? else { return Ok(None) };
         let record = decode(&bytes).map_err(|error| damaged(error.context(path.display())))?;
+        let lost_in = is_loss(&bytes).then(Vec::new);
         let mut unsaved =
-            UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in: None, lost_programs: None };
+            UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in, lost_programs: None };
         unsaved.bytes = std::fs::metadata(unsaved.path("data")).map_or(0, |found| found.blocks() * 512);
         Ok(Some(unsaved))
     }
@@ -169,7 +172,7 @@ impl UnsavedWrite {
     }
 
     pub(in crate::client) fn entry(&self) -> RecoveryEntry {
-        RecoveryEntry::at(self.path(if self.is_lost() { MARK_EXTENSION } else { "record" }))
+        RecoveryEntry::at(self.path(if self.is_lost() && self.is_queue() { MARK_EXTENSION } else { "record" }))
     }
 
     pub(in crate::client) fn path(&self, extension: &str) -> PathBuf {
@@ -194,8 +197,8 @@ impl UnsavedWrite {
         self.record.ino == WRITE_BACK_INODE
     }
 
-    /// Whether this is a [queue](UnsavedWrite::is_queue) whose changes were not saved: its process was killed, or the
-    /// disk was full. Changes [since then](UnsavedWrite::at) may be missing in the cluster. It can only be removed.
+    /// Whether the changes were not saved: their process was killed, or the disk was full. The changes of a
+    /// [queue](UnsavedWrite::is_queue) [since then](UnsavedWrite::at) may be missing in the cluster. It can only be removed.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.lost_in.is_some()

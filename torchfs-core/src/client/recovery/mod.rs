@@ -9,13 +9,13 @@ pub(super) mod record;
 pub(super) mod record_frame;
 pub(super) mod store;
 
-use super::files::shared::RecoveryCopy;
+use super::files::shared::{OpenFileState, RecoveryCopy};
 use super::paths::no_such_file;
 use super::writing::overlay::{FilePiece, PieceSource};
 use super::{Client, File};
 use crate::blocking::blocking;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
-use crate::ids::InodeId;
+use crate::ids::{ClusterId, InodeId};
 use crate::layout::Stripe;
 use crate::meta::{Attr, NewInode, NewKind};
 use crate::namespace::shown;
@@ -60,20 +60,7 @@ impl File {
             if state.recovery_copy.as_ref().is_some_and(|copy| copy.changes == state.changes) {
                 return;
             }
-            let (at, pid) = record::time_and_pid();
-            let name = self.open.name.get().cloned();
-            let record = RecoveryRecord {
-                cluster: recovery.cluster,
-                ino: self.ino(),
-                name: name.map(|(parent, name)| (self.client.vfs().cluster_inode(parent), name)),
-                version: state.latest.attr.version,
-                visible: state.visible(),
-                size: state.size(),
-                at,
-                pid,
-                why: why.to_string(),
-                parts: Vec::new(),
-            };
+            let record = self.recovery_record(&state, recovery.cluster, why);
             (record, state.overlay.pieces(), state.changes, state.recovery_copy.clone())
         };
         // Recovery may need these stripes, so this client must not delete them when it ends.
@@ -99,6 +86,24 @@ impl File {
                     self.ino()
                 )
             }
+        }
+    }
+
+    /// Describes the file with its uncommitted changes, without their parts.
+    pub(super) fn recovery_record(&self, state: &OpenFileState, cluster: ClusterId, why: &Error) -> RecoveryRecord {
+        let (at, pid) = record::time_and_pid();
+        let name = self.open.name.get().cloned();
+        RecoveryRecord {
+            cluster,
+            ino: self.ino(),
+            name: name.map(|(parent, name)| (self.client.vfs().cluster_inode(parent), name)),
+            version: state.latest.attr.version,
+            visible: state.visible(),
+            size: state.size(),
+            at,
+            pid,
+            why: why.to_string(),
+            parts: Vec::new(),
         }
     }
 
@@ -141,7 +146,7 @@ impl Client {
     ///
     /// The changes of a [queue](UnsavedWrite::is_queue) are repeated in their directories, or below the directory `path`.
     /// The first that would replace a later change ends this with `Conflict`, and the next call continues there. It also
-    /// fails with `Conflict` if it has left out a change, which the error names. A [lost](UnsavedWrite::is_lost) queue
+    /// fails with `Conflict` if it has left out a change, which the error names. A [lost](UnsavedWrite::is_lost) entry
     /// fails with `DataLoss`.
     ///
     /// # Errors
@@ -158,6 +163,9 @@ impl Client {
         if unsaved.is_queue() {
             let attr = Box::pin(self.recover_queue(unsaved, path)).await?;
             return Ok(Recovered { attr, replaced: Vec::new(), lost: Vec::new() });
+        }
+        if unsaved.is_lost() {
+            return Err(Error::new(ErrorKind::DataLoss, format!("these writes were not saved: {}", unsaved.why())));
         }
         let Some(path) = path else {
             let file = self.version_of(record).await?;

@@ -293,6 +293,19 @@ impl Drop for MarkFile {
     }
 }
 
+/// Replaces the locked marks in a directory that only this process uses by copies. A killed mount keeps its locks
+/// while one of its threads waits for the next server.
+pub(super) fn unlock_marks(directory: &Path) -> Result<()> {
+    for path in private_dir::list_with_extension(directory, MARK_EXTENSION)? {
+        if read_unlocked(&path).is_ok_and(|bytes| bytes.is_none())
+            && let Some(bytes) = private_dir::read_bounded(&path, MARK_BYTES as u64)?
+        {
+            private_dir::replace_file(&path, &path.with_extension("new"), &bytes)?;
+        }
+    }
+    Ok(())
+}
+
 fn sync(file: &File, directory: &Path) -> Result<()> {
     file.sync_data().io(|| format!("sync a mark in {}", directory.display()))?;
     private_dir::sync(directory)

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
 
 const MAGIC: &[u8; 8] = b"TFSASIDE";
+/// A record of writes that were not saved. Earlier releases must not take it for an empty write.
+const LOSS_MAGIC: &[u8; 8] = b"TFSLOSTW";
 
 /// Longest record: a file with a million small written ranges.
 pub(super) const RECORD_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -64,8 +66,17 @@ pub(super) fn encode(record: &RecoveryRecord) -> Result<Vec<u8>> {
     record_frame::encode(MAGIC, record)
 }
 
+pub(super) fn encode_loss(record: &RecoveryRecord) -> Result<Vec<u8>> {
+    record_frame::encode(LOSS_MAGIC, record)
+}
+
+pub(super) fn is_loss(bytes: &[u8]) -> bool {
+    bytes.starts_with(LOSS_MAGIC)
+}
+
 pub(super) fn decode(bytes: &[u8]) -> Result<RecoveryRecord> {
-    let (record, rest): (RecoveryRecord, _) = record_frame::decode(MAGIC, bytes)?;
+    let magic = if is_loss(bytes) { LOSS_MAGIC } else { MAGIC };
+    let (record, rest): (RecoveryRecord, _) = record_frame::decode(magic, bytes)?;
     if rest.is_empty() && are_valid_ranges(&record.parts) { Ok(record) } else { Err(record_frame::damaged()) }
 }
 

@@ -10,8 +10,8 @@
 //! complete. The total size is limited; the oldest writes are removed first.
 
 use super::entries::{DIRECTORY, RecoveryEntry, UnsavedWrite, has_id, path, records, remove, unsaved_writes};
-use super::queue_mark::QueueMark;
-use super::record::{RangeLocation, RecoveryRecord, SAVED_PART_BYTES_MAX, SavedRange, encode};
+use super::queue_mark::{QueueMark, unlock_marks};
+use super::record::{RangeLocation, RecoveryRecord, SAVED_PART_BYTES_MAX, SavedRange, encode, encode_loss};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::staging::Staging;
 use crate::error::{Error, ErrorKind, IoContext, Result};
@@ -56,6 +56,7 @@ impl RecoveryStore {
         for path in private_dir::list(&directory)?.iter().filter(|path| is_unfinished(path)) {
             private_dir::remove_file(path)?;
         }
+        unlock_marks(&directory)?;
         // Other processes use this path, with other working directories.
         let cache_dir = std::path::absolute(cache_dir).io(|| cache_dir.display().to_string())?;
         let ours = records(&directory)?.into_iter().flatten().filter(|unsaved| unsaved.record.cluster == cluster);
@@ -100,6 +101,20 @@ impl RecoveryStore {
             };
             Ok(starts.zip(bytes.chunks(SAVED_PART_BYTES_MAX as usize)).map(range).collect())
         })
+    }
+
+    /// Notes that writes to a file are lost, and returns the id of that entry. Blocks on the disk.
+    pub fn save_loss(&self, record: &RecoveryRecord) -> Result<String> {
+        let _turn = self.turn.lock();
+        private_dir::make_private(&self.directory)?;
+        self.files.lock().insert(record.ino);
+        let id = format!("{:08x}", rand::random::<u32>());
+        self.write_record(&id, &encode_loss(record)?).map(|()| id)
+    }
+
+    /// The readable entries in the directory of this process. Blocks on the disk.
+    pub fn own_entries(&self) -> Result<Vec<UnsavedWrite>> {
+        Ok(records(&self.directory)?.into_iter().flatten().collect())
     }
 
     /// The entry of a saved write.
@@ -162,7 +177,7 @@ impl RecoveryStore {
         let found: Vec<UnsavedWrite> = records(&self.directory)?.into_iter().flatten().collect();
         let mut total: u64 = found.iter().map(|unsaved| unsaved.bytes).sum();
         // A queue stays until a user settles it: removing it would end the errors of programs.
-        for unsaved in found.into_iter().filter(|unsaved| !unsaved.is_queue()) {
+        for unsaved in found.into_iter().filter(|unsaved| !unsaved.is_queue() && !unsaved.is_lost()) {
             if total + bytes <= self.limit_bytes {
                 break;
             }

@@ -65,6 +65,8 @@ impl File {
         let mut state = self.open.state();
         state.finish_commit(number, Arc::new(FileContent::queued(attr.clone())));
         state.reported_changes = changes;
+        drop(state);
+        self.witness().inspect(|witness| witness.committed(self.ino(), changes));
         Some(attr)
     }
 }

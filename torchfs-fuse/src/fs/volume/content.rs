@@ -3,6 +3,7 @@
 use super::{FallocateMode, SeekTarget, Volume, WritePosition, has_holes};
 use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenFile, OpenSchedule, bad_handle};
+use crate::journal::{FileChange, RequestRecord};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::ops::Range;
@@ -37,7 +38,7 @@ impl Volume {
                 return Ok(text.slice(start..text.len().min(start.saturating_add(len))));
             }
             Handle::File(open) => open,
-            Handle::Schedule(_) | Handle::Directory(_) => return Err(bad_handle(handle)),
+            Handle::Schedule(_) | Handle::Directory(_) | Handle::Lost => return Err(bad_handle(handle)),
         };
         if open.take_reliance() {
             self.kernel.reused_pages_checked(true);
@@ -47,6 +48,12 @@ impl Volume {
             self.kernel.end_read(&open.file);
         }
         Ok(data)
+    }
+
+    /// Gives an append the offset that it keeps if the kernel sends it again.
+    pub fn fix_position(&self, handle: u64, at: WritePosition, record: &RequestRecord) -> WritePosition {
+        let Ok(Handle::File(open)) = self.handles.get(handle) else { return at };
+        WritePosition::Offset(record.append_offset(at.offset(open.file.attr().size)))
     }
 
     /// write(2), or the write-back of a memory mapping, which has no caller. Pages of a mapping add no writer: a
@@ -65,13 +72,13 @@ impl Volume {
             }
             Handle::Control(session) => return session.write(at.given(), &data).await,
             Handle::File(open) => open,
-            Handle::Text(_) | Handle::Trace | Handle::Directory(_) => return Err(bad_handle(handle)),
+            Handle::Text(_) | Handle::Trace | Handle::Directory(_) | Handle::Lost => return Err(bad_handle(handle)),
         };
         self.client.namespace().locks().check_writable(open.file.ino())?;
         let is_mapped = caller.is_none();
         if let Some(caller) = caller {
             self.client.vfs().require_settled(open.file.ino()).await?;
-            open.writers.add(caller);
+            self.add_writer(handle, &open, caller);
         }
         let file = open.change();
         let (is_direct, len) = (open.is_direct && !is_mapped, data.len());
@@ -80,14 +87,31 @@ impl Volume {
             self.kernel.bypass_pages(&open, at.offset(file.attr().size), len).await;
         }
         let offset = at.offset(file.attr().size);
-        let written = if is_mapped { file.write_mapped(offset, data).await } else { file.write_at(offset, data).await };
+        let staged = data.clone();
+        let written =
+            if is_mapped { file.write_mapped(offset, staged).await } else { file.write_at(offset, staged).await };
         if is_direct {
             self.kernel.bypass_pages(&open, offset, len).await;
         }
         if let (true, Err(error)) = (is_mapped, &written) {
             file.write_lost(error.clone());
         }
+        match written {
+            Ok(()) => self.log(file, handle, FileChange::Write { offset }, &data),
+            Err(_) => self.mark(file),
+        }
         written
+    }
+
+    fn add_writer(&self, handle: u64, open: &OpenFile, writer: WritingThread) {
+        if open.writers.add(writer) {
+            self.handles.record_writers(handle);
+        }
+    }
+
+    /// Tells the next server that it cannot repeat the uncommitted changes of a file.
+    fn mark(&self, file: &File) {
+        self.logs().inspect(|logs| logs.mark(file));
     }
 
     /// Removes the setuid and setgid bits before a write of an ordinary user. For direct writes, the kernel leaves that
@@ -114,7 +138,12 @@ impl Volume {
             Handle::File(open) => {
                 // For `> FILE`, a shell opens the file, duplicates the descriptor, and closes the first before any write.
                 let is_redirection = open.file.is_only_emptied() && caller.thread.writes_to(open.file.ino());
-                if !is_redirection && open.writers.close(caller) { self.commit_handle(&open).await } else { Ok(()) }
+                if is_redirection || !open.writers.close(caller) {
+                    return Ok(());
+                }
+                let committed = self.commit_handle(&open).await;
+                self.handles.record_writers(handle);
+                committed
             }
             Handle::Schedule(open) if open.writers.close(caller) => self.announce(&open).await,
             _ => Ok(()),
@@ -140,7 +169,7 @@ impl Volume {
             Handle::Schedule(open) => return self.announce(&open).await,
             Handle::Control(_) => return Ok(()),
             Handle::File(open) => open,
-            Handle::Text(_) | Handle::Trace | Handle::Directory(_) => return Err(bad_handle(handle)),
+            Handle::Text(_) | Handle::Trace | Handle::Directory(_) | Handle::Lost => return Err(bad_handle(handle)),
         };
         let _turn = open.commit_turn.lock().await;
         open.take_uncommitted();
@@ -183,13 +212,13 @@ impl Volume {
     /// Does not retry a commit that close(2) reported as failed: the data would appear later, although the program was
     /// told otherwise.
     pub async fn release(&self, handle: u64) -> Result<()> {
-        let Ok(released) = self.handles.get(handle) else { return Ok(()) };
+        let released = self.handles.get(handle).unwrap_or(Handle::Lost);
         let mut committed = Ok(());
         match &released {
             Handle::File(open) => committed = self.release_file(open).await,
             Handle::Trace => self.recorder.close(),
             Handle::Schedule(open) => self.schedule.release(&self.client, &open.order).await,
-            Handle::Text(_) | Handle::Control(_) | Handle::Directory(_) => {}
+            Handle::Text(_) | Handle::Control(_) | Handle::Directory(_) | Handle::Lost => {}
         }
         self.handles.remove(handle);
         committed
@@ -203,7 +232,7 @@ impl Volume {
         let turn = open.commit_turn.lock().await;
         let committed = if open.take_changed() { self.commit(&open.file, CommitUrgency::Later).await } else { Ok(()) };
         drop(turn);
-        self.kernel.close(open);
+        self.close_file(open);
         let ino = open.file.ino();
         if open.access == AccessMode::Write && !self.kernel.has_writer(ino) && has_holes(&open.file.attr()) {
             self.kernel.invalidate_attributes(ino);
@@ -216,14 +245,22 @@ impl Volume {
         committed
     }
 
+    pub(super) fn close_file(&self, open: &OpenFile) {
+        let ino = open.file.ino();
+        self.kernel.close(open);
+        self.logs().inspect(|logs| logs.close(ino, || self.kernel.open_file(ino).is_none()));
+    }
+
     /// fallocate(2). The cluster cannot reserve space, so this changes only the size and the holes.
     pub async fn allocate(&self, handle: u64, range: Range<u64>, mode: FallocateMode) -> Result<()> {
         let open = self.handles.file(handle)?;
         if mode.zero {
             open.change().punch(range.clone())?;
+            self.log(&open.file, handle, FileChange::Punch { start: range.start, end: range.end }, &[]);
         }
         if mode.grow && range.end > open.file.attr().size {
             open.change().truncate(range.end).await?;
+            self.log(&open.file, handle, FileChange::Truncate { size: range.end }, &[]);
         }
         Ok(())
     }
@@ -231,7 +268,7 @@ impl Volume {
     /// copy_file_range(2), from a handle and offset to another. Includes uncommitted writes to the source.
     pub async fn copy_range(&self, from: (u64, u64), to: (u64, u64), bytes: u64, caller: Caller) -> Result<u64> {
         let (source, target) = (self.handles.file(from.0)?, self.handles.file(to.0)?);
-        target.writers.add(caller.into());
+        self.add_writer(to.0, &target, caller.into());
         // The copy names the stripes of the source, and a notification about their compaction may have been dropped.
         self.refresh(source.file.ino()).await;
         source.file.check_access().await?;
@@ -240,7 +277,7 @@ impl Volume {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
             filled => filled?,
         }
-        source.file.copy_range(from.1, target.change(), to.1, bytes)
+        source.file.copy_range(from.1, target.change(), to.1, bytes).inspect(|_| self.mark(&target.file))
     }
 
     /// lseek(2) with SEEK_DATA and SEEK_HOLE. `None` if there is no data or hole after `offset`. A file with a writer
@@ -263,7 +300,10 @@ impl Volume {
     /// Truncates a file. ftruncate(2) is committed with the other changes of its handle, truncate(2) at once.
     pub(super) async fn truncate(&self, ino: InodeId, size: u64, handle: Option<u64>) -> Result<()> {
         if let Some(number) = handle {
-            return self.handles.file(number)?.change().truncate(size).await;
+            let open = self.handles.file(number)?;
+            open.change().truncate(size).await?;
+            self.log(&open.file, number, FileChange::Truncate { size }, &[]);
+            return Ok(());
         }
         let file = match self.client.open_inode(ino).await {
             // The file is deleted, but still open here.
@@ -290,6 +330,9 @@ impl Volume {
             CommitUrgency::Now => file.commit_changes().await,
             CommitUrgency::Later => Box::pin(file.commit_or_queue()).await,
         };
+        if committed.is_err() && self.kernel.open_file(file.ino()).is_some() {
+            self.mark(file);
+        }
         if let Some(attr) = self.client.namespace().locks().note_loss(file.ino(), committed)? {
             self.kernel.committed(attr.ino, attr.version);
             // Metadata dates deferred attributes when it gets them.

@@ -6,6 +6,8 @@ use crate::fs::handles::AccessMode;
 /// Parameters of open(2).
 #[derive(Clone, Copy, Debug)]
 pub struct OpenRequest {
+    /// The number that the kernel has given it.
+    pub id: u64,
     pub truncate: bool,
     pub access: AccessMode,
     /// False for O_WRONLY.

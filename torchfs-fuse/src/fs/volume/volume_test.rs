@@ -55,6 +55,7 @@ async fn mount() -> (Volume, RecordingNotifier, Client) {
 
 fn open_request(access: AccessMode) -> OpenRequest {
     OpenRequest {
+        id: 2,
         truncate: false,
         access,
         is_readable: true,

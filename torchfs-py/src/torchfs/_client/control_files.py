@@ -6,12 +6,16 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Union
+from typing import Any, TypeVar, Union
 
 PathLike = Union[str, "os.PathLike[str]"]
+Result = TypeVar("Result")
+
+# Restarts of a mount that one request outlasts.
+_RESTARTS_MAX = 3
 
 # Lines per write. This limits a write to some hundred KiB for any length of the order.
 _LINES_PER_WRITE = 16384
@@ -60,8 +64,7 @@ class Mount:
     def announced(self) -> dict[str, Any]:
         """The announced orders as reported by the mount. Empty if it does not answer."""
         try:
-            with open(self._file("schedule"), encoding="utf-8") as file:
-                report = json.load(file)
+            report = self._read("schedule")
         except (OSError, ValueError):
             return {}
         return report if isinstance(report, dict) else {}
@@ -76,9 +79,22 @@ class Mount:
             os.close(descriptor)
 
     def stats(self) -> dict[str, Any]:
-        """The counters of the mount since it was mounted."""
-        with open(self._file("stats"), encoding="utf-8") as file:
-            return json.load(file)
+        """The counters of the mount since its server began."""
+        return self._read("stats")
+
+    def _restarts(self) -> bytes | None:
+        """A value that changes when the server of the mount is replaced, and its orders are gone."""
+        try:
+            return os.getxattr(self.point, "system.torchfs.restarts")
+        except OSError:
+            return None
+
+    def _read(self, name: str) -> Any:
+        def read() -> Any:
+            with open(self._file(name), encoding="utf-8") as file:
+                return json.load(file)
+
+        return across_restart(read)
 
     def _file(self, name: str) -> str:
         return os.path.join(self.point, ".torchfs", name)
@@ -104,6 +120,17 @@ class Mount:
             _close_quietly(descriptor)
             raise
         return descriptor
+
+
+def across_restart(work: Callable[[], Result]) -> Result:
+    """Repeats `work` with a file of `.torchfs` if the server of the mount was replaced meanwhile."""
+    for _ in range(_RESTARTS_MAX):
+        try:
+            return work()
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+    return work()
 
 
 def _write_all(descriptor: int, data: bytes) -> None:

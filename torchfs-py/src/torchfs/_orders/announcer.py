@@ -17,7 +17,6 @@ from torchfs._orders.samples import SampleFiles
 from torchfs._samplers.ranks import read_here, side_by_side
 from torchfs._samplers.rehearsal import SAMPLES_MAX, Draw, FirstPart, Rehearsal, advanced, draw, epoch_in, items_of, peek_parts
 from torchfs._samplers.standin import StandIn
-from torchfs.agent_mount import AgentMount
 from torchfs.notices import name_of, quietly, warn
 from torchfs.plan import Order
 
@@ -32,7 +31,7 @@ _NEXT_PART_AFTER = 1 / 2
 # After this many wrong predictions in a row, no more are made.
 _WRONG_MAX = 2
 
-# A sampler of single samples checks after so many whether its agent still runs.
+# A sampler of single samples checks after so many whether its agent or mount was restarted.
 _SAMPLES_PER_CHECK = 16
 
 _thread = threading.local()
@@ -159,7 +158,7 @@ class Announcer:
             reading.files.plan.expect(self, order)
 
     def renew(self, sampler: Any, reading: Reading, now: Draw, position: int) -> None:
-        """Announces the items from `position` on again if the agent has ended. With `gather`, the next epoch does that."""
+        """Announces the items from `position` on again after a restart of the agent or mount. With `gather`, the next epoch does that."""
         is_sending = self._sender is not None and self._sender.is_running()
         if self._named and not self.gather and not is_sending and self._named.is_lost():
             rest = self._order(sampler, reading, now, max(position, reading.skipped))
@@ -279,7 +278,7 @@ class _Pass:
         first, is_announced = self._begin(real)
         yield from first
         if is_announced and self._part:
-            if isinstance(reading.files.mount, AgentMount):
+            if reading.files.named:
                 real = self._renewing(real)
             if self._first_part:
                 yield from self._following_growing(real)
@@ -380,7 +379,7 @@ class _Pass:
         return part if self._listed is None else self._attempt(next, self._listed)
 
     def _renewing(self, real: Iterator[Any]) -> Iterator[Any]:
-        """The items after the first. No thread watches the agent, so each batch does."""
+        """The items after the first. No thread watches the agent or mount, so each batch does."""
         every = 1 if self._part.batch_size else _SAMPLES_PER_CHECK
         for position, item in enumerate(real, 1):
             if position % every == 0:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -12,11 +13,15 @@ from dataclasses import dataclass
 from itertools import chain, count
 from typing import Any
 
+from torchfs._client.control_files import across_restart
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount
 
 # A mount accepts names of 200 bytes. The rest is for the suffix that makes a name unique.
 _LABEL_BYTES_MAX = 150
+
+# Seconds between two questions to a mount whether it was restarted.
+_RESTART_CHECK_INTERVAL = 0.2
 
 # Linux gives the first pid namespace this inode number.
 _HOST_PID_NAMESPACE = 0xEFFFFFFC
@@ -85,7 +90,9 @@ class NamedOrder:
                 require_names(self.mount)
                 claim.until = "exit"
             header = {"name": claim.name, "epoch": epoch, **{key: value for key, value in optional.items() if value}}
-            claim.announce(header, lines)
+            if optional.get("begins") or not claim.announced:
+                claim.note_server()
+            across_restart(lambda: claim.announce(header, lines))
 
     def announce_records(
         self, epoch: int, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]], **optional: int
@@ -107,13 +114,16 @@ class NamedOrder:
             claim.announced = True
 
     def is_lost(self) -> bool:
-        """Whether the orders have ended with their agent."""
-        return isinstance(self.mount, AgentMount) and self._claim is not None and self.mount.has_lost(self._claim.name)
+        """Whether the epoch that is read has ended with its agent, or with the server of its mount."""
+        if self._claim is None:
+            return False
+        return self.mount.has_lost(self._claim.name) if isinstance(self.mount, AgentMount) else self._claim.has_new_server()
 
     def begin(self, epoch: int) -> None:
         """Says that `epoch`, which was announced ahead, is read now. The error is EINVAL if the mount does not have it."""
         with _lock:
-            self.mount.announce({"name": self.name, "epoch": epoch, "begins": True}, ())
+            self._claimed().note_server()
+            across_restart(lambda: self.mount.announce({"name": self.name, "epoch": epoch, "begins": True}, ()))
 
     def withdraw(self) -> None:
         """Withdraws all epochs. Others can be announced afterwards."""
@@ -145,6 +155,19 @@ class _Claim:
     announced: bool = False
     # The open file that keeps the orders alive, if `until` is "close".
     descriptor: int | None = None
+    # The server of a mount that has got the beginning of the epoch, and when to ask for it again.
+    server: bytes | None = None
+    next_check: float = 0.0
+
+    def note_server(self) -> None:
+        if not isinstance(self.mount, AgentMount):
+            self.server = self.mount._restarts()
+
+    def has_new_server(self) -> bool:
+        if self.server is None or not self.announced or time.monotonic() < self.next_check:
+            return False
+        self.next_check = time.monotonic() + _RESTART_CHECK_INTERVAL
+        return self.mount._restarts() not in (self.server, None)
 
     def is_ours(self) -> bool:
         return _claims.get(self.name) is self

@@ -1,0 +1,263 @@
+//! The keeper: the process `torchfs mount`. It starts the server of the mount, holds the descriptors that this sends,
+//! and passes them to the next server if this one dies or is upgraded. It understands none of them.
+//!
+//! The rules: never two servers at once, and no file on the mount in this process.
+
+use super::holder::HolderLink;
+use super::link::{Descriptors, Heritage, Link, LinkListener, Message, receive_if_linked};
+use super::server_process::{ServerCommand, ServerEnd, ServerProcess, own_program};
+use crate::args::{MountArgs, own_words};
+use crate::cmd::agent::absolute_paths;
+use crate::exit::{CommandError, CommandResult, Exit};
+use crate::signal::StopSignals;
+use rustix::net::SocketAddrUnix;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until, timeout};
+use torchfs_core::IoContext;
+
+/// A server that has answered requests for less than this counts towards a crash loop.
+const SERVED_MIN: Duration = Duration::from_secs(1);
+
+/// How long the server of a new program may take until it answers requests.
+const TRIAL_DEADLINE: Duration = Duration::from_secs(60);
+
+/// How long a command may take to send its request.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(1);
+
+struct Keeper {
+    command: ServerCommand,
+    program: OwnedFd,
+    heritage: Heritage,
+    descriptors: Descriptors,
+    holder: Option<HolderLink>,
+    /// The name of the abstract socket for upgrades.
+    address: String,
+    listener: LinkListener,
+    upgrade: Option<PendingUpgrade>,
+    /// The signals so far. Each server gets all of them.
+    stops: u32,
+    is_background: bool,
+}
+
+struct PendingUpgrade {
+    /// `None` once the command has gone.
+    command: Option<Link>,
+    program: OwnedFd,
+    /// Set when the old server is killed. The new one must answer requests by then.
+    trial_end: Option<Instant>,
+}
+
+/// What a server has said.
+#[derive(Default)]
+struct ServerProgress {
+    serves_since: Option<Instant>,
+    is_handed_over: bool,
+}
+
+/// Runs servers until one ends the mount. The result is that of the last.
+pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
+    let mut keeper = Keeper::new(args).io(|| "prepare the server of the mount")?;
+    if let Some(socket) = &args.keeper {
+        let Some(linked) = stop.before(HolderLink::connect(socket)).await else { return Ok(()) };
+        let holder;
+        (holder, keeper.heritage, keeper.descriptors) = linked?;
+        keeper.holder = Some(holder);
+        if keeper.is_holding() {
+            keeper.note_restart("container", "has ended with its container");
+        }
+    }
+    let (mut quick_deaths, mut is_lingering) = (0, false);
+    loop {
+        let mut progress = ServerProgress::default();
+        let end = keeper.run_server(&mut progress, is_lingering, stop).await;
+        if !keeper.is_holding() {
+            return outcome(&end.io(|| "run the server of the mount")?);
+        }
+        is_lingering = end.as_ref().is_ok_and(|end| end.is_lingering);
+        if progress.is_handed_over {
+            keeper.note_restart("upgrade", "was replaced for an upgrade");
+            continue;
+        }
+        let (cause, what) = end.map_or_else(|error| ("crash", format!("could not run ({error})")), |end| end.cause());
+        let is_trial = keeper.is_on_trial();
+        let subject = if is_trial { "the new program" } else { "the server of the mount" };
+        keeper.fail_upgrade(CommandError::new(Exit::Failed, format!("{subject} {what}; the old program goes on")));
+        let has_served = progress.serves_since.is_some_and(|since| since.elapsed() >= SERVED_MIN);
+        quick_deaths = if has_served || is_trial { 0 } else { quick_deaths + 1 };
+        if quick_deaths >= args.restarts_max() && !has_served {
+            keeper.release();
+            let message = format!("its server {what}, and has not lasted a second {quick_deaths} times in a row");
+            return Err(CommandError::new(Exit::Failed, message).hint("the log has the cause; then mount it again"));
+        }
+        keeper.note_restart(cause, &what);
+    }
+}
+
+/// The result of a server that has not mounted, or has ended the mount. It has printed its own error.
+fn outcome(end: &ServerEnd) -> CommandResult {
+    let code = end.status.code().and_then(|code| Exit::from_code(code.try_into().ok()?));
+    match (code, end.status.signal()) {
+        (Some(Exit::Ok), _) | (_, Some(libc::SIGINT | libc::SIGTERM)) => Ok(()),
+        (Some(exit), _) => Err(CommandError::silent(exit)),
+        (None, _) => Err(CommandError::new(Exit::Failed, format!("its server {}", end.cause().1))),
+    }
+}
+
+impl Keeper {
+    fn new(args: &MountArgs) -> std::io::Result<Keeper> {
+        let address = format!("torchfs-keeper-{:032x}", rand::random::<u128>());
+        Ok(Keeper {
+            command: ServerCommand { words: own_words(), variables: absolute_paths().collect() },
+            program: own_program()?,
+            heritage: Heritage::default(),
+            descriptors: Descriptors::new(),
+            holder: None,
+            listener: LinkListener::bind(&SocketAddrUnix::new_abstract_name(address.as_bytes())?)?,
+            address,
+            upgrade: None,
+            stops: 0,
+            is_background: args.serve_background,
+        })
+    }
+
+    fn is_holding(&self) -> bool {
+        self.heritage.setup.is_some()
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.upgrade.as_ref().is_some_and(|upgrade| upgrade.trial_end.is_some())
+    }
+
+    fn note_restart(&mut self, cause: &str, what: &str) {
+        tracing::warn!("the server of the mount {what}: programs wait for the next one");
+        let restarts = &mut self.heritage.restarts;
+        restarts.count += 1;
+        *restarts.causes.entry(cause.to_owned()).or_default() += 1;
+        restarts.last = Some(format!("the server {what}"));
+        self.deposit();
+    }
+
+    fn deposit(&self) {
+        self.holder.iter().for_each(|holder| holder.deposit(&self.heritage, &self.descriptors));
+    }
+
+    /// Without a server, programs then get ENOTCONN.
+    fn release(&mut self) {
+        (self.heritage.setup, self.descriptors) = (None, Descriptors::new());
+        self.holder.take().into_iter().for_each(HolderLink::release);
+        self.fail_upgrade(CommandError::new(Exit::Failed, "the mount has ended"));
+    }
+
+    /// Starts a server, and returns after its end.
+    async fn run_server(
+        &mut self,
+        progress: &mut ServerProgress,
+        is_lingering: bool,
+        stop: &mut StopSignals,
+    ) -> std::io::Result<ServerEnd> {
+        let program = self.upgrade.as_ref().map_or(&self.program, |upgrade| &upgrade.program);
+        let (mut server, link) = ServerProcess::spawn(program, &self.command)?;
+        let start = Message::Start { heritage: self.heritage.clone(), address: self.address.clone(), is_lingering };
+        if link.send_with(&start, &self.descriptors).is_err() {
+            server.kill();
+        }
+        (0..self.stops).for_each(|_| link.send(&Message::Stop));
+        let mut is_linked = true;
+        loop {
+            let trial_end = self.upgrade.as_ref().and_then(|upgrade| upgrade.trial_end);
+            let command = self.upgrade.as_ref().and_then(|upgrade| upgrade.command.as_ref());
+            tokio::select! {
+                biased;
+                received = link.receive(), if is_linked => match received {
+                    Some((message, descriptors)) => self.obey(message, descriptors, (&mut server, &link), progress),
+                    None => is_linked = false,
+                },
+                end = server.end() => return end,
+                () = stop.next() => {
+                    self.stops += 1;
+                    link.send(&Message::Stop);
+                }
+                () = HolderLink::relink(self.holder.as_mut()) => self.deposit(),
+                None = receive_if_linked(command) => {
+                    self.upgrade.iter_mut().for_each(|upgrade| upgrade.command = None);
+                    link.send(&Message::CancelUpgrade);
+                }
+                () = sleep_until(trial_end.unwrap_or_else(Instant::now)), if trial_end.is_some() => {
+                    tracing::error!("the new program does not answer after {} s", TRIAL_DEADLINE.as_secs());
+                    server.kill();
+                    return server.end().await;
+                }
+                Ok(command) = self.listener.accept() => self.begin_upgrade(command, &link).await,
+            }
+        }
+    }
+
+    fn obey(
+        &mut self,
+        message: Message,
+        descriptors: Descriptors,
+        (server, link): (&mut ServerProcess, &Link),
+        progress: &mut ServerProgress,
+    ) {
+        match message {
+            Message::Started { proc_id } => server.proc_id = proc_id,
+            Message::Hold { heritage } => {
+                (self.heritage.setup, self.descriptors) = (heritage.setup, descriptors);
+                self.deposit();
+                // The working directory would keep its file system busy.
+                if self.is_background
+                    && let Err(error) = std::env::set_current_dir("/")
+                {
+                    tracing::warn!("cannot leave the working directory: {error}");
+                }
+            }
+            Message::Serving => {
+                progress.serves_since = Some(Instant::now());
+                if let Some(upgrade) = self.upgrade.take_if(|upgrade| upgrade.trial_end.is_some()) {
+                    self.program = upgrade.program;
+                    upgrade.command.inspect(|command| command.send(&Message::Upgraded));
+                }
+            }
+            Message::Ending => {
+                self.release();
+                link.send(&Message::Released);
+            }
+            Message::UpgradeWaits { .. } => {
+                self.upgrade.iter().flat_map(|it| &it.command).for_each(|it| it.send(&message))
+            }
+            Message::UpgradeFailed { failure } => self.fail_upgrade(failure),
+            Message::HandedOver => {
+                progress.is_handed_over = true;
+                self.upgrade.iter_mut().for_each(|upgrade| upgrade.trial_end = Some(Instant::now() + TRIAL_DEADLINE));
+                server.kill();
+            }
+            _ => {}
+        }
+    }
+
+    async fn begin_upgrade(&mut self, command: Link, server: &Link) {
+        let refuse =
+            |exit, text: &str| command.send(&Message::UpgradeFailed { failure: CommandError::new(exit, text) });
+        // Others could make the keeper wait, so they are not heard.
+        if !command.is_trusted() {
+            return refuse(Exit::Permission, "only root and the user who has mounted it can upgrade a mount");
+        }
+        let request = timeout(REQUEST_DEADLINE, command.receive()).await.ok().flatten();
+        let Some((request @ Message::Upgrade { .. }, mut descriptors)) = request else { return };
+        match descriptors.remove("program") {
+            _ if self.upgrade.is_some() => refuse(Exit::Unavailable, "another upgrade is in progress"),
+            Some(program) => {
+                server.send(&request);
+                self.upgrade = Some(PendingUpgrade { command: Some(command), program, trial_end: None });
+            }
+            None => refuse(Exit::Usage, "the request names no program"),
+        }
+    }
+
+    fn fail_upgrade(&mut self, failure: CommandError) {
+        let command = self.upgrade.take().and_then(|upgrade| upgrade.command);
+        command.inspect(|command| command.send(&Message::UpgradeFailed { failure }));
+    }
+}

@@ -1,0 +1,241 @@
+//! Connects and mounts, or continues the mount of an earlier server.
+//!
+//! This process never opens or reads a path on its own mount. SIGKILL does not end a thread whose request to the mount
+//! was received, and that request keeps `/dev/fuse` open: the process would wait for its own reply.
+
+use super::keeper_link::{Inheritance, KeeperLink, abandon};
+use super::link::Descriptors;
+use super::{RunningMount, WAITING, cache_dir, is_for_binds, mountpoint};
+use crate::args::{GlobalArgs, MemorySize, MountArgs};
+use crate::cmd::listen::listen;
+use crate::cmd::{cannot_connect, disk_bytes, metas, metrics};
+use crate::exit::{CommandError, CommandResult, Exit};
+use futures::future::{BoxFuture, ready};
+use futures::{FutureExt, TryFutureExt};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use torchfs_core::blocking::blocking;
+use torchfs_core::cache::{Cache, CacheLock};
+use torchfs_core::metrics::MOUNT_RESTARTS;
+use torchfs_core::rpc::PeerKind;
+use torchfs_core::{Client, ClientBuilder, IoContext, Result};
+use torchfs_fuse::{Journal, KeptDevices, KeptMount, MountOptions, MountSession, mount, mount_ahead, mount_kept};
+
+/// After this time without an answer of the cluster, the file system is mounted without it.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The names of descriptors at the keeper.
+const JOURNAL: &str = "journal";
+const CACHE_LOCK: &str = "cache-lock";
+const METRICS: &str = "metrics";
+
+/// What the first server has decided. The same flags may mean something else later. Later releases read it.
+#[derive(Debug, Serialize, Deserialize)]
+struct MountSetup {
+    mountpoint: OsString,
+    metas: Vec<String>,
+    cache_dir: OsString,
+    /// The directory of the lock.
+    instance_dir: OsString,
+    read_only: bool,
+    device_numbers: [Option<String>; 2],
+}
+
+/// A client that is connecting, and the client itself if it has connected.
+type Connecting = (BoxFuture<'static, Result<Client>>, Option<Client>);
+
+/// Mounts also if the cluster does not answer.
+pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&KeeperLink>) -> CommandResult<RunningMount> {
+    let (mountpoint, metas) = (mountpoint(global, args).await?, metas(global)?);
+    let mut descriptors = Descriptors::new();
+    if let Some(addr) = args.metrics() {
+        serve_metrics(listen("--metrics", addr).await?, &mut descriptors)?;
+    }
+    let cache_dir = cache_dir(args, &mountpoint)?;
+    let mut setup = MountSetup {
+        mountpoint: mountpoint.clone().into(),
+        metas,
+        cache_dir: cache_dir.clone().into(),
+        instance_dir: OsString::new(),
+        read_only: args.read_only().unwrap_or(false),
+        device_numbers: Default::default(),
+    };
+    let warn = |error: &_| tracing::warn!("the mount will not survive a crash of its server: {error}");
+    let kept = keeper.and_then(|keeper| Some((keeper, Journal::create().inspect_err(warn).ok()?)));
+    let is_kept = kept.is_some();
+    let lock = blocking(move || is_kept.then(|| CacheLock::take(&cache_dir)).transpose());
+    let lock = lock.await?.map(|lock| note_lock(lock, &mut setup, &mut descriptors)).transpose()?;
+    let mut client = client(global, args, &setup, lock)?;
+    if let Some((_, journal)) = kept {
+        client = client.identity(journal.identity());
+    }
+    let mut connecting = client.connect().boxed();
+    let connecting: Connecting = match tokio::time::timeout(CONNECT_PATIENCE, &mut connecting).await {
+        Ok(client) => {
+            let client = client.map_err(|error| cannot_connect(global, error))?;
+            // Only then does access(2) deny writes: the kernel answers it from the mode, and for root not even from that.
+            if args.subdir.is_some() && args.read_only().is_none() && !is_for_binds() {
+                setup.read_only = client.stat("/").await.map_err(|error| cannot_connect(global, error))?.is_frozen();
+            }
+            (ready(Ok(client.clone())).boxed(), Some(client))
+        }
+        Err(_) => {
+            metrics::set_waiting_for(Some(WAITING.to_owned()));
+            (connecting.inspect_ok(|_| metrics::set_waiting_for(None)).boxed(), None)
+        }
+    };
+    let (options, is_connected) = (mount_options(args, &setup), connecting.1.is_some());
+    let mounted = match (kept, connecting) {
+        (Some(kept), connecting) => mount_and_hold(connecting, options, kept, &mut setup, descriptors)?,
+        (None, (_, Some(client))) => mount(client, &mountpoint, options)?,
+        (None, (connecting, None)) => mount_ahead(connecting, &mountpoint, options)?,
+    };
+    if is_connected {
+        metrics::set_waiting_for(None);
+    }
+    Ok(running(mounted, args, setup))
+}
+
+/// Takes the requests of the kernel at once, so that signals reach programs that wait for the cluster.
+pub fn resume(
+    global: &GlobalArgs,
+    args: &MountArgs,
+    keeper: &KeeperLink,
+    Inheritance { setup, mut descriptors, is_lingering }: Inheritance,
+) -> CommandResult<RunningMount> {
+    let unknown =
+        |what: &dyn std::fmt::Display| CommandError::new(Exit::WrongPeer, format!("its keeper has no {what}"));
+    let mut setup: MountSetup = serde_json::from_value(setup).map_err(|error| unknown(&format!("setup: {error}")))?;
+    let journal = Journal::inherit(descriptors.remove(JOURNAL).ok_or_else(|| unknown(&JOURNAL))?)?;
+    if let Some(listener) = descriptors.remove(METRICS) {
+        serve_metrics(TcpListener::from_std(listener.into()).io(|| "listen for Prometheus")?, &mut descriptors)?;
+    }
+    let file = descriptors.remove(CACHE_LOCK).ok_or_else(|| unknown(&CACHE_LOCK))?.into();
+    let lock = CacheLock { dir: setup.instance_dir.clone().into(), file }.inherit(setup.cache_dir.as_ref())?;
+    let lock = note_lock(lock, &mut setup, &mut descriptors)?;
+    let mut client = client(global, args, &setup, Some(lock))?;
+    if is_lingering && let Some(mut group) = args.group().options(cache_bytes(args, &setup)?) {
+        // The earlier server ends only after this one has answered.
+        if let Some(addr) = group.listen.take_if(|addr| std::net::TcpListener::bind(&*addr).is_err()) {
+            tracing::warn!("the last server still listens on {addr}: this one serves the cache group at another port");
+        }
+        client = client.cache_group(group);
+    }
+    // A read-only mount has no locks and no changes.
+    if !setup.read_only {
+        client = client.identity(journal.identity());
+    }
+    if let Some(root) = journal.root() {
+        client = client.root(root);
+    }
+    let connecting = client.connect().inspect_ok(|_| metrics::set_waiting_for(None)).boxed();
+    let options = mount_options(args, &setup);
+    let mounted = mount_and_hold((connecting, None), options, (keeper, journal), &mut setup, descriptors)?;
+    Ok(running(mounted, args, setup))
+}
+
+fn serve_metrics(listener: TcpListener, descriptors: &mut Descriptors) -> CommandResult {
+    descriptors.insert(METRICS.to_owned(), listener.as_fd().try_clone_to_owned().io(|| "listen for Prometheus")?);
+    metrics::serve_on(listener)
+}
+
+fn note_lock(lock: CacheLock, setup: &mut MountSetup, descriptors: &mut Descriptors) -> CommandResult<CacheLock> {
+    descriptors.insert(CACHE_LOCK.to_owned(), lock.file.try_clone().io(|| "lock the cache directory")?.into());
+    setup.instance_dir = lock.dir.clone().into();
+    Ok(lock)
+}
+
+fn mount_and_hold(
+    connecting: Connecting,
+    options: MountOptions,
+    (keeper, journal): (&KeeperLink, &'static Journal),
+    setup: &mut MountSetup,
+    mut descriptors: Descriptors,
+) -> CommandResult<MountSession> {
+    let what = || "give the mount to its keeper";
+    descriptors.insert(JOURNAL.to_owned(), journal.as_fd().try_clone_to_owned().io(what)?);
+    // Each series exists from the start, so that its first restart is an increase.
+    for cause in ["crash", "kill", "memory", "upgrade", "container"] {
+        MOUNT_RESTARTS.of(cause).increment(keeper.restarts.causes.get(cause).copied().unwrap_or(0));
+    }
+    let kept = KeptMount {
+        journal,
+        restarts: keeper.restarts.clone(),
+        keeper_pid: keeper.pid,
+        keeper_address: keeper.address.clone(),
+        cache_dir: setup.instance_dir.clone().into(),
+        abandon: |error| abandon(error),
+    };
+    let mut devices = KeptDevices { descriptors, numbers: setup.device_numbers.clone() };
+    let mounted = mount_kept(connecting, setup.mountpoint.as_ref(), options, (kept, &mut devices))?;
+    setup.device_numbers = devices.numbers;
+    let setup = serde_json::to_value(setup).map_err(std::io::Error::from);
+    match setup.and_then(|setup| keeper.hold(setup, &devices.descriptors)).io(what) {
+        Err(error) if journal.identity().generation > 0 => abandon(&error),
+        held => Ok(held.map(|()| mounted)?),
+    }
+}
+
+fn cache_bytes(args: &MountArgs, setup: &MountSetup) -> CommandResult<u64> {
+    Ok(args.cache_size().of(disk_bytes(setup.cache_dir.as_ref())?))
+}
+
+fn client(
+    global: &GlobalArgs,
+    args: &MountArgs,
+    setup: &MountSetup,
+    lock: Option<CacheLock>,
+) -> CommandResult<ClientBuilder> {
+    let cache_bytes = cache_bytes(args, setup)?;
+    let mut cache = Cache::builder(&setup.cache_dir).max_bytes(cache_bytes);
+    if let Some(lock) = lock {
+        cache = cache.locked(lock);
+    }
+    let cache = cache.eviction(args.eviction()).prefetch(args.prefetch());
+    let listed_as = PeerKind::Mount(Path::new(&setup.mountpoint).display().to_string());
+    let mut client = Client::builder().metadata_addrs(&setup.metas).cache(cache).listed_as(listed_as);
+    client = client.memory(MemorySize::budget(args.memory()));
+    if let Some(group) = args.group().options(cache_bytes) {
+        client = client.cache_group(group);
+    }
+    if let Some(bytes) = args.read_buffer_bytes() {
+        client = client.read_buffer_bytes(bytes);
+    }
+    client = client.patience(args.patience()).encryption(global.encryption);
+    let mut access = global.origin_access.clone();
+    access.instance_credentials |= args.has_instance_credentials();
+    client = client.origin_access(access);
+    if let Some(subdir) = &args.subdir {
+        client = client.directory(subdir.bytes());
+    }
+    Ok(client)
+}
+
+fn mount_options(args: &MountArgs, setup: &MountSetup) -> MountOptions {
+    let (default, metas) = (MountOptions::default(), setup.metas.join(","));
+    MountOptions {
+        // The same source as in fstab(5), so that `mount -a` recognizes the mount.
+        source: match &args.subdir {
+            Some(subdir) => format!("{metas}:{}", String::from_utf8_lossy(subdir.bytes())),
+            None => metas,
+        },
+        read_only: setup.read_only,
+        no_exec: args.no_exec().unwrap_or(default.no_exec),
+        allow_other: args.allow_other().unwrap_or(default.allow_other),
+        commit_interval: args.commit_interval().unwrap_or(default.commit_interval),
+        local_locks: args.has_local_locks(),
+        unmount_patience: args.unmount_patience(),
+        ..default
+    }
+}
+
+fn running(mounted: MountSession, args: &MountArgs, setup: MountSetup) -> RunningMount {
+    if args.hides_snapshots() {
+        mounted.hide_snapshots();
+    }
+    RunningMount { mounted, cache_dir: setup.cache_dir.into(), read_only: setup.read_only }
+}

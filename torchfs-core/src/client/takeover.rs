@@ -1,0 +1,64 @@
+//! What the next process of a mount does with the client of one that has died: it ends what that one has left in the
+//! cluster, and reports what is lost.
+
+use super::recovery::entries::UnsavedWrite;
+use super::{File, Vfs};
+use crate::blocking::blocking;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{AddedOp, DelegationId, ExtendedOp, Name, Timestamp};
+
+#[doc(hidden)]
+impl Vfs<'_> {
+    /// Makes metadata refuse the requests of the earlier processes, and ends their delegation. Files that they have
+    /// failed to save `since` the mount began cannot be renamed.
+    ///
+    /// # Errors
+    /// If metadata does not answer, or the cache directory cannot be read.
+    pub async fn take_over(self, since: Timestamp) -> Result<()> {
+        let (client, meta) = (self.client.clone(), self.client.meta());
+        meta.fence().await?;
+        let unsaved = blocking(move || client.vfs().unsaved_since(since)).await?;
+        let any = DelegationId { number: u64::MAX, ..DelegationId::first() };
+        // A snapshot that waits for a lost queue must fail.
+        let has_lost_queue = unsaved.iter().any(UnsavedWrite::is_queue);
+        let is_abandoned = has_lost_queue && meta.apply(ExtendedOp::AbandonDelegation(any).into()).await.is_ok();
+        // Other errors say that this client or this cluster has no delegations.
+        if !is_abandoned
+            && let Err(error) = meta.apply(AddedOp::ReturnDelegation(any).into()).await
+            && error.kind().is_transient()
+        {
+            return Err(error);
+        }
+        unsaved.iter().filter(|write| !write.is_queue()).for_each(|write| self.note_unsaved(write));
+        Ok(())
+    }
+
+    /// The entries of `torchfs recover` that the processes of this mount have made. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Errors of the operating system.
+    pub fn unsaved_since(self, since: Timestamp) -> Result<Vec<UnsavedWrite>> {
+        let Some(recovery) = &self.client.inner.recovery else { return Ok(Vec::new()) };
+        Ok(recovery.own_entries()?.into_iter().filter(|write| write.at() >= since).collect())
+    }
+}
+
+#[doc(hidden)]
+impl File {
+    /// Records that an earlier process has lost changes of this file: `torchfs recover` lists it, and it cannot be
+    /// renamed until it is written again.
+    pub async fn report_loss(&self, name: Option<(InodeId, Name)>, why: &str) {
+        if let Some(name) = name {
+            self.open.name.get_or_init(|| name);
+        }
+        let error = Error::new(ErrorKind::Io, why);
+        self.note_unstored(error.clone());
+        let Some(recovery) = self.client.inner.recovery.clone() else { return };
+        let (ino, record) = (self.ino(), self.recovery_record(&self.open.state(), recovery.cluster, &error));
+        match blocking(move || recovery.save_loss(&record)).await {
+            Ok(id) => tracing::error!("writes to file {ino} are lost ({why}): `torchfs recover` lists it as {id}"),
+            Err(error) => tracing::error!("writes to file {ino} are lost ({why}), and noting that failed: {error}"),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds the moment at which the end of this server loses nothing, for an upgrade.
+
+use super::Volume;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use torchfs_core::{Error, ErrorKind, Result};
+
+/// How long an upgrade waits for large files to be committed.
+const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
+
+/// How long new changes wait for those in progress, and the time that programs get before the next attempt.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Volume {
+    /// Returns when the cluster or the journal has all changes. Later ones wait for the next server. `waits` is told
+    /// what takes long.
+    ///
+    /// # Errors
+    /// If no such moment comes. The mount then goes on.
+    pub async fn hand_over(&self, mut waits: impl FnMut(&str)) -> Result<()> {
+        let Some(journal) = self.journal.filter(|_| self.kernel_release.resends_requests()) else {
+            return Err(Error::new(ErrorKind::Unsupported, "an upgrade needs Linux 6.9 or later: mount again instead"));
+        };
+        let (began, mut told) = (Instant::now(), String::new());
+        while began.elapsed() < HANDOVER_DEADLINE {
+            let (obstacle, pause) = match (journal.logs.marked().first(), self.outage()) {
+                (_, Some(_)) => ("the cluster".to_owned(), POLL_INTERVAL),
+                (Some(ino), _) => (format!("a program to close or sync the file with inode {ino}"), POLL_INTERVAL),
+                (None, None) => {
+                    let stop_changes = async {
+                        let turn = self.changes.write().await;
+                        self.client.sync_all_jobs().await.map(|()| turn)
+                    };
+                    match timeout(PAUSE_MAX, stop_changes).await.ok().transpose()? {
+                        Some(turn) if journal.logs.marked().is_empty() => {
+                            std::mem::forget(turn);
+                            return Ok(());
+                        }
+                        Some(_) => continue,
+                        None => ("changes in progress".to_owned(), PAUSE_MAX),
+                    }
+                }
+            };
+            if obstacle != told {
+                waits(&obstacle);
+                told = obstacle;
+            }
+            sleep(pause).await;
+        }
+        let minutes = HANDOVER_DEADLINE.as_secs() / 60;
+        Err(Error::new(ErrorKind::Timeout, format!("waited {minutes} minutes for {told}")))
+    }
+}

@@ -1,0 +1,140 @@
+//! Restores the open files, uncommitted changes and locks of an earlier server from the journal. Requests wait for it.
+//!
+//! This server may die too, at any step. So a record leaves the journal only after its result is stored elsewhere.
+
+use super::Volume;
+use crate::fs::handles::{Handle, InheritedFile};
+use crate::journal::{FileChange, InheritedLog, Journal};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::HashMap;
+use std::sync::Arc;
+use torchfs_core::{Client, ErrorKind, File, InodeId, Result};
+
+/// Files that are restored at a time.
+const FILES_MAX: usize = 64;
+
+const LOSS: &str = "the mount's server ended before they were committed";
+
+impl Volume {
+    /// Prepares the client of a mount with a journal, before it gets the first request.
+    ///
+    /// # Errors
+    /// If the cluster does not answer, or is another one. The next server can try again.
+    pub async fn take_over(&self, client: &Client) -> Result<()> {
+        let Some(journal) = self.journal else { return Ok(()) };
+        journal.attach(client)?;
+        if !journal.is_inherited() {
+            return Ok(());
+        }
+        if self.control_dir.is_some() {
+            let keep = |ino| async move {
+                reopen(client, ino).await.map(|file| file.into_iter().for_each(|file| self.files.keep_unlinked(file)))
+            };
+            return each(self.kernel.unlinked_inodes(), keep).await;
+        }
+        journal.requests.settle(client.meta()).await?;
+        each(journal.logs.inodes(), |ino| journal.logs.settle(client.meta(), ino)).await?;
+        client.vfs().take_over(journal.began().into()).await?;
+        let mut files: HashMap<_, Vec<_>> = journal.logs.inodes().into_iter().map(|ino| (ino, Vec::new())).collect();
+        self.handles.inherited_files().into_iter().for_each(|open| files.entry(open.ino).or_default().push(open));
+        each(files, |(ino, handles)| self.restore_file(client, journal, ino, handles)).await?;
+        let locks = client.namespace().locks();
+        let restore = |(ino, entries): (InodeId, Vec<_>)| async move {
+            locks.restore(ino, &entries).await;
+            if entries.iter().all(|entry| entry.handle.is_none_or(|handle| !self.handles.has(handle))) {
+                locks.close_file(ino);
+            }
+            Ok(())
+        };
+        each(journal.locks.all(), restore).await?;
+        self.kernel.expire_all_names();
+        Ok(())
+    }
+
+    async fn restore_file(
+        &self,
+        client: &Client,
+        journal: &Journal,
+        ino: InodeId,
+        handles: Vec<InheritedFile>,
+    ) -> Result<()> {
+        let mut name = None;
+        if let Some(file) = reopen(client, ino).await? {
+            match journal.logs.inherited(ino) {
+                // Only an open without a reply leaves changes without a handle, and the kernel repeats it.
+                InheritedLog::Changes(_) if handles.is_empty() => {
+                    journal.logs.close(ino, || true);
+                    return Ok(());
+                }
+                InheritedLog::Changes(changes) => match repeat(client, &file, &changes).await {
+                    Ok(()) => {
+                        journal.logs.repeated(&file);
+                        for handle in handles {
+                            self.restore_handle(&handle, &file, changes.iter().any(|it| it.0 == handle.number));
+                        }
+                        return Ok(());
+                    }
+                    Err(error) if error.kind().is_transient() => return Err(error),
+                    Err(error) => tracing::warn!("cannot repeat the uncommitted writes to file {ino}: {error}"),
+                },
+                InheritedLog::Lost(known) => name = known,
+            }
+            // A file without a name is lost with its handles in any case.
+            if file.attr().nlink > 0 {
+                file.report_loss(name, LOSS).await;
+            }
+            self.kernel.drop_now(&file.attr());
+        }
+        handles.iter().for_each(InheritedFile::give_up);
+        journal.logs.close(ino, || true);
+        Ok(())
+    }
+
+    fn restore_handle(&self, handle: &InheritedFile, file: &File, has_changed: bool) {
+        let open = handle.reopen(file.clone());
+        if has_changed {
+            open.change();
+        }
+        self.kernel.open(&open);
+        self.handles.restore(handle.number, Handle::File(Arc::new(open)));
+    }
+
+    /// Closes the handle that an earlier server has made for this request, and never given to the kernel.
+    pub fn drop_undelivered(&self, request: u64) {
+        if let Some(Handle::File(open)) = self.handles.remove_inherited(request) {
+            self.close_file(&open);
+        }
+    }
+}
+
+async fn each<T, F: Future<Output = Result<()>>>(
+    items: impl IntoIterator<Item = T>,
+    work: impl FnMut(T) -> F,
+) -> Result<()> {
+    stream::iter(items).map(Ok).try_for_each_concurrent(FILES_MAX, work).await
+}
+
+/// `None` if the file is gone, or the token may no longer open it.
+async fn reopen(client: &Client, ino: InodeId) -> Result<Option<File>> {
+    match client.open_inode(ino).await {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            tracing::error!("programs that have file {ino} open get errors: it cannot be opened again: {error}");
+            Ok(None)
+        }
+        opened => opened.map(Some),
+    }
+}
+
+async fn repeat(client: &Client, file: &File, changes: &[(u64, FileChange, Bytes)]) -> Result<()> {
+    for (_, change, data) in changes {
+        match *change {
+            // The write was admitted before, so the commit decides about quotas.
+            FileChange::Write { offset } => file.write_mapped(offset, data.clone()).await?,
+            FileChange::Truncate { size } => file.truncate(size).await?,
+            FileChange::Punch { start, end } => file.punch(start..end)?,
+            FileChange::Attributes(ref change) => drop(client.vfs().set_attr_inode(file.ino(), change.clone()).await?),
+        }
+    }
+    Ok(())
+}
