@@ -119,9 +119,12 @@ impl Filesystem for Adapter {
         self.volume.forget(self.ino(ino), lookups);
     }
 
-    fn getattr(&self, request: &Request, ino: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
         let call = call(TracedOp::Getattr, request, ino).repeatable(resume::GETATTR, [0; 3]);
-        self.answer(call, reply, |volume, ino| async move { volume.attr(ino).await });
+        self.answer(call, reply, |volume, ino| async move {
+            handle.map_or(Ok(()), |handle| volume.handles.check(handle.0))?;
+            volume.attr(ino).await
+        });
     }
 
     fn setattr(
@@ -546,7 +549,10 @@ impl Filesystem for Adapter {
         self.answer(call, reply, |volume, _| async move {
             let add = |entry: ListedEntry<'_>| {
                 let (ttl, attr) = match &entry.attr {
-                    Some(attr) => (volume.kernel.ttl.min(NEW_INODE_TTL), convert::attr(attr)),
+                    Some(attr) => (
+                        volume.handles.attribute_ttl(attr.ino, volume.kernel.ttl.min(NEW_INODE_TTL)),
+                        convert::attr(attr),
+                    ),
                     // The kernel knows `.` and `..` itself, and uses only their type.
                     None => (Duration::ZERO, convert::bare_directory(entry.ino)),
                 };

@@ -60,7 +60,8 @@ impl Reply<Attr> for ReplyEntry {
     fn send(self, attr: Attr, volume: &Volume) {
         volume.name_sent(&attr);
         let ttl = volume.kernel.ttl;
-        self.entry_with_ttls(&ttl.min(NEW_INODE_TTL), &ttl, &convert::attr(&attr), GENERATION);
+        let attribute_ttl = volume.handles.attribute_ttl(attr.ino, ttl.min(NEW_INODE_TTL));
+        self.entry_with_ttls(&attribute_ttl, &ttl, &convert::attr(&attr), GENERATION);
     }
 }
 

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use torchfs_core::serial::SerialMutex;
 use torchfs_core::{Error, ErrorKind, File, InodeId, Result};
 
@@ -128,6 +129,8 @@ impl OpenFile {
 pub struct Handles {
     tables: SerialMutex<HandleTables>,
     journal: Option<&'static Journal>,
+    /// Whether any handle is lost. It spares most requests the lock.
+    has_lost: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -136,6 +139,8 @@ struct HandleTables {
     open: HashMap<u64, (Handle, Option<Slot>)>,
     /// The handles of earlier servers, by the request that has opened them.
     inherited: HashMap<u64, u64>,
+    /// The inode of each lost handle.
+    lost: HashMap<u64, InodeId>,
 }
 
 /// The error for a request that a handle does not support.
@@ -149,12 +154,37 @@ impl Handles {
         let last = journal.map_or(0, Journal::generation) << GENERATION_SHIFT;
         let mut tables = HandleTables { last, ..HandleTables::default() };
         for slot in journal.iter().flat_map(|journal| journal.handles.occupied()) {
-            let directory = || Handle::Directory(Arc::new(OpenDir::new(InodeId(slot.get(record::INODE_AT)))));
-            let handle = if record::is_directory(slot) { directory() } else { Handle::Lost };
-            tables.open.insert(slot.get(record::NUMBER_AT), (handle, Some(slot)));
-            tables.inherited.insert(slot.get(record::REQUEST_AT), slot.get(record::NUMBER_AT));
+            let (number, ino) = (slot.get(record::NUMBER_AT), InodeId(slot.get(record::INODE_AT)));
+            let handle = if record::is_directory(slot) {
+                Handle::Directory(Arc::new(OpenDir::new(ino)))
+            } else {
+                tables.lost.insert(number, ino);
+                Handle::Lost
+            };
+            tables.open.insert(number, (handle, Some(slot)));
+            tables.inherited.insert(slot.get(record::REQUEST_AT), number);
         }
-        Handles { tables: SerialMutex::new(tables), journal }
+        Handles { has_lost: AtomicBool::new(!tables.lost.is_empty()), tables: SerialMutex::new(tables), journal }
+    }
+
+    /// How long the kernel may cache the attributes of an inode, at most `ttl`. It must ask before each read through a
+    /// lost handle, or the program would find the end of the file or older bytes.
+    pub fn attribute_ttl(&self, ino: InodeId, ttl: Duration) -> Duration {
+        let is_lost =
+            self.has_lost.load(Ordering::Acquire) && self.tables.lock().lost.values().any(|lost| *lost == ino);
+        if is_lost { Duration::ZERO } else { ttl }
+    }
+
+    /// Fails for a lost handle.
+    pub fn check(&self, number: u64) -> Result<()> {
+        let is_lost = self.has_lost.load(Ordering::Acquire) && self.tables.lock().lost.contains_key(&number);
+        if is_lost { self.get(number).map(drop) } else { Ok(()) }
+    }
+
+    fn forget_loss(&self, tables: &mut HandleTables, number: u64) {
+        if !tables.lost.is_empty() && tables.lost.remove(&number).is_some() {
+            self.has_lost.store(!tables.lost.is_empty(), Ordering::Release);
+        }
     }
 
     /// Adds the handle that a request of the kernel opens, and returns its number.
@@ -199,7 +229,9 @@ impl Handles {
     }
 
     pub fn restore(&self, number: u64, restored: Handle) {
-        if let Some((handle, _)) = self.tables.lock().open.get_mut(&number) {
+        let mut tables = self.tables.lock();
+        self.forget_loss(&mut tables, number);
+        if let Some((handle, _)) = tables.open.get_mut(&number) {
             *handle = restored;
         }
     }
@@ -242,7 +274,9 @@ impl Handles {
     }
 
     pub fn remove(&self, number: u64) -> Option<Handle> {
-        let (handle, slot) = self.tables.lock().open.remove(&number)?;
+        let mut tables = self.tables.lock();
+        self.forget_loss(&mut tables, number);
+        let (handle, slot) = tables.open.remove(&number)?;
         slot.into_iter().for_each(Slot::free);
         Some(handle)
     }

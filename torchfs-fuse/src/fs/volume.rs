@@ -302,7 +302,7 @@ impl Volume {
     /// Prepares attributes that are sent to the kernel, and says how long it may cache them.
     async fn send(&self, attr: Attr) -> (Attr, Duration) {
         let attr = self.current(attr).await;
-        let ttl = self.kernel.attributes_sent(&attr);
+        let ttl = self.handles.attribute_ttl(attr.ino, self.kernel.attributes_sent(&attr));
         // Programs see the inode number in the whole file system, also on a mount of a subdirectory.
         (Attr { ino: self.client.vfs().cluster_inode(attr.ino), ..attr }, ttl)
     }

@@ -142,8 +142,6 @@ class Mount:
 
     def unmount(self, code=0):
         server = self.server()
-        # The kernel closes files in the background.
-        wait_until("nothing is open", lambda: self.stats()["operations_in_flight"] == 0)
         said = torchfs("umount", self.point, code=code)
         assert has_ended(server) and has_ended(self.keeper.pid)
         assert self.keeper.wait() == code

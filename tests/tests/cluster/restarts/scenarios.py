@@ -70,7 +70,7 @@ def programs_keep_their_files_mappings_and_directories():
     os.mkdir("below", dir_fd=directory)
     put("/moved/read", b"changed elsewhere")
     wait_until("the open file is current", lambda: os.pread(read, 99, 0) == b"changed elsewhere")
-    # A child closes its copies, which must not commit.
+    # The first child closes its copies of the descriptors, which must not commit.
     assert torchfs("cat", "/moved/rewritten") == torchfs("cat", "/moved/rewritten") == b"rewritten"
     mapping.close()
     error_of(os.close, stats)
@@ -206,6 +206,7 @@ def a_large_unfinished_file_fails_loudly():
     os.write(synced, b"end")
     for _ in range(2):
         mount.kill_server()
+        assert (mount / "large.tmp").stat().st_size == 0
         assert [error_of(os.write, large, b"x"), error_of(os.pread, large, 1, 0), error_of(os.fsync, large)] == ["EIO"] * 3
         assert error_of(os.rename, mount / "large.tmp", mount / "large") == "EIO"
     assert [error_of(os.close, file) for file in (large, small, synced)] == ["EIO", None, None]
@@ -249,7 +250,6 @@ def a_lost_queue_is_reported_and_its_delegation_ends():
 def an_upgrade_loses_no_write():
     mount, new = delegated_mount(), shutil.copy(TORCHFS, Path("new").absolute())
     upgrade = [new, "mount", "--upgrade", mount.point]
-    # The children of this process must not close its files: the mount may be stopping changes.
     script = """
 import os, sys
 large = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT)
@@ -315,12 +315,12 @@ def a_broken_upgrade_leaves_the_old_program():
 def readers_go_on_without_resending():
     content = os.urandom(MIB)
     torchfs("mkdir", "/listed", "/made", "/opened")
-    for name in ("read", "mapped", "listed/file", "opened/file"):
+    for name in ("read0", "read1", "mapped0", "mapped1", "listed/file", "opened/0", "opened/1"):
         put(f"/{name}", content)
     mount = Mount("mnt", "-o", "commit=0", TORCHFS_ASSUME_LINUX="5.15")
     assert "needs Linux 6.9" in torchfs("mount", "--upgrade", mount.point, code=1)
     for round_number in range(2):
-        read, mapped = (open_file(mount / name, os.O_RDONLY) for name in ("read", "mapped"))
+        read, mapped = (open_file(mount / f"{name}{round_number}", os.O_RDONLY) for name in ("read", "mapped"))
         written = open_file(mount / f"written{round_number}")
         os.write(written, b"kept")
         listed = open_file(mount / "listed", os.O_RDONLY)
@@ -332,7 +332,7 @@ def readers_go_on_without_resending():
                 # A page fault in Python's own code would stop all its threads.
                 in_thread(os.pwrite, os.memfd_create("copy"), mapping, 0),
                 in_thread(os.listdir, listed),
-                in_thread((mount / "opened/file").read_bytes),
+                in_thread((mount / f"opened/{round_number}").read_bytes),
                 in_thread(os.close, written),
             ]
             waiting_calls(4)
