@@ -52,6 +52,7 @@ JOB_SECTIONS = {
 SECTIONS = {
     **JOB_SECTIONS,
     "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 1800),
+    "restarts": Section("what the journal costs a mount, and the pause after a kill of its server", 1800),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),

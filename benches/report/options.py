@@ -58,7 +58,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")
     add("--window", type=positive, metavar="MIB", help="window of the sampler in MiB (default: half the cache, at most 256)")
-    add = parser.add_argument_group("scale, metadata and index").add_argument
+    add = parser.add_argument_group("scale, metadata, index and restarts").add_argument
     add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000; for `index` 10000,1000000)")
 
 

@@ -240,7 +240,7 @@ fn write_restarts(out: &mut impl Write, restarts: &RestartStats) -> io::Result<(
     let Some(last) = &restarts.last else { return Ok(()) };
     let causes: Vec<String> = restarts.causes.iter().map(|(cause, count)| format!("{cause} {count}")).collect();
     let text = format!("{} ({}); last time, {last}", counted(restarts.count, "restart", "restarts"), causes.join(", "));
-    writeln!(out, "\n{}\nall other counters began then", printable(text.as_bytes()))
+    writeln!(out, "\n{}\nthe time and all other counters began then", printable(text.as_bytes()))
 }
 
 fn write_memory(out: &mut impl Write, memory: &MemoryStats) -> io::Result<()> {

@@ -206,9 +206,8 @@ impl Volume {
     fn stats(&self, operations_in_flight: u64) -> MountReport {
         let mut report = MountReport::of(&self.client);
         report.restarts = self.kept.as_ref().map(|kept| kept.restarts.clone());
-        let since_first_server = self.inherited_journal().and_then(|_| self.began.1.elapsed().ok());
         report.stats = MountStats {
-            uptime_seconds: since_first_server.unwrap_or_else(|| self.began.0.elapsed()).as_secs(),
+            uptime_seconds: self.began.0.elapsed().as_secs(),
             opens: self.opens.get(),
             operations_in_flight,
             small_files_written: self.small_files_written.stats(),

@@ -12,7 +12,9 @@ static POINTS_LEFT: AtomicU64 = AtomicU64::new(0);
 
 pub(super) fn start(generation: u64) {
     if let Some(points) = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).filter(|points| *points > 0) {
-        POINTS_LEFT.store(xxh3_64_with_seed(&generation.to_le_bytes(), points) % points + 1, Relaxed);
+        let chosen = xxh3_64_with_seed(&generation.to_le_bytes(), points) % points + 1;
+        // The first server must get as far as its keeper.
+        POINTS_LEFT.store(if generation == 0 { points } else { chosen }, Relaxed);
     }
 }
 

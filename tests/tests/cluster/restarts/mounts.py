@@ -110,7 +110,7 @@ class Mount:
         self.point, self.cache, self.log = (Path(name + suffix).absolute() for suffix in ("", "-cache", ".log"))
         with suppress(FileExistsError):
             os.mkdir(self.point)
-        self.command = [*program, "mount", self.point, "--cache-dir", self.cache, "-o", "restarts=1000", *options]
+        self.command = [*program, "mount", self.point, "--cache-dir", self.cache, "-o", "restarts=1000000", *options]
         self.variables = variables
         started.append(self)
         self.start()

@@ -88,6 +88,7 @@ def programs_keep_their_files_mappings_and_directories():
 
 def calls_take_effect_once_wherever_the_server_dies():
     seed, steps = int(os.environ.get("TORCHFS_RESTART_SEED", "1")), int(os.environ.get("TORCHFS_RESTART_STEPS", "700"))
+    print(f"TORCHFS_RESTART_SEED={seed}")
     mount = Mount("mnt", "-o", "commit=1", TORCHFS_TEST_CRASH_POINTS=str(300 + seed))
     Path("local").mkdir()
     real, expected = model.Program(mount.point, seed), model.Program(Path("local").absolute(), seed)
@@ -494,7 +495,8 @@ def a_mount_of_an_ordinary_user_survives():
 if __name__ == "__main__":
     faulthandler.register(signal.SIGTERM, chain=True)
     try:
-        globals()[sys.argv[1]]()
+        for name in os.environ.get("TORCHFS_RESTART_SCENARIOS", sys.argv[1]).split():
+            globals()[name]()
     finally:
         for each in started:
             each.abort()
