@@ -12,7 +12,6 @@ mod reply;
 mod resume;
 
 pub use notifier::FuseNotifier;
-pub use resume::KeptConnection;
 
 use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};

@@ -1,8 +1,8 @@
 //! Mounts in the kernel, with type `fuse.torchfs` and the cluster as source, as mount(8) and findmnt(8) expect.
 
 use crate::MountOptions;
-use crate::adapter::{Adapter, KeptConnection};
-use crate::kept::{ConnectionRole, KeptDevices};
+use crate::adapter::Adapter;
+use crate::kept::{ConnectionRole, KeptConnection, KeptDevices};
 use crate::unmount::{device, torchfs_mount_on};
 use fuser::{BackgroundSession, Config, MountOption, Session, SessionACL};
 use rustix::io::Errno;

@@ -1,7 +1,6 @@
 //! [`KeptMount`]: a mount whose descriptors another process holds, so that it outlives this one. The program `torchfs`
 //! has that process: see docs/decisions/0107-surviving-mount.md of the repository.
 
-use crate::adapter::KeptConnection;
 use crate::journal::Journal;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -36,6 +35,15 @@ pub struct KeptDevices {
     pub descriptors: BTreeMap<String, OwnedFd>,
     /// Their numbers in the table of mounts. The mountpoints may have other mounts by now.
     pub numbers: [Option<String>; 2],
+}
+
+/// The descriptors of one connection that outlive its server.
+#[derive(Debug, Default)]
+pub struct KeptConnection {
+    /// `None` before the file system is mounted.
+    pub device: Option<OwnedFd>,
+    /// What the server reads, if the kernel cannot resend.
+    pub clone: Option<OwnedFd>,
 }
 
 /// One of the two connections of a mount.

@@ -37,9 +37,9 @@ pub use kept::{KeptDevices, KeptMount};
 pub use mount_process::MountHolder;
 pub use torchfs_core::config::mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
 pub use torchfs_core::control;
-#[doc(hidden)]
-pub use unmount::keeper_address;
 pub use unmount::{BusyPolicy, UnmountReport, Unmounted, cache_dirs, clear_mountpoint, unmount, unmount_with_report};
+#[doc(hidden)]
+pub use unmount::{keeper_address, runtime_dir};
 
 use adapter::{Adapter, AdapterMode, FuseNotifier};
 use control_mount::ControlMount;

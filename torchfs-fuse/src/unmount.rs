@@ -289,10 +289,14 @@ pub fn clear_mountpoint(mountpoint: &Path) -> Result<bool> {
 /// The directory for `.torchfs` of a read-only mount on `mountpoint`. It is the same each time, so that the next mount
 /// finds what a killed process left mounted.
 pub fn control_dir(mountpoint: &Path) -> PathBuf {
-    let runtime_dir = || std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
-    let parent = if geteuid().is_root() { Some("/run".into()) } else { runtime_dir() };
-    let name = format!("torchfs-{:016x}", xxh3_64(mountpoint.as_os_str().as_bytes()));
-    parent.unwrap_or_else(std::env::temp_dir).join(name)
+    runtime_dir().join(format!("torchfs-{:016x}", xxh3_64(mountpoint.as_os_str().as_bytes())))
+}
+
+/// Where the mounts of this user have their files while they run.
+#[must_use]
+pub fn runtime_dir() -> PathBuf {
+    let of_user = || std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+    if geteuid().is_root() { "/run".into() } else { of_user().unwrap_or_else(std::env::temp_dir) }
 }
 
 /// Leaves a link to the cache directory of a mount, because a killed mount cannot be asked for it.
@@ -350,7 +354,7 @@ pub fn cache_dirs() -> Result<Vec<PathBuf>> {
     Ok(dirs.into_iter().collect())
 }
 
-/// The abstract socket at which the keeper of a mount takes upgrades, and the device of the mount. Blocks the thread,
+/// The socket at which the keeper of a mount takes upgrades, and the device of the mount. Blocks the thread,
 /// for seconds if the mount hangs.
 ///
 /// # Errors

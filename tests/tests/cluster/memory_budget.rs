@@ -45,18 +45,20 @@ impl MemoryGroup {
         ["sh", "-c", r#"echo $$ > "$0" && exec "$@""#, &self.processes]
     }
 
-    /// Asserts that its only process has found the limit, and has stayed within the budget.
+    /// Asserts that its processes have found the limit, and have stayed within the budget.
     fn assert_within_budget(&self, stats: &Value) {
         let expected = json!({"budget_bytes": BUDGET_BYTES, "source": "cgroup", "limit_bytes": LIMIT_BYTES});
-        let process = fs::read_to_string(&self.processes).expect("exists");
-        let status = fs::read_to_string(format!("/proc/{}/status", process.trim())).expect("it runs");
-        let bytes = |field| {
-            let kilobytes = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
-            kilobytes.and_then(|number| number.trim().parse::<u64>().ok()).expect("the kernel says") * 1024
+        let peak_of = |process: &str| {
+            let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
+            let bytes = |field| {
+                let kilobytes = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
+                kilobytes.and_then(|number| number.trim().parse::<u64>().ok()).expect("the kernel says") * 1024
+            };
+            // The pages of a debug build say nothing about its buffers.
+            bytes("VmHWM:").saturating_sub(bytes("RssFile:"))
         };
-        // The pages of a debug build say nothing about its buffers.
-        let peak = bytes("VmHWM:") - bytes("RssFile:");
-        assert!(peak <= BUDGET_BYTES, "it took {} MiB", peak >> 20);
+        let peak: u64 = fs::read_to_string(&self.processes).expect("exists").lines().map(peak_of).sum();
+        assert!((1..=BUDGET_BYTES).contains(&peak), "it took {} MiB", peak >> 20);
         assert_eq!(stats["memory"], expected);
     }
 }

@@ -11,8 +11,11 @@ fn run_scenario(name: &str) {
         return torchfs_skip::skip("the scenarios need root");
     }
     let torchfs = cluster.command(["status"]);
-    let mut python = Command::new("python3");
-    python.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/restarts/scenarios.py")).arg(name);
+    let mut python = Command::new("unshare");
+    python
+        .args(["--mount", "python3", "-B"])
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/restarts/scenarios.py"))
+        .arg(name);
     python.envs(torchfs.get_envs().filter_map(|(variable, value)| Some((variable, value?))));
     python.env("TORCHFS", torchfs.get_program()).env("TORCHFS_META", cluster.meta_addrs());
     assert!(python.current_dir(cluster.dir()).status().expect("python3 runs").success());
@@ -28,19 +31,34 @@ macro_rules! scenarios {
 
 scenarios! {
     programs_keep_their_files_mappings_and_directories,
-    #[ignore = "long tier"] calls_take_effect_once_wherever_the_server_dies,
-    #[ignore = "long tier"] one_of_two_dying_mounts_wins_each_name,
-    #[ignore = "long tier"] changes_that_wait_for_metadata_take_effect_once,
-    #[ignore = "long tier"] a_read_only_mount_shows_changes_and_takes_orders,
-    #[ignore = "long tier"] a_lock_stays_exclusive_and_is_lost_after_a_long_pause,
-    #[ignore = "long tier"] a_large_unfinished_file_fails_loudly,
-    #[ignore = "long tier"] a_lost_queue_is_reported_and_its_delegation_ends,
-    #[ignore = "long tier"] an_upgrade_loses_no_write,
-    #[ignore = "long tier"] a_broken_upgrade_leaves_the_old_program,
-    #[ignore = "long tier"] readers_go_on_without_resending,
-    #[ignore = "long tier"] a_server_that_waits_in_the_kernel_is_replaced,
-    #[ignore = "long tier"] a_crash_loop_ends_the_mount,
-    #[ignore = "long tier"] signals_and_unmounts_end_both_processes,
-    #[ignore = "long tier"] a_mount_outlives_the_container_of_its_keeper,
-    #[ignore = "long tier"] a_mount_of_an_ordinary_user_survives,
+    #[ignore = "long tier"]
+    calls_take_effect_once_wherever_the_server_dies,
+    #[ignore = "long tier"]
+    one_of_two_dying_mounts_wins_each_name,
+    #[ignore = "long tier"]
+    changes_that_wait_for_metadata_take_effect_once,
+    #[ignore = "long tier"]
+    a_read_only_mount_shows_changes_and_takes_orders,
+    #[ignore = "long tier"]
+    a_lock_stays_exclusive_and_is_lost_after_a_long_pause,
+    #[ignore = "long tier"]
+    a_large_unfinished_file_fails_loudly,
+    #[ignore = "long tier"]
+    a_lost_queue_is_reported_and_its_delegation_ends,
+    #[ignore = "long tier"]
+    an_upgrade_loses_no_write,
+    #[ignore = "long tier"]
+    a_broken_upgrade_leaves_the_old_program,
+    #[ignore = "long tier"]
+    readers_go_on_without_resending,
+    #[ignore = "long tier"]
+    a_server_that_waits_in_the_kernel_is_replaced,
+    #[ignore = "long tier"]
+    a_crash_loop_ends_the_mount,
+    #[ignore = "long tier"]
+    signals_and_unmounts_end_both_processes,
+    #[ignore = "long tier"]
+    a_mount_outlives_the_container_of_its_keeper,
+    #[ignore = "long tier"]
+    a_mount_of_an_ordinary_user_survives,
 }

@@ -5,6 +5,7 @@
 
 use super::{Adapter, AdapterMode};
 use crate::journal::{RepeatableRequest, Slot};
+use crate::kept::KeptConnection;
 use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
@@ -35,15 +36,6 @@ const LATEST_REQUEST_AT: usize = 2;
 /// The kernel counts requests in steps of two. So many around the latest one get ESTALE.
 const REQUESTS_BEFORE: u64 = 32_768;
 const REQUESTS_AFTER: u64 = 2048;
-
-/// The descriptors of one connection that outlive its server.
-#[derive(Debug, Default)]
-pub struct KeptConnection {
-    /// `None` before the file system is mounted.
-    pub device: Option<OwnedFd>,
-    /// What the server reads, if the kernel cannot resend.
-    pub clone: Option<OwnedFd>,
-}
 
 impl Adapter {
     fn connection(&self) -> Option<Slot> {

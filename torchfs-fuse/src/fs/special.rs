@@ -34,7 +34,7 @@ pub const RECORDED_ATTRIBUTE: &str = "system.torchfs.recorded";
 pub const CREDENTIALS_ATTRIBUTE: &str = "system.torchfs.credentials";
 
 /// Extended attribute of the root directory, if a keeper restarts the server: the id of its process, a space, and the
-/// abstract socket at which it takes upgrades.
+/// path of the socket at which it takes upgrades.
 pub const KEEPER_ATTRIBUTE: &str = "system.torchfs.keeper";
 
 /// Extended attribute of the root directory: a number that rises with each restart of the server.

@@ -1,5 +1,6 @@
 """Mounts of the cluster in TORCHFS_META, in the working directory, and their processes."""
 
+import ctypes
 import errno
 import json
 import os
@@ -13,6 +14,7 @@ from pathlib import Path
 
 TORCHFS = os.environ["TORCHFS"]
 DEADLINE = 120
+MNT_DETACH = 2
 started = []
 
 
@@ -56,6 +58,13 @@ def proc_text(path):
         return Path("/proc", path).read_text(errors="replace")
     except OSError:
         return ""
+
+
+def detach_other_tests():
+    """Their mounts would not end while this namespace has copies."""
+    for point in (line.split()[1] for line in proc_text("self/mounts").splitlines()):
+        if ("/torchfs-test-" in point or point.startswith("/run/torchfs-")) and not Path.cwd().is_relative_to(point):
+            ctypes.CDLL(None).umount2(point.encode(), MNT_DETACH)
 
 
 def processes():

@@ -1,4 +1,4 @@
-"""The tests of restarts.rs. `scenarios.py NAME` runs one, in an empty directory."""
+"""The tests of restarts.rs. `scenarios.py NAME` runs one, in an empty directory and a new mount namespace."""
 
 import faulthandler
 import fcntl
@@ -20,6 +20,7 @@ from mounts import (
     DEADLINE,
     TORCHFS,
     Mount,
+    detach_other_tests,
     error_of,
     has_ended,
     in_thread,
@@ -297,7 +298,7 @@ def a_broken_upgrade_leaves_the_old_program():
 
     def upgrade(program, formats):
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as keeper, open(program, "rb") as opened:
-            keeper.connect(b"\0" + os.getxattr(mount.point, "system.torchfs.keeper").split()[1])
+            keeper.connect(os.getxattr(mount.point, "system.torchfs.keeper").split()[1])
             socket.send_fds(keeper, [json.dumps([{"kind": "upgrade", "formats": formats}, ["program"]]).encode()], [opened.fileno()])
             answers = iter(lambda: json.loads(keeper.recv(9999))[0], None)
             return next(answer for answer in answers if answer["kind"] != "upgrade_waits")["failure"]["message"]
@@ -310,7 +311,10 @@ def a_broken_upgrade_leaves_the_old_program():
     assert os.path.samefile(f"/proc/{mount.server()}/exe", TORCHFS) and torchfs("cat", "/file") == b"kept"
     assert "has no keeper" in torchfs("mount", "--upgrade", Mount("plain", "-o", "restarts=0").point, code=1)
     assert "nothing is mounted" in torchfs("mount", "--upgrade", ".", code=3)
+    address = os.getxattr(mount.point, "system.torchfs.keeper").split()[1]
+    assert os.stat(address).st_mode & 0o077 == 0
     mount.unmount()
+    assert not os.path.exists(address)
 
 
 def readers_go_on_without_resending():
@@ -488,11 +492,12 @@ def a_mount_of_an_ordinary_user_survives():
             ../torchfs umount mnt
         done
     """
-    subprocess.run(["unshare", "--mount", "bash", "-ec", script, as_user], check=True, timeout=2 * DEADLINE)
+    subprocess.run(["bash", "-ec", script, as_user], check=True, timeout=2 * DEADLINE)
     assert torchfs("cat", "/log") == b"before after " * 2
 
 
 if __name__ == "__main__":
+    detach_other_tests()
     faulthandler.register(signal.SIGTERM, chain=True)
     try:
         for name in os.environ.get("TORCHFS_RESTART_SCENARIOS", sys.argv[1]).split():

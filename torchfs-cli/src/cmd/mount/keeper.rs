@@ -4,13 +4,13 @@
 //! The rules: never two servers at once, and no file on the mount in this process.
 
 use super::holder::HolderLink;
-use super::link::{Descriptors, Heritage, Link, LinkListener, Message, receive_if_linked};
+use super::link::{Descriptors, Heritage, Link, Message, receive_if_linked};
 use super::server_process::{ServerCommand, ServerEnd, ServerProcess, own_program};
+use super::upgrade::UpgradeSocket;
 use crate::args::{MountArgs, own_words};
 use crate::cmd::agent::absolute_paths;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
-use rustix::net::SocketAddrUnix;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -32,9 +32,8 @@ struct Keeper {
     heritage: Heritage,
     descriptors: Descriptors,
     holder: Option<HolderLink>,
-    /// The name of the abstract socket for upgrades.
-    address: String,
-    listener: LinkListener,
+    /// Where commands ask for an upgrade. `None` if it could not be made.
+    socket: Option<UpgradeSocket>,
     upgrade: Option<PendingUpgrade>,
     /// The signals so far. Each server gets all of them.
     stops: u32,
@@ -107,15 +106,14 @@ fn outcome(end: &ServerEnd) -> CommandResult {
 
 impl Keeper {
     fn new(args: &MountArgs) -> std::io::Result<Keeper> {
-        let address = format!("torchfs-keeper-{:032x}", rand::random::<u128>());
+        let socket = UpgradeSocket::bind().inspect_err(|error| tracing::warn!("the mount cannot be upgraded: {error}"));
         Ok(Keeper {
             command: ServerCommand { words: own_words(), variables: absolute_paths().collect() },
             program: own_program()?,
             heritage: Heritage::default(),
             descriptors: Descriptors::new(),
             holder: None,
-            listener: LinkListener::bind(&SocketAddrUnix::new_abstract_name(address.as_bytes())?)?,
-            address,
+            socket: socket.ok(),
             upgrade: None,
             stops: 0,
             is_background: args.serve_background,
@@ -159,7 +157,8 @@ impl Keeper {
     ) -> std::io::Result<ServerEnd> {
         let program = self.upgrade.as_ref().map_or(&self.program, |upgrade| &upgrade.program);
         let (mut server, link) = ServerProcess::spawn(program, &self.command)?;
-        let start = Message::Start { heritage: self.heritage.clone(), address: self.address.clone(), is_lingering };
+        let address = self.socket.as_ref().map(|socket| socket.path.display().to_string()).unwrap_or_default();
+        let start = Message::Start { heritage: self.heritage.clone(), address, is_lingering };
         if link.send_with(&start, &self.descriptors).is_err() {
             server.kill();
         }
@@ -189,7 +188,7 @@ impl Keeper {
                     server.kill();
                     return server.end().await;
                 }
-                Ok(command) = self.listener.accept() => self.begin_upgrade(command, &link).await,
+                Ok(command) = UpgradeSocket::accept(self.socket.as_ref()) => self.begin_upgrade(command, &link).await,
             }
         }
     }
@@ -240,7 +239,6 @@ impl Keeper {
     async fn begin_upgrade(&mut self, command: Link, server: &Link) {
         let refuse =
             |exit, text: &str| command.send(&Message::UpgradeFailed { failure: CommandError::new(exit, text) });
-        // Others could make the keeper wait, so they are not heard.
         if !command.is_trusted() {
             return refuse(Exit::Permission, "only root and the user who has mounted it can upgrade a mount");
         }

@@ -1,21 +1,51 @@
 //! `torchfs mount --upgrade`: asks the keeper of a mount to run this program as its server.
 
-use super::link::{Descriptors, Link, Message};
+use super::link::{Descriptors, Link, LinkListener, Message, at_path};
 use super::server_process::own_program;
 use crate::args::GlobalArgs;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::printable;
 use rustix::fs::{fstat, major, minor};
-use rustix::net::SocketAddrUnix;
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use torchfs_core::IoContext;
 use torchfs_core::blocking::blocking;
-use torchfs_fuse::{JOURNAL_FORMATS, keeper_address};
+use torchfs_fuse::{JOURNAL_FORMATS, keeper_address, runtime_dir};
 
 /// Longer than the old server waits for its files, and the keeper for the new one.
 const UPGRADE_DEADLINE: Duration = Duration::from_secs(12 * 60);
+
+/// The socket of a keeper. It is a file, because every container on the machine's network could reach an abstract one,
+/// and have its program run with the rights of the mount.
+pub struct UpgradeSocket {
+    pub path: PathBuf,
+    listener: LinkListener,
+}
+
+impl UpgradeSocket {
+    pub fn bind() -> torchfs_core::Result<Self> {
+        let path = runtime_dir().join(format!("torchfs-{:016x}.keeper", rand::random::<u64>()));
+        let path = std::path::absolute(&path).unwrap_or(path);
+        let listener = at_path(&path, LinkListener::bind).io(|| format!("listen on {}", path.display()))?;
+        Ok(UpgradeSocket { path, listener })
+    }
+
+    /// Waits forever without a socket.
+    pub async fn accept(socket: Option<&Self>) -> io::Result<Link> {
+        match socket {
+            Some(socket) => socket.listener.accept().await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for UpgradeSocket {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
 
 pub async fn run(global: &GlobalArgs, mountpoint: PathBuf) -> CommandResult {
     let shown = mountpoint.display().to_string();
@@ -26,9 +56,10 @@ pub async fn run(global: &GlobalArgs, mountpoint: PathBuf) -> CommandResult {
         let failure = CommandError::usage("this program lies on the mount, so its server would wait for itself");
         return Err(failure.hint("copy it to a local disk first"));
     }
-    let address = SocketAddrUnix::new_abstract_name(address.as_bytes()).map_err(std::io::Error::from);
-    let keeper = address.and_then(|address| Link::connect(&address));
-    let keeper = keeper.io(|| format!("reach the keeper of {shown}, which needs its network namespace"))?;
+    if address.is_empty() {
+        return Err(CommandError::new(Exit::Failed, "its keeper has no socket: see its log").context(shown));
+    }
+    let keeper = at_path(address.as_ref(), Link::connect).io(|| format!("reach the keeper of {shown} at {address}"))?;
     let request = Message::Upgrade { formats: JOURNAL_FORMATS.to_vec() };
     // A keeper that refuses this user has closed the connection, and its answer follows.
     let _ = keeper.send_with(&request, &Descriptors::from([("program".to_owned(), program)]));
