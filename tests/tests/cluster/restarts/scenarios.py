@@ -126,12 +126,11 @@ def changes_that_wait_for_metadata_take_effect_once():
     os.write(file, b"once")
     for name in ("swap/a", "swap/b", "remove/c"):
         os.stat(mount / name)
-    with stopped(mount.keeper.pid):
-        with stopped(*nodes("meta")):
-            calls = [in_thread(model.exchange, mount / "swap/a", mount / "swap/b"), in_thread(os.close, file)]
-            calls.append(in_thread(os.unlink, mount / "remove/c"))
-            waiting_calls(3)
-            mount.kill_server()
+    with stopped(mount.keeper.pid), stopped(*nodes("meta")):
+        calls = [in_thread(model.exchange, mount / "swap/a", mount / "swap/b"), in_thread(os.close, file)]
+        calls.append(in_thread(os.unlink, mount / "remove/c"))
+        waiting_calls(3)
+        mount.kill_server()
     assert [call.result(DEADLINE) for call in calls] == [None] * 3
     assert torchfs("cat", "/swap/a", "/log") == b"swap/bonce" and os.listdir(mount / "remove") == []
 
@@ -299,7 +298,8 @@ def a_broken_upgrade_leaves_the_old_program():
     def upgrade(program, formats):
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as keeper, open(program, "rb") as opened:
             keeper.connect(os.getxattr(mount.point, "system.torchfs.keeper").split()[1])
-            socket.send_fds(keeper, [json.dumps([{"kind": "upgrade", "formats": formats}, ["program"]]).encode()], [opened.fileno()])
+            request = json.dumps([{"kind": "upgrade", "formats": formats}, ["program"]])
+            socket.send_fds(keeper, [request.encode()], [opened.fileno()])
             answers = iter(lambda: json.loads(keeper.recv(9999))[0], None)
             return next(answer for answer in answers if answer["kind"] != "upgrade_waits")["failure"]["message"]
 
@@ -392,11 +392,11 @@ def signals_and_unmounts_end_both_processes():
         return f" {mount.point} " in proc_text("self/mounts")
 
     # One signal unmounts, and waits for the last user, whichever processes it reaches.
-    for number, whom in enumerate((lambda: mount.keeper.pid, lambda: -mount.keeper.pid, lambda: mount.server())):
-        mount = Mount(f"mnt{number}")
+    for whom in ("keeper", "both", "server"):
+        mount = Mount(whom)
         mount.kill_server()
         file, server = open_file(mount / "file"), mount.server()
-        os.kill(whom(), signal.SIGTERM)
+        os.kill({"keeper": mount.keeper.pid, "both": -mount.keeper.pid, "server": server}[whom], signal.SIGTERM)
         wait_until("it is detached", lambda: not is_mounted())
         wait_until("it waits", lambda: "programs still use the mount" in mount.log.read_text())  # noqa: B023
         os.write(file, b"x")
@@ -421,7 +421,7 @@ def signals_and_unmounts_end_both_processes():
         server = int(os.getxattr("background", "system.torchfs.pid"))
         with stopped(keeper):
             os.kill(server, signal.SIGKILL)
-            subprocess.run(["umount", "--no-canonicalize", "-i", "-l", Path("background").absolute()], check=True, timeout=DEADLINE)
+            subprocess.run(["umount", "--no-canonicalize", "-i", "-l", Path("background").absolute()], check=True)
         wait_until("the keeper has ended", lambda: has_ended(keeper))
     assert Path("background-cache/mount.log").read_text().count("was killed") == 2
 
@@ -438,7 +438,7 @@ def a_mount_outlives_the_container_of_its_keeper():
     with ExitStack() as undo:
         holder = start_holder()
         mount = Mount("mnt", "--keeper", socket_path, "-o", "commit=0")
-        script = "import sys; file = open(sys.argv[1], 'w'); print(file=file, flush=True); print(flush=True); input(); file.close()"
+        script = "import sys; file = open(sys.argv[1], 'wb', 0); file.write(b'kept'); print(flush=True); input(); file.close()"
         writer = subprocess.Popen([sys.executable, "-c", script, mount / "file"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         writer.stdout.readline()
         for count in (1, 2):
@@ -456,7 +456,7 @@ def a_mount_outlives_the_container_of_its_keeper():
         holder.terminate()
         writer.communicate(b"\n", DEADLINE)
         mount.unmount()
-        assert (writer.returncode, holder.wait(DEADLINE), torchfs("cat", "/file")) == (0, 0, b"\n")
+        assert (writer.returncode, holder.wait(DEADLINE), torchfs("cat", "/file")) == (0, 0, b"kept")
 
 
 def a_mount_of_an_ordinary_user_survives():

@@ -133,7 +133,7 @@ async fn repeat(client: &Client, file: &File, changes: &[(u64, FileChange, Bytes
             FileChange::Write { offset } => file.write_mapped(offset, data.clone()).await?,
             FileChange::Truncate { size } => file.truncate(size).await?,
             FileChange::Punch { start, end } => file.punch(start..end)?,
-            FileChange::Attributes(ref change) => drop(client.vfs().set_attr_inode(file.ino(), change.clone()).await?),
+            FileChange::Attributes(ref change) => _ = client.vfs().set_attr_inode(file.ino(), change.clone()).await?,
         }
     }
     Ok(())
