@@ -1,7 +1,10 @@
-//! [`Kv`] on fjall 3. Only this file uses fjall.
+//! [`Kv`] on fjall 3. Only this module uses fjall.
 //!
 //! A [`FjallStore`] is one directory with one journal. Each [`FjallKv`] in it is a separate key space. Batches are
 //! atomic only within one key space: after a power cut, two key spaces of one store may be at different points.
+
+#[cfg(test)]
+mod fjall_test;
 
 use super::{ClosedSignal, Durability, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch, fjall_journal};
 use fjall::compaction::Leveled;
@@ -13,6 +16,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use torchfs_protocol::{Error, ErrorKind, Result, descriptors};
 
@@ -82,11 +86,24 @@ impl FjallStore {
 
     /// Calls `work` with the open database, which stays open during the call.
     fn with<T>(&self, work: impl FnOnce(&OpenDatabase) -> Result<T>) -> Result<T> {
-        match &*self.0.files.read() {
-            Some(files) => work(files),
+        match &*self.0.files.try_read().unwrap_or_else(|| leave_runtime(|| self.0.files.read())) {
+            Some(files) => self.beside_worker(&files.database, || work(files)),
             None => Err(Error::new(ErrorKind::Io, format!("the key-value store {} is closed", self.0.path.display()))),
         }
     }
+
+    /// Runs work that may wait for fjall's worker. The worker locks out all reads while it synchronises tables and frees
+    /// memtables, which can take seconds. Short reads run on the threads of the runtime, and so do Raft's heartbeats.
+    fn beside_worker<T>(&self, database: &Database, work: impl FnOnce() -> T) -> T {
+        let is_busy = database.write_buffer_size() > self.0.options.memtable_bytes || database.active_compactions() > 0;
+        if is_busy { leave_runtime(work) } else { work() }
+    }
+}
+
+/// Passes the other tasks of this thread to another one during `work`. That wakes a thread, which is too much for every read.
+fn leave_runtime<T>(work: impl FnOnce() -> T) -> T {
+    let has_threads = Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if has_threads { tokio::task::block_in_place(work) } else { work() }
 }
 
 impl KvStore for FjallStore {
@@ -211,6 +228,15 @@ fn open_files(path: &Path, options: &StoreOptions) -> Result<OpenDatabase> {
     )
 }
 
+/// fjall leaves this to its worker, and sends it a message for each write to a full memtable. During a long compaction they
+/// would fill the worker's queue, and the worker would wait for ever to add its own next message.
+fn seal_if_full(space: &Keyspace, memtable_bytes: u64) -> fjall::Result<()> {
+    if space.tree.active_memtable().size() > memtable_bytes {
+        space.rotate_memtable()?;
+    }
+    Ok(())
+}
+
 /// Writes the memtable of a key space into a table. No other thread may write at the same time, because a batch must
 /// not be split.
 fn flush(space: &Keyspace) -> fjall::Result<()> {
@@ -287,14 +313,17 @@ impl Kv for FjallKv {
                     None => writes.remove(space, key),
                 }
             }
-            writes.commit().map_err(|error| failed("write", &self.store.0.path, error))
+            let written = writes.commit().and_then(|()| seal_if_full(space, self.store.0.options.memtable_bytes));
+            written.map_err(|error| failed("write", &self.store.0.path, error))
         })
     }
 
     fn view(&self) -> Result<Box<dyn KvRead>> {
         self.with(|files, space| {
-            let (snapshot, space, kv) = (files.database.snapshot(), space.clone(), self.clone());
-            Ok(Box::new(FjallView { snapshot, space, kv, _open: self.store.0.views.clone() }) as Box<dyn KvRead>)
+            let (database, space, kv) = (files.database.clone(), space.clone(), self.clone());
+            let view =
+                FjallView { snapshot: database.snapshot(), space, database, kv, _open: self.store.0.views.clone() };
+            Ok(Box::new(view) as Box<dyn KvRead>)
         })
     }
 }
@@ -303,6 +332,7 @@ impl Kv for FjallKv {
 struct FjallView {
     snapshot: Snapshot,
     space: Keyspace,
+    database: Database,
     kv: FjallKv,
     // Declared after the fields that keep files open.
     _open: Arc<()>,
@@ -316,16 +346,16 @@ impl fmt::Debug for FjallView {
 
 impl KvRead for FjallView {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.snapshot.get(&self.space, key).map_err(|error| self.kv.unreadable(error))?;
-        Ok(value.map(|value| value.to_vec()))
+        let value = self.kv.store.beside_worker(&self.database, || self.snapshot.get(&self.space, key));
+        Ok(value.map_err(|error| self.kv.unreadable(error))?.map(|value| value.to_vec()))
     }
 
     fn visit(&self, from: &[u8], to: &[u8], limit: usize, found: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
         if from >= to {
             return Ok(());
         }
-        let range = self.snapshot.range(&self.space, from..to);
-        visit(range, limit, found).map_err(|error| self.kv.unreadable(error))
+        let read = || visit(self.snapshot.range(&self.space, from..to), limit, found);
+        self.kv.store.beside_worker(&self.database, read).map_err(|error| self.kv.unreadable(error))
     }
 }
 
@@ -381,168 +411,5 @@ fn failed(what: &str, path: &Path, error: fjall::Error) -> Error {
         }
         fjall::Error::InvalidVersion(Some(_)) => Error::caused(ErrorKind::Protocol, what, error),
         other => Error::caused(ErrorKind::Corrupt, what, other),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::kv::{DamagePolicy, conformance};
-
-    const OPTIONS: StoreOptions = StoreOptions {
-        cache_bytes: 1 << 20,
-        memtable_bytes: 1 << 20,
-        durability: Durability::Process,
-        damage: DamagePolicy::Refuse,
-    };
-
-    fn store(directory: &tempfile::TempDir) -> FjallStore {
-        FjallStore::open(directory.path(), &OPTIONS).expect("opens")
-    }
-
-    /// A counter of this thread's reads and writes.
-    fn thread_bytes(name: &str) -> u64 {
-        let io = std::fs::read_to_string("/proc/thread-self/io").expect("reads");
-        io.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect("a number")
-    }
-
-    #[test]
-    fn the_bytes_written_for_a_name_grow_slowly_with_the_number_of_names() {
-        // As many names as fill a memtable. With memtables of 16 MiB, the sizes would be 100,000 and a million.
-        const NAMES: u32 = 100;
-        let directory = tempfile::tempdir().expect("directory");
-        let store = FjallStore::open(directory.path(), &StoreOptions { memtable_bytes: 128 << 10, ..OPTIONS });
-        let store = store.expect("opens");
-        let kv = store.space("state").expect("space");
-        let space = store.with(|files| Ok(files.spaces["state"].clone())).expect("is open");
-        let start = thread_bytes("wchar: ");
-        let mut bytes_per_name = Vec::new();
-        for round in 0..60 {
-            // A name in a snapshot has records in seven tables.
-            let record = |table: u8, name: u32| ([&[table][..], &name.to_be_bytes()].concat(), Some(vec![table; 40]));
-            let names = || round * NAMES..(round + 1) * NAMES;
-            let changes = (0..7).flat_map(|table| names().map(move |name| record(table, name))).collect();
-            kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
-            // This is what fjall's worker does.
-            flush(&space).expect("flushes");
-            space.tree.compact(space.config.compaction_strategy.clone(), 0).expect("compacts");
-            bytes_per_name.push((thread_bytes("wchar: ") - start) / u64::from((round + 1) * NAMES));
-        }
-        let (few, many) = (bytes_per_name[5], bytes_per_name[59]);
-        assert!(2 * many < 5 * few, "{few} bytes for each of few names, {many} for each of ten times as many");
-    }
-
-    #[test]
-    fn a_key_space_for_another_size_of_memtables_is_outdated() {
-        let directory = tempfile::tempdir().expect("directory");
-        // As releases 0.2 and 0.3 create it.
-        let earlier = || space_options(16 << 20).compaction_strategy(Arc::new(Leveled::default()));
-        drop(Database::builder(directory.path()).open().expect("opens").keyspace("earlier", earlier).expect("creates"));
-        for (memtable_bytes, is_outdated) in [(16 << 20, false), (64 << 20, true), (16 << 20, false)] {
-            let store = FjallStore::open(directory.path(), &StoreOptions { memtable_bytes, ..OPTIONS }).expect("opens");
-            store.space("new").expect("space");
-            assert_eq!(["earlier", "new"].map(|name| store.is_outdated(name).expect("reads")), [true, is_outdated]);
-        }
-    }
-
-    #[test]
-    fn a_lookup_reads_no_filter_although_the_cache_is_too_small_for_it() {
-        let read_bytes = || thread_bytes("rchar: ");
-        let directory = tempfile::tempdir().expect("directory");
-        let open =
-            || FjallStore::open(directory.path(), &StoreOptions { cache_bytes: 1024, ..OPTIONS }).expect("opens");
-        let key = |number: u32| number.to_be_bytes().to_vec();
-        create_outdated_space(directory.path(), "outdated");
-        let store = open();
-        for name in ["outdated", "new"] {
-            let changes = (0..20_000).map(|number| (key(2 * number), Some(Vec::new()))).collect();
-            store.space(name).expect("space").write(WriteBatch { changes }, Durability::Process).expect("writes");
-            let space = store.with(|files| Ok(files.spaces[name].clone())).expect("is open");
-            flush(&space).expect("flushes");
-            // The table leaves the first level, whose filters fjall always keeps.
-            space.tree.compact(Arc::new(Leveled::default()), 0).expect("compacts");
-        }
-        assert!(store.drop_journals().expect("flushes"));
-        let [outdated, new] = ["outdated", "new"].map(|name| {
-            let (kv, before) = (store.space(name).expect("space"), read_bytes());
-            (0..100).for_each(|number| assert_eq!(kv.get(&key(2 * number + 1)).expect("reads"), None));
-            read_bytes() - before
-        });
-        // A filter has more than 20 KB. The few absent keys that pass it cost a block of 4 KB.
-        assert!(outdated > 2_000_000 && new < 100_000, "{outdated} and {new} bytes");
-    }
-
-    #[test]
-    fn conforms() {
-        conformance::run(|| {
-            let directory = tempfile::tempdir().expect("directory");
-            let kv = store(&directory).space("test").expect("space");
-            (directory, kv)
-        });
-    }
-
-    #[test]
-    fn what_was_written_is_there_after_opening_again() {
-        let directory = tempfile::tempdir().expect("directory");
-        for round in 0..5u8 {
-            let store = store(&directory);
-            let kv = store.space("a").expect("space");
-            for earlier in 0..round {
-                assert_eq!(kv.get(&[earlier]).expect("reads"), Some(vec![earlier; 100]));
-            }
-            let durability = if round % 2 == 0 { Durability::Process } else { Durability::Disk };
-            kv.write(WriteBatch { changes: vec![(vec![round], Some(vec![round; 100]))] }, durability).expect("writes");
-        }
-    }
-
-    #[test]
-    fn a_removed_space_is_gone_but_its_views_are_readable() {
-        let directory = tempfile::tempdir().expect("directory");
-        {
-            let store = store(&directory);
-            let kv = store.space("old").expect("space");
-            kv.write(WriteBatch { changes: vec![(b"k".to_vec(), Some(b"v".to_vec()))] }, Durability::Disk)
-                .expect("writes");
-            let view = kv.view().expect("view");
-            store.remove("old").expect("removes");
-            assert!(!store.spaces().expect("is open").contains(&"old".to_string()));
-            assert_eq!(view.get(b"k").expect("reads"), Some(b"v".to_vec()));
-        }
-        assert!(store(&directory).spaces().expect("is open").is_empty());
-        assert_eq!(store(&directory).space("old").expect("space").get(b"k").expect("reads"), None);
-    }
-
-    #[test]
-    fn journals_are_dropped_and_nothing_else() {
-        let directory = tempfile::tempdir().expect("directory");
-        let journal_bytes = || std::fs::metadata(directory.path().join("0.jnl")).expect("is there").len();
-        let put = |kv: &Arc<dyn Kv>, key: u8| {
-            kv.write(WriteBatch { changes: vec![(vec![key], Some(vec![key; 100]))] }, Durability::Process)
-        };
-        for round in 0..3u8 {
-            let store = store(&directory);
-            let (one, other) = (store.space("one").expect("space"), store.space("other").expect("space"));
-            put(&one, round).expect("writes");
-            put(&other, round).expect("writes");
-            let view = one.view().expect("view");
-            assert!(!store.drop_journals().expect("waits for the view"));
-            drop(view);
-            store.compact().expect("compacts");
-            assert!(store.drop_journals().expect("drops"));
-            assert_eq!(journal_bytes(), 0);
-            put(&one, 100 + round).expect("writes");
-            for kv in [&one, &other] {
-                assert!((0..=round).all(|key| kv.get(&[key]).expect("reads") == Some(vec![key; 100])));
-            }
-            assert_eq!(one.get(&[100 + round]).expect("reads"), Some(vec![100 + round; 100]));
-        }
-    }
-
-    #[test]
-    fn a_store_in_use_is_refused() {
-        let directory = tempfile::tempdir().expect("directory");
-        let _held = store(&directory);
-        let error = FjallStore::open(directory.path(), &OPTIONS).expect_err("in use");
-        assert_eq!(error.kind(), ErrorKind::Unavailable);
     }
 }
