@@ -1,6 +1,7 @@
 //! [`Consensus`]: the interface to Raft for the rest of this crate. It exposes no type of openraft.
 
 use super::gate::{AdmissionGate, RaftAdmission};
+use super::log::LogBarrier;
 use super::members::MembershipReader;
 use super::network::{Network, RaftPeers};
 use super::report::NodeReports;
@@ -36,14 +37,19 @@ const JOINING_SILENCE: Duration = Duration::from_secs(6);
 /// How long a snapshot may take, and the purge after it.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time between two purges of the log, and the maximum number of entries in one. Raft waits while they are deleted.
+/// Maximum number of commits that wait for the state machine. Raft sends no heartbeat while this queue is full, so it
+/// holds those of minutes. It takes memory only as it fills.
+const APPLY_QUEUE_MAX: u64 = 1 << 20;
+
+/// Time between two purges of the log, and the maximum number of entries in one. Appends wait while they are deleted.
 const PURGE_INTERVAL: Duration = Duration::from_millis(250);
 const PURGE_ENTRIES_MAX: u64 = 20_000;
 
 /// Why a request to Raft failed.
 #[derive(Clone, Debug)]
 pub enum ConsensusError {
-    /// This node does not lead. The leader is named if it is known. Nothing was done.
+    /// This node does not lead, or no majority has answered it lately. Another leader is named if it is known. Nothing
+    /// was done.
     NotLeader(Option<MetaId>),
     /// The request failed, or its outcome is unknown.
     Failed(Error),
@@ -79,6 +85,7 @@ pub struct Consensus {
     pub(super) gate: Arc<AdmissionGate>,
     pub(super) incarnations: Arc<Incarnations>,
     pub(super) reports: Arc<NodeReports>,
+    log: LogBarrier,
 }
 
 impl fmt::Debug for Consensus {
@@ -112,12 +119,13 @@ impl Consensus {
             } else {
                 RaftAdmission::Unknown
             }));
+            let barrier = log.barrier();
             let raft = Raft::new(id.0, Arc::new(config), Network(peers.clone()), log, machine).await;
             let raft = raft.map_err(|fatal| Error::new(ErrorKind::Io, format!("start Raft: {fatal}")))?;
             // The first answer comes after the first metrics, which name the members.
             raft.is_initialized().await.map_err(super::stopped)?;
             peers.follow(MembershipReader(raft.metrics()));
-            Ok(Consensus { id, raft, state, peers, gate, incarnations, reports: Arc::new(reports) })
+            Ok(Consensus { id, raft, state, peers, gate, incarnations, reports: Arc::new(reports), log: barrier })
         })
     }
 
@@ -307,7 +315,9 @@ impl Consensus {
         self.compact().await?;
         self.wait_for("a snapshot is made", |metrics| metrics.snapshot.is_some_and(|id| id.index >= applied)).await?;
         self.raft.trigger().purge_log(applied).await.map_err(super::stopped)?;
-        self.wait_for("the log is purged", |metrics| metrics.purged.is_some_and(|id| id.index >= applied)).await
+        self.wait_for("the log is purged", |metrics| metrics.purged.is_some_and(|id| id.index >= applied)).await?;
+        let late = format!("the purge is not on disk after {} s", SNAPSHOT_DEADLINE.as_secs());
+        timeout(SNAPSHOT_DEADLINE, self.log.wait()).await.map_err(|_| Error::new(ErrorKind::Timeout, late))?
     }
 
     /// Purges the log up to `keep` entries before the last snapshot, until dropped. Followers that catch up after a
@@ -393,6 +403,7 @@ fn config(compaction: Compaction) -> Result<Config> {
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: compaction.entries.saturating_mul(2),
         max_payload_entries: 1024,
+        state_machine_channel_size: Some(APPLY_QUEUE_MAX),
         // Followers write to their disks while the leader writes to its own.
         broadcast_submitted_on_append: Some(true),
         enable_pre_vote: Some(true),

@@ -42,8 +42,9 @@ const RECENT_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of entries that replication reads at once. A single larger entry is still returned.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum number of writes that wait for the disk. openraft waits when the queue is full.
-const QUEUE_MAX: usize = 1024;
+/// Maximum number of writes that wait for the disk. Raft sends no heartbeat while the queue is full, so it holds those
+/// of several seconds.
+const QUEUE_MAX: usize = 1 << 15;
 
 /// Maximum size of a batch.
 const GROUP_BYTES_MAX: usize = 16 << 20;
@@ -60,6 +61,17 @@ impl LogEnd {
     #[must_use]
     pub fn get(&self) -> Option<LogId> {
         self.0.memory.lock().last
+    }
+}
+
+/// Waits for the writes of a log while Raft owns it. It does not keep the log open.
+#[derive(Clone, Debug)]
+pub(super) struct LogBarrier(mpsc::WeakSender<LogWrite>);
+
+impl LogBarrier {
+    /// Returns when all earlier writes are on disk.
+    pub(super) async fn wait(&self) -> Result<()> {
+        write_and_wait(&self.0.upgrade().ok_or_else(writer_ended)?, Vec::new()).await
     }
 }
 
@@ -109,8 +121,10 @@ struct LogCache {
     committed: Option<LogId>,
 }
 
+type KeyChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
 struct LogWrite {
-    changes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    changes: KeyChanges,
     bytes: usize,
     done: WriteCompletion,
 }
@@ -118,18 +132,19 @@ struct LogWrite {
 enum WriteCompletion {
     /// An append of entries up to this index.
     Append(u64, IOFlushed<TypeConfig>),
-    /// Any other write.
-    Other(oneshot::Sender<Result<()>>),
-    /// A purge. The state must be on disk before the entries that it reflects are deleted.
-    AfterState(oneshot::Sender<Result<()>>),
+    /// A write whose caller waits.
+    Awaited(oneshot::Sender<Result<()>>),
+    /// A purge. The next write reports its failure.
+    Unawaited,
 }
 
 impl LogStore {
-    /// Opens the log in `store`. `state` is synchronised before entries are purged.
+    /// Opens the log in `store`. `state` is synchronised first, because Raft may purge what it reflects.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`], or what the operating system says.
     pub fn open(store: &dyn KvStore, state: Arc<dyn KvStore>) -> Result<Self> {
+        state.sync()?;
         let kv = store.space("log")?;
         let (synced, synced_batches) = SyncedBatches::open(&store.path().join("synced"))?;
         let batches = record(&*kv, BATCHES)?.unwrap_or(0);
@@ -143,7 +158,7 @@ impl LogStore {
         let memory = Mutex::new(load(&*kv)?);
         let shared = Arc::new(LogInner { kv, memory, disk_writes: AtomicU64::new(0) });
         let (writes, queue) = mpsc::channel(QUEUE_MAX);
-        let writer = LogWriter { shared: shared.clone(), state, synced, batches };
+        let writer = LogWriter { shared: shared.clone(), synced, batches, outcome: Ok(()) };
         // The thread ends when the last sender of the queue is gone.
         spawn_thread("raft-log", writer.run(queue)).io(|| "start the thread of the log")?;
         Ok(LogStore { shared, writes })
@@ -153,6 +168,10 @@ impl LogStore {
     #[must_use]
     pub fn end(&self) -> LogEnd {
         LogEnd(self.shared.clone())
+    }
+
+    pub(super) fn barrier(&self) -> LogBarrier {
+        LogBarrier(self.writes.downgrade())
     }
 
     /// The number of synchronous disk writes.
@@ -187,23 +206,21 @@ impl LogStore {
         }
         Ok(())
     }
+}
 
-    async fn write(&self, changes: Vec<(Vec<u8>, Option<Vec<u8>>)>, done: WriteCompletion) -> io::Result<()> {
-        let bytes = changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum();
-        let gone = |_| io::Error::other("the thread of the log has ended");
-        self.writes.send(LogWrite { changes, bytes, done }).await.map_err(gone)
-    }
+async fn enqueue(writes: &mpsc::Sender<LogWrite>, changes: KeyChanges, done: WriteCompletion) -> Result<()> {
+    let bytes = changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum();
+    writes.send(LogWrite { changes, bytes, done }).await.map_err(|_| writer_ended())
+}
 
-    async fn write_and_wait(
-        &self,
-        changes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-        done: impl FnOnce(oneshot::Sender<Result<()>>) -> WriteCompletion,
-    ) -> io::Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        self.write(changes, done(sender)).await?;
-        let written = receiver.await.map_err(|_| io::Error::other("the thread of the log has ended"))?;
-        written.map_err(storage)
-    }
+async fn write_and_wait(writes: &mpsc::Sender<LogWrite>, changes: KeyChanges) -> Result<()> {
+    let (sender, receiver) = oneshot::channel();
+    enqueue(writes, changes, WriteCompletion::Awaited(sender)).await?;
+    receiver.await.map_err(|_| writer_ended())?
+}
+
+fn writer_ended() -> Error {
+    Error::new(ErrorKind::Unavailable, "the thread of the log has ended")
 }
 
 impl LogInner {
@@ -306,10 +323,11 @@ impl LogCache {
 /// Writes all batches on its own thread.
 struct LogWriter {
     shared: Arc<LogInner>,
-    state: Arc<dyn KvStore>,
     synced: SyncedBatches,
     /// Number of batches since the log was created.
     batches: u64,
+    /// That of the last batch. Nothing is written after a failure, because later batches rely on earlier ones.
+    outcome: Result<()>,
 }
 
 impl LogWriter {
@@ -328,7 +346,10 @@ impl LogWriter {
     }
 
     fn write(&mut self, mut group: Vec<LogWrite>) {
-        let result = self.write_batch(&mut group);
+        if self.outcome.is_ok() {
+            self.outcome = self.write_batch(&mut group);
+        }
+        let result = &self.outcome;
         for write in group {
             match write.done {
                 WriteCompletion::Append(last, callback) => {
@@ -340,17 +361,13 @@ impl LogWriter {
                     callback.io_completed(result.clone().map_err(storage));
                 }
                 // The receiver may have given up. The write still counts.
-                WriteCompletion::Other(sender) | WriteCompletion::AfterState(sender) => {
-                    sender.send(result.clone()).ok();
-                }
+                WriteCompletion::Awaited(sender) => drop(sender.send(result.clone())),
+                WriteCompletion::Unawaited => {}
             }
         }
     }
 
     fn write_batch(&mut self, group: &mut [LogWrite]) -> Result<()> {
-        if group.iter().any(|write| matches!(write.done, WriteCompletion::AfterState(_))) {
-            self.state.sync()?;
-        }
         self.shared.disk_writes.fetch_add(1, Ordering::Relaxed);
         self.batches += 1;
         let mut batch = WriteBatch::default();
@@ -411,7 +428,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let change = (VOTE.to_vec(), Some(encode(vote).map_err(storage)?));
-        self.write_and_wait(vec![change], WriteCompletion::Other).await?;
+        write_and_wait(&self.writes, vec![change]).await.map_err(storage)?;
         self.shared.memory.lock().vote = Some(*vote);
         Ok(())
     }
@@ -443,7 +460,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             memory.last.map_or(0, |last| last.index)
         };
-        self.write(changes, WriteCompletion::Append(last, callback)).await
+        enqueue(&self.writes, changes, WriteCompletion::Append(last, callback)).await.map_err(storage)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -458,7 +475,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             end
         };
         let changes = (keep..end).rev().map(|index| (entry_key(index), None)).collect();
-        self.write_and_wait(changes, WriteCompletion::Other).await?;
+        write_and_wait(&self.writes, changes).await.map_err(storage)?;
         let mut memory = self.shared.memory.lock();
         memory.flushed = memory.flushed.min(keep.saturating_sub(1));
         Ok(())
@@ -475,15 +492,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             memory.forget_upto(upto.index);
             entries
         };
-        self.write_and_wait(
-            vec![(PURGED.to_vec(), Some(encode(&upto).map_err(storage)?))],
-            WriteCompletion::AfterState,
-        )
-        .await?;
+        // Raft sends no heartbeat until this returns, so it does not wait for the disk. A crash only undoes the purge,
+        // and later appends follow it in the queue.
+        let purged = (PURGED.to_vec(), Some(encode(&upto).map_err(storage)?));
+        enqueue(&self.writes, vec![purged], WriteCompletion::Unawaited).await.map_err(storage)?;
         for from in entries.clone().step_by(PURGE_BATCH as usize) {
             let end = (from + PURGE_BATCH).min(entries.end);
             let changes = (from..end).map(|index| (entry_key(index), None)).collect();
-            self.write_and_wait(changes, WriteCompletion::Other).await?;
+            enqueue(&self.writes, changes, WriteCompletion::Unawaited).await.map_err(storage)?;
         }
         Ok(())
     }

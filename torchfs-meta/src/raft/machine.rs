@@ -299,6 +299,12 @@ impl StateStore {
         Ok(Snapshot { snapshot: SnapshotFile::of_view(view, meta.clone(), path), meta })
     }
 
+    /// As [`StateStore::take_snapshot`], for Raft, which may then purge the entries that the snapshot reflects.
+    fn take_durable_snapshot(&self) -> Result<SnapshotOf> {
+        let snapshot = self.take_snapshot()?;
+        self.sync().map(|()| snapshot)
+    }
+
     /// Applies entries in groups. Each group is one write.
     fn apply(&self, applier: &mut Applier, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
         let mut group = Vec::new();
@@ -595,12 +601,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         match newer {
             Some((meta, snapshot)) => Ok(Some(Snapshot { meta, snapshot })),
             None if self.record.applied.is_none() => Ok(None),
-            None => self.blocking(StateStore::take_snapshot).await.map(Some),
+            None => self.blocking(StateStore::take_durable_snapshot).await.map(Some),
         }
     }
 }
 
-/// Tells Raft up to which entry the log may be purged. The purge synchronises the state first.
+/// Synchronises the state, and tells Raft up to which entry the log may be purged. It runs in a task of its own.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     state: Arc<StateStore>,
@@ -611,6 +617,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf> {
         let state = self.state.clone();
-        spawn_blocking(move || state.take_snapshot()).await.map_err(io::Error::other)?.map_err(storage)
+        spawn_blocking(move || state.take_durable_snapshot()).await.map_err(io::Error::other)?.map_err(storage)
     }
 }

@@ -29,6 +29,8 @@ mod report_exchange;
 mod restore;
 mod snapshot;
 mod space;
+#[cfg(test)]
+mod stall_test;
 mod synced;
 
 pub use self::consensus::{Consensus, ConsensusError, LogPosition, MemberStatus};

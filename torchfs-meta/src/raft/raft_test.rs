@@ -108,6 +108,7 @@ async fn the_log_is_the_same_after_opening_again() {
         log.truncate_after(Some(entry(39).log_id)).await.expect("truncates");
         append(&mut log, 40..45).await;
         log.purge(entry(9).log_id).await.expect("purges");
+        log.barrier().wait().await.expect("is on disk");
         assert_eq!(read(&mut log).await, (10..45).collect::<Vec<_>>());
     }
     let (mut log, _, _) = open(&directory);
