@@ -47,12 +47,23 @@ struct ProposerState {
     open: BTreeSet<u64>,
 }
 
-/// Marks a request of the leader itself as open until dropped.
-struct OpenRequest<'a>(&'a Proposer, u64);
+/// A request of the leader itself. The state keeps its answer until it is dropped.
+pub(crate) struct OpenRequest<'a> {
+    proposer: &'a Proposer,
+    command: Command,
+}
+
+impl OpenRequest<'_> {
+    /// As [`Proposer::propose_own`]. The change is applied once, however often and in whichever term it is proposed.
+    pub(crate) async fn propose(&self) -> Result<OpReply, MetaFault> {
+        let (response, _) = self.proposer.propose_unchecked(None, &self.command).await?;
+        Ok(response.into_base().into_single()?)
+    }
+}
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        self.0.inner.lock().open.remove(&self.1);
+        self.proposer.inner.lock().open.remove(&self.command.request.sequence);
     }
 }
 
@@ -94,32 +105,18 @@ impl Proposer {
     /// # Errors
     /// As for [`Proposer::propose`].
     pub async fn propose_own(&self, op: MetaOp) -> Result<OpReply, MetaFault> {
-        self.propose_repeatedly(op, 0).await
+        self.open(op).propose().await
     }
 
-    /// As [`Proposer::propose_own`]. After a timeout in the same term, it repeats the request at most `retries` times. The
-    /// change is applied once.
-    pub(crate) async fn propose_repeatedly(&self, op: MetaOp, mut retries: u32) -> Result<OpReply, MetaFault> {
-        let (sequence, answered_below) = {
-            let mut inner = self.inner.lock();
-            inner.sequence += 1;
-            let sequence = inner.sequence;
-            inner.open.insert(sequence);
-            (sequence, inner.open.first().copied().unwrap_or(sequence))
-        };
-        let _open = OpenRequest(self, sequence);
+    /// Prepares a change of the leader that may need several attempts.
+    pub(crate) fn open(&self, op: MetaOp) -> OpenRequest<'_> {
+        let mut inner = self.inner.lock();
+        inner.sequence += 1;
+        let sequence = inner.sequence;
+        inner.open.insert(sequence);
+        let answered_below = inner.open.first().copied().unwrap_or(sequence);
         let request = RequestId { client: self.client, sequence };
-        let (command, term) = (Command { request, answered_below, op: op.into() }, self.consensus.leading());
-        loop {
-            match self.propose_unchecked(None, &command).await {
-                Err(MetaFault::Failed(error))
-                    if error.kind() == ErrorKind::Timeout && retries > 0 && self.consensus.leading() == term =>
-                {
-                    retries -= 1;
-                }
-                outcome => return Ok(outcome?.0.into_base().into_single()?),
-            }
-        }
+        OpenRequest { proposer: self, command: Command { request, answered_below, op: op.into() } }
     }
 
     async fn propose_unchecked(

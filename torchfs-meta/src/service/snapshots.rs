@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use torchfs_protocol::meta::{ExtendedAnswer, MetaOp, SnapshotAnswer, SnapshotState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{Error, ErrorKind, Result};
@@ -16,8 +16,9 @@ use tracing::debug;
 /// Time between two looks for work.
 const WORK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A step without an answer makes all builds start again. So it is repeated while a store waits for its compaction.
-const STEP_RETRIES: u32 = 30;
+/// A step without an answer makes all builds start again. So it is repeated for this time, unless another node leads.
+const STEP_DEADLINE: Duration = Duration::from_secs(60);
+const STEP_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 impl MetadataServer {
     /// Builds and removes snapshots while this node leads, until dropped.
@@ -48,7 +49,7 @@ impl MetadataServer {
 
 fn error_of(fault: MetaFault) -> Error {
     match fault {
-        MetaFault::NotLeader(_) => Error::new(ErrorKind::Unavailable, "another metadata node leads"),
+        MetaFault::NotLeader(_) => Error::new(ErrorKind::Unavailable, "no majority follows this metadata node"),
         MetaFault::Failed(error) => error,
     }
 }
@@ -60,8 +61,23 @@ impl SnapshotHost for MetadataServer {
     }
 
     async fn propose(&self, op: MetaOp) -> Result<()> {
-        self.skip_numbers().await.map_err(error_of)?;
-        self.proposer.propose_repeatedly(op, STEP_RETRIES).await.map(drop).map_err(error_of)
+        let (request, end) = (self.proposer.open(op), Instant::now() + STEP_DEADLINE);
+        loop {
+            let fault = match self.skip_numbers().await {
+                Ok(()) => match request.propose().await {
+                    Err(MetaFault::Failed(error)) if error.kind() != ErrorKind::Timeout => return Err(error),
+                    // A leader also answers `NotLeader` while its followers are late, as when their disks are busy.
+                    Err(fault) => fault,
+                    Ok(_) => return Ok(()),
+                },
+                Err(fault) => fault,
+            };
+            let is_replaced = self.consensus.leader().is_some_and(|leader| leader != self.consensus.id());
+            if is_replaced || Instant::now() >= end {
+                return Err(error_of(fault));
+            }
+            sleep(STEP_RETRY_PAUSE).await;
+        }
     }
 
     async fn ask_to_return(&self, blocking: BlockingDelegation) -> Result<()> {

@@ -1,21 +1,22 @@
-//! A store that waits for its compaction makes a step of a snapshot late. The build goes on from there.
+//! A store that waits for its compaction, or followers that wait for their disks, make a step of a snapshot late. The
+//! build goes on from there.
 
-use crate::cluster::{TestCluster, directory, name};
+use crate::cluster::{PATIENCE, TestCluster, directory, mkdir, name};
+use crate::network::cut_off;
 use std::time::Duration;
-use tokio::time::advance;
+use tokio::time::{Instant, advance, sleep};
 use torchfs_core::meta::{
     ExtendedAnswer, ExtendedQuery, IfExists, MetaOp, SnapshotAnswer, SnapshotQuery, SnapshotState,
 };
 use torchfs_core::meta::{NewInode, NewKind};
 use torchfs_core::settings::{BATCH_OPS_MAX, META_ATTEMPT_DEADLINE};
 use torchfs_core::{MetaId, SnapshotOptions};
-use torchfs_meta::{MetaSettings, state};
+use torchfs_meta::{MetaNode, MetaSettings, state};
 
 const FILES: usize = 4 * BATCH_OPS_MAX;
 
-#[tokio::test(start_paused = true)]
-async fn a_step_that_times_out_does_not_restart_the_build() {
-    let cluster = TestCluster::start(1, MetaSettings::default()).await;
+/// Returns the number of the snapshot.
+async fn begin_snapshot(cluster: &TestCluster) -> u64 {
     let client = cluster.file_client().await;
     let parent = client.mkdir("/data").await.expect("creates").ino;
     let create = |number: usize| {
@@ -25,21 +26,57 @@ async fn a_step_that_times_out_does_not_restart_the_build() {
     for first in (0..FILES).step_by(BATCH_OPS_MAX) {
         client.meta().batch((first..first + BATCH_OPS_MAX).map(create).collect()).await.expect("creates");
     }
-    let number = client.begin_snapshot("/data", "v1", &SnapshotOptions::default()).await.expect("begins");
-    let progress = || {
-        let view = cluster.nodes[&MetaId(1)].state().view().expect("reads");
-        match state::query_extended(&*view, None, &ExtendedQuery::Snapshots(SnapshotQuery::Progress(number))) {
-            Ok(ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(mut found))) => found.remove(0),
-            other => panic!("{other:?}"),
-        }
+    client.begin_snapshot("/data", "v1", &SnapshotOptions::default()).await.expect("begins")
+}
+
+/// The number of copied files, which must not fall below `before`. `None` if the snapshot is ready.
+fn copied_files(node: &MetaNode, number: u64, before: u64) -> Option<u64> {
+    let view = node.state().view().expect("reads");
+    let query = ExtendedQuery::Snapshots(SnapshotQuery::Progress(number));
+    let progress = match state::query_extended(&*view, None, &query) {
+        Ok(ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(mut found))) => found.remove(0),
+        other => panic!("{other:?}"),
     };
-    let (mut files, mut stalls) = (0, 0);
-    while progress().state != SnapshotState::Ready {
-        let before = std::mem::replace(&mut files, progress().files);
-        assert!(files >= before, "the build has started again");
+    assert!(progress.files >= before, "the build has started again");
+    if progress.state != SnapshotState::Ready {
+        return Some(progress.files);
+    }
+    assert_eq!(progress.files, FILES as u64);
+    None
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_times_out_does_not_restart_the_build() {
+    let cluster = TestCluster::start(1, MetaSettings::default()).await;
+    let number = begin_snapshot(&cluster).await;
+    let (mut before, mut stalls) = (0, 0);
+    while let Some(files) = copied_files(&cluster.nodes[&MetaId(1)], number, before) {
         // The state has a step a moment before its proposer has the answer.
         stalls += u32::from(files > before);
         advance(if files > before { 2 * META_ATTEMPT_DEADLINE } else { Duration::from_micros(100) }).await;
+        before = files;
     }
-    assert!(stalls > 1 && progress().files == FILES as u64, "{stalls} stalls");
+    assert!(stalls > 1, "{stalls} stalls");
+}
+
+/// Regression: a leader refuses changes while no majority answers it, and the build took that for another leader.
+#[tokio::test(start_paused = true)]
+async fn followers_that_answer_late_do_not_restart_the_build() {
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
+    let (session, number) = (cluster.session().await, begin_snapshot(&cluster).await);
+    let leader = &cluster.nodes[&cluster.leader().await];
+    let (mut before, end) = (0, Instant::now() + PATIENCE);
+    while let Some(files) = copied_files(leader, number, before) {
+        if before == 0 && files > 0 {
+            // Neither follower can be elected: one stays away, and the other lacks the leader's last entry.
+            let followers = cluster.nodes.values().filter(|node| node.id() != leader.id());
+            followers.zip([2 * META_ATTEMPT_DEADLINE, PATIENCE]).for_each(|(node, time)| cut_off(node.addr(), time));
+            let session = session.clone();
+            tokio::spawn(async move { mkdir(&session, "last").await });
+        }
+        assert!(Instant::now() < end, "the build stands at {files} files");
+        sleep(Duration::from_millis(1)).await;
+        before = files;
+    }
+    assert!(before > 0, "the followers were never late");
 }

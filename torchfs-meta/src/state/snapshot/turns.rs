@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use torchfs_protocol::meta::{BuildStep, ExtendedOp, FORMAT_LEVEL_0_4, SnapshotOp};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ErrorKind, Result};
+use tracing::warn;
 
 /// The pause after a round in which all builds have waited for holders of delegations.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -59,10 +60,13 @@ impl SnapshotWorker {
         for turn in turns {
             let outcome = match turn {
                 SnapshotTurn::Build(number, record) => self.build(host, number, record).await,
-                SnapshotTurn::Interrupt(number, record) => host
-                    .propose(build_op(number, &record, BuildStep::Abort(None)))
-                    .await
-                    .map(|()| StepOutcome::Advanced),
+                SnapshotTurn::Interrupt(number, record) => {
+                    let aborted = host.propose(build_op(number, &record, BuildStep::Abort(None))).await;
+                    aborted.map(|()| {
+                        warn!(number, "the build of a snapshot was interrupted, and its partial tree is removed");
+                        StepOutcome::Advanced
+                    })
+                }
                 SnapshotTurn::Clean(op) => {
                     host.propose(ExtendedOp::Snapshot(op).into()).await.map(|()| StepOutcome::Advanced)
                 }
