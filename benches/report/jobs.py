@@ -94,10 +94,10 @@ def mark(content: bytes, _name: object = None) -> int:
 
 
 @contextlib.contextmanager
-def agent(cluster: Any, cache_bytes: int, version: Version = CURRENT) -> Iterator[FrontEnd]:
-    """A new agent with an empty cache."""
+def agent(cluster: Any, cache_bytes: int, version: Version = CURRENT, sockets: Path = MEMORY) -> Iterator[FrontEnd]:
+    """A new agent with an empty cache. Agents that run together need their own directories of sockets."""
     with tempfile.TemporaryDirectory(prefix="cache-") as cache:
-        environment = {**cluster.environment, "TORCHFS_BIN": version.program, "TORCHFS_AGENT_DIR": str(MEMORY)}
+        environment = {**cluster.environment, "TORCHFS_BIN": version.program, "TORCHFS_AGENT_DIR": str(sockets)}
         environment.update(TORCHFS_CACHE_DIR=cache, TORCHFS_CACHE_SIZE=str(cache_bytes))
         started = json.loads(run(version.program, "agent", "start", "--json", env=environment))
         try:

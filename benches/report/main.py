@@ -46,6 +46,7 @@ JOB_SECTIONS = {
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
+    "changes": Section("single creates with and without the totals of quotas, and mkdirs beside idle agents", 1800),
     "index": Section("the start of a job on a snapshot, with a listing and with an index", 4 * 3600),
     "serial": Section("the work of the agent and the mount that more cores cannot share", 1800),
 }

@@ -22,11 +22,13 @@ from scale import CACHE_BYTES, FILES, FILES_PER_DIRECTORY, VERSIONS, add_files
 from work import print_head, print_row, scaled, seconds, start_cluster
 
 CREATES, WRITERS, DEPTH = scaled(4000), (1, 16), 6
+RESTART_WARNING = "the build of a snapshot was interrupted"
 TITLES = {
     "listing_us": "listing: leader, µs per name",
     "snapshot_seconds": "snapshot, s",
     "snapshot_us": "snapshot: all nodes, µs per name",
     "snapshot_bytes": "snapshot: all nodes, bytes written per name",
+    "snapshot_restarts": "snapshot: restarts of its build",
     **{f"creates_{writers}": f"creates/s, {writers} at a time" for writers in WRITERS},
 }
 
@@ -36,9 +38,10 @@ def costs(nodes: list[Any], work: Callable[[], object]) -> Figures:
 
     def counters() -> Figures:
         processes = [Path(f"/proc/{node.process.pid}") for node in nodes]
-        ticks = sum(int(field) for each in processes for field in (each / "stat").read_text().rsplit(")")[-1].split()[11:13])
+        # That is the id of the clock of a process's processor time. The ticks in /proc are too coarse.
+        nanoseconds = sum(time.clock_gettime_ns(~node.process.pid << 3 | 2) for node in nodes)
         written = sum(int((each / "io").read_text().split("\nwrite_bytes:")[1].split()[0]) for each in processes)
-        return {"seconds": time.monotonic(), "us": ticks * 1e6 / os.sysconf("SC_CLK_TCK"), "bytes": written}
+        return {"seconds": time.monotonic(), "us": nanoseconds / 1000, "bytes": written}
 
     before = counters()
     work()
@@ -62,7 +65,12 @@ def take_snapshot(cluster: Any, files: int) -> Figures:
     flags = ["--no-index"] if "--no-index" in cluster.torchfs("snapshot", "create", "--help") else []
     command = partial(cluster.torchfs, "snapshot", "create", "/files", "v1", *flags, deadline=DEADLINE_SECONDS)
     spent = costs(cluster.metas, command)
-    return {"snapshot_seconds": spent["seconds"], "snapshot_us": spent["us"] / files, "snapshot_bytes": spent["bytes"] / files}
+    return {
+        "snapshot_seconds": spent["seconds"],
+        "snapshot_us": spent["us"] / files,
+        "snapshot_bytes": spent["bytes"] / files,
+        "snapshot_restarts": sum(node.log.read_text().count(RESTART_WARNING) for node in cluster.metas),
+    }
 
 
 def create_files(top: Path, writers: int) -> float:
@@ -116,7 +124,7 @@ def measure(flags: argparse.Namespace, files: int) -> dict[str, list[Figures]]:
         print_row(title, *(with_spread(column(runs, name)) if name in runs[0] else "" for runs in results.values()))
     ours = results["TorchFS"]
     print(f"\n- The snapshot takes {with_spread(ratios(ours, results['`cp -al`'], 'snapshot_seconds'))} times `cp -al`.")
-    for name in results["baseline"][0] if BASELINE else ():
+    for name in [name for name in results["baseline"][0] if name != "snapshot_restarts"] if BASELINE else ():
         print(f"- {TITLES[name]}: {with_spread(ratios(ours, results['baseline'], name))} times the baseline.")
     print()
     return results

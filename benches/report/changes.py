@@ -1,0 +1,97 @@
+"""What a single change costs: with and without the totals of quotas, and beside idle agents."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jobs
+from harness import expect  # type: ignore[import-not-found,unused-ignore]
+from metadata import CREATES, costs, create_files
+from options import MIB, parse_flags
+from runs import Figures, alternate, column, ratios, with_spread
+from work import IS_TINY, MEMORY, print_head, print_row, scaled, start_cluster
+
+# The last format level without the totals of directories.
+LEVEL_BEFORE_QUOTAS = 8
+# More than the leader has leases for.
+AGENTS = scaled(260)
+# An agent stops watching for changes 30 s after its last use.
+IDLE_SECONDS = 1 if IS_TINY else 35
+MKDIRS = scaled(2000)
+
+
+def create(cluster: Any) -> Figures:
+    top, rates = Path(tempfile.mkdtemp(dir=cluster.mounts[0].point)), []
+    spent = costs(cluster.metas, lambda: rates.append(create_files(top, 1)))
+    return {"creates": rates[0], "us": spent["us"] / CREATES}
+
+
+def measure_creates(flags: argparse.Namespace) -> None:
+    clusters = {}
+    for name, options in {"TorchFS": [], "without totals": ["--format-level", LEVEL_BEFORE_QUOTAS]}.items():
+        clusters[name] = start_cluster(meta_options=options)
+        clusters[name].mount("mount")
+    results = alternate(flags, "single creates", {name: partial(create, cluster) for name, cluster in clusters.items()})
+    print_head("single creates", *results, "ratio")
+    for name, title in {"creates": "creates/s", "us": "all nodes, µs per create"}.items():
+        cells = [with_spread(column(runs, name)) for runs in results.values()]
+        print_row(title, *cells, with_spread(ratios(results["TorchFS"], results["without totals"], name)))
+    for cluster in clusters.values():
+        cluster.close()
+        cluster.end(keep_logs=False)
+
+
+def make_directories(cluster: Any) -> Figures:
+    top = Path(tempfile.mkdtemp(dir=cluster.mounts[0].point))
+    spent = costs([cluster.leader()], lambda: [os.mkdir(top / str(number)) for number in range(MKDIRS)])
+    return {"mkdirs": MKDIRS / spent["seconds"], "us": spent["us"] / MKDIRS}
+
+
+def read_sample(root: str) -> None:
+    import torchfs
+
+    expect(len(torchfs.file_dataset(f"{root}/files")[0]) > 0, "the sample is empty")
+
+
+def measure_crowd(flags: argparse.Namespace) -> None:
+    cluster = start_cluster()
+    cluster.environment["TORCHFS_AGENT_IDLE"] = "1h"
+    files = cluster.mount("mount").point / "files"
+    files.mkdir()
+    (files / "sample").write_text("content")
+    systems = {"TorchFS": partial(make_directories, cluster)}
+    alone = alternate(flags, "no agents", systems)["TorchFS"]
+    with contextlib.ExitStack() as stack:
+        agents = []
+        for _ in range(AGENTS):
+            agent = stack.enter_context(jobs.agent(cluster, 64 * MIB, sockets=Path(tempfile.mkdtemp(dir=MEMORY))))
+            jobs.in_job(agent, partial(read_sample, agent.root))
+            agents.append(agent)
+        time.sleep(IDLE_SECONDS)
+        beside = alternate(flags, f"{AGENTS} idle agents", systems)["TorchFS"]
+        expect(all(Path(f"/proc/{agent.pid}/exe").exists() for agent in agents), "an agent has ended")
+    print_head("single mkdirs", f"beside {AGENTS} idle agents", "alone", "ratio")
+    for name, title in {"mkdirs": "mkdirs/s", "us": "leader, µs per mkdir"}.items():
+        cells = [with_spread(column(runs, name)) for runs in (beside, alone)]
+        print_row(title, *cells, with_spread(ratios(beside, alone, name)))
+    cluster.close()
+    cluster.end(keep_logs=False)
+
+
+def main() -> None:
+    flags = parse_flags()
+    print(f"Runs of each column: {flags.runs}.\n")
+    measure_creates(flags)
+    print()
+    measure_crowd(flags)
+
+
+if __name__ == "__main__":
+    main()
