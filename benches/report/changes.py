@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import tempfile
 import time
 from functools import partial
@@ -49,8 +48,12 @@ def measure_creates(flags: argparse.Namespace) -> None:
 
 
 def make_directories(cluster: Any) -> Figures:
+    def work() -> None:
+        for number in range(MKDIRS):
+            (top / str(number)).mkdir()
+
     top = Path(tempfile.mkdtemp(dir=cluster.mounts[0].point))
-    spent = costs([cluster.leader()], lambda: [os.mkdir(top / str(number)) for number in range(MKDIRS)])
+    spent = costs([cluster.leader()], work)
     return {"mkdirs": MKDIRS / spent["seconds"], "us": spent["us"] / MKDIRS}
 
 
