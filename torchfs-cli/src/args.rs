@@ -12,6 +12,7 @@ mod mount_options;
 mod permissions;
 mod quota;
 mod refusal;
+mod s3;
 mod sim;
 mod snapshot;
 mod sync;
@@ -37,6 +38,7 @@ pub use mount_options::{MountOption, translate_mount_helper};
 pub use permissions::{ChmodArgs, ChownArgs, ModeChange};
 pub use quota::{QuotaAction, QuotaArgs, QuotaLimit};
 pub use refusal::report_refusal;
+pub use s3::S3Args;
 pub use sim::{ReadOrder, SimArgs};
 pub use snapshot::{
     SnapshotAction, SnapshotArgs, SnapshotCreateArgs, SnapshotDigestArgs, SnapshotIndexArgs, SnapshotRestoreArgs,
@@ -154,6 +156,8 @@ pub enum CliCommand {
     Umount(UmountArgs),
     /// Start, list and stop the agents that serve Python without a mount
     Agent(AgentArgs),
+    /// Serve the subdirectories of a directory as buckets to S3 clients, such as aws, boto3 and polars
+    S3(S3Args),
     /// List, store or delete writes that a mount or agent could not store
     Recover(RecoverArgs),
     /// Show statistics of a mount or agent: opens, cache hits and misses, requests and latencies
@@ -260,7 +264,7 @@ impl CliCommand {
     /// Whether the command is a server, which logs more by default.
     pub fn is_server(&self) -> bool {
         match self {
-            CliCommand::Up(_) | CliCommand::Store(_) => true,
+            CliCommand::Up(_) | CliCommand::Store(_) | CliCommand::S3(_) => true,
             CliCommand::Meta(args) => args.action.is_none(),
             CliCommand::Agent(args) => matches!(args.action, Some(AgentAction::Run { .. })),
             _ => false,

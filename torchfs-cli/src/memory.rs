@@ -28,11 +28,12 @@ pub fn return_freed_memory() {
     }
 }
 
-/// Makes the threads of a mount or agent with a tight budget share heaps. By default there are eight for each core.
+/// Makes the threads of a mount, agent or gateway with a tight budget share heaps. By default there are eight for each core.
 pub fn limit_heaps(command: &CliCommand) {
     let budget = match command {
         CliCommand::Mount(args) => MemorySize::budget(args.memory()),
         CliCommand::Agent(AgentArgs { action: Some(AgentAction::Run { options, .. }) }) => options.memory_budget(),
+        CliCommand::S3(args) => args.memory_budget(),
         _ => return,
     };
     if budget.is_tight() {

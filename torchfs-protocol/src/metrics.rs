@@ -1,5 +1,5 @@
 //! All metrics of TorchFS in one table. `torchfs mount --metrics ADDR` serves them to Prometheus, as do
-//! `meta`, `store`, `agent` and `up`.
+//! `meta`, `store`, `agent`, `s3` and `up`.
 //!
 //! A new metric takes a line in the table, its row in `docs/metrics.md`, and a call where the event happens, such as
 //! `CACHE_EVICTIONS.increment(1)`. Its name ends with the unit, and with `_total` if it is a counter. Without
@@ -96,6 +96,15 @@ table! {
     MOUNT_OPENS: Counter = "torchfs_mount_opens_total", "opened files";
     MOUNT_OPERATION_SECONDS: Histogram["operation"] = "torchfs_mount_operation_seconds",
         "time from a request of the kernel to its answer";
+
+    // S3 gateways.
+    S3_REQUEST_SECONDS: Histogram["call"] = "torchfs_s3_request_seconds",
+        "time from a request to the head of its answer";
+    S3_REQUEST_FAILURES: Counter["code"] = "torchfs_s3_request_failures_total",
+        "requests that got an error, by its code in S3";
+    S3_RECEIVED_BYTES: Counter = "torchfs_s3_received_bytes_total", "bytes of objects and parts that clients sent";
+    S3_SENT_BYTES: Counter = "torchfs_s3_sent_bytes_total", "bytes of objects sent to clients";
+    S3_CONNECTIONS: Gauge = "torchfs_s3_connections", "open connections";
 
     // Metadata and storage nodes.
     SERVER_REQUEST_SECONDS: Histogram["request"] = "torchfs_server_request_seconds",

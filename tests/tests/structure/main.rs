@@ -162,7 +162,7 @@ fn front_ends_do_not_bypass_the_session_of_their_client() {
         ("MetaSession::with_deadline(", "pub fn with_deadline(store: Arc<dyn MetaStore>"),
         ("MetaClient", "pub struct MetaClient"),
     ];
-    let front_ends = ["fuse", "cli", "agent", "transfer", "trace"].map(|name| format!("torchfs-{name}/src/"));
+    let front_ends = ["fuse", "cli", "agent", "s3", "transfer", "trace"].map(|name| format!("torchfs-{name}/src/"));
     let code = rust_files().into_iter().filter(|(path, _)| !is_test(path));
     let code: Vec<(String, String)> = code.map(|(path, text)| (path, without_tests(&text))).collect();
     let find = |directory: &str, text: &str| {

@@ -39,6 +39,7 @@ mod rebalance;
 mod recover;
 mod repair;
 mod rm;
+mod s3;
 mod scrub;
 mod sim;
 mod snapshot;
@@ -147,6 +148,7 @@ fn dispatch<'a>(
         CliCommand::Store(args) => Box::pin(store::run(global, args, stop)),
         CliCommand::Mount(args) => Box::pin(mount::run(global, args, stop)),
         CliCommand::Agent(args) => Box::pin(agent::run(global, args, stop)),
+        CliCommand::S3(args) => Box::pin(s3::run(global, args, stop)),
         CliCommand::Demo(args) => Box::pin(demo::run(global, args, stop)),
         CliCommand::Put(args) => Box::pin(put::run(global, args, stop)),
         CliCommand::Get(args) => Box::pin(async move {

@@ -1,4 +1,4 @@
-//! Keeps the answer of `/ready` current for a metadata or storage node.
+//! Keeps the answer of `/ready` current for a metadata node, a storage node or a gateway.
 
 use super::metrics::set_waiting_for;
 use std::convert::Infallible;

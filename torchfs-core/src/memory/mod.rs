@@ -31,6 +31,7 @@ pub struct MemoryBudget {
     /// The limit from which `bytes` follows, unless it was chosen.
     limit: Option<ProcessLimit>,
     is_agent: bool,
+    is_gateway: bool,
     is_cache_node: bool,
 }
 
@@ -95,6 +96,8 @@ pub enum MemoryUse {
     GroupAnswers,
     /// Requests and answers at the port of a cache node. Its server has fixed limits.
     GroupPort,
+    /// Bodies of requests and answers of an S3 gateway.
+    GatewayBodies,
 }
 
 /// A use, its smallest and largest cap in MiB, and the memory that a cap of 100 bytes takes with copies and parity.
@@ -128,6 +131,9 @@ const AGENT_SHARES: [ShareRow; 9] = [
     (MemoryUse::AgentSockets, 0, 256, 100),
     (MemoryUse::AgentSamples, 0, 0, 100),
 ];
+
+/// A gateway opens no file for writing.
+const GATEWAY_SHARES: [ShareRow; 2] = [(MemoryUse::Staging, 1, 1, 100), (MemoryUse::GatewayBodies, 36, 1024, 100)];
 
 /// Each has room for a full shard.
 const CACHE_NODE_SHARES: [ShareRow; 3] =
@@ -176,6 +182,13 @@ impl MemoryBudget {
         MemoryBudget { is_agent: true, ..self }
     }
 
+    /// The same budget, of which the bodies of an S3 gateway get a part.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_gateway(self) -> Self {
+        MemoryBudget { is_gateway: true, ..self }
+    }
+
     /// The same budget, of which the home of a cache node gets parts. Its smallest caps exceed the smallest budget:
     /// they take 309 MiB, and 327 MiB in an agent.
     pub(crate) fn for_cache_node(self) -> Self {
@@ -204,7 +217,11 @@ impl MemoryBudget {
     }
 
     fn rows(self) -> impl Iterator<Item = &'static ShareRow> {
-        let of_program: &'static [ShareRow] = if self.is_agent { &AGENT_SHARES } else { &MOUNT_SHARES };
+        let of_program: &'static [ShareRow] = match self {
+            MemoryBudget { is_agent: true, .. } => &AGENT_SHARES,
+            MemoryBudget { is_gateway: true, .. } => &GATEWAY_SHARES,
+            _ => &MOUNT_SHARES,
+        };
         let of_home: &'static [ShareRow] = if self.is_cache_node { &CACHE_NODE_SHARES } else { &[] };
         COMMON_SHARES.iter().chain(of_program).chain(of_home)
     }
@@ -231,7 +248,7 @@ mod tests {
     #[test]
     fn the_shares_fill_the_budget_and_do_not_exceed_it() {
         for bytes in (MemoryBudget::BYTES_MIN..8 << 30).step_by(37_000_001) {
-            for budget in both(bytes) {
+            for budget in both(bytes).into_iter().chain([both(bytes)[0].for_gateway()]) {
                 let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
                 assert!(sum <= bytes, "{budget:?}: {sum}");
                 assert!(!budget.is_tight() || sum + 2 * MIB > bytes, "{budget:?}: {sum}");

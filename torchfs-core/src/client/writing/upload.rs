@@ -6,16 +6,16 @@ mod merge;
 
 use super::bulk::{StreamRoom, StripeSender};
 use crate::client::Client;
-use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::FileKey;
 use crate::layout::Profile;
 use crate::meta::FileKind;
 use crate::namespace::{refuse_frozen, shown};
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{StripeIo, content_bytes_per_stripe};
 use bytes::Bytes;
+use copy::CopiedRange;
 use futures::future::BoxFuture;
-use std::sync::Arc;
 
 /// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
 const PIECES_MAX: usize = 1024;
@@ -79,8 +79,10 @@ pub struct Upload {
     sender: StripeSender,
     /// `None` if the caller has the whole content in memory. The commit then decides.
     room: Option<StreamRoom>,
-    /// For a copy: the version whose extents `sender` has.
-    source: Option<Arc<FileContent>>,
+    /// For a copy: the ranges whose extents `sender` has, in order.
+    sources: Vec<CopiedRange>,
+    /// The only version that the commit may replace.
+    replaced: Option<FileKey>,
     /// Why a part of the content is missing.
     failure: Option<Error>,
     /// Owns the stripe that a small upload shares with others.
@@ -165,7 +167,8 @@ impl Upload {
             buffered_bytes: 0,
             sender: StripeSender::new(client, profile),
             room: None,
-            source: None,
+            sources: Vec::new(),
+            replaced: None,
             failure: None,
             shared_stripe: None,
         }
@@ -205,6 +208,13 @@ impl Upload {
         room.admit_whole(&self.client, bytes).await.context(|| shown(&self.path))
     }
 
+    /// The number of [buffered bytes](Upload::buffered_bytes) at which they are sent.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stripe_bytes(&self) -> u64 {
+        content_bytes_per_stripe(self.profile)
+    }
+
     /// Bytes that wait in memory for their stripe to fill.
     #[must_use]
     pub fn buffered_bytes(&self) -> u64 {
@@ -214,7 +224,7 @@ impl Upload {
     /// Whether the commit would store the buffered bytes in a stripe that other small files share.
     #[must_use]
     pub fn is_small(&self) -> bool {
-        self.source.is_none() && self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
+        self.sources.is_empty() && self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
     }
 
     /// The path, options and bytes of a [small](Upload::is_small) append.

@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::client::writing::bulk::{EntryCreation, NameOccupant, create_entries};
 use crate::client::writing::small_writes::write_group;
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::ids::InodeId;
+use crate::ids::{FileKey, InodeId};
 use crate::layout::Profile;
 use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
 use crate::namespace::shown;
@@ -127,9 +127,10 @@ impl Client {
         let uploads = group.iter_mut().flatten().map(|(upload, ..)| upload);
         let (mut small, large): (Vec<_>, Vec<_>) =
             uploads.partition(|upload| upload.is_small() && upload.buffered_bytes > 0);
-        let take = |upload: &mut &mut Upload| match std::mem::take(&mut upload.buffered) {
-            pieces if pieces.len() == 1 => (upload.profile, pieces[0].clone()),
-            pieces => (upload.profile, pieces.concat().into()),
+        let take = |upload: &mut &mut Upload| {
+            let content = upload.joined_buffer();
+            upload.buffered.clear();
+            (upload.profile, content)
         };
         let contents: Vec<(Profile, Bytes)> = small.iter_mut().map(take).collect();
         let write = || async {
@@ -206,21 +207,57 @@ impl Upload {
         self.client.clone().commit_uploads(vec![self]).await.remove(0)
     }
 
+    /// Commits under a path that need not be that of the beginning, and only over the version `replaced` if there is one.
+    /// It makes no directory and is never queued. After `NotFound`, the caller may make the directory and call it again.
+    ///
+    /// # Errors
+    /// As [`Upload::commit`]. With `replaced`: `Exists` if the path has another version, `NotFound` if it has no file.
+    #[doc(hidden)]
+    pub fn commit_at<'a>(&'a mut self, path: &'a [u8], replaced: Option<FileKey>) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            (self.path, self.replaced) = (path.to_vec(), replaced);
+            self.check()?;
+            if self.is_small() && self.buffered_bytes > 0 {
+                let (inner, content) = (&self.client.inner, self.joined_buffer());
+                let write = || inner.writing.small.write(self.profile, content.clone());
+                let place = inner.patience.repeat(WaitCause::Storage, write).await.context(|| shown(path))?;
+                self.shared_stripe = Some(place.owner.clone());
+                self.sender.written = place.written(content.len());
+                (self.buffered, self.buffered_bytes) = (Vec::new(), 0);
+            }
+            self.flush().await?;
+            let committed = self.change_existing().await;
+            self.repeat_outdated_copy(committed).await
+        })
+    }
+
+    fn joined_buffer(&self) -> Bytes {
+        match &self.buffered[..] {
+            [only] => only.clone(),
+            pieces => pieces.concat().into(),
+        }
+    }
+
     /// Returns the new file, or changes the one that has its name.
     async fn finish(mut self, created: Result<Attr>) -> Result<Attr> {
         let is_taken = created.as_ref().is_err_and(|error| error.kind() == ErrorKind::Exists);
         let may_change = is_taken && self.options.existing != ExistingFile::Refuse;
-        let mut committed = if may_change { self.change_existing().await } else { created };
-        if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale)
-            && let Some(source) = self.source.clone()
-        {
-            committed = Box::pin(self.commit_outdated_copy(&source)).await;
+        let committed = if may_change { self.change_existing().await } else { created };
+        self.repeat_outdated_copy(committed).await
+    }
+
+    async fn repeat_outdated_copy(&mut self, mut committed: Result<Attr>) -> Result<Attr> {
+        if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) && !self.sources.is_empty() {
+            committed = Box::pin(self.commit_outdated_copy()).await;
         }
         committed.context(|| shown(&self.path))
     }
 
     pub(super) fn change_existing(&self) -> BoxFuture<'_, Result<Attr>> {
         Box::pin(async move {
+            if let Some(replaced) = self.replaced {
+                return replace_version(self, replaced).await;
+            }
             let changed = commit_at_path(self).await?;
             Ok(self.merge_appends(changed).await)
         })
@@ -228,7 +265,7 @@ impl Upload {
 
     /// The change that writes the content from this offset of the file on. A copy may end with a hole.
     fn change(&self, start: u64) -> ContentChange {
-        let size_min = self.source.as_ref().map_or(0, |source| start + source.attr().size);
+        let size_min = self.sources.last().map_or(0, |last| start + last.target().end);
         ContentChange { size_min, ..self.sender.written.clone().into_change(start) }
     }
 
@@ -273,4 +310,24 @@ async fn commit_at_path(upload: &Upload) -> Result<Attr> {
         }
     }
     Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
+}
+
+/// Replaces the content of one version. Metadata compares the version, so of several such commits only one succeeds.
+async fn replace_version(upload: &Upload, FileKey { ino, version }: FileKey) -> Result<Attr> {
+    let namespace = upload.client.namespace();
+    let changed = || Error::new(ErrorKind::Exists, "the file has another version now");
+    let removed = || Error::new(ErrorKind::NotFound, "no such file");
+    if namespace.resolve(&upload.path).await?.attr.ok_or_else(removed)?.ino != ino {
+        return Err(changed());
+    }
+    let change = ContentChange { keep_bytes: Some(0), ..upload.change(0) };
+    match namespace.apply_for_attr(MetaOp::CommitIfVersion { ino, version, change }).await {
+        Ok(attr) if attr.nlink == 0 => Err(removed()),
+        // `Stale` also says that stripes are gone.
+        Err(error) if error.kind() == ErrorKind::Stale => {
+            namespace.forget(ino);
+            Err(if namespace.attr(ino).await?.version == version { error } else { changed() })
+        }
+        committed => committed,
+    }
 }

@@ -1,4 +1,4 @@
-//! Copies whole files: an [`Upload`] gets the extents of one version of its source, and stores nothing.
+//! Copies files and joins ranges of files: an [`Upload`] gets the extents of one version of each source, and stores nothing.
 //!
 //! Its commit brings the records of all their stripes, whose hashes prove that a token with a scope may use them.
 //! Metadata refuses extents in a stripe that no file uses any more. The copy then stores these bytes anew.
@@ -8,18 +8,34 @@ use crate::client::Client;
 use crate::client::lazy::FillPace;
 use crate::client::writing::bulk::WrittenContent;
 use crate::content::FileContent;
-use crate::error::{Context, ErrorKind, IfFound, Result};
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::StripeId;
-use crate::layout::{Extent, Stripe};
+use crate::layout::Extent;
 use crate::meta::{Attr, FileKind};
 use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Commits of a copy whose source keeps releasing stripes. Each needs fewer of them than the one before.
 const REWRITES_MAX: usize = 8;
+
+/// A range of one version of a source, and its offset in the copy.
+#[derive(Clone, Debug)]
+pub(super) struct CopiedRange {
+    file: Arc<FileContent>,
+    range: Range<u64>,
+    offset: u64,
+}
+
+impl CopiedRange {
+    /// Its range in the copy.
+    pub fn target(&self) -> Range<u64> {
+        self.offset..self.offset + (self.range.end - self.range.start)
+    }
+}
 
 impl Client {
     /// Copies a file, like [`std::fs::copy`], and returns the attributes of the copy. It shares the stored bytes of the
@@ -108,28 +124,47 @@ impl Client {
         // A wrong target fails before anything is fetched from an origin.
         let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?;
         let source = Box::pin(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
-        upload.sender.written = WrittenContent::shared_with(&source).context(|| shown(from))?;
-        upload.sender.written.stripes = stripes_of(&source).context(|| shown(from))?.into_values().collect();
-        upload.source = Some(Arc::new(source));
+        let whole = 0..source.attr().size;
+        upload.share(vec![(source, whole)]).context(|| shown(from))?;
         Ok(upload)
     }
 }
 
-/// The records of the stripes that the extents of a file name.
-fn stripes_of(file: &FileContent) -> Result<BTreeMap<StripeId, Stripe>> {
-    let mut stripes = BTreeMap::new();
-    for (_, stripe) in file.stripe_extents()? {
-        stripes.entry(stripe.id).or_insert_with(|| Arc::unwrap_or_clone(stripe));
-    }
-    Ok(stripes)
-}
-
 impl Upload {
-    /// Commits a copy that metadata has refused, because its source has released stripes.
-    pub(super) async fn commit_outdated_copy(&mut self, source: &FileContent) -> Result<Attr> {
+    /// Makes these ranges of [stored versions](Client::stored_versions) the content, one after the other. Nothing may be
+    /// written to the upload.
+    ///
+    /// # Errors
+    /// `InvalidInput` for a range that is not inside its file, `Unsupported` for bytes that are only at an origin.
+    #[doc(hidden)]
+    pub fn share(&mut self, ranges: Vec<(FileContent, Range<u64>)>) -> Result<()> {
+        let at_origin = || Error::new(ErrorKind::Unsupported, "bytes that are only at their origin cannot be shared");
+        let (mut extents, mut stripes, mut sources) = (Vec::new(), BTreeMap::new(), Vec::<CopiedRange>::new());
+        for (file, range) in ranges {
+            let offset = sources.last().map_or(0, |last| last.target().end);
+            extents.extend(file.range(range.clone())?.shared_extents(offset).ok_or_else(at_origin)?);
+            for (extent, stripe) in file.stripe_extents()? {
+                if extent.offset < range.end && extent.end() > range.start && !range.is_empty() {
+                    stripes.entry(stripe.id).or_insert_with(|| Arc::unwrap_or_clone(stripe));
+                }
+            }
+            sources.push(CopiedRange { file: Arc::new(file), range, offset });
+        }
+        self.sender.written = WrittenContent { extents, stripes: stripes.into_values().collect() };
+        self.sources = sources;
+        Ok(())
+    }
+
+    /// Commits a copy that metadata has refused, because a source has released stripes.
+    pub(super) async fn commit_outdated_copy(&mut self) -> Result<Attr> {
         let mut rewrites = 0;
         loop {
-            self.rewrite_released(source).await.context(|| "the source has changed during the copy")?;
+            for source in self.sources.clone() {
+                self.rewrite_released(&source).await.context(|| "the source has changed during the copy")?;
+            }
+            let written = &mut self.sender.written;
+            let named: BTreeSet<StripeId> = written.extents.iter().map(|extent| extent.stripe).collect();
+            written.stripes.retain(|stripe| named.contains(&stripe.id));
             rewrites += 1;
             match self.change_existing().await {
                 Err(error) if error.kind() == ErrorKind::Stale && rewrites < REWRITES_MAX => {}
@@ -138,23 +173,23 @@ impl Upload {
         }
     }
 
-    /// Stores the bytes anew whose stripes the present version of the source lacks. They stay readable for ten minutes.
-    async fn rewrite_released(&mut self, source: &FileContent) -> Result<()> {
-        let (client, written, ino) = (&self.client, &mut self.sender.written, source.attr().ino);
-        client.namespace().forget(ino);
-        let mut gone: BTreeSet<StripeId> = source.extents().extents().iter().map(|extent| extent.stripe).collect();
-        if let Some(present) = client.content().open(ino).await.if_found()? {
+    /// Stores the bytes anew whose stripes the present version of a source lacks. They stay readable for ten minutes.
+    async fn rewrite_released(&mut self, source: &CopiedRange) -> Result<()> {
+        let (client, written, file) = (&self.client, &mut self.sender.written, &source.file);
+        client.namespace().forget(file.attr().ino);
+        let mut gone: BTreeSet<StripeId> = file.extents().extents().iter().map(|extent| extent.stripe).collect();
+        if let Some(present) = client.content().open(file.attr().ino).await.if_found()? {
             for extent in present.extents().extents() {
                 gone.remove(&extent.stripe);
             }
         }
-        let (kept, released): (Vec<Extent>, Vec<Extent>) =
-            written.extents.iter().copied().partition(|extent| !gone.contains(&extent.stripe));
+        let is_released = |extent: &Extent| gone.contains(&extent.stripe) && source.target().contains(&extent.offset);
+        let (released, kept): (Vec<Extent>, Vec<Extent>) = written.extents.iter().copied().partition(is_released);
         written.extents = kept;
-        written.stripes.retain(|stripe| !gone.contains(&stripe.id));
         for extent in released {
-            let pieces =
-                client.content().without_group().read_pieces(source.range(extent.offset..extent.end())?).await?;
+            let start = source.range.start + (extent.offset - source.offset);
+            let range = file.range(start..start + u64::from(extent.len))?;
+            let pieces = client.content().without_group().read_pieces(range).await?;
             let stripes = client.stripes().write_all(self.profile, pieces.concat().into()).await?;
             written.extend(WrittenContent::in_stripes(stripes, extent.offset));
         }

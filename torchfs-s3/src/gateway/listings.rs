@@ -1,0 +1,126 @@
+//! ListObjects, ListObjectsV2 and ListObjectVersions: the same page of keys in three documents.
+
+use super::Gateway;
+use crate::call::BucketCall;
+use crate::conditions::etag;
+use crate::error::{S3Error, S3Result};
+use crate::key_walk::{KeyQuery, list_keys};
+use crate::names::Bucket;
+use crate::request::{PATH_ENCODED, S3Request};
+use crate::response::{S3Response, document, xml_time};
+use crate::xml::XmlWriter;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use percent_encoding::utf8_percent_encode;
+use std::borrow::Cow;
+use torchfs_core::blocking::blocking;
+use torchfs_core::meta::FileKind;
+
+/// Entries in a page of any listing.
+pub(super) const PAGE_ENTRIES_MAX: u64 = 1000;
+
+/// The memory of a key with an ordinary length, as an entry and in XML.
+const KEY_MEMORY_BYTES: u64 = 1024;
+
+/// Writing a larger page takes too long for a thread of the runtime.
+const INLINE_KEYS_MAX: usize = 200;
+
+/// How a listing writes keys. XML cannot have all characters.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyEncoding {
+    Plain,
+    Url,
+}
+
+impl KeyEncoding {
+    pub fn of(request: &S3Request) -> S3Result<Self> {
+        match request.parameter("encoding-type") {
+            None | Some("") => Ok(KeyEncoding::Plain),
+            Some("url") => Ok(KeyEncoding::Url),
+            Some(_) => Err(S3Error::invalid("encoding-type can only be url")),
+        }
+    }
+
+    pub fn encode(self, key: &str) -> Cow<'_, str> {
+        if self == KeyEncoding::Url { utf8_percent_encode(key, PATH_ENCODED).into() } else { key.into() }
+    }
+
+    pub fn name(self) -> Option<&'static str> {
+        (self == KeyEncoding::Url).then_some("url")
+    }
+}
+
+/// The size of a page, from the parameter that limits it.
+pub(super) fn page_limit(request: &S3Request, name: &str) -> S3Result<usize> {
+    Ok(request.number(name)?.unwrap_or(PAGE_ENTRIES_MAX).min(PAGE_ENTRIES_MAX) as usize)
+}
+
+impl Gateway {
+    pub(super) async fn list_objects(
+        &self,
+        call: BucketCall,
+        bucket: &Bucket,
+        request: &S3Request,
+    ) -> S3Result<S3Response> {
+        if request.parameter("list-type").is_some_and(|version| version != "2") {
+            return Err(S3Error::invalid("list-type can only be 2"));
+        }
+        let (encoding, limit) = (KeyEncoding::of(request)?, page_limit(request, "max-keys")?);
+        let text = |name| request.parameter(name).unwrap_or_default();
+        let after = match (call, text("continuation-token")) {
+            (BucketCall::ListObjects, _) => text("marker").to_owned(),
+            (BucketCall::ListObjectVersions, _) => text("key-marker").to_owned(),
+            (_, "") => text("start-after").to_owned(),
+            (_, token) => {
+                let key = URL_SAFE_NO_PAD.decode(token).ok().and_then(|key| String::from_utf8(key).ok());
+                key.ok_or_else(|| S3Error::invalid("the continuation token is from no listing of TorchFS"))?
+            }
+        };
+        let query = KeyQuery { prefix: text("prefix"), delimiter: text("delimiter"), after: &after, limit: limit + 1 };
+        let root = self.find_bucket(bucket).await?.ino;
+        let _reserved = self.memory.for_download(limit as u64 * KEY_MEMORY_BYTES).await?;
+        let mut keys = list_keys(&self.client, bucket, root, query).await?;
+        let is_truncated = keys.len() > limit && limit > 0;
+        keys.truncate(limit);
+        let next = keys.last().filter(|_| is_truncated).map(|last| last.key.as_str());
+
+        let has_versions = call == BucketCall::ListObjectVersions;
+        let mut xml = XmlWriter::new(if has_versions { "ListVersionsResult" } else { "ListBucketResult" });
+        xml.field("Name", bucket).field("Prefix", encoding.encode(query.prefix)).field("MaxKeys", limit);
+        xml.optional("Delimiter", Some(encoding.encode(query.delimiter)).filter(|delimiter| !delimiter.is_empty()));
+        xml.optional("EncodingType", encoding.name()).field("IsTruncated", is_truncated);
+        let encoded_next = next.map(|key| encoding.encode(key));
+        match call {
+            BucketCall::ListObjects => {
+                xml.field("Marker", encoding.encode(&after)).optional("NextMarker", encoded_next)
+            }
+            BucketCall::ListObjectVersions => xml
+                .field("KeyMarker", encoding.encode(&after))
+                .field("VersionIdMarker", text("version-id-marker"))
+                .optional("NextKeyMarker", encoded_next)
+                .optional("NextVersionIdMarker", next.map(|_| "null")),
+            _ => xml
+                .field("KeyCount", keys.len())
+                .optional("StartAfter", request.parameter("start-after").map(|key| encoding.encode(key)))
+                .optional("ContinuationToken", request.parameter("continuation-token"))
+                .optional("NextContinuationToken", next.map(|key| URL_SAFE_NO_PAD.encode(key))),
+        };
+        let is_small = keys.len() <= INLINE_KEYS_MAX;
+        let mut write = move || {
+            for (key, attr) in keys.iter().filter_map(|listed| Some((&listed.key, listed.attr.as_ref()?))) {
+                xml.open(if has_versions { "Version" } else { "Contents" }).field("Key", encoding.encode(key));
+                if has_versions {
+                    xml.field("VersionId", "null").field("IsLatest", true);
+                }
+                xml.field("LastModified", xml_time(attr.mtime)).field("ETag", etag(attr));
+                xml.field("Size", if attr.kind == FileKind::File { attr.size } else { 0 });
+                xml.field("StorageClass", "STANDARD").close();
+            }
+            for prefix in keys.iter().filter(|listed| listed.attr.is_none()) {
+                xml.open("CommonPrefixes").field("Prefix", encoding.encode(&prefix.key)).close();
+            }
+            Ok(document(&mut xml))
+        };
+        Ok(if is_small { write() } else { blocking(write).await }?)
+    }
+}

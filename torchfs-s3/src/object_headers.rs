@@ -1,0 +1,131 @@
+//! [`ObjectHeaders`]: the content type and metadata of an object, in the attribute `user.s3` of its file.
+//!
+//! The attribute names the version that it describes, so a change through a mount ends it. An object that has only the type
+//! of its extension needs no attribute. docs/s3.md has the format.
+
+use crate::error::{S3Error, S3Result, if_present};
+use hyper::HeaderMap;
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
+use torchfs_core::meta::{Attr, XattrMode, XattrName};
+use torchfs_core::{Client, Result};
+
+const ATTRIBUTE: &str = "user.s3";
+
+/// Maximum size of all names and values. S3 has the same.
+const BYTES_MAX: usize = 8 << 10;
+
+/// Stored beside `x-amz-meta-*`.
+pub const STANDARD_NAMES: [&str; 6] =
+    ["content-type", "content-encoding", "content-disposition", "content-language", "cache-control", "expires"];
+
+/// They always have a content type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ObjectHeaders(pub HeaderMap);
+
+impl ObjectHeaders {
+    /// Takes those of a request that writes `key`.
+    pub fn of_request(headers: &HeaderMap, key: &str) -> S3Result<Self> {
+        let mut kept = HeaderMap::new();
+        for (name, value) in headers.iter().filter(|(name, _)| is_stored(name)) {
+            if name == CONTENT_ENCODING {
+                let codings = value.as_bytes().split(|&byte| byte == b',').map(<[u8]>::trim_ascii);
+                let rest = codings.filter(|coding| *coding != b"aws-chunked").collect::<Vec<_>>().join(&b", "[..]);
+                if let Some(rest) = HeaderValue::from_bytes(&rest).ok().filter(|rest| !rest.is_empty()) {
+                    kept.append(name, rest);
+                }
+            } else {
+                kept.append(name, value.clone());
+            }
+        }
+        if kept.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>() > BYTES_MAX {
+            return Err(S3Error::bad_request("MetadataTooLarge", format!("metadata has at most {BYTES_MAX} bytes")));
+        }
+        Ok(ObjectHeaders::with_type(kept, key))
+    }
+
+    /// Reads the attribute of a file, for [`ObjectHeaders::of_version`].
+    pub async fn read_attribute(client: &Client, attr: &Attr) -> Result<Vec<u8>> {
+        if attr.xattr_bytes == 0 {
+            return Ok(Vec::new());
+        }
+        Ok(if_present(client.namespace().xattr(attr.ino, XattrName::new(ATTRIBUTE)?).await)?.unwrap_or_default())
+    }
+
+    /// Those in an attribute if it describes this version, and otherwise the type of the key's extension.
+    pub fn of_version(attribute: &[u8], attr: &Attr, key: &str) -> Self {
+        let (first, headers) = ObjectHeaders::decode(attribute, key);
+        // Files in snapshots have lost their version.
+        let is_current = match first.strip_prefix("1 ").and_then(|rest| rest.split_once(' ')) {
+            Some((version, _)) if !attr.is_frozen() => version == attr.version.0.to_string(),
+            Some((_, rest)) => rest == time_and_size(attr),
+            None => false,
+        };
+        if is_current { headers } else { ObjectHeaders::with_type(HeaderMap::new(), key) }
+    }
+
+    /// Stores them for the version that a write of `key` has committed.
+    pub async fn store(&self, client: &Client, attr: &Attr, key: &str) -> Result<()> {
+        if *self == ObjectHeaders::with_type(HeaderMap::new(), key) {
+            return Ok(());
+        }
+        let value = self.encode(&format!("1 {} {}", attr.version.0, time_and_size(attr)));
+        let set = client.namespace().set_xattr(attr.ino, XattrName::new(ATTRIBUTE)?, value, XattrMode::Either).await;
+        // The object may be deleted already.
+        if_present(set).map(drop)
+    }
+
+    /// A first line, and a line for each header.
+    pub fn encode(&self, first_line: &str) -> Vec<u8> {
+        let mut text = format!("{first_line}\n").into_bytes();
+        for (name, value) in &self.0 {
+            text.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());
+        }
+        text
+    }
+
+    /// The reverse of [`ObjectHeaders::encode`]. Any user of a mount can write an attribute, so other headers are left out.
+    pub fn decode<'a>(text: &'a [u8], key: &str) -> (&'a str, Self) {
+        let mut lines = text.split(|&byte| byte == b'\n');
+        let first = lines.next().and_then(|line| std::str::from_utf8(line).ok()).unwrap_or_default();
+        let header = |line: &[u8]| {
+            let colon = line.iter().position(|&byte| byte == b':')?;
+            let name = HeaderName::from_bytes(&line[..colon]).ok().filter(is_stored)?;
+            Some((name, HeaderValue::from_bytes(&line[colon + 1..]).ok()?))
+        };
+        (first, ObjectHeaders::with_type(lines.filter_map(header).collect(), key))
+    }
+
+    fn with_type(mut headers: HeaderMap, key: &str) -> Self {
+        headers.entry(CONTENT_TYPE).or_insert_with(|| HeaderValue::from_static(type_by_extension(key)));
+        ObjectHeaders(headers)
+    }
+}
+
+fn is_stored(name: &HeaderName) -> bool {
+    STANDARD_NAMES.contains(&name.as_str()) || name.as_str().starts_with("x-amz-meta-")
+}
+
+fn time_and_size(attr: &Attr) -> String {
+    format!("{} {}", attr.mtime.as_nanos(), attr.size)
+}
+
+fn type_by_extension(key: &str) -> &'static str {
+    match key.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase().as_str() {
+        "jpg" | "jpeg" => "image/jpeg",
+        "png" => "image/png",
+        "gif" => "image/gif",
+        "webp" => "image/webp",
+        "svg" => "image/svg+xml",
+        "mp3" => "audio/mpeg",
+        "wav" => "audio/wav",
+        "mp4" => "video/mp4",
+        "txt" | "log" => "text/plain",
+        "csv" => "text/csv",
+        "html" => "text/html",
+        "json" => "application/json",
+        "pdf" => "application/pdf",
+        "zip" => "application/zip",
+        "tar" => "application/x-tar",
+        _ => "application/octet-stream",
+    }
+}
