@@ -55,6 +55,7 @@ SECTIONS = {
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),
+    "gateway": Section("the S3 gateway against MinIO: small and large objects, and a listing", 900),
     "python": Section("the Python package without a mount against a mount", 300),
     "links": Section("limited links against plain TCP", 660),
     "hits": Section("simulated hit rates of the policies", 90),
@@ -78,6 +79,7 @@ def arguments() -> argparse.Namespace:
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
         f"`loaders` installs LitData and s3torchconnector below {CACHE}, and MinIO with tests/servers/install.\n"
+        "`gateway` installs only MinIO.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -162,6 +164,9 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     if name == "python":
         return ["env", f"PYTHON={torch_python()}", str(HERE.parent / "python/run.sh"), *tiny]
     program = [str(HERE / f"{name}.py"), *sys.argv[1:]]
+    if name == "gateway":
+        servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
+        return ["env", f"SERVERS={servers}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
         if name == "loaders":

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import tarfile
-import tempfile
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -20,14 +16,12 @@ import boto3
 import litdata
 import s3torchconnector
 import webdataset
-from harness import expect, wait_until  # type: ignore[import-not-found,unused-ignore]
+from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import LOADER_OPTIONS, Samples, mark
+from minio_server import ENDPOINT, REGION, start_minio
 from work import MB
 
-ADDRESS, BUCKET, REGION = "127.0.0.1:9000", "samples", "us-east-1"
-ENDPOINT = f"http://{ADDRESS}"
-# It protects nothing: the server listens only inside the benchmark's network namespace.
-KEY = "benchmark"
+BUCKET = "samples"
 SHARD_BYTES, SHARDS_MIN = 16 * MB, 16
 SHUFFLE_BUFFER_SAMPLES = 1000
 UPLOAD_THREADS = 8
@@ -39,31 +33,12 @@ class MinIO:
     """One process with six drives, 4+2. This process and its jobs get its keys, and none of the user's."""
 
     def __init__(self) -> None:
-        directory = tempfile.mkdtemp(prefix="minio-")
-        for name in [name for name in os.environ if name.startswith(("AWS_", "MINIO_")) or name.lower().endswith("_proxy")]:
-            del os.environ[name]
-        os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=KEY, AWS_DEFAULT_REGION=REGION, HOME=directory)
-        os.environ.update(AWS_ENDPOINT_URL=ENDPOINT, AWS_EC2_METADATA_DISABLED="true")
-        settings = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": KEY, "MINIO_STORAGE_CLASS_STANDARD": "EC:2"}
-        # MINIO_CI_CD allows drives on the root disk.
-        settings.update(MINIO_CI_CD="1", MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_SCANNER_SPEED="slowest")
-        command = [f"{os.environ['SERVERS']}/minio", "server", "--quiet", "--address", ADDRESS, f"{directory}/drive{{1...6}}"]
-        self.process = subprocess.Popen(command, env={**os.environ, **settings}, stdout=sys.stderr)
-        self.pids = [self.process.pid]
-        wait_until("MinIO is ready", self.is_ready)
+        self.pids = [start_minio().pid]
         self.client = boto3.client("s3")
         self.client.create_bucket(Bucket=BUCKET)
         # webdataset reads with curl, which does not sign its requests.
         rule = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": f"arn:aws:s3:::{BUCKET}/*"}
         self.client.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps({"Version": "2012-10-17", "Statement": [rule]}))
-
-    def is_ready(self) -> bool:
-        expect(self.process.poll() is None, "MinIO has ended")
-        try:
-            urllib.request.urlopen(f"{ENDPOINT}/minio/health/cluster", timeout=10).close()
-        except OSError:
-            return False
-        return True
 
     def store(self, samples: Samples, form: str) -> None:
         """Uploads the directory `form` of the samples."""
