@@ -119,3 +119,23 @@ driver:
       requests: {cpu: 10m, memory: 64Mi}
     nodeSelector: {}
     tolerations: []
+
+# S3 gateways, behind the Service RELEASE-s3 at port 9000 (docs/s3.md).
+s3:
+  enabled: false
+  replicas: 2
+  # Its subdirectories are the buckets.
+  directory: ""
+  # A Secret whose key `keys` has a line "ID SECRET [read-only]" for each access key.
+  keysSecret: ""
+  # A Secret whose key `token` has a long-lived token of a client, best with a scope.
+  tokenSecret: ""
+  # A Secret of the type kubernetes.io/tls. Without it, `insecure` must be true.
+  tlsSecret: ""
+  insecure: false
+  memory: 1Gi
+  resources:
+    requests: {cpu: 100m, memory: 1280Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""

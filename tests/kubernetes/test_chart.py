@@ -18,6 +18,7 @@ PLACED = {
     "store.tolerations[0].operator": "Exists",
     "image.pullSecrets[0].name": "registry",
 }
+GATEWAY = {"s3.enabled": True, "s3.directory": "/teams/vision", "s3.keysSecret": "keys", "s3.tokenSecret": "vision"}
 
 
 def render(values, release="torchfs"):
@@ -75,3 +76,20 @@ def test_the_longest_release_name_leaves_room_for_the_revisions_of_pods():
 def test_a_bad_value_is_named(values, cause):
     with pytest.raises(CommandFailed, match=cause):
         render(values)
+
+
+@pytest.mark.parametrize(
+    ("values", "flag"),
+    [({"s3.tlsSecret": "tls"}, "--tls-key=/secrets/tls/tls.key"), ({**DRIVER_ONLY, "s3.insecure": True}, "--insecure")],
+)
+def test_the_gateway_has_its_own_token_and_no_secret_of_an_administrator(values, flag):
+    run("helm", "lint", "--strict", CHART, *set_flags({**GATEWAY, **values}))
+    pod = render({**GATEWAY, **values})["Deployment", "torchfs-s3"]["spec"]["template"]["spec"]
+    assert {"/teams/vision", flag} <= set(pod["containers"][0]["command"])
+    assert {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume} <= {"keys", "vision", "tls"}
+
+
+@pytest.mark.parametrize("missing", ["s3.directory", "s3.keysSecret", "s3.tokenSecret", "s3.tlsSecret"])
+def test_the_gateway_names_the_value_that_it_lacks(missing):
+    with pytest.raises(CommandFailed, match=f"needs {missing}"):
+        render({key: value for key, value in {**GATEWAY, "s3.tlsSecret": "tls"}.items() if key != missing})
