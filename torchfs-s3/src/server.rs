@@ -162,6 +162,8 @@ impl GatewayServer {
                         self.closing.notify_one();
                         drop(timeout(PAUSE, connections.join_next()).await);
                     }
+                    // A request that no connection has taken must not end the new one.
+                    self.closing.notified().now_or_never();
                     connections.spawn(self.clone().serve_connection(stream).boxed());
                 }
                 Err(error) => {

@@ -49,6 +49,7 @@ mod repair;
 mod restore;
 mod revocation;
 mod round_trip;
+mod s3;
 mod saves;
 mod schedule;
 mod scopes;

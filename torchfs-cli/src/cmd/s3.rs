@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 use tokio::time::timeout;
 use torchfs_core::cache::Cache;
+use torchfs_core::client::Outage;
 use torchfs_core::meta::FileKind;
 use torchfs_core::private_dir::make_private;
 use torchfs_core::rpc::{PeerInfo, PeerKind};
@@ -78,6 +79,10 @@ async fn connect(global: &GlobalArgs, args: &S3Args) -> CommandResult<Client> {
             builder = builder.cache_group(group);
         }
     } else if let Some(name) = args.group.name() {
+        if args.group.group_size.is_some() || args.group.group_listen.is_some() {
+            let hint = "without it, a gateway only reads from its group";
+            return Err(CommandError::usage("--group-size and --group-listen need --cache-dir").hint(hint));
+        }
         let mut group = CacheGroupOptions::new(name);
         group.serves = false;
         builder = builder.cache_group(group);
@@ -113,9 +118,13 @@ fn print_variables(global: &GlobalArgs, args: &S3Args, addr: SocketAddr, id: &st
 
 /// Why the gateway cannot serve now.
 async fn obstacle(client: &Client) -> Option<String> {
-    client.namespace().forget(InodeId::ROOT);
+    // During an outage, the question below is answered from memory.
+    let silent = || Some("the metadata nodes do not answer".to_owned());
+    if let Some(Outage::Metadata(_)) = client.outage() {
+        return silent();
+    }
     match timeout(READY_DEADLINE, client.namespace().attr(InodeId::ROOT)).await {
         Ok(found) => found.err().map(|error| error.to_string()),
-        Err(_) => Some("the metadata nodes do not answer".to_owned()),
+        Err(_) => silent(),
     }
 }

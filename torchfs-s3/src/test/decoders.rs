@@ -124,6 +124,27 @@ fn no_bytes_of_a_file_of_keys_break_its_parser() {
     });
 }
 
+/// The digests of `123456789`.
+#[test]
+fn each_checksum_has_its_known_value() {
+    for (name, value) in [
+        ("x-amz-checksum-crc32", "y/Q5Jg=="),
+        ("x-amz-checksum-crc32c", "4waSgw=="),
+        ("x-amz-checksum-crc64nvme", "rosUhgp5mIg="),
+        ("x-amz-checksum-sha1", "98O8HYCOBHMq32eZZczDTKeuNEE="),
+        ("x-amz-checksum-sha256", "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU="),
+        (
+            "x-amz-checksum-sha512",
+            "2eZ2LdHI6vbWGzxhkvxAjU1tXxF20MKRabwk5xw/J0rSf81YEbMT1oH35V7ALXPUmclUVba1u1A6z1dPuo/+hQ==",
+        ),
+        ("content-md5", "JfnnlDI7RTiF9RgfG2JNCw=="),
+    ] {
+        let request = TestRequest::new(([0; 4], 0).into(), "PUT /b/k").with(name, value).parsed().expect("parses");
+        let outcome = |body: &[u8]| decode(&request, &SignatureChain::new("", "", ""), body, 4).err().map(|it| it.code);
+        assert_eq!([outcome(b"123456789"), outcome(b"123456780")], [None, Some("BadDigest")], "{name}");
+    }
+}
+
 #[test]
 fn xml_that_is_deep_or_has_entities_of_its_own_is_refused() {
     for document in [

@@ -4,6 +4,7 @@ use super::*;
 use torchfs_core::MemoryBudget;
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn uploads_beyond_the_memory_get_503_and_reads_go_on() {
     let mut rig = GatewayRig::start().await;
     rig.put("small", "content").await;
@@ -16,7 +17,7 @@ async fn uploads_beyond_the_memory_get_503_and_reads_go_on() {
             .request(&format!("PUT /b/{number}"))
             .with("content-length", content.len())
             .with("expect", "100-continue");
-        streams.push((number, put.with("x-amz-content-sha256", "UNSIGNED-PAYLOAD").signed().0.begin().await));
+        streams.push((number, put.unhashed().signed().0.begin().await));
     }
     let mut admitted = Vec::new();
     for (number, mut stream) in streams {
@@ -62,7 +63,7 @@ async fn a_stop_lets_a_begun_upload_finish() {
     let serving = serve(rig.client(Client::builder()).await, listener, settings, async { drop(stopped.await) });
     let upload = async {
         let put = TestRequest::new(addr, "PUT /b/k").with("content-length", 3).with("expect", "100-continue");
-        let mut stream = put.with("x-amz-content-sha256", "UNSIGNED-PAYLOAD").signed().0.begin().await;
+        let mut stream = put.unhashed().signed().0.begin().await;
         stream.read_exact(&mut [0; 25]).await.expect("may continue");
         drop(stop);
         wait_until("the port is closed", async || TcpStream::connect(addr).await.is_err()).await;

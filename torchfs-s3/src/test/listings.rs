@@ -13,7 +13,7 @@ async fn write_empty(files: &Client, keys: impl Iterator<Item = String>) {
     let mut options = UploadOptions::default();
     options.makes_parents = true;
     let paths = keys.map(|key| (format!("/top/b/{key}").into_bytes(), bytes::Bytes::new())).collect();
-    files.write_files(paths, options).await.into_iter().for_each(|written| drop(written.expect("writes")));
+    files.write_files(paths, options).await.into_iter().collect::<Result<Vec<_>>>().expect("writes");
 }
 
 async fn page(client: &Client, query: KeyQuery<'_>) -> Vec<String> {

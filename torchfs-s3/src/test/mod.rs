@@ -155,6 +155,10 @@ impl TestRequest {
         self
     }
 
+    fn unhashed(self) -> Self {
+        self.with("x-amz-content-sha256", "UNSIGNED-PAYLOAD")
+    }
+
     fn with_default(self, name: &str, value: impl ToString) -> Self {
         if self.headers.iter().any(|(it, _)| it == name) { self } else { self.with(name, value) }
     }

@@ -4,6 +4,7 @@ use super::*;
 use aws_lc_rs::digest::{SHA256, digest};
 use futures::future::join_all;
 use torchfs_core::meta::Quota;
+use torchfs_core::shard::memory::MemoryStore;
 use torchfs_core::{NodeId, OpenOptions};
 
 #[tokio::test]
@@ -81,10 +82,11 @@ async fn ranges_and_conditions_select_what_is_read() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_download_has_one_version_and_an_outage_breaks_it_off() {
     let mut rig = GatewayRig::start().await;
     let content = pattern(40 << 20, 1);
-    rig.request("PUT /b/k").with("x-amz-content-sha256", "UNSIGNED-PAYLOAD").body(content.clone()).send().await.ok();
+    rig.request("PUT /b/k").unhashed().body(content.clone()).send().await.ok();
     let range = rig.request("GET /b/k").with("range", "bytes=16777000-16778000").send().await;
     assert!(range.body == content[16_777_000..=16_778_000]);
 
@@ -113,7 +115,7 @@ async fn of_racing_conditional_puts_through_two_gateways_one_wins() {
         for number in 0..8 {
             let put = TestRequest::new(addrs[number % 2], "PUT /b/d/e/k").with(condition.0, &condition.1);
             let put = put.with("expect", "100-continue").with("content-length", 1);
-            let mut stream = put.with("x-amz-content-sha256", "UNSIGNED-PAYLOAD").signed().0.begin().await;
+            let mut stream = put.unhashed().signed().0.begin().await;
             // Each has passed the first check of its condition.
             let mut interim = [0; 25];
             stream.read_exact(&mut interim).await.expect("receives");
@@ -183,7 +185,7 @@ async fn a_failed_upload_leaves_the_old_object_and_no_directory() {
         ] {
             assert_eq!(good.clone().body(body).send_as_it_is().await.refusal(), refusal, "{body}");
         }
-        let cut = put.with("x-amz-content-sha256", "UNSIGNED-PAYLOAD").with("content-length", 12);
+        let cut = put.unhashed().with("content-length", 12);
         let mut stream = cut.signed().0.begin().await;
         stream.shutdown().await.expect("ends");
         drop(stream.read_to_end(&mut Vec::new()).await);
@@ -262,6 +264,15 @@ async fn a_snapshot_is_a_read_only_prefix_that_keeps_metadata() {
     rig.request("PUT /b/train/k").with("x-amz-copy-source", "b/train%40v3/k").send().await.ok();
     let restored = rig.send("GET /b/train/k").await;
     assert_eq!([restored.text(), restored.header("x-amz-meta-a")], ["one", "1"]);
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn a_full_cluster_answers_507() {
+    let rig = GatewayRig::start().await;
+    (1..=6).for_each(|node| rig.stores.insert(NodeId(node), Arc::new(MemoryStore::with_capacity(10))));
+    assert_eq!(rig.request("PUT /b/d/k").body(pattern(5000, 0)).send().await.refusal(), "507 InsufficientStorage");
+    assert_eq!(rig.names("/top/b").await, [""; 0]);
 }
 
 #[tokio::test]

@@ -1,0 +1,248 @@
+//! `torchfs s3` as a process, with the other features of a cluster. Its clients are curl and the commands for buckets.
+
+use crate::metrics::MetricsPage;
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use torchfs_tests::{
+    CREDENTIALS, Cluster, Mount, Noise, fuse_or_skip, random_loopback_address, run, wait_until, write_file,
+};
+
+/// A running `torchfs s3`, which is killed when this is dropped.
+struct GatewayProcess {
+    process: Child,
+    /// What a shell has after it has run the printed lines.
+    variables: Vec<(String, String)>,
+}
+
+impl GatewayProcess {
+    fn start(cluster: &Cluster, command: &mut Command) -> Self {
+        let command = command.arg("--keys").arg(cluster.dir().join("s3 keys")).args(["--listen", "127.0.0.1:0"]);
+        let mut process = command.arg("--quiet").stdout(Stdio::piped()).spawn().expect("starts");
+        let lines = BufReader::new(process.stdout.take().expect("is piped")).lines().take(4);
+        let script = lines.map(|line| line.expect("reads") + "\n").collect::<String>() + "env | grep ^AWS_";
+        let mut gateway = GatewayProcess { process, variables: Vec::new() };
+        let set = run(Command::new("sh").args(["-c", &script]).env_clear().env("PATH", "/usr/bin:/bin")).ok();
+        let pairs = set.lines().filter_map(|line| line.split_once('='));
+        gateway.variables = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        assert!(!script.contains(gateway.variable("AWS_SECRET_ACCESS_KEY")), "{script}");
+        gateway
+    }
+
+    fn variable(&self, name: &str) -> &str {
+        &self.variables.iter().find(|(it, _)| it == name).expect("is set").1
+    }
+
+    fn curl(&self, method: &str, path: &str) -> Command {
+        let mut curl = Command::new("curl");
+        let user = format!("{}:{}", self.variable("AWS_ACCESS_KEY_ID"), self.variable("AWS_SECRET_ACCESS_KEY"));
+        curl.args(["-q", "--silent", "--noproxy", "*", "--write-out", "%{http_code}", "--request", method]);
+        curl.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user]);
+        curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        curl.arg(format!("{}{path}", self.variable("AWS_ENDPOINT_URL")));
+        curl
+    }
+
+    /// The body, followed by the status.
+    fn get(&self, path: &str) -> String {
+        run(&mut self.curl("GET", path)).ok()
+    }
+
+    /// As [`GatewayProcess::get`].
+    fn put(&self, path: &str, content: &str) -> String {
+        run(self.curl("PUT", path).args(["--data-binary", content])).ok()
+    }
+
+    /// Runs a command for which this is the endpoint of `s3://`.
+    fn torchfs(&self, cluster: &Cluster, args: &[&str]) -> String {
+        let mut command = cluster.command(args);
+        command.envs(self.variables.clone()).env("AWS_EC2_METADATA_DISABLED", "true").env("HOME", cluster.dir());
+        run(command.env("AWS_ENDPOINT_URL_S3", self.variable("AWS_ENDPOINT_URL")).env_remove("AWS_PROFILE")).ok()
+    }
+
+    fn etag(&self, prefix: &str) -> String {
+        let listing = self.get(&format!("/b?prefix={prefix}"));
+        listing.split("ETag>").nth(1).unwrap_or_else(|| panic!("{listing}")).to_owned()
+    }
+}
+
+impl Drop for GatewayProcess {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// A small cluster with the bucket `/top/b`.
+fn cluster_with_bucket() -> Cluster {
+    let cluster = Cluster::start_small();
+    cluster.torchfs(["mkdir", "-p", "/top/b"]).ok();
+    cluster
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("is text")
+}
+
+fn probe(addr: &str) -> String {
+    run(Command::new("curl").args(["-q", "--silent", "--noproxy", "*", &format!("http://{addr}/ready")])).ok()
+}
+
+#[test]
+fn sync_and_lazy_imports_work_against_a_gateway_which_also_serves_lazy_files() {
+    let (cluster, metrics) = (cluster_with_bucket(), format!("{}:9103", random_loopback_address()));
+    let gateway = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/top", "--metrics", &metrics]));
+    let (source, copy) = (cluster.dir().join("source"), cluster.dir().join("copy"));
+    for (name, bytes) in [("a.b", 3), ("a/x y", 5000), ("a-b/ü", 0), ("large", 2_000_000)] {
+        write_file(&source.join(name), &Noise::new(1).bytes(bytes));
+    }
+    write_file(&source.join("text"), b"content");
+    cluster.torchfs(["put", "-r", text(&source), "/source"]).ok();
+    gateway.torchfs(&cluster, &["sync", "//source", "s3://b/t"]);
+    let etag = gateway.etag("t%2Flarge");
+    gateway.torchfs(&cluster, &["sync", "//source", "s3://b/t"]);
+    assert_eq!(gateway.etag("t%2Flarge"), etag);
+    gateway.torchfs(&cluster, &["sync", "s3://b/t", "//back"]);
+    gateway.torchfs(&cluster, &["import", "--lazy", "s3://b/t", "/top/lazy"]);
+
+    let mut second = cluster.command(["s3", "/top"]);
+    second.envs(gateway.variables.clone()).env("AWS_EC2_METADATA_DISABLED", "true").env("HOME", cluster.dir());
+    let second = GatewayProcess::start(&cluster, &mut second);
+    assert_eq!(second.get("/lazy/text"), "content200");
+    let copied = run(second.curl("PUT", "/b/filled").args(["--header", "x-amz-copy-source: lazy/large"])).ok();
+    assert!(copied.ends_with("200"), "{copied}");
+    for directory in ["/top/b/t", "/back", "/top/lazy"] {
+        gateway.torchfs(&cluster, &["get", "-r", directory, text(&copy)]);
+        // S3 keeps no times.
+        run(Command::new("diff").arg("--recursive").args([&source, &copy])).ok();
+        fs::remove_dir_all(&copy).expect("removes");
+    }
+
+    let page = MetricsPage::fetch(&metrics);
+    assert_eq!(page.value("torchfs_s3_received_bytes_total"), 2_005_010.0);
+    assert!(page.value("torchfs_s3_request_seconds_count{call=\"GetObject\"}") > 0.0);
+    wait_until("the gateway is ready", || probe(&metrics) == "OK");
+}
+
+#[test]
+#[ignore = "long tier"]
+#[expect(clippy::disallowed_methods, reason = "it lets a timer of the gateway expire")]
+fn a_gateway_has_the_scope_of_its_token_until_that_is_revoked() {
+    let (cluster, metrics) = (cluster_with_bucket(), format!("{}:9103", random_loopback_address()));
+    cluster.torchfs(["mkdir", "/top/shared", "/top/hidden"]).ok();
+    let all = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/top"]));
+    assert_eq!([all.put("/shared/k", "shared"), all.put("/hidden/k", "hidden")], ["200", "200"]);
+    cluster.torchfs(["ln", "-s", "../hidden/k", "/top/b/link"]).ok();
+    let token = cluster.torchfs(["token", "create", "client", "--write", "/top/b", "--read", "/top/shared"]).ok();
+    let credentials = cluster.dir().join("team");
+    run(cluster.command(["connect", token.trim()]).env(CREDENTIALS, &credentials)).ok();
+    let mut command = cluster.command(["s3", "/top", "--metrics", &metrics, "--cache-dir"]);
+    let team = GatewayProcess::start(&cluster, command.arg(cluster.dir().join("cache")).env(CREDENTIALS, &credentials));
+
+    assert_eq!([team.put("/b/d/k", "own"), team.get("/b/d/k"), team.get("/shared/k")], ["200", "own200", "shared200"]);
+    let copy =
+        |source| run(team.curl("PUT", "/b/copy").args(["--header", &format!("x-amz-copy-source: {source}")])).ok();
+    assert!(copy("shared/k").ends_with("200") && copy("hidden/k").ends_with("404"));
+    assert!(team.put("/shared/k", "changed").ends_with("403"));
+    assert!(team.get("/hidden/k").ends_with("404") && team.get("/b/link").ends_with("404"));
+    assert!(!team.get("/").contains("hidden") && !team.get("/b").contains("link"));
+    assert_eq!([all.get("/b/link"), all.get("/b/copy")], ["hidden200", "shared200"]);
+
+    cluster.torchfs(["token", "revoke", token.trim()]).ok();
+    wait_until("cached objects are refused", || team.get("/b/d/k").ends_with("403"));
+    assert!(team.put("/b/d/k", "revoked").ends_with("403"));
+    wait_until("the gateway says why it is not ready", || probe(&metrics).contains("revoked"));
+    // By now, a client that gets no answer from metadata would answer from memory.
+    std::thread::sleep(torchfs_core::settings::LEADER_SILENCE_MAX * 3 / 2);
+    assert!(team.get("/shared/k").ends_with("403"));
+    assert_eq!(all.get("/b/d/k"), "own200");
+}
+
+#[test]
+#[ignore = "long tier"]
+fn objects_and_the_files_of_a_mount_with_write_back_are_the_same_at_once() {
+    let Some(cluster) = fuse_or_skip().then(cluster_with_bucket) else { return };
+    cluster.torchfs(["policy", "set", "/top/b", "--write-back"]).ok();
+    let mount = Mount::start(&cluster, "mount");
+    let gateway = GatewayProcess::start(&cluster, cluster.command(["s3"]).arg(mount.join("top")));
+    for round in 0..3 {
+        fs::create_dir(mount.join(format!("top/b/{round}"))).expect("creates");
+        for number in 0..20 {
+            fs::write(mount.join(format!("top/b/{round}/{number}")), number.to_string()).expect("writes");
+        }
+        assert_eq!(gateway.get(&format!("/b/{round}/19")), "19200");
+        assert_eq!(gateway.get("/b").matches("<Key>").count(), 20 * (round + 1));
+    }
+    assert_eq!(gateway.put("/b/0/0", "by S3"), "200");
+    assert_eq!(fs::read_to_string(mount.join("top/b/0/0")).expect("reads"), "by S3");
+    mount.unmount();
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_killed_gateway_leaves_the_old_object_and_compaction_keeps_its_etag() {
+    let (cluster, metrics) = (cluster_with_bucket(), format!("{}:9103", random_loopback_address()));
+    let gateway = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/top", "--metrics", &metrics]));
+    let old = "old".repeat(10_000);
+    for number in 0..20 {
+        assert_eq!(gateway.put(&format!("/b/k{number}"), &old), "200");
+    }
+    let etag = gateway.etag("k0");
+    let mut curl = gateway.curl("PUT", "/b/k0");
+    curl.args(["--upload-file", "-", "--header", "content-length: 30000000", "--header", "transfer-encoding:"]);
+    let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("starts");
+    curl.stdin.as_mut().expect("is piped").write_all(&vec![7; 20_000_000]).expect("sends");
+    wait_until("a stripe is stored", || MetricsPage::fetch(&metrics).value("torchfs_client_written_bytes_total") > 8e6);
+    drop(gateway);
+    assert!(!curl.wait().expect("ends").success());
+
+    let stored = || cluster.torchfs(["stat", "--json", "/top/b/k0"]).ok();
+    let before = stored();
+    cluster.torchfs(["compact", "/top/b"]).ok();
+    assert_ne!(stored(), before);
+    let gateway = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/top"]));
+    assert_eq!([gateway.get("/b/k0"), gateway.etag("k0")], [old + "200", etag]);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn gateways_share_a_cache_group_and_are_not_ready_without_metadata() {
+    let (mut cluster, metrics) = (cluster_with_bucket(), format!("{}:9103", random_loopback_address()));
+    let mut node = cluster.command(["s3", "/top", "--cache-group", "g", "--cache-dir"]);
+    let node = GatewayProcess::start(&cluster, node.arg(cluster.dir().join("cache")));
+    let mut reader = cluster.command(["s3", "/top", "--cache-group", "g", "--metrics", &metrics]);
+    let reader = GatewayProcess::start(&cluster, &mut reader);
+    for content in ["one", "two"].map(|word| word.repeat(10_000)) {
+        assert_eq!(node.put("/b/k", &content), "200");
+        assert!([&node, &reader].iter().all(|gateway| gateway.get("/b/k") == format!("{content}200")));
+    }
+    wait_until("it reads through the group", || {
+        reader.get("/b/k");
+        MetricsPage::fetch(&metrics).value("torchfs_group_read_bytes_total") > 0.0
+    });
+    wait_until("it is ready", || probe(&metrics) == "OK");
+    cluster.kill_meta(0);
+    wait_until("it is not ready", || probe(&metrics) != "OK");
+    cluster.start_meta(0);
+    wait_until("it is ready again", || probe(&metrics) == "OK");
+    wait_until("it stores again", || reader.put("/b/k", "three") == "200");
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_gateway_refuses_to_start_open_or_with_wrong_files() {
+    let cluster = cluster_with_bucket();
+    let (keys, other) = (cluster.dir().join("keys"), cluster.dir().join("other"));
+    write_file(&other, b"id short\n");
+    let (keys, other, local) = (text(&keys), text(&other), "--listen=127.0.0.1:0");
+    for (args, code, cause) in [
+        (&["/top", "--keys", keys, "--listen=0.0.0.0:0"][..], 2, "--insecure"),
+        (&["/missing", "--keys", keys, local], 3, "/missing"),
+        (&["/top", "--keys", other, local], 2, "line 1: a secret needs"),
+        (&["/top", "--keys", keys, local, "--tls-cert", other, "--tls-key", other], 2, "no certificate"),
+    ] {
+        let message = run(cluster.command(["s3"]).args(args)).failed_with(code);
+        assert!(message.contains(cause), "{message}");
+    }
+}
