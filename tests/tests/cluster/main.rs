@@ -50,6 +50,7 @@ mod restarts;
 mod restore;
 mod revocation;
 mod round_trip;
+mod s3;
 mod saves;
 mod schedule;
 mod scopes;

@@ -39,6 +39,7 @@ mod rebalance;
 mod recover;
 mod repair;
 mod rm;
+mod s3;
 mod scrub;
 mod sim;
 mod snapshot;
@@ -154,6 +155,7 @@ fn dispatch<'a>(
         CliCommand::Mount(args) => Box::pin(mount::run(global, args, stop)),
         CliCommand::MountKeeper { socket } => Box::pin(async move { mount::holder::run(&socket, stop).await }),
         CliCommand::Agent(args) => Box::pin(agent::run(global, args, stop)),
+        CliCommand::S3(args) => Box::pin(s3::run(global, args, stop)),
         CliCommand::Demo(args) => Box::pin(demo::run(global, args, stop)),
         CliCommand::Put(args) => Box::pin(put::run(global, args, stop)),
         CliCommand::Get(args) => Box::pin(async move {
