@@ -578,7 +578,7 @@ Examples:
   torchfs stats torchfs://              the agent that Python uses
 
 Programs can read the same JSON from MOUNTPOINT/.torchfs/stats. Counters start at zero when the file system is \
-mounted.
+mounted, and when its server is restarted.
 
 A read is a hit if it did not wait for storage. Reads that the kernel answers from its page cache are not counted.
 

@@ -189,6 +189,8 @@ pub use torchfs_protocol::direct_io;
 pub use torchfs_protocol::group;
 #[cfg(feature = "cache")]
 #[doc(hidden)]
+pub use torchfs_protocol::process_limit;
+#[doc(hidden)]
 pub use torchfs_protocol::serial;
 #[doc(hidden)]
 pub use torchfs_protocol::text_file;

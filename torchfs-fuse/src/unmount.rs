@@ -366,10 +366,10 @@ pub fn keeper_address(mountpoint: &Path) -> Result<(String, String)> {
         MountStatus::Served(MountServer { pid: None, .. }) => (ErrorKind::PermissionDenied, "belongs to another user"),
         MountStatus::Served(_) => (
             ErrorKind::Unsupported,
-            "has no keeper: it is of an earlier release, of `torchfs up` or another program, or has `-o restarts=0`",
+            "has no keeper: it is of an earlier release or another command, has `-o restarts=0`, or its log says why",
         ),
         MountStatus::Hung => (ErrorKind::Unavailable, "does not answer"),
-        MountStatus::Dead => (ErrorKind::Unavailable, "was killed: mount it again"),
+        MountStatus::Dead => (ErrorKind::Io, "was killed: mount it again"),
     };
     Err(Error::new(kind, format!("the mount on {at} {state}")))
 }

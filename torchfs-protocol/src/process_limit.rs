@@ -26,6 +26,14 @@ impl ProcessLimit {
     }
 }
 
+/// The file whose line `oom_kill` counts the kills for memory in the cgroup of this process, or else on its machine.
+#[must_use]
+pub fn memory_kills_file(root: &Path) -> PathBuf {
+    let in_group = |directory: &PathBuf| ["memory.events", "memory.oom_control"].map(|name| directory.join(name));
+    let files: Vec<_> = cgroup_directories(root).iter().flat_map(in_group).collect();
+    files.into_iter().find(|file| field(file, "oom_kill ").is_some()).unwrap_or_else(|| root.join("proc/vmstat"))
+}
+
 /// The directories of the process's memory cgroup and of its ancestors, as far as they are mounted.
 fn cgroup_directories(root: &Path) -> Vec<PathBuf> {
     let text = |name| String::from_utf8_lossy(&std::fs::read(root.join(name)).unwrap_or_default()).into_owned();
@@ -94,6 +102,18 @@ mod tests {
         assert_eq!(limit("0::/job/step\n", UNIFIED, &files), Some((3000, "cgroup")));
         files.push(("job/step/memory.high", "2000\n"));
         assert_eq!(limit("0::/job/step\n", UNIFIED, &files), Some((2000, "cgroup")));
+    }
+
+    #[test]
+    fn kills_for_memory_are_counted_in_the_own_group() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (proc, group) = (root.path().join("proc/self"), root.path().join("sys/fs/cgroup/job"));
+        [&proc, &group].iter().for_each(|directory| std::fs::create_dir_all(directory).expect("creates"));
+        std::fs::write(proc.join("cgroup"), "0::/job\n").expect("writes");
+        std::fs::write(proc.join("mountinfo"), UNIFIED).expect("writes");
+        assert_eq!(memory_kills_file(root.path()), root.path().join("proc/vmstat"));
+        std::fs::write(group.join("memory.events"), "oom 3\noom_kill 2\n").expect("writes");
+        assert_eq!(memory_kills_file(root.path()), group.join("memory.events"));
     }
 
     #[test]

@@ -44,6 +44,12 @@ scenarios! {
     #[ignore = "long tier"]
     a_large_unfinished_file_fails_loudly,
     #[ignore = "long tier"]
+    a_lost_file_keeps_its_name_until_it_is_written_again,
+    #[ignore = "long tier"]
+    a_soft_mount_outlasts_a_crash_during_an_outage,
+    #[ignore = "long tier"]
+    warming_goes_on_and_a_recording_says_why_it_ends,
+    #[ignore = "long tier"]
     a_lost_queue_is_reported_and_its_delegation_ends,
     #[ignore = "long tier"]
     an_upgrade_loses_no_write,

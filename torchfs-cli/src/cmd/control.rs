@@ -15,6 +15,9 @@ use torchfs_fuse::control::{ControlAnswer, ControlRequest};
 /// Bytes of an order per write.
 const WRITE_BYTES: usize = 256 * 1024;
 
+/// So often, a request is sent again to the next server of a mount.
+const RESTARTS_MAX: u32 = 100;
+
 /// Sends a request, followed by the order in a file if there is one (`-` is stdin). Passes intermediate
 /// answers to `on_answer` and returns the last one. Dropping the future cancels the request.
 ///
@@ -24,13 +27,13 @@ pub async fn send_request(
     owner: CacheOwner,
     request: ControlRequest,
     order: Option<PathBuf>,
-    on_answer: impl FnMut(&ControlAnswer) + Send + 'static,
+    mut on_answer: impl FnMut(&ControlAnswer) + Send + 'static,
 ) -> CommandResult<ControlAnswer> {
+    let (line, order) = blocking(move || encode(&request, order.as_deref())).await?;
     let mountpoint = match owner {
         CacheOwner::Mount(mountpoint) => mountpoint,
         CacheOwner::Agent(socket) => {
-            let text = blocking(move || send(|| Ok(Vec::new()), &request, order.as_deref())).await?;
-            return match connect_agent(&socket).await?.control(&text, on_answer).await? {
+            return match connect_agent(&socket).await?.control(&[line, order].concat(), on_answer).await? {
                 ControlAnswer::Failed { kind, message } => Err(Error::new(kind, message).into()),
                 last => Ok(last),
             };
@@ -39,42 +42,40 @@ pub async fn send_request(
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
     blocking(move || {
-        let file = send(|| open_control_file(&mountpoint), &request, order.as_deref())?;
-        read_answers(BufReader::new(file), &cancel, on_answer)
+        let mut restarts = 0;
+        loop {
+            let mut file = open_control_file(&mountpoint)?;
+            let sent = [&line[..]].into_iter().chain(order.chunks(WRITE_BYTES)).try_for_each(|it| file.write_all(it));
+            let sent = sent.io(|| "send the request to the mount");
+            match sent.and_then(|()| read_answers(BufReader::new(file), &cancel, &mut on_answer)) {
+                Err(error) if error.os_error() == Some(libc::ESTALE) && restarts < RESTARTS_MAX => restarts += 1,
+                answer => return answer?.ok_or_else(|| CommandError::silent(Exit::Interrupted)),
+            }
+        }
     })
     .await
 }
 
-/// Writes a request and its order to what `open` returns.
-fn send<W: Write>(
-    open: impl FnOnce() -> CommandResult<W>,
-    request: &ControlRequest,
-    order: Option<&Path>,
-) -> CommandResult<W> {
-    let order: Option<(String, Box<dyn Read>)> = match order {
-        Some(path) if path == Path::new("-") => Some(("stdin".to_owned(), Box::new(io::stdin()))),
+/// The line of a request, and the text of its order.
+fn encode(request: &ControlRequest, order: Option<&Path>) -> CommandResult<(Vec<u8>, Vec<u8>)> {
+    let mut line = serde_json::to_vec(request).map_err(|error| CommandError::new(Exit::Failed, error.to_string()))?;
+    line.push(b'\n');
+    let (shown, mut order): (String, Box<dyn Read>) = match order {
+        Some(path) if path == Path::new("-") => ("stdin".to_owned(), Box::new(io::stdin())),
         Some(path) => {
             let shown = path.display().to_string();
             let opened = File::open(path).io(|| format!("open {shown}"))?;
-            Some((shown, Box::new(opened)))
+            (shown, Box::new(opened))
         }
-        None => None,
+        None => return Ok((line, Vec::new())),
     };
-    let mut file = open()?;
-    let mut line = serde_json::to_vec(request).map_err(|error| CommandError::new(Exit::Failed, error.to_string()))?;
-    line.push(b'\n');
-    file.write_all(&line).io(|| "send the request to the mount")?;
-    let Some((shown, mut order)) = order else { return Ok(file) };
     let mut text = Vec::new();
     order.read_to_end(&mut text).io(|| format!("read {shown}"))?;
     let text = torchfs_objects::decode_paths(text);
     if text.is_empty() {
         return Err(CommandError::usage(format!("{shown} is empty: it lists no files")));
     }
-    for piece in text.chunks(WRITE_BYTES) {
-        file.write_all(piece).io(|| format!("send {shown} to the mount"))?;
-    }
-    Ok(file)
+    Ok((line, text))
 }
 
 fn open_control_file(mountpoint: &Path) -> CommandResult<File> {
@@ -91,24 +92,24 @@ fn open_control_file(mountpoint: &Path) -> CommandResult<File> {
     })
 }
 
+/// `None` if the request was cancelled.
 fn read_answers(
     mut file: impl BufRead,
     cancel: &CancellationToken,
     mut on_answer: impl FnMut(&ControlAnswer),
-) -> CommandResult<ControlAnswer> {
+) -> torchfs_core::Result<Option<ControlAnswer>> {
     let mut line = String::new();
     loop {
         line.clear();
         file.read_line(&mut line).io(|| "read the answer of the mount")?;
         if cancel.is_cancelled() {
-            return Err(CommandError::silent(Exit::Interrupted));
+            return Ok(None);
         }
-        let answer = serde_json::from_str(&line).map_err(|error| {
-            CommandError::from(Error::caused(ErrorKind::Protocol, "the mount runs another version of torchfs", error))
-        })?;
+        let answer = serde_json::from_str(&line)
+            .map_err(|error| Error::caused(ErrorKind::Protocol, "the mount runs another version of torchfs", error))?;
         match answer {
-            ControlAnswer::Failed { kind, message } => return Err(CommandError::from(Error::new(kind, message))),
-            last if last.is_last() => return Ok(last),
+            ControlAnswer::Failed { kind, message } => return Err(Error::new(kind, message)),
+            last if last.is_last() => return Ok(Some(last)),
             other => on_answer(&other),
         }
     }

@@ -60,7 +60,7 @@ pub async fn run(global: &GlobalArgs, args: MountArgs, stop: &mut StopSignals) -
     let (keeper, inheritance) = KeeperLink::open(stop).await?;
     let outcome = match inheritance.map(|inheritance| start::resume(global, &args, &keeper, inheritance)) {
         Some(Ok(served)) => Box::pin(serve_kept(&served, Some(&keeper), stop)).await,
-        Some(Err(failure)) => abandon(&failure.message),
+        Some(Err(failure)) => abandon(&failure.message, false),
         None => Box::pin(serve(global, args, Some(&keeper), stop)).await,
     };
     keeper.end().await;

@@ -83,7 +83,10 @@ async fn read_mount(mountpoint: &Path) -> CommandResult<MountReport> {
         let permit = MOUNT_READS.acquire().await;
         let reading = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            std::fs::read_to_string(file)
+            // The file is stale if the server was restarted while it was open.
+            let is_stale = |error: &io::Error| error.kind() == io::ErrorKind::StaleNetworkFileHandle;
+            std::fs::read_to_string(&file)
+                .or_else(|error| if is_stale(&error) { std::fs::read_to_string(&file) } else { Err(error) })
         });
         reading.await
     };

@@ -365,7 +365,9 @@ impl ClientBuilder {
                 reporter: OpenFileReporter::start(client.clone(), interval),
                 connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
             });
-            Ok(Client::of(inner))
+            let client = Client::of(inner);
+            client.vfs().note_inherited_losses();
+            Ok(client)
         })
     }
 }

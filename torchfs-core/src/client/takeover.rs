@@ -30,8 +30,14 @@ impl Vfs<'_> {
         {
             return Err(error);
         }
-        unsaved.iter().filter(|write| !write.is_queue()).for_each(|write| self.note_unsaved(write));
+        unsaved.iter().filter(|write| !write.is_queue() && !write.is_lost()).for_each(|write| self.note_unsaved(write));
         Ok(())
+    }
+
+    /// Files whose writes an earlier process has lost cannot be renamed, also if that was of another mount.
+    pub(super) fn note_inherited_losses(self) {
+        let entries = self.client.inner.recovery.iter().flat_map(|recovery| &recovery.inherited);
+        entries.filter(|entry| !entry.is_queue()).for_each(|file| self.note_unsaved(file));
     }
 
     /// The entries of `torchfs recover` that the processes of this mount have made. Blocks on the disk.
@@ -46,6 +52,15 @@ impl Vfs<'_> {
 
 #[doc(hidden)]
 impl File {
+    /// Call this when a program empties the file. Lost writes are then settled, even if the file was empty before.
+    pub(super) async fn forget_losses(&self) {
+        let ino = self.ino();
+        let Some(recovery) = self.client.inner.recovery.clone().filter(|it| it.may_contain(ino)) else { return };
+        if let Err(error) = blocking(move || recovery.remove_losses_of(ino)).await {
+            tracing::warn!("`torchfs recover` still lists file {ino}, which is being written again: {error}");
+        }
+    }
+
     /// Records that an earlier process has lost changes of this file: `torchfs recover` lists it, and it cannot be
     /// renamed until it is written again.
     pub async fn report_loss(&self, name: Option<(InodeId, Name)>, why: &str) {

@@ -4,7 +4,7 @@
 use super::caller::Caller;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 use torchfs_core::client::Job;
 
@@ -19,6 +19,10 @@ static JOBS: Mutex<BTreeMap<u32, (Instant, Job)>> = Mutex::new(BTreeMap::new());
 static BOOT: LazyLock<String> =
     LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
 
+/// Names the mount for all its servers, if it has a keeper. A session stays one job through their restarts. A new mount
+/// does not stop the login that has made it.
+pub static KEPT_MOUNT: OnceLock<String> = OnceLock::new();
+
 /// The job of a thread that waits for a reply. All callers that /proc does not show count as one program.
 pub fn job_of(thread: u32) -> Job {
     if let Some((_, job)) = JOBS.lock().get(&thread).filter(|(at, _)| at.elapsed() < SAME_JOB_TIME) {
@@ -27,6 +31,7 @@ pub fn job_of(thread: u32) -> Job {
     let process = Caller(thread).process().unwrap_or(0);
     let (session, start) = Caller(process).session_and_start().unwrap_or_default();
     let job = Job::new(&session.to_string(), Some(&format!("{} {process} {start}", *BOOT)));
+    let job = job.lasting_as(KEPT_MOUNT.get().map(|mount| format!("session {session} of {mount}")).as_deref());
     let mut jobs = JOBS.lock();
     if jobs.len() >= THREADS_MAX {
         jobs.clear();

@@ -220,10 +220,44 @@ def a_large_unfinished_file_fails_loudly():
     assert mount.unsaved() == []
 
 
-def queue_file(mount, name):
-    """Returns when the mount has a queued file. Storage nodes must be stopped."""
-    (mount / name).write_text(name)
-    assert mount.stats()["write_back"]["queued_changes"] > 0
+def a_lost_file_keeps_its_name_until_it_is_written_again():
+    mount = Mount("mnt", "-o", "commit=0")
+    files = [open_file(mount / name) for name in ("kept.tmp", "again.tmp")]
+    for file in files:
+        os.write(file, b"x" * 5 * MIB)
+    mount.kill_server()
+    assert [error_of(os.close, file) for file in files] == ["EIO", "EIO"]
+    (mount / "again.tmp").write_text("whole")
+    os.rename(mount / "again.tmp", mount / "again")
+    assert [entry["name"] for entry in mount.unsaved()] == ["kept.tmp"]
+    mount.unmount(code=1)
+    mount.log.unlink()
+    assert error_of(os.rename, Mount("mnt") / "kept.tmp", mount / "again") == "EIO"
+
+
+def a_soft_mount_outlasts_a_crash_during_an_outage():
+    put("/file", b"content")
+    mount = Mount("mnt", "-o", "soft,timeo=2,restarts=2")
+    wait_until("it is connected", lambda: error_of(os.stat, mount / "file") is None)
+    time.sleep(1)
+    with stopped(*nodes("meta")):
+        mount.kill_server()
+        wait_until("three servers have given up", lambda: mount.log.read_text().count("cannot continue the mount") >= 3)
+    wait_until("it reads again", lambda: error_of((mount / "file").read_bytes) is None)
+    assert mount.stats()["restarts"]["count"] == 1
+
+
+def warming_goes_on_and_a_recording_says_why_it_ends():
+    put("/file", os.urandom(MIB))
+    mount = Mount("mnt")
+    with stopped(*nodes("store")):
+        commands = (["warm", mount / "file"], ["trace", "record", mount.point, "trace"])
+        warm, record = (subprocess.Popen([TORCHFS, *words], stderr=subprocess.PIPE, text=True) for words in commands)
+        assert "recording" in record.stderr.readline()
+        wait_until("it fetches", lambda: mount.stats()["cache"]["used_bytes"] or mount.stats()["requests"]["in_flight"] > 1)
+        mount.kill_server()
+    assert "was restarted" in record.communicate(timeout=DEADLINE)[1] and warm.wait(DEADLINE) == 0
+    torchfs("warm", "--check", mount / "file")
 
 
 def delegated_mount():
@@ -231,15 +265,20 @@ def delegated_mount():
     torchfs("policy", "set", "/queued", "--write-back")
     mount = Mount("mnt")
     wait_until("changes are queued", lambda: (mount / f"queued/{time.time()}").touch() or mount.stats()["write_back"]["commits"])
+    os.fsync(root := open_file(mount.point, os.O_RDONLY))
+    os.close(root)
     return mount
 
 
 def a_lost_queue_is_reported_and_its_delegation_ends():
     mount = delegated_mount()
     with stopped(*nodes("store")):
-        queue_file(mount, "queued/data")
+        # As in a script, the writer has ended, and another process of its session goes on.
+        subprocess.run(["sh", "-c", 'echo data > "$0"', mount / "queued/data"], check=True)
+        assert mount.stats()["write_back"]["queued_changes"] > 0
         mount.kill_server()
-    assert error_of((mount / "queued/_SUCCESS").touch) == "EIO"
+    assert [error_of((mount / name).touch) for name in ("queued/_SUCCESS", "done")] == ["EIO", "EIO"]
+    subprocess.run(["touch", mount / "of-another-job"], start_new_session=True, check=True)
     [entry] = mount.unsaved()
     assert entry["is_lost"] and entry["is_queue"] and b"data" not in torchfs("ls", "/queued")
     torchfs("recover", "--cache-dir", mount.cache, "drop", entry["id"])
@@ -310,6 +349,7 @@ def a_broken_upgrade_leaves_the_old_program():
     os.close(file)
     assert os.path.samefile(f"/proc/{mount.server()}/exe", TORCHFS) and torchfs("cat", "/file") == b"kept"
     assert "has no keeper" in torchfs("mount", "--upgrade", Mount("plain", "-o", "restarts=0").point, code=1)
+    assert "--cache-size" in torchfs("mount", "--upgrade", "--cache-size=1G", mount.point, code=2)
     assert "nothing is mounted" in torchfs("mount", "--upgrade", ".", code=3)
     address = os.getxattr(mount.point, "system.torchfs.keeper").split()[1]
     assert os.stat(address).st_mode & 0o077 == 0

@@ -69,7 +69,7 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
     }
     let (mut quick_deaths, mut is_lingering) = (0, false);
     loop {
-        let mut progress = ServerProgress::default();
+        let (mut progress, began) = (ServerProgress::default(), Instant::now());
         let end = keeper.run_server(&mut progress, is_lingering, stop).await;
         if !keeper.is_holding() {
             return outcome(&end.io(|| "run the server of the mount")?);
@@ -77,6 +77,11 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
         is_lingering = end.as_ref().is_ok_and(|end| end.is_lingering);
         if progress.is_handed_over {
             keeper.note_restart("upgrade", "was replaced for an upgrade");
+            continue;
+        }
+        // With `-o soft`, a server does not wait long for the cluster. The mount does, and that is no further restart.
+        let has_waited = progress.serves_since.is_none() && began.elapsed() >= SERVED_MIN && !keeper.is_on_trial();
+        if has_waited && end.as_ref().is_ok_and(|end| end.status.code() == Some(Exit::Unavailable as i32)) {
             continue;
         }
         let (cause, what) = end.map_or_else(|error| ("crash", format!("could not run ({error})")), |end| end.cause());
@@ -87,7 +92,7 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
         quick_deaths = if has_served || is_trial { 0 } else { quick_deaths + 1 };
         if quick_deaths >= args.restarts_max() && !has_served {
             keeper.release();
-            let message = format!("its server {what}, and has not lasted a second {quick_deaths} times in a row");
+            let message = format!("its server {what}, and has not served for a second {quick_deaths} times in a row");
             return Err(CommandError::new(Exit::Failed, message).hint("the log has the cause; then mount it again"));
         }
         keeper.note_restart(cause, &what);

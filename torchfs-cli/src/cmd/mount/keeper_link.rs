@@ -59,10 +59,10 @@ pub fn is_server() -> bool {
     std::env::var_os(KEEPER_VARIABLE).is_some()
 }
 
-/// Ends this server, so that the keeper starts another.
-pub fn abandon(reason: &dyn std::fmt::Display) -> ! {
+/// Ends this server, so that the keeper starts another. The status says whether only the cluster was missing.
+pub fn abandon(reason: &dyn std::fmt::Display, is_outage: bool) -> ! {
     tracing::error!("this server cannot continue the mount: {reason}");
-    std::process::exit(Exit::Failed as i32)
+    std::process::exit(if is_outage { Exit::Unavailable } else { Exit::Failed } as i32)
 }
 
 impl KeeperLink {

@@ -14,6 +14,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
+use torchfs_core::process_limit::memory_kills_file;
 
 /// Tells a server the id of its keeper and, after a space, the descriptor of its link.
 pub const KEEPER_VARIABLE: &str = "TORCHFS_MOUNT_KEEPER";
@@ -120,8 +121,8 @@ fn lingering_status(proc_id: u32) -> Option<ExitStatus> {
     (!states.is_empty() && states.iter().all(|state| state == "D")).then_some(status)
 }
 
-/// How many processes the kernel has killed for memory, in any cgroup.
+/// How many processes the kernel has killed for memory, in the cgroup of the mount.
 fn memory_kills() -> u64 {
-    let counters = fs::read_to_string("/proc/vmstat").unwrap_or_default();
+    let counters = fs::read_to_string(memory_kills_file("/".as_ref())).unwrap_or_default();
     counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
 }

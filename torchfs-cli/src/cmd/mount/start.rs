@@ -168,14 +168,14 @@ fn mount_and_hold(
         keeper_pid: keeper.pid,
         keeper_address: keeper.address.clone(),
         cache_dir: setup.instance_dir.clone().into(),
-        abandon: |error| abandon(error),
+        abandon: |error| abandon(error, error.kind().is_transient()),
     };
     let mut devices = KeptDevices { descriptors, numbers: setup.device_numbers.clone() };
     let mounted = mount_kept(connecting, setup.mountpoint.as_ref(), options, (kept, &mut devices))?;
     setup.device_numbers = devices.numbers;
     let setup = serde_json::to_value(setup).map_err(std::io::Error::from);
     match setup.and_then(|setup| keeper.hold(setup, &devices.descriptors)).io(what) {
-        Err(error) if journal.identity().generation > 0 => abandon(&error),
+        Err(error) if journal.identity().generation > 0 => abandon(&error, false),
         held => Ok(held.map(|()| mounted)?),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::link::{Descriptors, Link, LinkListener, Message, at_path};
 use super::server_process::own_program;
-use crate::args::GlobalArgs;
+use crate::args::{GlobalArgs, own_words};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::printable;
 use rustix::fs::{fstat, major, minor};
@@ -48,6 +48,13 @@ impl Drop for UpgradeSocket {
 }
 
 pub async fn run(global: &GlobalArgs, mountpoint: PathBuf) -> CommandResult {
+    // Clap would refuse their environment variables too.
+    let is_setting = |word: &String| ["--cache-", "--memory", "--group-"].iter().any(|flag| word.starts_with(flag));
+    let words = own_words().into_iter().map(|word| word.to_string_lossy().into_owned());
+    if let Some(flag) = words.take_while(|word| word != "--").find(is_setting) {
+        let failure = CommandError::usage(format!("an upgrade keeps the settings of the mount, so it takes no {flag}"));
+        return Err(failure.hint("unmount it, and mount it with the new setting"));
+    }
     let shown = mountpoint.display().to_string();
     let (address, device) = blocking(move || keeper_address(&mountpoint)).await?;
     let program = own_program().io(|| "open this program")?;

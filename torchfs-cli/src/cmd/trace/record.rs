@@ -109,7 +109,13 @@ fn copy(mut source: File, mut target: File, is_stopping: &AtomicBool) -> Command
     let (mut buffer, mut bytes) = (vec![0; BUFFER_BYTES], 0);
     loop {
         let is_last = is_stopping.load(Ordering::Acquire);
-        let read = source.read(&mut buffer).io(|| "read the mount's trace")?;
+        let read = match source.read(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => {
+                let failure = CommandError::new(Exit::Failed, "ends here: the server of the mount was restarted");
+                return Err(failure.hint("what was recorded so far is kept; record the rest into another file"));
+            }
+            read => read.io(|| "read the mount's trace")?,
+        };
         target.write_all(&buffer[..read]).io(|| "write")?;
         bytes += read as u64;
         // After a full buffer there may be more.

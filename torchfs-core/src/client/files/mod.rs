@@ -178,6 +178,9 @@ impl File {
     pub async fn truncate(&self, size: u64) -> Result<()> {
         self.check_change(Some(size))?;
         self.open.state().truncate(size);
+        if size == 0 {
+            self.forget_losses().await;
+        }
         Ok(())
     }
 

@@ -36,8 +36,8 @@ pub(in crate::client) struct RecoveryStore {
     pub limit_bytes: u64,
     pub cluster: ClusterId,
     pub mark: Arc<QueueMark>,
-    /// The queues of this cluster that were saved or lost when the store was opened. They include those of the other
-    /// instances of the cache directory, because a process may get another instance than its predecessor.
+    /// The queues and lost files of this cluster when the store was opened. They include those of the other instances
+    /// of the cache directory, because a process may get another instance than its predecessor.
     pub inherited: Vec<UnsavedWrite>,
     cache_root: PathBuf,
     turn: Mutex<()>,
@@ -63,7 +63,7 @@ impl RecoveryStore {
         let files = Mutex::new(ours.map(|unsaved| unsaved.record.ino).collect());
         let (directory, cache_root) = (cache_dir.join(DIRECTORY), cache::root_of_instance(&cache_dir).to_owned());
         let mut inherited = unsaved_writes(&cache_root)?;
-        inherited.retain(|unsaved| unsaved.is_queue() && unsaved.record.cluster == cluster);
+        inherited.retain(|unsaved| (unsaved.is_queue() || unsaved.is_lost()) && unsaved.record.cluster == cluster);
         let (mark, turn) = (Arc::new(QueueMark::open(&directory, cluster)?), Mutex::default());
         Ok(RecoveryStore { cache_dir, directory, limit_bytes, cluster, mark, inherited, cache_root, turn, files })
     }
@@ -158,6 +158,12 @@ impl RecoveryStore {
         let found = records(&self.directory)?.into_iter().flatten();
         let is_of_file = |unsaved: &UnsavedWrite| (unsaved.record.cluster, unsaved.record.ino) == (self.cluster, ino);
         found.filter(is_of_file).try_for_each(|unsaved| unsaved.remove())
+    }
+
+    /// Deletes the notes of lost writes to a file, but no saved bytes. Blocks on the disk.
+    pub fn remove_losses_of(&self, ino: InodeId) -> Result<()> {
+        let is_of_file = |unsaved: &UnsavedWrite| (unsaved.record.cluster, unsaved.record.ino) == (self.cluster, ino);
+        self.own_entries()?.into_iter().filter(|it| it.is_lost() && is_of_file(it)).try_for_each(|it| it.remove())
     }
 
     /// Deletes a saved write.

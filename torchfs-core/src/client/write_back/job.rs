@@ -9,8 +9,8 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Job {
     pub(super) id: u64,
-    /// Identifies the running program also for the next client, which may inherit its loss.
-    pub(super) program: Option<u64>,
+    /// Identify the running program and its job also for the next client, which may inherit their loss.
+    programs: [Option<u64>; 2],
 }
 
 #[derive(Clone, Copy)]
@@ -24,7 +24,18 @@ impl Job {
     /// No later program may have the name `program`, also after a restart of the machine.
     #[must_use]
     pub fn new(name: &str, program: Option<&str>) -> Job {
-        Job { id: fnv1a(name), program: program.map(fnv1a) }
+        Job { id: fnv1a(name), programs: [program.map(fnv1a), None] }
+    }
+
+    /// A later client that gives a job this name stops all its programs for a loss, not only those that wrote.
+    #[must_use]
+    pub fn lasting_as(self, name: Option<&str>) -> Job {
+        Job { programs: [self.programs[0], name.map(fnv1a)], ..self }
+    }
+
+    /// The names under which a mark has this job.
+    pub(super) fn programs(self) -> impl Iterator<Item = u64> {
+        self.programs.into_iter().flatten()
     }
 
     /// The job of the running task.

@@ -23,7 +23,7 @@ impl ChangeOrigin {
     /// What the mark must name while the change is queued. `root` is the client's, by its number in the cluster.
     pub fn mark_keys(&self, root: InodeId) -> impl Iterator<Item = MarkKey> + use<> {
         let directories = self.directories.map(|ino| MarkKey::Directory(if ino == InodeId::ROOT { root } else { ino }));
-        directories.into_iter().chain(self.job.program.map(MarkKey::Program))
+        directories.into_iter().chain(self.job.programs().map(MarkKey::Program))
     }
 
     pub fn concerns(&self, job: Job, inodes: &BTreeSet<InodeId>) -> bool {
@@ -53,7 +53,7 @@ impl LossReach {
         let mut reach = LossReach::default();
         for origin in origins {
             reach.jobs.insert(origin.job.id);
-            reach.programs.extend(origin.job.program);
+            reach.programs.extend(origin.job.programs());
             reach.directories.extend(origin.directories);
             reach.files.insert(origin.ino);
         }
@@ -80,7 +80,7 @@ impl LossReach {
     }
 
     pub fn has_job(&self, job: Job) -> bool {
-        let has_program = job.program.is_some_and(|program| self.programs.contains(&program));
+        let has_program = job.programs().any(|program| self.programs.contains(&program));
         self.is_everywhere || self.jobs.contains(&job.id) || has_program
     }
 

@@ -102,7 +102,7 @@ pub(super) fn inherited(recovery: &RecoveryStore, root: InodeId) -> Vec<QueueRef
             ..QueueRefusal::new(Error::new(ErrorKind::Io, message), Some(queue.entry()), reach)
         }
     };
-    recovery.inherited.iter().map(refusal).collect()
+    recovery.inherited.iter().filter(|entry| entry.is_queue()).map(refusal).collect()
 }
 
 const EFFECT: &str = "changes of their jobs and in their directories fail until";
