@@ -1,12 +1,11 @@
 //! The directories on the way to keys. One that a put has made is *implicit*, and goes with its last key, as a prefix does in
-//! S3. All others stay, because a program may work in them.
+//! S3. All others stay, because a program may work in them. So does one that has got a setting, mode, owner or attribute since.
 
 use crate::error::{S3Error, S3Result, if_present};
 use crate::names::ObjectKey;
+use torchfs_core::client::IMPLICIT_DIRECTORY_ATTRIBUTE as IMPLICIT_ATTRIBUTE;
 use torchfs_core::meta::{Attr, FileKind, XattrMode, XattrName};
 use torchfs_core::{Client, Error, ErrorKind, Result};
-
-const IMPLICIT_ATTRIBUTE: &str = "user.s3.implicit";
 
 /// How often a write makes its directories while deletions remove them.
 pub const ATTEMPTS_MAX: usize = 16;
@@ -50,7 +49,7 @@ pub async fn put_directory(client: &Client, key: &ObjectKey) -> S3Result<Attr> {
         if attr.kind != FileKind::Directory {
             return Err(Error::new(ErrorKind::NotDirectory, format!("{} is not a directory", key.path())));
         }
-        if is_implicit(client, &attr).await? {
+        if attr.xattr_bytes > 0 {
             if_present(client.namespace().remove_xattr(attr.ino, XattrName::new(IMPLICIT_ATTRIBUTE)?).await)?;
         }
         Ok(attr)
@@ -87,11 +86,20 @@ pub fn unreachable_key(key: &ObjectKey) -> S3Error {
     Error::new(ErrorKind::NotDirectory, message).into()
 }
 
+/// The value of the mark.
+fn permissions(attr: &Attr) -> Vec<u8> {
+    format!("1 {:o} {} {}", attr.mode, attr.uid, attr.gid).into()
+}
+
 async fn mark_implicit(client: &Client, attr: &Attr) -> Result<()> {
-    client.namespace().set_xattr(attr.ino, XattrName::new(IMPLICIT_ATTRIBUTE)?, Vec::new(), XattrMode::Either).await
+    let name = XattrName::new(IMPLICIT_ATTRIBUTE)?;
+    client.namespace().set_xattr(attr.ino, name, permissions(attr), XattrMode::Either).await
 }
 
 async fn is_implicit(client: &Client, attr: &Attr) -> Result<bool> {
-    let name = XattrName::new(IMPLICIT_ATTRIBUTE)?;
-    Ok(attr.xattr_bytes > 0 && if_present(client.namespace().xattr(attr.ino, name).await)?.is_some())
+    if attr.xattr_bytes as usize != IMPLICIT_ATTRIBUTE.len() + 1 {
+        return Ok(false);
+    }
+    let mark = if_present(client.namespace().xattr(attr.ino, XattrName::new(IMPLICIT_ATTRIBUTE)?).await)?;
+    Ok(mark.is_some_and(|mark| mark == permissions(attr)))
 }

@@ -217,6 +217,9 @@ fn malformed(message: impl Into<String>) -> S3Error {
 }
 
 fn other_algorithm() -> S3Error {
-    let message = format!("only {ALGORITHM} is supported; in boto3, use Config(signature_version=\"s3v4\")");
+    let message = format!(
+        "only {ALGORITHM} is supported; in boto3, use Config(signature_version=\"s3v4\"); for aws 1.x, run \
+         `aws configure set default.s3.signature_version s3v4`"
+    );
     S3Error::bad_request("InvalidRequest", message)
 }

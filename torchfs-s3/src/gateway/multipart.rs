@@ -43,7 +43,7 @@ impl Gateway {
 
     pub(super) async fn copy_part(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
         let (multipart, number, mut upload) = self.begin_part(key, request).await?;
-        let file = self.open_source(&copy_source(request)?, request).await?;
+        let file = self.open_source(&copy_source(request)?, key, request).await?;
         let range = copied_range(request, file.attr().size)?;
         let tag = hash(&format!("{} {range:?}", etag(file.attr())));
         upload.share(vec![(file, range)])?;
@@ -62,9 +62,7 @@ impl Gateway {
         let number = number.ok_or_else(|| S3Error::invalid(format!("partNumber must be 1 to {PARTS_MAX}")))?;
         let multipart = MultipartUpload::of(&self.client, key, request)?;
         multipart.open().await?;
-        let mut options = UploadOptions::default();
-        options.makes_parents = true;
-        Ok((multipart, number, self.client.upload(key.path(), options).await?))
+        Ok((multipart, number, self.begin_upload(key, UploadOptions::default()).await?))
     }
 
     pub(super) async fn complete_upload(&self, key: &ObjectKey, request: SignedRequest<'_>) -> S3Result<S3Response> {
@@ -75,7 +73,15 @@ impl Gateway {
         }
         let chosen = chosen_parts(&self.receive_items(request, "CompleteMultipartUpload", PARTS_MAX as usize).await?)?;
         let fingerprint = hash(&format!("{:?} {chosen:?}", key.key()));
-        let tag = match Box::pin(self.join_parts(key, head, &multipart, &chosen)).await {
+        let join = async {
+            let (directory, headers) = multipart.take_turn().await?;
+            let joined = self.join_parts(key, head, &multipart, (directory, &headers), &chosen).await;
+            if joined.is_err() {
+                multipart.return_turn(directory).await;
+            }
+            joined.map(|attr| (directory, attr))
+        };
+        let tag = match Box::pin(join).await {
             Ok((directory, attr)) => {
                 let tag = etag(&attr);
                 if let Err(error) = if_present(multipart.finish(directory, &fingerprint, &tag).await) {
@@ -94,15 +100,15 @@ impl Gateway {
         Ok(document(xml.field("Key", key.key()).field("ETag", tag)))
     }
 
-    /// Commits the object. Returns the directory of the upload with it.
+    /// Commits the object.
     async fn join_parts(
         &self,
         key: &ObjectKey,
         request: &S3Request,
         multipart: &MultipartUpload<'_>,
+        (directory, headers): (InodeId, &ObjectHeaders),
         chosen: &[(u64, String)],
-    ) -> S3Result<(InodeId, Attr)> {
-        let (directory, headers) = multipart.open().await?;
+    ) -> S3Result<Attr> {
         let parts = multipart.parts(directory).await?;
         let parts: BTreeMap<_, _> = parts.into_iter().map(|part| ((part.number, part.etag), part.attr.ino)).collect();
         let find = |part: &(u64, String)| {
@@ -127,19 +133,18 @@ impl Gateway {
             )));
         }
         write.upload.share(ranges)?;
-        let attr = self.commit(write, &headers).await.map_err(|mut error| {
+        self.commit(write, headers).await.map_err(|mut error| {
             if error.code == "QuotaExceeded" {
                 error.message +=
                     "; parts and object count together for a moment, so a multipart upload needs twice its size";
             }
             error
-        })?;
-        Ok((directory, attr))
+        })
     }
 
     pub(super) async fn abort_upload(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
         let multipart = MultipartUpload::of(&self.client, key, request)?;
-        multipart.open().await?;
+        multipart.take_turn().await?;
         multipart.abort().await?;
         Ok(empty(StatusCode::NO_CONTENT))
     }

@@ -23,6 +23,13 @@ const RECORD_ATTRIBUTE: &str = "user.s3.upload";
 /// The answer to its completion, for a client that repeats it.
 const ANSWER_ATTRIBUTE: &str = "user.s3.answer";
 
+/// Set while a request completes or aborts the upload.
+const TURN_ATTRIBUTE: &str = "user.s3.turn";
+
+/// After this wait, the request that has the turn counts as cancelled, or its gateway as dead.
+const TURN_MAX: Duration = Duration::from_secs(20);
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 const DONE_SUFFIX: &str = ".done";
 
 /// How long an upload stays after its last part, and the answer after the completion.
@@ -102,6 +109,27 @@ impl<'a> MultipartUpload<'a> {
         let directory = if_present(self.client.lstat(&self.path).await)?.ok_or_else(no_such_upload)?.ino;
         let record = read_record(self.client, directory).await?.filter(|(key, _)| key == self.key.key());
         Ok((directory, record.ok_or_else(no_such_upload)?.1))
+    }
+
+    /// [`MultipartUpload::open`] for the one request that may end the upload. Others wait for its result.
+    pub async fn take_turn(&self) -> S3Result<(InodeId, ObjectHeaders)> {
+        let began = tokio::time::Instant::now();
+        loop {
+            let ((directory, headers), name) = (self.open().await?, XattrName::new(TURN_ATTRIBUTE)?);
+            let mode = if began.elapsed() < TURN_MAX { XattrMode::Create } else { XattrMode::Either };
+            match if_present(self.client.namespace().set_xattr(directory, name, Vec::new(), mode).await) {
+                Err(error) if error.kind() == ErrorKind::Exists => tokio::time::sleep(TURN_POLL_INTERVAL).await,
+                taken => return taken?.map(|()| (directory, headers)).ok_or_else(no_such_upload),
+            }
+        }
+    }
+
+    /// Call this if the upload goes on.
+    pub async fn return_turn(&self, directory: InodeId) {
+        let remove = async { self.client.namespace().remove_xattr(directory, XattrName::new(TURN_ATTRIBUTE)?).await };
+        if let Err(error) = if_present(remove.await) {
+            tracing::debug!("the next completion of {} waits: {error}", self.path.escape_debug());
+        }
     }
 
     pub fn part_path(&self, number: u64, etag: &str) -> String {

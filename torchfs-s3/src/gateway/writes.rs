@@ -5,7 +5,7 @@
 use super::{Gateway, SignedRequest};
 use crate::conditions::{WriteCondition, check_read, etag, has_etag};
 use crate::directories::{ATTEMPTS_MAX, make_parents, prune_parents, put_directory, unreachable_key};
-use crate::error::{S3Error, S3Result};
+use crate::error::{S3Error, S3Result, if_present};
 use crate::names::ObjectKey;
 use crate::object_headers::ObjectHeaders;
 use crate::payload::VerifiedPayload;
@@ -54,7 +54,7 @@ impl Gateway {
             self.write_directory(key, request).await?
         } else {
             let mut write = self.begin_write(key, request).await?;
-            let file = self.open_source(&source, request).await?;
+            let file = self.open_source(&source, key, request).await?;
             let headers = match request.header("x-amz-metadata-directive")? {
                 Some("REPLACE") => ObjectHeaders::of_request(&request.headers, key.key())?,
                 None | Some("COPY") => {
@@ -72,11 +72,24 @@ impl Gateway {
     }
 
     /// The present version of a copy's source, if it meets the conditions. A lazy file is filled.
-    pub(super) async fn open_source(&self, source: &ObjectKey, request: &S3Request) -> S3Result<FileContent> {
+    pub(super) async fn open_source(
+        &self,
+        source: &ObjectKey,
+        target: &ObjectKey,
+        request: &S3Request,
+    ) -> S3Result<FileContent> {
         if source.is_directory() {
             return Err(S3Error::invalid("a key that ends with '/' can be copied only to such a key"));
         }
         let ino = self.find_object(source).await?.ino;
+        // A move is a copy and a deletion, which would remove the only name of the content.
+        let entry = async |key: &ObjectKey| {
+            let resolved = if_present(self.client.namespace().resolve(key.path().as_bytes()).await)?;
+            S3Result::Ok(resolved.map(|resolved| (resolved.parent, resolved.name)))
+        };
+        if source.path() != target.path() && entry(source).await? == entry(target).await? {
+            return Err(S3Error::invalid("both keys lead to one file, through a symbolic link"));
+        }
         let file = Box::pin(self.client.stored_versions(&[ino])).await.remove(0)?;
         check_read(request, "x-amz-copy-source-", file.attr())?;
         Ok(file)
@@ -104,8 +117,6 @@ impl Gateway {
         }
         self.find_bucket(key.bucket()).await?;
         let (condition, mut options, mut replaced) = (WriteCondition::of(request)?, UploadOptions::default(), None);
-        // This only permits missing directories. The commit makes none.
-        options.makes_parents = true;
         match condition {
             WriteCondition::Always => {}
             WriteCondition::Absent => options.existing = ExistingFile::Refuse,
@@ -117,8 +128,20 @@ impl Gateway {
                 replaced = Some(FileKey { ino: attr.ino, version: attr.version });
             }
         }
-        let upload = self.client.upload(key.path(), options).await.map_err(|error| write_error(condition, error))?;
+        let upload = self.begin_upload(key, options).await.map_err(|error| write_error(condition, error))?;
         Ok(ObjectWrite { upload, key, condition, replaced })
+    }
+
+    /// Permits missing directories, and makes none. A deletion may remove one while it is looked at.
+    pub(super) async fn begin_upload(&self, key: &ObjectKey, mut options: UploadOptions) -> Result<Upload, Error> {
+        options.makes_parents = true;
+        for _ in 1..ATTEMPTS_MAX {
+            match self.client.upload(key.path(), options.clone()).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                begun => return begun,
+            }
+        }
+        self.client.upload(key.path(), options).await
     }
 
     pub(super) async fn commit(&self, mut write: ObjectWrite<'_>, headers: &ObjectHeaders) -> S3Result<Attr> {

@@ -74,6 +74,25 @@ async fn an_upload_goes_on_through_another_gateway_and_its_completion_stores_no_
 }
 
 #[tokio::test]
+async fn completions_and_an_abort_at_the_same_time_have_one_effect() {
+    let rig = GatewayRig::start().await;
+    for key in ["a", "b", "c", "d"] {
+        let upload = rig.create_upload(key).await;
+        let body = completion(&[(1, &rig.put_part(&upload, 1, b"part").await)]);
+        let complete = rig.request(&format!("POST {upload}")).body(body).with("if-none-match", "*");
+        let abort = rig.request(&format!("DELETE {upload}"));
+        if key < "c" {
+            let (one, other) = tokio::join!(complete.clone().send(), complete.send());
+            assert_eq!(one.ok().field("ETag"), other.ok().field("ETag"));
+        } else {
+            let (completed, aborted) = tokio::join!(complete.send(), abort.send());
+            let statuses = [completed.status, aborted.status, rig.send(&format!("HEAD /b/{key}")).await.status];
+            assert!([[200, 404, 200], [404, 204, 404]].contains(&statuses), "{statuses:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_left_after_an_abort_or_the_expiry() {
     let rig = GatewayRig::start().await;
     let upload = rig.create_upload("d/k").await;

@@ -3,7 +3,7 @@
 use super::*;
 use aws_lc_rs::digest::{SHA256, digest};
 use futures::future::join_all;
-use torchfs_core::meta::Quota;
+use torchfs_core::meta::{AttrChange, Quota, XattrMode, XattrName};
 use torchfs_core::shard::memory::MemoryStore;
 use torchfs_core::{NodeId, OpenOptions};
 
@@ -226,6 +226,40 @@ async fn only_directories_that_puts_have_made_go_with_their_last_key() {
     rig.send("PUT /c").await.ok();
     assert_eq!(rig.send("PUT /c").await.refusal(), "409 BucketAlreadyOwnedByYou");
     assert_eq!(rig.send("GET /").await.texts_after("<Name>"), ["c"]);
+}
+
+#[tokio::test]
+async fn a_directory_that_has_got_a_setting_outlasts_its_last_key() {
+    let rig = GatewayRig::start().await;
+    let names = ["attribute", "code", "mode", "owner", "quota", "retention"];
+    for name in names.iter().chain(&["plain"]) {
+        rig.put(&format!("{name}/k"), "").await;
+    }
+    let (files, attribute) = (&rig.files, XattrName::new("user.note").expect("is a name"));
+    let ino = files.stat("/top/b/attribute").await.expect("exists").ino;
+    files.namespace().set_xattr(ino, attribute, Vec::new(), XattrMode::Either).await.expect("sets");
+    files.set_profile("/top/b/code", "2+2".parse().expect("parses")).await.expect("sets");
+    files.set_attr("/top/b/mode", AttrChange { mode: Some(0o700), ..AttrChange::default() }).await.expect("sets");
+    files.set_attr("/top/b/owner", AttrChange { uid: Some(4321), ..AttrChange::default() }).await.expect("sets");
+    files.set_quota("/top/b/quota", Quota::new(Some(1000), None)).await.expect("sets");
+    files.set_retention("/top/b/retention", Some(Duration::ZERO)).await.expect("sets");
+    for name in names.iter().chain(&["plain"]) {
+        rig.send(&format!("DELETE /b/{name}/k")).await.ok();
+    }
+    assert_eq!(rig.names("/top/b").await, names);
+}
+
+#[tokio::test]
+async fn a_move_cannot_copy_an_object_onto_a_link_to_it() {
+    let rig = GatewayRig::start().await;
+    rig.put("d/step1", "precious").await;
+    rig.files.symlink("step1", "/top/b/d/latest").await.expect("links");
+    rig.files.symlink("d", "/top/b/alias").await.expect("links");
+    let copy = |key: &str| rig.request(&format!("PUT /b/{key}")).with("x-amz-copy-source", "b/d/step1").send();
+    for key in ["d/latest", "alias/step1"] {
+        assert_eq!(copy(key).await.refusal(), "400 InvalidArgument", "{key}");
+    }
+    copy("d/step1").await.ok();
 }
 
 #[tokio::test]

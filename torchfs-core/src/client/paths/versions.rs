@@ -130,7 +130,7 @@ impl Client {
     /// `NotFound`, `NotDirectory`.
     pub async fn set_retention(&self, path: impl AsRef<[u8]>, retention: Option<Duration>) -> Result<()> {
         let path = path.as_ref();
-        let op = MetaOp::SetRetention { ino: self.stat(path).await?.ino, retention };
+        let op = MetaOp::SetRetention { ino: self.keep_directory(path).await?.ino, retention };
         self.namespace().apply_for_done(op).await.context(|| shown(path))
     }
 

@@ -80,7 +80,7 @@ fn inode(kind: NewKind) -> NewInode {
 }
 
 fn insert_dir(volume: &Volume, dir: InodeId) -> u64 {
-    volume.handles.insert(Handle::Directory(Arc::new(OpenDir::new(dir))))
+    volume.handles.insert(0, Handle::Directory(Arc::new(OpenDir::new(dir))))
 }
 
 /// The entries of a reply with room for `room` entries. `.` and `..` have no name.

@@ -158,7 +158,7 @@ class Announcer:
             reading.files.plan.expect(self, order)
 
     def renew(self, sampler: Any, reading: Reading, now: Draw, position: int) -> None:
-        """Announces the items from `position` on again if the agent or mount has lost them. With `gather`, the next epoch does."""
+        """Announces the items from `position` on again if their receiver has lost them. With `gather`, the next epoch does."""
         is_sending = self._sender is not None and self._sender.is_running()
         if self._named and not self.gather and not is_sending and self._named.is_lost():
             rest = self._order(sampler, reading, now, max(position, reading.skipped))
