@@ -136,7 +136,7 @@ impl Gateway {
     pub(super) async fn begin_upload(&self, key: &ObjectKey, mut options: UploadOptions) -> Result<Upload, Error> {
         options.makes_parents = true;
         for _ in 1..ATTEMPTS_MAX {
-            match self.client.upload(key.path(), options.clone()).await {
+            match self.client.upload(key.path(), options).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 begun => return begun,
             }
