@@ -55,10 +55,23 @@ class Kubernetes:
         events = self.get("events", "--namespace", namespace, f"--field-selector=involvedObject.name={name}")
         return "\n".join(event.get("message", "") for event in events)
 
-    def kill(self, pod, namespace):
-        """Sends SIGKILL to the first container of a pod."""
-        container = self.get("pod", pod, "--namespace", namespace)["status"]["containerStatuses"][0]["containerID"]
-        self.ctr("tasks", "kill", "--signal=SIGKILL", container.removeprefix("containerd://"))
+    def containers(self, pod, namespace):
+        """The ids of the containers of a pod, by their names."""
+        statuses = self.get("pod", pod, "--namespace", namespace)["status"]["containerStatuses"]
+        return {status["name"]: status["containerID"].removeprefix("containerd://") for status in statuses}
+
+    def kill(self, pod, namespace, containers=None):
+        """Sends SIGKILL to containers of a pod, by default to all."""
+        for name, container in self.containers(pod, namespace).items():
+            if containers is None or name in containers:
+                self.ctr("tasks", "kill", "--all", "--signal=SIGKILL", container)
+
+    def kill_grandchild(self, pod, namespace, container):
+        """Sends SIGKILL to the last of the three processes of a container."""
+        pids = re.findall(r"^\d+", self.ctr("tasks", "ps", self.containers(pod, namespace)[container]), re.MULTILINE)
+        parents = {re.search(r"PPid:\s*(\d+)", self.on_node("cat", f"/proc/{pid}/status"))[1] for pid in pids}
+        (pid,) = set(pids) - parents
+        self.on_node("sh", "-c", f"kill -KILL {pid}")
 
     def http_get(self, url):
         program = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1], timeout=30).read())"

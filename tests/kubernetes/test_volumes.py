@@ -270,7 +270,56 @@ def test_a_restart_of_the_driver_breaks_no_pod(kube, release):
     assert phase(kube, "worker") == "Succeeded"
 
 
-def test_a_killed_mount_returns(kube, release):
+@pytest.mark.parametrize("options", ["rw", "ro"])
+def test_pods_go_on_after_a_kill_of_the_server_or_of_either_container(kube, release, options):
+    path = dataset(kube, release, f"surviving-{options}")
+    kube.apply(secret("surviving", release.torchfs("token", "create", "client", "--write", path)))
+    start_pod(kube, "filler", {"/data": inline("surviving", path=path)})
+    kube.shell("filler", "mkdir /data/part; seq 100000 > /data/part/numbers")
+    delete_pods(kube)
+    # It has a working directory, a file for reading and, if it may, one for writing. Any error ends it.
+    script = f"""
+        cd /part; exec 3< numbers 4> {"log" if options == "rw" else "/dev/null"}
+        while read -r number <&3; do
+            echo $number >&4; [ "$(cat /data/a)" = first ]; ls > /dev/null; echo $number; sleep 0.1
+        done
+    """
+    job = pod("job", {"/data": inline("surviving", path=path, mountOptions=options)}, command=["sh", "-ec", script])
+    job["spec"]["containers"][0]["volumeMounts"].append({"name": "volume-0", "mountPath": "/part", "subPath": "part"})
+    kube.apply(job)
+    wait_until("the job", lambda: phase(kube, "job") != "Pending")
+    name = mount_pod(release)["name"]
+
+    def steps():
+        log = kube.kubectl("logs", "job")
+        assert phase(kube, "job") == "Running", log
+        return len(log.splitlines())
+
+    def wait_for_progress():
+        before = steps()
+        wait_until("the progress of the job", lambda: steps() > before + 5)
+
+    def restarts():
+        statuses = kube.get("pod", name, "--namespace", release.namespace)["status"]["containerStatuses"]
+        return {status["name"]: status["restartCount"] for status in statuses if "running" in status["state"]}
+
+    wait_for_progress()
+    kube.kill_grandchild(name, release.namespace, "mount")
+    wait_for_progress()
+    assert restarts() == {"keeper": 0, "mount": 0}
+    kube.kill(name, release.namespace, ["keeper"])
+    wait_until("the next keeper", lambda: restarts() == {"keeper": 1, "mount": 0})
+    start_pod(kube, "next", {"/data": inline("surviving", path=path, mountOptions=options)})
+    kube.kill(name, release.namespace, ["mount"])
+    wait_until("the next server", lambda: restarts() == {"keeper": 1, "mount": 1})
+    wait_for_progress()
+    if options == "rw":
+        assert announces(kube, "job") and announces(kube, "next")
+        written = kube.shell("next", "cat /data/part/log").split()
+        assert len(written) > 15 and written == [str(number + 1) for number in range(len(written))]
+
+
+def test_a_mount_that_is_killed_with_its_keeper_returns(kube, release):
     kube.apply(claim("killed", "1Gi"))
     start_pod(kube, "plain", {"/data": claimed("killed")})
     following = pod("following", {"/data": claimed("killed")})

@@ -6,6 +6,7 @@
 mod api;
 mod controller;
 mod error;
+mod keeper;
 mod mount_directory;
 mod mount_table;
 mod node;
@@ -30,6 +31,8 @@ enum DriverCommand {
     Controller(controller::ControllerArgs),
     /// Run one mount, until it is told to end and no pod uses it
     Mount(supervisor::SupervisorArgs),
+    /// Hold the mount of `mount` while that restarts
+    Keep(keeper::KeeperArgs),
     /// Fail if pods use volumes
     CheckUnused(uninstall::CheckUnusedArgs),
 }
@@ -54,6 +57,7 @@ fn run(command: DriverCommand) -> error::Result<()> {
         DriverCommand::Node(args) => runtime.block_on(node::run(args)),
         DriverCommand::Controller(args) => runtime.block_on(controller::run(args)),
         DriverCommand::Mount(args) => runtime.block_on(supervisor::run(args)),
+        DriverCommand::Keep(args) => runtime.block_on(keeper::run(args)),
         DriverCommand::CheckUnused(args) => runtime.block_on(uninstall::run(args)),
     };
     // A thread may still wait for a mount that does not answer.

@@ -21,12 +21,12 @@ pub struct BindTarget {
     pub access: BindAccess,
 }
 
-/// What the process of a mount pod tells the driver, by holding a lock. The kernel releases it if the process is killed.
+/// What a process of a mount pod tells the driver, by holding a lock. The kernel releases it if the process is killed.
 #[derive(Clone, Copy)]
 pub enum MountPhase {
-    /// The process exists.
+    /// The supervisor exists.
     Running,
-    /// The mount can be bound.
+    /// The keeper holds the mount, so it can be bound. In pods of release 0.3, the supervisor says this too.
     Ready,
 }
 
@@ -50,6 +50,10 @@ impl MountDirectory {
 
     pub fn cache(&self) -> PathBuf {
         self.0.join("cache")
+    }
+
+    pub fn keeper_socket(&self) -> PathBuf {
+        self.0.join("keeper")
     }
 
     pub fn credentials(&self) -> PathBuf {

@@ -87,25 +87,34 @@ impl MountPods {
         ]);
         pod["spec"]["nodeName"] = json!(self.node);
         pod["spec"]["volumes"] = json!([{"name": "state", "hostPath": {"path": directory.0, "type": "Directory"}}]);
-        let container = &mut pod["spec"]["containers"][0];
-        container["command"] = json!(["torchfs-csi", "mount", directory.0]);
+        let mut container = pod["spec"]["containers"][0].take();
+        container["command"] = json!(["torchfs-csi", "mount", "--has-keeper", directory.0]);
         container["volumeMounts"] =
             json!([{"name": "state", "mountPath": directory.0, "mountPropagation": "Bidirectional"}]);
+        // The keeper has no memory limit: a kill for memory can take a whole container, and must spare this one.
+        let mut keeper = json!({"name": "keeper", "command": ["torchfs-csi", "keep", directory.0]});
+        for field in ["image", "imagePullPolicy", "terminationMessagePolicy", "securityContext", "volumeMounts"] {
+            keeper[field] = container[field].clone();
+        }
         // For `kubectl exec POD -- torchfs recover`.
         let credentials = json!({"name": "TORCHFS_CREDENTIALS", "value": directory.credentials()});
         container["env"] = elements(&container["env"]).iter().cloned().chain([credentials]).collect();
         // Without a request, the limit would be one, and a full node would have to end other pods.
         container["resources"] =
             json!({"requests": {"memory": "0"}, "limits": {"memory": settings.memory_bytes.to_string()}});
+        pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] = container["name"].clone();
+        pod["spec"]["containers"] = json!([container, keeper]);
         Ok(pod)
     }
 }
 
 fn describe(status: &Value) -> String {
-    let container = &status["containerStatuses"][0];
-    let states = [status, &container["state"]["waiting"], &container["state"]["terminated"]];
-    let states = states.into_iter().chain([&container["lastState"]["terminated"]]);
+    let containers = elements(&status["containerStatuses"]).iter().flat_map(|container| {
+        [&container["state"]["waiting"], &container["state"]["terminated"], &container["lastState"]["terminated"]]
+    });
+    let states = std::iter::once(status).chain(containers);
     let causes = states.flat_map(|state| [text(&state["reason"]), text(&state["message"]).trim()]);
-    let causes: Vec<&str> = causes.filter(|cause| !cause.is_empty()).collect();
+    let mut causes: Vec<&str> = causes.filter(|cause| !cause.is_empty()).collect();
+    causes.dedup();
     if causes.is_empty() { format!("it is {}", text(&status["phase"])) } else { causes.join(": ") }
 }
