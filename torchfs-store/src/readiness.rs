@@ -1,14 +1,26 @@
 //! [`ReadinessCheck`]: whether a node does its part in the cluster, so that another one may be restarted.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_core::meta::{MetaSession, NodeState};
-use torchfs_core::{NodeId, Result};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use torchfs_core::meta::{MetaSession, NodeState, StripeCondition};
+use torchfs_core::{NodeId, Result, StripeId};
 
-/// A node is ready when it is up, and has once since its start seen all files fully redundant. A later loss of redundancy
-/// is the failure of another node, and would make all nodes unready together.
+/// Stripes that were written without the node hold it while repair mends them. Repair looks every five seconds.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(20);
+
+/// A node is ready when it is up, and has once since its start seen its own stripes fully redundant, and the others able to
+/// lose a node. A later loss of redundancy is the failure of another node, and would make all nodes unready together.
 #[derive(Debug, Default)]
-pub(crate) struct ReadinessCheck {
-    has_seen_redundancy: AtomicBool,
+pub(crate) struct ReadinessCheck(Mutex<RedundancySearch>);
+
+#[derive(Debug, Default)]
+struct RedundancySearch {
+    is_done: bool,
+    /// The fewest degraded stripes so far, and when they were first seen.
+    fewest_degraded: Option<(u64, Instant)>,
+    /// The node's own stripes up to this one were seen whole, or beyond repair.
+    checked: Option<StripeId>,
 }
 
 impl ReadinessCheck {
@@ -21,16 +33,41 @@ impl ReadinessCheck {
         if meta.map().await?.node(node).is_none_or(|record| record.state == NodeState::Down) {
             return Ok(Some(format!("the metadata leader does not list storage node {node} as up")));
         }
-        // The leader reads all degraded stripes for a status, so it is asked no longer than needed.
-        if self.has_seen_redundancy.load(Ordering::Relaxed) {
+        let mut search = self.0.lock().await;
+        // The leader reads all degraded stripes for its health, so it is asked no longer than needed.
+        if search.is_done {
             return Ok(None);
         }
-        let status = meta.status().await?;
-        if status.degraded_stripes > 0 {
-            let (degraded, all) = (status.degraded_stripes, status.stripes);
-            return Ok(Some(format!("{degraded} of {all} stripes lack redundancy: `torchfs status` says why")));
+        let health = meta.health().await?;
+        let (degraded, all) = (health.status.degraded_stripes, health.status.stripes);
+        let survives_a_restart = health.storage.failures_tolerated > 0;
+        search.is_done = degraded == 0
+            || (search.has_repair_stalled(degraded) && survives_a_restart && search.are_own_whole(meta, node).await?);
+        Ok((!search.is_done).then(|| format!("{degraded} of {all} stripes lack redundancy: `torchfs status` says why")))
+    }
+}
+
+impl RedundancySearch {
+    fn has_repair_stalled(&mut self, degraded: u64) -> bool {
+        let earlier = self.fewest_degraded.filter(|(fewest, _)| *fewest <= degraded);
+        let (_, since) = self.fewest_degraded.insert(earlier.unwrap_or((degraded, Instant::now())));
+        since.elapsed() >= REPAIR_PATIENCE
+    }
+
+    /// Continues at the stripe that has stopped the last call.
+    async fn are_own_whole(&mut self, meta: &MetaSession, node: NodeId) -> Result<bool> {
+        loop {
+            let shards = meta.node_shards(node, self.checked).await?;
+            let stripes: Vec<StripeId> = shards.iter().map(|own| own.shard.stripe).collect();
+            if stripes.is_empty() {
+                return Ok(true);
+            }
+            for (stripe, condition) in stripes.iter().zip(meta.stripe_conditions(&stripes).await?) {
+                if matches!(condition, StripeCondition::Degraded | StripeCondition::Unavailable) {
+                    return Ok(false);
+                }
+                self.checked = Some(*stripe);
+            }
         }
-        self.has_seen_redundancy.store(true, Ordering::Relaxed);
-        Ok(None)
     }
 }

@@ -45,6 +45,28 @@ fn a_metadata_node_without_a_secret_admits_nobody_with_one() {
 }
 
 #[test]
+#[ignore = "long tier"]
+fn a_restarted_storage_node_waits_only_for_its_own_stripes() {
+    let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, has_store_metrics: true, ..Default::default() });
+    // It has shards on three of the six nodes.
+    let file = cluster.dir().join("file");
+    fs::write(&file, Noise::new(1).bytes(1 << 20)).expect("writes");
+    cluster.torchfs(["put", file.to_str().expect("UTF-8"), "/file"]).ok();
+    let (others, holders): (Vec<usize>, Vec<usize>) = (0..6).partition(|store| cluster.shard_files(*store).is_empty());
+    cluster.kill_store(holders[0]);
+    cluster.wait_for_stores("down", 1);
+    for store in [holders[1], others[0]] {
+        cluster.kill_store(store);
+        cluster.start_store(store);
+        wait_for_reason(&cluster.store_metrics_addr(store), "lack redundancy");
+    }
+    wait_until_ready(&cluster.store_metrics_addr(others[0]));
+    assert!(readiness(&cluster.store_metrics_addr(holders[1])).starts_with("HTTP/1.1 503"));
+    cluster.start_store(holders[0]);
+    wait_until_ready(&cluster.store_metrics_addr(holders[1]));
+}
+
+#[test]
 fn secrets_admit_all_machines_and_a_wiped_first_node_founds_no_second_cluster() {
     let home = tempfile::tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name).display().to_string();
