@@ -34,6 +34,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Files of at most this size are reused for other content: creating a file costs as much as writing it.
 const SPARE_BYTES_MAX: u64 = 1 << 20;
 
+/// Names a part of the disk that caches leave free, like `20%`. A kubelet evicts pods long before its disk is full.
+const KEEP_FREE_VARIABLE: &str = "TORCHFS_CACHE_KEEP_FREE";
+
 /// The directory of one process, which has it locked.
 #[derive(Debug)]
 pub(super) struct Disk {
@@ -43,6 +46,7 @@ pub(super) struct Disk {
     spares: Mutex<SpareFiles>,
     /// Sum of all [`DiskReservation`]s.
     writing_bytes: AtomicU64,
+    keep_free_percent: u64,
     /// Whether its file system can free a part of a file, which segments need.
     pub has_holes: bool,
     _lock: File,
@@ -93,6 +97,8 @@ impl Disk {
         let (dir, lock) = lock_instance_dir(root)?;
         let dir = dir.as_path();
         let files = dir.join("files");
+        let keep_free_percent =
+            keep_free_percent(&std::env::var_os(KEEP_FREE_VARIABLE).unwrap_or_default().to_string_lossy())?;
         let records = match IndexFile::read(dir, cluster)? {
             StoredIndex::Index(records) => records,
             found => {
@@ -109,7 +115,19 @@ impl Disk {
         let next_name = records.iter().map(|record| record.name.max(record.location().0) + 1).max().unwrap_or(0);
         let (next_name, (spares, writing_bytes)) = (AtomicU64::new(next_name), Default::default());
         let has_holes = punch(&lock, 0..1);
-        Ok((Disk { dir: dir.into(), index, next_name, spares, writing_bytes, has_holes, _lock: lock }, records))
+        Ok((
+            Disk {
+                dir: dir.into(),
+                index,
+                next_name,
+                spares,
+                writing_bytes,
+                keep_free_percent,
+                has_holes,
+                _lock: lock,
+            },
+            records,
+        ))
     }
 
     /// The directory of this process: the one that was given or, if other processes use it too, a subdirectory.
@@ -232,7 +250,7 @@ impl Disk {
         // If the file system does not report its free space, writes fail when it is full.
         let Ok(found) = rustix::fs::statvfs(&self.dir) else { return u64::MAX };
         let (free, total) = (found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize);
-        free.saturating_sub(reserve_bytes(total))
+        free.saturating_sub(reserve_bytes(total, self.keep_free_percent))
     }
 
     /// Keeps a file that is neither open nor mapped, so that new content can reuse it. Deletes it if the spare files
@@ -286,9 +304,17 @@ pub(super) fn takes_spare(len: u64) -> bool {
 }
 
 /// How much of a disk the cache leaves free, for written data that waits for the cluster and for other users of the
-/// disk: 5 %, at most 1 GiB.
-fn reserve_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 20).min(1 << 30)
+/// disk: 5 %, at most 1 GiB, unless [`KEEP_FREE_VARIABLE`] asks for more.
+fn reserve_bytes(disk_bytes: u64, keep_free_percent: u64) -> u64 {
+    (disk_bytes / 20).min(1 << 30).max(disk_bytes / 100 * keep_free_percent)
+}
+
+fn keep_free_percent(text: &str) -> Result<u64> {
+    match text.strip_suffix('%').map(str::parse) {
+        Some(Ok(percent @ 0..100)) => Ok(percent),
+        _ if text.is_empty() => Ok(0),
+        _ => Err(Error::new(ErrorKind::InvalidInput, format!("{KEEP_FREE_VARIABLE} is {text:?}: expected 0% to 99%"))),
+    }
 }
 
 /// Frees the disk space of a part of a cache file. Returns false if the file system cannot.
@@ -418,6 +444,13 @@ mod tests {
         assert!(disk.missing_bytes(1) > 0);
         drop(reservation);
         assert_eq!(disk.missing_bytes(1), 0);
+    }
+
+    #[test]
+    fn the_environment_can_only_raise_the_free_part() {
+        let reserve = |text| keep_free_percent(text).ok().map(|percent| reserve_bytes(100 << 30, percent) >> 30);
+        assert_eq!(["", "0%", "20%"].map(reserve), [Some(1), Some(1), Some(20)]);
+        assert_eq!(["20", "100%", "-1%", "1G"].map(reserve), [None; 4]);
     }
 
     #[test]
