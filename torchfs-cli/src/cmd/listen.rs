@@ -1,6 +1,7 @@
 //! Opens the ports of servers.
 
 use crate::exit::{CommandError, CommandResult};
+use rustix::io::Errno;
 use std::io;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -19,6 +20,10 @@ pub async fn listen(flag: &str, addr: &str) -> CommandResult<TcpListener> {
         match TcpListener::bind(addr).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && begin.elapsed() < PORT_DEADLINE => {
                 tokio::time::sleep(PORT_RETRY_INTERVAL).await;
+            }
+            // `[::]` means all addresses, also on a kernel without IPv6.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) && addr.starts_with("[::]:") => {
+                break TcpListener::bind(addr.replacen("[::]", "0.0.0.0", 1)).await;
             }
             bound => break bound,
         }
