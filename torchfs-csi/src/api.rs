@@ -1,5 +1,7 @@
 //! [`KubernetesApi`]: JSON requests to the API server, with the service account of this pod.
 
+#[cfg(test)]
+pub mod mock;
 mod trust;
 
 use crate::error::{FileContext, Result};
@@ -7,19 +9,28 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde_json::{Value, json};
 use std::error::Error;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::{Code, Status};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const DEADLINE: Duration = Duration::from_secs(20);
 const EVENT_CHARACTERS_MAX: usize = 1000;
+const PAGE_OBJECTS: usize = 200;
 
+#[derive(Clone)]
 pub struct KubernetesApi {
     http: reqwest::Client,
     origin: String,
     /// The namespace of this pod.
     namespace: String,
+    token_file: PathBuf,
+}
+
+/// Some objects of a collection, at one version of it.
+pub struct ObjectList {
+    pub items: Vec<Value>,
+    pub version: String,
 }
 
 impl KubernetesApi {
@@ -30,9 +41,10 @@ impl KubernetesApi {
         };
         let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
         let host = if host.contains(':') { format!("[{host}]") } else { host };
-        let tls = trust::client_config(&account_file("ca.crt")?)?;
-        let http = reqwest::Client::builder().tls_backend_preconfigured(tls).no_proxy().build().map_err(no_answer)?;
-        Ok(KubernetesApi { http, origin: format!("https://{host}:{port}"), namespace: account_file("namespace")? })
+        let account = Path::new(SERVICE_ACCOUNT);
+        let http = http_client(&read_text(&account.join("ca.crt"))?)?;
+        let (origin, namespace) = (format!("https://{host}:{port}"), read_text(&account.join("namespace"))?);
+        Ok(KubernetesApi { http, origin, namespace, token_file: account.join("token") })
     }
 
     pub fn namespace(&self) -> &str {
@@ -53,6 +65,20 @@ impl KubernetesApi {
         unless_missing(self.get(path).await)
     }
 
+    /// Reads a collection in pages, and keeps the wanted objects. The path may have a query.
+    pub async fn list(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<ObjectList> {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let (mut items, mut next) = (Vec::new(), String::new());
+        loop {
+            let page = self.get(&format!("{path}{separator}limit={PAGE_OBJECTS}&continue={next}")).await?;
+            items.extend(elements(&page["items"]).iter().filter(|object| is_wanted(object)).cloned());
+            text(&page["metadata"]["continue"]).clone_into(&mut next);
+            if next.is_empty() {
+                return Ok(ObjectList { items, version: text(&page["metadata"]["resourceVersion"]).to_owned() });
+            }
+        }
+    }
+
     pub async fn create(&self, collection: &str, object: &Value) -> Result<Value> {
         let request = self.request(Method::POST, collection)?.header(CONTENT_TYPE, "application/json");
         body(send(request.body(object.to_string())).await?).await
@@ -69,12 +95,28 @@ impl KubernetesApi {
         Ok(unless_missing(send(self.request(Method::DELETE, path)?).await)?.is_some())
     }
 
-    /// Returns when a collection differs from `list`, or after `patience`.
-    pub async fn wait_for_change(&self, collection: &str, list: &Value, patience: Duration) -> Result<()> {
-        let (version, seconds) = (text(&list["metadata"]["resourceVersion"]), patience.as_secs().max(1));
+    /// Returns when a wanted object has changed since `version`, or at the latest after `patience`.
+    pub async fn wait_for_change(
+        &self,
+        collection: &str,
+        version: &str,
+        is_wanted: impl Fn(&Value) -> bool,
+        patience: Duration,
+    ) -> Result<()> {
+        let seconds = patience.as_secs().max(1);
         let path = format!("{collection}?watch=true&resourceVersion={version}&timeoutSeconds={seconds}");
         let mut response = send(self.request(Method::GET, &path)?.timeout(patience + DEADLINE)).await?;
-        response.chunk().await.map(drop).map_err(no_answer)
+        let mut unread = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(no_answer)? {
+            unread.extend_from_slice(&chunk);
+            while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
+                let event: Value = serde_json::from_slice(unread.drain(..=end).as_slice()).unwrap_or_default();
+                if event.is_null() || event["type"] == "ERROR" || is_wanted(&event["object"]) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Logs a warning, and shows it in `kubectl describe` of an object.
@@ -104,7 +146,7 @@ impl KubernetesApi {
 
     fn request(&self, method: Method, path: &str) -> Result<RequestBuilder> {
         // The kubelet replaces the token before it expires.
-        let token = account_file("token")?;
+        let token = read_text(&self.token_file)?;
         Ok(self.http.request(method, format!("{}{path}", self.origin)).bearer_auth(token).timeout(DEADLINE))
     }
 }
@@ -119,9 +161,13 @@ pub fn elements(field: &Value) -> &[Value] {
     field.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn account_file(name: &str) -> Result<String> {
-    let path = Path::new(SERVICE_ACCOUNT).join(name);
-    Ok(std::fs::read_to_string(&path).on("read", &path)?.trim().to_owned())
+fn http_client(authorities: &str) -> Result<reqwest::Client> {
+    let tls = trust::client_config(authorities)?;
+    reqwest::Client::builder().tls_backend_preconfigured(tls).no_proxy().build().map_err(no_answer)
+}
+
+fn read_text(path: &Path) -> Result<String> {
+    Ok(std::fs::read_to_string(path).on("read", path)?.trim().to_owned())
 }
 
 async fn send(request: RequestBuilder) -> Result<Response> {
@@ -151,4 +197,31 @@ fn no_answer(error: reqwest::Error) -> Status {
     let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
     Status::unavailable(format!("cannot reach the API server: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_has_the_wanted_objects_of_all_pages() {
+        let api = mock::serve(|_, path, _| {
+            let (items, next) = match path.strip_prefix("/claims?a=b&limit=200&continue=")? {
+                "" => ([1, 2], "second"),
+                _ => ([3, 4], ""),
+            };
+            Some(vec![json!({"items": items, "metadata": {"continue": next, "resourceVersion": "7"}})])
+        });
+        let list = api.list("/claims?a=b", |object| *object != 2).await.unwrap();
+        assert_eq!((json!(list.items), list.version.as_str()), (json!([1, 3, 4]), "7"));
+    }
+
+    #[tokio::test]
+    async fn a_watch_goes_on_until_a_wanted_object_changes() {
+        let api = mock::serve(|_, _, _| Some([1, 2, 3].map(|object| json!({"object": object})).into()));
+        let last = std::cell::Cell::new(0);
+        let is_wanted = |object: &Value| last.replace(object.as_u64().unwrap()) == 1;
+        api.wait_for_change("/claims", "7", is_wanted, DEADLINE).await.unwrap();
+        assert_eq!(last.get(), 2);
+    }
 }

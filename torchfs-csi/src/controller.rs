@@ -2,16 +2,20 @@
 
 mod admin_access;
 mod claim;
+mod lease;
 mod provisioner;
 
-use crate::api::{KubernetesApi, elements, text};
+use crate::api::{KubernetesApi, text};
 use crate::error::Result;
 use crate::program::TorchfsProgram;
 use crate::settings::MountLimits;
 use admin_access::AdminAccess;
-use claim::{CLAIMS, VOLUMES, VolumeTask};
+use claim::{CLAIMS, VOLUMES, VolumeTask, is_own_claim, is_own_volume, name};
+use futures::StreamExt;
+use lease::ControllerLease;
 use provisioner::{Provisioner, REMOVAL_CONTINUES, UNFINISHED_LABEL};
-use std::collections::BTreeMap;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,6 +25,8 @@ use tokio::time::{Instant, sleep};
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(2);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Each task runs one `torchfs` at a time.
+const CONCURRENT_TASKS: usize = 4;
 
 #[derive(clap::Args)]
 pub struct ControllerArgs {
@@ -33,9 +39,12 @@ pub struct ControllerArgs {
     /// The mounted Secret with an administrator's access: admin-secret, token, or files of credentials
     #[arg(long)]
     admin_dir: PathBuf,
-    /// The Secret in which renewed credentials survive this pod
+    /// The Secret in which renewed credentials survive this pod. The Lease has the same name
     #[arg(long)]
     saved_credentials: String,
+    /// The name of this pod
+    #[arg(long, env = "HOSTNAME")]
+    pod: String,
     #[command(flatten)]
     limits: MountLimits,
 }
@@ -46,14 +55,25 @@ pub async fn run(args: ControllerArgs) -> Result<()> {
     let torchfs = TorchfsProgram { meta: args.meta, credentials: args.credentials };
     let mut controller = ClaimController {
         api: &api,
-        access: AdminAccess::new(&api, &torchfs, args.admin_dir, args.saved_credentials),
+        access: AdminAccess::new(&api, &torchfs, args.admin_dir, args.saved_credentials.clone()),
         provisioner: Provisioner { api: &api, torchfs: &torchfs, limits: args.limits },
         retries: BTreeMap::new(),
     };
+    let lease = ControllerLease { api: &api, name: &args.saved_credentials, holder: &args.pod };
+    let since = tokio::select! {
+        since = lease.acquire() => since,
+        _ = terminate.recv() => return Ok(()),
+    };
+    tracing::info!("this controller has the lease");
     tokio::select! {
+        // After a pause of the process, the lease may have expired.
+        biased;
+        lost = lease.hold(since) => return Err(lost),
+        _ = terminate.recv() => {}
         never = Box::pin(controller.run_forever()) => match never {},
-        _ = terminate.recv() => Ok(()),
     }
+    lease.release().await;
+    Ok(())
 }
 
 struct ClaimController<'a> {
@@ -82,38 +102,39 @@ impl ClaimController<'_> {
     /// Does all tasks that are due, and waits until there may be more.
     async fn round(&mut self) -> Result<()> {
         let access = self.access.refresh().await;
-        let unfinished = self.api.get(&self.api.own(&format!("secrets?labelSelector={UNFINISHED_LABEL}"))).await?;
-        let (claims, volumes) = (self.api.get(CLAIMS).await?, self.api.get(VOLUMES).await?);
-        let [claim_items, volume_items, secrets] =
-            [&claims, &volumes, &unfinished].map(|list| elements(&list["items"]));
-        let mut earlier = std::mem::take(&mut self.retries);
-        for task in VolumeTask::find(claim_items, volume_items, secrets) {
-            let (kind, object, reason) = task.subject();
-            let uid = text(&object["metadata"]["uid"]).to_owned();
-            let pause = match earlier.remove(&uid) {
-                Some(retry) if retry.at > Instant::now() => {
-                    self.retries.insert(uid, retry);
-                    continue;
-                }
-                Some(retry) => RETRY_PAUSE_MAX.min(retry.pause * 2),
-                None => RETRY_PAUSE_MIN,
-            };
-            let done = match &access {
-                Ok(()) => self.provisioner.execute(&task).await,
-                Err(error) => Err(error.clone()),
-            };
-            if let Err(error) = done {
-                self.api.warn(kind, &object["metadata"], reason, error.message()).await;
-                let pause = if error.code() == REMOVAL_CONTINUES { RETRY_PAUSE_MIN } else { pause };
-                self.retries.insert(uid, TaskRetry { at: Instant::now() + pause, pause });
+        let unfinished = self.api.own(&format!("secrets?labelSelector={UNFINISHED_LABEL}"));
+        let secrets = self.api.list(&unfinished, |_| true).await?;
+        let volumes = self.api.list(VOLUMES, is_own_volume).await?;
+        let volume_names: BTreeSet<&str> = volumes.items.iter().map(name).collect();
+        let is_own_claim = |claim: &Value| is_own_claim(claim, &volume_names);
+        let claims = self.api.list(CLAIMS, is_own_claim).await?;
+        let (mut earlier, mut due) = (std::mem::take(&mut self.retries), Vec::new());
+        for task in VolumeTask::find(&claims.items, &volumes.items, &secrets.items) {
+            let uid = text(&task.subject().1["metadata"]["uid"]).to_owned();
+            match earlier.remove(&uid) {
+                Some(retry) if retry.at > Instant::now() => drop(self.retries.insert(uid, retry)),
+                Some(retry) => due.push((task, uid, RETRY_PAUSE_MAX.min(retry.pause * 2))),
+                None => due.push((task, uid, RETRY_PAUSE_MIN)),
             }
         }
+        let attempts = due.into_iter().map(async |(task, uid, pause)| {
+            let error = match &access {
+                Ok(()) => self.provisioner.execute(&task).await.err()?,
+                Err(error) => error.clone(),
+            };
+            let (kind, object, reason) = task.subject();
+            self.api.warn(kind, &object["metadata"], reason, error.message()).await;
+            let pause = if error.code() == REMOVAL_CONTINUES { RETRY_PAUSE_MIN } else { pause };
+            Some((uid, TaskRetry { at: Instant::now() + pause, pause }))
+        });
+        let failures: Vec<_> = futures::stream::iter(attempts).buffer_unordered(CONCURRENT_TASKS).collect().await;
+        self.retries.extend(failures.into_iter().flatten());
         access?;
         let next_retry = self.retries.values().map(|retry| retry.at.saturating_duration_since(Instant::now())).min();
         let patience = next_retry.unwrap_or(RETRY_PAUSE_MAX);
         tokio::select! {
-            changed = self.api.wait_for_change(CLAIMS, &claims, patience) => changed,
-            changed = self.api.wait_for_change(VOLUMES, &volumes, patience) => changed,
+            changed = self.api.wait_for_change(CLAIMS, &claims.version, is_own_claim, patience) => changed,
+            changed = self.api.wait_for_change(VOLUMES, &volumes.version, is_own_volume, patience) => changed,
         }
     }
 }

@@ -5,6 +5,7 @@
 
 mod api;
 mod controller;
+mod cpu_weight;
 mod error;
 mod keeper;
 mod mount_directory;
@@ -12,6 +13,7 @@ mod mount_table;
 mod node;
 mod program;
 mod quantity;
+mod release_change;
 mod settings;
 mod supervisor;
 mod uninstall;
@@ -35,6 +37,10 @@ enum DriverCommand {
     Keep(keeper::KeeperArgs),
     /// Fail if pods use volumes
     CheckUnused(uninstall::CheckUnusedArgs),
+    /// Fail if a change of the release would alter what Kubernetes or the stored data cannot follow
+    CheckFixed(release_change::CheckFixedArgs),
+    /// Print the pods of a StatefulSet beyond a number, if they have a claim
+    SurplusPods(release_change::SurplusPodsArgs),
 }
 
 fn main() -> ExitCode {
@@ -59,6 +65,8 @@ fn run(command: DriverCommand) -> error::Result<()> {
         DriverCommand::Mount(args) => runtime.block_on(supervisor::run(args)),
         DriverCommand::Keep(args) => runtime.block_on(keeper::run(args)),
         DriverCommand::CheckUnused(args) => runtime.block_on(uninstall::run(args)),
+        DriverCommand::CheckFixed(args) => runtime.block_on(release_change::check_fixed(args)),
+        DriverCommand::SurplusPods(args) => runtime.block_on(release_change::print_surplus_pods(args)),
     };
     // A thread may still wait for a mount that does not answer.
     runtime.shutdown_background();

@@ -19,6 +19,15 @@ use std::path::{Path, PathBuf};
 pub struct BindTarget {
     pub path: PathBuf,
     pub access: BindAccess,
+    /// Release 0.3 did not record it.
+    pub request: Option<TargetRequest>,
+}
+
+/// What the kubelet has asked for. A read-only token gets less.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TargetRequest {
+    pub volume_id: String,
+    pub access: BindAccess,
 }
 
 /// What a process of a mount pod tells the driver, by holding a lock. The kernel releases it if the process is killed.
@@ -40,6 +49,11 @@ impl MountDirectory {
     }
 
     /// The hash of the token and the settings.
+    pub fn volume_key(&self) -> String {
+        self.key().split('.').next().unwrap_or_default().to_owned()
+    }
+
+    /// The key of the volume. A number follows if an earlier mount of it was still ending.
     pub fn key(&self) -> String {
         self.0.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
@@ -83,15 +97,15 @@ impl MountDirectory {
     }
 
     pub fn targets(&self) -> Result<Vec<BindTarget>> {
-        entries(&self.0.join("targets"))?.iter().map(|path| read(path)).collect()
+        entries(&self.0.join("targets"))?.iter().filter_map(|path| read_if_present(path).transpose()).collect()
     }
 
     pub fn is_used(&self) -> Result<bool> {
         Ok(!entries(&self.0.join("targets"))?.is_empty())
     }
 
-    pub fn has_target(&self, target: &Path) -> bool {
-        self.target_file(target).exists()
+    pub fn target(&self, target: &Path) -> Result<Option<BindTarget>> {
+        read_if_present(&self.target_file(target))
     }
 
     pub fn add_target(&self, target: &BindTarget) -> Result<()> {
@@ -101,6 +115,26 @@ impl MountDirectory {
     pub fn remove_target(&self, target: &Path) -> Result<()> {
         let file = self.target_file(target);
         if_present(fs::remove_file(&file)).on("remove", &file).map(drop)
+    }
+
+    /// Leaves a warning, which the driver turns into events of the pods. Only the last one of a reason stays.
+    pub fn add_notice(&self, reason: &str, message: &str) {
+        tracing::warn!("{message}");
+        let (notices, temporary) = (self.0.join("notices"), self.0.join("new-notice"));
+        let written = fs::create_dir_all(&notices).and_then(|()| fs::write(&temporary, message));
+        if let Err(error) = written.and_then(|()| fs::rename(&temporary, notices.join(reason))) {
+            tracing::warn!("the pods get no event: cannot write to {}: {error}", notices.display());
+        }
+    }
+
+    /// Removes the notices, and returns their reasons and messages.
+    pub fn take_notices(&self) -> Result<Vec<(String, String)>> {
+        let take = |path: &PathBuf| {
+            let message = fs::read_to_string(path).on("read", path)?;
+            fs::remove_file(path).on("remove", path)?;
+            Ok((path.file_name().unwrap_or_default().to_string_lossy().into_owned(), message))
+        };
+        entries(&self.0.join("notices"))?.iter().map(take).collect()
     }
 
     /// Announces a phase until the file is closed. Blocks while another process announces it.
@@ -148,6 +182,11 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     serde_json::from_slice(&fs::read(path).on("read", path)?).on("parse", path)
 }
 
+fn read_if_present<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let content = if_present(fs::read(path)).on("read", path)?;
+    content.map(|content| serde_json::from_slice(&content).on("parse", path)).transpose()
+}
+
 /// The paths in a directory, which has none if it is missing.
 pub fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let found = if_present(fs::read_dir(directory)).on("list", directory)?;
@@ -163,7 +202,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let directory = MountDirectory(state.path().join("key"));
         let settings = crate::settings::tests::parse(&[("path", "/data")]).unwrap();
-        let target = BindTarget { path: "/pods/1".into(), access: BindAccess::ReadOnly };
+        let target = BindTarget { path: "/pods/1".into(), access: BindAccess::ReadOnly, request: None };
         for _ in 0..2 {
             directory.create(&settings).unwrap();
             directory.add_target(&target).unwrap();
@@ -174,6 +213,12 @@ mod tests {
             found.remove_target(&target.path).unwrap();
             assert!(!found.is_used().unwrap());
         }
+    }
+
+    #[test]
+    fn a_target_of_release_0_3_is_read() {
+        let target: BindTarget = serde_json::from_str(r#"{"path":"/pods/1","access":"ReadWrite"}"#).unwrap();
+        assert_eq!(target, BindTarget { path: "/pods/1".into(), access: BindAccess::ReadWrite, request: None });
     }
 
     #[test]

@@ -3,7 +3,10 @@
 use crate::error::{FileContext, Result, if_present};
 use rustix::io::Errno;
 use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// The kernel writes these in octal.
+const ESCAPED: [char; 4] = ['\\', ' ', '\t', '\n'];
 
 /// The text of proc_pid_mountinfo(5) at one moment.
 pub struct MountInfo(String);
@@ -19,13 +22,25 @@ impl MountInfo {
         self.top(point).map(|fields| fields[2])
     }
 
+    /// The directories below `parent` that have a mount.
+    pub fn points_below(&self, parent: &Path) -> Vec<PathBuf> {
+        let unescape = |text: String, c: &char| text.replace(&octal(*c), &c.to_string());
+        let points = self.0.lines().filter_map(|line| line.split(' ').nth(4));
+        let points = points.map(|point| PathBuf::from(ESCAPED.iter().rev().fold(point.to_owned(), unescape)));
+        points.filter(|point| point.starts_with(parent)).collect()
+    }
+
     fn top(&self, point: &Path) -> Option<Vec<&str>> {
-        let escape = |text: String, c: char| text.replace(c, &format!("\\{:03o}", c as u32));
-        let point = ['\\', ' ', '\t', '\n'].into_iter().fold(point.to_string_lossy().into_owned(), escape);
+        let escape = |text: String, c: char| text.replace(c, &octal(c));
+        let point = ESCAPED.into_iter().fold(point.to_string_lossy().into_owned(), escape);
         let lines = self.0.lines().filter(|line| line.split(' ').nth(4) == Some(&point));
         let stack: Vec<Vec<&str>> = lines.map(|line| line.split(' ').collect()).collect();
         stack.iter().find(|mount| !stack.iter().any(|other| other[1] == mount[0])).cloned()
     }
+}
+
+fn octal(c: char) -> String {
+    format!("\\{:03o}", c as u32)
 }
 
 /// Whether pods may write through a bind mount.
@@ -86,5 +101,6 @@ mod tests {
         let table = MountInfo("9 8 0:52 / /a\\040b rw - fuse\n8 1 0:51 / /a\\040b rw - fuse\n".to_owned());
         assert_eq!(table.device(Path::new("/a b")), Some("0:52"));
         assert_eq!(table.device(Path::new("/a")), None);
+        assert_eq!(table.points_below(Path::new("/")), [Path::new("/a b"); 2]);
     }
 }

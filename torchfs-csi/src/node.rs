@@ -6,6 +6,7 @@ mod mount_pods;
 mod publisher;
 mod request;
 mod state;
+mod workloads;
 
 use crate::api::KubernetesApi;
 use crate::error::{FileContext, Result, if_present};
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::Status;
+use workloads::Workloads;
 
 #[derive(clap::Args)]
 pub struct NodeArgs {
@@ -45,10 +47,12 @@ pub struct NodeArgs {
 
 pub async fn run(args: NodeArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
-    let pods = MountPods::new(KubernetesApi::in_cluster()?, &args.node, &args.mount_pod)?;
-    let publisher = Arc::new(VolumePublisher::new(pods, args.meta, NodeState::new(args.state_dir, args.max_mounts)));
+    let (api, node, mounts_max) = (KubernetesApi::in_cluster()?, args.node, args.max_mounts);
+    let pods = MountPods::new(api.clone(), &node, &args.mount_pod)?;
+    let (workloads, state) = (Workloads { api, node: node.clone() }, NodeState::new(args.state_dir, mounts_max));
+    let publisher = Arc::new(VolumePublisher::new(pods, workloads, args.meta, state));
     let (refusal, mut refusals) = tokio::sync::mpsc::channel(1);
-    let service = grpc::NodeService { node: args.node, limits: args.limits, publisher: publisher.clone(), refusal };
+    let service = grpc::NodeService { node, mounts_max, limits: args.limits, publisher: publisher.clone(), refusal };
 
     // The kubelet sends this path as the authority of its requests, with `%2F` for each slash. HTTP/2 accepts that only
     // in a user name, so the `@` is needed.

@@ -1,6 +1,6 @@
-//! `torchfs-csi check-unused`: the hook that stops `helm uninstall` while mounts exist. Only the driver can end them.
+//! `torchfs-csi check-unused`: the hook that keeps Helm from removing the driver while mounts exist. Only it can end them.
 
-use crate::api::{KubernetesApi, elements, text};
+use crate::api::{KubernetesApi, text};
 use crate::error::Result;
 use crate::settings::PATH_ANNOTATION;
 use serde_json::Value;
@@ -24,8 +24,7 @@ pub async fn run(args: CheckUnusedArgs) -> Result<()> {
     let api = KubernetesApi::in_cluster()?;
     let deadline = Instant::now() + Duration::from_secs(args.wait_seconds.into());
     loop {
-        let list = api.get(&api.own(&format!("pods?labelSelector={}", args.selector))).await?;
-        let pods = elements(&list["items"]);
+        let pods = api.list(&api.own(&format!("pods?labelSelector={}", args.selector)), |_| true).await?.items;
         if pods.is_empty() {
             return Ok(());
         }
@@ -36,8 +35,8 @@ pub async fn run(args: CheckUnusedArgs) -> Result<()> {
             };
             let shown: Vec<String> = pods.iter().take(SHOWN_MAX).map(describe).collect();
             return Err(Status::failed_precondition(format!(
-                "nothing was uninstalled, because pods still use TorchFS volumes (mounts: {}): {}. \
-                 Delete these pods, and uninstall again",
+                "nothing was changed, because pods still use TorchFS volumes (mounts: {}): {}. \
+                 Delete these pods, and try again",
                 pods.len(),
                 shown.join(", ")
             )));

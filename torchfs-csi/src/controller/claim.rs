@@ -143,6 +143,16 @@ pub fn own_directory<'a>(name: &str, path: &'a str) -> Option<&'a str> {
     (is_own && !path.contains(['*', '?', '['])).then_some(path)
 }
 
+pub fn is_own_volume(volume: &Value) -> bool {
+    volume["spec"]["csi"]["driver"] == DRIVER_NAME
+}
+
+/// Whether a claim waits for a volume of the driver, or has one.
+pub fn is_own_claim(claim: &Value, own_volumes: &BTreeSet<&str>) -> bool {
+    claim["metadata"]["annotations"][PROVISIONER] == DRIVER_NAME
+        || own_volumes.contains(text(&claim["spec"]["volumeName"]))
+}
+
 pub fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }

@@ -10,8 +10,6 @@ use crate::api::{KubernetesApi, elements, text};
 use crate::error::{Result, StatusContext};
 use crate::program::{TorchfsProgram, cluster_path};
 use crate::settings::{DRIVER_NAME, MountLimits, PATH_ANNOTATION};
-use rustix::fs::Mode;
-use rustix::process::umask;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -120,13 +118,7 @@ impl Provisioner<'_> {
 
     /// Pods of every user can write to the directory, but not to its parents.
     async fn create_directory(&self, path: &str) -> Result<()> {
-        let parent = &path[..path.rfind('/').unwrap_or_default().max(1)];
-        self.torchfs.run(&["mkdir", "--parents", &cluster_path(parent)]).await?;
-        // The controller does one thing at a time, so nothing else gets this mask.
-        let usual = umask(Mode::empty());
-        let created = self.torchfs.run(&["mkdir", "--parents", &cluster_path(path)]).await;
-        umask(usual);
-        created.map(drop)
+        self.torchfs.run(&["mkdir", "--parents", "--mode=777", &cluster_path(path)]).await.map(drop)
     }
 
     async fn set_quota(&self, path: &str, bytes: u64) -> Result<()> {

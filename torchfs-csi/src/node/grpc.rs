@@ -1,8 +1,12 @@
 //! [`NodeService`]: answers the kubelet. One socket serves both the registration of the plugin and CSI.
 
-use super::messages::{GetPluginInfoResponse, NodeGetInfoResponse, PluginInfo, RegistrationStatus};
+use super::messages::{
+    GET_VOLUME_STATS, GetPluginInfoResponse, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
+    NodeGetVolumeStatsResponse, NodeServiceCapability, PluginInfo, RegistrationStatus, RpcCapability,
+    SINGLE_NODE_MULTI_WRITER, UNIT_BYTES, UNIT_INODES, VolumeAtPath, VolumeUsage,
+};
 use super::publisher::VolumePublisher;
-use super::request::{PublishRequest, unpublish_target};
+use super::request::{PublishRequest, target_path};
 use crate::error::Result;
 use crate::settings::{DRIVER_NAME, MountLimits};
 use futures::FutureExt;
@@ -17,6 +21,7 @@ use tonic_prost::ProstCodec;
 
 pub struct NodeService {
     pub node: String,
+    pub mounts_max: usize,
     pub limits: MountLimits,
     pub publisher: Arc<VolumePublisher>,
     /// Gets the reason if the kubelet does not register the driver.
@@ -48,10 +53,16 @@ impl NodeService {
                 let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
                 constant(request, GetPluginInfoResponse { name, vendor_version }).await
             }
-            "/csi.v1.Identity/GetPluginCapabilities"
-            | "/csi.v1.Identity/Probe"
-            | "/csi.v1.Node/NodeGetCapabilities" => constant(request, ()).await,
-            "/csi.v1.Node/NodeGetInfo" => constant(request, NodeGetInfoResponse { node_id: self.node.clone() }).await,
+            "/csi.v1.Identity/GetPluginCapabilities" | "/csi.v1.Identity/Probe" => constant(request, ()).await,
+            "/csi.v1.Node/NodeGetCapabilities" => {
+                let capability = |kind| NodeServiceCapability { rpc: Some(RpcCapability { kind }) };
+                let capabilities = [GET_VOLUME_STATS, SINGLE_NODE_MULTI_WRITER].map(capability).into();
+                constant(request, NodeGetCapabilitiesResponse { capabilities }).await
+            }
+            "/csi.v1.Node/NodeGetInfo" => {
+                let max_volumes_per_node = self.mounts_max.try_into().unwrap_or(i64::MAX);
+                constant(request, NodeGetInfoResponse { node_id: self.node.clone(), max_volumes_per_node }).await
+            }
             "/csi.v1.Node/NodePublishVolume" => {
                 let this = &*self;
                 let publish =
@@ -60,10 +71,30 @@ impl NodeService {
             }
             "/csi.v1.Node/NodeUnpublishVolume" => {
                 let this = &*self;
-                unary(request, |call| async move { this.publisher.unpublish(&unpublish_target(&call)?).await }).await
+                let unpublish = |call: VolumeAtPath| async move {
+                    this.publisher.unpublish(&target_path(&call.volume_id, &call.path)?).await
+                };
+                unary(request, unpublish).await
             }
+            "/csi.v1.Node/NodeGetVolumeStats" => unary(request, |call| self.volume_stats(call)).await,
             _ => Status::unimplemented(format!("the driver has no method {method}")).into_http(),
         }
+    }
+
+    async fn volume_stats(&self, call: VolumeAtPath) -> Result<NodeGetVolumeStatsResponse> {
+        let found = self.publisher.usage(&call.volume_id, &target_path(&call.volume_id, &call.path)?).await?;
+        let usage = |unit, size: u64, [total, free, available]: [u64; 3]| {
+            let scaled = |count: u64| count.saturating_mul(size).try_into().unwrap_or(i64::MAX);
+            VolumeUsage {
+                available: scaled(available),
+                total: scaled(total),
+                used: scaled(total.saturating_sub(free)),
+                unit,
+            }
+        };
+        let bytes = usage(UNIT_BYTES, found.f_frsize, [found.f_blocks, found.f_bfree, found.f_bavail]);
+        let inodes = usage(UNIT_INODES, 1, [found.f_files, found.f_ffree, found.f_ffree]);
+        Ok(NodeGetVolumeStatsResponse { usage: vec![bytes, inodes] })
     }
 
     async fn registered(&self, status: RegistrationStatus) -> Result<()> {
@@ -90,3 +121,7 @@ where
     let call = |call: tonic::Request<Q>| handle(call.into_inner()).map(|answer| answer.map(tonic::Response::new));
     tonic::server::Grpc::new(ProstCodec::<A, Q>::default()).unary(tower::service_fn(call), request).await
 }
+
+#[cfg(test)]
+#[path = "grpc_test.rs"]
+mod tests;

@@ -33,7 +33,31 @@ pub struct GetPluginInfoResponse {
 pub struct NodeGetInfoResponse {
     #[prost(string, tag = "1")]
     pub node_id: String,
+    #[prost(int64, tag = "2")]
+    pub max_volumes_per_node: i64,
 }
+
+#[derive(Clone, Message)]
+pub struct NodeGetCapabilitiesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub capabilities: Vec<NodeServiceCapability>,
+}
+
+#[derive(Clone, Message)]
+pub struct NodeServiceCapability {
+    #[prost(message, optional, tag = "1")]
+    pub rpc: Option<RpcCapability>,
+}
+
+#[derive(Clone, Message)]
+pub struct RpcCapability {
+    #[prost(int32, tag = "1")]
+    pub kind: i32,
+}
+
+pub const GET_VOLUME_STATS: i32 = 2;
+/// With it, the kubelet tells ReadWriteOnce from ReadWriteOncePod.
+pub const SINGLE_NODE_MULTI_WRITER: i32 = 5;
 
 #[derive(Clone, Message)]
 pub struct NodePublishVolumeRequest {
@@ -73,13 +97,37 @@ pub struct VolumeAccessMode {
     pub mode: i32,
 }
 
+pub const SINGLE_NODE_WRITER: i32 = 1;
 pub const SINGLE_NODE_READER_ONLY: i32 = 2;
 pub const MULTI_NODE_READER_ONLY: i32 = 3;
+pub const SINGLE_NODE_SINGLE_WRITER: i32 = 6;
 
+/// The request of NodeUnpublishVolume, and that of NodeGetVolumeStats.
 #[derive(Clone, Message)]
-pub struct NodeUnpublishVolumeRequest {
+pub struct VolumeAtPath {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "2")]
-    pub target_path: String,
+    pub path: String,
 }
+
+#[derive(Clone, Message)]
+pub struct NodeGetVolumeStatsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub usage: Vec<VolumeUsage>,
+}
+
+#[derive(Clone, Message)]
+pub struct VolumeUsage {
+    #[prost(int64, tag = "1")]
+    pub available: i64,
+    #[prost(int64, tag = "2")]
+    pub total: i64,
+    #[prost(int64, tag = "3")]
+    pub used: i64,
+    #[prost(int32, tag = "4")]
+    pub unit: i32,
+}
+
+pub const UNIT_BYTES: i32 = 1;
+pub const UNIT_INODES: i32 = 2;

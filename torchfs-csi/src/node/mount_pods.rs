@@ -28,12 +28,11 @@ impl MountPods {
 
     /// Creates the pod of a mount unless it exists. Returns its state as a sentence.
     pub async fn ensure(&self, directory: &MountDirectory) -> Result<String> {
-        let name = self.name(directory);
         let state = match self.api.find(&self.path(directory)).await? {
             None => {
                 let pod = self.manifest(directory).await?;
                 self.api.create(&self.api.own("pods"), &pod).await.context("cannot create the mount pod")?;
-                tracing::info!("created the mount pod {name}");
+                tracing::info!("created {}", self.title(directory));
                 "it was just created".to_owned()
             }
             Some(pod) => {
@@ -47,7 +46,21 @@ impl MountPods {
                 describe(&pod["status"])
             }
         };
-        Ok(format!("the mount pod {}/{name} is not ready: {state}", self.api.namespace()))
+        Ok(format!("{} is not ready: {state}", self.title(directory)))
+    }
+
+    /// Whether the pod of a mount was deleted, and ends at the latest with its grace period.
+    pub async fn is_ending(&self, directory: &MountDirectory) -> Result<bool> {
+        Ok(self
+            .api
+            .find(&self.path(directory))
+            .await?
+            .is_some_and(|pod| !pod["metadata"]["deletionTimestamp"].is_null()))
+    }
+
+    /// Names the pod of a mount in a message.
+    pub fn title(&self, directory: &MountDirectory) -> String {
+        format!("the mount pod {}/{}", self.api.namespace(), self.name(directory))
     }
 
     /// Tells the pod of a mount to end. Returns whether it still existed.
@@ -86,26 +99,34 @@ impl MountPods {
             {"apiVersion": "v1", "kind": "Node", "name": self.node, "uid": node["metadata"]["uid"], "controller": true}
         ]);
         pod["spec"]["nodeName"] = json!(self.node);
-        pod["spec"]["volumes"] = json!([{"name": "state", "hostPath": {"path": directory.0, "type": "Directory"}}]);
+        append(
+            &mut pod["spec"]["volumes"],
+            json!({"name": "state", "hostPath": {"path": directory.0, "type": "Directory"}}),
+        );
         let mut container = pod["spec"]["containers"][0].take();
         container["command"] = json!(["torchfs-csi", "mount", "--has-keeper", directory.0]);
-        container["volumeMounts"] =
-            json!([{"name": "state", "mountPath": directory.0, "mountPropagation": "Bidirectional"}]);
+        let state = json!({"name": "state", "mountPath": directory.0, "mountPropagation": "Bidirectional"});
+        append(&mut container["volumeMounts"], state.clone());
         // The keeper has no memory limit: a kill for memory can take a whole container, and must spare this one.
-        let mut keeper = json!({"name": "keeper", "command": ["torchfs-csi", "keep", directory.0]});
-        for field in ["image", "imagePullPolicy", "terminationMessagePolicy", "securityContext", "volumeMounts"] {
+        let mut keeper =
+            json!({"name": "keeper", "command": ["torchfs-csi", "keep", directory.0], "volumeMounts": [state]});
+        for field in ["image", "imagePullPolicy", "terminationMessagePolicy", "securityContext"] {
             keeper[field] = container[field].clone();
         }
         // For `kubectl exec POD -- torchfs recover`.
         let credentials = json!({"name": "TORCHFS_CREDENTIALS", "value": directory.credentials()});
-        container["env"] = elements(&container["env"]).iter().cloned().chain([credentials]).collect();
+        append(&mut container["env"], credentials);
         // Without a request, the limit would be one, and a full node would have to end other pods.
-        container["resources"] =
-            json!({"requests": {"memory": "0"}, "limits": {"memory": settings.memory_bytes.to_string()}});
+        container["resources"]["requests"]["memory"] = json!("0");
+        container["resources"]["limits"]["memory"] = json!(settings.memory_bytes.to_string());
         pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] = container["name"].clone();
         pod["spec"]["containers"] = json!([container, keeper]);
         Ok(pod)
     }
+}
+
+fn append(list: &mut Value, element: Value) {
+    *list = elements(list).iter().cloned().chain([element]).collect();
 }
 
 fn describe(status: &Value) -> String {

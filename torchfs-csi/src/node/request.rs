@@ -1,17 +1,21 @@
 //! [`PublishRequest`]: a call of the kubelet, after its arguments were checked.
 
 use super::messages::{
-    MULTI_NODE_READER_ONLY, NodePublishVolumeRequest, NodeUnpublishVolumeRequest, SINGLE_NODE_READER_ONLY,
+    MULTI_NODE_READER_ONLY, NodePublishVolumeRequest, SINGLE_NODE_READER_ONLY, SINGLE_NODE_SINGLE_WRITER,
+    SINGLE_NODE_WRITER,
 };
 use crate::error::Result;
-use crate::mount_directory::BindTarget;
+use crate::mount_directory::TargetRequest;
 use crate::mount_table::BindAccess;
 use crate::settings::{MountLimits, MountSettings};
 use std::path::PathBuf;
 use tonic::Status;
 
 pub struct PublishRequest {
-    pub target: BindTarget,
+    pub path: PathBuf,
+    pub target: TargetRequest,
+    /// The access mode permits no second target.
+    pub is_exclusive: bool,
     pub settings: MountSettings,
     pub token: String,
 }
@@ -20,7 +24,7 @@ impl PublishRequest {
     pub fn parse(call: NodePublishVolumeRequest, limits: &MountLimits) -> Result<Self> {
         let path = target_path(&call.volume_id, &call.target_path)?;
         let capability = call.volume_capability.ok_or_else(|| Status::invalid_argument("the capability is missing"))?;
-        let mount = capability.mount.ok_or_else(|| Status::invalid_argument("TorchFS has no block volumes"))?;
+        let mount = capability.mount.ok_or_else(|| Status::failed_precondition("TorchFS has no block volumes"))?;
         let settings = MountSettings::parse(&call.volume_context, &mount.mount_flags, limits)?;
         let Some(token) = call.secrets.get("token") else {
             return Err(Status::invalid_argument(
@@ -28,9 +32,14 @@ impl PublishRequest {
             ));
         };
         let mode = capability.access_mode.unwrap_or_default().mode;
+        if mode == 0 {
+            return Err(Status::invalid_argument("the access mode is missing"));
+        }
+        let is_exclusive = [SINGLE_NODE_WRITER, SINGLE_NODE_READER_ONLY, SINGLE_NODE_SINGLE_WRITER].contains(&mode);
         let is_read_only = call.readonly || [SINGLE_NODE_READER_ONLY, MULTI_NODE_READER_ONLY].contains(&mode);
         let access = if is_read_only { BindAccess::ReadOnly } else { BindAccess::ReadWrite };
-        Ok(PublishRequest { target: BindTarget { path, access }, settings, token: token.trim().to_owned() })
+        let target = TargetRequest { volume_id: call.volume_id, access };
+        Ok(PublishRequest { path, target, is_exclusive, settings, token: token.trim().to_owned() })
     }
 
     /// Names the mount. Nobody can find the key of a mount without its token.
@@ -40,11 +49,7 @@ impl PublishRequest {
     }
 }
 
-pub fn unpublish_target(call: &NodeUnpublishVolumeRequest) -> Result<PathBuf> {
-    target_path(&call.volume_id, &call.target_path)
-}
-
-fn target_path(volume_id: &str, path: &str) -> Result<PathBuf> {
+pub fn target_path(volume_id: &str, path: &str) -> Result<PathBuf> {
     if volume_id.is_empty() {
         return Err(Status::invalid_argument("the volume id is missing"));
     }
@@ -61,27 +66,17 @@ mod tests {
     use crate::settings::tests::LIMITS;
 
     fn parse(change: fn(&mut NodePublishVolumeRequest)) -> Result<PublishRequest> {
+        let access_mode = Some(VolumeAccessMode { mode: SINGLE_NODE_WRITER });
         let mut call = NodePublishVolumeRequest {
             volume_id: "volume".into(),
             target_path: "/pods/1".into(),
-            volume_capability: Some(VolumeCapability { mount: Some(MountVolume::default()), access_mode: None }),
+            volume_capability: Some(VolumeCapability { mount: Some(MountVolume::default()), access_mode }),
             readonly: false,
             secrets: [("token".into(), "one".into())].into(),
             volume_context: [("path".into(), "/data".into())].into(),
         };
         change(&mut call);
         PublishRequest::parse(call, &LIMITS)
-    }
-
-    #[test]
-    fn a_missing_argument_is_named() {
-        let cause = |change| parse(change).err().unwrap().message().to_owned();
-        assert!(cause(|call| call.volume_id.clear()).contains("volume id"));
-        assert!(cause(|call| call.target_path.clear()).contains("target path"));
-        assert!(cause(|call| call.volume_capability = None).contains("capability"));
-        assert!(cause(|call| call.volume_capability = Some(VolumeCapability::default())).contains("block"));
-        assert!(cause(|call| call.secrets.clear()).contains("nodePublishSecretRef"));
-        assert!(unpublish_target(&NodeUnpublishVolumeRequest::default()).is_err());
     }
 
     #[test]

@@ -48,13 +48,13 @@ impl NodeState {
         for cached in ["files", "cache-group"] {
             self.discard(directory, &directory.cache().join(cached))?;
         }
-        let kept = self.root.join("unsaved").join(format!("{}-{}", directory.key(), now().as_secs()));
+        let kept = self.root.join("unsaved").join(format!("{}-{}", directory.volume_key(), now().as_secs()));
         move_to(&directory.0, &kept).map(|()| kept)
     }
 
     /// Refuses more writes while the earlier mounts of a volume keep more unsaved ones than its cache may hold.
     pub async fn check_unsaved(&self, directory: &MountDirectory) -> Result<()> {
-        let (parent, prefix) = (self.root.join("unsaved"), format!("{}-", directory.key()));
+        let (parent, prefix) = (self.root.join("unsaved"), format!("{}-", directory.volume_key()));
         let mut kept = entries(&parent)?;
         kept.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix)));
         let count = tokio::task::spawn_blocking(move || disk_bytes(&kept));
