@@ -153,3 +153,69 @@ tests:
       - expr: *firing
         eval_time: 60m
         exp_samples: []
+
+  - name: only claims of TorchFS count, by their bytes or their files
+    interval: 1m
+    input_series:
+      - {series: 'kubelet_volume_stats_used_bytes{namespace="a", persistentvolumeclaim="runs", node="1"}', values: 95x9 10x19}
+      - {series: 'kubelet_volume_stats_capacity_bytes{namespace="a", persistentvolumeclaim="runs", node="1"}', values: 100x29}
+      - {series: 'kubelet_volume_stats_inodes_used{namespace="a", persistentvolumeclaim="runs", node="1"}', values: 1x19 99x9}
+      - {series: 'kubelet_volume_stats_inodes{namespace="a", persistentvolumeclaim="runs", node="1"}', values: 100x29}
+      - {series: 'kube_persistentvolumeclaim_info{namespace="a", persistentvolumeclaim="runs", volumename="pvc-1"}', values: 1x29}
+      - {series: 'kube_persistentvolume_info{persistentvolume="pvc-1", csi_driver="csi.torchfs.io"}', values: 1x29}
+      - {series: 'kubelet_volume_stats_used_bytes{namespace="a", persistentvolumeclaim="disk"}', values: 95x29}
+      - {series: 'kubelet_volume_stats_capacity_bytes{namespace="a", persistentvolumeclaim="disk"}', values: 100x29}
+      - {series: 'kube_persistentvolumeclaim_info{namespace="a", persistentvolumeclaim="disk", volumename="pvc-2"}', values: 1x29}
+      - {series: 'kube_persistentvolume_info{persistentvolume="pvc-2", csi_driver="other"}', values: 1x29}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="TorchFSClaimNearlyFull"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 27m
+        exp_samples:
+          - {labels: '{alertname="TorchFSClaimNearlyFull"}', value: 1}
+
+  - name: a mount stops answering, one fails, and one ends with its pod
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="m1"}', values: 1x2 0x5 1x20}
+      - {series: 'torchfs_mount_opens_total{instance="m1"}', values: 0x2 stale _x4 0x20}
+      - {series: 'torchfs_mount_opens_total{instance="m2"}', values: 0x29}
+      - {series: 'torchfs_client_request_failures_total{instance="m2", request="storage_read"}', values: 0+3x29}
+      - {series: 'up{instance="m3"}', values: 1x2 0 stale}
+      - {series: 'torchfs_mount_opens_total{instance="m3"}', values: 0x2 stale}
+      - {series: 'up{instance="other"}', values: 0x29}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="TorchFSMountDown"}', value: 1}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TorchFSMountFailing"}', value: 1}
+
+  - name: a restart of a mount counts, unless it is an upgrade
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_mount_restarts_total{instance="m1", cause="memory"}', values: _x5 1x44 2x9}
+      - {series: 'torchfs_mount_restarts_total{instance="m1", cause="upgrade"}', values: 0+1x59}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: &restarted
+          - {labels: '{alertname="TorchFSMountRestarted"}', value: 1}
+      - expr: *firing
+        eval_time: 45m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 52m
+        exp_samples: *restarted

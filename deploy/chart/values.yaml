@@ -17,6 +17,8 @@ cluster:
   enabled: true
   # Data and parity shards of new files. It is fixed at the first install; `torchfs policy set` changes it later.
   erasureCode: 4+2
+  # A PriorityClass above all jobs, for the metadata and storage pods that name no other.
+  priorityClass: true
 
 external:
   # The metadata nodes, like meta1:7100,meta2:7100,meta3:7100.
@@ -25,7 +27,7 @@ external:
   secretName: ""
 
 # Names of your own Secrets. For an empty name, `helm install` generates one, and upgrades keep it.
-# `helm template` cannot read the generated ones, so it needs all three.
+# `helm template` cannot read the generated ones, so it fails without all three.
 secrets:
   # The key `admin-secret`, with at least 32 characters.
   admin: ""
@@ -58,6 +60,8 @@ store:
   spread: preferred
   # With true, an upgrade restarts no storage pod.
   holdUpgrade: false
+  # How many storage pods a drain may stop at a time. At most the parity shards of cluster.erasureCode.
+  maxUnavailable: 1
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   extraArgs: []
@@ -86,15 +90,16 @@ driver:
   enabled: true
   # Whether pods may define volumes of their own. Fixed at the first install.
   inlineVolumes: true
-  # The kubelet's --root-dir.
+  # The kubelet's --root-dir, and not a link to it. MicroK8s has /var/snap/microk8s/common/var/lib/kubelet.
   kubeletDir: /var/lib/kubelet
   # On each node, for mounts and their caches. Choose a fast disk, and change it only while no volume is in use.
   stateDir: /var/lib/torchfs-csi
-  # Of the driver's pods and the mount pods.
+  # Of the driver's pods, the controller and the mount pods.
   priorityClassName: system-node-critical
   storageClass:
     create: true
     name: torchfs
+    # This and the parameters are fixed while the class exists.
     reclaimPolicy: Delete
     # Like {path: /claims, cacheSize: 50Gi}.
     parameters: {}
@@ -107,7 +112,15 @@ driver:
     maxCacheSize: 100Gi
     # Each mount is a pod, which displaces others on a node that has no room for it.
     maxPerNode: 32
-    # How long a mount pod that is deleted or drained waits for the pods that use it.
+    # Caches leave this part of their disk free. By default, the kubelet evicts pods below 15 %.
+    keepFree: 20%
+    # On a busy node, a mount gets as much time as a pod that requests these processors.
+    cpu: 1
+    # With true, mount pods also request them, and so can displace other pods.
+    reserveCpu: false
+    # Keeps a drain from evicting a mount pod before the pods that use it.
+    disruptionBudget: true
+    # How long a mount pod that is deleted waits for the pods that use it.
     terminationGracePeriodSeconds: 3600
   node:
     resources:

@@ -1,5 +1,6 @@
 """Lints and renders the chart, without Kubernetes."""
 
+import json
 import re
 
 import pytest
@@ -21,7 +22,7 @@ PLACED = {
 
 
 def render(values, release="torchfs"):
-    text = run("helm", "template", release, CHART, *set_flags(values))
+    text = run("helm", "template", release, CHART, *set_flags({**OWN_SECRETS, **values}))
     return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text) if each}
 
 
@@ -48,7 +49,65 @@ def test_the_driver_alone_has_no_nodes():
 
 
 def test_with_own_secrets_each_rendering_is_the_same():
-    assert render(OWN_SECRETS) == render(OWN_SECRETS)
+    assert render({}) == render({})
+
+
+def pod_templates(objects):
+    """By their components, with that of mount pods."""
+    templates = [each["spec"]["template"] for each in objects.values() if "template" in each.get("spec", {})]
+    variables = objects["DaemonSet", "torchfs-driver"]["spec"]["template"]["spec"]["containers"][0]["env"]
+    templates += [json.loads(variable["value"]) for variable in variables if variable["name"] == "MOUNT_POD"]
+    return {template["metadata"]["labels"]["app.kubernetes.io/component"]: template for template in templates}
+
+
+def test_nodes_have_a_priority_above_all_jobs_unless_they_name_one():
+    def classes(values):
+        pods = pod_templates(render(values))
+        return [pods[component]["spec"].get("priorityClassName") for component in ["meta", "store", "web", "drain"]]
+
+    assert render({})["PriorityClass", "torchfs.default"]["value"] == 10**9
+    assert classes({}) == ["torchfs.default", "torchfs.default", None, None]
+    assert classes({"cluster.priorityClass": False, "meta.priorityClassName": "own"}) == ["own", None, None, None]
+    assert "PriorityClass" not in kinds(render({"cluster.priorityClass": False}))
+
+
+def test_only_critical_pods_get_a_quota():
+    assert "ResourceQuota" in kinds(render({}))
+    assert "ResourceQuota" not in kinds(render({"driver.priorityClassName": "own"}))
+
+
+def test_no_temporary_directory_keeps_the_autoscaler_from_removing_a_node():
+    for component, template in pod_templates(render({})).items():
+        marks = template["metadata"].get("annotations", {})
+        local = {volume["name"] for volume in template["spec"].get("volumes", []) if {"emptyDir", "hostPath"} & set(volume)}
+        is_safe = marks.get("cluster-autoscaler.kubernetes.io/safe-to-evict") == "true"
+        is_safe |= local <= {marks.get("cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes")}
+        assert is_safe or component in ["driver", "drain", "remove"], component
+
+
+def test_mounts_request_processors_only_if_told_to():
+    def container(values):
+        return pod_templates(render({"driver.mount.cpu": "500m", **values}))["mount"]["spec"]["containers"][0]
+
+    assert "resources" not in container({}) and {"name": "MOUNT_CPU", "value": "500m"} in container({})["env"]
+    assert container({"driver.mount.reserveCpu": True})["resources"] == {"requests": {"cpu": "500m"}}
+
+
+def test_the_values_of_release_0_3_get_the_new_defaults():
+    """`helm upgrade --reuse-values` leaves them out."""
+    added = ["cluster.priorityClass", "store.maxUnavailable"]
+    added += [f"driver.mount.{name}" for name in ["keepFree", "cpu", "reserveCpu", "disruptionBudget"]]
+    assert render(dict.fromkeys(added, "null")) == render({})
+
+
+def test_a_rendering_checks_and_drains_in_hooks():
+    jobs = {name: each["metadata"]["annotations"]["helm.sh/hook"] for (kind, name), each in render({}).items() if kind == "Job"}
+    assert jobs == {
+        "torchfs-check": "pre-rollback,pre-upgrade",
+        "torchfs-drain": "pre-rollback,pre-upgrade",
+        "torchfs-remove": "post-rollback,post-upgrade",
+        "torchfs-uninstall": "pre-delete",
+    }
 
 
 def test_the_rule_object_has_the_tested_rules():
@@ -65,6 +124,10 @@ def test_the_longest_release_name_leaves_room_for_the_revisions_of_pods():
     ("values", "cause"),
     [
         ({"store.replicas": 5}, r"4\+2 needs at least 6"),
+        ({"store.maxUnavailable": 3}, "store.maxUnavailable is 3"),
+        ({"secrets.store": ""}, "secrets.store is empty.*would replace them"),
+        ({"driver.mount.keepFree": "20Gi"}, "/driver/mount/keepFree"),
+        ({"driver.mount.cpu": "1Gi"}, "/driver/mount/cpu"),
         ({"meta.replicas": 2}, "/meta/replicas"),
         ({"store.size": "100GB"}, "/store/size"),
         ({"store.replica": 7}, "'replica' not allowed"),

@@ -78,3 +78,43 @@ groups:
         annotations:
           summary: The metadata nodes elect a leader again and again, and programs pause each time.
           description: Check the network between the metadata nodes, the latency of their disks, and their processor limits.
+      # Needs the metrics of the kubelets and of kube-state-metrics.
+      - alert: TorchFSClaimNearlyFull
+        expr: |
+          max by (namespace, persistentvolumeclaim) (
+            kubelet_volume_stats_used_bytes / kubelet_volume_stats_capacity_bytes > 0.9
+              or kubelet_volume_stats_inodes_used / kubelet_volume_stats_inodes > 0.9
+          ) and on (namespace, persistentvolumeclaim) (
+            kube_persistentvolumeclaim_info and on (volumename)
+              label_replace(kube_persistentvolume_info{csi_driver="csi.torchfs.io"}, "volumename", "$1", "persistentvolume", "(.*)")
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} is {{ $value | humanizePercentage }} full.
+          description: Raise the storage of the claim, which also permits more files, or delete some.
+      - alert: TorchFSMountDown
+        expr: up == 0 and on (job, instance) last_over_time(torchfs_mount_opens_total[1d])
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The mount at {{ $labels.instance }} does not answer, so its programs wait or fail.
+          description: Read its log. In Kubernetes, `kubectl describe` its pod.
+      # The counter may appear only with the first restart.
+      - alert: TorchFSMountRestarted
+        expr: |
+          increase(torchfs_mount_restarts_total{cause!="upgrade"}[30m]) > 0
+            or (torchfs_mount_restarts_total{cause!="upgrade"} > 0 unless last_over_time(torchfs_mount_restarts_total[1d] offset 30m))
+        labels: {severity: warning}
+        annotations:
+          summary: "The server of the mount at {{ $labels.instance }} was restarted. Cause: {{ $labels.cause }}."
+          description: Read its log. After a kill for memory, give it more.
+      - alert: TorchFSMountFailing
+        expr: |
+          sum by (job, instance) (rate(torchfs_client_request_failures_total{request=~".*_read"}[5m])) > 0
+            and on (job, instance) torchfs_mount_opens_total
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests of the mount at {{ $labels.instance }} keep failing.
+          description: Read its log, and run `torchfs status`. Check its credentials and its network.

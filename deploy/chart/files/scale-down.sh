@@ -1,12 +1,15 @@
-# Usage: sh scale-down.sh drain|remove POD...
-# Takes the storage nodes of these pods out of service: `drain` while they run, and `remove` after they have stopped.
+# Arguments: drain|remove STATEFULSET REPLICAS
+# Takes the storage nodes beyond that number out of service: `drain` while they run, and `remove` after they have stopped.
 set -eu
 action=$1
-shift
+pods=$(torchfs-csi surplus-pods "$2" "$3")
+# A rollback that removes no pod must also work while the cluster is down.
+[ -n "$pods" ] || exit 0
 
+connect
 table=$(torchfs node ls)
 nodes=
-for pod; do
+for pod in $pods; do
     nodes="$nodes $(printf '%s\n' "$table" | sed -n "s/^ *\([0-9][0-9]*\)  *$pod\..*/\1/p")"
 done
 

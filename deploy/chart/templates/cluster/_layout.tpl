@@ -23,6 +23,12 @@ upgrade has only recorded. */}}
 {{- end -}}
 {{- end }}
 
+{{/* When Helm looks for storage pods to drain. An upgrade that is known to remove none needs no Job. */}}
+{{- define "torchfs.cluster.shrinkEvents" -}}
+pre-rollback
+{{- if or (not (include "torchfs.seesCluster" .)) (include "torchfs.cluster.removedStorePods" .) }},pre-upgrade{{ end -}}
+{{- end }}
+
 {{/* Refuses values that do not fit each other or the stored data. */}}
 {{- define "torchfs.cluster.checkLayout" -}}
 {{- $name := include "torchfs.fullname" . -}}
@@ -32,6 +38,10 @@ upgrade has only recorded. */}}
 {{- $shards := add (splitList "+" $code | first) (splitList "+" $code | last) -}}
 {{- if lt $stores $shards -}}
 {{- fail (printf "store.replicas is %d, but the erasure code %s needs at least %d storage nodes" $stores $code $shards) -}}
+{{- end -}}
+{{- $unavailable := dig "maxUnavailable" 1 .Values.store | int -}}
+{{- if gt $unavailable (splitList "+" $code | last | max 1) -}}
+{{- fail (printf "store.maxUnavailable is %d, but files with the erasure code %s are unreadable without that many storage nodes" $unavailable $code) -}}
 {{- end -}}
 
 {{- with include "torchfs.cluster.earlierLayout" . | fromJson -}}

@@ -20,11 +20,18 @@ labels:
 annotations:
   prometheus.io/scrape: "true"
   prometheus.io/port: "9100"
+  cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
 {{- end }}
 
+{{/* Takes the chart's context. The class belongs to no namespace, so its name contains that of the release. */}}
+{{- define "torchfs.cluster.priorityClassName" -}}
+{{- if dig "priorityClass" true .Values.cluster }}{{ include "torchfs.fullname" . }}.{{ .Release.Namespace }}{{ end -}}
+{{- end }}
+
+{{/* With `isHook`, the pod may ask the API server. It may start before the chart's PriorityClass exists. */}}
 {{- define "torchfs.cluster.podSettings" -}}
 {{- $values := index .root.Values .component -}}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ .isHook | default false }}
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -37,7 +44,8 @@ securityContext:
 imagePullSecrets: {{ toJson .root.Values.image.pullSecrets }}
 nodeSelector: {{ toJson $values.nodeSelector }}
 tolerations: {{ toJson $values.tolerations }}
-{{- with $values.priorityClassName }}
+{{- $isNode := and (ne .component "web") (not .isHook) }}
+{{- with $values.priorityClassName | default (ternary (include "torchfs.cluster.priorityClassName" .root) "" $isNode) }}
 priorityClassName: {{ quote . }}
 {{- end }}
 {{- end }}
@@ -91,24 +99,26 @@ readinessProbe:
   timeoutSeconds: 3
 {{- end }}
 
-{{/* An init container that stores an administrator's credentials in the volume `tmp`. Exit code 6 means that the cluster
-does not answer yet. */}}
-{{- define "torchfs.cluster.connectContainer" -}}
-name: connect
-{{ include "torchfs.cluster.containerSettings" . }}
-command:
-  - sh
-  - -c
-  - |
+{{/* Takes the chart's context. The shell function `connect` stores an administrator's credentials in the volume `tmp`. Exit
+code 6 means that the cluster does not answer yet. */}}
+{{- define "torchfs.cluster.connectFunction" -}}
+connect() {
     attempts=1
-    until torchfs connect --meta "$0" --admin-secret /secrets/admin/admin-secret; do
+    until torchfs connect --meta {{ include "torchfs.metaAddresses" . | squote }} --admin-secret /secrets/admin/admin-secret; do
         status=$?
         [ $status = 6 ] && [ $attempts -lt 30 ] || exit $status
         attempts=$((attempts + 1))
         sleep 2
     done
-  - {{ include "torchfs.metaAddresses" . | quote }}
-resources: {{ toJson .Values.web.resources }}
+}
+{{- end }}
+
+{{/* Also takes `script`. Kubernetes would expand `$(`, and turns `$$` into `$`. */}}
+{{- define "torchfs.cluster.adminContainer" -}}
+name: {{ .component }}
+{{ include "torchfs.cluster.containerSettings" .root }}
+command: [sh, -c, {{ printf "%s\n%s" (include "torchfs.cluster.connectFunction" .root) .script | replace "$" "$$" | toJson }}]
+resources: {{ toJson .root.Values.web.resources }}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
   - {name: admin-secret, mountPath: /secrets/admin, readOnly: true}
@@ -118,6 +128,9 @@ volumeMounts:
 name: {{ .key }}
 secret:
   secretName: {{ .name | quote }}
+  {{- if .isOptional }}
+  optional: true
+  {{- end }}
   defaultMode: 288 # 0440
   items: [{key: {{ .key }}, path: {{ .key }}}]
 {{- end }}
@@ -154,7 +167,7 @@ kind: PodDisruptionBudget
 metadata:
   {{- include "torchfs.cluster.metadata" . | nindent 2 }}
 spec:
-  maxUnavailable: 1
+  maxUnavailable: {{ dig "maxUnavailable" 1 (index .root.Values .component) }}
   selector:
     matchLabels:
       {{- include "torchfs.cluster.selector" . | nindent 6 }}

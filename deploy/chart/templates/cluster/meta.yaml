@@ -32,14 +32,14 @@ spec:
             - torchfs
             - meta
             - --id=auto
-            - --listen=0.0.0.0:7100
+            - --listen=[::]:7100
             - --peers={{ join "," $peers }}
             # The node must own its directory, and root owns the volume.
             - --data=/data/meta
             - --ec={{ .Values.cluster.erasureCode }}
             - --admin-secret=/secrets/admin/admin-secret
             - --store-secret=/secrets/store/store-secret
-            - --metrics=0.0.0.0:9100
+            - --metrics=[::]:9100
             {{- range .Values.meta.extraArgs }}
             - {{ quote . }}
             {{- end }}

@@ -1,6 +1,6 @@
-{{- $pods := include "torchfs.cluster.removedStorePods" . | trim }}
-{{- if and .Values.cluster.enabled $pods }}
-{{- range $action, $hook := dict "drain" "pre-upgrade" "remove" "post-upgrade" }}
+{{- if .Values.cluster.enabled }}
+{{- $events := include "torchfs.cluster.shrinkEvents" . }}
+{{- range $action, $hook := dict "drain" $events "remove" ($events | replace "pre-" "post-") }}
 {{- $job := dict "root" $ "component" $action }}
 ---
 apiVersion: batch/v1
@@ -20,21 +20,16 @@ spec:
       labels:
         {{- include "torchfs.cluster.selector" $job | nindent 8 }}
     spec:
-      {{- include "torchfs.cluster.podSettings" (dict "root" $ "component" "store") | nindent 6 }}
+      {{- include "torchfs.cluster.podSettings" (dict "root" $ "component" "store" "isHook" true) | nindent 6 }}
+      serviceAccountName: {{ include "torchfs.fullname" $ }}-hooks
       restartPolicy: Never
       terminationGracePeriodSeconds: 1
-      initContainers:
-        - {{ include "torchfs.cluster.connectContainer" $ | indent 10 | trim }}
       containers:
-        - name: {{ $action }}
-          {{- include "torchfs.cluster.containerSettings" $ | nindent 10 }}
-          {{- /* Kubernetes would expand `$(`, and turns `$$` into `$`. */}}
-          command: {{ concat (list "sh" "-c" ($.Files.Get "files/scale-down.sh" | replace "$" "$$") "scale-down" $action) (splitList " " $pods) | toJson }}
-          resources: {{ toJson $.Values.web.resources }}
-          volumeMounts:
-            - {name: tmp, mountPath: /tmp}
+        {{- $script := $.Files.Get "files/scale-down.sh" }}
+        - {{ include "torchfs.cluster.adminContainer" (dict "root" $ "component" $action "script" $script) | indent 10 | trim }}
+          args: [scale-down, {{ $action }}, {{ include "torchfs.fullname" $ }}-store, {{ quote $.Values.store.replicas }}]
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {{ include "torchfs.cluster.secretVolume" (dict "key" "admin-secret" "name" (include "torchfs.adminSecretName" $)) | indent 10 | trim }}
+        - {{ include "torchfs.cluster.secretVolume" (dict "key" "admin-secret" "name" (include "torchfs.adminSecretName" $) "isOptional" true) | indent 10 | trim }}
 {{- end }}
 {{- end }}

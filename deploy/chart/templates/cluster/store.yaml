@@ -10,7 +10,7 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.store.replicas }}
-  # A node is ready when all files are fully redundant, which needs the others. Upgrades still replace one pod at a time.
+  # A node is ready when its stripes are fully redundant, which needs the others. Upgrades still replace one pod at a time.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -34,13 +34,13 @@ spec:
             - store
             - --meta={{ include "torchfs.metaAddresses" . }}
             - --store-secret=/secrets/store/store-secret
-            - --listen=0.0.0.0:7200
+            - --listen=[::]:7200
             - --advertise=$(POD_NAME).{{ $name }}.{{ include "torchfs.serviceDomain" . }}:7200
             - --domain=host=$(NODE_NAME)
             # The node must own its directory, and root owns the volume.
             - --data=/data/store
             - --capacity={{ .Values.store.size }}B
-            - --metrics=0.0.0.0:9100
+            - --metrics=[::]:9100
             {{- range .Values.store.extraArgs }}
             - {{ quote . }}
             {{- end }}

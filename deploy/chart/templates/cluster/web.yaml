@@ -24,14 +24,15 @@ spec:
         {{- include "torchfs.cluster.selector" $web | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: web
+        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
     spec:
       {{- include "torchfs.cluster.podSettings" $web | nindent 6 }}
       initContainers:
-        - {{ include "torchfs.cluster.connectContainer" . | indent 10 | trim }}
+        - {{ include "torchfs.cluster.adminContainer" (dict "root" . "component" "connect" "script" "connect") | indent 10 | trim }}
       containers:
         - name: web
           {{- include "torchfs.cluster.containerSettings" . | nindent 10 }}
-          command: [torchfs, web, "--listen=0.0.0.0:8080", --key-file=/secrets/web/key]
+          command: [torchfs, web, "--listen=[::]:8080", --key-file=/secrets/web/key]
           ports: [{name: http, containerPort: 8080}]
           # Also ready while the cluster is down, because the page then says so.
           readinessProbe:

@@ -1,5 +1,6 @@
 {{- define "torchfs.driver.controllerRules" -}}
 - {apiGroups: [""], resources: [secrets], verbs: [get, list, create, patch, delete]}
+- {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, patch]}
 {{- end }}
 {{- define "torchfs.driver.controllerClusterRules" -}}
 - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, watch]}
@@ -20,7 +21,7 @@ kind: Deployment
 metadata:
   {{- include "torchfs.driver.metadata" $controller | nindent 2 }}
 spec:
-  # Two controllers would revoke each other's new tokens.
+  # Only the holder of the Lease acts. A controller of release 0.3 knows none, so it must end first.
   replicas: 1
   strategy: {type: Recreate}
   selector:
@@ -30,10 +31,13 @@ spec:
     metadata:
       labels:
         {{- include "torchfs.driver.selector" $controller | nindent 8 }}
+      annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
     spec:
       serviceAccountName: {{ include "torchfs.driver.name" $controller }}
       enableServiceLinks: false
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      priorityClassName: {{ quote .Values.driver.priorityClassName }}
       nodeSelector: {{ toJson $values.nodeSelector }}
       tolerations: {{ toJson $values.tolerations }}
       securityContext: {fsGroup: 65532}

@@ -4,10 +4,14 @@
 {{- define "torchfs.driver.nodeClusterRules" -}}
 # A mount pod names its node as its owner.
 - {apiGroups: [""], resources: [nodes], verbs: [get]}
+# After the loss of a mount, its pods get events, and no more rights than they have asked for.
+- {apiGroups: [""], resources: [pods], verbs: [list]}
+- {apiGroups: [""], resources: [persistentvolumes], verbs: [get]}
 - {apiGroups: [""], resources: [events], verbs: [create]}
 {{- end }}
 
 {{- if .Values.driver.enabled }}
+{{- include "torchfs.driver.checkPodSecurity" . }}
 {{- $node := dict "root" . "component" "driver" }}
 {{- $values := .Values.driver }}
 {{- $rules := dict "Role" (include "torchfs.driver.nodeRules" .) "ClusterRole" (include "torchfs.driver.nodeClusterRules" .) }}
@@ -23,7 +27,7 @@ spec:
   attachRequired: false
   # Otherwise the start of a pod would change the group of every file.
   fsGroupPolicy: None
-  volumeLifecycleModes: [Persistent{{ if $values.inlineVolumes }}, Ephemeral{{ end }}]
+  volumeLifecycleModes: {{ include "torchfs.driver.lifecycleModes" . }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -39,6 +43,9 @@ spec:
     metadata:
       labels:
         {{- include "torchfs.driver.selector" $node | nindent 8 }}
+      annotations:
+        # Pods with volumes cannot end without it.
+        cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
     spec:
       serviceAccountName: {{ include "torchfs.driver.name" $node }}
       enableServiceLinks: false

@@ -26,12 +26,5 @@ spec:
       nodeSelector: {{ toJson .Values.driver.controller.nodeSelector }}
       tolerations: {{ toJson .Values.driver.controller.tolerations }}
       containers:
-        - name: check
-          {{- include "torchfs.driver.image" . | nindent 10 }}
-          {{- include "torchfs.driver.unprivileged" . | nindent 10 }}
-          command:
-            - torchfs-csi
-            - check-unused
-            - --selector=app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=mount
-          resources: {{ toJson .Values.driver.controller.resources }}
+        - {{ include "torchfs.driver.checkUnusedContainer" . | indent 10 | trim }}
 {{- end }}
