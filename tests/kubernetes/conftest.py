@@ -5,8 +5,9 @@ import sys
 
 import pytest
 from kubernetes import running_kubernetes
-from programs import LOGS, REPOSITORY, CommandFailed
+from programs import LOGS, REPOSITORY, CommandFailed, wait_until
 from release import Release
+from volumes import STATE
 from workloads import delete_pods
 
 
@@ -42,10 +43,18 @@ def release(kube, installed):
     return installed
 
 
+@pytest.fixture
+def nothing_remains(kube, release):
+    yield
+    delete_pods(kube)
+    wait_until("the end of all mounts", lambda: not release.pods("mount") and not kube.fuse_mounts())
+    wait_until("the removal of all caches", lambda: not kube.on_node("find", STATE, "-regex", f"{STATE}/\\(mounts\\|trash\\)/.*"))
+
+
 def save_state(kube, name):
     """Kubernetes deletes the logs of a pod with the pod."""
     directory = LOGS / "tests" / name.replace("/", "_")
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=True, exist_ok=True)
     (directory / "objects.txt").write_text(kube.kubectl("get", "pods,pvc,events", "--all-namespaces", "--output=wide"))
     # A pod may end meanwhile.
     with contextlib.suppress(CommandFailed):

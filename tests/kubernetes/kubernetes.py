@@ -1,4 +1,4 @@
-"""Starts and ends the node of `node.py`, and runs clients in its network."""
+"""Starts and ends the nodes of `node.py`, and runs clients in their network."""
 
 import contextlib
 import fcntl
@@ -13,15 +13,18 @@ from pathlib import Path
 
 import node
 from images import build_archives
-from programs import ENVIRONMENT, LOGS, STATE, TOOLS, run, wait_until
+from programs import ENVIRONMENT, IPV6, LOGS, STATE, TOOLS, run, wait_until
 
 # One directory for each line, so that a later run can remove those of a killed one.
 CGROUP_LIST = STATE / "cgroups"
-LOCAL_VOLUMES = 16
+LOCAL_VOLUMES = 24
 
 
 class Kubernetes:
-    def __init__(self, first_pid):
+    """As seen from one of its nodes."""
+
+    def __init__(self, first_pid, place=node.FIRST):
+        self.node = place
         self.first_pid = first_pid
         self.in_network = ["nsenter", f"--target={first_pid}", "--net"]
 
@@ -37,7 +40,7 @@ class Kubernetes:
         return self.run("kubectl", *arguments, **options)
 
     def ctr(self, *arguments):
-        return run("ctr", "--address", node.CONTAINERD_SOCKET, "--namespace=k8s.io", *arguments)
+        return run("ctr", "--address", self.node.containerd_socket, "--namespace=k8s.io", *arguments)
 
     def apply(self, *objects):
         self.kubectl("apply", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
@@ -82,29 +85,27 @@ class Kubernetes:
         return [line for line in mounts if re.match(r"\S+ \S+ fuse[ .]", line)]
 
     def accepts_pods(self):
-        found = self.get("node", node.NAME)
+        found = self.get("node", self.node.name)
         is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in found["status"]["conditions"])
-        has_services = self.run("nft", "list", "table", "ip", "kube-proxy")
+        has_services = self.run("nft", "list", "table", "ip6" if IPV6 else "ip", "kube-proxy")
         return is_ready and not found["spec"].get("taints") and has_services and self.get("serviceaccount", "default")
 
 
-def create_cgroups():
+def create_cgroups(place):
+    groups = []
     memberships = Path("/proc/self/cgroup").read_text()
     for controller in node.CGROUP_CONTROLLERS:
         own = re.search(rf"^\d+:(?:name=)?{controller}:/(.*)$", memberships, re.MULTILINE)
         assert own, f"the node needs cgroup v1, with a hierarchy for `{controller}` alone"
-        group = Path("/sys/fs/cgroup", controller, own[1], f"torchfs-kubernetes-{STATE.stat().st_ino}")
+        group = Path("/sys/fs/cgroup", controller, own[1], f"torchfs-kubernetes-{place.state.stat().st_ino}")
         with CGROUP_LIST.open("a") as listed:
             print(group, file=listed)
         group.mkdir()
         if controller == "cpuset":
             for name in ["cpuset.cpus", "cpuset.mems"]:
                 (group / name).write_text((group.parent / name).read_text())
-
-
-def join_cgroups():
-    for group in CGROUP_LIST.read_text().splitlines():
-        Path(group, "cgroup.procs").write_text("0")
+        groups.append(group)
+    return groups
 
 
 def remove_state():
@@ -123,39 +124,73 @@ def local_volumes():
         "metadata": {"name": "local", "annotations": default},
         "provisioner": "kubernetes.io/no-provisioner",
     }
-    this_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node.NAME]}]}
     for number in range(LOCAL_VOLUMES):
-        (STATE / f"lib/volumes/{number}").mkdir(parents=True)
-        spec = {
-            "storageClassName": "local",
-            "accessModes": ["ReadWriteOnce"],
-            "capacity": {"storage": "100Gi"},
-            "local": {"path": f"/var/lib/volumes/{number}"},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [this_node]}},
-        }
-        yield {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"local-{number}"}, "spec": spec}
+        yield local_volume(node.FIRST, f"local-{number}")
+
+
+def local_volume(place, name, **fields):
+    (place.state / "lib/volumes" / name).mkdir(parents=True)
+    this_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [place.name]}]}
+    spec = {
+        "storageClassName": "local",
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "100Gi"},
+        "local": {"path": f"/var/lib/volumes/{name}"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [this_node]}},
+    }
+    return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {**spec, **fields}}
 
 
 @contextlib.contextmanager
-def running_node(shared_directories):
-    """Yields the id of the node's first process. With its end, the kernel removes all processes, mounts and devices."""
+def running_node(place, shared_directories):
+    """Yields its `Kubernetes`. With the end of its first process, the kernel removes all processes, mounts and devices."""
+    place.state.mkdir()
+    place.logs.mkdir(parents=True)
+    groups = create_cgroups(place)
+
+    def join_cgroups():
+        for group in groups:
+            (group / "cgroup.procs").write_text("0")
+
     namespaces = ["--cgroup", "--ipc", "--mount", "--net", "--pid", "--uts"]
     command = ["setpriv", "--pdeathsig=KILL", "unshare", *namespaces, "--fork", "--kill-child"]
-    command += ["catatonit", "--", sys.executable, node.__file__, *shared_directories]
-    with open(LOGS / "node.log", "w") as log:
+    command += ["catatonit", "--", sys.executable, node.__file__, str(place.number), *shared_directories]
+    with open(place.logs / "node.log", "w") as log:
         unshare = subprocess.Popen(
             command, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=join_cgroups, process_group=0
         )
 
     def first_pid():
-        assert unshare.poll() is None, f"the node has ended: {(LOGS / 'node.log').read_text()}"
-        return node.CONTAINERD_SOCKET.exists() and int(Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text())
+        assert unshare.poll() is None, f"the node has ended: {(place.logs / 'node.log').read_text()}"
+        return place.containerd_socket.exists() and int(Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text())
 
     try:
-        yield wait_until("containerd", first_pid)
+        yield Kubernetes(wait_until("containerd", first_pid), place)
     finally:
         unshare.send_signal(signal.SIGKILL)
         unshare.wait()
+
+
+@contextlib.contextmanager
+def running_second_node(first, images):
+    """Yields the `Kubernetes` of a further kubelet, which has a link to the first one."""
+    with running_node(node.SECOND, []) as second:
+        first.run("ip", "link", "add", "nodes", "type", "veth", "peer", "nodes", "netns", second.first_pid)
+        for this, other in [(first, second), (second, first)]:
+            commands = f"""
+                address add {this.node.link_address}{node.ADDRESS_SUFFIX} dev nodes
+                link set nodes up
+                route add {other.node.pod_network} via {other.node.link_address}
+            """
+            this.run("ip", "-batch", "-", input=commands)
+        archive = STATE / "images.tar"
+        first.ctr("images", "export", archive, node.SANDBOX_IMAGE, *images)
+        second.ctr("images", "import", archive)
+        archive.unlink()
+        wait_until(f"the second node, whose logs are in {node.SECOND.logs}", second.accepts_pods)
+        yield second
+    first.kubectl("delete", "node", node.SECOND.name)
+    first.kubectl("delete", "pods", "--all-namespaces", "--force", f"--field-selector=spec.nodeName={node.SECOND.name}")
 
 
 @contextlib.contextmanager
@@ -171,9 +206,7 @@ def running_kubernetes(shared_directories):
         STATE.mkdir(mode=0o700)
         stack.callback(remove_state)
         shutil.rmtree(LOGS, ignore_errors=True)
-        LOGS.mkdir(parents=True)
-        create_cgroups()
-        kube = Kubernetes(stack.enter_context(running_node(shared_directories)))
+        kube = stack.enter_context(running_node(node.FIRST, shared_directories))
         for archive in build_archives():
             kube.ctr("images", "import", archive)
         wait_until(f"the node, whose logs are in {LOGS}", kube.accepts_pods)

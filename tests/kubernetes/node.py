@@ -3,7 +3,8 @@
 The node's network has no way out, and its addresses exist only inside. Its cgroups are below those of the caller. Global
 settings of the kernel are read-only. That protects the machine from the kubelet, but not from a privileged pod.
 
-Arguments are further directories of the machine, which pods can mount read-only.
+Arguments are the number of the node, and further directories of the machine, which pods can mount read-only. Node 0 also runs the
+control plane.
 """
 
 import json
@@ -15,16 +16,31 @@ import subprocess
 import sys
 from pathlib import Path
 
-from programs import ENVIRONMENT, LOGS, STATE, TOOLS, run, wait_until
+from programs import ENVIRONMENT, IPV6, LOGS, STATE, TOOLS, run, wait_until, with_port
 
-NAME = "node"
-ADDRESS = "10.244.0.1"
-POD_NETWORK = "10.244.0.0/24"
-SERVICE_NETWORK = "10.96.0.0/24"
-API_SERVICE_ADDRESS = "10.96.0.1"
+
+class Node:
+    def __init__(self, number):
+        self.number = number
+        self.name = ["node", "second"][number]
+        self.address = f"fd00:244:{number}::1" if IPV6 else f"10.244.{number}.1"
+        self.pod_network = f"fd00:244:{number}::/64" if IPV6 else f"10.244.{number}.0/24"
+        # Its end of the link between the nodes.
+        self.link_address = f"fd00:245::{number + 1}" if IPV6 else f"10.245.0.{number + 1}"
+        self.state = STATE / self.name
+        self.logs = LOGS / self.name if number else LOGS
+        self.containerd_socket = self.state / "containerd.sock"
+
+
+FIRST, SECOND = Node(0), Node(1)
+ADDRESS = FIRST.address
+ALL_POD_NETWORKS = "fd00:244::/32" if IPV6 else "10.244.0.0/16"
+SERVICE_NETWORK = "fd00:96::/112" if IPV6 else "10.96.0.0/24"
+API_SERVICE_ADDRESS = "fd00:96::1" if IPV6 else "10.96.0.1"
+# Follows an address in `ip address add`. IPv6 would first look for a duplicate.
+ADDRESS_SUFFIX = "/64 nodad" if IPV6 else "/24"
 CGROUP_CONTROLLERS = ["blkio", "cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids", "systemd"]
 SANDBOX_IMAGE = "localhost/sandbox:1"
-CONTAINERD_SOCKET = STATE / "containerd.sock"
 KUBECONFIG = ENVIRONMENT["KUBECONFIG"]
 CERTIFICATE, KEY = STATE / "certificate.pem", STATE / "key.pem"
 
@@ -38,6 +54,22 @@ KUBELET_SYSCTLS = {
     "vm/panic_on_oom": 0,
 }
 
+# As on GKE, critical pods need a quota. As on Talos, privileged pods need a label on their namespace.
+CRITICAL = {"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical", "system-cluster-critical"]}
+ADMISSION = {
+    "ResourceQuota": {
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "ResourceQuotaConfiguration",
+        "limitedResources": [{"resource": "pods", "matchScopes": [CRITICAL]}],
+    },
+    "PodSecurity": {
+        "apiVersion": "pod-security.admission.config.k8s.io/v1",
+        "kind": "PodSecurityConfiguration",
+        "defaults": {"enforce": "baseline"},
+        "exemptions": {"namespaces": ["default"]},
+    },
+}
+
 
 def mount(source, target, *options):
     if not target.exists():
@@ -45,20 +77,20 @@ def mount(source, target, *options):
     run("mount", "--no-mtab", *options, source, target)
 
 
-def enter_own_root(shared_directories):
+def enter_own_root(node, shared_directories):
     """The new root has none of the machine's other mounts, which copies would keep busy."""
-    root = STATE / "root"
+    root = node.state / "root"
     mount("/", root, "--bind")
     for directory in ["run", "dev"]:
         mount("tmpfs", root / directory, "-t", "tmpfs", "-o", "mode=755")
-    (STATE / "lib").mkdir()
-    mount(STATE / "lib", root / "var/lib", "--bind")
-    mount(LOGS, root / "var/log", "--bind")
+    (node.state / "lib").mkdir()
+    mount(node.state / "lib", root / "var/lib", "--bind")
+    mount(node.logs, root / "var/log", "--bind")
     mount(TOOLS, root / TOOLS.relative_to("/"), "--bind")
     for directory in shared_directories:
         mount(directory, root / Path(directory).relative_to("/"), "--bind", "-o", "ro")
-    (STATE / "resolv.conf").write_text(f"nameserver {ADDRESS}\n")
-    mount(STATE / "resolv.conf", root / "etc/resolv.conf", "--bind")
+    (node.state / "resolv.conf").write_text(f"nameserver {ADDRESS}\n")
+    mount(node.state / "resolv.conf", root / "etc/resolv.conf", "--bind")
 
     devices = ["fd", "full", "fuse", "null", "random", "stderr", "stdin", "stdout", "tty", "urandom", "zero"]
     run("cp", "--archive", *(f"/dev/{name}" for name in devices), root / "dev")
@@ -89,18 +121,18 @@ def enter_own_root(shared_directories):
     run("mount", "--no-mtab", "--make-rshared", "/")
 
 
-def create_network():
-    socket.sethostname(NAME)
+def create_network(node):
+    socket.sethostname(node.name)
     # A bridge without a fixed address would change it with its ports.
     commands = f"""
         link set lo up
         link add pods address 02:00:00:00:00:01 type bridge
-        address add {ADDRESS}/24 dev pods
+        address add {node.address}{ADDRESS_SUFFIX} dev pods
         link set pods up
         route add {SERVICE_NETWORK} dev pods
     """
     run("ip", "-batch", "-", input=commands)
-    Path("/proc/sys/net/bridge/bridge-nf-call-iptables").write_text("1")
+    Path(f"/proc/sys/net/bridge/bridge-nf-call-{'ip6' if IPV6 else 'ip'}tables").write_text("1")
 
 
 def write(name, content):
@@ -122,7 +154,7 @@ def start_control_plane():
     request = ["req", "-x509", "-noenc", "-newkey", "rsa:2048", "-subj", "/CN=api-server/O=system:masters", "-addext", names]
     run("openssl", *request, "-keyout", KEY, "-out", CERTIFICATE)
     token = secrets.token_hex()
-    cluster = {"server": f"https://{ADDRESS}:6443", "certificate-authority": str(CERTIFICATE)}
+    cluster = {"server": f"https://{with_port(ADDRESS, 6443)}", "certificate-authority": str(CERTIFICATE)}
     kubeconfig = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -133,8 +165,11 @@ def start_control_plane():
     }
     write("kubeconfig", kubeconfig).chmod(0o600)
     start("etcd", data_dir="/run/etcd")
+    plugins = [{"name": name, "configuration": configuration} for name, configuration in ADMISSION.items()]
+    admission = {"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration", "plugins": plugins}
     start(
         "kube-apiserver",
+        admission_control_config_file=write("admission.json", admission),
         advertise_address=ADDRESS,
         allow_privileged="true",
         authorization_mode="RBAC",
@@ -164,15 +199,15 @@ def start_control_plane():
     start("coredns", conf=write("Corefile", f".:53 {{\n bind {ADDRESS}\n errors\n {zone}\n}}\n"))
 
 
-def start_containerd():
-    addresses = {"type": "host-local", "subnet": POD_NETWORK, "gateway": ADDRESS}
+def start_containerd(node):
+    addresses = {"type": "host-local", "subnet": node.pod_network, "gateway": node.address}
     bridge = {"type": "bridge", "bridge": "pods", "isDefaultGateway": True, "hairpinMode": True, "ipam": addresses}
-    network = write("cni/pods.conflist", {"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]})
+    network = write(node.state / "cni/pods.conflist", {"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]})
     configuration = f"""
         version = 2
         disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs"]
         [grpc]
-        address = "{CONTAINERD_SOCKET}"
+        address = "{node.containerd_socket}"
         [plugins."io.containerd.grpc.v1.cri"]
         disable_apparmor = true
         restrict_oom_score_adj = true
@@ -181,10 +216,10 @@ def start_containerd():
         bin_dir = "{TOOLS}/runtime/usr/lib/cni"
         conf_dir = "{network.parent}"
     """
-    start("containerd", config=write("containerd.toml", configuration))
+    start("containerd", config=write(node.state / "containerd.toml", configuration))
 
 
-def start_kubelet():
+def start_kubelet(node):
     # The present limits need no CAP_SYS_RESOURCE.
     oom_score = int(Path("/proc/self/oom_score_adj").read_text())
     configuration = {
@@ -194,7 +229,7 @@ def start_kubelet():
         "cgroupDriver": "cgroupfs",
         "clusterDNS": [ADDRESS],
         "clusterDomain": "cluster.local",
-        "containerRuntimeEndpoint": f"unix://{CONTAINERD_SOCKET}",
+        "containerRuntimeEndpoint": f"unix://{node.containerd_socket}",
         # A full machine must cost neither pods nor images, which cannot be pulled again.
         "evictionHard": {"memory.available": "0%"},
         "imageGCHighThresholdPercent": 100,
@@ -205,12 +240,13 @@ def start_kubelet():
         "protectKernelDefaults": True,
         "resolvConf": "",
         "volumePluginDir": "/var/lib/volume-plugins",
+        "volumeStatsAggPeriod": "10s",
     }
-    start("kubelet", config=write("kubelet.json", configuration), kubeconfig=KUBECONFIG, node_ip=ADDRESS)
-    wait_until("the kubelet", lambda: run("kubectl", "get", "node", NAME))
+    start("kubelet", config=write(node.state / "kubelet.json", configuration), kubeconfig=KUBECONFIG, node_ip=node.address)
+    wait_until("the kubelet", lambda: run("kubectl", "get", "node", node.name))
     start(
         "kube-proxy",
-        cluster_cidr=POD_NETWORK,
+        cluster_cidr=ALL_POD_NETWORKS,
         conntrack_max_per_core=0,
         kubeconfig=KUBECONFIG,
         oom_score_adj=oom_score,
@@ -221,11 +257,13 @@ def start_kubelet():
 def main():
     if os.getppid() != 1 or run("ip", "link", "show", "up"):
         sys.exit("node.py runs only in new namespaces")
-    enter_own_root(sys.argv[1:])
-    create_network()
-    start_containerd()
-    start_control_plane()
-    start_kubelet()
+    node = [FIRST, SECOND][int(sys.argv[1])]
+    enter_own_root(node, sys.argv[2:])
+    create_network(node)
+    start_containerd(node)
+    if node is FIRST:
+        start_control_plane()
+    start_kubelet(node)
     os.wait()
     sys.exit("a program of the node has ended")
 

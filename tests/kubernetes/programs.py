@@ -11,6 +11,8 @@ CHART = REPOSITORY / "deploy/chart"
 TOOLS = Path(os.environ.get("TORCHFS_KUBERNETES_TOOLS") or Path.home() / ".cache/torchfs-kubernetes").resolve()
 STATE = TOOLS / "state"
 LOGS = REPOSITORY / "target/kubernetes"
+# With 1, the nodes, pods and services have only IPv6 addresses.
+IPV6 = os.environ.get("TORCHFS_KUBERNETES_IPV6") == "1"
 
 # Nothing is inherited: no proxy, no credentials, and no other Kubernetes.
 ENVIRONMENT = {
@@ -18,6 +20,7 @@ ENVIRONMENT = {
     "HOME": str(STATE),
     "KUBECONFIG": str(STATE / "kubeconfig"),
     "TORCHFS_KUBERNETES_TOOLS": str(TOOLS),
+    "TORCHFS_KUBERNETES_IPV6": str(int(IPV6)),
     "AWS_EC2_METADATA_DISABLED": "true",
 }
 
@@ -47,6 +50,10 @@ def wait_until(what, condition, timeout=180):
             last = failure
         assert time.monotonic() < deadline, f"waited {timeout} s for {what}; last result: {last}"
         time.sleep(1)
+
+
+def with_port(address, port):
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def set_flags(values):

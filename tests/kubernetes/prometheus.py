@@ -5,7 +5,7 @@ import json
 import re
 import subprocess
 
-from programs import CHART, ENVIRONMENT, LOGS, STATE
+from programs import CHART, ENVIRONMENT, IPV6, LOGS, STATE
 
 ADDRESS = "127.0.0.1:9090"
 
@@ -14,7 +14,12 @@ def configuration(rules):
     annotation = "__meta_kubernetes_pod_annotation_prometheus_io_"
     relabelling = [
         {"source_labels": [f"{annotation}scrape"], "regex": "true", "action": "keep"},
-        {"source_labels": ["__meta_kubernetes_pod_ip", f"{annotation}port"], "separator": ":", "target_label": "__address__"},
+        {
+            "source_labels": ["__meta_kubernetes_pod_ip", f"{annotation}port"],
+            "regex": "(.*);(.*)",
+            "replacement": "[$1]:$2" if IPV6 else "$1:$2",
+            "target_label": "__address__",
+        },
         {"source_labels": ["__meta_kubernetes_namespace"], "target_label": "namespace"},
     ]
     pods = {"role": "pod", "kubeconfig_file": ENVIRONMENT["KUBECONFIG"]}

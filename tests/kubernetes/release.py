@@ -1,5 +1,6 @@
 """An installation of the chart."""
 
+import contextlib
 import json
 
 from images import IMAGE_REPOSITORY
@@ -24,10 +25,29 @@ class Release:
         return output
 
     def install(self, values=None):
-        return self.helm("install", "--create-namespace", values=values)
+        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+        self.kube.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace, "labels": labels}})
+        return self.helm("install", values=values)
 
     def upgrade(self, values=None, flags=()):
         return self.helm("upgrade", *flags, values=values)
+
+    @contextlib.contextmanager
+    def changed(self, values):
+        """Upgrades to these values, and back."""
+        earlier = self.values
+        self.upgrade(values)
+        try:
+            yield
+        finally:
+            self.values = earlier
+            self.upgrade()
+
+    def status(self):
+        return json.loads(self.kube.run("helm", "status", self.name, "--namespace", self.namespace, "--output=json"))
+
+    def rollback(self, revision, *flags):
+        self.kube.run("helm", "rollback", self.name, revision, "--namespace", self.namespace, "--wait", *flags, timeout=1200)
 
     def uninstall(self):
         self.kube.run("helm", "uninstall", self.name, "--namespace", self.namespace, "--wait", timeout=400)
@@ -45,6 +65,10 @@ class Release:
 
     def torchfs_json(self, *arguments):
         return json.loads(self.torchfs(*arguments, "--json"))
+
+    def stores(self):
+        """The storage nodes, by their pods."""
+        return {store["addr"].split(".")[0]: store for store in self.torchfs_json("node", "ls")}
 
     def wait_until_healthy(self):
         wait_until("a healthy cluster", lambda: self.torchfs("status").startswith("HEALTHY"), timeout=300)

@@ -2,7 +2,7 @@
 
 import pytest
 from programs import CHART, CommandFailed, set_flags
-from workloads import start_pod
+from workloads import pod, start_pod
 
 
 def test_the_image_runs_its_programs_without_root(kube):
@@ -16,8 +16,20 @@ def test_the_image_runs_its_programs_without_root(kube):
 def test_the_pods_of_the_cluster_meet_the_restricted_standard(kube):
     kube.kubectl("create", "namespace", "restricted")
     kube.kubectl("label", "namespace", "restricted", "pod-security.kubernetes.io/warn=restricted")
-    objects = kube.run("helm", "template", "torchfs", CHART, "--namespace=restricted", "--set=driver.enabled=false")
+    values = {"driver.enabled": False, "secrets.admin": "a", "secrets.store": "s", "secrets.web": "w"}
+    objects = kube.run("helm", "template", "torchfs", CHART, "--namespace=restricted", *set_flags(values))
     kube.kubectl("create", "--dry-run=server", "--warnings-as-errors", "--filename=-", input=objects)
+    kube.kubectl("label", "namespace", "restricted", "pod-security.kubernetes.io/enforce=restricted")
+    with pytest.raises(CommandFailed, match="kubectl label --overwrite namespace restricted"):
+        kube.run("helm", "install", "torchfs", CHART, "--namespace=restricted")
+
+
+def test_this_kubernetes_refuses_critical_pods_without_a_quota(kube):
+    """So every install of the driver tests its quota."""
+    critical = pod("critical", {})
+    critical["spec"]["priorityClassName"] = "system-node-critical"
+    with pytest.raises(CommandFailed, match="insufficient quota"):
+        kube.apply(critical)
 
 
 def test_upgrades_and_new_installs_refuse_values_that_do_not_fit_the_data(kube):
@@ -42,6 +54,7 @@ def test_upgrades_and_new_installs_refuse_values_that_do_not_fit_the_data(kube):
     refuses("upgrade", {"meta.replicas": 5}, "has 3 metadata nodes")
     refuses("upgrade", {"cluster.erasureCode": "2+1"}, r"was created with 4\+2")
     refuses("upgrade", {"store.size": "1Ti"}, "--cascade=orphan")
+    refuses("upgrade", {"store.storageClass": "other"}, 'store.storageClass cannot go from "none" to "other"')
     helm("upgrade", {})
     # This upgrade records eight storage pods, and fails before it adds one.
     kube.kubectl("scale", "statefulset/idle-torchfs-store", "--namespace=idle", "--replicas=6")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import train
 from images import IMAGE, IMAGE_REPOSITORY
-from programs import REPOSITORY, CommandFailed, wait_until
+from programs import REPOSITORY, CommandFailed, wait_until, with_port
 from prometheus import running_prometheus
 from workloads import claim, claimed, delete_pods, phase, pod, start_pod
 
@@ -62,9 +62,10 @@ def test_install_gives_a_healthy_and_closed_cluster_with_a_page(kube, release):
         kube.shell("stranger", f"HOME=/tmp torchfs --meta {status['leader']['addr']} ls /")
 
     address = kube.get("service", "torchfs-web", "--namespace", release.namespace)["spec"]["clusterIP"]
-    assert "HEALTHY" in kube.http_get(f"http://{address}:8080/?key={secret(release, 'torchfs-web', 'key')}").upper()
+    page = f"http://{with_port(address, 8080)}/"
+    assert "HEALTHY" in kube.http_get(f"{page}?key={secret(release, 'torchfs-web', 'key')}").upper()
     with pytest.raises(CommandFailed, match="HTTP Error 40"):
-        kube.http_get(f"http://{address}:8080/")
+        kube.http_get(page)
 
 
 def test_training_survives_an_upgrade_deleted_storage_pods_and_a_killed_leader(kube, release, dataset):
@@ -144,7 +145,7 @@ def test_a_claim_has_a_quota_and_reaches_no_other_claim(kube, release, dataset):
     token = secret(release, volume("team")["nodePublishSecretRef"]["name"], "token")
     kube.shell("neighbour", f"HOME=/tmp torchfs connect '{token}'")
     kube.shell("neighbour", f"HOME=/tmp torchfs ls /{volume('team')['volumeAttributes']['path']}")
-    with pytest.raises(CommandFailed, match="exited with 5"):
+    with pytest.raises(CommandFailed, match="exited with 3"):
         kube.shell("neighbour", f"HOME=/tmp torchfs cat /{volume('data')['volumeAttributes']['path']}/samples/0")
 
     kube.shell("neighbour", "dd if=/dev/urandom of=/data/fits bs=1M count=3 conv=fsync")
@@ -171,20 +172,17 @@ def test_an_alert_fires_and_clears(kube, release):
 
 
 def test_scaling_adds_storage_and_drains_it_again(kube, release, dataset):
-    def stores():
-        return {store["addr"].split(".")[0]: store for store in release.torchfs_json("node", "ls")}
-
     release.upgrade({"store.replicas": 7})
     start_pod(kube, "writer", {"/data": claimed("data")})
     # Copies would share the shards of their originals.
     kube.shell("writer", "for number in $(seq 10); do head -c 1M /dev/urandom > /data/new-$number; done")
-    wait_until("shards on the new node", lambda: stores()["torchfs-store-6"]["shards"])
+    wait_until("shards on the new node", lambda: release.stores()["torchfs-store-6"]["shards"])
     delete_pods(kube)
 
     with pytest.raises(CommandFailed, match="needs at least 6 storage nodes"):
         release.upgrade({"store.replicas": 5})
     assert "delete pvc data-torchfs-store-6" in release.upgrade({"store.replicas": 6})
-    assert sorted(stores()) == [f"torchfs-store-{number}" for number in range(6)]
+    assert sorted(release.stores()) == [f"torchfs-store-{number}" for number in range(6)]
     release.kubectl("delete", "pvc", "data-torchfs-store-6")
     release.wait_until_healthy()
     release.torchfs("fsck", "--read-data", "/")

@@ -4,66 +4,24 @@ import json
 import re
 
 import pytest
-from programs import CommandFailed, wait_until
-from workloads import claim, claimed, delete_pods, phase, pod, start_pod
+from programs import CommandFailed, wait_until, with_port
+from volumes import (
+    DRIVER,
+    STATE,
+    announces,
+    dataset,
+    free_memory,
+    inline,
+    mount_pod,
+    refuses,
+    secret,
+    storage_class,
+    volume_name,
+    wait_for_event,
+)
+from workloads import claim, claimed, delete_pods, phase, pod, start, start_pod
 
-DRIVER = "csi.torchfs.io"
-STATE = "/var/lib/torchfs-csi"
-
-
-@pytest.fixture(autouse=True)
-def nothing_remains(kube, release):
-    yield
-    delete_pods(kube)
-    wait_until("the end of all mounts", lambda: not release.pods("mount") and not kube.fuse_mounts())
-    wait_until("the removal of all caches", lambda: not kube.on_node("find", STATE, "-regex", f"{STATE}/\\(mounts\\|trash\\)/.*"))
-
-
-def storage_class(name, **fields):
-    metadata = {"name": name}
-    return {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata, "provisioner": DRIVER, **fields}
-
-
-def secret(name, token):
-    return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": {"token": token}}
-
-
-def inline(secret_name, read_only=False, **attributes):
-    source = {"driver": DRIVER, "readOnly": read_only, "volumeAttributes": attributes}
-    return {"csi": {**source, "nodePublishSecretRef": {"name": secret_name}}}
-
-
-def volume_name(kube, name):
-    return wait_until(f"the volume of {name}", lambda: kube.get("pvc", name)["spec"].get("volumeName"))
-
-
-def dataset(kube, release, name):
-    """Makes a claim with the file `a`, and returns its directory."""
-    kube.apply(claim(name, "1Gi"))
-    start_pod(kube, "filler", {"/data": claimed(name)})
-    kube.shell("filler", "echo first > /data/a")
-    delete_pods(kube)
-    return f"/volumes/{volume_name(kube, name)}"
-
-
-def wait_for_event(kube, name, cause):
-    wait_until(f"an event of {name} with `{cause}`", lambda: re.search(cause, kube.events(name)))
-
-
-def refuses(kube, name, script, cause):
-    with pytest.raises(CommandFailed, match=cause):
-        kube.shell(name, script)
-
-
-def announces(kube, name):
-    """Announces an order, and returns whether the mount has accepted it."""
-    order = """printf '{"epoch": 7}\\na\\n' > /data/.torchfs/schedule; grep epoch /data/.torchfs/schedule"""
-    return re.search(r'"epoch": ?7', kube.shell(name, order))
-
-
-def mount_pod(release):
-    (only,) = release.pods("mount")
-    return only["metadata"]
+pytestmark = pytest.mark.usefixtures("nothing_remains")
 
 
 def test_pods_of_any_user_share_a_claim_and_its_mount(kube, release):
@@ -78,41 +36,59 @@ def test_pods_of_any_user_share_a_claim_and_its_mount(kube, release):
     refuses(kube, "reader", "touch /data/b", "Read-only file system")
     assert announces(kube, "writer") and announces(kube, "reader")
     name = mount_pod(release)["name"]
-    with pytest.raises(CommandFailed, match="does not permit"):
+    with pytest.raises(CommandFailed, match="no such file"):
         release.kubectl("exec", name, "--", "torchfs", "ls", f"//volumes/{volume_name(kube, 'neighbour')}")
 
     kube.kubectl("delete", "pod", "writer")
     assert announces(kube, "reader")
 
 
+def leave_unsaved(kube, release, name, path, mebibytes):
+    """Writes the file `name` in the pod of that name. Its commit fails, because the quota shrinks after the writes."""
+    release.torchfs("quota", "set", "--bytes=1G", path)
+    content = f"head -c {mebibytes}M /dev/urandom; until [ -e /dev/shm/close ]; do sleep 0.1; done"
+    kube.shell(name, f"(({content}) | dd of=/data/{name} bs=1M conv=fsync) > /dev/shm/log 2>&1 &")
+    wait_until("the writes", lambda: kube.shell(name, f"stat --format=%s /data/{name}") == f"{mebibytes << 20}\n")
+    release.torchfs("quota", "set", "--bytes=1", path)
+    kube.shell(name, "touch /dev/shm/close")
+    wait_until("the refusal", lambda: "quota exceeded" in kube.shell(name, "cat /dev/shm/log"))
+
+
 def test_a_claim_has_a_quota_that_grows_and_refused_writes_are_kept(kube, release):
-    kube.apply(claim("small", "1Mi"))
+    kube.apply(storage_class("late-commits", allowVolumeExpansion=True, mountOptions=["commit=0"]))
+    kube.apply(claim("small", "1Mi", "late-commits"))
     start_pod(kube, "writer", {"/data": claimed("small")})
     write = "dd if=/dev/zero of=/data/{} bs=1M count={} conv=fsync"
     refuses(kube, "writer", write.format("refused", 2), "quota exceeded")
-    kube.apply(claim("small", "8Mi"))
+    kube.apply(claim("small", "8Mi", "late-commits"))
     wait_until("the growth", lambda: kube.get("pvc", "small")["status"]["capacity"]["storage"] == "8Mi")
     kube.shell("writer", write.format("accepted", 2))
     assert kube.shell("writer", "stat --file-system --format=%c /data") == "100000\n"
 
+    path = f"/volumes/{volume_name(kube, 'small')}"
+    leave_unsaved(kube, release, "writer", path, 2)
     delete_pods(kube)
     # The node also has the events of earlier tests, in any order.
-    event = rf"writes to /volumes/{volume_name(kube, 'small')} were not stored.* ({STATE}/unsaved/\S+)"
+    event = rf"writes to {path} were not stored.* ({STATE}/unsaved/\S+)"
     wait_for_event(kube, "node", event)
+    wait_for_event(kube, "small", event)
+    wait_for_event(kube, "writer", event)
     kept = re.search(event, kube.events("node"))[1]
     recover = ["exec", f"daemonset/{release.name}-driver", "--", "env", f"TORCHFS_CREDENTIALS={kept}/credentials"]
     recover += ["torchfs", "recover", f"--cache-dir={kept}/cache"]
     (unsaved,) = json.loads(release.kubectl(*recover, "list", "--json"))
+    release.torchfs("quota", "set", "--bytes=8M", path)
     release.kubectl(*recover, "put", unsaved["id"])
-    assert release.torchfs_json("stat", f"/volumes/{volume_name(kube, 'small')}/refused")[0]["size"] == 2 << 20
+    assert release.torchfs_json("stat", f"{path}/writer")[0]["size"] == 2 << 20
 
 
 def test_unsaved_writes_do_not_fill_the_node(kube, release):
-    kube.apply(storage_class("tiny-cache", parameters={"cacheSize": "4Mi"}), claim("overrun", "1Mi", "tiny-cache"))
+    tiny = storage_class("tiny-cache", parameters={"cacheSize": "4Mi"}, mountOptions=["commit=0"])
+    kube.apply(tiny, claim("overrun", "1Mi", "tiny-cache"))
     volumes = {"/data": claimed("overrun")}
     for name in ["first", "second"]:
         start_pod(kube, name, volumes)
-        refuses(kube, name, f"dd if=/dev/urandom of=/data/{name} bs=1M count=3 conv=fsync", "quota exceeded")
+        leave_unsaved(kube, release, name, f"/volumes/{volume_name(kube, 'overrun')}", 3)
         delete_pods(kube)
     kube.apply(pod("third", volumes))
     wait_for_event(kube, "third", "more than its cacheSize")
@@ -135,16 +111,16 @@ def test_a_volume_that_is_deleted_before_its_claim_leaves_nothing(kube, release)
 
 def test_a_node_has_a_limited_number_of_mounts(kube, release):
     kube.apply(claim("one", "1Gi"), claim("two", "1Gi"))
-    release.upgrade({"driver.mount.maxPerNode": 1})
-    try:
+    with release.changed({"driver.mount.maxPerNode": 1}):
         start_pod(kube, "early", {"/data": claimed("one")})
-        kube.apply(pod("late", {"/data": claimed("two")}))
-        wait_for_event(kube, "late", "maxPerNode permits no more")
-        kube.kubectl("delete", "pod", "early")
+        # The scheduler counts only claims.
+        kube.apply(
+            pod("late", {"/data": claimed("two")}), secret("any", "a@b"), pod("inline", {"/data": inline("any", path="/")})
+        )
+        wait_for_event(kube, "late", "exceed max volume count")
+        wait_for_event(kube, "inline", "maxPerNode permits no more")
+        kube.kubectl("delete", "pod", "inline", "early")
         wait_until("the waiting pod", lambda: phase(kube, "late") == "Running")
-    finally:
-        del release.values["driver.mount.maxPerNode"]
-        release.upgrade()
 
 
 def test_reclaim_policies_and_late_binding(kube, release):
@@ -220,7 +196,7 @@ def test_mistakes_are_events_that_name_the_cause(kube, release):
         "revoked": (inline("revoked", path=path), "Secret: .*revoked"),
         "no-secret": ({"csi": {"driver": DRIVER, "volumeAttributes": {"path": path}}}, "needs a nodePublishSecretRef"),
         "missing": (inline("right", path=f"{path}/missing"), "missing with the volume's token: .*no such"),
-        "foreign": (inline("right", path="/foreign"), "/foreign with the volume's token: .*does not permit"),
+        "foreign": (inline("right", path="/foreign"), "/foreign with the volume's token: .*no such"),
         "file": (inline("right", path=f"{path}/a"), "a is a file"),
         "attribute": (inline("right", path=path, cachesize="1Gi"), "unknown attribute"),
         "option": (inline("right", path=path, mountOptions="cache_dir=/tmp/cache"), "is not permitted"),
@@ -307,12 +283,14 @@ def test_pods_go_on_after_a_kill_of_the_server_or_of_either_container(kube, rele
     kube.kill_grandchild(name, release.namespace, "mount")
     wait_for_progress()
     assert restarts() == {"keeper": 0, "mount": 0}
+    wait_for_event(kube, "job", f"{name}: its server was killed")
     kube.kill(name, release.namespace, ["keeper"])
     wait_until("the next keeper", lambda: restarts() == {"keeper": 1, "mount": 0})
     start_pod(kube, "next", {"/data": inline("surviving", path=path, mountOptions=options)})
     kube.kill(name, release.namespace, ["mount"])
     wait_until("the next server", lambda: restarts() == {"keeper": 1, "mount": 1})
     wait_for_progress()
+    wait_for_event(kube, "job", f"{name}: its server has ended with its container")
     if options == "rw":
         assert announces(kube, "job") and announces(kube, "next")
         written = kube.shell("next", "cat /data/part/log").split()
@@ -337,7 +315,8 @@ def test_a_mount_that_is_killed_with_its_keeper_returns(kube, release):
     def mounts():
         return kube.shell("following", "grep -c ' /data ' /proc/mounts")
 
-    for end in [kill, delete]:
+    # The kubelet delays the second restart.
+    for end in [kill, kill, delete]:
         before = mounts()
         end()
         wait_until("the next mount", lambda before=before: mounts() != before)
@@ -345,7 +324,77 @@ def test_a_mount_that_is_killed_with_its_keeper_returns(kube, release):
         assert announces(kube, "following")
         refuses(kube, "plain", "cat /data/a", "not connected")
     start_pod(kube, "next", {"/data": claimed("killed")})
-    assert kube.shell("next", "cat /data/b") == "more\n" * 2
+    assert kube.shell("next", "cat /data/b") == "more\n" * 3
+    wait_for_event(kube, "plain", "the mount pod .* is not ready")
+
+
+def test_a_new_mount_adds_no_rights_and_reaches_a_subpath(kube, release):
+    dataset(kube, release, "replaced")
+    volumes = {"/data": claimed("replaced")}
+    guarded, writer = pod("guarded", volumes), pod("writer", volumes)
+    guarded["spec"]["containers"][0]["volumeMounts"][0].update(readOnly=True, mountPropagation="HostToContainer")
+    writer["spec"]["containers"][0]["volumeMounts"][0].update(mountPropagation="HostToContainer")
+    partial = pod("partial", volumes, command=["sh", "-ec", "while :; do ls /data; sleep 0.5; done"])
+    partial["spec"]["restartPolicy"] = "Always"
+    partial["spec"]["containers"][0]["volumeMounts"][0].update(subPath="part")
+    start(kube, guarded, writer, partial)
+    kube.shell("writer", "echo second > /data/part/b")
+    refuses(kube, "guarded", "rm /data/a", "Read-only file system")
+
+    kube.kill(mount_pod(release)["name"], release.namespace)
+    wait_for_event(kube, "guarded", "has lost its mount.*now read-only")
+    wait_for_event(kube, "writer", "has lost its mount")
+    refuses(kube, "guarded", "rm /data/a", "Read-only file system")
+    assert kube.shell("guarded", "cat /data/a") == "first\n"
+    kube.shell("writer", "rm /data/a")
+    wait_until("the restart of the container", lambda: kube.shell("partial", "cat /data/b") == "second\n")
+
+
+def test_a_cancelled_drain_spares_the_mount_and_no_pod_joins_a_deleted_one(kube, release):
+    dataset(kube, release, "held")
+    job = pod("held-job", {"/data": claimed("held")})
+    job["metadata"]["labels"] = {**job["metadata"]["labels"], "app.kubernetes.io/component": "held"}
+    spec = {"minAvailable": 1, "selector": {"matchLabels": job["metadata"]["labels"]}}
+    kube.apply({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "held"}, "spec": spec})
+    start(kube, job)
+    name = mount_pod(release)["name"]
+    release.kubectl("wait", f"pod/{name}", "--for=condition=Ready")
+    try:
+        with pytest.raises(CommandFailed, match=f"{name}.*disruption budget"):
+            kube.kubectl(
+                "drain", "node", "--force", "--timeout=7s", "--pod-selector=app.kubernetes.io/component in (mount, held)"
+            )
+    finally:
+        kube.kubectl("uncordon", "node")
+    assert "deletionTimestamp" not in mount_pod(release)
+
+    release.kubectl("delete", "pod", name, "--wait=false")
+    wait_for_event(kube, "held-job", f"{name}: the mount pod was deleted")
+    start_pod(kube, "newcomer", {"/data": claimed("held")})
+    assert len(release.pods("mount")) == 2
+    kube.shell("held-job", "echo second > /data/b")
+    kube.kubectl("delete", "pod", "held-job")
+    wait_until("the end of the first mount", lambda: len(release.pods("mount")) == 1)
+    assert mount_pod(release)["name"] != name
+    assert kube.shell("newcomer", "cat /data/b") == "second\n"
+
+
+def test_a_mount_has_a_weight_and_metrics_and_the_kubelet_knows_its_use(kube, release):
+    kube.apply(claim("watched", "8Mi"))
+    start_pod(kube, "user", {"/data": claimed("watched")})
+    (mount,) = release.pods("mount")
+    shares = f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{mount['metadata']['uid']}/cpu.shares"
+    assert kube.on_node("cat", shares) == "1024\n"
+    address = wait_until("the address of the mount", lambda: release.pods("mount")[0]["status"].get("podIP"))
+    assert "\ntorchfs_mount_opens_total " in kube.http_get(f"http://{with_port(address, 9100)}/metrics")
+    kube.shell("user", "head -c 2M /dev/urandom > /data/a")
+
+    def usage():
+        text = kube.kubectl("get", "--raw=/api/v1/nodes/node/proxy/metrics")
+        found = dict(re.findall(r'^kubelet_volume_stats_(\w+){.*"watched"} (.*)', text, re.MULTILINE))
+        return [float(found.get(name, 0)) for name in ["used_bytes", "capacity_bytes", "inodes"]]
+
+    wait_until("the use of the claim", lambda: usage() == [2 << 20, 8 << 20, 100_000])
 
 
 def test_a_mount_outlives_its_pods_in_a_drain(kube, release):
@@ -356,9 +405,10 @@ def test_a_mount_outlives_its_pods_in_a_drain(kube, release):
     job["metadata"]["labels"] = {**job["metadata"]["labels"], "app.kubernetes.io/component": "job"}
     kube.apply(job)
     wait_until("the job", lambda: kube.shell("job", "ls /data/started"))
+    release.kubectl("wait", f"pod/{mount_pod(release)['name']}", "--for=condition=Ready")
     try:
         # Without --force, it must accept the mount pod.
-        kube.kubectl("drain", "node", "--dry-run=server", "--pod-selector=app.kubernetes.io/component=mount")
+        kube.kubectl("drain", "node", "--dry-run=client", "--pod-selector=app.kubernetes.io/component=mount")
         kube.kubectl("drain", "node", "--force", "--pod-selector=app.kubernetes.io/component in (mount, job)")
     finally:
         kube.kubectl("uncordon", "node")
@@ -367,11 +417,8 @@ def test_a_mount_outlives_its_pods_in_a_drain(kube, release):
 
 def test_a_mount_starts_on_a_full_node(kube, release):
     kube.apply(claim("crowded", "1Gi"))
-    allocatable = int(kube.get("node", "node")["status"]["allocatable"]["memory"].removesuffix("Ki")) << 10
-    requested, unit = re.search(r"\n +memory +(\d+)(\w*) ", kube.kubectl("describe", "node", "node")).groups()
-    free = allocatable - (int(requested) << {"": 0, "Ki": 10, "Mi": 20, "Gi": 30}[unit])
     large = pod("large", {"/data": claimed("crowded")})
-    large["spec"]["containers"][0]["resources"] = {"requests": {"memory": str(free)}}
+    large["spec"]["containers"][0]["resources"] = {"requests": {"memory": str(free_memory(kube))}}
     kube.apply(large)
     wait_until("the pod", lambda: phase(kube, "large") == "Running")
 
@@ -385,5 +432,4 @@ def test_uninstalling_is_refused_while_a_pod_uses_a_volume(kube, release):
         assert kube.shell("user", "cat /data/a") == "first\n"
     finally:
         # Helm has marked the release as `uninstalling`.
-        revision = json.loads(kube.run("helm", "status", release.name, "--namespace", release.namespace, "--output=json"))
-        kube.run("helm", "rollback", release.name, revision["version"], "--namespace", release.namespace, "--no-hooks")
+        release.rollback(release.status()["version"], "--no-hooks")

@@ -42,8 +42,13 @@ def phase(kube, name):
 
 def start_pod(kube, name, volumes, **options):
     """Returns when the pod has started."""
-    kube.apply(pod(name, volumes, **options))
-    wait_until(f"the pod {name}", lambda: phase(kube, name) != "Pending")
+    start(kube, pod(name, volumes, **options))
+
+
+def start(kube, *pods):
+    kube.apply(*pods)
+    for name in [each["metadata"]["name"] for each in pods]:
+        wait_until(f"the pod {name}", lambda name=name: phase(kube, name) != "Pending")
 
 
 def delete_pods(kube):
