@@ -5,12 +5,15 @@
 
 mod api;
 mod controller;
+mod cpu_weight;
 mod error;
+mod keeper;
 mod mount_directory;
 mod mount_table;
 mod node;
 mod program;
 mod quantity;
+mod release_change;
 mod settings;
 mod supervisor;
 mod uninstall;
@@ -30,8 +33,14 @@ enum DriverCommand {
     Controller(controller::ControllerArgs),
     /// Run one mount, until it is told to end and no pod uses it
     Mount(supervisor::SupervisorArgs),
+    /// Hold the mount of `mount` while that restarts
+    Keep(keeper::KeeperArgs),
     /// Fail if pods use volumes
     CheckUnused(uninstall::CheckUnusedArgs),
+    /// Fail if a change of the release would alter what Kubernetes or the stored data cannot follow
+    CheckFixed(release_change::CheckFixedArgs),
+    /// Print the pods of a StatefulSet beyond a number, if they have a claim
+    SurplusPods(release_change::SurplusPodsArgs),
 }
 
 fn main() -> ExitCode {
@@ -54,7 +63,10 @@ fn run(command: DriverCommand) -> error::Result<()> {
         DriverCommand::Node(args) => runtime.block_on(node::run(args)),
         DriverCommand::Controller(args) => runtime.block_on(controller::run(args)),
         DriverCommand::Mount(args) => runtime.block_on(supervisor::run(args)),
+        DriverCommand::Keep(args) => runtime.block_on(keeper::run(args)),
         DriverCommand::CheckUnused(args) => runtime.block_on(uninstall::run(args)),
+        DriverCommand::CheckFixed(args) => runtime.block_on(release_change::check_fixed(args)),
+        DriverCommand::SurplusPods(args) => runtime.block_on(release_change::print_surplus_pods(args)),
     };
     // A thread may still wait for a mount that does not answer.
     runtime.shutdown_background();

@@ -1,24 +1,42 @@
-//! `torchfs-csi mount`: the process of a mount pod. After SIGTERM, it keeps its mount until no pod uses it.
+//! `torchfs-csi mount`: the first container of a mount pod. After SIGTERM, it keeps its mount until no pod uses it.
 //!
-//! It ends when `torchfs mount` does. The kubelet then starts it again, and the pod's status shows the cause.
+//! It ends when `torchfs mount` does. The kubelet then starts it again, and the pod's status shows the cause. Nothing here
+//! touches the mount: while the keeper holds it without a server, that would hang.
 
+use crate::cpu_weight::CpuWeight;
 use crate::error::{FileContext, Result};
+use crate::keeper::announce;
 use crate::mount_directory::{MountDirectory, MountPhase};
 use crate::mount_table::{MountInfo, detach, remove_mountpoint};
-use std::fs::File;
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, ChildStderr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the last lines of the log may take.
+const LOG_PATIENCE: Duration = Duration::from_secs(1);
+/// What `torchfs mount` logs before and after the cause of a restart.
+const RESTART_LINE: [&str; 2] = ["the server of the mount ", ": programs wait for the next one"];
 
 #[derive(clap::Args)]
 pub struct SupervisorArgs {
     /// Metadata nodes of the cluster
     #[arg(long, env = "TORCHFS_META")]
     meta: String,
+    /// Where the mount serves its metrics and probes
+    #[arg(long, env = "MOUNT_METRICS")]
+    metrics: Option<String>,
+    #[command(flatten)]
+    weight: CpuWeight,
+    /// Another container runs `keep`. A pod of release 0.3 has none, also if it restarts with this program
+    #[arg(long)]
+    has_keeper: bool,
     /// The directory that the driver has prepared
     directory: PathBuf,
 }
@@ -26,61 +44,88 @@ pub struct SupervisorArgs {
 /// The grace period of the pod is the deadline of all waits.
 pub async fn run(args: SupervisorArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
-    let directory = MountDirectory(args.directory);
+    let directory = MountDirectory(args.directory.clone());
     let _running = directory.enter(MountPhase::Running)?;
     let mountpoint = directory.mountpoint();
-    detach(&mountpoint)?;
-    std::fs::create_dir_all(&mountpoint).on("create", &mountpoint)?;
+    if !args.has_keeper {
+        detach(&mountpoint)?;
+    }
+    match std::fs::create_dir(&mountpoint) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        created => created.on("create", &mountpoint)?,
+    }
 
+    // It resumes the mount that the keeper holds, or else replaces a dead one.
     let mut command = directory.program(&args.meta).command();
-    command.arg("mount").args(directory.settings()?.flags()).arg("--cache-dir").arg(directory.cache());
+    command.arg("mount");
+    if args.has_keeper {
+        command.arg("--keeper").arg(directory.keeper_socket());
+    }
+    command.args(directory.settings()?.flags()).arg("--cache-dir").arg(directory.cache());
+    command.args(args.metrics.iter().map(|address| format!("--metrics={address}")));
     // A read-only token would get a read-only mount, whose `.torchfs` is a link that leads nowhere in other pods.
     command.env("TORCHFS_MOUNT_FOR_BINDS", "1");
-    let mut child = command.arg(&mountpoint).spawn().on("run", "torchfs".as_ref())?;
-
-    let mut ready = None;
-    let serve = async {
-        ready = Some(announce(&directory).await?);
-        std::future::pending().await
-    };
+    let mut server = command.arg(&mountpoint).stderr(Stdio::piped()).spawn().on("run", "torchfs".as_ref())?;
+    let log = tokio::spawn(relay_log(server.stderr.take().expect("is piped"), directory.clone()));
     let outcome = tokio::select! {
-        ended = child.wait() => Err(Status::aborted(format!("torchfs mount has ended with {}", ended?))),
-        failed = serve => failed,
-        released = until_released(&directory, &mut terminate) => released,
+        outcome = supervise(&directory, server, &mut terminate, &args) => outcome,
+        never = args.weight.apply_forever(|message| directory.add_notice("MountWithoutWeight", message)) => match never {},
     };
-    let was_ready = ready.take().is_some();
-    if outcome.is_err() || !was_ready {
-        child.kill().await?;
-        return outcome.and(detach(&mountpoint));
+    let _ = timeout(LOG_PATIENCE, log).await;
+    outcome
+}
+
+async fn supervise(
+    directory: &MountDirectory,
+    mut server: Child,
+    terminate: &mut Signal,
+    args: &SupervisorArgs,
+) -> Result<()> {
+    let mountpoint = directory.mountpoint();
+    tokio::select! {
+        ended = server.wait() => return Err(Status::aborted(format!("torchfs mount has ended with {}", ended?))),
+        failed = announce_alone(directory), if !args.has_keeper => failed?,
+        released = until_released(directory, terminate) => released?,
     }
-    // The mount ends by itself after its last unmount, when it has stored all writes.
+    if MountInfo::read()?.device(&mountpoint).is_none() {
+        server.kill().await?;
+        return detach(&mountpoint);
+    }
+    // The server ends by itself after its last unmount, when it has stored all writes.
     remove_mountpoint(&mountpoint)?;
-    match child.wait().await? {
+    match server.wait().await? {
         ended if ended.success() => Ok(()),
         ended => Err(Status::data_loss(format!("torchfs mount has ended with {ended}"))),
     }
 }
 
-/// Waits for the mount, and tells the driver that it can be bound.
-async fn announce(directory: &MountDirectory) -> Result<File> {
-    let mountpoint = directory.mountpoint();
-    while MountInfo::read()?.device(&mountpoint).is_none() {
+/// Copies the log of the mount, and tells the pods of its restarts.
+async fn relay_log(log: ChildStderr, directory: MountDirectory) {
+    let (mut lines, [before, after]) = (BufReader::new(log).split(b'\n'), RESTART_LINE);
+    while let Ok(Some(line)) = lines.next_segment().await {
+        let line = String::from_utf8_lossy(&line);
+        let _ = writeln!(std::io::stderr(), "{line}");
+        if let Some((cause, _)) = line.split_once(before).and_then(|(_, rest)| rest.split_once(after)) {
+            directory
+                .add_notice("MountRestarted", &format!("its server {cause}, and programs paused until the next one"));
+        }
+    }
+}
+
+/// Does the keeper's part in a pod without one. Returns only if that fails.
+async fn announce_alone(directory: &MountDirectory) -> Result<()> {
+    while MountInfo::read()?.device(&directory.mountpoint()).is_none() {
         sleep(POLL_INTERVAL).await;
     }
-    // As a mount of its own, `.torchfs` takes orders also where the volume is bound read-only.
-    let control = mountpoint.join(".torchfs");
-    let bind = move || match control.symlink_metadata().on("find", &control)?.is_dir() {
-        true => rustix::mount::mount_bind(&control, &control).on("bind", &control),
-        false => Ok(()),
-    };
-    tokio::task::spawn_blocking(bind).await.map_err(|error| Status::internal(error.to_string()))??;
-    directory.enter(MountPhase::Ready)
+    let _ready = announce(directory).await?;
+    std::future::pending().await
 }
 
 async fn until_released(directory: &MountDirectory, terminate: &mut Signal) -> Result<()> {
     terminate.recv().await;
     if directory.is_used()? {
-        tracing::info!("the mount stays until the last pod that uses it has gone");
+        let message = "the mount pod was deleted: it serves its present pods until the end of its grace period";
+        directory.add_notice("MountEnding", message);
     }
     while directory.is_used()? {
         sleep(POLL_INTERVAL).await;
