@@ -60,8 +60,8 @@ pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
 #[doc(hidden)]
-#[doc(hidden)]
 pub use paths::IMPLICIT_DIRECTORY_ATTRIBUTE;
+#[doc(hidden)]
 pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
 #[doc(hidden)]
