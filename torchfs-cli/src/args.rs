@@ -158,7 +158,7 @@ pub enum CliCommand {
     /// Mount the file system
     Mount(MountArgs),
     /// Hold the descriptors of a mount for `torchfs mount --keeper` in another container
-    #[command(hide = true)]
+    #[command(hide = true, after_help = "Examples:\n  torchfs mount-keeper /run/shared/keeper")]
     MountKeeper { socket: PathBuf },
     /// Unmount after all writes are committed; also cleans up after a killed mount
     #[command(arg(without_cluster()))]
