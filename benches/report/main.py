@@ -47,13 +47,13 @@ JOB_SECTIONS = {
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
     "changes": Section("single creates with and without the totals of quotas, and mkdirs beside idle agents", 1800),
+    "restarts": Section("what the journal costs a mount, and the pause after a kill of its server", 1800),
     "index": Section("the start of a job on a snapshot, with a listing and with an index", 4 * 3600),
     "serial": Section("the work of the agent and the mount that more cores cannot share", 1800),
 }
 SECTIONS = {
     **JOB_SECTIONS,
     "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 1800),
-    "restarts": Section("what the journal costs a mount, and the pause after a kill of its server", 1800),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),

@@ -66,9 +66,8 @@ def measure_costs(cluster: Any) -> None:
     compare("write a file of 12 KB, with write-back", tops, [partial(write_file, top) for top in tops])
     logs = [os.open(top / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND) for top in tops]
     compare("append 80 bytes", tops, [partial(os.write, log, bytes(80)) for log in logs])
-    for log, mount in zip(logs, mounts):
+    for log in logs:
         os.close(log)
-        mount.stop()
 
 
 def pause_seconds(mount: Any, file: Path) -> float:
