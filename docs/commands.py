@@ -1,0 +1,44 @@
+#!/usr/bin/env python3
+"""Prints the reference of commands from the `--help` of a program: `docs/commands.py target/debug/torchfs > docs/commands.md`."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+
+HEAD = """# Commands
+
+<!-- Written by docs/commands.py. Change the help texts in torchfs-cli/src/args. -->
+
+This page has the `--help` of each command. The options of `torchfs` itself also apply to its commands, and are listed only once.
+"""
+# An option, with the indented or empty lines that describe it.
+OPTION = re.compile(r"^(?:  -\w, |      )(--[\w-]+).*\n(?: {10}.*\n|\n(?= ))*", re.MULTILINE)
+
+
+def help_text(command: list[str]) -> str:
+    # Without the environment, the text has neither the width of a terminal nor the values of variables.
+    text = subprocess.check_output([*command, "--help"], env={}, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, text=True)
+    return re.sub(r" +$", "", text, flags=re.MULTILINE)
+
+
+def described(option: re.Match[str]) -> str:
+    """The same for an option wherever its lines are broken."""
+    return "--help" if option[1] == "--help" else " ".join(option[0].split())
+
+
+def sections(program: str, words: list[str], common: set[str]) -> Iterator[str]:
+    text = help_text([program, *words])
+    own = OPTION.sub(lambda option: "" if described(option) in common else option[0], text)
+    own = re.sub(r"\n{3,}", "\n\n", re.sub(r"^Options:\n(?! )", "", own, flags=re.MULTILINE))
+    yield f"{'#' * max(2, len(words) + 1)} {' '.join(['torchfs', *words])}\n\n```text\n{own.strip()}\n```\n"
+    listed = re.search(r"^Commands:\n((?:  .*\n)+)", text, re.MULTILINE)
+    common = common or {described(option) for option in OPTION.finditer(text)}
+    for name in re.findall(r"^  (\S+)", listed[1] if listed else "", re.MULTILINE):
+        yield from sections(program, [*words, name], common)
+
+
+if __name__ == "__main__":
+    print("\n".join([HEAD, *sections(sys.argv[1], [], set())]), end="")

@@ -1,0 +1,157 @@
+"""The guide works as it is written: its `sh` and `python` blocks run in the order of the book, on machines in namespaces.
+
+| in a page | meaning |
+|---|---|
+| a block's first line `# on a, b and c` | it and the following blocks run on these machines, at the same time |
+| a Python block's first line `# NAME.py` | it is saved as that file. Other Python blocks are run |
+| a `text` block after a block | its last command prints these lines, at the latest after some repetitions |
+| `<!-- twice -->` before a block | a user would repeat it, so it runs twice |
+| `<!-- not run: REASON -->` | it cannot run here. Its flags are still compared with `--help` |
+| `<!-- fails: NAME -->`, `<!-- replaced: NAME -->` | before the block, this machine loses power, or gets empty disks |
+
+All machines share their working directory. `/srv` and `/mnt` stand for directories of each machine.
+"""
+
+import itertools
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from cluster import BINARY
+from machines import Network, can_make_machines, eventually
+
+PACKAGE = Path(__file__).parents[1]
+DOCS = PACKAGE.parent / "docs"
+PAGES = re.findall(r"\((guide/\S+\.md)\)", (DOCS / "SUMMARY.md").read_text())
+# test_pages.py and test_shard_pages.py run these, and check what they announce.
+FRAMEWORK_PAGES = ["guide/frameworks.md", "guide/streams.md"]
+MACHINES = ["bucket", "laptop", "node1", "node2", "node3", "node4", "gpu1", "gpu2", "lab1"]
+BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(sh|python)\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
+# The exit code for "try again later". A user is slower than this test, whose nodes may still be starting.
+UNAVAILABLE = 6
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="TORCHFS names no binary")
+
+
+@dataclass
+class Block:
+    mark: str
+    language: str
+    text: str
+    prints: str
+
+    def commands(self):
+        return [line for line in self.text.replace("\\\n", " ").splitlines() if not line.startswith("#")]
+
+
+def blocks(page):
+    return [Block(*found) for found in BLOCK.findall((DOCS / page).read_text())]
+
+
+class Reader:
+    """Does what the pages say."""
+
+    def __init__(self, network):
+        self.network, self.names = network, []
+
+    def follow(self, block):
+        action, _, name = block.mark.partition(": ")
+        assert action in ("", "twice", "not run", "fails", "replaced"), block.mark
+        if action == "not run":
+            return
+        if action == "fails":
+            self.network.power_off(name)
+        if action == "replaced":
+            shutil.rmtree(self.network.root / name)
+        first = block.text.splitlines()[0]
+        if first.startswith("# on "):
+            self.names = re.split(", | and ", first.removeprefix("# on "))
+        commands = block.commands()
+        if block.language == "python":
+            is_file = re.fullmatch(r"# \w+\.py", first)
+            (self.network.root / "work" / (first[2:] if is_file else "example.py")).write_text(block.text)
+            commands = [] if is_file else ["python example.py"]
+        for _ in range(2 if action == "twice" else 1):
+            for number, command in enumerate(commands, 1):
+                self.run(command, block.prints if number == len(commands) else "")
+
+    def run(self, command, prints):
+        def attempt():
+            for name in self.names:
+                self.network[name].start(re.sub(r"(?<![\w:/])/(srv|mnt)/", rf"{self.network.root}/{name}/\1/", command))
+            for name, (code, output) in [(name, self.network[name].finish()) for name in self.names]:
+                report = f"on {name}, `{command}` exits with {code}:\n{output}"
+                if code == UNAVAILABLE or any(line not in output for line in prints.splitlines()):
+                    return report
+                assert prints or code == 0, report
+                assert "Warning: torchfs" not in output, report
+            return None
+
+        eventually(attempt)
+        if command.startswith("torchfs up "):
+            machine = self.network[self.names[0]]
+            eventually(lambda: None if "127.0.0.1:7100" in machine.output() else machine.output())
+
+
+@pytest.fixture
+def network(tmp_path):
+    """The machines of the guide, and MinIO with the bucket `corpora`."""
+    servers = subprocess.run([PACKAGE.parent / "tests/servers/install"], stdout=subprocess.PIPE, text=True, check=False)
+    if servers.returncode or not can_make_machines():
+        pytest.skip("machines need root, namespaces, /dev/fuse and MinIO")
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/torchfs").symlink_to(BINARY)
+    key = "key-of-the-guide"
+    started = Network(tmp_path, MACHINES, {
+        "PATH": f"{tmp_path}/bin:{Path(sys.executable).parent}:/usr/bin:/usr/sbin:/bin:/sbin",
+        "PYTHONPATH": f"{PACKAGE}/src:{PACKAGE}/tests/metadata",
+        "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1",
+        "AWS_ENDPOINT_URL": "http://bucket:9000", "AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": key, "AWS_REGION": "us-east-1",
+    })
+    try:
+        bucket, programs = started["bucket"], shlex.quote(servers.stdout.strip())
+        settings = f"MINIO_ROOT_USER={key} MINIO_ROOT_PASSWORD={key} MINIO_CI_CD=1 MINIO_UPDATE=off MINIO_BROWSER=off"
+        bucket.check(f"{settings} {programs}/minio server --quiet ~/objects &")
+        bucket.check("mkdir -p ~/corpora/speech && for n in 1 2 3; do echo $n >~/corpora/speech/$n.wav; done")
+        bucket.check(f"{programs}/rclone copy --retries 100 --retries-sleep 1s ~/corpora "
+                     "\":s3,provider=Minio,env_auth,endpoint='$AWS_ENDPOINT_URL':corpora\"")
+        yield started
+    finally:
+        started.close()
+
+
+def test_a_reader_can_follow_the_guide(network):
+    reader = Reader(network)
+    for page in PAGES:
+        if page not in FRAMEWORK_PAGES:
+            for block in blocks(page):
+                reader.follow(block)
+
+
+def test_each_block_has_a_language_that_says_whether_it_runs():
+    for page in PAGES:
+        text = (DOCS / page).read_text()
+        languages = re.findall(r"^ *```(.*)", text, re.MULTILINE)[::2]
+        assert set(languages) <= {"sh", "python", "text", "yaml", "ini", "fstab"}, page
+        assert len(blocks(page)) == languages.count("sh") + languages.count("python"), page
+        assert sum(bool(block.prints) for block in blocks(page)) == languages.count("text"), page
+
+
+def test_commands_that_are_not_run_have_flags_that_exist():
+    skipped = [block for page in PAGES for block in blocks(page) if block.mark.startswith("not run") and block.language == "sh"]
+    calls = [found[1].split() for block in skipped for line in block.commands() if (found := re.match(r"(?:sudo )?(?:torchfs|admin) ([^#]*)", line))]
+    assert calls
+    for words in calls:
+        subcommand = itertools.takewhile(str.isalpha, words)
+        usage = subprocess.run([BINARY, *subcommand, "--help"], stdout=subprocess.PIPE, text=True, check=True).stdout
+        assert all(word in usage.replace(",", " ").split() for word in words if word.startswith("-")), words
+
+
+def test_the_reference_of_commands_is_that_of_the_program():
+    written = subprocess.run([sys.executable, DOCS / "commands.py", BINARY], stdout=subprocess.PIPE, text=True, check=True).stdout
+    assert written == (DOCS / "commands.md").read_text(), "run: docs/commands.py target/debug/torchfs > docs/commands.md"
