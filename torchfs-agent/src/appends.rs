@@ -1,4 +1,4 @@
-//! [`GatheredAppends`]: frequent small appends wait in memory, and share a commit.
+//! [`BufferedAppends`]: frequent small appends wait in memory, and share a commit (group commit).
 //!
 //! They are committed after a second, before any other change, and before a request that would show their file. Bytes
 //! leave the memory only when they are stored. Snapshots wait for them. A failure concerns only their job, and the readers
@@ -20,27 +20,27 @@ use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, MemoryUse, Res
 const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up";
 
 /// How long appends wait for further ones.
-const GATHER_TIME: Duration = Duration::from_secs(1);
+const BUFFER_TIME: Duration = Duration::from_secs(1);
 
 /// Time between two attempts while a quota is exceeded. Each change of the job makes one too.
 const QUOTA_PAUSE: Duration = Duration::from_secs(10);
 
-/// An append is gathered only this long after the previous one to its file. So rare appends stay durable at once, and
+/// An append is buffered only this long after the previous one to its file. So rare appends stay durable at once, and
 /// the first one reports what is wrong with the file.
 const FREQUENT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Most files whose appends are gathered.
+/// Most files whose appends are buffered.
 const FILES_MAX: usize = 1024;
 
 #[derive(Debug)]
-pub struct GatheredAppends {
+pub struct BufferedAppends {
     client: Client,
-    /// Most gathered bytes of all files. A further append commits them.
+    /// Most buffered bytes of all files. A further append commits them.
     bytes_max: usize,
     /// See [`AgentState::writing`](crate::state::AgentState::writing).
     writing: Arc<RwLock<()>>,
     state: Mutex<AppendTable>,
-    /// Also the turn to gather or to commit: a hold may end only when its appends are stored.
+    /// Also the turn to buffer or to commit: a hold may end only when its appends are stored.
     holds: tokio::sync::Mutex<AppendHolds>,
     commit_needed: Notify,
 }
@@ -61,7 +61,7 @@ struct AppendTable {
     recent: HashMap<InodeId, Instant>,
     pending: BTreeMap<InodeId, PendingAppend>,
     pending_bytes: usize,
-    /// The jobs whose latest commit has failed. They gather nothing, so their further appends get the error.
+    /// The jobs whose latest commit has failed. They buffer nothing, so their further appends get the error.
     failures: BTreeMap<Job, AppendFailure>,
 }
 
@@ -72,7 +72,7 @@ struct AppendFailure {
     retry: Instant,
 }
 
-/// The gathered bytes of one file, with those that are being committed.
+/// The buffered bytes of one file, with those that are being committed.
 #[derive(Debug)]
 struct PendingAppend {
     /// Has the group and umask of the writer, in case another machine removes the file meanwhile.
@@ -90,24 +90,24 @@ struct PendingAppend {
     unanswered: Option<(u64, usize)>,
 }
 
-impl GatheredAppends {
+impl BufferedAppends {
     /// Also returns the task that commits them in time.
     pub fn start(client: Client, writing: Arc<RwLock<()>>) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let holds = AppendHolds { common: AppendHold::new(&client), refused: BTreeMap::new(), ended: Vec::new() };
         let (holds, commit_needed) = (holds.into(), Notify::new());
         let bytes_max = client.memory().for_agent().share_bytes(MemoryUse::AgentAppends) as usize;
         let appends =
-            Arc::new(GatheredAppends { client, bytes_max, writing, state: Mutex::default(), holds, commit_needed });
+            Arc::new(BufferedAppends { client, bytes_max, writing, state: Mutex::default(), holds, commit_needed });
         (appends.clone(), AbortOnDropHandle::new(tokio::spawn(appends.commit_continually())))
     }
 
     async fn commit_continually(self: Arc<Self>) {
         loop {
             self.commit_needed.notified().await;
-            sleep(GATHER_TIME).await;
+            sleep(BUFFER_TIME).await;
             let due = self.state.lock().jobs(|_, failure| failure.retry <= Instant::now());
             self.commit_jobs(&due).await;
-            // An append that was not gathered after all leaves a hold, and so does a release without an answer.
+            // An append that was not buffered after all leaves a hold, and so does a release without an answer.
             let mut holds = self.holds.lock().await;
             Box::pin(self.release_unused(&mut holds)).await;
             if !self.is_empty() || holds.common.is_requested() || !holds.ended.is_empty() {
@@ -117,7 +117,7 @@ impl GatheredAppends {
     }
 
     /// Takes the bytes of an upload, if it is a small append that follows another one. The caller then drops it.
-    pub async fn gather(&self, client: &Client, upload: &Upload) -> bool {
+    pub async fn buffer(&self, client: &Client, upload: &Upload) -> bool {
         let Some((path, options, pieces)) = upload.small_append() else { return false };
         // A snapshot of the directory of another name would not wait.
         let Ok(Resolved { parent, attr: Some(file @ Attr { nlink: 1, .. }), .. }) =
@@ -168,7 +168,7 @@ impl GatheredAppends {
         }
     }
 
-    /// The files with gathered bytes, and their sizes with these. Call it before the query that it corrects.
+    /// The files with buffered bytes, and their sizes with these. Call it before the query that it corrects.
     pub fn pending_sizes(&self) -> BTreeMap<InodeId, u64> {
         self.state.lock().pending.iter().map(|(ino, pending)| (*ino, pending.end)).collect()
     }
@@ -177,7 +177,7 @@ impl GatheredAppends {
         self.state.lock().pending.is_empty()
     }
 
-    /// Commits if the file at a path has gathered bytes.
+    /// Commits if the file at a path has buffered bytes.
     pub async fn commit_file(&self, path: &[u8]) -> Result<()> {
         if !self.is_empty()
             && let Ok(file) = self.client.stat(path).await
@@ -196,7 +196,7 @@ impl GatheredAppends {
         self.state.lock().error_of(&owners).map_or(Ok(()), Err)
     }
 
-    /// Commits all bytes that are gathered now, except those of other jobs that have failed before. Fails if the
+    /// Commits all bytes that are buffered now, except those of other jobs that have failed before. Fails if the
     /// current job has some that are not stored. They stay for the next call.
     pub async fn commit(&self) -> Result<()> {
         let own = Job::current();
@@ -342,7 +342,7 @@ impl GatheredAppends {
 impl AppendTable {
     /// Only the holder of the turn removes files, so it may rely on those that it has seen.
     fn file(&mut self, ino: InodeId) -> &mut PendingAppend {
-        self.pending.get_mut(&ino).unwrap_or_else(|| unreachable!("file {ino} has no gathered bytes"))
+        self.pending.get_mut(&ino).unwrap_or_else(|| unreachable!("file {ino} has no buffered bytes"))
     }
 
     fn note_stored(&mut self, ino: InodeId, len: usize) {
@@ -363,7 +363,7 @@ impl AppendTable {
         }
     }
 
-    /// The jobs with gathered bytes. Of those that have failed, only the chosen ones.
+    /// The jobs with buffered bytes. Of those that have failed, only the chosen ones.
     fn jobs(&self, is_chosen: impl Fn(Job, &AppendFailure) -> bool) -> BTreeSet<Job> {
         let jobs = self.pending.values().map(|pending| pending.job);
         jobs.filter(|job| self.failures.get(job).is_none_or(|failure| is_chosen(*job, failure))).collect()

@@ -1,4 +1,4 @@
-//! Gathered appends on a client in memory.
+//! Buffered appends on a client in memory.
 
 use super::*;
 use tempfile::TempDir;
@@ -8,17 +8,17 @@ use torchfs_core::shard::memory::MemoryStores;
 use torchfs_meta::state::StandaloneMetaStore;
 
 /// Has no timer, so the tests decide when it commits.
-async fn start() -> (Arc<GatheredAppends>, Client, TempDir) {
+async fn start() -> (Arc<BufferedAppends>, Client, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let builder = Client::builder().cache(Cache::builder(directory.path().join("cache")));
     let client =
         builder.build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
     let client = client.await.unwrap();
     client.allow_write_back().await;
-    let (appends, _timer) = GatheredAppends::start(client.clone(), Arc::default());
-    assert!(!appends.gather(&client, &upload(&client, "first ").await).await);
+    let (appends, _timer) = BufferedAppends::start(client.clone(), Arc::default());
+    assert!(!appends.buffer(&client, &upload(&client, "first ").await).await);
     appends.note_committed(upload(&client, "first ").await.commit().await.unwrap().ino);
-    assert!(appends.gather(&client, &upload(&client, "second ").await).await);
+    assert!(appends.buffer(&client, &upload(&client, "second ").await).await);
     (appends, client, directory)
 }
 
@@ -35,7 +35,7 @@ async fn stored(client: &Client) -> Bytes {
 }
 
 #[tokio::test]
-async fn gathered_bytes_follow_an_append_of_another_writer() {
+async fn buffered_bytes_follow_an_append_of_another_writer() {
     let (appends, client, _directory) = start().await;
     upload(&client, "other ").await.commit().await.unwrap();
     appends.commit().await.unwrap();
@@ -43,14 +43,14 @@ async fn gathered_bytes_follow_an_append_of_another_writer() {
 }
 
 #[tokio::test]
-async fn a_failed_commit_keeps_its_bytes_and_ends_the_gathering() {
+async fn a_failed_commit_keeps_its_bytes_and_ends_the_buffering() {
     let (appends, client, _directory) = start().await;
     client.rename("/log", "/away").await.unwrap();
     client.mkdir("/log").await.unwrap();
     assert_eq!(appends.commit().await.unwrap_err().kind(), ErrorKind::IsDirectory);
     client.rmdir("/log").await.unwrap();
     client.rename("/away", "/log").await.unwrap();
-    assert!(!appends.gather(&client, &upload(&client, "third").await).await);
+    assert!(!appends.buffer(&client, &upload(&client, "third").await).await);
     appends.commit().await.unwrap();
     assert_eq!(stored(&client).await, "first second ");
 }
@@ -72,14 +72,14 @@ async fn a_commit_without_an_answer_is_stored_once() {
         if has_succeeded {
             unanswered.commit().await.unwrap();
         }
-        assert!(appends.gather(&client, &upload(&client, "third").await).await);
+        assert!(appends.buffer(&client, &upload(&client, "third").await).await);
         appends.commit().await.unwrap();
         assert_eq!(stored(&client).await, "first second third");
     }
 }
 
 #[tokio::test]
-async fn a_snapshot_waits_for_gathered_bytes() {
+async fn a_snapshot_waits_for_buffered_bytes() {
     let (appends, client, _directory) = start().await;
     let mut snapshot = Box::pin(client.create_snapshot("/", "v1"));
     tokio::time::timeout(Duration::from_millis(300), &mut snapshot).await.expect_err("waits");
@@ -92,17 +92,17 @@ async fn a_snapshot_waits_for_gathered_bytes() {
 async fn refused_appends_fail_only_their_job_their_readers_and_their_snapshots() {
     let (appends, client, _directory) = start().await;
     let (a, b) = (Job::new("a", None), Job::new("b", None));
-    let gathers = async |job: Job, path: &str| {
+    let buffers = async |job: Job, path: &str| {
         let mut options = UploadOptions::default();
         options.existing = ExistingFile::Append;
         let mut upload = client.upload(path, options).await.unwrap();
         upload.write("line ".into()).await.unwrap();
-        job.scope(appends.gather(&client, &upload)).await
+        job.scope(appends.buffer(&client, &upload)).await
     };
     for (job, path) in [(a, "/a/log"), (b, "/b/log")] {
         client.mkdir(&path[..2]).await.unwrap();
         appends.note_committed(client.write_file(path, "").await.unwrap().ino);
-        assert!(gathers(job, path).await);
+        assert!(buffers(job, path).await);
     }
     client.rename("/a/log", "/a/away").await.unwrap();
     client.mkdir("/a/log").await.unwrap();
@@ -113,7 +113,7 @@ async fn refused_appends_fail_only_their_job_their_readers_and_their_snapshots()
     a.scope(appends.commit()).await.unwrap_err();
     b.scope(appends.commit_file(b"/a/away")).await.unwrap_err();
     early.await.expect_err("would lack the appends");
-    assert!(gathers(b, "/b/log").await && !gathers(a, "/b/log").await);
+    assert!(buffers(b, "/b/log").await && !buffers(a, "/b/log").await);
     b.scope(appends.commit()).await.unwrap();
     client.create_snapshot("/b", "v1").await.unwrap();
     assert_eq!(client.read_file("/b@v1/log").await.unwrap(), "line line ");
@@ -129,7 +129,7 @@ async fn memory_is_bounded() {
     let (appends, client, _directory) = start().await;
     let large = upload(&client, vec![0; 1 << 20]).await;
     for count in 1..=16 {
-        assert_eq!(appends.gather(&client, &large).await, count < 16);
+        assert_eq!(appends.buffer(&client, &large).await, count < 16);
     }
 }
 
@@ -140,7 +140,7 @@ async fn a_log_with_a_commit_for_each_line_has_few_stripes() {
     for step in 0..100 {
         let line = format!("step {step}{}\n", " ".repeat(step * 7 % 23));
         expected += &line;
-        assert!(appends.gather(&client, &upload(&client, line).await).await);
+        assert!(appends.buffer(&client, &upload(&client, line).await).await);
         appends.commit().await.unwrap();
     }
     assert_eq!(stored(&client).await, expected);

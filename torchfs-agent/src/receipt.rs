@@ -1,4 +1,5 @@
-//! [`Receipt`]: a file that tells programs whether all changes that an agent has queued are stored, also after its end.
+//! [`CommitAcknowledgement`]: a file that tells programs whether all changes that an agent has queued are stored, also
+//! after its end.
 //!
 //! It is empty before an answer has `queued`, and has one byte while nothing is queued or refused. The agent locks it
 //! while it runs. Programs keep it open, so the loss of its directory takes nothing from them.
@@ -17,7 +18,7 @@ const RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 const FILES_MAX: usize = 16;
 
 #[derive(Debug)]
-pub struct Receipt {
+pub struct CommitAcknowledgement {
     path: PathBuf,
     state: Mutex<ReceiptFiles>,
 }
@@ -35,11 +36,11 @@ impl ReceiptFiles {
     }
 }
 
-impl Receipt {
+impl CommitAcknowledgement {
     /// The receipt of the agent with this socket and instance. It has no file yet.
-    pub fn new(socket: &Path, instance: &str) -> Receipt {
+    pub fn new(socket: &Path, instance: &str) -> CommitAcknowledgement {
         socket.parent().into_iter().for_each(remove_old);
-        Receipt { path: socket.with_file_name(format!("{instance}.receipt")), state: Mutex::default() }
+        CommitAcknowledgement { path: socket.with_file_name(format!("{instance}.receipt")), state: Mutex::default() }
     }
 
     /// Call it after a change was queued, and before its answer.

@@ -4,7 +4,7 @@ use crate::answer::RequestError;
 use crate::connection::AgentInfo;
 use crate::frame::FrameStream;
 use crate::location::{AgentFiles, AgentLock};
-use crate::receipt::Receipt;
+use crate::receipt::CommitAcknowledgement;
 use crate::request::PROTOCOL;
 use crate::session::serve_connection;
 use crate::state::AgentState;
@@ -86,7 +86,7 @@ pub async fn serve(
     };
     let mut socket = BoundSocket::bind(files)?;
     tracing::info!("process {} serves cluster {} on {}", info.pid, info.cluster, files.socket().display());
-    let receipt = Receipt::new(files.socket(), &info.instance);
+    let receipt = CommitAcknowledgement::new(files.socket(), &info.instance);
     let (agent, mut connections) = (Arc::new(AgentState::new(client, info, receipt)), JoinSet::new());
     let reason = tokio::select! {
         reason = accept_while_used(&agent, &mut socket, &mut connections, settings.idle) => reason,

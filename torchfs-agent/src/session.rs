@@ -203,7 +203,7 @@ async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResu
     agent.request_pool.reserve(payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
 }
 
-/// Resolves the entries of a `read`, after committing the appends that are gathered for them.
+/// Resolves the entries of a `read`, after committing the appends that are buffered for them.
 async fn open_with_appends(peer: &AgentPeer, request: AgentRequest, payload: &[u8]) -> RequestResult<BatchReader> {
     let pending = peer.agent.appends.pending_sizes();
     if !pending.is_empty() && request.handle.is_none() && request.bound.is_none() {
@@ -221,7 +221,7 @@ async fn open_with_appends(peer: &AgentPeer, request: AgentRequest, payload: &[u
 
 /// Executes a request that changes files. Its answer has `queued` if the change may not be durable.
 async fn execute_change(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
-    if writes::gather(peer, &request).await {
+    if writes::buffer(peer, &request).await {
         return Ok(with_queued(&EntryErrors::default().header()));
     }
     // No change overtakes the job's appends, except removals: they make the room that a failed commit may have lacked.

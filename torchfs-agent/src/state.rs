@@ -4,10 +4,10 @@
 //! requests of others, and only until its deadline.
 
 use crate::answer::{RequestError, RequestResult};
-use crate::appends::GatheredAppends;
+use crate::appends::BufferedAppends;
 use crate::connection::AgentInfo;
 use crate::handles::HandleTable;
-use crate::receipt::Receipt;
+use crate::receipt::CommitAcknowledgement;
 use rustix::io::Errno;
 use std::path::Path;
 use std::sync::Arc;
@@ -56,13 +56,13 @@ pub struct AgentState {
     pub tree_turns: Semaphore,
     /// Locked for reading by all that have stored stripes and may still commit them.
     pub writing: Arc<RwLock<()>>,
-    pub appends: Arc<GatheredAppends>,
+    pub appends: Arc<BufferedAppends>,
     _append_committer: AbortOnDropHandle<()>,
     pub counters: AgentCounters,
     pub stop: CancellationToken,
     /// The agent ends, and takes no further requests.
     pub closing: CancellationToken,
-    pub receipt: Receipt,
+    pub receipt: CommitAcknowledgement,
     has_used_live_data: OnceCell<()>,
 }
 
@@ -96,12 +96,12 @@ pub struct AgentPeer {
 }
 
 impl AgentState {
-    pub fn new(client: Client, info: AgentInfo, receipt: Receipt) -> Self {
+    pub fn new(client: Client, info: AgentInfo, receipt: CommitAcknowledgement) -> Self {
         let (schedule, control) = control::files(Path::new("/"));
         let memory = client.memory().for_agent();
         let pool = |purpose| MemoryPool::new(memory.share_bytes(purpose));
         let writing = Arc::<RwLock<()>>::default();
-        let (appends, _append_committer) = GatheredAppends::start(client.clone(), writing.clone());
+        let (appends, _append_committer) = BufferedAppends::start(client.clone(), writing.clone());
         AgentState {
             client,
             info,

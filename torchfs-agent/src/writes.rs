@@ -49,7 +49,7 @@ pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     Ok(format!(r#"{{"handle":{}{size}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
 }
 
-/// Where the next append to a file begins. Unlike `stat`, this commits no gathered appends.
+/// Where the next append to a file begins. Unlike `stat`, this commits no buffered appends.
 async fn size_with_appends(peer: &AgentPeer, path: &[u8]) -> Result<u64> {
     let pending = peer.agent.appends.pending_sizes();
     match peer.client.stat(path).await {
@@ -59,13 +59,13 @@ async fn size_with_appends(peer: &AgentPeer, path: &[u8]) -> Result<u64> {
     }
 }
 
-/// Executes a `commit` by gathering its append. Returns false if it needs a commit of its own.
-pub async fn gather(peer: &AgentPeer, request: &AgentRequest) -> bool {
+/// Executes a `commit` by buffering its append. Returns false if it needs a commit of its own.
+pub async fn buffer(peer: &AgentPeer, request: &AgentRequest) -> bool {
     let (true, Some(&[handle])) = (request.gather, request.handles.as_deref()) else { return false };
     let Ok(shared) = peer.agent.handles.upload(handle) else { return false };
     let mut slot = shared.lock().await;
     let Some(open) = &*slot else { return false };
-    if !peer.agent.appends.gather(&peer.client, &open.upload).await {
+    if !peer.agent.appends.buffer(&peer.client, &open.upload).await {
         return false;
     }
     *slot = None;

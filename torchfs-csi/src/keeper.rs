@@ -3,7 +3,7 @@
 
 use crate::error::{FileContext, Result};
 use crate::mount_directory::{MountDirectory, MountPhase};
-use crate::mount_table::MountInfo;
+use crate::mount_table::MountInfoText;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::path::PathBuf;
@@ -56,7 +56,7 @@ pub async fn announce(directory: &MountDirectory) -> Result<File> {
     // As a mount of its own, `.torchfs` takes orders also where the volume is bound read-only.
     let control = directory.mountpoint().join(".torchfs");
     // An earlier keeper may have bound it.
-    let table = MountInfo::read()?;
+    let table = MountInfoText::read()?;
     if table.device(&control) != table.device(&directory.mountpoint()) {
         let bind = move || match control.symlink_metadata().on("find", &control)?.is_dir() {
             true => rustix::mount::mount_bind(&control, &control).on("bind", &control),

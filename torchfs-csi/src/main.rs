@@ -28,7 +28,7 @@ use tracing_subscriber::EnvFilter;
 #[command(version)]
 enum DriverCommand {
     /// Serve the kubelet of this node: start mount pods, and bind their mounts into other pods
-    Node(node::NodeArgs),
+    Node(node::NodePluginArgs),
     /// Give claims their directories, quotas and tokens
     Controller(controller::ControllerArgs),
     /// Run one mount, until it is told to end and no pod uses it

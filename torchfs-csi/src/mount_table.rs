@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 const ESCAPED: [char; 4] = ['\\', ' ', '\t', '\n'];
 
 /// The text of proc_pid_mountinfo(5) at one moment.
-pub struct MountInfo(String);
+pub struct MountInfoText(String);
 
-impl MountInfo {
+impl MountInfoText {
     pub fn read() -> Result<Self> {
         let path = Path::new("/proc/self/mountinfo");
-        Ok(MountInfo(String::from_utf8_lossy(&std::fs::read(path).on("read", path)?).into_owned()))
+        Ok(MountInfoText(String::from_utf8_lossy(&std::fs::read(path).on("read", path)?).into_owned()))
     }
 
     /// The device number of the topmost mount on a directory.
@@ -61,7 +61,7 @@ pub fn bind(source: &Path, scratch: &Path, target: &Path, access: BindAccess) ->
     mount::mount_change(scratch, private).on("isolate", scratch)?;
     let attach = || {
         if access == BindAccess::ReadOnly {
-            let table = MountInfo::read()?;
+            let table = MountInfoText::read()?;
             let options = table.top(scratch).and_then(|fields| fields.get(5).copied()).unwrap_or_default();
             let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
             flags.set(MountFlags::NOEXEC, options.split(',').any(|option| option == "noexec"));
@@ -80,7 +80,7 @@ pub fn detach(point: &Path) -> Result<()> {
             Ok(()) => {}
             Err(Errno::INVAL | Errno::NOENT) => return Ok(()),
             // The kernel checks the right before it looks for a mount.
-            Err(Errno::PERM) if MountInfo::read()?.device(point).is_none() => return Ok(()),
+            Err(Errno::PERM) if MountInfoText::read()?.device(point).is_none() => return Ok(()),
             Err(error) => return Err(error).on("unmount", point),
         }
     }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn the_topmost_mount_counts_in_any_order() {
-        let table = MountInfo("9 8 0:52 / /a\\040b rw - fuse\n8 1 0:51 / /a\\040b rw - fuse\n".to_owned());
+        let table = MountInfoText("9 8 0:52 / /a\\040b rw - fuse\n8 1 0:51 / /a\\040b rw - fuse\n".to_owned());
         assert_eq!(table.device(Path::new("/a b")), Some("0:52"));
         assert_eq!(table.device(Path::new("/a")), None);
         assert_eq!(table.points_below(Path::new("/")), [Path::new("/a b"); 2]);

@@ -13,7 +13,7 @@ use crate::error::{FileContext, Result, if_present};
 use crate::settings::{DRIVER_NAME, MountLimits};
 use mount_pods::MountPods;
 use publisher::VolumePublisher;
-use state::NodeState;
+use state::NodePluginState;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::net::UnixListener;
@@ -22,7 +22,7 @@ use tonic::Status;
 use workloads::Workloads;
 
 #[derive(clap::Args)]
-pub struct NodeArgs {
+pub struct NodePluginArgs {
     /// Metadata nodes of the cluster
     #[arg(long, env = "TORCHFS_META")]
     meta: String,
@@ -45,11 +45,11 @@ pub struct NodeArgs {
     limits: MountLimits,
 }
 
-pub async fn run(args: NodeArgs) -> Result<()> {
+pub async fn run(args: NodePluginArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let (api, node, mounts_max) = (KubernetesApi::in_cluster()?, args.node, args.max_mounts);
     let pods = MountPods::new(api.clone(), &node, &args.mount_pod)?;
-    let (workloads, state) = (Workloads { api, node: node.clone() }, NodeState::new(args.state_dir, mounts_max));
+    let (workloads, state) = (Workloads { api, node: node.clone() }, NodePluginState::new(args.state_dir, mounts_max));
     let publisher = Arc::new(VolumePublisher::new(pods, workloads, args.meta, state));
     let (refusal, mut refusals) = tokio::sync::mpsc::channel(1);
     let service = grpc::NodeService { node, mounts_max, limits: args.limits, publisher: publisher.clone(), refusal };

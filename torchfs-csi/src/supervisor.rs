@@ -7,7 +7,7 @@ use crate::cpu_weight::CpuWeight;
 use crate::error::{FileContext, Result};
 use crate::keeper::announce;
 use crate::mount_directory::{MountDirectory, MountPhase};
-use crate::mount_table::{MountInfo, detach, remove_mountpoint};
+use crate::mount_table::{MountInfoText, detach, remove_mountpoint};
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -87,7 +87,7 @@ async fn supervise(
         failed = announce_alone(directory), if !args.has_keeper => failed?,
         released = until_released(directory, terminate) => released?,
     }
-    if MountInfo::read()?.device(&mountpoint).is_none() {
+    if MountInfoText::read()?.device(&mountpoint).is_none() {
         server.kill().await?;
         return detach(&mountpoint);
     }
@@ -114,7 +114,7 @@ async fn relay_log(log: ChildStderr, directory: MountDirectory) {
 
 /// Does the keeper's part in a pod without one. Returns only if that fails.
 async fn announce_alone(directory: &MountDirectory) -> Result<()> {
-    while MountInfo::read()?.device(&directory.mountpoint()).is_none() {
+    while MountInfoText::read()?.device(&directory.mountpoint()).is_none() {
         sleep(POLL_INTERVAL).await;
     }
     let _ready = announce(directory).await?;

@@ -17,7 +17,7 @@ use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
 use crate::fs::signals::{ExitingThreads, Interrupts};
 use crate::fs::special::{COMMIT_ATTRIBUTE, CREDENTIALS_ATTRIBUTE, ControlInode};
-use crate::fs::volume::{ListedEntry, OpenReply, SeekTarget, Volume, WritePosition};
+use crate::fs::volume::{OpenReply, ReaddirEntry, SeekTarget, Volume, WritePosition};
 use crate::journal::is_resent;
 use bytes::Bytes;
 use convert::{call, caller, new_inode, open_request};
@@ -532,7 +532,7 @@ impl Filesystem for Adapter {
         let call = call(TracedOp::Readdir, request, ino).through(handle).at(offset, 0);
         let call = call.repeatable(resume::READDIR, [handle.0, offset, resume::LISTING_BYTES]);
         self.answer(call, reply, |volume, _| async move {
-            let add = |entry: ListedEntry<'_>| {
+            let add = |entry: ReaddirEntry<'_>| {
                 let (kind, name) = (convert::file_type(entry.kind), OsStr::from_bytes(entry.name));
                 entries.add(|reply| reply.add(INodeNo(entry.ino.0), entry.next, kind, name))
             };
@@ -546,7 +546,7 @@ impl Filesystem for Adapter {
         let call = call(TracedOp::Readdir, request, ino).through(handle).at(offset, 0);
         let call = call.repeatable(resume::READDIRPLUS, [handle.0, offset, resume::LISTING_BYTES]);
         self.answer(call, reply, |volume, _| async move {
-            let add = |entry: ListedEntry<'_>| {
+            let add = |entry: ReaddirEntry<'_>| {
                 let (ttl, attr) = match &entry.attr {
                     Some(attr) => (
                         volume.handles.attribute_ttl(attr.ino, volume.kernel.ttl.min(NEW_INODE_TTL)),

@@ -1,4 +1,4 @@
-//! [`Journal`]: what the next server of a mount must know, in memory that outlives this process.
+//! [`MountJournal`]: what the next server of a mount must know, in memory that outlives this process.
 //!
 //! The rule: each record is complete before the kernel gets the reply, and stays at least until then. The process may
 //! die between any two instructions. docs/internals/mount-journal.md has the format.
@@ -12,7 +12,7 @@ mod slots;
 pub(crate) use crash_points::crash_point;
 pub(crate) use file_logs::{FileChange, FileLogs, InheritedLog};
 pub(crate) use requests::{RepeatableRequest, RequestRecord, is_resent, unique};
-pub(crate) use slots::{Slot, SlotTable};
+pub(crate) use slots::{JournalSlot, SlotTable};
 
 use locks::LockRecords;
 use requests::RequestRecords;
@@ -43,12 +43,12 @@ const ROOT_AT: usize = 7;
 const TABLES: [(usize, usize); 6] = [(3, 8), (1 << 28, 2), (1 << 23, 8), (1 << 20, 8), (1 << 22, 8), (1 << 20, 8)];
 
 /// The journal of one mount. A process has one until it ends.
-pub struct Journal {
+pub struct MountJournal {
     file: &'static File,
-    header: Slot,
+    header: JournalSlot,
     generation: u64,
     /// What was agreed with the kernel, for the files and for `.torchfs`.
-    pub(crate) connections: [Slot; 2],
+    pub(crate) connections: [JournalSlot; 2],
     pub(crate) inodes: &'static SlotTable,
     pub(crate) handles: &'static SlotTable,
     pub(crate) requests: RequestRecords,
@@ -56,18 +56,18 @@ pub struct Journal {
     pub(crate) logs: FileLogs,
 }
 
-impl Journal {
+impl MountJournal {
     /// The journal of a new mount.
     ///
     /// # Errors
     /// If a limit of the process does not allow it.
-    pub fn create() -> Result<&'static Journal> {
+    pub fn create() -> Result<&'static MountJournal> {
         if getrlimit(Resource::Fsize).current.is_some() {
             return Err(Error::new(ErrorKind::FileTooLarge, "its journal needs an unlimited `ulimit -f`"));
         }
         let file = memfd_create("torchfs-journal", MemfdFlags::CLOEXEC).io(|| "create its journal")?;
         ftruncate(&file, slots::bytes_of(&TABLES) as u64).io(|| "create its journal")?;
-        let journal = Journal::map(file, |_| Ok(0))?;
+        let journal = MountJournal::map(file, |_| Ok(0))?;
         let began = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         journal.header.set(FORMAT_AT, JOURNAL_FORMATS[JOURNAL_FORMATS.len() - 1]);
         journal.header.set(CLIENT_AT, ClientId::random().0);
@@ -80,8 +80,8 @@ impl Journal {
     ///
     /// # Errors
     /// `Protocol` for a format that this program does not read. The journal is then unchanged.
-    pub fn inherit(file: OwnedFd) -> Result<&'static Journal> {
-        Journal::map(file, |header| {
+    pub fn inherit(file: OwnedFd) -> Result<&'static MountJournal> {
+        MountJournal::map(file, |header| {
             let format = header.get(FORMAT_AT);
             if header.get(MAGIC_AT) != MAGIC || !JOURNAL_FORMATS.contains(&format) {
                 let message = format!("the journal of the mount has format {format}, which this program cannot read");
@@ -92,13 +92,13 @@ impl Journal {
         })
     }
 
-    fn map(file: OwnedFd, generation: impl FnOnce(Slot) -> Result<u64>) -> Result<&'static Journal> {
+    fn map(file: OwnedFd, generation: impl FnOnce(JournalSlot) -> Result<u64>) -> Result<&'static MountJournal> {
         let file: &'static File = Box::leak(Box::new(file.into()));
         let [fixed, inodes, handles, requests, locks, logs] = slots::map(file, TABLES).io(|| "map its journal")?;
         let generation = generation(fixed.at(0))?;
         [inodes, handles, requests, locks, logs].iter().for_each(|table| table.find_free_slots());
         crash_points::start(generation);
-        Ok(Box::leak(Box::new(Journal {
+        Ok(Box::leak(Box::new(MountJournal {
             file,
             header: fixed.at(0),
             generation,
@@ -157,14 +157,14 @@ impl Journal {
     }
 }
 
-impl AsFd for Journal {
+impl AsFd for MountJournal {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 }
 
-impl fmt::Debug for Journal {
+impl fmt::Debug for MountJournal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Journal").field("generation", &self.generation).finish_non_exhaustive()
+        formatter.debug_struct("MountJournal").field("generation", &self.generation).finish_non_exhaustive()
     }
 }

@@ -1,7 +1,7 @@
 //! [`KeptMount`]: a mount whose descriptors another process holds, so that it outlives this one. The program `torchfs`
 //! has that process: see docs/decisions/0107-surviving-mount.md of the repository.
 
-use crate::journal::Journal;
+use crate::journal::MountJournal;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ const NAMES: [[&str; 2]; 2] = [["files", "files-clone"], ["control", "control-cl
 #[derive(Debug)]
 pub struct KeptMount {
     /// Inherited if the file system is mounted already.
-    pub journal: &'static Journal,
+    pub journal: &'static MountJournal,
     /// For `.torchfs/stats`.
     pub restarts: RestartStats,
     /// The id of the keeper's process.

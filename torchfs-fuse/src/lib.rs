@@ -31,7 +31,7 @@ pub use attach::{RemountOptions, remount};
 #[doc(hidden)]
 pub use credentials::reload_credentials;
 #[doc(hidden)]
-pub use journal::{JOURNAL_FORMATS, Journal};
+pub use journal::{JOURNAL_FORMATS, MountJournal};
 #[doc(hidden)]
 pub use kept::{KeptDevices, KeptMount};
 pub use mount_process::MountHolder;

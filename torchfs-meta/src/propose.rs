@@ -48,12 +48,12 @@ struct ProposerState {
 }
 
 /// A request of the leader itself. The state keeps its answer until it is dropped.
-pub(crate) struct OpenRequest<'a> {
+pub(crate) struct LeaderOwnRequest<'a> {
     proposer: &'a Proposer,
     command: Command,
 }
 
-impl OpenRequest<'_> {
+impl LeaderOwnRequest<'_> {
     /// As [`Proposer::propose_own`]. The change is applied once, however often and in whichever term it is proposed.
     pub(crate) async fn propose(&self) -> Result<OpReply, MetaFault> {
         let (response, _) = self.proposer.propose_unchecked(None, &self.command).await?;
@@ -61,7 +61,7 @@ impl OpenRequest<'_> {
     }
 }
 
-impl Drop for OpenRequest<'_> {
+impl Drop for LeaderOwnRequest<'_> {
     fn drop(&mut self) {
         self.proposer.inner.lock().open.remove(&self.command.request.sequence);
     }
@@ -109,14 +109,14 @@ impl Proposer {
     }
 
     /// Prepares a change of the leader that may need several attempts.
-    pub(crate) fn open(&self, op: MetaOp) -> OpenRequest<'_> {
+    pub(crate) fn open(&self, op: MetaOp) -> LeaderOwnRequest<'_> {
         let mut inner = self.inner.lock();
         inner.sequence += 1;
         let sequence = inner.sequence;
         inner.open.insert(sequence);
         let answered_below = inner.open.first().copied().unwrap_or(sequence);
         let request = RequestId { client: self.client, sequence };
-        OpenRequest { proposer: self, command: Command { request, answered_below, op: op.into() } }
+        LeaderOwnRequest { proposer: self, command: Command { request, answered_below, op: op.into() } }
     }
 
     async fn propose_unchecked(

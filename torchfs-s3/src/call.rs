@@ -1,14 +1,14 @@
-//! [`Call`]: what a request asks for. A parameter or `x-amz-` header that its call does not know refuses the request by
+//! [`S3Call`]: what a request asks for. A parameter or `x-amz-` header that its call does not know refuses the request by
 //! name, so that `PUT ?acl` never overwrites an object and no wish for encryption is ignored.
 
 use crate::error::{S3Error, S3Result};
-use crate::names::{Bucket, ObjectKey};
+use crate::names::{BucketName, ObjectKey};
 use crate::request::S3Request;
 
 #[derive(Debug)]
-pub enum Call {
+pub enum S3Call {
     ListBuckets,
-    OnBucket(BucketCall, Bucket),
+    OnBucket(BucketCall, BucketName),
     OnObject(ObjectCall, ObjectKey),
 }
 
@@ -91,8 +91,8 @@ const OBJECT_ROUTES: [Route<ObjectCall>; 10] = [
     ("DELETE", None, ObjectCall::DeleteObject, "versionId"),
 ];
 
-impl Call {
-    pub fn of(request: &S3Request) -> S3Result<Call> {
+impl S3Call {
+    pub fn of(request: &S3Request) -> S3Result<S3Call> {
         check_headers(request)?;
         if request.parameter("versionId").is_some_and(|version| version != "null") {
             return Err(S3Error::unsupported("versions of objects"));
@@ -100,26 +100,26 @@ impl Call {
         let path = request.path.strip_prefix('/').unwrap_or(&request.path);
         if path.is_empty() {
             route(request, &[("GET", None, (), "prefix max-buckets continuation-token")])?;
-            return Ok(Call::ListBuckets);
+            return Ok(S3Call::ListBuckets);
         }
         let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-        let bucket = Bucket::parse(bucket)?;
+        let bucket = BucketName::parse(bucket)?;
         if key.is_empty() {
-            return Ok(Call::OnBucket(route(request, &BUCKET_ROUTES)?, bucket));
+            return Ok(S3Call::OnBucket(route(request, &BUCKET_ROUTES)?, bucket));
         }
         let call = match (route(request, &OBJECT_ROUTES)?, request.headers.contains_key("x-amz-copy-source")) {
             (ObjectCall::PutObject, true) => ObjectCall::CopyObject,
             (ObjectCall::UploadPart, true) => ObjectCall::UploadPartCopy,
             (call, _) => call,
         };
-        Ok(Call::OnObject(call, ObjectKey::parse(&bucket, key)?))
+        Ok(S3Call::OnObject(call, ObjectKey::parse(&bucket, key)?))
     }
 
     pub fn name(&self) -> String {
         match self {
-            Call::ListBuckets => "ListBuckets".to_owned(),
-            Call::OnBucket(call, _) => format!("{call:?}"),
-            Call::OnObject(call, _) => format!("{call:?}"),
+            S3Call::ListBuckets => "ListBuckets".to_owned(),
+            S3Call::OnBucket(call, _) => format!("{call:?}"),
+            S3Call::OnObject(call, _) => format!("{call:?}"),
         }
     }
 }

@@ -10,10 +10,10 @@ mod writes;
 
 use crate::access_keys::AccessKeys;
 use crate::body::RequestBody;
-use crate::call::{BucketCall, Call, ObjectCall};
+use crate::call::{BucketCall, ObjectCall, S3Call};
 use crate::error::{S3Error, S3Result, if_present};
 use crate::memory::BodyMemory;
-use crate::names::{Bucket, ObjectKey};
+use crate::names::{BucketName, ObjectKey};
 use crate::payload::PayloadDecoder;
 use crate::request::S3Request;
 use crate::response::{S3Response, refusal};
@@ -89,18 +89,18 @@ impl Gateway {
             return Err(S3Error::forbidden("AccessDenied", "this key is read-only"));
         }
         head.move_query_to_headers()?;
-        let call = Call::of(&head)?;
+        let call = S3Call::of(&head)?;
         let answer = self.dispatch(&call, SignedRequest { head: &head, chain: caller.chain, body }).await;
         metrics::S3_REQUEST_SECONDS.of(call.name()).record(began.elapsed());
         answer
     }
 
-    fn dispatch<'a>(&'a self, call: &'a Call, request: SignedRequest<'a>) -> BoxFuture<'a, S3Result<S3Response>> {
+    fn dispatch<'a>(&'a self, call: &'a S3Call, request: SignedRequest<'a>) -> BoxFuture<'a, S3Result<S3Response>> {
         use {BucketCall::*, ObjectCall::*};
         let head = request.head;
         match call {
-            Call::ListBuckets => self.list_buckets(head).boxed(),
-            Call::OnBucket(call, bucket) => match call {
+            S3Call::ListBuckets => self.list_buckets(head).boxed(),
+            S3Call::OnBucket(call, bucket) => match call {
                 HeadBucket | GetBucketLocation | GetBucketVersioning => self.describe_bucket(*call, bucket).boxed(),
                 CreateBucket => self.create_bucket(bucket).boxed(),
                 DeleteBucket => self.delete_bucket(bucket).boxed(),
@@ -108,7 +108,7 @@ impl Gateway {
                 ListMultipartUploads => self.list_uploads(bucket, head).boxed(),
                 DeleteObjects => self.delete_objects(bucket, request).boxed(),
             },
-            Call::OnObject(call, key) => match call {
+            S3Call::OnObject(call, key) => match call {
                 GetObject | HeadObject => self.get_object(key, head).boxed(),
                 GetObjectTagging => self.get_tags(key).boxed(),
                 PutObject => self.put_object(key, request).boxed(),
@@ -124,7 +124,7 @@ impl Gateway {
         }
     }
 
-    async fn find_bucket(&self, bucket: &Bucket) -> S3Result<Attr> {
+    async fn find_bucket(&self, bucket: &BucketName) -> S3Result<Attr> {
         let found = if_present(self.client.stat(bucket.path()).await)?;
         found.filter(|attr| attr.kind == FileKind::Directory).ok_or_else(|| bucket.missing())
     }

@@ -4,7 +4,7 @@
 //! begins: it reads each directory on the way from its start key on, and looks up the few that sort earlier by name.
 
 use crate::error::if_present;
-use crate::names::{Bucket, is_key_name};
+use crate::names::{BucketName, is_key_name};
 use futures::future::{BoxFuture, try_join, try_join_all};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::{HashMap, VecDeque};
@@ -56,7 +56,12 @@ impl KeyQuery<'_> {
 }
 
 /// Returns the first keys and common prefixes of a query. `root` is the directory of the bucket.
-pub async fn list_keys(client: &Client, bucket: &Bucket, root: InodeId, query: KeyQuery<'_>) -> Result<Vec<ListedKey>> {
+pub async fn list_keys(
+    client: &Client,
+    bucket: &BucketName,
+    root: InodeId,
+    query: KeyQuery<'_>,
+) -> Result<Vec<ListedKey>> {
     let (directory, name_prefix) = query.prefix.split_at(query.prefix.rfind('/').map_or(0, |slash| slash + 1));
     let (mut found, mut bound) = (Vec::new(), query.bound_after(query.after));
     let Some(top) = find_directory(client, root, directory).await? else { return Ok(found) };
@@ -108,7 +113,7 @@ async fn subdirectory(client: &Client, parent: InodeId, name: &str) -> Result<Op
 
 struct KeyWalk<'a> {
     client: &'a Client,
-    bucket: &'a Bucket,
+    bucket: &'a BucketName,
     /// Otherwise a subdirectory is one key with `/` at its end.
     enters: bool,
     /// The directories of the present key, outermost first.
@@ -221,7 +226,12 @@ impl KeyLevel {
         })
     }
 
-    fn read_page<'a>(&'a mut self, client: &'a Client, bucket: &'a Bucket, wanted: usize) -> BoxFuture<'a, Result<()>> {
+    fn read_page<'a>(
+        &'a mut self,
+        client: &'a Client,
+        bucket: &'a BucketName,
+        wanted: usize,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let Some(pages) = self.pages.take() else { return Ok(()) };
             // One more shows whether a postponed directory comes first.
@@ -251,7 +261,7 @@ impl KeyLevel {
     }
 
     /// Gives the links that lead to files the attributes of those.
-    async fn follow_links(&mut self, client: &Client, bucket: &Bucket) -> Result<()> {
+    async fn follow_links(&mut self, client: &Client, bucket: &BucketName) -> Result<()> {
         let mut links = Vec::new();
         for (name, attr) in self.entries.iter_mut().filter(|(_, attr)| attr.kind == FileKind::Symlink) {
             let path = format!("{bucket}/{}{name}", self.key);

@@ -1,4 +1,4 @@
-//! [`Bucket`] and [`ObjectKey`]: the only way from the text of a request to a path. They normalize nothing.
+//! [`BucketName`] and [`ObjectKey`]: the only way from the text of a request to a path. They normalize nothing.
 
 use crate::error::{S3Error, S3Result};
 use crate::request::percent_decoded;
@@ -11,16 +11,16 @@ pub const UPLOADS_NAME: &str = ".torchfs-uploads";
 
 /// The name of a directory below the gateway's root.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bucket(String);
+pub struct BucketName(String);
 
-impl Bucket {
-    pub fn parse(name: &str) -> S3Result<Bucket> {
+impl BucketName {
+    pub fn parse(name: &str) -> S3Result<BucketName> {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         if !is_plain || name.starts_with('.') || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             let message = "a bucket's name has 1 to 255 letters, digits, '-', '_' and '.', and does not begin with '.'";
             return Err(S3Error::bad_request("InvalidBucketName", message));
         }
-        Ok(Bucket(name.to_owned()))
+        Ok(BucketName(name.to_owned()))
     }
 
     /// Its name, which is also its path.
@@ -33,7 +33,7 @@ impl Bucket {
     }
 }
 
-impl fmt::Display for Bucket {
+impl fmt::Display for BucketName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -42,13 +42,13 @@ impl fmt::Display for Bucket {
 /// A key with its bucket. It names a directory if it ends with `/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectKey {
-    bucket: Bucket,
+    bucket: BucketName,
     /// `BUCKET/KEY`.
     whole: String,
 }
 
 impl ObjectKey {
-    pub fn parse(bucket: &Bucket, key: &str) -> S3Result<ObjectKey> {
+    pub fn parse(bucket: &BucketName, key: &str) -> S3Result<ObjectKey> {
         let whole = format!("{bucket}/{key}");
         let names = || key.strip_suffix('/').unwrap_or(key).split('/');
         if whole.len() > PATH_BYTES_MAX || names().any(|name| name.len() > NAME_BYTES_MAX) {
@@ -73,10 +73,10 @@ impl ObjectKey {
         let path = percent_decoded(path)?;
         let parts = path.strip_prefix('/').unwrap_or(&path).split_once('/');
         let (bucket, key) = parts.ok_or_else(|| S3Error::invalid("x-amz-copy-source must be BUCKET/KEY"))?;
-        ObjectKey::parse(&Bucket::parse(bucket)?, key)
+        ObjectKey::parse(&BucketName::parse(bucket)?, key)
     }
 
-    pub fn bucket(&self) -> &Bucket {
+    pub fn bucket(&self) -> &BucketName {
         &self.bucket
     }
 

@@ -7,7 +7,7 @@ use crate::exclusions::Exclusions;
 use crate::op_queue::is_of_the_cluster;
 use crate::sharing::shared_file;
 use crate::sync::plan::ListedEntry;
-use crate::walk::{EntryContent, OwnerPolicy, SharedContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
+use crate::walk::{EntryContent, InodeSlot, OwnerPolicy, SharedContent, SourceEntry, TARGET_PARENT, WalkEvent};
 use crate::xattr::Xattrs;
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -30,13 +30,13 @@ pub struct ClusterWalker<'a> {
     /// Whether the root is in a snapshot. Otherwise, each frozen entry is a snapshot of its own.
     is_frozen: bool,
     found: Sender<WalkEvent>,
-    slots: Slot,
+    slots: InodeSlot,
     /// The first name of each file that has several.
-    linked: HashMap<InodeId, Slot>,
+    linked: HashMap<InodeId, InodeSlot>,
     /// Directories that were reported and not ended, the current one last.
-    directories: Vec<(RemotePath, Slot)>,
+    directories: Vec<(RemotePath, InodeSlot)>,
     /// Subdirectories of the current directory, in the order of their names.
-    below: Vec<(RemotePath, Slot)>,
+    below: Vec<(RemotePath, InodeSlot)>,
 }
 
 impl<'a> ClusterWalker<'a> {
@@ -133,7 +133,7 @@ impl<'a> ClusterWalker<'a> {
     fn describe(
         &mut self,
         path: RemotePath,
-        parent: Slot,
+        parent: InodeSlot,
         entry: &DirEntry,
         xattrs: Option<&Xattrs>,
         stripes: &ListedStripes,

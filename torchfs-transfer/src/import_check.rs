@@ -30,20 +30,20 @@ const NEXT_SECOND: Duration = Duration::from_millis(1100);
 pub struct ImportCheck {
     objects: LazySource,
     count: AtomicU64,
-    groups: Mutex<HashMap<GroupKey, Arc<ObjectGroup>>>,
+    groups: Mutex<HashMap<SimilarityKey, Arc<SimilarObjects>>>,
     /// Set once a second has passed since the listing.
     next_second: OnceCell<()>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Hash)]
-struct GroupKey {
+struct SimilarityKey {
     suffix: String,
     has_parts: bool,
 }
 
 /// Objects that resemble each other.
 #[derive(Debug, Default)]
-struct ObjectGroup {
+struct SimilarObjects {
     sampled: OnceCell<()>,
     needs_requests: AtomicBool,
 }
@@ -123,7 +123,7 @@ impl ImportCheck {
         }
     }
 
-    async fn sample(&self, object: &mut ObjectInfo, group: &ObjectGroup) -> Result<Delivery> {
+    async fn sample(&self, object: &mut ObjectInfo, group: &SimilarObjects) -> Result<Delivery> {
         let had_version = object.version.is_some();
         let delivery = if self.objects.source().is_on_web() {
             Box::pin(self.objects.check_mirrors(object)).await.map(|()| Delivery::ByParts)
@@ -138,9 +138,9 @@ impl ImportCheck {
         delivery
     }
 
-    fn group_of(&self, object: &ObjectInfo) -> Arc<ObjectGroup> {
+    fn group_of(&self, object: &ObjectInfo) -> Arc<SimilarObjects> {
         let suffix = Path::new(&object.key).extension().unwrap_or_default().to_string_lossy().into_owned();
-        let mut key = GroupKey { suffix, has_parts: object.size > ORIGIN_PART_BYTES };
+        let mut key = SimilarityKey { suffix, has_parts: object.size > ORIGIN_PART_BYTES };
         let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && !groups.contains_key(&key) {
             key.suffix.clear();

@@ -2,7 +2,7 @@
 //! known number. This module does no I/O; the driver sends the batches.
 
 use crate::sharing::shared_file;
-use crate::walk::{Slot, TARGET_PARENT};
+use crate::walk::{InodeSlot, TARGET_PARENT};
 use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub struct PendingOp {
     /// The operation.
     pub what: OpKind,
     /// The slot that receives the inode number in the reply.
-    pub slot: Option<Slot>,
+    pub slot: Option<InodeSlot>,
     /// Extended attributes that the inode in the reply gets.
     pub xattrs: Xattrs,
     /// Set if the new file shares the stripes of another one.
@@ -51,7 +51,7 @@ pub struct CopySource {
 
 impl PendingOp {
     /// An operation without extended attributes.
-    pub fn new(path: PathBuf, what: OpKind, slot: Option<Slot>) -> Self {
+    pub fn new(path: PathBuf, what: OpKind, slot: Option<InodeSlot>) -> Self {
         PendingOp { path, what, slot, xattrs: Xattrs::new(), source: None }
     }
 
@@ -77,7 +77,7 @@ pub enum OpKind {
     /// Creates an inode.
     Create {
         /// The directory.
-        parent: Slot,
+        parent: InodeSlot,
         /// The name in it.
         name: Name,
         /// The new inode.
@@ -90,7 +90,7 @@ pub enum OpKind {
     /// Creates a file whose content is at an origin, or replaces the file with this name.
     CreateLazy {
         /// The directory.
-        parent: Slot,
+        parent: InodeSlot,
         /// The name in it.
         name: Name,
         /// The new inode.
@@ -105,9 +105,9 @@ pub enum OpKind {
     /// Adds a name to a file.
     Link {
         /// The file.
-        of: Slot,
+        of: InodeSlot,
         /// The directory of the new name.
-        parent: Slot,
+        parent: InodeSlot,
         /// The new name.
         name: Name,
     },
@@ -123,7 +123,7 @@ pub enum OpKind {
     /// Sets attributes of a directory after everything is in it.
     SetAttr {
         /// The directory.
-        of: Slot,
+        of: InodeSlot,
         /// The attributes to set.
         change: AttrChange,
     },
@@ -176,7 +176,7 @@ impl OpQueue {
         self.len() == 0
     }
 
-    fn slot(&mut self, slot: Slot) -> &mut SlotState {
+    fn slot(&mut self, slot: InodeSlot) -> &mut SlotState {
         while self.slots.len() <= slot {
             self.slots.push(SlotState::Unknown(Vec::new()));
         }
@@ -184,11 +184,11 @@ impl OpQueue {
     }
 
     /// The inode of a slot, once it exists.
-    pub fn known(&self, slot: Slot) -> Option<InodeId> {
+    pub fn known(&self, slot: InodeSlot) -> Option<InodeId> {
         if let Some(SlotState::Known(ino)) = self.slots.get(slot) { Some(*ino) } else { None }
     }
 
-    fn number(&self, slot: Slot) -> InodeId {
+    fn number(&self, slot: InodeSlot) -> InodeId {
         match self.slots.get(slot) {
             Some(SlotState::Known(ino)) => *ino,
             state => unreachable!("an operation is ready before slot {slot} is known: {state:?}"),
@@ -202,18 +202,18 @@ impl OpQueue {
 
     /// Sets the inode number of a slot. Operations that waited for it become ready. Returns those that can no longer
     /// succeed.
-    pub fn resolve_slot(&mut self, slot: Slot, ino: InodeId) -> Vec<(PendingOp, Error)> {
+    pub fn resolve_slot(&mut self, slot: InodeSlot, ino: InodeId) -> Vec<(PendingOp, Error)> {
         let waiting = self.set(slot, SlotState::Known(ino));
         self.sort(waiting)
     }
 
     /// Marks a slot as failed. Returns the operations that depended on it.
-    pub fn fail_slot(&mut self, slot: Slot, kind: ErrorKind) -> Vec<(PendingOp, Error)> {
+    pub fn fail_slot(&mut self, slot: InodeSlot, kind: ErrorKind) -> Vec<(PendingOp, Error)> {
         let waiting = self.set(slot, SlotState::Failed(kind));
         self.sort(waiting)
     }
 
-    fn set(&mut self, slot: Slot, state: SlotState) -> VecDeque<PendingOp> {
+    fn set(&mut self, slot: InodeSlot, state: SlotState) -> VecDeque<PendingOp> {
         match std::mem::replace(self.slot(slot), state) {
             SlotState::Unknown(waiting) => {
                 self.waiting -= waiting.len();
@@ -354,7 +354,7 @@ pub fn is_of_the_cluster(kind: ErrorKind) -> bool {
 }
 
 impl OpKind {
-    fn needs(&self) -> impl Iterator<Item = Slot> + use<> {
+    fn needs(&self) -> impl Iterator<Item = InodeSlot> + use<> {
         let (first, second) = match self {
             OpKind::Create { parent, .. } | OpKind::CreateLazy { parent, .. } => (Some(*parent), None),
             OpKind::Link { of, parent, .. } => (Some(*parent), Some(*of)),
@@ -402,11 +402,11 @@ mod tests {
     use crate::rig_test;
     use torchfs_core::meta::FileKind;
 
-    fn directory(parent: Slot, slot: Slot) -> PendingOp {
+    fn directory(parent: InodeSlot, slot: InodeSlot) -> PendingOp {
         make(parent, Some(slot), NewKind::Directory)
     }
 
-    fn make(parent: Slot, slot: Option<Slot>, kind: NewKind) -> PendingOp {
+    fn make(parent: InodeSlot, slot: Option<InodeSlot>, kind: NewKind) -> PendingOp {
         let inode = NewInode { kind, mode: 0o755, uid: 0, gid: 0, mtime: None };
         let name = Name::new(format!("in {parent}")).unwrap();
         let what = OpKind::Create { parent, name, inode, if_exists: IfExists::Fail, content: None };

@@ -16,7 +16,7 @@ use crate::report::{CopyOutcome, TreeReport};
 use crate::source::{FileItem, StripeSplitter};
 use crate::source_walk::Destination;
 use crate::tasks::{joined, stripes_in_flight};
-use crate::walk::{Slot, SourceTree, WalkEvent};
+use crate::walk::{InodeSlot, SourceTree, WalkEvent};
 use commits::BatchReply;
 use room::TreeRoom;
 use std::collections::{HashMap, VecDeque};
@@ -72,7 +72,7 @@ pub struct TreeUpload<'a> {
     work: JoinSet<Result<UploadResult>>,
     ops: OpQueue,
     commits: JoinSet<BatchReply>,
-    directories: Vec<(PathBuf, Slot, AttrChange)>,
+    directories: Vec<(PathBuf, InodeSlot, AttrChange)>,
 }
 
 impl<'a> TreeUpload<'a> {

@@ -31,7 +31,7 @@ use crate::tasks::{blocking, joined};
 use extraction::Extraction;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use group::{GroupSender, MemberGroup};
+use group::{MemberBatch, MemberSender};
 use options::{ArchiveSource, UnpackOptions};
 use report::UnpackReport;
 use std::collections::{HashMap, VecDeque};
@@ -98,7 +98,7 @@ fn unpack_boxed<'a>(
         let (mut waiting, mut readers) = (archives.iter().zip(directories), VecDeque::new());
         for (number, archive) in archives.iter().enumerate() {
             for (archive, directory) in waiting.by_ref().take(ARCHIVES_AT_ONCE - readers.len()) {
-                let (sender, groups) = GroupSender::new(client, profile, directory, options.clone());
+                let (sender, groups) = MemberSender::new(client, profile, directory, options.clone());
                 let (client, archive) = (client.clone(), archive.clone());
                 readers
                     .push_back((groups, tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender))));
@@ -117,7 +117,7 @@ fn unpack_boxed<'a>(
 /// Creates the members of one archive. Its reader ends when `groups` is dropped.
 async fn extract(
     extraction: &mut Extraction<'_>,
-    mut groups: mpsc::Receiver<MemberGroup>,
+    mut groups: mpsc::Receiver<MemberBatch>,
     reader: JoinHandle<Result<()>>,
 ) -> Result<()> {
     while let Some(group) = groups.recv().await {

@@ -25,10 +25,10 @@ use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Time
 use torchfs_core::{Client, ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
-pub type Slot = usize;
+pub type InodeSlot = usize;
 
 /// The directory that receives the copy.
-pub const TARGET_PARENT: Slot = 0;
+pub const TARGET_PARENT: InodeSlot = 0;
 
 /// What a walk finds. A sync adds what it learns from the target, and removes entries that the target has.
 #[derive(Debug)]
@@ -42,19 +42,19 @@ pub enum WalkEvent {
     /// All entries of a directory were sent, or it cannot be listed. Only for a sync.
     DirectoryEnd {
         /// The directory.
-        slot: Slot,
+        slot: InodeSlot,
         /// Whether it was listed.
         is_listed: bool,
     },
     /// The target has an entry that others may refer to. Only from a sync.
     Kept {
         /// The entry.
-        slot: Slot,
+        slot: InodeSlot,
         /// Its inode in the cluster.
         ino: InodeId,
     },
     /// Attributes that an existing directory gets when everything is in it. Only from a sync.
-    Attributes(PathBuf, Slot, AttrChange),
+    Attributes(PathBuf, InodeSlot, AttrChange),
     /// An entry that cannot be copied to its target. Only from a sync.
     Skipped(Box<SourceEntry>, Error),
     /// The small files so far are stored without waiting for a full stripe.
@@ -67,11 +67,11 @@ pub struct SourceEntry {
     /// Its path, on this machine or in the cluster.
     pub path: PathBuf,
     /// The directory that receives it.
-    pub parent: Slot,
+    pub parent: InodeSlot,
     /// Its name in that directory.
     pub name: Name,
     /// Set if other operations refer to this entry.
-    pub slot: Option<Slot>,
+    pub slot: Option<InodeSlot>,
     /// Set if the file has several names.
     pub linked: Option<FileId>,
     /// The existing file with this name must keep its content, because it may have other names.
@@ -109,7 +109,7 @@ pub enum EntryContent {
     /// A regular file whose reported size is not its length, as in /proc and /sys.
     Stream(FileId),
     /// Another name of an entry that was found earlier.
-    LinkTo(Slot),
+    LinkTo(InodeSlot),
     /// The bytes of a file that is small enough to be packed. The sender counts it in the totals of the progress.
     Memory(Bytes),
     /// Content that is on storage nodes already. The sender counts it in the totals and bytes of the progress.
@@ -228,8 +228,8 @@ impl TargetDirectory {
 #[derive(Debug)]
 pub struct Walker {
     source: Arc<SourceTree>,
-    slots: Slot,
-    linked: HashMap<FileId, Slot>,
+    slots: InodeSlot,
+    linked: HashMap<FileId, InodeSlot>,
     found: Sender<WalkEvent>,
     target: Option<TargetDirectory>,
     /// Set for a sync.
@@ -313,7 +313,7 @@ impl Walker {
         Ok(())
     }
 
-    fn end_directory(&self, slot: Slot, is_listed: bool) -> Result<(), ReceiverClosed> {
+    fn end_directory(&self, slot: InodeSlot, is_listed: bool) -> Result<(), ReceiverClosed> {
         if self.exclusions.is_some() { self.send(WalkEvent::DirectoryEnd { slot, is_listed }) } else { Ok(()) }
     }
 
@@ -342,9 +342,9 @@ impl Walker {
         &mut self,
         (directory, here): (&OwnedFd, &OsStr),
         mut at: WalkPosition,
-        parent: Slot,
+        parent: InodeSlot,
         name: Name,
-        directories: &mut Vec<(WalkPosition, Slot)>,
+        directories: &mut Vec<(WalkPosition, InodeSlot)>,
     ) -> Result<(), ReceiverClosed> {
         let path = at.path.clone();
         let entry = match self.examine(EntryRef { directory, name: here, path: &path }, &mut at, parent, name) {
@@ -365,7 +365,7 @@ impl Walker {
         &mut self,
         entry_ref: EntryRef<'_>,
         at: &mut WalkPosition,
-        parent: Slot,
+        parent: InodeSlot,
         name: Name,
     ) -> Result<Option<SourceEntry>> {
         let found = entry_ref.look()?;
@@ -389,7 +389,13 @@ impl Walker {
         self.describe(entry_ref, &entry_ref.look()?, parent, name).map(Some)
     }
 
-    fn describe(&mut self, entry_ref: EntryRef<'_>, found: &Stat, parent: Slot, name: Name) -> Result<SourceEntry> {
+    fn describe(
+        &mut self,
+        entry_ref: EntryRef<'_>,
+        found: &Stat,
+        parent: InodeSlot,
+        name: Name,
+    ) -> Result<SourceEntry> {
         let mut entry = entry_ref.describe(found, self.source.owner, parent, name)?;
         if entry.inode.kind == NewKind::Directory {
             if self.target.as_ref().is_some_and(|target| target.is_at(entry_ref, found)) {
@@ -411,7 +417,7 @@ impl Walker {
         Ok(entry)
     }
 
-    fn next_slot(&mut self) -> Slot {
+    fn next_slot(&mut self) -> InodeSlot {
         self.slots += 1;
         self.slots
     }
@@ -504,7 +510,7 @@ impl EntryRef<'_> {
         inode_on_mount(&open_directory(self.directory, self.name, self.path).ok()?, cluster)
     }
 
-    fn describe(&self, found: &Stat, owner: OwnerPolicy, parent: Slot, name: Name) -> Result<SourceEntry> {
+    fn describe(&self, found: &Stat, owner: OwnerPolicy, parent: InodeSlot, name: Name) -> Result<SourceEntry> {
         let kind = self.kind(found)?;
         let what = match kind {
             NewKind::File if found.st_blocks == 0 && !self.ends_at(found.st_size as u64)? => {

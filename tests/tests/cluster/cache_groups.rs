@@ -341,7 +341,7 @@ fn nodes_that_are_damaged_killed_or_frozen_fail_no_read() {
     let (cluster, dataset) = (&counting.cluster, counting.store_dataset(48));
     let mut mounts = counting.mount_group("node-", 4, &[]);
     counting.get(&dataset);
-    assert!(mounts.iter().all(|mount| group_stat(mount, "held_bytes") > 0), "each node is a home");
+    assert!(mounts.iter().all(|mount| group_stat(mount, "held_bytes") > 0), "each node is an owner");
 
     wait_until("shards are on the disk", || damage_shards(&cluster.dir().join("node-1-cache")) > 0);
     counting.get(&dataset);

@@ -28,9 +28,9 @@ fn get(addr: &str, target: &str) -> String {
 }
 
 /// A process that is killed when this is dropped.
-struct ServerProcess(Child);
+struct StatusPageProcess(Child);
 
-impl Drop for ServerProcess {
+impl Drop for StatusPageProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -39,7 +39,7 @@ impl Drop for ServerProcess {
 
 /// A running `torchfs web`.
 struct PageServer {
-    _process: ServerProcess,
+    _process: StatusPageProcess,
     addr: String,
     /// `/?key=KEY`
     target: String,
@@ -48,7 +48,7 @@ struct PageServer {
 impl PageServer {
     fn start(web: &mut Command) -> Self {
         let web = web.args(["--listen", "127.0.0.1:0"]).stdout(Stdio::piped());
-        let (mut process, mut url) = (ServerProcess(web.spawn().expect("starts")), String::new());
+        let (mut process, mut url) = (StatusPageProcess(web.spawn().expect("starts")), String::new());
         BufReader::new(process.0.stdout.take().expect("is piped")).read_line(&mut url).expect("reads");
         let rest = url.trim().strip_prefix("http://").expect("it prints its address");
         let (addr, target) = rest.split_at(rest.find('/').expect("has a path"));
@@ -89,7 +89,7 @@ fn the_page_and_the_metrics_show_the_cluster_to_those_who_may_see_it() {
         command
     };
     run(&mut of_team(&["connect", token.trim()])).ok();
-    let running = ServerProcess(of_team(&["agent", "run", "--metrics", agent.as_str()]).spawn().expect("starts"));
+    let running = StatusPageProcess(of_team(&["agent", "run", "--metrics", agent.as_str()]).spawn().expect("starts"));
     wait_until("the agent is ready", || {
         TcpStream::connect(&agent).is_ok() && get(&agent, "/ready").starts_with("HTTP/1.1 200")
     });

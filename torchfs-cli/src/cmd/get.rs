@@ -82,7 +82,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
         }
         return results.finish();
     }
-    let local = LocalTarget::find(&target, sources.len())?;
+    let local = GetTarget::find(&target, sources.len())?;
     check_sources(&client, &sources).await?;
     let (preserve_permissions, devices) = (args.preserve_permissions, args.devices);
     let options =
@@ -91,7 +91,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
     let bar = ProgressDisplay::start("get", options.progress.clone(), global);
     let (mut shown, mut trees) = (PathBuf::from(target), Vec::new());
     for (number, source) in sources.iter().enumerate() {
-        if let (Ok(target), false) = (local.path(source), matches!(local, LocalTarget::Stream(_))) {
+        if let (Ok(target), false) = (local.path(source), matches!(local, GetTarget::Stream(_))) {
             *state.current.lock() = Some((source.clone(), target.clone(), sources.len() - number - 1));
             shown = if sources.len() == 1 { target } else { shown };
         }
@@ -100,7 +100,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
     }
     drop(bar);
     note_snapshots_left_out(&client, &trees).await;
-    if !matches!(local, LocalTarget::Stream(_)) {
+    if !matches!(local, GetTarget::Stream(_)) {
         let shown = printable(shown.as_os_str().as_bytes());
         summary.show_copied(&state.progress, shown, &results);
     }
@@ -126,12 +126,12 @@ async fn one(
     global: &GlobalArgs,
     client: &Client,
     source: &RemotePath,
-    target: &LocalTarget,
+    target: &GetTarget,
     links: LinkHandling,
     options: &TreeOptions,
     trees: &mut Vec<RemotePath>,
 ) -> CommandResult {
-    if let LocalTarget::Stream(path) = target {
+    if let GetTarget::Stream(path) = target {
         return to_stream(client, source, path).await;
     }
     let target = target.path(source)?;
@@ -225,24 +225,24 @@ fn is_descriptor(path: &Path) -> bool {
 
 /// The local target, interpreted as by cp(1).
 #[derive(Debug)]
-enum LocalTarget {
+enum GetTarget {
     Into(PathBuf),
     As(PathBuf),
     /// An existing pipe, device or open descriptor, which receives the bytes.
     Stream(PathBuf),
 }
 
-impl LocalTarget {
-    fn find(target: &OsStr, sources: usize) -> CommandResult<LocalTarget> {
+impl GetTarget {
+    fn find(target: &OsStr, sources: usize) -> CommandResult<GetTarget> {
         let path = PathBuf::from(target);
         let has_trailing_slash = target.as_bytes().ends_with(b"/");
         if path.is_dir() {
-            return Ok(LocalTarget::Into(path));
+            return Ok(GetTarget::Into(path));
         }
         if sources == 1 && !has_trailing_slash {
             // With links followed: the link of a pipe in /dev/fd leads to no path.
             let is_stream = std::fs::metadata(&path).is_ok_and(|found| !found.is_file()) || is_descriptor(&path);
-            return Ok(if is_stream { LocalTarget::Stream(path) } else { LocalTarget::As(path) });
+            return Ok(if is_stream { GetTarget::Stream(path) } else { GetTarget::As(path) });
         }
         let shown = path.display();
         if path.exists() {
@@ -254,10 +254,10 @@ impl LocalTarget {
 
     fn path(&self, source: &RemotePath) -> CommandResult<PathBuf> {
         match (self, source.file_name()) {
-            (LocalTarget::As(path) | LocalTarget::Stream(path), _) => Ok(path.clone()),
-            (LocalTarget::Into(directory), Some(name)) => Ok(directory.join(name)),
+            (GetTarget::As(path) | GetTarget::Stream(path), _) => Ok(path.clone()),
+            (GetTarget::Into(directory), Some(name)) => Ok(directory.join(name)),
             // `get -r / DIR` copies the content of the root into DIR.
-            (LocalTarget::Into(directory), None) => Ok(directory.clone()),
+            (GetTarget::Into(directory), None) => Ok(directory.clone()),
         }
     }
 }

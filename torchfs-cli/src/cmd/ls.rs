@@ -18,7 +18,7 @@ const REQUESTS: usize = 16;
 
 /// One line of a listing.
 #[derive(Clone)]
-struct ListedFile {
+struct ListingLine {
     name: Vec<u8>,
     path: RemotePath,
     attr: Attr,
@@ -62,7 +62,7 @@ pub async fn run(global: &GlobalArgs, mut args: LsArgs) -> CommandResult {
 }
 
 /// Sorts lines that are sorted by name, or in the order of the command line.
-fn sort(lines: &mut [ListedFile], args: &LsArgs) {
+fn sort(lines: &mut [ListingLine], args: &LsArgs) {
     if args.by_time {
         lines.sort_by_key(|line| Reverse((line.attr.mtime.seconds, line.attr.mtime.nanos)));
     } else if args.by_size {
@@ -74,7 +74,7 @@ fn sort(lines: &mut [ListedFile], args: &LsArgs) {
 }
 
 /// Looks up a path of the command line. A link to a directory lists that directory, except with `-l`.
-async fn line_for(client: &Client, path: &RemotePath, args: &LsArgs) -> CommandResult<ListedFile> {
+async fn line_for(client: &Client, path: &RemotePath, args: &LsArgs) -> CommandResult<ListingLine> {
     let mut attr = client.lstat(path.bytes()).await?;
     let mut target = None;
     if attr.kind == FileKind::Symlink {
@@ -83,12 +83,12 @@ async fn line_for(client: &Client, path: &RemotePath, args: &LsArgs) -> CommandR
             attr = client.stat(path.bytes()).await.unwrap_or(attr);
         }
     }
-    Ok::<_, CommandError>(ListedFile { name: path.bytes().to_vec(), path: path.clone(), attr, target })
+    Ok::<_, CommandError>(ListingLine { name: path.bytes().to_vec(), path: path.clone(), attr, target })
 }
 
-async fn entries(client: &Client, directory: &RemotePath) -> CommandResult<Vec<ListedFile>> {
+async fn entries(client: &Client, directory: &RemotePath) -> CommandResult<Vec<ListingLine>> {
     let entries = client.list(directory.bytes()).await?;
-    let line = |entry: torchfs_core::meta::DirEntry| ListedFile {
+    let line = |entry: torchfs_core::meta::DirEntry| ListingLine {
         name: entry.name.as_bytes().to_vec(),
         path: directory.join(entry.name.as_bytes()),
         attr: entry.attr,
@@ -106,7 +106,7 @@ struct ListingPrinter {
     titles: bool,
     sections: usize,
     owners: Owners,
-    json: Option<Vec<ListedFile>>,
+    json: Option<Vec<ListingLine>>,
 }
 
 impl ListingPrinter {
@@ -123,7 +123,7 @@ impl ListingPrinter {
         }
     }
 
-    fn section(&mut self, directory: Option<&RemotePath>, lines: &[ListedFile]) -> io::Result<()> {
+    fn section(&mut self, directory: Option<&RemotePath>, lines: &[ListingLine]) -> io::Result<()> {
         if let Some(entries) = &mut self.json {
             entries.extend_from_slice(lines);
             return Ok(());
@@ -147,7 +147,7 @@ impl ListingPrinter {
         self.out.flush()
     }
 
-    fn short_lines(&mut self, lines: &[ListedFile]) -> io::Result<()> {
+    fn short_lines(&mut self, lines: &[ListingLine]) -> io::Result<()> {
         for line in lines {
             self.out.write_all(&self.names.bytes(&line.name))?;
             self.out.write_all(b"\n")?;
@@ -155,7 +155,7 @@ impl ListingPrinter {
         Ok(())
     }
 
-    fn long_lines(&mut self, lines: &[ListedFile]) -> io::Result<()> {
+    fn long_lines(&mut self, lines: &[ListingLine]) -> io::Result<()> {
         let rows: Vec<[String; 4]> = lines.iter().map(|line| self.long_columns(&line.attr)).collect();
         let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
         let widths = [width(0), width(1), width(2), width(3)];

@@ -21,15 +21,15 @@ pub const TOKEN_LIFETIME: Duration = DAY.saturating_mul(30);
 
 /// What users of a mount need of a directory's mode.
 #[derive(Clone, Copy)]
-struct Permission {
+struct NeededMode {
     bits: u32,
     letters: &'static str,
     verb: &'static str,
 }
 
-const PASS: Permission = Permission { bits: 0o1, letters: "x", verb: "enter" };
-const READ: Permission = Permission { bits: 0o5, letters: "rx", verb: "list" };
-const READ_WRITE: Permission = Permission { bits: 0o7, letters: "rwx", verb: "create files in" };
+const PASS: NeededMode = NeededMode { bits: 0o1, letters: "x", verb: "enter" };
+const READ: NeededMode = NeededMode { bits: 0o5, letters: "rx", verb: "list" };
+const READ_WRITE: NeededMode = NeededMode { bits: 0o7, letters: "rwx", verb: "create files in" };
 
 pub async fn run(global: &GlobalArgs, args: TokenArgs) -> CommandResult {
     match args.action {
@@ -102,7 +102,7 @@ async fn find_scope(
 
 /// Says which modes keep other Unix users from a directory of a scope. A directory that was given to a user or opened to
 /// a group counts as prepared.
-async fn notes_on_modes(client: &Client, mut path: RemotePath, mut needed: Permission) -> CommandResult<Vec<String>> {
+async fn notes_on_modes(client: &Client, mut path: RemotePath, mut needed: NeededMode) -> CommandResult<Vec<String>> {
     let mut notes = Vec::new();
     loop {
         let Attr { uid, mode, .. } = client.stat(path.bytes()).await?;

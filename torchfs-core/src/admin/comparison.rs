@@ -1,7 +1,7 @@
 //! [`StorageComparison`]: compares the shards that metadata names with those that storage nodes have. It changes
 //! nothing.
 
-use super::faults::{FaultyShard, ShardFault, ShardPart, condition_by_blocks, present_records, read_shards};
+use super::faults::{ExaminedPart, FaultyShard, ShardFault, condition_by_blocks, present_records, read_shards};
 use crate::layout::Stripe;
 use crate::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
 use crate::progress::Progress;
@@ -96,9 +96,9 @@ impl StorageComparison {
 
     async fn compare(&mut self, stripes: &[Stripe]) -> Result<BTreeMap<StripeId, StripeFinding>> {
         let mut faulty = match self.depth {
-            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes, ShardPart::Whole).await,
+            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes, ExaminedPart::Whole).await,
             CheckDepth::Lists if self.client.is_scoped() => {
-                read_shards(&self.client, &self.progress, stripes, ShardPart::LastBlock).await
+                read_shards(&self.client, &self.progress, stripes, ExaminedPart::LastBlock).await
             }
             CheckDepth::Lists => self.compare_lists(stripes).await,
         };

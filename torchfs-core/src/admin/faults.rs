@@ -62,7 +62,7 @@ pub(super) struct FaultyShard {
 
 /// How much of a shard is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ShardPart {
+pub(super) enum ExaminedPart {
     Whole,
     /// It shows that the shard exists and is not too short.
     LastBlock,
@@ -73,18 +73,18 @@ pub(super) async fn read_shards(
     client: &Client,
     progress: &Progress,
     stripes: &[Stripe],
-    part: ShardPart,
+    part: ExaminedPart,
 ) -> Vec<FaultyShard> {
     let mut reads = Vec::new();
     for stripe in stripes {
         for index in stripe.shape.stored_shards() {
             let Some(node) = stripe.nodes[index] else { continue };
-            let bytes = if part == ShardPart::Whole { stripe.shape.shard_len(index) as u64 } else { 0 };
+            let bytes = if part == ExaminedPart::Whole { stripe.shape.shard_len(index) as u64 } else { 0 };
             progress.bytes_total.fetch_add(bytes, Relaxed);
             reads.push(async move {
                 let read = match part {
-                    ShardPart::Whole => client.stripes().verify_shard(stripe, index as u8).await,
-                    ShardPart::LastBlock => client.stripes().check_shard(stripe, index as u8, u32::MAX).await,
+                    ExaminedPart::Whole => client.stripes().verify_shard(stripe, index as u8).await,
+                    ExaminedPart::LastBlock => client.stripes().check_shard(stripe, index as u8, u32::MAX).await,
                 };
                 progress.bytes.fetch_add(bytes, Relaxed);
                 Some(FaultyShard { shard: stripe.shard(index), node, fault: ShardFault::of(&read.err()?) })

@@ -1,6 +1,6 @@
 //! [`FileRepair`]: reads the shards of files, reports bad ones so that the leader restores them, and waits for that.
 
-use super::faults::{FaultyShard, ShardFault, ShardPart, confirm_loss, read_shards};
+use super::faults::{ExaminedPart, FaultyShard, ShardFault, confirm_loss, read_shards};
 use super::files::{StoredFiles, is_affected};
 use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
 use crate::client::Client;
@@ -158,7 +158,7 @@ impl FileRepair {
         for some in stripes.chunks(STRIPES_AT_ONCE) {
             let records = self.client.meta().stripe_records(some.to_vec()).await?;
             let records: Vec<Stripe> = records.into_iter().flatten().collect();
-            let faulty = read_shards(&self.client, &self.progress, &records, ShardPart::Whole).await;
+            let faulty = read_shards(&self.client, &self.progress, &records, ExaminedPart::Whole).await;
             self.report_faults(faulty).await?;
             conditions.extend(self.client.meta().stripe_conditions(some).await?);
         }

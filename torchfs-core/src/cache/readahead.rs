@@ -95,12 +95,12 @@ pub(super) enum PieceOrigin {
     /// A fetch that was started for this read.
     Own(SharedFetch),
     /// An earlier fetch. The lease keeps readahead going while the reader waits for it.
-    Earlier(SharedFetch, #[expect(dead_code, reason = "it is only held")] Option<Arc<BufferLease>>),
+    Earlier(SharedFetch, #[expect(dead_code, reason = "it is only held")] Option<Arc<BufferReservation>>),
 }
 
 /// The memory of a buffer. Its fetch is cancelled when this is dropped.
 #[derive(Debug)]
-pub(super) struct BufferLease {
+pub(super) struct BufferReservation {
     _permit: MemoryPermit,
     _cancel: Option<DropGuard>,
 }
@@ -132,7 +132,7 @@ struct TrackedStream {
 #[derive(Debug)]
 struct ReadBuffer {
     fetch: SharedFetch,
-    lease: Arc<BufferLease>,
+    lease: Arc<BufferReservation>,
     unread_bytes: u64,
     /// The stream that fetched it, or that read from it last.
     stream: u64,
@@ -313,7 +313,7 @@ impl ReadaheadState {
     }
 
     fn add(&mut self, fetch: SharedFetch, stream: u64, permit: MemoryPermit, cancel: Option<DropGuard>) {
-        let (range, lease) = (fetch.range.clone(), Arc::new(BufferLease { _permit: permit, _cancel: cancel }));
+        let (range, lease) = (fetch.range.clone(), Arc::new(BufferReservation { _permit: permit, _cancel: cancel }));
         self.buffers.insert(range.start, ReadBuffer { fetch, lease, unread_bytes: range.end - range.start, stream });
     }
 

@@ -134,7 +134,7 @@ pub(super) struct Warmings {
 struct WarmList {
     files: Arc<Dataset>,
     /// By index of the file.
-    selections: Vec<Selection>,
+    selections: Vec<WarmChoice>,
     /// Indices of the files that are not examined yet, the next one last.
     pending: Vec<u32>,
     in_flight: HashMap<u32, PendingFile>,
@@ -158,7 +158,7 @@ struct PartSelection {
 
 /// Whether a file is to be cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Selection {
+enum WarmChoice {
     /// The request does not name it.
     NotRequested,
     /// It fits.
@@ -245,7 +245,7 @@ impl Shared {
         let mut room = self.room_bytes().saturating_sub(self.index().residency.pins_bytes());
         let mut list = WarmList {
             files: files.clone(),
-            selections: vec![Selection::NotRequested; files.files().len()],
+            selections: vec![WarmChoice::NotRequested; files.files().len()],
             pending: Vec::new(),
             in_flight: HashMap::new(),
             failures: 0,
@@ -257,7 +257,7 @@ impl Shared {
         for part in order.chunks(FILES_PER_LOCK) {
             let index = self.index();
             for &at in part {
-                if list.selections[at as usize] != Selection::NotRequested {
+                if list.selections[at as usize] != WarmChoice::NotRequested {
                     continue;
                 }
                 let file = files.files()[at as usize];
@@ -285,7 +285,7 @@ impl WarmList {
     fn add(&mut self, at: u32, file: DataFile, look: Lookup) {
         self.warmth.files += 1;
         self.warmth.bytes += file.bytes;
-        self.selections[at as usize] = if look.fits { Selection::Selected } else { Selection::NoRoom };
+        self.selections[at as usize] = if look.fits { WarmChoice::Selected } else { WarmChoice::NoRoom };
         match look {
             Lookup { is_cached: true, .. } => self.warmth.note_cached(file),
             Lookup { fits: true, .. } => self.pending.push(at),
@@ -297,12 +297,12 @@ impl WarmList {
     fn select_part(&mut self, order: &[u32], room: u64, residency: &ResidencyEngine<Arc<CacheEntry>>) {
         let (files, bytes) = (self.files.files(), room / CHUNK_BYTES * CHUNK_BYTES);
         let is_large = |at: u32| (SMALL_FILE_BYTES_MAX + 1..=CACHED_FILE_BYTES_MAX).contains(&files[at as usize].bytes);
-        let is_left_out = |at: u32| self.selections[at as usize] == Selection::NoRoom;
+        let is_left_out = |at: u32| self.selections[at as usize] == WarmChoice::NoRoom;
         let Some(at) = order.iter().copied().find(|&at| bytes > 0 && is_left_out(at) && is_large(at)) else { return };
         let file = files[at as usize];
         if !is_whole(residency, &file) {
             self.part = Some(PartSelection { at, bytes, cached_bytes: stored_bytes(residency, &file).min(bytes) });
-            self.selections[at as usize] = Selection::Part;
+            self.selections[at as usize] = WarmChoice::Part;
             self.pending.push(at);
         }
     }
@@ -321,8 +321,8 @@ impl WarmList {
     /// Excludes a selected file for which there is no room after all.
     fn leave_out(&mut self, at: u32) {
         self.in_flight.remove(&at);
-        if self.selections[at as usize] == Selection::Selected {
-            self.selections[at as usize] = Selection::NoRoom;
+        if self.selections[at as usize] == WarmChoice::Selected {
+            self.selections[at as usize] = WarmChoice::NoRoom;
             self.warmth.note_left_out(self.files.files()[at as usize]);
         }
     }
@@ -337,11 +337,11 @@ impl WarmList {
         let end = files.len().min(*next + FILES_PER_LOCK);
         for (file, selection) in files[*next..end].iter().zip(&self.selections[*next..end]) {
             match selection {
-                Selection::NotRequested => {}
-                Selection::Part => warmth.note_left_out(*file),
+                WarmChoice::NotRequested => {}
+                WarmChoice::Part => warmth.note_left_out(*file),
                 _ if is_whole(file) => warmth.note_cached(*file),
-                Selection::NoRoom => warmth.note_left_out(*file),
-                Selection::Selected => {}
+                WarmChoice::NoRoom => warmth.note_left_out(*file),
+                WarmChoice::Selected => {}
             }
         }
         *next = end;
@@ -366,7 +366,7 @@ impl WarmList {
         let file = self.files.files()[at as usize];
         match status {
             FetchStatus::InFlight => return,
-            FetchStatus::Cached if self.selections[at as usize] == Selection::Part => {}
+            FetchStatus::Cached if self.selections[at as usize] == WarmChoice::Part => {}
             FetchStatus::Cached => {
                 self.warmth.note_cached(file);
                 self.failures = 0;
@@ -398,7 +398,7 @@ impl WarmList {
     fn selected_index(&self, key: FileKey) -> Option<u32> {
         self.files
             .index_of(key)
-            .filter(|&at| matches!(self.selections[at as usize], Selection::Selected | Selection::Part))
+            .filter(|&at| matches!(self.selections[at as usize], WarmChoice::Selected | WarmChoice::Part))
     }
 }
 

@@ -15,7 +15,7 @@ const THREADS_MAX: usize = 8;
 /// Another thread is started when there is more than this to write for each one.
 const THREAD_BYTES: u64 = CHUNK_BYTES;
 
-type Job = Box<dyn FnOnce() + Send>;
+type WriterTask = Box<dyn FnOnce() + Send>;
 
 /// Runs write jobs on blocking threads of the runtime. The callers bound the queue.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) struct Writers {
 
 #[derive(Default)]
 struct JobQueue {
-    jobs: VecDeque<(u64, Job)>,
+    jobs: VecDeque<(u64, WriterTask)>,
     bytes: u64,
     threads: usize,
 }
@@ -76,7 +76,7 @@ impl WriterThread {
     }
 
     /// Ends the thread if there is no job. Both happen under one lock, so a later job starts a new thread.
-    fn next(&mut self) -> Option<Job> {
+    fn next(&mut self) -> Option<WriterTask> {
         let mut queue = self.writers.queue.lock();
         let next = queue.jobs.pop_front();
         match &next {

@@ -1,14 +1,15 @@
-//! Cache groups: the caches of many machines act as one. Each data shard has one *home* among the cache nodes, which
-//! fetches it once for all readers. A group never makes a read fail, and never makes it return other bytes.
+//! Cache groups: the caches of many machines act as one peer-to-peer cache. Rendezvous hashing gives each data shard one
+//! *owner* among the cache nodes, which fetches it once for all readers. A group never makes a read fail, and never
+//! makes it return other bytes.
 //!
-//! - `reader` reads ranges from their homes, and what they lack from storage.
-//! - `home` answers these reads. `shard_files` has its shards on the disk.
+//! - `reader` reads ranges from their owners, and what they lack from storage.
+//! - `owner` answers these reads. `shard_files` has its shards on the disk.
 //! - `nodes` sends requests to cache nodes, verifies their answers, and avoids those that fail.
 //!
-//! [`crate::policy::group`] decides which node is a home, and what it keeps.
+//! [`crate::policy::group`] decides which node is an owner, and what it keeps.
 
-mod home;
 mod nodes;
+mod owner;
 mod reader;
 mod shard_files;
 
@@ -22,8 +23,8 @@ use crate::memory::MemoryBudget;
 use crate::messages::size_text;
 use crate::metrics::GROUP_HELD_BYTES;
 use crate::stripe::StripeIo;
-use home::{Requester, ShardHome};
 use nodes::GroupNodes;
+use owner::{Requester, ShardOwner};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -85,13 +86,13 @@ pub struct CacheGroupStats {
     pub warm_held_bytes: u64,
 }
 
-/// The part of one client in its group. Its home ends when this is dropped.
+/// The part of one client in its group. Its [`ShardOwner`] ends when this is dropped.
 #[derive(Debug)]
 pub(crate) struct CacheGroup {
     name: String,
     nodes: Arc<GroupNodes>,
     reader: Arc<GroupReader>,
-    home: Option<Arc<ShardHome>>,
+    owner: Option<Arc<ShardOwner>>,
 }
 
 impl CacheGroupOptions {
@@ -102,7 +103,7 @@ impl CacheGroupOptions {
     }
 
     /// Checks the options, and returns the room for the group. `cache_bytes` is the size of the cache, if there is one.
-    pub(crate) fn home_bytes(&self, cache_bytes: Option<u64>) -> Result<u64> {
+    pub(crate) fn owner_bytes(&self, cache_bytes: Option<u64>) -> Result<u64> {
         check_group_name(&self.name)?;
         let Some(cache_bytes) = cache_bytes.filter(|_| self.serves) else { return Ok(0) };
         let bytes = self.size_bytes.unwrap_or(cache_bytes / 2);
@@ -116,35 +117,35 @@ impl CacheGroupOptions {
 }
 
 impl CacheGroup {
-    /// Begins to read from the group and, with `home_bytes` above 0, to serve it. A client that cannot serve warns and
+    /// Begins to read from the group and, with `owner_bytes` above 0, to serve it. A client that cannot serve warns and
     /// only reads, unless it cannot open the address that it was given.
     pub async fn join(
         options: CacheGroupOptions,
         link: Arc<dyn GroupLink>,
-        home_bytes: u64,
+        owner_bytes: u64,
         cache: Option<&Cache>,
         stripes: &StripeIo,
         memory: MemoryBudget,
     ) -> Result<CacheGroup> {
         let nodes = Arc::new(GroupNodes::new(link.clone()));
         let reader = Arc::new(GroupReader::new(nodes.clone(), stripes.clone(), cache.cloned(), memory));
-        let mut group = CacheGroup { name: options.name, nodes: nodes.clone(), reader, home: None };
-        let Some(cache) = cache.filter(|_| home_bytes > 0) else { return Ok(group) };
+        let mut group = CacheGroup { name: options.name, nodes: nodes.clone(), reader, owner: None };
+        let Some(cache) = cache.filter(|_| owner_bytes > 0) else { return Ok(group) };
         let mut needs_new_id = false;
         let error = loop {
-            let opening = ShardHome::open(cache.clone(), home_bytes, needs_new_id, nodes.clone(), stripes, memory);
-            let home = match opening.await {
-                Ok(home) => home,
+            let opening = ShardOwner::open(cache.clone(), owner_bytes, needs_new_id, nodes.clone(), stripes, memory);
+            let owner = match opening.await {
+                Ok(owner) => owner,
                 Err(error) => break error,
             };
-            let service = home.service(Requester::OtherClient);
-            let served = link.serve(home.id(), home_bytes, options.listen.clone(), service).await;
+            let service = owner.service(Requester::OtherClient);
+            let served = link.serve(owner.id(), owner_bytes, options.listen.clone(), service).await;
             let Err(error) = served else {
-                nodes.set_own(home.id(), home.service(Requester::OwnReader));
-                group.home = Some(home);
+                nodes.set_own(owner.id(), owner.service(Requester::OwnReader));
+                group.owner = Some(owner);
                 return Ok(group);
             };
-            home.close();
+            owner.close();
             match error.kind() {
                 // Another machine has a copy of this directory.
                 ErrorKind::Exists if !needs_new_id => needs_new_id = true,
@@ -164,12 +165,12 @@ impl CacheGroup {
 
     /// When another client last asked this one for a shard.
     pub fn last_served(&self) -> Option<Instant> {
-        self.home.as_ref()?.last_served()
+        self.owner.as_ref()?.last_served()
     }
 
     pub fn stats(&self) -> CacheGroupStats {
         let list = self.nodes.list();
-        let of_home = self.home.as_ref().map(|home| home.stats()).unwrap_or_default();
+        let of_owner = self.owner.as_ref().map(|owner| owner.stats()).unwrap_or_default();
         let (warm_bytes, warm_held_bytes) = *self.reader.last_warming.lock();
         CacheGroupStats {
             name: self.name.clone(),
@@ -180,15 +181,15 @@ impl CacheGroup {
             read_bytes: self.reader.read_bytes(),
             received_bytes: self.nodes.received_bytes(),
             failures: self.nodes.failures(),
-            ..of_home
+            ..of_owner
         }
     }
 }
 
 impl Drop for CacheGroup {
     fn drop(&mut self) {
-        if let Some(home) = &self.home {
-            home.close();
+        if let Some(owner) = &self.owner {
+            owner.close();
         }
     }
 }

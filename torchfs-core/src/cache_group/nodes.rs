@@ -11,7 +11,7 @@ use crate::group::{
 use crate::integrity::ShardHash;
 use crate::layout::{Stripe, widen_to_chunks};
 use crate::metrics::{GROUP_FAILURES, GROUP_NODES, InstanceCounter};
-use crate::policy::group::{HomeCandidate, earlier_homes, ranked_homes};
+use crate::policy::group::{OwnerCandidate, earlier_owners, ranked_owners};
 use crate::recent_map::RecentMap;
 use crate::shard::{ShardBlocks, ShardRead};
 use crate::stripe::offload;
@@ -46,7 +46,8 @@ const ANSWER_DEADLINE_MAX: Duration = Duration::from_secs(60);
 const LARGE_ANSWER_BYTES: usize = 1 << 20;
 
 /// How long a node may fetch without delivering any shard, and how long it may fetch one shard. They only stop a node that
-/// lies: a home tells when its fetches stall. Readers that gave up sooner would multiply the load when storage is slowest.
+/// lies: an owner tells when its fetches stall. Readers that gave up sooner would multiply the load when storage is
+/// slowest.
 const DELIVERY_DEADLINE: Duration = Duration::from_secs(300);
 const FETCH_DEADLINE: Duration = Duration::from_secs(600);
 
@@ -60,30 +61,30 @@ const DOUBLINGS_MAX: u32 = 4;
 #[derive(Debug)]
 pub(super) struct GroupNodes {
     link: Arc<dyn GroupLink>,
-    /// The home of this client. Its requests need no network.
+    /// This client as an owner. Its requests need no network.
     own: OnceLock<(CacheNodeId, Arc<dyn CacheNodeService>)>,
     list: Mutex<Arc<GroupNodeList>>,
     failures: InstanceCounter,
 }
 
-/// Shards whose homes a list remembers at least, in under 2 MiB. Ranking visits every node.
-const HOMES_KEPT: usize = 32 * 1024;
+/// Shards whose owners a list remembers at least, in under 2 MiB. Ranking visits every node.
+const OWNERS_KEPT: usize = 32 * 1024;
 
 /// The nodes at one time. All lists have the same order.
 #[derive(Debug, Default)]
 pub(super) struct GroupNodeList {
     listed: Arc<[CacheNode]>,
-    candidates: Vec<HomeCandidate>,
+    candidates: Vec<OwnerCandidate>,
     pub nodes: Vec<Arc<GroupNode>>,
-    /// The results of [`GroupNodeList::homes`] by the key of the shard.
-    homes: Mutex<RecentMap<u64, [Option<u32>; 2], HOMES_KEPT>>,
+    /// The results of [`GroupNodeList::owners`] by the key of the shard.
+    owners: Mutex<RecentMap<u64, [Option<u32>; 2], OWNERS_KEPT>>,
 }
 
 /// One cache node, until it leaves.
 #[derive(Debug)]
 pub(super) struct GroupNode {
     listed: CacheNode,
-    /// Has [`NODE_WINDOW_BYTES`] permits. The fetches of a home take none: readers that hold them may wait for it.
+    /// Has [`NODE_WINDOW_BYTES`] permits. The fetches of an owner take none: readers that hold them may wait for it.
     pub window: Arc<Semaphore>,
     /// The same for requests of waiting readers, which must not queue behind prefetches.
     pub waited_window: Arc<Semaphore>,
@@ -297,32 +298,32 @@ fn request_for(wanted: &[ShardChunks], fetch_for: Option<ReadPurpose>) -> GroupR
 }
 
 impl GroupNodeList {
-    /// The indices of the best two homes of a shard, the best first.
-    fn homes(&self, key: ShardKey) -> impl Iterator<Item = usize> + use<> {
-        let known = self.homes.lock().get(key.rank_key()).copied();
-        let homes = known.unwrap_or_else(|| {
-            let ranked = ranked_homes(key.rank_key(), &self.candidates, 2);
-            let homes = [0, 1].map(|rank| ranked.get(rank).map(|&index| index as u32));
-            self.homes.lock().insert(key.rank_key(), homes);
-            homes
+    /// The indices of the best two owners of a shard, the best first.
+    fn owners(&self, key: ShardKey) -> impl Iterator<Item = usize> + use<> {
+        let known = self.owners.lock().get(key.rank_key()).copied();
+        let owners = known.unwrap_or_else(|| {
+            let ranked = ranked_owners(key.rank_key(), &self.candidates, 2);
+            let owners = [0, 1].map(|rank| ranked.get(rank).map(|&index| index as u32));
+            self.owners.lock().insert(key.rank_key(), owners);
+            owners
         });
-        homes.into_iter().flatten().map(|index| index as usize)
+        owners.into_iter().flatten().map(|index| index as usize)
     }
 
-    /// The index of the node to ask for a shard: its home or, if that is avoided, the next in rank.
+    /// The index of the node to ask for a shard: its owner or, if that is avoided, the next in rank.
     pub fn node_for(&self, key: ShardKey) -> Option<usize> {
-        self.homes(key).find(|&index| !self.nodes[index].is_avoided())
+        self.owners(key).find(|&index| !self.nodes[index].is_avoided())
     }
 
     /// Whether no other node ranks first for a shard.
-    pub fn is_home(&self, id: CacheNodeId, key: ShardKey) -> bool {
-        self.homes(key).next().is_none_or(|index| self.listed[index].id == id)
+    pub fn is_owner(&self, id: CacheNodeId, key: ShardKey) -> bool {
+        self.owners(key).next().is_none_or(|index| self.listed[index].id == id)
     }
 
-    /// The nodes that were the home of a shard before this one, the latest first.
-    pub fn earlier_homes(&self, id: CacheNodeId, key: ShardKey) -> Vec<Arc<GroupNode>> {
-        let Some(home) = self.listed.iter().position(|node| node.id == id) else { return Vec::new() };
-        let indices = earlier_homes(key.rank_key(), &self.candidates, home);
+    /// The nodes that were the owner of a shard before this one, the latest first.
+    pub fn earlier_owners(&self, id: CacheNodeId, key: ShardKey) -> Vec<Arc<GroupNode>> {
+        let Some(owner) = self.listed.iter().position(|node| node.id == id) else { return Vec::new() };
+        let indices = earlier_owners(key.rank_key(), &self.candidates, owner);
         indices.into_iter().map(|index| self.nodes[index].clone()).collect()
     }
 
@@ -332,7 +333,7 @@ impl GroupNodeList {
             self.nodes.iter().map(|node| (node.listed.id, node)).collect();
         let (mut candidates, mut nodes) = (Vec::new(), Vec::new());
         for node in listed.iter() {
-            candidates.push(HomeCandidate { id: node.id.0, size_bytes: node.size_bytes, joined: node.joined });
+            candidates.push(OwnerCandidate { id: node.id.0, size_bytes: node.size_bytes, joined: node.joined });
             nodes.push(match known.get(&node.id).copied() {
                 Some(same) if same.listed == *node => Arc::clone(same),
                 _ => {
@@ -341,7 +342,7 @@ impl GroupNodeList {
                 }
             });
         }
-        GroupNodeList { listed, candidates, nodes, homes: Mutex::default() }
+        GroupNodeList { listed, candidates, nodes, owners: Mutex::default() }
     }
 }
 

@@ -1,6 +1,6 @@
-//! [`GroupReader`]: reads ranges of stripes from the homes of their shards, and from storage what they do not give.
+//! [`GroupReader`]: reads ranges of stripes from the owners of their shards, and from storage what they do not give.
 //!
-//! A read fails only if storage fails. While a home is fetching, its readers wait and send nothing to storage. Each call
+//! A read fails only if storage fails. While an owner is fetching, its readers wait and send nothing to storage. Each call
 //! runs in a task of its own: a request that its caller stops polling would block the window of its node.
 
 use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, NODE_WINDOW_BYTES, ShardChunks, repeat_time};
@@ -39,7 +39,7 @@ const FILLED_SHARDS_PER_NODE: usize = 8;
 pub(crate) enum ReadIntent {
     /// They follow an announced order of the dataset with this id.
     Order(u64),
-    /// As `Order`, but they only make homes fetch. What the group lacks fails, and is not read from storage.
+    /// As `Order`, but they only make owners fetch. What the group lacks fails, and is not read from storage.
     Fill(u64),
     /// They copy whole files.
     Stream,
@@ -75,7 +75,7 @@ struct WantedPiece {
 }
 
 /// Chunks of a shard that are requested together, and the pieces in them.
-struct HomePart {
+struct OwnerPart {
     chunks: ShardChunks,
     pieces: Vec<WantedPiece>,
     /// The number of its first read. Earlier reads are in earlier requests.
@@ -86,12 +86,12 @@ struct HomePart {
 }
 
 /// One request. It is repeated for the parts that its node is fetching, and keeps its room in the window meanwhile.
-struct HomeRequest {
+struct OwnerRequest {
     /// The list by which the node was chosen.
     list: Arc<GroupNodeList>,
     node: Arc<GroupNode>,
     purpose: ReadPurpose,
-    parts: Vec<HomePart>,
+    parts: Vec<OwnerPart>,
     bytes: usize,
     _window: Option<OwnedSemaphorePermit>,
     /// `None` until it was sent.
@@ -101,8 +101,8 @@ struct HomeRequest {
 /// The work that a step leaves.
 #[derive(Default)]
 struct RemainingReads {
-    repeated: Option<HomeRequest>,
-    unrouted: Vec<HomePart>,
+    repeated: Option<OwnerRequest>,
+    unrouted: Vec<OwnerPart>,
     for_storage: Vec<WantedPiece>,
 }
 
@@ -121,7 +121,7 @@ impl GroupReader {
         !self.nodes.list().nodes.is_empty()
     }
 
-    /// Bytes that a sequential reader should request ahead. A crowd reads the same offsets at once, so only the homes
+    /// Bytes that a sequential reader should request ahead. A crowd reads the same offsets at once, so only the owners
     /// within one window send.
     pub fn window_bytes(&self) -> u64 {
         (self.nodes.list().nodes.len() as u64 * u64::from(NODE_WINDOW_BYTES)).min(self.window_bytes_max)
@@ -156,7 +156,7 @@ impl GroupReader {
         stream::once(start).flatten().boxed()
     }
 
-    /// Makes the homes fetch the shards of these reads, by reading one byte of each. As for an order, they evict nothing
+    /// Makes the owners fetch the shards of these reads, by reading one byte of each. As for an order, they evict nothing
     /// that is in use. Returns the bytes of the reads that the group has.
     pub async fn fill(self: &Arc<Self>, reads: Vec<StripeRead>, dataset: u64) -> u64 {
         let (mut places, mut probes, mut sizes) = (BTreeMap::new(), Vec::<StripeRead>::new(), Vec::<u64>::new());
@@ -196,7 +196,7 @@ impl GroupReader {
                 Some(shards) => {
                     for (chunks, range) in shards {
                         let (pieces, purpose) = (vec![piece(range)], ReadPurpose::Other);
-                        work.unrouted.push(HomePart { chunks, pieces, number, purpose, failures: 0, asked_at: None });
+                        work.unrouted.push(OwnerPart { chunks, pieces, number, purpose, failures: 0, asked_at: None });
                     }
                 }
                 None => work.for_storage.push(piece(read.range)),
@@ -226,8 +226,8 @@ impl GroupReader {
     }
 
     /// Plans few requests for each node. Adds the pieces without a node to `for_storage`.
-    fn route(&self, parts: Vec<HomePart>, for_storage: &mut Vec<WantedPiece>) -> Vec<HomeRequest> {
-        let (list, mut requests) = (self.nodes.list(), Vec::<HomeRequest>::new());
+    fn route(&self, parts: Vec<OwnerPart>, for_storage: &mut Vec<WantedPiece>) -> Vec<OwnerRequest> {
+        let (list, mut requests) = (self.nodes.list(), Vec::<OwnerRequest>::new());
         let mut latest: HashMap<(usize, ReadPurpose), usize> = HashMap::new();
         for part in parts {
             let Some(index) = list.node_for(part.chunks.key()).filter(|_| part.failures < FAILURES_MAX) else {
@@ -241,7 +241,7 @@ impl GroupReader {
             if at == requests.len() {
                 latest.insert((index, purpose), at);
                 let (list, node, parts) = (list.clone(), list.nodes[index].clone(), Vec::new());
-                requests.push(HomeRequest { list, node, purpose, parts, bytes: 0, _window: None, repeat_at: None });
+                requests.push(OwnerRequest { list, node, purpose, parts, bytes: 0, _window: None, repeat_at: None });
             }
             requests[at].bytes += bytes;
             requests[at].parts.push(part);
@@ -250,7 +250,7 @@ impl GroupReader {
     }
 
     /// Sends a request when its turn has come, and delivers the bytes in its answer.
-    async fn ask(&self, mut request: HomeRequest, intent: ReadIntent) -> RemainingReads {
+    async fn ask(&self, mut request: OwnerRequest, intent: ReadIntent) -> RemainingReads {
         match request.repeat_at {
             Some(repeat_at) => sleep_until(repeat_at).await,
             None if request.bytes <= SMALL_REQUEST_BYTES && ReadPriority::current().is_waited_for() => {}
@@ -263,7 +263,7 @@ impl GroupReader {
             }
         }
         let (mut parts, mut left) = (std::mem::take(&mut request.parts), RemainingReads::default());
-        // The shards may have other homes by now.
+        // The shards may have other owners by now.
         if request.node.is_avoided() || !Arc::ptr_eq(&request.list, &self.nodes.list()) {
             return RemainingReads { unrouted: parts, ..left };
         }
@@ -288,7 +288,7 @@ impl GroupReader {
         left
     }
 
-    fn deliver(&self, arrived: Vec<(HomePart, Bytes)>, intent: ReadIntent) {
+    fn deliver(&self, arrived: Vec<(OwnerPart, Bytes)>, intent: ReadIntent) {
         let pieces = arrived.iter().flat_map(|(part, _)| &part.pieces);
         let read_bytes: u64 = pieces.map(|piece| piece.read.range.len() as u64).sum();
         self.read_bytes.add(read_bytes);
@@ -296,7 +296,7 @@ impl GroupReader {
         if let Some(cache) = self.cache.as_ref().filter(|_| read_bytes > 0 && is_of_epoch) {
             cache.note_group_bytes(read_bytes);
         }
-        for (HomePart { chunks, pieces, .. }, bytes) in arrived {
+        for (OwnerPart { chunks, pieces, .. }, bytes) in arrived {
             let start = chunks.stripe.shape.data_range(chunks.index.into()).start + chunks.range.start;
             for WantedPiece { read, sender } in pieces {
                 let piece = bytes.slice((read.range.start - start) as usize..(read.range.end - start) as usize);
@@ -346,10 +346,10 @@ fn split(stripe: &Arc<Stripe>, range: &Range<u32>) -> Option<Vec<(ShardChunks, R
 }
 
 /// Merges the parts of a shard that overlap or touch, and gives each its purpose.
-fn merge(mut parts: Vec<HomePart>, intent: ReadIntent) -> Vec<HomePart> {
-    let shard_of = |part: &HomePart| (part.chunks.stripe.id, part.chunks.index, part.chunks.key());
+fn merge(mut parts: Vec<OwnerPart>, intent: ReadIntent) -> Vec<OwnerPart> {
+    let shard_of = |part: &OwnerPart| (part.chunks.stripe.id, part.chunks.index, part.chunks.key());
     parts.sort_unstable_by_key(|part| (shard_of(part), part.chunks.range.start));
-    let mut merged: Vec<HomePart> = Vec::with_capacity(parts.len());
+    let mut merged: Vec<OwnerPart> = Vec::with_capacity(parts.len());
     for part in parts {
         if let Some(last) = merged.last_mut()
             && shard_of(last) == shard_of(&part)

@@ -1,4 +1,4 @@
-//! [`ShardFiles`]: the shards of a home on the disk, in the directory `cache-group` of its cache.
+//! [`ShardFiles`]: the shards of an owner on the disk, in the directory `cache-group` of its cache.
 //!
 //! ```text
 //! id                      "torchfs-cache-node 1 <16 hex digits>"
@@ -31,7 +31,7 @@ pub(super) struct ShardKey {
     pub len: u32,
 }
 
-/// The files of one home. All methods block on the disk.
+/// The files of one owner. All methods block on the disk.
 #[derive(Debug)]
 pub(super) struct ShardFiles {
     dir: PathBuf,
@@ -45,7 +45,7 @@ impl ShardKey {
         ShardKey { hash: hash.to_bytes(), len }
     }
 
-    /// The number by which all machines rank its homes.
+    /// The number by which all machines rank it as an owner.
     pub fn rank_key(self) -> u64 {
         u64::from_le_bytes(std::array::from_fn(|at| self.hash[at]))
     }
@@ -133,7 +133,7 @@ impl ShardFiles {
     }
 }
 
-/// A node whose id is missing or damaged gets a new one. It is then the home of other shards.
+/// A node whose id is missing or damaged gets a new one. It is then the owner of other shards.
 fn read_or_create_id(dir: &Path) -> Result<CacheNodeId> {
     let path = dir.join("id");
     let text = read_bounded(&path, DISK_BLOCK_BYTES)?.and_then(|bytes| String::from_utf8(bytes).ok());

@@ -230,7 +230,7 @@ impl ClientBuilder {
     fn connect_boxed(mut self) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
             // Wrong options fail before the cluster is awaited.
-            self.home_bytes()?;
+            self.owner_bytes()?;
             let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
             let logged = Once::new();
             let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
@@ -269,9 +269,9 @@ impl ClientBuilder {
     }
 
     /// The part of the cache that the group gets.
-    fn home_bytes(&self) -> Result<u64> {
+    fn owner_bytes(&self) -> Result<u64> {
         let cache_bytes = self.cache.as_ref().map(|cache| cache.max_bytes);
-        self.group.as_ref().map_or(Ok(0), |group| group.home_bytes(cache_bytes))
+        self.group.as_ref().map_or(Ok(0), |group| group.owner_bytes(cache_bytes))
     }
 
     fn build(
@@ -281,7 +281,7 @@ impl ClientBuilder {
         connection: Option<ClusterConnection>,
     ) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
-            let home_bytes = self.home_bytes()?;
+            let owner_bytes = self.owner_bytes()?;
             let requests = Arc::new(RequestCounters::of_client());
             let (meta, root) = match &self.directory {
                 Some(path) => {
@@ -298,7 +298,7 @@ impl ClientBuilder {
             let identity = self.identity.unwrap_or_else(ClientIdentity::random);
             let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE), identity);
             let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
-            let memory = if home_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
+            let memory = if owner_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
             namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
             limit_receive_buffers(memory.share_bytes(MemoryUse::ReceiveBuffers) as usize);
             let chosen = self.read_buffer_bytes.or(self.cache.as_ref().and_then(|cache| cache.read_buffer_bytes));
@@ -312,15 +312,15 @@ impl ClientBuilder {
             let (cache, recovery, pins) = match self.cache {
                 Some(cache) => {
                     let cache = cache.read_buffer_bytes(read_buffer_bytes);
-                    let (cache, recovery, pins) = open_cache(cache, home_bytes, namespace.cluster_id().await?).await?;
+                    let (cache, recovery, pins) = open_cache(cache, owner_bytes, namespace.cluster_id().await?).await?;
                     (Some(cache), Some(Arc::new(recovery)), pins)
                 }
                 None => (None, None, Vec::new()),
             };
             let group = match (self.group, self.group_link) {
-                (Some(options), Some(link)) => {
-                    Some(Box::pin(CacheGroup::join(options, link, home_bytes, cache.as_ref(), &stripes, memory)).await?)
-                }
+                (Some(options), Some(link)) => Some(
+                    Box::pin(CacheGroup::join(options, link, owner_bytes, cache.as_ref(), &stripes, memory)).await?,
+                ),
                 (Some(_), None) => return Err(Error::new(ErrorKind::Unsupported, "a cache group requires a network")),
                 (None, _) => None,
             };
@@ -381,17 +381,17 @@ impl Client {
     }
 }
 
-/// Opens the cache, and what lies in its directory: writes saved for recovery, and pins. It leaves `home_bytes` of its
+/// Opens the cache, and what lies in its directory: writes saved for recovery, and pins. It leaves `owner_bytes` of its
 /// size to a cache group.
 async fn open_cache(
     cache: CacheBuilder,
-    home_bytes: u64,
+    owner_bytes: u64,
     cluster: ClusterId,
 ) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
     let open = move || {
         let limit_bytes = cache.max_bytes;
-        let cache = cache.max_bytes(limit_bytes - home_bytes).source_id(cluster.0).open()?;
-        if home_bytes == 0 {
+        let cache = cache.max_bytes(limit_bytes - owner_bytes).source_id(cluster.0).open()?;
+        if owner_bytes == 0 {
             remove_group_shards(cache.dir())?;
         }
         // `CacheBuilder::open` chooses the directory that belongs to this process.

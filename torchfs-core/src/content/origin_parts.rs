@@ -98,7 +98,7 @@ struct PartFetcher {
 
 #[derive(Debug, Default)]
 struct PartTable {
-    pending: HashMap<PartKey, PendingPart>,
+    pending: HashMap<PartKey, PendingOriginPart>,
     stats: OriginStats,
     fetched_at: Option<Instant>,
     /// The latest failure to store.
@@ -110,7 +110,7 @@ struct PartTable {
 type PartKey = (FileKey, Range<u64>);
 
 #[derive(Clone, Debug)]
-struct PendingPart {
+struct PendingOriginPart {
     content: Shared<BoxFuture<'static, Result<PartContent>>>,
     stored: Shared<BoxFuture<'static, Result<()>>>,
 }
@@ -270,7 +270,7 @@ impl OriginParts {
         if self.policy == FillPolicy::ReadOnly {
             return Err(Error::new(ErrorKind::PermissionDenied, "read-only credentials cannot store files"));
         }
-        let PendingPart { content, stored } = self.begin(part, FetchPurpose::Fill).await;
+        let PendingOriginPart { content, stored } = self.begin(part, FetchPurpose::Fill).await;
         content.await.map(|_| stored)
     }
 
@@ -301,7 +301,7 @@ impl OriginParts {
 
     /// Waits until the parts that have arrived so far are stored, or have failed.
     pub async fn settle(&self) {
-        let pending: Vec<PendingPart> = self.shared.table.lock().pending.values().cloned().collect();
+        let pending: Vec<PendingOriginPart> = self.shared.table.lock().pending.values().cloned().collect();
         let arrived = pending.into_iter().filter(|part| part.content.clone().now_or_never().is_some());
         let stored: Vec<_> = arrived.map(|part| part.stored).collect();
         self.flush();
@@ -313,7 +313,7 @@ impl OriginParts {
     }
 
     /// Waits for memory, and starts to fetch a part unless it is pending.
-    fn begin<'a>(&'a self, part: &'a OriginPart, purpose: FetchPurpose) -> BoxFuture<'a, PendingPart> {
+    fn begin<'a>(&'a self, part: &'a OriginPart, purpose: FetchPurpose) -> BoxFuture<'a, PendingOriginPart> {
         Box::pin(async move {
             let memory = self.memory_for(part).await;
             let mut table = self.shared.table.lock();
@@ -321,7 +321,7 @@ impl OriginParts {
                 return pending.clone();
             }
             let ((content, fetched), (stored, committed)) = (oneshot::channel(), oneshot::channel());
-            let pending = PendingPart { content: shared_result(fetched), stored: shared_result(committed) };
+            let pending = PendingOriginPart { content: shared_result(fetched), stored: shared_result(committed) };
             table.pending.insert(key_of(part), pending.clone());
             drop(table);
             let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), _memory: memory };

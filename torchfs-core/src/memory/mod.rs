@@ -191,7 +191,8 @@ impl MemoryBudget {
         MemoryBudget { is_gateway: true, ..self }
     }
 
-    /// The same budget, of which the home of a cache node gets parts. Its smallest caps exceed the smallest budget:
+    /// The same budget, of which a cache node gets parts for the shards that it owns. Its smallest caps exceed the
+    /// smallest budget:
     /// they take 313 MiB, and 327 MiB in an agent.
     pub(crate) fn for_cache_node(self) -> Self {
         MemoryBudget { is_cache_node: true, ..self }
@@ -224,8 +225,8 @@ impl MemoryBudget {
             MemoryBudget { is_gateway: true, .. } => &GATEWAY_SHARES,
             _ => &MOUNT_SHARES,
         };
-        let of_home: &'static [ShareRow] = if self.is_cache_node { &CACHE_NODE_SHARES } else { &[] };
-        COMMON_SHARES.iter().chain(of_program).chain(of_home)
+        let of_owner: &'static [ShareRow] = if self.is_cache_node { &CACHE_NODE_SHARES } else { &[] };
+        COMMON_SHARES.iter().chain(of_program).chain(of_owner)
     }
 
     /// The memory that the smallest and the largest caps take, in whole MiB.

@@ -1,4 +1,4 @@
-//! The policies of cache groups: which node is the home of a shard, and which shards a home keeps.
+//! The policies of cache groups: which node is the owner of a shard, and which shards an owner keeps.
 //!
 //! All machines must rank the same nodes alike. So the ranking uses only integers and the exact operations of IEEE 754.
 
@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::time::Duration;
 
-/// Most earlier homes that a home asks. A shard in a group of 64 nodes has had about four.
-const EARLIER_HOMES_MAX: usize = 8;
+/// Most earlier owners that an owner asks. A shard in a group of 64 nodes has had about four.
+const EARLIER_OWNERS_MAX: usize = 8;
 
 /// A shard or dataset that nobody has read for this long gives up its room.
 const IDLE: Duration = Duration::from_secs(600);
@@ -17,20 +17,20 @@ const STREAM_PART: u64 = 10;
 
 /// A cache node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HomeCandidate {
+pub struct OwnerCandidate {
     /// Its id.
     pub id: u64,
-    /// Its room. It is the home of a share of all shards in proportion to this.
+    /// Its room. It is the owner of a share of all shards in proportion to this.
     pub size_bytes: u64,
     /// Lower for a node that has joined earlier.
     pub joined: u64,
 }
 
-/// Returns the indices of the best `count` homes of a shard, the best first. A node without room is no home.
+/// Returns the indices of the best `count` owners of a shard, the best first. A node without room owns nothing.
 ///
-/// This is weighted rendezvous hashing: a node that joins or leaves changes the homes of its own share only.
+/// This is weighted rendezvous hashing: a node that joins or leaves changes the owners of its own share only.
 #[must_use]
-pub fn ranked_homes(shard_key: u64, nodes: &[HomeCandidate], count: usize) -> Vec<usize> {
+pub fn ranked_owners(shard_key: u64, nodes: &[OwnerCandidate], count: usize) -> Vec<usize> {
     let mut best: Vec<(Rank, usize)> = Vec::new();
     for (index, node) in nodes.iter().enumerate().filter(|(_, node)| node.size_bytes > 0) {
         let rank = rank_of(shard_key, node);
@@ -42,33 +42,33 @@ pub fn ranked_homes(shard_key: u64, nodes: &[HomeCandidate], count: usize) -> Ve
     best.into_iter().map(|(_, index)| index).collect()
 }
 
-/// Returns the indices of the nodes that were the home of a shard before `home` joined, the latest first.
+/// Returns the indices of the nodes that were the owner of a shard before `owner` joined, the latest first.
 ///
-/// Nodes that rank above `home` do not count: readers ask `home` only if those have failed.
+/// Nodes that rank above `owner` do not count: readers ask `owner` only if those have failed.
 #[must_use]
-pub fn earlier_homes(shard_key: u64, nodes: &[HomeCandidate], home: usize) -> Vec<usize> {
-    let Some(home) = nodes.get(home) else { return Vec::new() };
-    let (own_rank, arrival) = (rank_of(shard_key, home), |node: &HomeCandidate| (node.joined, node.id));
+pub fn earlier_owners(shard_key: u64, nodes: &[OwnerCandidate], owner: usize) -> Vec<usize> {
+    let Some(owner) = nodes.get(owner) else { return Vec::new() };
+    let (own_rank, arrival) = (rank_of(shard_key, owner), |node: &OwnerCandidate| (node.joined, node.id));
     let mut others: Vec<(Rank, usize)> = Vec::new();
     for (index, node) in nodes.iter().enumerate() {
-        if node.size_bytes > 0 && arrival(node) < arrival(home) {
+        if node.size_bytes > 0 && arrival(node) < arrival(owner) {
             others.extend(Some((rank_of(shard_key, node), index)).filter(|(rank, _)| *rank > own_rank));
         }
     }
-    let mut homes = Vec::new();
-    while homes.len() < EARLIER_HOMES_MAX
+    let mut owners = Vec::new();
+    while owners.len() < EARLIER_OWNERS_MAX
         && let Some((_, best)) = others.iter().min().copied()
     {
-        homes.push(best);
+        owners.push(best);
         others.retain(|(_, other)| arrival(&nodes[*other]) < arrival(&nodes[best]));
     }
-    homes
+    owners
 }
 
 /// The lowest is the best. It has the bits of a positive number, which sort like the number, and the id of the node.
 type Rank = (u64, u64);
 
-fn rank_of(shard_key: u64, node: &HomeCandidate) -> Rank {
+fn rank_of(shard_key: u64, node: &OwnerCandidate) -> Rank {
     let draw = exponential(mix(shard_key ^ mix(node.id)));
     ((draw / node.size_bytes as f64).to_bits(), node.id)
 }
@@ -102,12 +102,12 @@ pub enum Purpose {
     Other,
 }
 
-/// The shards that one home keeps. `now` is the time since any fixed moment, and never decreases.
+/// The shards that one owner keeps. `now` is the time since any fixed moment, and never decreases.
 ///
 /// Each epoch reads all of its dataset, so keeping any fixed part of it is the best possible. With LRU, each miss of a
 /// small file would fetch a whole shard.
 #[derive(Debug)]
-pub struct HomeRoom<K> {
+pub struct OwnedShards<K> {
     size_bytes: u64,
     held_bytes: u64,
     /// The bytes of the classes that are [protected](is_protected).
@@ -117,7 +117,7 @@ pub struct HomeRoom<K> {
     ticks: u64,
 }
 
-/// The purpose for which a shard is kept. `None` if another node is its home now.
+/// The purpose for which a shard is kept. `None` if another node is its owner now.
 type ShardClass = Option<Purpose>;
 
 #[derive(Clone, Copy, Debug)]
@@ -142,12 +142,12 @@ fn is_protected(class: ShardClass) -> bool {
     matches!(class, Some(Purpose::Order(_) | Purpose::Other))
 }
 
-impl<K: Copy + Ord + Hash> HomeRoom<K> {
+impl<K: Copy + Ord + Hash> OwnedShards<K> {
     /// An empty room.
     #[must_use]
     pub fn new(size_bytes: u64) -> Self {
         let (shards, classes) = (HashMap::new(), BTreeMap::new());
-        HomeRoom { size_bytes, held_bytes: 0, protected_bytes: 0, shards, classes, ticks: 0 }
+        OwnedShards { size_bytes, held_bytes: 0, protected_bytes: 0, shards, classes, ticks: 0 }
     }
 
     /// Records a read of a shard. Returns whether the shard is held.
@@ -210,7 +210,7 @@ impl<K: Copy + Ord + Hash> HomeRoom<K> {
         self.classes.values().flat_map(|queue| queue.keys.values().copied()).collect()
     }
 
-    /// Records that another node is the home of a shard. Its room then counts as free, until it is touched.
+    /// Records that another node is the owner of a shard. Its room then counts as free, until it is touched.
     pub(crate) fn demote(&mut self, key: K) {
         if let Some(shard) = self.shards.get(&key).copied() {
             self.remove(key);
@@ -292,13 +292,13 @@ mod tests {
 
     const START: Duration = Duration::ZERO;
 
-    fn nodes(count: u64) -> Vec<HomeCandidate> {
-        (0..count).map(|id| HomeCandidate { id, size_bytes: 100, joined: id }).collect()
+    fn nodes(count: u64) -> Vec<OwnerCandidate> {
+        (0..count).map(|id| OwnerCandidate { id, size_bytes: 100, joined: id }).collect()
     }
 
     /// A room for ten shards, after `count` shards have asked for room.
-    fn room_with(count: u32, purpose: Purpose) -> HomeRoom<u32> {
-        let mut room = HomeRoom::new(100);
+    fn room_with(count: u32, purpose: Purpose) -> OwnedShards<u32> {
+        let mut room = OwnedShards::new(100);
         for key in 0..count {
             room.admit(key, 10, purpose, START);
         }
@@ -306,34 +306,39 @@ mod tests {
     }
 
     #[test]
-    fn each_node_is_the_home_of_a_share_in_proportion_to_its_size() {
+    fn each_node_is_the_owner_of_a_share_in_proportion_to_its_size() {
         let mut nodes = nodes(4);
         (nodes[0].size_bytes, nodes[3].size_bytes) = (300, 0);
         let mut counts = [0u32; 4];
-        (0..10_000).for_each(|key| counts[ranked_homes(key, &nodes, 1)[0]] += 1);
+        (0..10_000).for_each(|key| counts[ranked_owners(key, &nodes, 1)[0]] += 1);
         assert!(
             counts.iter().zip([6000, 2000, 2000, 0]).all(|(count, share)| count.abs_diff(share) < 250),
             "{counts:?}"
         );
-        assert_eq!((ranked_homes(7, &nodes, 9).len(), ranked_homes(7, &nodes, 0).len()), (3, 0));
+        assert_eq!((ranked_owners(7, &nodes, 9).len(), ranked_owners(7, &nodes, 0).len()), (3, 0));
     }
 
     #[test]
     fn the_ranking_never_changes() {
-        let homes: Vec<usize> = (0..12).map(|key| ranked_homes(key, &nodes(16), 1)[0]).collect();
-        assert_eq!(homes, [5, 3, 15, 10, 12, 8, 14, 14, 14, 15, 2, 7], "machines of different releases would disagree");
+        let owners: Vec<usize> = (0..12).map(|key| ranked_owners(key, &nodes(16), 1)[0]).collect();
+        assert_eq!(
+            owners,
+            [5, 3, 15, 10, 12, 8, 14, 14, 14, 15, 2, 7],
+            "machines of different releases would disagree"
+        );
     }
 
     #[test]
-    fn the_earlier_homes_are_the_homes_of_the_smaller_groups() {
+    fn the_earlier_owners_are_the_owners_of_the_smaller_groups() {
         let nodes = nodes(20);
         for key in 0..200 {
-            let mut homes: Vec<usize> = (1..=20).rev().map(|count| ranked_homes(key, &nodes[..count], 1)[0]).collect();
-            homes.dedup();
-            homes.truncate(1 + EARLIER_HOMES_MAX);
-            assert_eq!(earlier_homes(key, &nodes, homes[0]), homes[1..]);
-            let second = ranked_homes(key, &nodes, 2)[1];
-            assert!(!earlier_homes(key, &nodes, second).contains(&homes[0]), "it has failed");
+            let mut owners: Vec<usize> =
+                (1..=20).rev().map(|count| ranked_owners(key, &nodes[..count], 1)[0]).collect();
+            owners.dedup();
+            owners.truncate(1 + EARLIER_OWNERS_MAX);
+            assert_eq!(earlier_owners(key, &nodes, owners[0]), owners[1..]);
+            let second = ranked_owners(key, &nodes, 2)[1];
+            assert!(!earlier_owners(key, &nodes, second).contains(&owners[0]), "it has failed");
         }
     }
 
@@ -368,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shards_of_another_home_count_as_free_room() {
+    fn the_shards_of_another_owner_count_as_free_room() {
         let mut room = room_with(9, Purpose::Order(1));
         (0..2).for_each(|key| room.demote(key));
         let admitted = [20, 21, 22].map(|key| room.admit(key, 10, Purpose::Other, START));

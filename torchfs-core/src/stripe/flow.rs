@@ -46,11 +46,11 @@ const WAIT_UNKNOWN: Duration = Duration::from_millis(250);
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Each this many received bytes allow one byte of spare requests: 3 %.
-const BYTES_PER_SPARE_BYTE: u64 = 32;
+const BYTES_PER_HEDGE_BYTE: u64 = 32;
 
 /// The budget for spare requests of a new client, and the most that a client can save.
-const SPARE_BYTES_FIRST: i64 = 1 << 20;
-const SPARE_BYTES_MAX: i64 = 16 << 20;
+const HEDGE_BYTES_FIRST: i64 = 1 << 20;
+const HEDGE_BYTES_MAX: i64 = 16 << 20;
 
 /// A node counts as in use for this long after its last request.
 const IN_USE: Duration = Duration::from_secs(30);
@@ -78,7 +78,7 @@ pub(super) enum Lateness {
 struct FlowState {
     nodes: BTreeMap<NodeId, NodeFlow>,
     /// Spare requests are allowed while this is positive.
-    spare_bytes: i64,
+    hedge_bytes: i64,
 }
 
 /// The requests to one node.
@@ -157,7 +157,7 @@ impl FlowControl {
     }
 
     pub(super) fn with_lateness(stores: Arc<dyn ShardStores>, window_bytes_min: u64, lateness: Lateness) -> Arc<Self> {
-        let state = SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
+        let state = SerialMutex::new(FlowState { nodes: BTreeMap::new(), hedge_bytes: HEDGE_BYTES_FIRST });
         Arc::new(FlowControl { stores, window_bytes_min, lateness, next_number: AtomicU64::new(0), state })
     }
 
@@ -409,7 +409,7 @@ impl RequestSlot {
         {
             state.node(self.node).latency.note_in_time();
         }
-        state.spare_bytes = (state.spare_bytes + (self.bytes / BYTES_PER_SPARE_BYTE) as i64).min(SPARE_BYTES_MAX);
+        state.hedge_bytes = (state.hedge_bytes + (self.bytes / BYTES_PER_HEDGE_BYTE) as i64).min(HEDGE_BYTES_MAX);
         let flow = state.node(self.node);
         flow.latency.answered(sent.load_bytes, took);
         flow.window.answered(sent.mark, self.bytes, took);
@@ -421,8 +421,8 @@ impl RequestSlot {
         Instant::now() + WAIT_MIN
     }
 
-    /// Returns `None` if spare requests of `spare_bytes` should be sent now. Otherwise returns when to check again.
-    pub(super) fn check_late(&self, spare_bytes: u64) -> Option<Instant> {
+    /// Returns `None` if spare requests of `hedge_bytes` should be sent now. Otherwise returns when to check again.
+    pub(super) fn check_late(&self, hedge_bytes: u64) -> Option<Instant> {
         let progress = self.flow.last_progress(self.node);
         let (mut state, now) = (self.flow.state.lock(), Instant::now());
         let Some(&sent) = state.node(self.node).sent.get(&self.key) else { return Some(now + WAIT_MIN) };
@@ -445,22 +445,22 @@ impl RequestSlot {
                 return Some(again);
             }
             if !state.node(self.node).latency.is_always_late() {
-                if state.spare_bytes <= 0 {
+                if state.hedge_bytes <= 0 {
                     return Some(again);
                 }
-                state.spare_bytes -= spare_bytes as i64;
+                state.hedge_bytes -= hedge_bytes as i64;
             }
         }
         state.node(self.node).sent.insert(self.key, SentShardRequest { is_raced: true, ..sent });
         None
     }
 
-    /// Returns when spare requests of `spare_bytes` should be sent.
-    pub(super) async fn late(&self, spare_bytes: u64) {
+    /// Returns when spare requests of `hedge_bytes` should be sent.
+    pub(super) async fn late(&self, hedge_bytes: u64) {
         let mut check = Some(RequestSlot::first_check());
         while let Some(at) = check {
             sleep_until(at).await;
-            check = self.check_late(spare_bytes);
+            check = self.check_late(hedge_bytes);
         }
     }
 }

@@ -117,7 +117,7 @@ impl StripeIo {
         let mut restoring = Vec::new();
         for (stripe, read) in reads {
             let piece = ShardRange { index: read.shard.index, range: read.range.clone() };
-            restoring.push(StripeRangeRead::from_spares(&self.shared, stripe, piece).run().boxed());
+            restoring.push(StripeRangeRead::from_other_shards(&self.shared, stripe, piece).run().boxed());
         }
         let restored: Vec<Bytes> =
             stream::iter(restoring).buffered(RETRIES_IN_FLIGHT).try_concat().boxed().await.ok()?;

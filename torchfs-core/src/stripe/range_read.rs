@@ -113,7 +113,7 @@ struct ShardProgress {
     asked: Vec<PendingRequest>,
     failure: Option<Error>,
     /// Whether it was requested to replace another shard.
-    is_spare: bool,
+    is_hedged: bool,
 }
 
 struct ShardAnswer {
@@ -156,7 +156,7 @@ impl<'a> StripeRangeRead<'a> {
     }
 
     /// Restores a piece from other shards at once, because its node is late.
-    pub(super) fn from_spares(shared: &'a StripeIoState, stripe: &'a Arc<Stripe>, piece: ShardRange) -> Self {
+    pub(super) fn from_other_shards(shared: &'a StripeIoState, stripe: &'a Arc<Stripe>, piece: ShardRange) -> Self {
         let index = usize::from(piece.index);
         let mut read = StripeRangeRead::new(shared, stripe, vec![piece], None);
         read.shards[index].failure = Some(Error::new(ErrorKind::Timeout, "is late"));
@@ -244,7 +244,7 @@ impl<'a> StripeRangeRead<'a> {
     fn send(&mut self, index: usize, at: usize, stage: RequestStage) {
         let is_replaced = |other: usize| self.shards[other].failure.is_some() || self.has_late_request(other);
         if !self.is_wanted(index) && self.wanted.iter().any(|piece| is_replaced(piece.index.into())) {
-            self.shards[index].is_spare = true;
+            self.shards[index].is_hedged = true;
             self.shared.spare_requests.add(1);
         }
         let asked = &mut self.shards[index].asked[at];
@@ -282,8 +282,8 @@ impl<'a> StripeRangeRead<'a> {
         let (now, excess_bytes) = (Instant::now(), self.restoring_bytes().saturating_sub(self.wanted_bytes()));
         for asked in self.shards.iter_mut().flat_map(|shard| &mut shard.asked) {
             if matches!(asked.stage, RequestStage::Sent(at) if at <= now) {
-                let spare_bytes = (asked.read.range.len() + excess_bytes) as u64;
-                asked.stage = asked.slot.check_late(spare_bytes).map_or(RequestStage::Late, RequestStage::Sent);
+                let hedge_bytes = (asked.read.range.len() + excess_bytes) as u64;
+                asked.stage = asked.slot.check_late(hedge_bytes).map_or(RequestStage::Late, RequestStage::Sent);
             }
         }
     }
@@ -353,7 +353,7 @@ impl<'a> StripeRangeRead<'a> {
         if needed == 0 {
             return;
         }
-        for index in if is_offered { (0..count).collect() } else { self.spare_order() } {
+        for index in if is_offered { (0..count).collect() } else { self.hedge_order() } {
             let is_asked = self.has_late_request(index) || self.has_request(index, RequestStage::Offered);
             if needed > 0 && !is_asked && !self.has(index, &range) && !self.is_coming(index, &range) {
                 self.request(index, &range, is_offered.then_some(RequestStage::Offered));
@@ -377,7 +377,7 @@ impl<'a> StripeRangeRead<'a> {
 
     /// The order of spare requests: shards of this read, then those of the least busy nodes, parity first. Nodes that are
     /// always late come last.
-    fn spare_order(&self) -> Vec<usize> {
+    fn hedge_order(&self) -> Vec<usize> {
         let (flow, data) = (&self.shared.reads, usize::from(self.shape.profile.data));
         let mut order: Vec<usize> = (data..self.shards.len()).chain(0..data).collect();
         order.sort_by_cached_key(|&index| {
@@ -407,7 +407,7 @@ impl<'a> StripeRangeRead<'a> {
         self.requests.clear();
         self.shards.iter_mut().for_each(|shard| shard.asked.clear());
         if let Some(range) = self.range_to_restore() {
-            let has_won = |index: &usize| self.shards[*index].is_spare && self.has(*index, &range);
+            let has_won = |index: &usize| self.shards[*index].is_hedged && self.has(*index, &range);
             self.shared.spares_won.add((0..self.shards.len()).filter(has_won).count() as u64);
             self.restore(range).await?;
         }

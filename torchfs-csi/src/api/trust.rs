@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tonic::Status;
 
-type Verdict<T> = std::result::Result<T, Error>;
+type TlsResult<T> = std::result::Result<T, Error>;
 
 pub fn client_config(pem: &str) -> Result<ClientConfig> {
     let bundle = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|certificate| certificate.map_err(unusable));
@@ -47,7 +47,7 @@ impl ServerCertVerifier for ApiServerVerifier {
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
-    ) -> Verdict<ServerCertVerified> {
+    ) -> TlsResult<ServerCertVerified> {
         // The handshake proves that the server has the key of this authority, with which it could sign any certificate.
         if self.bundle.iter().any(|authority| authority.as_ref() == certificate.as_ref()) {
             return Ok(ServerCertVerified::assertion());
@@ -60,7 +60,7 @@ impl ServerCertVerifier for ApiServerVerifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Verdict<HandshakeSignatureValid> {
+    ) -> TlsResult<HandshakeSignatureValid> {
         self.chains.verify_tls12_signature(message, certificate, signature)
     }
 
@@ -69,7 +69,7 @@ impl ServerCertVerifier for ApiServerVerifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Verdict<HandshakeSignatureValid> {
+    ) -> TlsResult<HandshakeSignatureValid> {
         self.chains.verify_tls13_signature(message, certificate, signature)
     }
 

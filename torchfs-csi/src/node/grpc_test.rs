@@ -4,12 +4,12 @@
 
 use super::super::messages::*;
 use super::super::mount_pods::MountPods;
-use super::super::state::NodeState;
+use super::super::state::NodePluginState;
 use super::super::workloads::Workloads;
 use super::*;
 use crate::api::{mock, text};
 use crate::mount_directory::{MountDirectory, MountPhase};
-use crate::mount_table::MountInfo;
+use crate::mount_table::MountInfoText;
 use crate::settings::tests::LIMITS;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ fn service(root: &Path) -> Arc<NodeService> {
     });
     let template = json!({"metadata": {"generateName": "mount-"}, "spec": {"containers": [{}]}});
     let pods = MountPods::new(api.clone(), "node", &template.to_string()).unwrap();
-    let (workloads, state) = (Workloads { api, node: "node".into() }, NodeState::new(root.join("state"), 2));
+    let (workloads, state) = (Workloads { api, node: "node".into() }, NodePluginState::new(root.join("state"), 2));
     let publisher = Arc::new(VolumePublisher::new(pods, workloads, "meta:1".into(), state));
     Arc::new(NodeService { node: "node".into(), mounts_max: 2, limits: LIMITS, publisher, refusal: mpsc::channel(1).0 })
 }
@@ -209,6 +209,6 @@ async fn check_calls(root: &Path) {
         (unpublish("second", path("c")), Code::Ok, ""),
     ])
     .await;
-    assert!(MountInfo::read().unwrap().points_below(root).is_empty());
+    assert!(MountInfoText::read().unwrap().points_below(root).is_empty());
     assert!(["a", "b", "c", "d", "unshared"].iter().all(|pod| !target(root, pod).exists()));
 }

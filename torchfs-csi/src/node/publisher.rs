@@ -4,12 +4,12 @@
 
 use super::mount_pods::MountPods;
 use super::request::PublishRequest;
-use super::state::NodeState;
-use super::workloads::{TargetPath, Workloads};
+use super::state::NodePluginState;
+use super::workloads::{KubeletPath, Workloads};
 use crate::api::{elements, text};
 use crate::error::{FileContext, Result, StatusContext};
 use crate::mount_directory::{BindTarget, MountDirectory, MountPhase};
-use crate::mount_table::{BindAccess, MountInfo, bind, detach, remove_mountpoint};
+use crate::mount_table::{BindAccess, MountInfoText, bind, detach, remove_mountpoint};
 use crate::program::cluster_path;
 use parking_lot::Mutex;
 use rustix::fs::StatVfs;
@@ -38,7 +38,7 @@ pub struct VolumePublisher {
     pods: MountPods,
     workloads: Workloads,
     meta: String,
-    state: NodeState,
+    state: NodePluginState,
     /// By the key of a mount. Its holder may change the mount.
     turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// By the key of a mount that is away: when its pods get the next event.
@@ -46,7 +46,7 @@ pub struct VolumePublisher {
 }
 
 impl VolumePublisher {
-    pub fn new(pods: MountPods, workloads: Workloads, meta: String, state: NodeState) -> Self {
+    pub fn new(pods: MountPods, workloads: Workloads, meta: String, state: NodePluginState) -> Self {
         VolumePublisher { pods, workloads, meta, state, turns: Mutex::default(), warnings_due: Mutex::default() }
     }
 
@@ -56,7 +56,7 @@ impl VolumePublisher {
         let earlier = self.owner(target)?;
         // A running pod keeps its mount, also if its Secret or the defaults have changed.
         if let Some((directory, record)) = &earlier
-            && MountInfo::read()?.device(target).is_some()
+            && MountInfoText::read()?.device(target).is_some()
         {
             check_repeat(record, &request)?;
             return self.start(directory).await;
@@ -98,7 +98,7 @@ impl VolumePublisher {
         let Some((directory, _)) = self.owner(target)?.filter(|(_, record)| is_volume(record)) else {
             return Err(Status::not_found(format!("{volume_id} is not published at {}", target.display())));
         };
-        if !is_serving(&directory, &MountInfo::read()?)? {
+        if !is_serving(&directory, &MountInfoText::read()?)? {
             return Err(Status::unavailable(format!("{} is not ready", self.pods.title(&directory))));
         }
         let ask = async {
@@ -129,7 +129,7 @@ impl VolumePublisher {
     }
 
     async fn repair(&self, directory: &MountDirectory) -> Result<()> {
-        let table = MountInfo::read()?;
+        let table = MountInfoText::read()?;
         for target in directory.targets()? {
             // The kubelet removes it without a call if it has given up, or if the pod went while the node was down.
             if table.device(&target.path).is_none() && !target.path.try_exists().on("find", &target.path)? {
@@ -240,7 +240,7 @@ impl VolumePublisher {
 
     /// Binds the mount on all targets that lack it. If it is not ready, starts it and returns what it waits for.
     async fn advance_start(&self, directory: &MountDirectory) -> Result<Option<String>> {
-        let (table, mountpoint) = (MountInfo::read()?, directory.mountpoint());
+        let (table, mountpoint) = (MountInfoText::read()?, directory.mountpoint());
         if !is_serving(directory, &table)? {
             return self.pods.ensure(directory).await.map(Some);
         }
@@ -259,12 +259,12 @@ impl VolumePublisher {
         &self,
         directory: &MountDirectory,
         target: &BindTarget,
-        (table, dead): (&MountInfo, &str),
+        (table, dead): (&MountInfoText, &str),
     ) -> Result<()> {
         let access = self.workloads.access_after_recovery(target).await?;
         // The kubelet cannot start a container whose subPath is dead, and binds a missing one again.
         let subpaths =
-            TargetPath::parse(&target.path).map(|path| table.points_below(&path.pod_dir.join("volume-subpaths")));
+            KubeletPath::parse(&target.path).map(|path| table.points_below(&path.pod_dir.join("volume-subpaths")));
         subpaths
             .iter()
             .flatten()
@@ -346,7 +346,7 @@ fn check_shared(target: &Path) -> Result<()> {
     if target.parent().is_some_and(Path::is_dir) {
         return Ok(());
     }
-    let directory = TargetPath::parse(target).map_or(Path::new("KUBELET_ROOT_DIR"), |path| path.kubelet_dir);
+    let directory = KubeletPath::parse(target).map_or(Path::new("KUBELET_ROOT_DIR"), |path| path.kubelet_dir);
     Err(Status::failed_precondition(format!(
         "the driver cannot see {}: upgrade the release with driver.kubeletDir={}",
         target.display(),
@@ -363,7 +363,7 @@ fn check_repeat(record: &BindTarget, request: &PublishRequest) -> Result<()> {
     Err(Status::already_exists(format!("{} already has {difference}", record.path.display())))
 }
 
-fn is_serving(directory: &MountDirectory, table: &MountInfo) -> Result<bool> {
+fn is_serving(directory: &MountDirectory, table: &MountInfoText) -> Result<bool> {
     let is_mounted = table.device(&directory.mountpoint()).is_some();
     Ok(is_mounted && directory.is_in(MountPhase::Ready)? && directory.is_in(MountPhase::Running)?)
 }

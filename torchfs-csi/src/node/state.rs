@@ -1,4 +1,4 @@
-//! [`NodeState`]: the driver's directory on a node, with its mounts and what ended mounts leave behind.
+//! [`NodePluginState`]: the driver's directory on a node, with its mounts and what ended mounts leave behind.
 
 use crate::error::{FileContext, Result, if_present};
 use crate::mount_directory::{MountDirectory, entries};
@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tonic::Status;
 
-pub struct NodeState {
+pub struct NodePluginState {
     root: PathBuf,
     mounts_max: usize,
     /// Held between counting the mounts and adding one.
     admission: Mutex<()>,
 }
 
-impl NodeState {
+impl NodePluginState {
     pub fn new(root: PathBuf, mounts_max: usize) -> Self {
-        NodeState { root, mounts_max, admission: Mutex::default() }
+        NodePluginState { root, mounts_max, admission: Mutex::default() }
     }
 
     pub fn mount(&self, key: &str) -> MountDirectory {
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
     use crate::settings::tests::parse;
 
-    fn admit(state: &NodeState, key: &str) -> Result<MountDirectory> {
+    fn admit(state: &NodePluginState, key: &str) -> Result<MountDirectory> {
         state.admit(&state.mount(key), &parse(&[("path", "/data")])?).map(|()| state.mount(key))
     }
 
@@ -127,7 +127,7 @@ mod tests {
     #[tokio::test]
     async fn a_full_node_takes_a_new_mount_when_one_has_ended() {
         let root = tempfile::tempdir().unwrap();
-        let state = NodeState::new(root.path().to_owned(), 2);
+        let state = NodePluginState::new(root.path().to_owned(), 2);
         let first = ["a", "b", "a"].map(|key| admit(&state, key).unwrap())[0].clone();
         assert!(admit(&state, "c").unwrap_err().message().contains("has 2 TorchFS mounts"));
         state.discard(&first, &first.0).unwrap();
@@ -139,7 +139,7 @@ mod tests {
     #[tokio::test]
     async fn unsaved_writes_beyond_the_cache_size_stop_only_their_volume() {
         let root = tempfile::tempdir().unwrap();
-        let state = NodeState::new(root.path().to_owned(), 2);
+        let state = NodePluginState::new(root.path().to_owned(), 2);
         let mount = admit(&state, "a").unwrap();
         fill(&mount, "files", 2 << 20);
         fill(&mount, "recover", 600 << 10);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::path::Path;
 
 /// The parts of `KUBELET_DIR/pods/UID/volumes/kubernetes.io~csi/VOLUME/mount`.
-pub struct TargetPath<'a> {
+pub struct KubeletPath<'a> {
     pub kubelet_dir: &'a Path,
     pub pod_dir: &'a Path,
     pod_uid: &'a str,
@@ -16,11 +16,11 @@ pub struct TargetPath<'a> {
     volume: &'a str,
 }
 
-impl<'a> TargetPath<'a> {
+impl<'a> KubeletPath<'a> {
     pub fn parse(target: &'a Path) -> Option<Self> {
         let above = |levels| target.ancestors().nth(levels);
         let name = |levels| above(levels)?.file_name()?.to_str();
-        let parts = TargetPath { kubelet_dir: above(6)?, pod_dir: above(4)?, pod_uid: name(4)?, volume: name(1)? };
+        let parts = KubeletPath { kubelet_dir: above(6)?, pod_dir: above(4)?, pod_uid: name(4)?, volume: name(1)? };
         (name(5)? == "pods").then_some(parts)
     }
 }
@@ -34,7 +34,7 @@ impl Workloads {
     /// The rights of a mount on top of a dead one. It propagates with these, whatever the container has asked for.
     pub async fn access_after_recovery(&self, target: &BindTarget) -> Result<BindAccess> {
         if target.access == BindAccess::ReadWrite
-            && let Some(path) = TargetPath::parse(&target.path)
+            && let Some(path) = KubeletPath::parse(&target.path)
             && let Some(pod) = self.pods(std::slice::from_ref(&path)).await?.first()
             && !propagates_into_read_only(pod, path.volume, &self.claim(pod, &path).await?)
         {
@@ -45,7 +45,7 @@ impl Workloads {
 
     /// Shows a warning in `kubectl describe` of the pods.
     pub async fn warn(&self, targets: &[BindTarget], reason: &str, message: &str) {
-        let paths: Vec<_> = targets.iter().filter_map(|target| TargetPath::parse(&target.path)).collect();
+        let paths: Vec<_> = targets.iter().filter_map(|target| KubeletPath::parse(&target.path)).collect();
         for pod in &logged(self.pods(&paths).await) {
             self.api.warn("Pod", &pod["metadata"], reason, message).await;
         }
@@ -53,7 +53,7 @@ impl Workloads {
 
     /// Warns a pod that ends, and its claim, which outlasts it.
     pub async fn warn_with_claim(&self, target: &Path, reason: &str, message: &str) {
-        let Some(path) = TargetPath::parse(target) else { return };
+        let Some(path) = KubeletPath::parse(target) else { return };
         let pod = logged(self.pods(std::slice::from_ref(&path)).await).pop().unwrap_or_default();
         let claim = logged(self.claim(&pod, &path).await);
         for (kind, metadata) in [("Pod", &pod["metadata"]), ("PersistentVolumeClaim", &claim)] {
@@ -63,13 +63,13 @@ impl Workloads {
         }
     }
 
-    async fn pods(&self, targets: &[TargetPath<'_>]) -> Result<Vec<Value>> {
+    async fn pods(&self, targets: &[KubeletPath<'_>]) -> Result<Vec<Value>> {
         let is_user = |pod: &Value| targets.iter().any(|target| pod["metadata"]["uid"] == target.pod_uid);
         Ok(self.api.list(&format!("/api/v1/pods?fieldSelector=spec.nodeName={}", self.node), is_user).await?.items)
     }
 
     /// The name, namespace and uid of the volume's claim, or null.
-    async fn claim(&self, pod: &Value, target: &TargetPath<'_>) -> Result<Value> {
+    async fn claim(&self, pod: &Value, target: &KubeletPath<'_>) -> Result<Value> {
         if elements(&pod["spec"]["volumes"]).iter().any(|volume| is_inline(volume, target.volume)) {
             return Ok(Value::Null);
         }

@@ -4,7 +4,7 @@
 //! device. The next one answers through that clone what it can, and closing it ends the rest.
 
 use super::{Adapter, AdapterMode};
-use crate::journal::{RepeatableRequest, Slot};
+use crate::journal::{JournalSlot, RepeatableRequest};
 use crate::kept::KeptConnection;
 use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use rustix::io::Errno;
@@ -38,7 +38,7 @@ const REQUESTS_BEFORE: u64 = 32_768;
 const REQUESTS_AFTER: u64 = 2048;
 
 impl Adapter {
-    fn connection(&self) -> Option<Slot> {
+    fn connection(&self) -> Option<JournalSlot> {
         Some(self.volume.journal?.connections[usize::from(self.mode == AdapterMode::ControlFiles)])
     }
 

@@ -10,7 +10,7 @@ pub use record::InheritedFile;
 
 use crate::control::{ControlSession, OrderInput};
 use crate::fs::caller::WriterProcesses;
-use crate::journal::{Journal, Slot, unique};
+use crate::journal::{JournalSlot, MountJournal, unique};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ impl OpenFile {
 #[derive(Debug, Default)]
 pub struct Handles {
     tables: SerialMutex<HandleTables>,
-    journal: Option<&'static Journal>,
+    journal: Option<&'static MountJournal>,
     /// Whether any handle is lost. It spares most requests the lock.
     has_lost: AtomicBool,
 }
@@ -136,7 +136,7 @@ pub struct Handles {
 #[derive(Debug, Default)]
 struct HandleTables {
     last: u64,
-    open: HashMap<u64, (Handle, Option<Slot>)>,
+    open: HashMap<u64, (Handle, Option<JournalSlot>)>,
     /// The handles of earlier servers, by the request that has opened them.
     inherited: HashMap<u64, u64>,
     /// The inode of each lost handle.
@@ -150,8 +150,8 @@ pub fn bad_handle(number: u64) -> Error {
 
 impl Handles {
     /// Has the handles of the journal. Its files are [lost](Handle::Lost) until they are [restored](Handles::restore).
-    pub fn new(journal: Option<&'static Journal>) -> Self {
-        let last = journal.map_or(0, Journal::generation) << GENERATION_SHIFT;
+    pub fn new(journal: Option<&'static MountJournal>) -> Self {
+        let last = journal.map_or(0, MountJournal::generation) << GENERATION_SHIFT;
         let mut tables = HandleTables { last, ..HandleTables::default() };
         for slot in journal.iter().flat_map(|journal| journal.handles.occupied()) {
             let (number, ino) = (slot.get(record::NUMBER_AT), InodeId(slot.get(record::INODE_AT)));
@@ -277,7 +277,7 @@ impl Handles {
         let mut tables = self.tables.lock();
         self.forget_loss(&mut tables, number);
         let (handle, slot) = tables.open.remove(&number)?;
-        slot.into_iter().for_each(Slot::free);
+        slot.into_iter().for_each(JournalSlot::free);
         Some(handle)
     }
 }

@@ -10,7 +10,7 @@ pub use groups::PermissionCheck;
 pub use readahead::{KernelReadahead, READAHEAD_BYTES};
 
 use crate::fs::handles::{AccessMode, OpenFile};
-use crate::journal::{Journal, Slot, SlotTable};
+use crate::journal::{JournalSlot, MountJournal, SlotTable};
 use groups::AccessRule;
 use pages::{PagePolicy, PagePreload};
 use parking_lot::{Condvar, Mutex};
@@ -120,7 +120,7 @@ struct CachedInode {
     preload: Option<PagePreload>,
     /// The permissions that were sent last.
     access: Option<AccessRule>,
-    slot: Option<Slot>,
+    slot: Option<JournalSlot>,
 }
 
 impl CachedInode {
@@ -173,7 +173,7 @@ impl KernelCache {
 
     /// Records the inodes that the kernel knows from now on. Of those that earlier servers have recorded, it may cache
     /// any version.
-    pub fn use_journal(&self, journal: &Journal) {
+    pub fn use_journal(&self, journal: &MountJournal) {
         let mut tables = self.tables.lock();
         tables.journal = Some(journal.inodes);
         tables.cached.reserve(journal.inodes.occupied().count());
@@ -299,7 +299,7 @@ impl KernelCache {
         cached.lookups = cached.lookups.saturating_sub(lookups);
         let is_last = cached.lookups == 0 && ino != InodeId::ROOT;
         if is_last {
-            cached.slot.into_iter().for_each(Slot::free);
+            cached.slot.into_iter().for_each(JournalSlot::free);
             tables.cached.remove(&ino);
         } else {
             cached.record(ino, None);

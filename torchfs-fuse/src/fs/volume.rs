@@ -14,7 +14,7 @@ mod request;
 mod takeover;
 mod xattrs;
 
-pub use listing::ListedEntry;
+pub use listing::ReaddirEntry;
 pub use request::{FallocateMode, OpenRequest, SeekTarget, WritePosition};
 
 use crate::control::{self, ControlFile, MountReport, MountStats, OutageStats, ScheduleFile};
@@ -27,7 +27,7 @@ use crate::fs::special::{
     CACHE_ATTRIBUTE, ControlInode, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
     RECORDED_ATTRIBUTE, RESTARTS_ATTRIBUTE, not_permitted,
 };
-use crate::journal::{FileChange, FileLogs, Journal};
+use crate::journal::{FileChange, FileLogs, MountJournal};
 use crate::kept::KeptMount;
 use inode_files::InodeFiles;
 use parking_lot::Mutex;
@@ -138,7 +138,7 @@ pub struct Volume {
     /// When this server began, and when the mount did.
     began: (Instant, SystemTime),
     pub kept: Option<KeptMount>,
-    pub journal: Option<&'static Journal>,
+    pub journal: Option<&'static MountJournal>,
     /// With a journal, requests that change something share it. An upgrade takes it for good.
     pub changes: tokio::sync::RwLock<()>,
 }
@@ -171,7 +171,7 @@ impl Volume {
             control_dir: settings.control_dir,
             opens: InstanceCounter::new(&MOUNT_OPENS),
             small_files_written: Latency::default(),
-            began: (Instant::now(), journal.map_or_else(SystemTime::now, Journal::began)),
+            began: (Instant::now(), journal.map_or_else(SystemTime::now, MountJournal::began)),
             kept: settings.kept,
             journal,
             changes: tokio::sync::RwLock::default(),
@@ -179,7 +179,7 @@ impl Volume {
     }
 
     /// The journal, unless this server is the first.
-    pub fn inherited_journal(&self) -> Option<&'static Journal> {
+    pub fn inherited_journal(&self) -> Option<&'static MountJournal> {
         self.journal.filter(|journal| journal.is_inherited())
     }
 
@@ -279,7 +279,7 @@ impl Volume {
                 Some(format!("{} {unsettled}\n{inherited}", queue.queued_changes).into_bytes())
             }
             KEEPER_ATTRIBUTE => self.kept.as_ref().map(|it| format!("{} {}", it.keeper_pid, it.keeper_address).into()),
-            RESTARTS_ATTRIBUTE => Some(self.journal.map_or(0, Journal::generation).to_string().into()),
+            RESTARTS_ATTRIBUTE => Some(self.journal.map_or(0, MountJournal::generation).to_string().into()),
             RECORDED_ATTRIBUTE => Some(if self.recorder.stop() { b"yes".to_vec() } else { b"no".to_vec() }),
             _ => None,
         }

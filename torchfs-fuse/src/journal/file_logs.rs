@@ -4,7 +4,7 @@
 //! logged takes a position too: the file is *marked* until a commit has covered that, and a crash loses its changes.
 
 use super::crash_points::crash_point;
-use super::slots::{Slot, SlotTable};
+use super::slots::{JournalSlot, SlotTable};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -81,7 +81,7 @@ pub struct FileLogs {
 #[derive(Debug, Default)]
 struct FileLog {
     /// `None` without uncommitted changes.
-    slot: Option<Slot>,
+    slot: Option<JournalSlot>,
     /// Oldest first.
     changes: VecDeque<LoggedChange>,
     bytes: u64,
@@ -97,11 +97,11 @@ struct LoggedChange {
     bytes: u64,
 }
 
-fn region(slot: Slot) -> u64 {
+fn region(slot: JournalSlot) -> u64 {
     (slot.index as u64 + 1) * REGION_BYTES
 }
 
-fn is_marked(slot: Slot) -> bool {
+fn is_marked(slot: JournalSlot) -> bool {
     slot.get(START_AT) < slot.get(UNLOGGED_END_AT)
 }
 
@@ -116,7 +116,7 @@ impl FileLogs {
         self.bytes_max.store(bytes, Relaxed);
     }
 
-    fn with_log<T>(&self, ino: InodeId, work: impl FnOnce(&mut FileLog, Slot) -> T) -> Option<T> {
+    fn with_log<T>(&self, ino: InodeId, work: impl FnOnce(&mut FileLog, JournalSlot) -> T) -> Option<T> {
         let log = self.files.lock().get(&ino).cloned()?;
         let mut log = log.lock();
         let slot = log.slot?;
@@ -145,7 +145,7 @@ impl FileLogs {
     }
 
     /// Marks the file unless `append` succeeds.
-    fn add(&self, file: &File, append: impl FnOnce(&mut FileLog, Slot, u64) -> bool) {
+    fn add(&self, file: &File, append: impl FnOnce(&mut FileLog, JournalSlot, u64) -> bool) {
         let log = self.files.lock().entry(file.ino()).or_default().clone();
         let mut log = log.lock();
         // A commit may have covered the change already.
@@ -167,7 +167,7 @@ impl FileLogs {
         log.is_paused = true;
     }
 
-    fn append(&self, log: &mut FileLog, slot: Slot, count: u64, change: (u64, FileChange), data: &[u8]) -> bool {
+    fn append(&self, log: &mut FileLog, slot: JournalSlot, count: u64, change: (u64, FileChange), data: &[u8]) -> bool {
         let Ok(head) = postcard::to_allocvec(&(change, data.len() as u64)) else { return false };
         let (at, len) = (slot.get(END_AT), head.len() + data.len());
         let (end, bytes) = (at + len as u64, CHANGE_BYTES_MIN.max(data.len() as u64));
@@ -190,7 +190,7 @@ impl FileLogs {
     }
 
     /// Frees the memory of the first `count` changes of the file.
-    fn release(&self, log: &mut FileLog, slot: Slot, count: u64) {
+    fn release(&self, log: &mut FileLog, slot: JournalSlot, count: u64) {
         let released = log.changes.drain(..log.changes.partition_point(|change| change.count <= count));
         let (end, bytes) = released.fold((0, 0), |(_, bytes), change| (change.end, bytes + change.bytes));
         log.bytes -= bytes;
@@ -201,7 +201,7 @@ impl FileLogs {
         }
     }
 
-    fn punch(&self, slot: Slot, start: u64, end: u64) {
+    fn punch(&self, slot: JournalSlot, start: u64, end: u64) {
         // A failure costs only memory.
         let _ = fallocate(
             self.file,

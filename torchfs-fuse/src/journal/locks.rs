@@ -2,7 +2,7 @@
 //!
 //! New entries are added before old ones are removed. The request that caused the change is repeated, and settles it.
 
-use super::slots::{Slot, SlotTable};
+use super::slots::{JournalSlot, SlotTable};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use torchfs_core::meta::{FileLock, LockMode, LockOwner};
@@ -12,7 +12,7 @@ use torchfs_core::{ClientId, InodeId};
 #[derive(Debug)]
 pub struct LockRecords {
     table: &'static SlotTable,
-    files: Mutex<HashMap<InodeId, HashMap<LockEntry, Slot>>>,
+    files: Mutex<HashMap<InodeId, HashMap<LockEntry, JournalSlot>>>,
 }
 
 fn encode(ino: InodeId, LockEntry { lock, handle }: LockEntry) -> [u64; 8] {
@@ -21,7 +21,7 @@ fn encode(ino: InodeId, LockEntry { lock, handle }: LockEntry) -> [u64; 8] {
     [ino.0, owner.client.0, owner.number, pid.into(), is_shared, start, end, handle.unwrap_or(0)]
 }
 
-fn decode(slot: Slot) -> (InodeId, LockEntry) {
+fn decode(slot: JournalSlot) -> (InodeId, LockEntry) {
     let [ino, client, number, pid, is_shared, start, end, handle] = std::array::from_fn(|at| slot.get(at));
     let mode = if is_shared == 0 { LockMode::Exclusive } else { LockMode::Shared };
     let lock = FileLock { owner: LockOwner { client: ClientId(client), number }, pid: pid as u32, mode, start, end };

@@ -1,6 +1,6 @@
 //! [`RequestRecord`]: a request of the kernel that must not take effect twice, from its arrival to its reply.
 
-use super::slots::{Slot, SlotTable};
+use super::slots::{JournalSlot, SlotTable};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -61,7 +61,7 @@ pub struct RequestRecords {
 
 /// Keep it until the reply is sent.
 #[derive(Debug)]
-pub struct RequestRecord(Slot);
+pub struct RequestRecord(JournalSlot);
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {

@@ -23,7 +23,7 @@ pub struct SlotTable {
 
 /// One record.
 #[derive(Clone, Copy, Debug)]
-pub struct Slot {
+pub struct JournalSlot {
     table: &'static SlotTable,
     pub index: usize,
 }
@@ -59,11 +59,11 @@ pub fn map<const N: usize>(file: &File, tables: [(usize, usize); N]) -> io::Resu
 }
 
 impl SlotTable {
-    pub fn at(&'static self, index: usize) -> Slot {
-        Slot { table: self, index }
+    pub fn at(&'static self, index: usize) -> JournalSlot {
+        JournalSlot { table: self, index }
     }
 
-    fn slots(&'static self) -> impl DoubleEndedIterator<Item = Slot> {
+    fn slots(&'static self) -> impl DoubleEndedIterator<Item = JournalSlot> {
         (0..self.used.load(Ordering::Acquire) as usize).map(|index| self.at(index))
     }
 
@@ -73,7 +73,7 @@ impl SlotTable {
     }
 
     /// The slots in use.
-    pub fn occupied(&'static self) -> impl Iterator<Item = Slot> {
+    pub fn occupied(&'static self) -> impl Iterator<Item = JournalSlot> {
         self.slots().filter(|slot| slot.get(0) != 0)
     }
 
@@ -81,7 +81,7 @@ impl SlotTable {
     ///
     /// # Panics
     /// If the table is full. The kernel and metadata reach their own limits long before.
-    pub fn insert(&'static self, words: &[u64]) -> Slot {
+    pub fn insert(&'static self, words: &[u64]) -> JournalSlot {
         let reused = self.free.lock().pop();
         let slot = self.at(reused.unwrap_or_else(|| self.used.fetch_add(1, Ordering::AcqRel) as usize));
         (1..self.width).for_each(|at| slot.word(at).store(words.get(at).copied().unwrap_or(0), Ordering::Relaxed));
@@ -96,7 +96,7 @@ impl fmt::Debug for SlotTable {
     }
 }
 
-impl Slot {
+impl JournalSlot {
     pub fn word(self, at: usize) -> &'static AtomicU64 {
         &self.table.words[self.index * self.table.width + at]
     }

@@ -124,7 +124,8 @@ pub(super) fn permits(tx: &Tx<'_>, ino: InodeId, needed: Right) -> TxResult<bool
     let Some(scope) = &tx.scope else { return Ok(true) };
     match inode::find(tx, ino)? {
         Some(inode) if inode.is_directory() => {
-            Ok(inherited(tx, scope, ino)? >= needed || needed == Right::Pass && passages(tx, scope)?.contains(&ino))
+            Ok(inherited(tx, scope, ino)? >= needed
+                || needed == Right::Pass && scope_ancestors(tx, scope)?.contains(&ino))
         }
         Some(inode) => permits_file(tx, scope, (ino, &inode), needed),
         None => Ok(false),
@@ -182,8 +183,8 @@ fn inherited(tx: &Tx<'_>, scope: &ScopeCache, directory: InodeId) -> TxResult<Ri
     Ok(right)
 }
 
-fn passages<'a>(tx: &Tx<'_>, scope: &'a ScopeCache) -> TxResult<&'a BTreeSet<InodeId>> {
-    if let Some(known) = scope.passages.get() {
+fn scope_ancestors<'a>(tx: &Tx<'_>, scope: &'a ScopeCache) -> TxResult<&'a BTreeSet<InodeId>> {
+    if let Some(known) = scope.scope_ancestors.get() {
         return Ok(known);
     }
     // Clients need the root to start, and to learn why they can do nothing.
@@ -195,5 +196,5 @@ fn passages<'a>(tx: &Tx<'_>, scope: &'a ScopeCache) -> TxResult<&'a BTreeSet<Ino
             has_next = found.insert(at);
         }
     }
-    Ok(scope.passages.get_or_init(|| found))
+    Ok(scope.scope_ancestors.get_or_init(|| found))
 }

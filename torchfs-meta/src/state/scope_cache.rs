@@ -25,7 +25,7 @@ pub(super) struct ScopeCache {
     /// The rights that other directories inherit.
     pub inherited: RefCell<BTreeMap<InodeId, Right>>,
     /// The directories above the roots.
-    pub passages: OnceCell<BTreeSet<InodeId>>,
+    pub scope_ancestors: OnceCell<BTreeSet<InodeId>>,
 }
 
 impl ScopeCache {
@@ -37,7 +37,7 @@ impl ScopeCache {
             roots: roots.collect(),
             description,
             inherited: RefCell::default(),
-            passages: OnceCell::new(),
+            scope_ancestors: OnceCell::new(),
         }
     }
 }

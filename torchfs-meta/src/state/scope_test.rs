@@ -89,7 +89,7 @@ fn replaced_content_of_a_file_that_was_linked_into_the_scope_stays_outside() {
 }
 
 #[test]
-fn a_hidden_name_in_a_passage_gets_the_answers_of_a_missing_one() {
+fn a_hidden_name_in_an_ancestor_directory_gets_the_answers_of_a_missing_one() {
     let Team { mut machine, token, .. } = Team::new();
     let answers = |machine: &Machine| {
         let resolve = |path: &str| MetaQuery::Resolve { from: InodeId::ROOT, path: path.into(), follow: true };

@@ -2,7 +2,7 @@
 //! ask for its outcome.
 
 use super::MetaOp;
-use super::request_numbers::{OpenRequest, SentOp};
+use super::request_numbers::{SentOp, UnfinishedRequest};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(super) type CarriedReceipts = Vec<(usize, Arc<Receipt>)>;
 pub struct Receipt {
     concerns: fn(&MetaOp) -> bool,
     record: Box<dyn Fn(SentOp) + Send + Sync>,
-    requests: Mutex<Vec<Arc<OpenRequest>>>,
+    requests: Mutex<Vec<Arc<UnfinishedRequest>>>,
 }
 
 impl Receipt {
@@ -50,7 +50,7 @@ pub(super) fn carrying<F: Future>(receipts: CarriedReceipts, send: F) -> impl Fu
 }
 
 /// Call this before a request is sent.
-pub(super) fn issue(request: &Arc<OpenRequest>) {
+pub(super) fn issue(request: &Arc<UnfinishedRequest>) {
     let _ = CARRIED.try_with(|receipts| {
         for (index, receipt) in receipts {
             receipt.requests.lock().push(request.clone());

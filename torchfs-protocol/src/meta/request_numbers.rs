@@ -71,12 +71,12 @@ struct NumberState {
 
 /// Metadata keeps the answer to a request until this is dropped.
 #[derive(Debug)]
-pub(super) struct OpenRequest {
+pub(super) struct UnfinishedRequest {
     numbers: Arc<RequestNumbers>,
     pub sequence: u64,
 }
 
-impl Drop for OpenRequest {
+impl Drop for UnfinishedRequest {
     fn drop(&mut self) {
         self.numbers.state.lock().open.remove(&self.sequence);
     }
@@ -89,7 +89,7 @@ impl RequestNumbers {
     }
 
     /// Gives a request the next number.
-    pub async fn open(self: &Arc<Self>, op: MetaRequest) -> (Command, OpenRequest) {
+    pub async fn open(self: &Arc<Self>, op: MetaRequest) -> (Command, UnfinishedRequest) {
         if !self.is_fenced.initialized() {
             self.is_fenced.wait().await;
         }
@@ -99,7 +99,7 @@ impl RequestNumbers {
         state.open.insert(sequence);
         let answered_below = state.open.first().copied().unwrap_or(sequence);
         let command = Command { request: RequestId { client: self.client, sequence }, answered_below, op };
-        (command, OpenRequest { numbers: self.clone(), sequence })
+        (command, UnfinishedRequest { numbers: self.clone(), sequence })
     }
 
     /// An empty batch with the number of an earlier request gets the answer of that, or else takes its place.

@@ -100,7 +100,7 @@ struct NodeConnections {
 }
 
 /// A request that can be sent repeatedly, and a function that extracts its answer from the response.
-struct RepeatableRequest<'a, T> {
+struct RetriableRequest<'a, T> {
     /// Makes the request for the release of the node that gets this attempt.
     make: &'a (dyn Fn(Greeted) -> Result<MetaMessage> + Send + Sync),
     take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
@@ -110,7 +110,7 @@ struct RepeatableRequest<'a, T> {
     unclear_since: &'a OnceLock<Instant>,
 }
 
-impl<T> RepeatableRequest<'_, T> {
+impl<T> RetriableRequest<'_, T> {
     fn may_be_done(&self) {
         self.unclear_since.get_or_init(Instant::now);
     }
@@ -192,10 +192,10 @@ impl MetaClient {
         patience: Duration,
     ) -> Result<T> {
         let make = &|_| Ok(MetaMessage::Base(make()));
-        self.ask(RepeatableRequest { make, take, patience, unclear_since: &OnceLock::new() }).await
+        self.ask(RetriableRequest { make, take, patience, unclear_since: &OnceLock::new() }).await
     }
 
-    async fn ask<T: Send>(&self, ask: RepeatableRequest<'_, T>) -> Result<T> {
+    async fn ask<T: Send>(&self, ask: RetriableRequest<'_, T>) -> Result<T> {
         let start = Instant::now();
         // Every node gets a turn, also when earlier nodes keep naming a leader that does not answer.
         let mut turn = self.target();
@@ -261,7 +261,7 @@ impl MetaClient {
     async fn attempt_watched<T>(
         &self,
         target: &NodeConnection,
-        ask: &RepeatableRequest<'_, T>,
+        ask: &RetriableRequest<'_, T>,
         deadline: Duration,
         failures: &AttemptFailures,
     ) -> AttemptOutcome<T> {
@@ -325,7 +325,7 @@ impl MetaClient {
     }
 }
 
-async fn attempt<T>(node: &NodeConnection, ask: &RepeatableRequest<'_, T>, deadline: Duration) -> AttemptOutcome<T> {
+async fn attempt<T>(node: &NodeConnection, ask: &RetriableRequest<'_, T>, deadline: Duration) -> AttemptOutcome<T> {
     let is_sent = AtomicBool::new(false);
     let make = |greeted| (ask.make)(greeted).inspect(|_| is_sent.store(true, Ordering::Relaxed));
     let response = match node.call_as_greeted(make, deadline).await {
@@ -409,7 +409,7 @@ impl MetaStore for MetaClient {
         };
         let unclear_since = OnceLock::new();
         let attempt = || async {
-            let ask = RepeatableRequest { make: &make, take, patience: META_DEADLINE, unclear_since: &unclear_since };
+            let ask = RetriableRequest { make: &make, take, patience: META_DEADLINE, unclear_since: &unclear_since };
             let answer = self.ask(ask).await;
             let is_too_old = unclear_since.get().is_some_and(|since: &Instant| since.elapsed() >= CHANGE_REPEATED_MAX);
             // Another error kind, so that it is not retried.
@@ -450,7 +450,7 @@ impl MetaStore for MetaClient {
             reply => Some(query_reply_in(reply)?.map(EitherEncoding::Base)),
         };
         let unclear_since = &OnceLock::new();
-        let attempt = || self.ask(RepeatableRequest { make: &make, take, patience: META_DEADLINE, unclear_since });
+        let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, unclear_since });
         match self.patience.repeat(WaitCause::Metadata, attempt).await? {
             EitherEncoding::New(answer) => Ok(answer),
             EitherEncoding::Base(reply) => ExtendedAnswer::of_base(&query, reply),
@@ -499,7 +499,7 @@ impl MetaStore for MetaClient {
         let make = |_| Ok(MetaMessage::Base(MetaRpcRequest::ReportOpenFiles { report: report.clone() }));
         let unclear_since = OnceLock::new();
         let (take, patience) = (taking!(ReportOpenFiles), Duration::ZERO);
-        let ask = RepeatableRequest { make: &make, take, patience, unclear_since: &unclear_since };
+        let ask = RetriableRequest { make: &make, take, patience, unclear_since: &unclear_since };
         let (mut asked, mut outcome) =
             (BTreeSet::new(), Err(Error::new(ErrorKind::Unavailable, "no metadata node is known")));
         loop {

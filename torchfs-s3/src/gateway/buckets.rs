@@ -4,7 +4,7 @@ use super::Gateway;
 use super::upload_state::uploads_path;
 use crate::call::BucketCall;
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{Bucket, UPLOADS_NAME};
+use crate::names::{BucketName, UPLOADS_NAME};
 use crate::request::S3Request;
 use crate::response::{S3Response, document, empty, set_header, xml_time};
 use crate::xml::XmlWriter;
@@ -33,10 +33,10 @@ impl Gateway {
     }
 
     /// The directories and links to directories that have the name of a bucket.
-    pub(super) async fn buckets(&self) -> Result<Vec<(Bucket, Attr)>> {
+    pub(super) async fn buckets(&self) -> Result<Vec<(BucketName, Attr)>> {
         let (mut entries, mut buckets) = (self.client.namespace().list(InodeId::ROOT).entries(), Vec::new());
         while let Some(entry) = entries.try_next().await? {
-            let Ok(bucket) = Bucket::parse(&String::from_utf8_lossy(entry.name.as_bytes())) else { continue };
+            let Ok(bucket) = BucketName::parse(&String::from_utf8_lossy(entry.name.as_bytes())) else { continue };
             let attr = match entry.attr.kind {
                 FileKind::Symlink => match self.client.stat(bucket.path()).await {
                     Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
@@ -49,7 +49,7 @@ impl Gateway {
         Ok(buckets)
     }
 
-    pub(super) async fn describe_bucket(&self, call: BucketCall, bucket: &Bucket) -> S3Result<S3Response> {
+    pub(super) async fn describe_bucket(&self, call: BucketCall, bucket: &BucketName) -> S3Result<S3Response> {
         self.find_bucket(bucket).await?;
         // Empty documents mean us-east-1, and that versioning was never turned on.
         let mut response = match call {
@@ -62,7 +62,7 @@ impl Gateway {
     }
 
     /// Its body can only name a region, and any passes.
-    pub(super) async fn create_bucket(&self, bucket: &Bucket) -> S3Result<S3Response> {
+    pub(super) async fn create_bucket(&self, bucket: &BucketName) -> S3Result<S3Response> {
         match self.client.mkdir(bucket.path()).await {
             Err(error) if error.kind() == ErrorKind::Exists => {
                 let is_bucket = self.find_bucket(bucket).await.is_ok();
@@ -78,7 +78,7 @@ impl Gateway {
     }
 
     /// Unfinished uploads go with the bucket.
-    pub(super) async fn delete_bucket(&self, bucket: &Bucket) -> S3Result<S3Response> {
+    pub(super) async fn delete_bucket(&self, bucket: &BucketName) -> S3Result<S3Response> {
         let ino = self.find_bucket(bucket).await?.ino;
         let first = self.client.namespace().list(ino).with_page_entries(2).next_page().await?;
         if first

@@ -3,7 +3,7 @@
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
 use crate::directories::{delete_directory, prune_parents};
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{Bucket, ObjectKey};
+use crate::names::{BucketName, ObjectKey};
 use crate::request::S3Request;
 use crate::response::{S3Response, document, empty};
 use crate::xml::{XmlItem, XmlWriter, malformed};
@@ -23,7 +23,7 @@ impl Gateway {
         self.delete(key).await.map(|()| empty(StatusCode::NO_CONTENT))
     }
 
-    pub(super) async fn delete_objects(&self, bucket: &Bucket, request: SignedRequest<'_>) -> S3Result<S3Response> {
+    pub(super) async fn delete_objects(&self, bucket: &BucketName, request: SignedRequest<'_>) -> S3Result<S3Response> {
         self.find_bucket(bucket).await?;
         let items = self.receive_items(request, "Delete", KEYS_MAX + 1).await?;
         let is_quiet = items.iter().any(|item| item.name == "Quiet" && item.text.trim().eq_ignore_ascii_case("true"));
@@ -65,7 +65,7 @@ impl Gateway {
     }
 }
 
-fn key_of(bucket: &Bucket, item: &XmlItem) -> S3Result<ObjectKey> {
+fn key_of(bucket: &BucketName, item: &XmlItem) -> S3Result<ObjectKey> {
     match item
         .fields
         .iter()

@@ -5,7 +5,7 @@ use crate::call::BucketCall;
 use crate::conditions::etag;
 use crate::error::{S3Error, S3Result};
 use crate::key_walk::{KeyQuery, list_keys};
-use crate::names::Bucket;
+use crate::names::BucketName;
 use crate::request::{PATH_ENCODED, S3Request};
 use crate::response::{S3Response, document, xml_time};
 use crate::xml::XmlWriter;
@@ -59,7 +59,7 @@ impl Gateway {
     pub(super) async fn list_objects(
         &self,
         call: BucketCall,
-        bucket: &Bucket,
+        bucket: &BucketName,
         request: &S3Request,
     ) -> S3Result<S3Response> {
         if request.parameter("list-type").is_some_and(|version| version != "2") {

@@ -6,7 +6,7 @@ use super::writes::{check_room, copy_source, stored};
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
 use crate::conditions::{copied_range, etag};
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{Bucket, ObjectKey};
+use crate::names::{BucketName, ObjectKey};
 use crate::object_headers::ObjectHeaders;
 use crate::payload::is_checksum;
 use crate::request::{S3Request, number};
@@ -170,7 +170,7 @@ impl Gateway {
         Ok(document(&mut xml))
     }
 
-    pub(super) async fn list_uploads(&self, bucket: &Bucket, request: &S3Request) -> S3Result<S3Response> {
+    pub(super) async fn list_uploads(&self, bucket: &BucketName, request: &S3Request) -> S3Result<S3Response> {
         let text = |name| request.parameter(name).unwrap_or_default();
         if !text("delimiter").is_empty() {
             return Err(S3Error::unsupported("a delimiter in ListMultipartUploads"));

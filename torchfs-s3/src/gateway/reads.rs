@@ -27,12 +27,12 @@ const RESERVED_BYTES_MIN: u64 = 512 << 10;
 const WINDOW_BYTES: u64 = 32 << 20;
 
 /// Bytes of an answer. They hold their memory until they are sent.
-struct ReservedBytes {
+struct AnswerBytes {
     bytes: Bytes,
     _reserved: Arc<BodyReservation>,
 }
 
-impl AsRef<[u8]> for ReservedBytes {
+impl AsRef<[u8]> for AnswerBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -114,7 +114,7 @@ impl Gateway {
         let first = parts.try_next().await?;
         let frame = move |bytes: Bytes| {
             metrics::S3_SENT_BYTES.increment(bytes.len() as u64);
-            Frame::data(Bytes::from_owner(ReservedBytes { bytes, _reserved: reserved.clone() }))
+            Frame::data(Bytes::from_owner(AnswerBytes { bytes, _reserved: reserved.clone() }))
         };
         let rest = parts.inspect_err(|error| tracing::warn!("a download is cut off: {error}"));
         *response.body_mut() = StreamBody::new(stream::iter(first).map(Ok).chain(rest).map_ok(frame)).boxed_unsync();

@@ -6,7 +6,7 @@
 use super::Gateway;
 use crate::directories::ATTEMPTS_MAX;
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{Bucket, ObjectKey, UPLOADS_NAME};
+use crate::names::{BucketName, ObjectKey, UPLOADS_NAME};
 use crate::object_headers::ObjectHeaders;
 use crate::request::{PATH_ENCODED, S3Request, percent_decoded};
 use futures::TryStreamExt;
@@ -54,7 +54,7 @@ pub(super) struct StoredPart {
     pub attr: Attr,
 }
 
-pub(super) fn uploads_path(bucket: &Bucket) -> String {
+pub(super) fn uploads_path(bucket: &BucketName) -> String {
     format!("{bucket}/{UPLOADS_NAME}")
 }
 
@@ -185,7 +185,7 @@ async fn remove_parts(client: &Client, directory: InodeId) -> Result<()> {
     Ok(())
 }
 
-async fn remove_if_empty(client: &Client, bucket: &Bucket) -> Result<()> {
+async fn remove_if_empty(client: &Client, bucket: &BucketName) -> Result<()> {
     match if_present(client.rmdir(uploads_path(bucket)).await) {
         Err(error) if error.kind() != ErrorKind::NotEmpty => Err(error),
         _ => Ok(()),
@@ -213,7 +213,7 @@ impl Gateway {
         Ok(())
     }
 
-    async fn expire_uploads_in(&self, bucket: &Bucket, now: Timestamp) -> Result<()> {
+    async fn expire_uploads_in(&self, bucket: &BucketName, now: Timestamp) -> Result<()> {
         let all = uploads_path(bucket);
         let mut entries = self.client.namespace().list(self.client.lstat(&all).await?.ino).entries();
         while let Some(entry) = entries.try_next().await? {

@@ -1,7 +1,7 @@
 //! The parsers with the examples of the specification, and with random changes of what real clients have sent.
 
 use super::*;
-use crate::call::Call;
+use crate::call::S3Call;
 use crate::conditions::{WriteCondition, check_read, copied_range, requested_range};
 use crate::error::S3Result;
 use crate::names::ObjectKey;
@@ -88,7 +88,7 @@ fn no_bytes_of_a_request_break_a_parser_or_pass_as_another_request() {
         {
             assert!(source.path().split('/').all(|name| !["", ".", ".."].contains(&name)));
         }
-        let call = Call::of(&request);
+        let call = S3Call::of(&request);
         let content = decode(&request, chain.as_ref().unwrap_or(&SignatureChain::new("", "", "")), body, 7).ok()?;
         let hash = request.header("x-amz-content-sha256").ok()?;
         let is_covered = hash.is_some_and(|hash| hash != "UNSIGNED-PAYLOAD");

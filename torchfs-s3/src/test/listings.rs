@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::key_walk::{KeyQuery, list_keys};
-use crate::names::Bucket;
+use crate::names::BucketName;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -17,7 +17,7 @@ async fn write_empty(files: &Client, keys: impl Iterator<Item = String>) {
 }
 
 async fn page(client: &Client, query: KeyQuery<'_>) -> Vec<String> {
-    let (bucket, root) = (Bucket::parse("b").expect("is valid"), client.stat("b").await.expect("exists").ino);
+    let (bucket, root) = (BucketName::parse("b").expect("is valid"), client.stat("b").await.expect("exists").ino);
     let keys = list_keys(client, &bucket, root, query).await.expect("lists");
     keys.into_iter().map(|listed| if listed.attr.is_some() { listed.key } else { listed.key + "*" }).collect()
 }
@@ -46,7 +46,7 @@ async fn each_prefix_delimiter_start_and_page_size_equals_a_sorted_model() {
     for seed in 0..6 {
         let (rig, mut rng, mut keys) =
             (GatewayRig::start().await, StdRng::seed_from_u64(seed), BTreeSet::<String>::new());
-        let bucket = Bucket::parse("b").expect("is valid");
+        let bucket = BucketName::parse("b").expect("is valid");
         for _ in 0..20 << (seed % 3 * 2) {
             let key = text(&mut rng, 7);
             let is_below = |low: &str, high: &str| low.starts_with(&format!("{}/", high.trim_end_matches('/')));

@@ -1,6 +1,6 @@
 //! [`simulate_machines`]: where many machines get their bytes from, without and with a cache group.
 //!
-//! Each machine has a simulated cache. What it fetches goes to the real policies of homes. All machines are in the group
+//! Each machine has a simulated cache. What it fetches goes to the real policies of owners. All machines are in the group
 //! from the start, none fails, and they read at the same pace.
 
 use super::shard_layout::ShardLayout;
@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use serde::Serialize;
 use std::time::Duration;
 use torchfs_core::messages::size_text;
-use torchfs_core::policy::group::{HomeCandidate, HomeRoom, Purpose, ranked_homes};
+use torchfs_core::policy::group::{OwnedShards, OwnerCandidate, Purpose, ranked_owners};
 use torchfs_core::policy::prefetch::AHEAD_PART;
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result};
@@ -40,14 +40,14 @@ pub struct MachinesEpochReport {
     pub with_group: BytesBySource,
 }
 
-/// Where bytes came from. What a home fetches for a reader counts for the group and for storage.
+/// Where bytes came from. What an owner fetches for a reader counts for the group and for storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct BytesBySource {
     /// Bytes that were read without a fetch.
     pub local_bytes: u64,
-    /// Bytes of files that homes answered with.
+    /// Bytes of files that owners answered with.
     pub group_bytes: u64,
-    /// Bytes that storage nodes sent, to readers and to homes.
+    /// Bytes that storage nodes sent, to readers and to owners.
     pub storage_bytes: u64,
 }
 
@@ -81,7 +81,7 @@ pub fn simulate_machines(
         fetches
     })?;
     let files = workload.dataset().files();
-    let mut homes = SimulatedHomes::new(&layout, machines);
+    let mut owners = SimulatedOwners::new(&layout, machines);
     let mut reports = Vec::new();
     for epoch in 0..workload.epochs().len() {
         let of_ranks: Vec<&EpochFetches> = fetches.iter().map(|epochs| &epochs[epoch]).collect();
@@ -98,7 +98,7 @@ pub fn simulate_machines(
             for &file in of_ranks.iter().filter_map(|rank| rank.with_group.get(turn)) {
                 let file_bytes = files[file as usize].bytes;
                 with_group.local_bytes = with_group.local_bytes.saturating_sub(copies * file_bytes);
-                homes.read(file, copies, purpose(settings, file_bytes), &mut with_group);
+                owners.read(file, copies, purpose(settings, file_bytes), &mut with_group);
             }
         }
         reports.push(MachinesEpochReport { read_bytes, without_group, with_group });
@@ -121,7 +121,7 @@ fn check(workload: &Workload, settings: &SimulationSettings, machines: &MachineS
     Err(Error::new(ErrorKind::InvalidInput, message))
 }
 
-/// What a fetch tells its home.
+/// What a fetch tells its owner.
 fn purpose(settings: &SimulationSettings, file_bytes: u64) -> Purpose {
     match settings.announce {
         AnnouncementPolicy::AtStart | AnnouncementPolicy::OneAhead => Purpose::Order(1),
@@ -185,32 +185,32 @@ fn fetches_of_rank(
 }
 
 /// The cache nodes of a group, without disks.
-struct SimulatedHomes<'a> {
+struct SimulatedOwners<'a> {
     layout: &'a ShardLayout,
-    /// For each shard the index of its home.
-    homes: Vec<usize>,
-    rooms: Vec<HomeRoom<u32>>,
+    /// For each shard the index of its owner.
+    owners: Vec<usize>,
+    rooms: Vec<OwnedShards<u32>>,
     /// It only orders the reads: no shard stays unread for so long that it expires.
     clock: Duration,
 }
 
-impl<'a> SimulatedHomes<'a> {
+impl<'a> SimulatedOwners<'a> {
     fn new(layout: &'a ShardLayout, machines: &MachineSettings) -> Self {
         // Random numbers stand for the ids of nodes and the hashes of shards.
         let mut random = StdRng::seed_from_u64(0);
         let size_bytes = machines.group_bytes;
-        let node = |joined: u64| HomeCandidate { id: random.random(), size_bytes, joined };
-        let nodes: Vec<HomeCandidate> = (0..machines.machines as u64).map(node).collect();
-        let homes = layout.shard_bytes().iter().map(|_| ranked_homes(random.random(), &nodes, 1)[0]).collect();
-        let rooms = nodes.iter().map(|_| HomeRoom::new(size_bytes)).collect();
-        SimulatedHomes { layout, homes, rooms, clock: Duration::ZERO }
+        let node = |joined: u64| OwnerCandidate { id: random.random(), size_bytes, joined };
+        let nodes: Vec<OwnerCandidate> = (0..machines.machines as u64).map(node).collect();
+        let owners = layout.shard_bytes().iter().map(|_| ranked_owners(random.random(), &nodes, 1)[0]).collect();
+        let rooms = nodes.iter().map(|_| OwnedShards::new(size_bytes)).collect();
+        SimulatedOwners { layout, owners, rooms, clock: Duration::ZERO }
     }
 
     /// Counts a file that so many readers fetch at the same time.
     fn read(&mut self, file: u32, readers: u64, purpose: Purpose, counts: &mut BytesBySource) {
         for piece in self.layout.pieces(file) {
             self.clock += Duration::from_nanos(1);
-            let room = &mut self.rooms[self.homes[piece.shard as usize]];
+            let room = &mut self.rooms[self.owners[piece.shard as usize]];
             let shard_bytes = u64::from(self.layout.shard_bytes()[piece.shard as usize]);
             if room.touch(piece.shard, purpose, self.clock) {
                 counts.group_bytes += readers * u64::from(piece.bytes);

@@ -1,4 +1,4 @@
-//! [`ObjectDownload`]: turns a listing of objects into directories and files of the cluster. A [`FileMaker`] supplies the
+//! [`ObjectStarter`]: turns a listing of objects into directories and files of the cluster. A [`FileMaker`] supplies the
 //! content of each new file, and the upload of `put` stores and commits it.
 //!
 //! The rules: small files reach the packer in the order of their keys, and nothing is deleted before the listing is
@@ -17,7 +17,7 @@ use crate::sync::cluster_removal::ClusterRemoval;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::{PlannedAction, frozen_target, in_the_way};
 use crate::tree_upload::TreeUpload;
-use crate::walk::{EntryContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
+use crate::walk::{EntryContent, InodeSlot, SourceEntry, TARGET_PARENT, WalkEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ pub async fn download_tree(
     maker: impl FileMaker,
 ) -> Result<ObjectReport> {
     check_options(options)?;
-    let mut tree = TreeDownload { client, target, obstacles, maker: Arc::new(maker), is_unsorted: false };
+    let mut tree = ListingDownload { client, target, obstacles, maker: Arc::new(maker), is_unsorted: false };
     if let Some((objects, failed)) = FailedUrls::list(source, options).await? {
         let allowed = SyncOptions { is_delete: options.is_delete && failed.allows_deletion(), ..options.clone() };
         let report = match objects.is_empty() && !failed.is_empty() {
@@ -119,7 +119,7 @@ async fn not_empty(source: &ObjectSource, mut listing: ObjectListing) -> Result<
 }
 
 /// Copies listings into a directory.
-struct TreeDownload<'a, M> {
+struct ListingDownload<'a, M> {
     client: &'a Client,
     target: &'a [u8],
     obstacles: ObstaclePolicy,
@@ -128,7 +128,7 @@ struct TreeDownload<'a, M> {
     is_unsorted: bool,
 }
 
-impl<M: FileMaker> TreeDownload<'_, M> {
+impl<M: FileMaker> ListingDownload<'_, M> {
     /// `failed` is there for a list of URLs.
     async fn run(
         &mut self,
@@ -207,7 +207,7 @@ async fn run(
         is_dry_run: options.is_dry_run,
         queries: Semaphore::new(QUERIES_MAX),
     };
-    let download = ObjectDownload {
+    let download = ObjectStarter {
         options,
         step: Arc::new(step),
         changes,
@@ -235,7 +235,7 @@ async fn run(
 /// An object and its place in the cluster.
 #[derive(Debug)]
 struct ObjectFile {
-    parent: Slot,
+    parent: InodeSlot,
     name: Name,
     object: ObjectInfo,
     /// The entry with this name. It is no directory.
@@ -317,7 +317,7 @@ impl<M: FileMaker> FileStep<M> {
 }
 
 /// Starts the work on each object, and passes the results on to the upload.
-struct ObjectDownload<'a, M> {
+struct ObjectStarter<'a, M> {
     options: &'a SyncOptions,
     step: Arc<FileStep<M>>,
     changes: mpsc::Sender<WalkEvent>,
@@ -328,7 +328,7 @@ struct ObjectDownload<'a, M> {
     report: ObjectReport,
 }
 
-impl<M: FileMaker> ObjectDownload<'_, M> {
+impl<M: FileMaker> ObjectStarter<'_, M> {
     async fn run(mut self, source: DownloadSource<'_, '_>) -> Result<ObjectReport> {
         match source {
             DownloadSource::Tree(comparison, obstacles, failed) => self.walk(comparison, obstacles, failed).await?,
@@ -407,7 +407,7 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
         Ok(())
     }
 
-    async fn create_directory(&mut self, path: PathBuf, parent: Slot, name: Name, slot: Slot) -> Result<()> {
+    async fn create_directory(&mut self, path: PathBuf, parent: InodeSlot, name: Name, slot: InodeSlot) -> Result<()> {
         if self.options.is_dry_run {
             self.report.sync.copied.directories += 1;
             self.report.sync.planned.push((PlannedAction::Copy, path));

@@ -5,7 +5,7 @@ use super::task::UploadTask;
 use crate::op_queue::{CopySource, OpKind, PendingOp, only_mtime};
 use crate::options::ExistingPermissions;
 use crate::source::FileItem;
-use crate::walk::{EntryContent, SharedContent, Slot, SourceEntry, WalkEvent};
+use crate::walk::{EntryContent, InodeSlot, SharedContent, SourceEntry, WalkEvent};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
@@ -158,7 +158,7 @@ impl TreeUpload<'_> {
     }
 
     /// Reports a failure, and those of the operations that wait for the slot.
-    pub(super) fn give_up(&mut self, path: PathBuf, slot: Option<Slot>, error: Error) {
+    pub(super) fn give_up(&mut self, path: PathBuf, slot: Option<InodeSlot>, error: Error) {
         if let Some(slot) = slot {
             let failed = self.ops.fail_slot(slot, error.kind());
             self.report_failed(failed);

@@ -3,7 +3,7 @@
 use super::archive_file::changed;
 use super::content::{ContentWriter, MemberExtents};
 use super::directories::{DirectoryTable, REQUESTS_AT_ONCE, if_exists};
-use super::group::{MemberGroup, Omission};
+use super::group::{MemberBatch, Omission};
 use super::member::{Member, MemberContent, split};
 use super::options::UnpackOptions;
 use super::report::{NameCollision, UnpackProblem, UnpackReport};
@@ -91,7 +91,7 @@ impl<'a> Extraction<'a> {
     ///
     /// # Errors
     /// Errors of the cluster, or if the archive's stripes are gone. Those of single members are in the report.
-    pub async fn add(&mut self, group: MemberGroup) -> Result<()> {
+    pub async fn add(&mut self, group: MemberBatch) -> Result<()> {
         self.directories.create_target().await?;
         self.report.setuid_removed += group.setuid_removed;
         self.report.guessed_names += group.guessed_names;

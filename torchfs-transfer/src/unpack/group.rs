@@ -1,4 +1,4 @@
-//! [`GroupSender`]: checks the members that a format finds, reads their content, and sends them in groups of bounded size.
+//! [`MemberSender`]: checks the members that a format finds, reads their content, and sends them in groups of bounded size.
 
 use super::archive_file::ArchiveFile;
 use super::member::{Member, MemberContent, MemberHeader, MemberKind, checked_path, split, with_parents};
@@ -30,7 +30,7 @@ const SETUID_BITS: u32 = 0o6000;
 
 /// Consecutive members of an archive.
 #[derive(Debug, Default)]
-pub struct MemberGroup {
+pub struct MemberBatch {
     /// Only the last one may have content that follows.
     pub members: Vec<Member>,
     /// The members that are not created, by their name in the archive.
@@ -52,15 +52,15 @@ pub enum Omission {
 
 /// Receives the members of one archive, on the thread that reads it.
 #[derive(Debug)]
-pub struct GroupSender {
+pub struct MemberSender {
     pub profile: Profile,
     /// It is checked before anything of it is sent. `None` for a pipe.
     pub file: Option<Arc<ArchiveFile>>,
     /// The name of the latest member, for errors.
     pub latest_name: Option<Vec<u8>>,
     pub has_sent: bool,
-    groups: mpsc::Sender<MemberGroup>,
-    group: MemberGroup,
+    groups: mpsc::Sender<MemberBatch>,
+    group: MemberBatch,
     /// The archive's own directory in the target, or empty.
     directory: Vec<u8>,
     options: UnpackOptions,
@@ -68,17 +68,17 @@ pub struct GroupSender {
     umask: u32,
 }
 
-impl GroupSender {
+impl MemberSender {
     pub fn new(
         client: &Client,
         profile: Profile,
         directory: Vec<u8>,
         options: UnpackOptions,
-    ) -> (Self, mpsc::Receiver<MemberGroup>) {
+    ) -> (Self, mpsc::Receiver<MemberBatch>) {
         let ((groups, receiver), owner, umask) = (mpsc::channel(1), client.owner(), client.umask());
         let (file, latest_name, has_sent, group) = Default::default();
         let sender =
-            GroupSender { profile, file, latest_name, has_sent, groups, group, directory, options, owner, umask };
+            MemberSender { profile, file, latest_name, has_sent, groups, group, directory, options, owner, umask };
         (sender, receiver)
     }
 
@@ -106,7 +106,7 @@ impl GroupSender {
     /// Returns the member of a header, without content. Returns `None` if it is not created.
     ///
     /// # Errors
-    /// As [`GroupSender::send`].
+    /// As [`MemberSender::send`].
     pub fn admit(&mut self, header: MemberHeader) -> io::Result<Option<Member>> {
         let name = header.name[..header.name.len().min(PATH_BYTES_MAX)].to_vec();
         self.make_room(name.len() as u64)?;
@@ -186,7 +186,7 @@ impl GroupSender {
     /// Adds a file. `data` has the bytes of its `ranges`, and nothing more.
     ///
     /// # Errors
-    /// Those of `data` and of [`GroupSender::send`]. The file is then not created.
+    /// Those of `data` and of [`MemberSender::send`]. The file is then not created.
     pub fn add_with_data(
         &mut self,
         mut member: Member,
@@ -220,7 +220,7 @@ impl GroupSender {
     fn make_room(&mut self, bytes: u64) -> io::Result<()> {
         // Packing leaves gaps. Without the margin, each group would end with a short stripe.
         let bytes_max = STRIPES_PER_GROUP * content_bytes_per_stripe(self.profile) / 32 * 31;
-        let MemberGroup { members, omitted, memory_bytes, .. } = &self.group;
+        let MemberBatch { members, omitted, memory_bytes, .. } = &self.group;
         if members.len() + omitted.len() >= MEMBERS_MAX || memory_bytes + bytes > bytes_max {
             self.send()?;
         }
@@ -246,7 +246,7 @@ impl GroupSender {
     /// Checks that the archive is unchanged and still wanted.
     ///
     /// # Errors
-    /// As [`GroupSender::send`].
+    /// As [`MemberSender::send`].
     pub fn check_file(&self) -> io::Result<()> {
         if self.groups.is_closed() {
             return Err(cancelled());

@@ -2,7 +2,7 @@
 
 use super::archive_file::{ArchiveCursor, ArchiveFile, cause_of};
 use super::format::ArchiveFormat;
-use super::group::GroupSender;
+use super::group::MemberSender;
 use super::options::ArchiveSource;
 use super::tar_format::{self, TarInput};
 use super::zip_index::{ZipIndex, split_archive};
@@ -23,7 +23,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 ///
 /// # Errors
 /// If the archive cannot be read to its end.
-pub fn read(client: &Client, archive: &ArchiveSource, mut sender: GroupSender) -> Result<()> {
+pub fn read(client: &Client, archive: &ArchiveSource, mut sender: MemberSender) -> Result<()> {
     let progress = sender.progress().clone();
     let (format, result) = match open(client, archive, &progress)? {
         OpenArchive::File(file) => read_file(Arc::new(file), &mut sender),
@@ -68,7 +68,7 @@ fn open(client: &Client, archive: &ArchiveSource, progress: &Progress) -> Result
 }
 
 /// Returns the format, and the result of reading the members.
-fn read_file(file: Arc<ArchiveFile>, sender: &mut GroupSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
+fn read_file(file: Arc<ArchiveFile>, sender: &mut MemberSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
     sender.file = Some(file.clone());
     let mut cursor = ArchiveCursor::new(file.clone(), sender.progress().clone());
     let start = tar_format::read_block(&mut cursor)?;
@@ -102,13 +102,13 @@ fn read_file(file: Arc<ArchiveFile>, sender: &mut GroupSender) -> io::Result<(Ar
 }
 
 /// As [`read_file`].
-fn read_pipe(mut pipe: CountedPipe, sender: &mut GroupSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
+fn read_pipe(mut pipe: CountedPipe, sender: &mut MemberSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
     let start = tar_format::read_block(&mut pipe)?;
     let format = ArchiveFormat::of(&start);
     Ok((format, read_stream(format, BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(pipe)), sender)))
 }
 
-fn read_stream(format: ArchiveFormat, input: impl BufRead, sender: &mut GroupSender) -> io::Result<()> {
+fn read_stream(format: ArchiveFormat, input: impl BufRead, sender: &mut MemberSender) -> io::Result<()> {
     if format == ArchiveFormat::Zip {
         let message = "a zip archive cannot be read from a pipe, because its index is at its end; save it first";
         return Err(io::Error::other(Error::new(ErrorKind::InvalidInput, message)));
@@ -118,7 +118,7 @@ fn read_stream(format: ArchiveFormat, input: impl BufRead, sender: &mut GroupSen
 }
 
 /// Errors of formats and decoders mean damage.
-fn explained(error: io::Error, sender: &GroupSender) -> Error {
+fn explained(error: io::Error, sender: &MemberSender) -> Error {
     if let Some(cause) = cause_of(&error) {
         return cause.clone();
     }

@@ -5,7 +5,7 @@
 
 use super::archive_file::ArchiveCursor;
 use super::format::{is_tar_header, other_data, refusal};
-use super::group::GroupSender;
+use super::group::MemberSender;
 use super::member::{Member, MemberContent, MemberHeader, MemberKind};
 use super::tar_records::{BLOCK_BYTES, EXTENSION_BYTES_MAX, TarRecords};
 use crate::sharing::shared_range;
@@ -52,7 +52,7 @@ struct FoundMember {
 ///
 /// # Errors
 /// Those of `input` and `sender`; `UnexpectedEof` for a truncated archive; others for a damaged one.
-pub fn read(input: TarInput<'_>, sender: &mut GroupSender) -> io::Result<()> {
+pub fn read(input: TarInput<'_>, sender: &mut MemberSender) -> io::Result<()> {
     each_member(input, &mut |input, member| match sender.admit(member.header)? {
         Some(admitted) if member.is_file => input.add_file(admitted, member.ranges, sender),
         other => {
@@ -204,7 +204,7 @@ impl TarInput<'_> {
         Ok(FoundMember { header, start, is_file, is_sparse, ranges, data_bytes, stored_bytes })
     }
 
-    fn add_file(&mut self, member: Member, ranges: Vec<Range<u64>>, sender: &mut GroupSender) -> io::Result<()> {
+    fn add_file(&mut self, member: Member, ranges: Vec<Range<u64>>, sender: &mut MemberSender) -> io::Result<()> {
         let data_bytes = ranges.iter().map(|range| range.end - range.start).sum();
         let (mut start, archive) = match self {
             TarInput::Shared(cursor, archive) => (cursor.position(), *archive),

@@ -1,7 +1,7 @@
 //! Finds the members of a zip archive. Its index is read entry by entry, so memory does not grow with it.
 
 use super::archive_file::{ArchiveCursor, cause_of};
-use super::group::GroupSender;
+use super::group::MemberSender;
 use super::member::{Member, MemberHeader, MemberKind};
 use super::zip_encoding::ZipEncoding;
 use super::zip_index::{OFFSET_MODULUS, ZipIndex, ZipView};
@@ -50,7 +50,12 @@ enum NameDecoding {
 ///
 /// # Errors
 /// Those of the cursors and of `sender`, or if the index is damaged or a member needs another decoder.
-pub fn read(index: &ZipIndex, entries: ArchiveCursor, data: ArchiveCursor, sender: &mut GroupSender) -> io::Result<()> {
+pub fn read(
+    index: &ZipIndex,
+    entries: ArchiveCursor,
+    data: ArchiveCursor,
+    sender: &mut MemberSender,
+) -> io::Result<()> {
     let config = Config { archive_offset: ArchiveOffset::Known(0) };
     let mut archive = ZipIterable::try_new(index.with_true_end(entries), config).map_err(io_error)?;
     if archive.len() as u64 != index.entries {
@@ -88,7 +93,7 @@ fn add_member(
     mut member: Member,
     entry: ZipFileEntry<'static>,
     data: &mut ZipView,
-    sender: &mut GroupSender,
+    sender: &mut MemberSender,
 ) -> io::Result<()> {
     let mut file = entry.with_reader(data, ZipReadOptions::new()).map_err(io_error)?;
     member.inode.mtime = exact_time(&file).or(member.inode.mtime);

@@ -10,9 +10,9 @@ const DIRECTORY_MODE: u32 = 0o755;
 
 /// One call that changes files. It names paths first, then content.
 #[derive(Clone, Debug)]
-pub enum FileChange {
+pub enum WorkloadChange {
     Mkdir(String),
-    /// Creates a file, and writes content that only [`FileChange::Close`] stores.
+    /// Creates a file, and writes content that only [`WorkloadChange::Close`] stores.
     Create(String, String),
     Close(String, String),
     WriteFile(String, String),
@@ -23,19 +23,19 @@ pub enum FileChange {
     Rmdir(String),
 }
 
-impl FileChange {
+impl WorkloadChange {
     /// The first path, and the one that the inode has afterwards.
     #[must_use]
     pub fn paths(&self) -> [&str; 2] {
         match self {
-            FileChange::Rename(from, to) | FileChange::Link(from, to) => [from.as_str(), to.as_str()],
-            FileChange::Create(path, _) | FileChange::Close(path, _) | FileChange::WriteFile(path, _) => {
+            WorkloadChange::Rename(from, to) | WorkloadChange::Link(from, to) => [from.as_str(), to.as_str()],
+            WorkloadChange::Create(path, _) | WorkloadChange::Close(path, _) | WorkloadChange::WriteFile(path, _) => {
                 [path.as_str(); 2]
             }
-            FileChange::Mkdir(path)
-            | FileChange::Chmod(path, _)
-            | FileChange::Unlink(path)
-            | FileChange::Rmdir(path) => [path.as_str(); 2],
+            WorkloadChange::Mkdir(path)
+            | WorkloadChange::Chmod(path, _)
+            | WorkloadChange::Unlink(path)
+            | WorkloadChange::Rmdir(path) => [path.as_str(); 2],
         }
     }
 }
@@ -69,7 +69,7 @@ pub type StoredTree = BTreeMap<String, Attr>;
 pub struct ChangeHistory {
     /// The client that makes the changes.
     pub client: usize,
-    pub changes: Vec<FileChange>,
+    pub changes: Vec<WorkloadChange>,
     /// One more than changes: the first is empty.
     pub trees: Vec<ExpectedTree>,
     /// Changes whose calls have succeeded. One more may have an unknown outcome.
@@ -102,27 +102,27 @@ impl ChangeHistory {
     }
 
     /// Appends a valid change, before its call begins.
-    pub fn begin(&mut self, change: &FileChange) {
+    pub fn begin(&mut self, change: &WorkloadChange) {
         let (mut tree, id) = (self.latest().clone(), self.changes.len() + 1);
         let new = |mode, content| ExpectedInode { id, mode, content, shown: None };
         let paths = change.paths().into_iter().flat_map(|path| [path, parent(path)]);
         let touched: BTreeSet<usize> = paths.filter_map(|path| Some(tree.get(path)?.id)).collect();
         tree.values_mut().filter(|inode| touched.contains(&inode.id)).for_each(|inode| inode.shown = None);
         match change {
-            FileChange::Mkdir(path) => {
+            WorkloadChange::Mkdir(path) => {
                 tree.insert(path.clone(), new(DIRECTORY_MODE, None));
             }
-            FileChange::Create(path, _) => {
+            WorkloadChange::Create(path, _) => {
                 tree.insert(path.clone(), new(FILE_MODE, Some(String::new())));
             }
-            FileChange::Close(path, content) | FileChange::WriteFile(path, content) => {
+            WorkloadChange::Close(path, content) | WorkloadChange::WriteFile(path, content) => {
                 tree.entry(path.clone()).or_insert_with(|| new(FILE_MODE, None)).content = Some(content.clone());
             }
-            FileChange::Chmod(path, mode) => {
+            WorkloadChange::Chmod(path, mode) => {
                 let changed = tree[path].id;
                 tree.values_mut().filter(|inode| inode.id == changed).for_each(|inode| inode.mode = *mode);
             }
-            FileChange::Rename(from, to) => {
+            WorkloadChange::Rename(from, to) => {
                 tree.remove(to);
                 let moved = |path: String| match path.strip_prefix(from.as_str()) {
                     Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("{to}{rest}"),
@@ -130,11 +130,11 @@ impl ChangeHistory {
                 };
                 tree = tree.into_iter().map(|(path, inode)| (moved(path), inode)).collect();
             }
-            FileChange::Link(from, to) => {
+            WorkloadChange::Link(from, to) => {
                 let linked = tree[from].clone();
                 tree.insert(to.clone(), linked);
             }
-            FileChange::Unlink(path) | FileChange::Rmdir(path) => {
+            WorkloadChange::Unlink(path) | WorkloadChange::Rmdir(path) => {
                 tree.remove(path);
             }
         }

@@ -8,7 +8,7 @@
 //! - No two inodes get the same number.
 //! - Every call ends after the faults.
 
-use super::history::{ChangeHistory, FileChange, StoredTree};
+use super::history::{ChangeHistory, StoredTree, WorkloadChange};
 use crate::cluster::Machines;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -177,7 +177,8 @@ impl Ledger {
         self.observe(number);
         let history = &mut self.histories[number];
         history.is_void |= history.changes.get(history.accepted).is_some_and(|running| {
-            matches!(running, FileChange::Unlink(_) | FileChange::Rmdir(_)) || running.paths()[1].starts_with(UNMARKED)
+            matches!(running, WorkloadChange::Unlink(_) | WorkloadChange::Rmdir(_))
+                || running.paths()[1].starts_with(UNMARKED)
         });
     }
 

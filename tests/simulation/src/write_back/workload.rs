@@ -1,7 +1,7 @@
 //! [`WriteBackWorkload`]: one process of a client. It changes its own directories, reads those of all clients, and
 //! competes for shared names.
 
-use super::history::{ExpectedTree, FileChange, parent};
+use super::history::{ExpectedTree, WorkloadChange, parent};
 use super::ledger::{Ledger, MARKED, SharedLedger, UNMARKED, name_prefix};
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -166,7 +166,7 @@ impl WriteBackWorkload {
         let Some(directory) = self.directory.clone().filter(|_| kind >= 5) else {
             let directory = self.new_path(MARKED);
             self.directory = Some(directory.clone());
-            return self.change(FileChange::Mkdir(directory)).await;
+            return self.change(WorkloadChange::Mkdir(directory)).await;
         };
         match kind {
             0..78 => {
@@ -194,7 +194,7 @@ impl WriteBackWorkload {
     }
 
     /// Chooses calls that must succeed, mostly in the directory `top`.
-    fn choose_changes(&mut self, top: &str) -> Vec<FileChange> {
+    fn choose_changes(&mut self, top: &str) -> Vec<WorkloadChange> {
         let tree: ExpectedTree = self.ledger.lock().histories[self.history].latest().clone();
         let marker = self.new_path(UNMARKED);
         let (rng, below) = (&mut self.rng, if tree.len().is_multiple_of(5) { MARKED } else { top });
@@ -213,32 +213,32 @@ impl WriteBackWorkload {
         let is_empty = !tree.keys().any(|entry| parent(entry) == subdirectory);
         let is_movable = parent(&directory) == top && id(&subdirectory).is_none();
         match (rng.random_range(0..100), file) {
-            (0..4, _) => vec![FileChange::WriteFile(marker, content)],
-            (4..7, Some(file)) if names == 0 => vec![FileChange::Link(file, path)],
-            (7..10, _) if names == 1 => vec![FileChange::WriteFile(path, content)],
-            (10..13, _) if is_movable => vec![FileChange::Rename(directory, subdirectory)],
-            (13..25, _) if id(&subdirectory).is_none() => vec![FileChange::Mkdir(subdirectory)],
-            (13..25, _) if is_empty => vec![FileChange::Rmdir(subdirectory)],
-            (25..29, _) => vec![FileChange::Chmod(directory, mode)],
-            (29..35, Some(file)) => vec![FileChange::Chmod(file, mode)],
-            (35..48, Some(file)) if id(&file) != id(&path) => vec![FileChange::Rename(file, path)],
-            (48..56, Some(file)) => vec![FileChange::Unlink(file)],
-            _ if names > 0 => vec![FileChange::Unlink(path)],
+            (0..4, _) => vec![WorkloadChange::WriteFile(marker, content)],
+            (4..7, Some(file)) if names == 0 => vec![WorkloadChange::Link(file, path)],
+            (7..10, _) if names == 1 => vec![WorkloadChange::WriteFile(path, content)],
+            (10..13, _) if is_movable => vec![WorkloadChange::Rename(directory, subdirectory)],
+            (13..25, _) if id(&subdirectory).is_none() => vec![WorkloadChange::Mkdir(subdirectory)],
+            (13..25, _) if is_empty => vec![WorkloadChange::Rmdir(subdirectory)],
+            (25..29, _) => vec![WorkloadChange::Chmod(directory, mode)],
+            (29..35, Some(file)) => vec![WorkloadChange::Chmod(file, mode)],
+            (35..48, Some(file)) if id(&file) != id(&path) => vec![WorkloadChange::Rename(file, path)],
+            (48..56, Some(file)) => vec![WorkloadChange::Unlink(file)],
+            _ if names > 0 => vec![WorkloadChange::Unlink(path)],
             (56..70, _) => {
-                vec![FileChange::Create(path.clone(), content.clone()), FileChange::Close(path, content)]
+                vec![WorkloadChange::Create(path.clone(), content.clone()), WorkloadChange::Close(path, content)]
             }
             // As archivers do.
             (70..80, _) => vec![
-                FileChange::Create(path.clone(), content.clone()),
-                FileChange::Chmod(path.clone(), mode),
-                FileChange::Close(path, content),
+                WorkloadChange::Create(path.clone(), content.clone()),
+                WorkloadChange::Chmod(path.clone(), mode),
+                WorkloadChange::Close(path, content),
             ],
-            _ => vec![FileChange::WriteFile(path, content)],
+            _ => vec![WorkloadChange::WriteFile(path, content)],
         }
     }
 
     /// Makes a change, and records the attributes that the client shows of the inodes that it changes.
-    async fn change(&mut self, change: FileChange) -> Result<()> {
+    async fn change(&mut self, change: WorkloadChange) -> Result<()> {
         self.check_not_refused()?;
         self.log(&format!("{change:?}"));
         let [_, path] = change.paths();
@@ -251,7 +251,7 @@ impl WriteBackWorkload {
             if let Some(attr) = &returned {
                 ledger.show(self.history, path, attr);
             }
-            if path.starts_with(UNMARKED) || matches!(change, FileChange::Link(..)) {
+            if path.starts_with(UNMARKED) || matches!(change, WorkloadChange::Link(..)) {
                 ledger.make_durable(self.history);
             }
             let unknown = ledger.histories[self.history].latest().iter().filter(|(_, inode)| inode.shown.is_none());
@@ -266,26 +266,30 @@ impl WriteBackWorkload {
     }
 
     /// Returns the attributes of the changed inode, if the call tells them.
-    async fn call(&mut self, change: &FileChange) -> Result<Option<Attr>> {
+    async fn call(&mut self, change: &WorkloadChange) -> Result<Option<Attr>> {
         let client = &self.client;
         match change {
-            FileChange::Mkdir(path) => client.mkdir(path).await.map(Some),
-            FileChange::Create(path, content) => {
+            WorkloadChange::Mkdir(path) => client.mkdir(path).await.map(Some),
+            WorkloadChange::Create(path, content) => {
                 let file = Box::pin(client.create(path)).await?;
                 let attr = file.attr();
                 Box::pin(file.write_at(0, Bytes::from(content.clone()))).await?;
                 self.file = Some(file);
                 Ok(Some(attr))
             }
-            FileChange::Close(..) => Box::pin(self.file.take().expect("a create came first").close()).await.map(Some),
-            FileChange::WriteFile(path, content) => Box::pin(client.write_file(path, content.clone())).await.map(Some),
-            FileChange::Chmod(path, mode) => {
+            WorkloadChange::Close(..) => {
+                Box::pin(self.file.take().expect("a create came first").close()).await.map(Some)
+            }
+            WorkloadChange::WriteFile(path, content) => {
+                Box::pin(client.write_file(path, content.clone())).await.map(Some)
+            }
+            WorkloadChange::Chmod(path, mode) => {
                 client.set_attr(path, AttrChange { mode: Some(*mode), ..AttrChange::default() }).await.map(Some)
             }
-            FileChange::Rename(from, to) => client.rename(from, to).await.map(|()| None),
-            FileChange::Link(from, to) => client.link(from, to).await.map(Some),
-            FileChange::Unlink(path) => client.unlink(path).await.map(|()| None),
-            FileChange::Rmdir(path) => client.rmdir(path).await.map(|()| None),
+            WorkloadChange::Rename(from, to) => client.rename(from, to).await.map(|()| None),
+            WorkloadChange::Link(from, to) => client.link(from, to).await.map(Some),
+            WorkloadChange::Unlink(path) => client.unlink(path).await.map(|()| None),
+            WorkloadChange::Rmdir(path) => client.rmdir(path).await.map(|()| None),
         }
     }
 

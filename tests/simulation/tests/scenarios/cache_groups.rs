@@ -29,7 +29,7 @@ const WORK: Duration = Duration::from_millis(250);
 /// Such files share shards.
 const SMALL_BYTES: u64 = 30_000;
 
-/// Such a file has four shards of its own. So few bytes make many shards, which spread evenly over their homes.
+/// Such a file has four shards of its own. So few bytes make many shards, which spread evenly over their owners.
 const LARGE_BYTES: u64 = 1280 << 10;
 
 /// Sizes of a machine under faults: its whole cache, and the group's part of it. The files take three times the cache.
@@ -218,7 +218,7 @@ enum NodeFault {
     CutOff,
 }
 
-/// The seed decides the faults and the reads. The ids of nodes, and so the homes, differ in each run.
+/// The seed decides the faults and the reads. The ids of nodes, and so the owners, differ in each run.
 async fn read_under_faults(seed: u64) {
     const NODES: usize = 4;
     let mut random = StdRng::seed_from_u64(seed);

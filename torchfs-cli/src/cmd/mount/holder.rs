@@ -1,7 +1,7 @@
 //! `torchfs mount-keeper`: holds the descriptors of a mount in a container of its own, and starts nothing. A kill for
 //! memory takes all processes of a container, so the keeper in the other one leaves copies here.
 
-use super::link::{Descriptors, Heritage, Link, LinkListener, Message, at_path, receive_if_linked};
+use super::link::{Heritage, Link, LinkListener, Message, NamedDescriptors, at_path, receive_if_linked};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ pub async fn run(socket: &Path, stop: &mut StopSignals) -> CommandResult {
     // The socket of a killed holder.
     let _ = std::fs::remove_file(socket);
     let listener = at_path(socket, LinkListener::bind).io(|| format!("listen on {}", socket.display()))?;
-    let (mut heritage, mut descriptors) = (Heritage::default(), Descriptors::new());
+    let (mut heritage, mut descriptors) = (Heritage::default(), NamedDescriptors::new());
     let (mut keeper, mut alone_since, mut absence_max) = (None::<Link>, Instant::now(), ABSENCE_MAX);
     loop {
         let is_holding = heritage.setup.is_some();
@@ -66,7 +66,7 @@ pub struct HolderLink {
 
 impl HolderLink {
     /// Also returns what the holder has of an earlier keeper.
-    pub async fn connect(socket: &Path) -> CommandResult<(HolderLink, Heritage, Descriptors)> {
+    pub async fn connect(socket: &Path) -> CommandResult<(HolderLink, Heritage, NamedDescriptors)> {
         let connect = async {
             loop {
                 if let Ok(link) = at_path(socket, Link::connect)
@@ -83,7 +83,7 @@ impl HolderLink {
         })
     }
 
-    pub fn deposit(&self, heritage: &Heritage, descriptors: &Descriptors) {
+    pub fn deposit(&self, heritage: &Heritage, descriptors: &NamedDescriptors) {
         let hold = Message::Hold { heritage: heritage.clone() };
         if let Some(Err(error)) = self.link.as_ref().map(|link| link.send_with(&hold, descriptors)) {
             tracing::warn!("the mount may not survive the end of its container: {error}");

@@ -4,7 +4,7 @@
 //! The rules: never two servers at once, and no file on the mount in this process.
 
 use super::holder::HolderLink;
-use super::link::{Descriptors, Heritage, Link, Message, receive_if_linked};
+use super::link::{Heritage, Link, Message, NamedDescriptors, receive_if_linked};
 use super::server_process::{ServerCommand, ServerEnd, ServerProcess, own_program};
 use super::upgrade::UpgradeSocket;
 use crate::args::{MountArgs, own_words};
@@ -30,7 +30,7 @@ struct Keeper {
     command: ServerCommand,
     program: OwnedFd,
     heritage: Heritage,
-    descriptors: Descriptors,
+    descriptors: NamedDescriptors,
     holder: Option<HolderLink>,
     /// Where commands ask for an upgrade. `None` if it could not be made.
     socket: Option<UpgradeSocket>,
@@ -116,7 +116,7 @@ impl Keeper {
             command: ServerCommand { words: own_words(), variables: absolute_paths().collect() },
             program: own_program()?,
             heritage: Heritage::default(),
-            descriptors: Descriptors::new(),
+            descriptors: NamedDescriptors::new(),
             holder: None,
             socket: socket.ok(),
             upgrade: None,
@@ -148,7 +148,7 @@ impl Keeper {
 
     /// Without a server, programs then get ENOTCONN.
     fn release(&mut self) {
-        (self.heritage.setup, self.descriptors) = (None, Descriptors::new());
+        (self.heritage.setup, self.descriptors) = (None, NamedDescriptors::new());
         self.holder.take().into_iter().for_each(HolderLink::release);
         self.fail_upgrade(CommandError::new(Exit::Failed, "the mount has ended"));
     }
@@ -201,7 +201,7 @@ impl Keeper {
     fn obey(
         &mut self,
         message: Message,
-        descriptors: Descriptors,
+        descriptors: NamedDescriptors,
         (server, link): (&mut ServerProcess, &Link),
         progress: &mut ServerProgress,
     ) {

@@ -3,7 +3,7 @@
 //! The rule: a server that the next one must replace ends without unwinding. A dropped reply would send EIO, and a
 //! dropped session would unmount.
 
-use super::link::{Descriptors, Heritage, Link, Message};
+use super::link::{Heritage, Link, Message, NamedDescriptors};
 use super::server_process::KEEPER_VARIABLE;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
@@ -42,7 +42,7 @@ pub struct KeeperLink {
 #[derive(Debug)]
 pub struct Inheritance {
     pub setup: serde_json::Value,
-    pub descriptors: Descriptors,
+    pub descriptors: NamedDescriptors,
     /// Whether the last server still has its ports.
     pub is_lingering: bool,
 }
@@ -92,7 +92,7 @@ impl KeeperLink {
     }
 
     /// Gives the keeper what the next server needs.
-    pub fn hold(&self, setup: serde_json::Value, descriptors: &Descriptors) -> std::io::Result<()> {
+    pub fn hold(&self, setup: serde_json::Value, descriptors: &NamedDescriptors) -> std::io::Result<()> {
         let heritage = Heritage { setup: Some(setup), ..Heritage::default() };
         self.link.send_with(&Message::Hold { heritage }, descriptors)
     }

@@ -24,7 +24,7 @@ const DESCRIPTORS_MAX: usize = 32;
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
 /// Descriptors by name.
-pub type Descriptors = BTreeMap<String, OwnedFd>;
+pub type NamedDescriptors = BTreeMap<String, OwnedFd>;
 
 /// What outlives a server, besides descriptors.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -98,12 +98,12 @@ impl Link {
 
     /// Drops the message if the other end has gone or does not read. [`Link::receive`] shows the former.
     pub fn send(&self, message: &Message) {
-        if let Err(error) = self.send_with(message, &Descriptors::new()) {
+        if let Err(error) = self.send_with(message, &NamedDescriptors::new()) {
             tracing::debug!("cannot send {message:?}: {error}");
         }
     }
 
-    pub fn send_with(&self, message: &Message, descriptors: &Descriptors) -> io::Result<()> {
+    pub fn send_with(&self, message: &Message, descriptors: &NamedDescriptors) -> io::Result<()> {
         let bytes = serde_json::to_vec(&(message, descriptors.keys().collect::<Vec<_>>()))?;
         let borrowed: Vec<BorrowedFd<'_>> = descriptors.values().map(AsFd::as_fd).collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -116,7 +116,7 @@ impl Link {
     }
 
     /// `None` when the other end has gone. Loses nothing if it is cancelled.
-    pub async fn receive(&self) -> Option<(Message, Descriptors)> {
+    pub async fn receive(&self) -> Option<(Message, NamedDescriptors)> {
         let received = self.0.async_io(Interest::READABLE, || {
             let mut bytes = vec![0; MESSAGE_BYTES_MAX];
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -138,7 +138,7 @@ impl Link {
 }
 
 /// The next message of a link, if there is one. Waits forever otherwise.
-pub async fn receive_if_linked(link: Option<&Link>) -> Option<(Message, Descriptors)> {
+pub async fn receive_if_linked(link: Option<&Link>) -> Option<(Message, NamedDescriptors)> {
     match link {
         Some(link) => link.receive().await,
         None => std::future::pending().await,
@@ -187,7 +187,7 @@ mod tests {
         let (server, file) = (Link::new(server).expect("a link"), tempfile::tempfile().expect("a file"));
         file.set_len(7).expect("grows");
         let other = tempfile::tempfile().expect("a file");
-        let descriptors = Descriptors::from([("b".to_owned(), file.into()), ("a".to_owned(), other.into())]);
+        let descriptors = NamedDescriptors::from([("b".to_owned(), file.into()), ("a".to_owned(), other.into())]);
         server.send_with(&Message::Hold { heritage: Heritage::default() }, &descriptors).expect("sends");
         drop(server);
         assert!(matches!(keeper.receive().await, Some((Message::Unknown, _))));

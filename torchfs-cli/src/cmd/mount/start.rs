@@ -4,7 +4,7 @@
 //! was received, and that request keeps `/dev/fuse` open: the process would wait for its own reply.
 
 use super::keeper_link::{Inheritance, KeeperLink, abandon};
-use super::link::Descriptors;
+use super::link::NamedDescriptors;
 use super::{RunningMount, WAITING, cache_dir, is_for_binds, mountpoint};
 use crate::args::{GlobalArgs, MemorySize, MountArgs};
 use crate::cmd::listen::listen;
@@ -23,7 +23,7 @@ use torchfs_core::cache::{Cache, CacheLock};
 use torchfs_core::metrics::MOUNT_RESTARTS;
 use torchfs_core::rpc::PeerKind;
 use torchfs_core::{Client, ClientBuilder, IoContext, Result};
-use torchfs_fuse::{Journal, KeptDevices, KeptMount, MountOptions, MountSession, mount, mount_ahead, mount_kept};
+use torchfs_fuse::{KeptDevices, KeptMount, MountJournal, MountOptions, MountSession, mount, mount_ahead, mount_kept};
 
 /// After this time without an answer of the cluster, the file system is mounted without it.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ type Connecting = (BoxFuture<'static, Result<Client>>, Option<Client>);
 /// Mounts also if the cluster does not answer.
 pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&KeeperLink>) -> CommandResult<RunningMount> {
     let (mountpoint, metas) = (mountpoint(global, args).await?, metas(global)?);
-    let mut descriptors = Descriptors::new();
+    let mut descriptors = NamedDescriptors::new();
     if let Some(addr) = args.metrics() {
         serve_metrics(listen("--metrics", addr).await?, &mut descriptors)?;
     }
@@ -65,7 +65,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         device_numbers: Default::default(),
     };
     let warn = |error: &_| tracing::warn!("the mount will not survive a crash of its server: {error}");
-    let kept = keeper.and_then(|keeper| Some((keeper, Journal::create().inspect_err(warn).ok()?)));
+    let kept = keeper.and_then(|keeper| Some((keeper, MountJournal::create().inspect_err(warn).ok()?)));
     let is_kept = kept.is_some();
     let lock = blocking(move || is_kept.then(|| CacheLock::take(&cache_dir)).transpose());
     let lock = lock.await?.map(|lock| note_lock(lock, &mut setup, &mut descriptors)).transpose()?;
@@ -110,7 +110,7 @@ pub fn resume(
     let unknown =
         |what: &dyn std::fmt::Display| CommandError::new(Exit::WrongPeer, format!("its keeper has no {what}"));
     let mut setup: MountSetup = serde_json::from_value(setup).map_err(|error| unknown(&format!("setup: {error}")))?;
-    let journal = Journal::inherit(descriptors.remove(JOURNAL).ok_or_else(|| unknown(&JOURNAL))?)?;
+    let journal = MountJournal::inherit(descriptors.remove(JOURNAL).ok_or_else(|| unknown(&JOURNAL))?)?;
     if let Some(listener) = descriptors.remove(METRICS) {
         serve_metrics(TcpListener::from_std(listener.into()).io(|| "listen for Prometheus")?, &mut descriptors)?;
     }
@@ -138,12 +138,12 @@ pub fn resume(
     Ok(running(mounted, args, setup))
 }
 
-fn serve_metrics(listener: TcpListener, descriptors: &mut Descriptors) -> CommandResult {
+fn serve_metrics(listener: TcpListener, descriptors: &mut NamedDescriptors) -> CommandResult {
     descriptors.insert(METRICS.to_owned(), listener.as_fd().try_clone_to_owned().io(|| "listen for Prometheus")?);
     metrics::serve_on(listener)
 }
 
-fn note_lock(lock: CacheLock, setup: &mut MountSetup, descriptors: &mut Descriptors) -> CommandResult<CacheLock> {
+fn note_lock(lock: CacheLock, setup: &mut MountSetup, descriptors: &mut NamedDescriptors) -> CommandResult<CacheLock> {
     descriptors.insert(CACHE_LOCK.to_owned(), lock.file.try_clone().io(|| "lock the cache directory")?.into());
     setup.instance_dir = lock.dir.clone().into();
     Ok(lock)
@@ -152,9 +152,9 @@ fn note_lock(lock: CacheLock, setup: &mut MountSetup, descriptors: &mut Descript
 fn mount_and_hold(
     connecting: Connecting,
     options: MountOptions,
-    (keeper, journal): (&KeeperLink, &'static Journal),
+    (keeper, journal): (&KeeperLink, &'static MountJournal),
     setup: &mut MountSetup,
-    mut descriptors: Descriptors,
+    mut descriptors: NamedDescriptors,
 ) -> CommandResult<MountSession> {
     let what = || "give the mount to its keeper";
     descriptors.insert(JOURNAL.to_owned(), journal.as_fd().try_clone_to_owned().io(what)?);

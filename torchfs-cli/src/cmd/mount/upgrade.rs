@@ -1,6 +1,6 @@
 //! `torchfs mount --upgrade`: asks the keeper of a mount to run this program as its server.
 
-use super::link::{Descriptors, Link, LinkListener, Message, at_path};
+use super::link::{Link, LinkListener, Message, NamedDescriptors, at_path};
 use super::server_process::own_program;
 use crate::args::{GlobalArgs, own_words};
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -69,7 +69,7 @@ pub async fn run(global: &GlobalArgs, mountpoint: PathBuf) -> CommandResult {
     let keeper = at_path(address.as_ref(), Link::connect).io(|| format!("reach the keeper of {shown} at {address}"))?;
     let request = Message::Upgrade { formats: JOURNAL_FORMATS.to_vec() };
     // A keeper that refuses this user has closed the connection, and its answer follows.
-    let _ = keeper.send_with(&request, &Descriptors::from([("program".to_owned(), program)]));
+    let _ = keeper.send_with(&request, &NamedDescriptors::from([("program".to_owned(), program)]));
     let end = Instant::now() + UPGRADE_DEADLINE;
     while let Ok(Some((message, _))) = timeout_at(end, keeper.receive()).await {
         match message {

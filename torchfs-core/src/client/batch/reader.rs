@@ -33,7 +33,7 @@ pub struct BatchReader {
     lengths: Vec<Result<u64>>,
     /// The entries that no group has yet, with their indices. The first may be begun.
     waiting: VecDeque<(usize, LocatedEntry)>,
-    groups: VecDeque<PartGroup>,
+    groups: VecDeque<PartsToRead>,
     window_bytes: u64,
 }
 
@@ -70,7 +70,7 @@ pub(super) enum EntrySource {
 
 /// Parts that are read together.
 #[derive(Debug)]
-struct PartGroup {
+struct PartsToRead {
     /// Index and length of each part, with its bytes if they were in memory.
     parts: Vec<(usize, u64, Option<Bytes>)>,
     /// Reads the other parts.
@@ -112,7 +112,7 @@ impl BatchReader {
         // Reading further ahead helps only while the first group waits.
         while !self.waiting.is_empty()
             && self.groups.front().is_none_or(|first| first.task.is_some())
-            && self.groups.iter().map(PartGroup::weight).sum::<u64>() + group_bytes <= self.window_bytes
+            && self.groups.iter().map(PartsToRead::weight).sum::<u64>() + group_bytes <= self.window_bytes
         {
             let group = self.start_group(group_bytes);
             self.groups.push_back(group);
@@ -153,7 +153,7 @@ impl BatchReader {
         entries.into_iter().map(|pieces| pieces.map(join)).collect()
     }
 
-    fn start_group(&mut self, bytes_max: u64) -> PartGroup {
+    fn start_group(&mut self, bytes_max: u64) -> PartsToRead {
         let (mut parts, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
         while parts.len() < GROUP_ENTRIES_MAX
             && let Some((index, mut entry)) = self.waiting.pop_front()
@@ -177,11 +177,11 @@ impl BatchReader {
         let is_uncached = missing.iter().any(|entry| !matches!(entry.source, EntrySource::Cache(_)));
         let start = || AbortOnDropHandle::new(tokio::spawn(read_entries(self.client.clone(), missing)));
         let task = parts.iter().any(|(_, _, ready)| ready.is_none()).then(start);
-        PartGroup { parts, task, bytes, is_uncached }
+        PartsToRead { parts, task, bytes, is_uncached }
     }
 }
 
-impl PartGroup {
+impl PartsToRead {
     /// Its share of the window. Tiny entries cost requests rather than bytes.
     fn weight(&self) -> u64 {
         self.bytes.max(self.parts.len() as u64 * (GROUP_BYTES_MAX / GROUP_ENTRIES_MAX as u64))

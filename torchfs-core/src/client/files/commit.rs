@@ -36,7 +36,7 @@ enum CommitTrigger {
 }
 
 /// The changes that a commit stores.
-struct CommitSnapshot {
+struct CommitInput {
     number: u64,
     pieces: Vec<FilePiece>,
     change: SizeChange,
@@ -175,9 +175,9 @@ impl File {
     async fn commit_once(&self, trigger: CommitTrigger) -> Result<Attr> {
         let mut rollback = CommitRollback { open: Some(&self.open) };
         self.witness().inspect(|witness| witness.commit_begins(self.ino()));
-        let snapshot = self.take_snapshot(trigger).await?;
-        let receipt = snapshot.changes.and_then(|changes| self.commit_receipt(changes));
-        let storing = Box::pin(self.store_and_publish(&snapshot));
+        let input = self.take_input(trigger).await?;
+        let receipt = input.changes.and_then(|changes| self.commit_receipt(changes));
+        let storing = Box::pin(self.store_and_publish(&input));
         let (change, attr) = match &receipt {
             Some(receipt) => receipt.clone().scope(storing).await?,
             None => storing.await?,
@@ -185,10 +185,10 @@ impl File {
         rollback.open = None;
         let base = self.new_base(&change, attr).await;
         let attr = base.attr.clone();
-        self.client.inner.credits.note_committed(attr.allocated.saturating_sub(snapshot.base.attr.allocated));
+        self.client.inner.credits.note_committed(attr.allocated.saturating_sub(input.base.attr.allocated));
         let mut state = self.open.state();
-        state.finish_commit(snapshot.number, Arc::new(base));
-        state.last_commit = match (trigger, snapshot.last_commit, change.extents.first()) {
+        state.finish_commit(input.number, Arc::new(base));
+        state.last_commit = match (trigger, input.last_commit, change.extents.first()) {
             (CommitTrigger::Timer, LastCommit::Periodic { from }, Some(first)) => {
                 LastCommit::Periodic { from: from.min(first.offset) }
             }
@@ -196,7 +196,7 @@ impl File {
             _ => LastCommit::Requested,
         };
         drop(state);
-        if let (Some(witness), Some(changes)) = (self.witness(), snapshot.changes) {
+        if let (Some(witness), Some(changes)) = (self.witness(), input.changes) {
             witness.committed(self.ino(), changes);
         }
         self.note_refusal();
@@ -204,20 +204,20 @@ impl File {
     }
 
     /// Pauses uploads and waits for them first, unless a periodic commit finds stored stripes.
-    async fn take_snapshot(&self, trigger: CommitTrigger) -> Result<CommitSnapshot> {
+    async fn take_input(&self, trigger: CommitTrigger) -> Result<CommitInput> {
         let mut tasks = {
             let mut state = self.open.state();
             if trigger == CommitTrigger::Timer && state.has_sent_prefix() {
-                return Self::snapshot_of(&mut state, trigger);
+                return Self::input_of(&mut state, trigger);
             }
             state.background_uploads = BackgroundUploads::Paused;
             std::mem::take(&mut state.tasks)
         };
         while tasks.join_next().await.is_some() {}
-        Self::snapshot_of(&mut self.open.state(), trigger)
+        Self::input_of(&mut self.open.state(), trigger)
     }
 
-    fn snapshot_of(state: &mut OpenFileState, trigger: CommitTrigger) -> Result<CommitSnapshot> {
+    fn input_of(state: &mut OpenFileState, trigger: CommitTrigger) -> Result<CommitInput> {
         let end = match trigger {
             CommitTrigger::Request => u64::MAX,
             CommitTrigger::Timer => {
@@ -228,13 +228,13 @@ impl File {
         let (base, last_commit) = (state.latest.clone(), state.last_commit);
         let changes = (end >= state.size()).then_some(state.changes);
         let (number, pieces, change) = state.begin_commit(end);
-        Ok(CommitSnapshot { number, pieces, change, base, last_commit, trigger, changes })
+        Ok(CommitInput { number, pieces, change, base, last_commit, trigger, changes })
     }
 
-    async fn store_and_publish(&self, snapshot: &CommitSnapshot) -> Result<(ContentChange, Attr)> {
-        let only_over = (snapshot.trigger == CommitTrigger::Timer).then_some(snapshot.base.attr.version);
-        let publish = |extents, version| self.publish(&snapshot.change, snapshot.holes(), extents, version);
-        if let Some((version, plan)) = self.plan_merge(snapshot).await {
+    async fn store_and_publish(&self, input: &CommitInput) -> Result<(ContentChange, Attr)> {
+        let only_over = (input.trigger == CommitTrigger::Timer).then_some(input.base.attr.version);
+        let publish = |extents, version| self.publish(&input.change, input.holes(), extents, version);
+        if let Some((version, plan)) = self.plan_merge(input).await {
             match self.store_pieces(plan).await {
                 Ok(extents) => match publish(extents, only_over.or(Some(version))).await {
                     // Another client has committed in the meantime, and the plan lacks its bytes. A later commit can
@@ -248,11 +248,11 @@ impl File {
                 Err(error) => tracing::debug!(%error, "extents are not merged this time"),
             }
         }
-        let extents = self.store_pieces(CommitPlan::unsent(&snapshot.pieces)).await?;
+        let extents = self.store_pieces(CommitPlan::unsent(&input.pieces)).await?;
         match publish(extents, only_over).await {
             // The cluster has discarded the stripes that were uploaded in the background.
             Err(error) if error.kind() == ErrorKind::Stale && self.has_version(only_over).await => {
-                let extents = self.store_pieces(CommitPlan::all(&snapshot.pieces)).await?;
+                let extents = self.store_pieces(CommitPlan::all(&input.pieces)).await?;
                 publish(extents, only_over).await
             }
             done => done,
@@ -329,20 +329,20 @@ impl File {
     }
 
     /// Plans which spans to rewrite as larger extents. Returns the plan and the version that it is based on.
-    async fn plan_merge(&self, snapshot: &CommitSnapshot) -> Option<(Version, CommitPlan)> {
-        let keep = snapshot.change.keep;
-        let spans = match snapshot.append() {
+    async fn plan_merge(&self, input: &CommitInput) -> Option<(Version, CommitPlan)> {
+        let keep = input.change.keep;
+        let spans = match input.append() {
             Some(append) => {
                 let stripe_bytes = self.open.profile().ok()?.stripe_bytes_max();
-                extent_merge::tail(snapshot.base.extents(), &append, stripe_bytes).into_iter().collect()
+                extent_merge::tail(input.base.extents(), &append, stripe_bytes).into_iter().collect()
             }
-            None => extent_merge::crowded(&snapshot.base, keep, &snapshot.pieces),
+            None => extent_merge::crowded(&input.base, keep, &input.pieces),
         };
         if spans.is_empty() {
             return None;
         }
         let newest = self.client.content().open(self.ino()).await.ok()?;
-        Some((newest.attr.version, CommitPlan::with_spans(&newest, keep, &snapshot.pieces, &spans)))
+        Some((newest.attr.version, CommitPlan::with_spans(&newest, keep, &input.pieces, &spans)))
     }
 
     async fn store_chunk(
@@ -373,7 +373,7 @@ impl File {
     }
 }
 
-impl CommitSnapshot {
+impl CommitInput {
     /// Returns the append, if the commit does nothing else and no appended data has been uploaded.
     fn append(&self) -> Option<Append> {
         let size = self.base.attr.size;

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 const COMMITS_MAX: usize = GROUP_MAX;
 
 /// Called with the new attributes of a file after each periodic commit.
-type Listener = dyn Fn(&Attr) + Send + Sync;
+type CommitListener = dyn Fn(&Attr) + Send + Sync;
 
 /// Periodic commits of a client's open files. They stop when this is dropped.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Client {
     }
 }
 
-async fn run(client: Weak<Inner>, interval: Duration, committed: Arc<Listener>) {
+async fn run(client: Weak<Inner>, interval: Duration, committed: Arc<CommitListener>) {
     let mut commits = JoinSet::new();
     loop {
         tokio::time::sleep(interval).await;
@@ -63,7 +63,7 @@ async fn run(client: Weak<Inner>, interval: Duration, committed: Arc<Listener>) 
     }
 }
 
-async fn commit(file: File, committed: Arc<Listener>) {
+async fn commit(file: File, committed: Arc<CommitListener>) {
     if let Err(error) = file.commit_appended(&*committed).await {
         tracing::debug!("data appended to file {} stays uncommitted until the next attempt: {error}", file.ino());
     }

@@ -61,13 +61,13 @@ impl Filler {
 
 /// Parts that are stored together: one large part, or any number of small ones.
 #[derive(Debug, Default)]
-struct PartGroup {
+struct PartsToStore {
     fills: Vec<UnstoredPart>,
     copies: Vec<CopiedPart>,
     weight: u64,
 }
 
-impl PartGroup {
+impl PartsToStore {
     fn add(&mut self, message: FillMessage) {
         self.weight += part_of(&message).map_or(0, OriginPart::weight);
         match message {
@@ -86,14 +86,14 @@ fn part_of(message: &FillMessage) -> Option<&OriginPart> {
 }
 
 async fn run(mut fetched: FetchedParts, writer: Arc<PartWriter>) {
-    let (mut small, mut due, mut stores) = (PartGroup::default(), None, JoinSet::new());
+    let (mut small, mut due, mut stores) = (PartsToStore::default(), None, JoinSet::new());
     loop {
         let message = match due {
             Some(due) => timeout_at(due, fetched.recv()).await.unwrap_or(Some(FillMessage::Flush)),
             None => fetched.recv().await,
         };
         let Some(message) = message else { return };
-        let (bytes, mut group) = (part_of(&message).map(OriginPart::bytes), PartGroup::default());
+        let (bytes, mut group) = (part_of(&message).map(OriginPart::bytes), PartsToStore::default());
         if bytes.is_some_and(|bytes| !SmallWrites::takes(bytes)) {
             group.add(message);
         } else {
@@ -114,7 +114,7 @@ async fn run(mut fetched: FetchedParts, writer: Arc<PartWriter>) {
 
 impl PartWriter {
     /// Fills and copies share no stripe, because a fill that comes too late discards its own.
-    async fn store(self: Arc<Self>, group: PartGroup) {
+    async fn store(self: Arc<Self>, group: PartsToStore) {
         let _uncommitted = self.uncommitted.read().await;
         let written = self.write(group.copies.iter().map(|copy| (&copy.part, &copy.bytes)).collect()).await;
         for (copy, written) in group.copies.into_iter().zip(written) {

@@ -6,7 +6,7 @@
 mod fetch;
 mod order;
 mod part;
-mod window;
+mod planner;
 
 pub(in crate::client) use fetch::PrefetchedRecord;
 pub use order::{RecordOrder, RecordRange};
@@ -24,15 +24,15 @@ use crate::policy::prefetch::PREDICTED_EPOCHS;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
 use crate::waits::note_announced;
-use fetch::GroupFetcher;
+use fetch::RecordFetcher;
 use futures::{FutureExt, StreamExt, stream};
 use part::RecordKey;
+use planner::RecordPlanner;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
-use window::RecordWindow;
 
 /// Most unread records of all orders of a client: 1 GiB.
 const RECORDS_MAX: u64 = 1 << 26;
@@ -42,22 +42,22 @@ const FILES_MAX: usize = RecordOrder::FILES_MAX as usize;
 /// Most epochs of all orders of records. Each part of an epoch counts.
 const EPOCHS_MAX: usize = 1024;
 
-/// Most memory of one order: its lead, and two windows of 512 MiB.
+/// Most memory of one order: its prefetch depth, and two windows of 512 MiB.
 const SHARE_BYTES_MAX: u64 = (64 + 1024) << 20;
 
 /// The orders of a client whose entries wait in memory.
 #[derive(Debug)]
 pub(in crate::client) struct RecordOrders {
-    state: SerialMutex<RecordWindows>,
-    fetcher: GroupFetcher,
+    state: SerialMutex<RecordPlanners>,
+    fetcher: RecordFetcher,
     /// For each name, the epoch in which it got the id of its dataset, and that id.
     dataset_ids: parking_lot::Mutex<BTreeMap<OrderName, (u64, u64)>>,
 }
 
 #[derive(Debug, Default)]
-struct RecordWindows {
-    windows: BTreeMap<OrderName, RecordWindow<PrefetchedRecord>>,
-    /// The files of the records of all windows.
+struct RecordPlanners {
+    planners: BTreeMap<OrderName, RecordPlanner<PrefetchedRecord>>,
+    /// The files of the records of all planners.
     files: FxHashMap<FileKey, Arc<BatchFile>>,
 }
 
@@ -162,7 +162,7 @@ impl RecordOrders {
     pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
         RecordOrders {
             state: SerialMutex::default(),
-            fetcher: GroupFetcher::new(reader, cache, buffers, further_bytes),
+            fetcher: RecordFetcher::new(reader, cache, buffers, further_bytes),
             dataset_ids: parking_lot::Mutex::default(),
         }
     }
@@ -206,36 +206,40 @@ impl RecordOrders {
         for file in files {
             state.files.entry(file.file.key).or_insert(file);
         }
-        let announced = state.windows.entry(name).or_default().announce(part);
+        let announced = state.planners.entry(name).or_default().announce(part);
         state.drop_unused();
         announced
     }
 
     pub fn has(&self, name: &OrderName) -> bool {
-        self.state.lock().windows.contains_key(name)
+        self.state.lock().planners.contains_key(name)
     }
 
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
-        self.change(name, |window| window.begin(epoch));
+        self.change(name, |planner| planner.begin(epoch));
         self.prefetch();
     }
 
     /// Removes the epochs of a name from this number on.
     pub fn forget_from(&self, name: &OrderName, epoch: u64) {
-        self.change(name, |window| window.forget_from(epoch));
+        self.change(name, |planner| planner.forget_from(epoch));
     }
 
-    fn change(&self, name: &OrderName, change: impl FnOnce(&mut RecordWindow<PrefetchedRecord>)) {
+    fn change(&self, name: &OrderName, change: impl FnOnce(&mut RecordPlanner<PrefetchedRecord>)) {
         let mut state = self.state.lock();
-        if let Some(window) = state.windows.get_mut(name) {
-            change(window);
+        if let Some(planner) = state.planners.get_mut(name) {
+            change(planner);
             state.drop_unused();
         }
     }
 
     pub fn progress(&self) -> Vec<(OrderName, EpochProgress)> {
         let state = self.state.lock();
-        state.windows.iter().flat_map(|(name, window)| window.progress().map(|epoch| (name.clone(), epoch))).collect()
+        state
+            .planners
+            .iter()
+            .flat_map(|(name, planner)| planner.progress().map(|epoch| (name.clone(), epoch)))
+            .collect()
     }
 
     /// This version of a file, if an order has records of it.
@@ -278,31 +282,31 @@ impl RecordOrders {
         self.prefetch_in(&mut self.state.lock());
     }
 
-    fn prefetch_in(&self, RecordWindows { windows, files }: &mut RecordWindows) {
+    fn prefetch_in(&self, RecordPlanners { planners, files }: &mut RecordPlanners) {
         // Outside of a runtime, the next read starts them.
-        if windows.is_empty() || tokio::runtime::Handle::try_current().is_err() {
+        if planners.is_empty() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let share_bytes = (self.fetcher.bytes_max / windows.len() as u64).min(SHARE_BYTES_MAX);
-        windows.values_mut().for_each(|window| window.set_share(share_bytes));
-        if windows.values().all(|window| window.due_bytes().is_none()) {
+        let share_bytes = (self.fetcher.bytes_max / planners.len() as u64).min(SHARE_BYTES_MAX);
+        planners.values_mut().for_each(|planner| planner.set_share(share_bytes));
+        if planners.values().all(|planner| planner.due_bytes().is_none()) {
             return;
         }
         let listed: Vec<_> =
-            windows.values().flat_map(RecordWindow::parts).filter_map(OrderPart::listed).cloned().collect();
-        for (name, window) in windows {
+            planners.values().flat_map(RecordPlanner::parts).filter_map(OrderPart::listed).cloned().collect();
+        for (name, planner) in planners {
             let dataset = self.dataset_ids.lock().get(name).map_or(0, |&(_, id)| id);
-            while window.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
-                let mut group = window.next_group();
+            while planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
+                let mut group = planner.next_group();
                 group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
-                self.start_group(window, dataset, &group, files, &listed);
+                self.start_group(planner, dataset, &group, files, &listed);
             }
         }
     }
 
     fn start_group(
         &self,
-        window: &mut RecordWindow<PrefetchedRecord>,
+        planner: &mut RecordPlanner<PrefetchedRecord>,
         dataset: u64,
         group: &[(u64, RecordKey)],
         record_files: &FxHashMap<FileKey, Arc<BatchFile>>,
@@ -310,7 +314,7 @@ impl RecordOrders {
     ) {
         let (mut ranges, mut of_ranges, mut files, mut of_files) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for &(place, key) in group {
-            let Some((part, at)) = window.part_at(place) else { continue };
+            let Some((part, at)) = planner.part_at(place) else { continue };
             let range = key.offset..key.offset + u64::from(key.len);
             let is_cached = |file| self.fetcher.cache.as_ref().is_some_and(|cache| cache.has_range(file, &range));
             if let Some(order) = part.listed() {
@@ -329,24 +333,25 @@ impl RecordOrders {
         let files = memory(&of_files).map(|memory| self.fetcher.fetch_files(files, listed.to_vec(), memory));
         for (entries, records) in [(of_ranges, ranges), (of_files, files)] {
             for ((place, _), record) in entries.into_iter().zip(records.into_iter().flatten()) {
-                window.fetching(place, record);
+                planner.fetching(place, record);
             }
         }
     }
 }
 
-impl RecordWindows {
+impl RecordPlanners {
     fn take(&mut self, file: FileKey, range: &Range<u64>) -> Option<(OrderName, (u64, u64), Option<PrefetchedRecord>)> {
         let key = RecordKey { offset: range.start, len: (range.end - range.start).try_into().ok()?, file };
-        let expecting = self.windows.iter_mut().filter_map(|(name, window)| Some((window.find(key)?, name, window)));
-        let ((place, _), name, window) = expecting.min_by_key(|((_, distance), ..)| *distance)?;
-        let (epoch, record) = window.take(place)?;
+        let expecting =
+            self.planners.iter_mut().filter_map(|(name, planner)| Some((planner.find(key)?, name, planner)));
+        let ((place, _), name, planner) = expecting.min_by_key(|((_, distance), ..)| *distance)?;
+        let (epoch, record) = planner.take(place)?;
         Some((name.clone(), epoch, record))
     }
 
     fn check_room(&self, name: &OrderName, part: &OrderPart, files: &[Arc<BatchFile>]) -> Result<()> {
-        let staying = self.windows.iter().flat_map(|(other, window)| {
-            window.parts().filter(move |known| other != name || part.continues || known.epoch < part.epoch)
+        let staying = self.planners.iter().flat_map(|(other, planner)| {
+            planner.parts().filter(move |known| other != name || part.continues || known.epoch < part.epoch)
         });
         let kept: Vec<u64> = staying.map(OrderPart::count).collect();
         let new_files = files.iter().filter(|file| !self.files.contains_key(&file.file.key));
@@ -363,8 +368,8 @@ impl RecordWindows {
 
     /// Removes names without epochs, and files without records.
     fn drop_unused(&mut self) {
-        self.windows.retain(|_, window| window.parts().next().is_some());
-        let parts = self.windows.values().flat_map(RecordWindow::parts);
+        self.planners.retain(|_, planner| planner.parts().next().is_some());
+        let parts = self.planners.values().flat_map(RecordPlanner::parts);
         let used: FxHashSet<FileKey> = parts.flat_map(OrderPart::record_files).collect();
         self.files.retain(|key, _| used.contains(key));
     }

@@ -224,7 +224,7 @@ impl DigestRun<'_> {
 
     /// Reads files that are not empty, and returns their hashes in order. Tasks read ahead, within the client's window.
     async fn hash_files(&mut self, files: &[Arc<SortedEntry>]) -> Result<Vec<ContentHash>> {
-        let (mut groups, mut reads) = (FileGroups { files, offset: 0 }, VecDeque::new());
+        let (mut groups, mut reads) = (DigestBatches { files, offset: 0 }, VecDeque::new());
         let (mut hasher, mut hashes) = (Box::new(Hasher::new()), Vec::new());
         loop {
             let reads_max = (self.client.stripes().read_window_bytes() / GROUP_BYTES_MAX).max(1) as usize;
@@ -283,17 +283,17 @@ async fn next_batch(walk: &mut SortedWalk) -> Result<Vec<Arc<SortedEntry>>> {
 }
 
 /// Ranges of files that are read together.
-type FileGroup = Vec<(Arc<SortedEntry>, Range<u64>)>;
+type DigestBatch = Vec<(Arc<SortedEntry>, Range<u64>)>;
 
 /// Divides files into groups. Small files share one, and a large file has many.
-struct FileGroups<'a> {
+struct DigestBatches<'a> {
     files: &'a [Arc<SortedEntry>],
     /// Earlier groups have this many bytes of the first file.
     offset: u64,
 }
 
-impl FileGroups<'_> {
-    fn take(&mut self) -> FileGroup {
+impl DigestBatches<'_> {
+    fn take(&mut self) -> DigestBatch {
         let (mut group, mut bytes) = (Vec::new(), 0);
         while let Some((file, rest)) = self.files.split_first() {
             let size = file.content.attr().size;
@@ -317,7 +317,7 @@ struct HashedPiece {
     is_last: bool,
 }
 
-async fn read_group(client: Client, group: FileGroup) -> Result<Vec<HashedPiece>> {
+async fn read_group(client: Client, group: DigestBatch) -> Result<Vec<HashedPiece>> {
     let attempt = || Box::pin(try_read_group(&client, &group));
     client.inner.patience.repeat(WaitCause::Storage, attempt).await
 }

@@ -239,7 +239,7 @@ impl GroupRig {
         self.directory.path().join(id.to_string()).join("cache-group")
     }
 
-    /// A cache node with this id, so that each run has the same homes.
+    /// A cache node with this id, so that each run has the same owners.
     async fn machine(&self, id: u64, group_bytes: u64) -> Client {
         let shard_dir = self.shard_dir(id);
         crate::private_dir::make_private(&shard_dir).unwrap();
@@ -342,7 +342,7 @@ async fn storage_sends_only_what_does_not_fit_into_the_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_home_gives_up_the_room_of_shards_that_a_later_node_has_taken() {
+async fn an_owner_gives_up_the_room_of_shards_that_a_later_node_has_taken() {
     let (rig, mut machines, mut shares) = (GroupRig::with_dataset().await, Vec::new(), Vec::new());
     for epoch in 0..4 {
         if epoch < 2 {
@@ -452,13 +452,13 @@ async fn a_bogus_record_gets_no_bytes_and_causes_no_report() {
     let rig = GroupRig::new(Duration::ZERO).await;
     let (machine, link) = (rig.machine(0, MODEL_BYTES).await, rig.group.link());
     let (stripe, data) = store_stripe(&machine).await;
-    let home = link.node(&link.nodes()[0]);
+    let owner = link.node(&link.nodes()[0]);
     let ask = async |stripe: &Stripe, index: usize, start: u32| {
         let reads =
             vec![GroupRead { stripe: 0, read: ShardRead { shard: stripe.shard(index), range: start..start + 1 } }];
         let request =
             GroupRequest { purpose: ReadPurpose::Stream, may_fetch: true, stripes: vec![stripe.clone()], reads };
-        home.read(request).await.unwrap().remove(0)
+        owner.read(request).await.unwrap().remove(0)
     };
     let changes: [fn(&mut Stripe); 6] = [
         |stripe| stripe.hashes.clear(),
@@ -484,7 +484,7 @@ async fn a_bogus_record_gets_no_bytes_and_causes_no_report() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_wait_for_a_home_whose_storage_is_slow() {
+async fn readers_wait_for_an_owner_whose_storage_is_slow() {
     let rig = GroupRig::with_model(Duration::ZERO).await;
     let (_machines, reader) = (rig.machines(1, 2 * MODEL_BYTES).await, rig.reader().await);
     rig.faults.lock().insert(CacheNodeId(0), NodeFault::FetchesUntil(Instant::now() + Duration::from_secs(150)));
@@ -509,30 +509,30 @@ async fn a_slow_node_is_avoided_longer_each_time_until_it_delivers() {
 }
 
 /// Asks the first node for the first byte of a shard.
-async fn ask_home(rig: &GroupRig, stripe: &Stripe, index: usize, purpose: ReadPurpose) -> GroupAnswer {
+async fn ask_owner(rig: &GroupRig, stripe: &Stripe, index: usize, purpose: ReadPurpose) -> GroupAnswer {
     let link = rig.group.link();
     let reads = vec![GroupRead { stripe: 0, read: ShardRead { shard: stripe.shard(index), range: 0..1 } }];
     let request = GroupRequest { purpose, may_fetch: true, stripes: vec![stripe.clone()], reads };
-    let home = link.node(&link.nodes()[0]);
-    home.read(request).await.unwrap().remove(0)
+    let owner = link.node(&link.nodes()[0]);
+    owner.read(request).await.unwrap().remove(0)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_home_that_cannot_reach_storage_sends_its_readers_there() {
+async fn an_owner_that_cannot_reach_storage_sends_its_readers_there() {
     let rig = GroupRig::new(Duration::ZERO).await;
     let machine = rig.machine(0, MODEL_BYTES).await;
     let (stripe, _) = store_stripe(&machine).await;
     rig.is_cut_off.store(true, Ordering::Relaxed);
     let began = Instant::now();
-    while ask_home(&rig, &stripe, 0, ReadPurpose::Stream).await == GroupAnswer::Fetching {}
+    while ask_owner(&rig, &stripe, 0, ReadPurpose::Stream).await == GroupAnswer::Fetching {}
     assert!(began.elapsed() < Duration::from_secs(12), "{:?}", began.elapsed());
     rig.is_cut_off.store(false, Ordering::Relaxed);
     sleep(Duration::from_secs(100)).await;
-    assert!(matches!(ask_home(&rig, &stripe, 1, ReadPurpose::Stream).await, GroupAnswer::Blocks(_)));
+    assert!(matches!(ask_owner(&rig, &stripe, 1, ReadPurpose::Stream).await, GroupAnswer::Blocks(_)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_small_read_does_not_queue_behind_the_fetches_of_a_home() {
+async fn a_small_read_does_not_queue_behind_the_fetches_of_an_owner() {
     let rig = GroupRig::new(Duration::from_secs(5)).await;
     let cache = Cache::builder(rig.directory.path().join("cache")).max_bytes(4 * MODEL_BYTES);
     let builder = Client::builder().cache(cache).memory(MemoryBudget::new(MemoryBudget::BYTES_MIN).unwrap());
@@ -542,9 +542,9 @@ async fn a_small_read_does_not_queue_behind_the_fetches_of_a_home() {
         let shape = StripeShape::for_content(Profile::DEFAULT, 1000);
         stripes.push(Box::pin(machine.stripes().write(shape, pattern(seed, 1000))).await.unwrap());
     }
-    join_all(stripes[1..].iter().map(|stripe| ask_home(&rig, stripe, 0, ReadPurpose::Stream))).await;
-    assert_eq!(ask_home(&rig, &stripes[0], 0, ReadPurpose::Other).await, GroupAnswer::Absent);
-    assert_eq!(ask_home(&rig, &stripes[0], 0, ReadPurpose::Stream).await, GroupAnswer::Fetching);
+    join_all(stripes[1..].iter().map(|stripe| ask_owner(&rig, stripe, 0, ReadPurpose::Stream))).await;
+    assert_eq!(ask_owner(&rig, &stripes[0], 0, ReadPurpose::Other).await, GroupAnswer::Absent);
+    assert_eq!(ask_owner(&rig, &stripes[0], 0, ReadPurpose::Stream).await, GroupAnswer::Fetching);
 }
 
 #[tokio::test(start_paused = true)]
@@ -577,8 +577,8 @@ async fn an_order_of_records_keeps_its_shards_while_its_parts_name_other_files()
         Box::pin(reader.read_batch(&[BatchEntry::range(path.as_str(), 0, 100)])).await.remove(0).unwrap();
         sleep(Duration::from_secs(100)).await;
     }
-    let home = stats(&machines[0]);
-    assert!(home.fetched_bytes > 0 && home.fetched_bytes <= home.held_bytes, "nothing is evicted: {home:?}");
+    let owner = stats(&machines[0]);
+    assert!(owner.fetched_bytes > 0 && owner.fetched_bytes <= owner.held_bytes, "nothing is evicted: {owner:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -595,7 +595,7 @@ async fn a_restarted_node_keeps_the_shards_of_its_dataset_and_gives_up_others() 
             rig.train(&machines, 1).await;
             assert!(stats(&machines[0]).fetched_bytes < DATASET_BYTES / 8, "{:?}", stats(&machines[0]));
         } else {
-            assert!(matches!(ask_home(&rig, &stripe, 0, ReadPurpose::Order(7)).await, GroupAnswer::Blocks(_)));
+            assert!(matches!(ask_owner(&rig, &stripe, 0, ReadPurpose::Order(7)).await, GroupAnswer::Blocks(_)));
         }
     }
 }

@@ -74,7 +74,7 @@ impl Client {
 }
 
 /// Changes that depend on each other, and could not be committed.
-struct RefusedGroup {
+struct RefusedChanges {
     changes: Vec<QueuedChange>,
     origins: Vec<ChangeOrigin>,
     cause: Error,
@@ -168,7 +168,7 @@ impl ChangeQueue {
     }
 
     /// Commits each independent group of the queue by itself, as far as metadata takes it. Returns the rest.
-    async fn commit_independent(&self, cause: Error) -> Vec<RefusedGroup> {
+    async fn commit_independent(&self, cause: Error) -> Vec<RefusedChanges> {
         let sequences: Vec<(Vec<QueuedChange>, Vec<ChangeOrigin>)> = {
             let mut state = self.state.lock();
             state.end_grant();
@@ -180,7 +180,7 @@ impl ChangeQueue {
         let mut common_cause = (groups.len() == 1 || !spares_delegation(&cause)).then_some(cause);
         let mut refused = Vec::new();
         for inodes in groups {
-            let new_group = |cause| RefusedGroup { changes: Vec::new(), origins: Vec::new(), cause };
+            let new_group = |cause| RefusedChanges { changes: Vec::new(), origins: Vec::new(), cause };
             let mut rest = common_cause.clone().map(new_group);
             for (changes, origins) in &sequences {
                 let own: Vec<_> = changes.iter().filter(|change| inodes.contains(&change.attr.ino)).cloned().collect();
@@ -202,8 +202,8 @@ impl ChangeQueue {
     }
 
     /// Gives each group an entry of its own. Those that the disk does not take are lost together.
-    async fn save_groups(&self, groups: Vec<RefusedGroup>) -> Vec<QueueRefusal> {
-        let (mut refusals, mut unsaved) = (Vec::new(), None::<(RefusedGroup, Error)>);
+    async fn save_groups(&self, groups: Vec<RefusedChanges>) -> Vec<QueueRefusal> {
+        let (mut refusals, mut unsaved) = (Vec::new(), None::<(RefusedChanges, Error)>);
         for group in groups {
             match (
                 self.save_refused(&group.changes, &group.cause, LossReach::of_origins(&group.origins)).await,
@@ -227,7 +227,7 @@ impl ChangeQueue {
 
     async fn lose_group(
         &self,
-        RefusedGroup { changes, origins, cause }: RefusedGroup,
+        RefusedChanges { changes, origins, cause }: RefusedChanges,
         save_error: &Error,
     ) -> QueueRefusal {
         let what = format!("{}: lost, because saving failed too: {save_error}", not_stored(&changes, &cause));

@@ -69,7 +69,7 @@ struct QueueReplay<'a> {
 
 /// What a change has done.
 #[derive(Default)]
-struct StepOutcome {
+struct ReplayOutcome {
     inode: Option<ReplayedInode>,
     /// Why it has not set the attributes.
     omission: Option<&'static str>,
@@ -81,9 +81,9 @@ impl From<&Attr> for ReplayedInode {
     }
 }
 
-impl From<Attr> for StepOutcome {
+impl From<Attr> for ReplayOutcome {
     fn from(attr: Attr) -> Self {
-        StepOutcome { inode: Some((&attr).into()), omission: None }
+        ReplayOutcome { inode: Some((&attr).into()), omission: None }
     }
 }
 
@@ -100,7 +100,7 @@ impl QueueReplay<'_> {
                 outcome = Box::pin(self.repeat(change)).await;
             }
             // A later change may be the marker of this one, so none follows a failure.
-            let StepOutcome { inode, omission } = outcome.map_err(|error| self.stopped(&error))?;
+            let ReplayOutcome { inode, omission } = outcome.map_err(|error| self.stopped(&error))?;
             let inode = inode.map(|inode| (change.attr.ino, inode));
             let omission = omission.map(|why| format!("{}, because {why}", describe(self.changes, self.done)));
             self.record(ProgressRecord { done: self.done + 1, inode, omission }).await?;
@@ -205,7 +205,7 @@ impl QueueReplay<'_> {
         })
     }
 
-    async fn repeat(&mut self, change: &QueuedChange) -> Result<StepOutcome> {
+    async fn repeat(&mut self, change: &QueuedChange) -> Result<ReplayOutcome> {
         match &change.op {
             MetaOp::Create { parent, name, inode, .. } => {
                 self.create((*parent, name), &inode.kind, &change.attr, self.done).await.map(Into::into)
@@ -213,7 +213,7 @@ impl QueueReplay<'_> {
             MetaOp::Commit { .. } => self.fill(change).await,
             MetaOp::SetAttr { change: own, .. } => self.set_attr(change, own).await,
             MetaOp::Unlink { parent, name } | MetaOp::Rmdir { parent, name } => {
-                self.remove((*parent, name), &change.attr).await.map(|()| StepOutcome::default())
+                self.remove((*parent, name), &change.attr).await.map(|()| ReplayOutcome::default())
             }
             MetaOp::Rename { parent, name, new_parent, new_name, .. } => {
                 self.rename((*parent, name), (*new_parent, new_name), change).await
@@ -261,11 +261,11 @@ impl QueueReplay<'_> {
     }
 
     /// Gives an empty file its content.
-    async fn fill(&mut self, change: &QueuedChange) -> Result<StepOutcome> {
+    async fn fill(&mut self, change: &QueuedChange) -> Result<ReplayOutcome> {
         let (namespace, expected) = (self.client.namespace(), self.expected(&change.attr));
         let now = match self.named(expected.ino).await? {
             Some(now) => now,
-            None if self.removes_later(change.attr.ino) => return Ok(StepOutcome::default()),
+            None if self.removes_later(change.attr.ino) => return Ok(ReplayOutcome::default()),
             None => return Err(Error::new(ErrorKind::NotFound, "the file was removed")),
         };
         let keeps_attributes = now.ctime > expected.ctime && !has_permissions(&now, &change.attr);
@@ -284,16 +284,16 @@ impl QueueReplay<'_> {
             return Err(Error::new(ErrorKind::Exists, "the file has other content"));
         };
         let ctime = if keeps_attributes { expected.ctime } else { now.ctime };
-        Ok(StepOutcome { inode: Some(ReplayedInode { ctime, ..(&now).into() }), omission })
+        Ok(ReplayOutcome { inode: Some(ReplayedInode { ctime, ..(&now).into() }), omission })
     }
 
     /// Attributes are not data that a marker stands for. So a conflict leaves them out, and the replay goes on.
-    async fn set_attr(&self, change: &QueuedChange, own: &AttrChange) -> Result<StepOutcome> {
+    async fn set_attr(&self, change: &QueuedChange, own: &AttrChange) -> Result<ReplayOutcome> {
         let (saved, expected) = (&change.attr, self.expected(&change.attr));
-        let omitted = |why| Ok(StepOutcome { inode: None, omission: Some(why) });
+        let omitted = |why| Ok(ReplayOutcome { inode: None, omission: Some(why) });
         let now = match self.named(expected.ino).await? {
             Some(now) => now,
-            None if self.removes_later(saved.ino) => return Ok(StepOutcome::default()),
+            None if self.removes_later(saved.ino) => return Ok(ReplayOutcome::default()),
             None => return omitted("it was removed"),
         };
         let wanted = if saved.kind == FileKind::Directory {
@@ -329,7 +329,7 @@ impl QueueReplay<'_> {
         from: (InodeId, &Name),
         to: (InodeId, &Name),
         change: &QueuedChange,
-    ) -> Result<StepOutcome> {
+    ) -> Result<ReplayOutcome> {
         let (mut expected, target) = (self.expected(&change.attr), self.lookup(to).await?);
         let replaced = change.replaced.map(|(saved, version)| {
             self.inodes.get(&saved).map_or((saved, version), |replayed| (replayed.ino, replayed.version))
@@ -341,10 +341,10 @@ impl QueueReplay<'_> {
                 Some(moved) if moved.ino == expected.ino => {
                     // Attributes that differ now are those of somebody else.
                     let ctime = if has_permissions(moved, &change.attr) { moved.ctime } else { expected.ctime };
-                    return Ok(StepOutcome { inode: Some(ReplayedInode { ctime, ..expected }), omission: None });
+                    return Ok(ReplayOutcome { inode: Some(ReplayedInode { ctime, ..expected }), omission: None });
                 }
                 _ if self.removes_later(change.attr.ino) && !target.as_ref().is_some_and(is_replaced) => {
-                    return Ok(StepOutcome::default());
+                    return Ok(ReplayOutcome::default());
                 }
                 _ => {
                     let source = self.create_again(from, &change.attr).await?;
@@ -368,7 +368,7 @@ impl QueueReplay<'_> {
         let (from, to) = ((self.number(from.0), from.1.clone()), (self.number(to.0), to.1.clone()));
         let (moved, _) = self.client.namespace().rename(from, to, mode).await?;
         let ctime = if source.ctime > expected.ctime { expected.ctime } else { moved.ctime };
-        Ok(StepOutcome { inode: Some(ReplayedInode { ctime, ..expected }), omission: None })
+        Ok(ReplayOutcome { inode: Some(ReplayedInode { ctime, ..expected }), omission: None })
     }
 
     async fn is_copy(&self, one: &Attr, other: &Attr) -> Result<bool> {

@@ -51,12 +51,12 @@ pub(in crate::client) struct Staging {
     buffers: Arc<ShardBuffers>,
     /// Sequential writes get no buffer that would raise the staged memory above this.
     sequential_bytes_max: AtomicU64,
-    spool: Mutex<Option<Spool>>,
+    spool: Mutex<Option<StagingSpool>>,
 }
 
 /// The file without a name.
 #[derive(Debug)]
-struct Spool {
+struct StagingSpool {
     file: Arc<File>,
     end: u64,
     live_bytes: u64,
@@ -190,7 +190,7 @@ impl Staging {
             none => {
                 let file =
                     self.with_room(BLOCK_BYTES, || nameless_file(&self.dir)).context(|| "open a staging file")?;
-                none.insert(Spool { file: Arc::new(file), end: 0, live_bytes: 0 })
+                none.insert(StagingSpool { file: Arc::new(file), end: 0, live_bytes: 0 })
             }
         };
         let at = spool.end;

@@ -2,7 +2,7 @@
 
 use super::{AccessMode, Handle, OpenFile};
 use crate::fs::caller::WriterProcesses;
-use crate::journal::{Slot, SlotTable};
+use crate::journal::{JournalSlot, SlotTable};
 use torchfs_core::{File, InodeId};
 
 /// The words of a slot.
@@ -20,7 +20,7 @@ const EXECUTED: u64 = 16;
 const LOST: u64 = 32;
 
 /// Adds the slot of a handle that `request` has opened. Files of `.torchfs` get none.
-pub(super) fn insert(table: &'static SlotTable, number: u64, request: u64, handle: &Handle) -> Option<Slot> {
+pub(super) fn insert(table: &'static SlotTable, number: u64, request: u64, handle: &Handle) -> Option<JournalSlot> {
     let open = match handle {
         Handle::File(open) => open,
         Handle::Directory(dir) => return Some(table.insert(&[number, dir.ino.0, request, DIRECTORY])),
@@ -35,11 +35,11 @@ pub(super) fn insert(table: &'static SlotTable, number: u64, request: u64, handl
     Some(table.insert(&[number, open.file.ino().0, request, flags, first, second, third, fourth]))
 }
 
-pub(super) fn update_writers(slot: Slot, writers: &WriterProcesses) {
+pub(super) fn update_writers(slot: JournalSlot, writers: &WriterProcesses) {
     (WRITERS_AT..).zip(writers.words()).for_each(|(at, word)| slot.set(at, word));
 }
 
-pub(super) fn is_directory(slot: Slot) -> bool {
+pub(super) fn is_directory(slot: JournalSlot) -> bool {
     slot.get(FLAGS_AT) & DIRECTORY != 0
 }
 
@@ -48,12 +48,12 @@ pub(super) fn is_directory(slot: Slot) -> bool {
 pub struct InheritedFile {
     pub number: u64,
     pub ino: InodeId,
-    slot: Slot,
+    slot: JournalSlot,
 }
 
 impl InheritedFile {
     /// `None` for a directory, and for a handle that an earlier server has given up.
-    pub(super) fn of(slot: Slot) -> Option<Self> {
+    pub(super) fn of(slot: JournalSlot) -> Option<Self> {
         let file = InheritedFile { number: slot.get(NUMBER_AT), ino: InodeId(slot.get(INODE_AT)), slot };
         (slot.get(FLAGS_AT) & (DIRECTORY | LOST) == 0).then_some(file)
     }

@@ -17,7 +17,7 @@ const REPLY_ENTRIES: u32 = if cfg!(test) { 3 } else { 128 };
 
 /// An entry in a reply to readdir(3).
 #[derive(Debug)]
-pub struct ListedEntry<'a> {
+pub struct ReaddirEntry<'a> {
     /// The directory that is listed.
     pub dir: InodeId,
     pub ino: InodeId,
@@ -39,7 +39,7 @@ impl Volume {
         &self,
         dir: &OpenDir,
         offset: u64,
-        mut take: impl FnMut(ListedEntry<'_>) -> bool,
+        mut take: impl FnMut(ReaddirEntry<'_>) -> bool,
     ) -> Result<()> {
         if ControlInode::of(dir.ino).is_some() {
             list_control(offset, self.began.1, take);
@@ -50,7 +50,7 @@ impl Volume {
             let parent = self.client.namespace().parent(dir.ino).await?.ino;
             for (next, (name, ino)) in (1..).zip([(b".".as_slice(), dir.ino), (b"..".as_slice(), parent)]) {
                 let ino = self.client.vfs().cluster_inode(ino);
-                let entry = ListedEntry { dir: dir.ino, ino, kind: FileKind::Directory, name, next, attr: None };
+                let entry = ReaddirEntry { dir: dir.ino, ino, kind: FileKind::Directory, name, next, attr: None };
                 if next > offset && take(entry) {
                     return Ok(());
                 }
@@ -73,7 +73,7 @@ impl Volume {
         dir: &OpenDir,
         cursor: &mut ListingCursor,
         offset: u64,
-        mut take: impl FnMut(ListedEntry<'_>) -> bool,
+        mut take: impl FnMut(ReaddirEntry<'_>) -> bool,
     ) -> Result<()> {
         let known = if offset <= DOTS_END { None } else { self.known_cursor(dir, cursor, offset) };
         let mut is_new = known.is_none();
@@ -93,7 +93,7 @@ impl Volume {
                 // attributes.
                 let attr = self.kernel.with_uncommitted(attr);
                 let (name, next) = (entry.name.as_bytes(), offset_after(&entry.name));
-                if take(ListedEntry { dir: dir.ino, ino: attr.ino, kind: attr.kind, name, next, attr: Some(attr) }) {
+                if take(ReaddirEntry { dir: dir.ino, ino: attr.ino, kind: attr.kind, name, next, attr: Some(attr) }) {
                     return Ok(());
                 }
                 cursor.sent.end += 1;
@@ -180,13 +180,13 @@ impl Volume {
 }
 
 /// Passes the entries of `.torchfs` to `take`.
-fn list_control(offset: u64, since: SystemTime, mut take: impl FnMut(ListedEntry<'_>) -> bool) {
+fn list_control(offset: u64, since: SystemTime, mut take: impl FnMut(ReaddirEntry<'_>) -> bool) {
     let directory = |name, ino| (name, ino, FileKind::Directory, None);
     let dots = [directory(".", ControlInode::Directory.ino()), directory("..", InodeId::ROOT)];
     let files = ControlInode::FILES.map(|(file, name)| (name, file.ino(), FileKind::File, Some(file.attr(since))));
     for (next, (name, ino, kind, attr)) in (1..).zip(dots.into_iter().chain(files)) {
         let dir = ControlInode::Directory.ino();
-        if next > offset && take(ListedEntry { dir, ino, kind, name: name.as_bytes(), next, attr }) {
+        if next > offset && take(ReaddirEntry { dir, ino, kind, name: name.as_bytes(), next, attr }) {
             return;
         }
     }

@@ -86,7 +86,7 @@ fn insert_dir(volume: &Volume, dir: InodeId) -> u64 {
 /// The entries of a reply with room for `room` entries. `.` and `..` have no name.
 async fn reply(volume: &Volume, handle: u64, offset: u64, room: usize) -> Vec<Offset> {
     let mut reply = Vec::new();
-    let take = |entry: ListedEntry<'_>| {
+    let take = |entry: ReaddirEntry<'_>| {
         let is_full = reply.len() == room;
         if !is_full {
             reply.push(Offset { number: entry.next, name: Name::new(entry.name).ok() });
@@ -241,7 +241,7 @@ fn names_with_the_same_hash_are_all_listed() {
 async fn reply_without_handle(volume: &Volume, dir: InodeId, mut offset: u64) -> (Vec<Name>, u64) {
     let mut names = Vec::new();
     let (first, listed) = (offset, OpenDir::without_handle(dir));
-    let take = |entry: ListedEntry<'_>| {
+    let take = |entry: ReaddirEntry<'_>| {
         let is_full = names.len() == 2;
         if !is_full {
             names.extend(Name::new(entry.name));

@@ -4,7 +4,7 @@
 
 use super::Volume;
 use crate::fs::handles::{Handle, InheritedFile};
-use crate::journal::{FileChange, InheritedLog, Journal};
+use crate::journal::{FileChange, InheritedLog, MountJournal};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashMap;
@@ -55,7 +55,7 @@ impl Volume {
     async fn restore_file(
         &self,
         client: &Client,
-        journal: &Journal,
+        journal: &MountJournal,
         ino: InodeId,
         handles: Vec<InheritedFile>,
     ) -> Result<()> {

@@ -20,23 +20,23 @@ use torchfs_protocol::{ErrorKind, InodeId};
 const SCOPED_INDEXES_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct IndexRecord {
+pub(super) struct SnapshotIndexRecord {
     pub ino: InodeId,
     pub only_for: Option<TokenId>,
 }
 
-fn of_snapshot(tx: &Tx<'_>, number: u64) -> TxResult<Vec<IndexRecord>> {
+fn of_snapshot(tx: &Tx<'_>, number: u64) -> TxResult<Vec<SnapshotIndexRecord>> {
     Ok(tx.get(&TreeTable::SnapshotIndexes.key(number))?.unwrap_or_default())
 }
 
 /// The indexes of all snapshots, by their numbers.
-pub(super) fn all(tx: &Tx<'_>) -> TxResult<BTreeMap<u64, Vec<IndexRecord>>> {
+pub(super) fn all(tx: &Tx<'_>) -> TxResult<BTreeMap<u64, Vec<SnapshotIndexRecord>>> {
     let records = tx.scan(&TreeTable::SnapshotIndexes.start(), &TreeTable::SnapshotIndexes.end(), usize::MAX)?;
     records.iter().map(|(key, bytes)| Ok((keys::last_number(key).unwrap_or_default(), decode(key, bytes)?))).collect()
 }
 
 /// The index that the sender of a request can trust.
-fn trusted(tx: &Tx<'_>, indexes: &[IndexRecord]) -> Option<InodeId> {
+fn trusted(tx: &Tx<'_>, indexes: &[SnapshotIndexRecord]) -> Option<InodeId> {
     let of = |token| indexes.iter().find(|index| index.only_for == token).map(|index| index.ino);
     of(None).or_else(|| of(tx.scoped_token()))
 }
@@ -67,13 +67,13 @@ pub(super) fn add(tx: &mut Tx<'_>, times: EntryTimes, number: u64, change: &Cont
     inode::put_any(tx, ino, &InodeRecord { version: FROZEN_VERSION, nlink: 1, ..file })?;
     account.map_or(Ok(()), |account| account.add_bytes(tx, file.allocated.into()))?;
     LimitCheck::of_snapshot(number).run_in(tx)?;
-    indexes.push(IndexRecord { ino, only_for });
+    indexes.push(SnapshotIndexRecord { ino, only_for });
     tx.put(TreeTable::SnapshotIndexes.key(number), &indexes)
 }
 
 /// Queues the index of one token for collection, or all. Their readers can go on until then.
 pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, number: u64, of_token: Option<TokenId>) -> TxResult<()> {
-    let is_removed = |index: &IndexRecord| of_token.is_none() || index.only_for == of_token;
+    let is_removed = |index: &SnapshotIndexRecord| of_token.is_none() || index.only_for == of_token;
     let (removed, kept): (Vec<_>, Vec<_>) = of_snapshot(tx, number)?.into_iter().partition(is_removed);
     if removed.is_empty() {
         if kept.iter().any(|index| index.only_for.is_none()) {
@@ -84,7 +84,7 @@ pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, number: u64, of_token: 
         }
         return Ok(());
     }
-    for IndexRecord { ino, .. } in removed {
+    for SnapshotIndexRecord { ino, .. } in removed {
         let file = InodeRecord { nlink: 0, orphan_since: Some(times.cluster), ..inode::get_named(tx, ino)? };
         AccountId::of_snapshot(tx, number)?
             .map_or(Ok(()), |account| account.add_bytes(tx, -i128::from(file.allocated)))?;

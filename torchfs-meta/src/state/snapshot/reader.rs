@@ -5,7 +5,7 @@
 
 use super::copy::{frozen_inode, read_latest_copies};
 use super::hold;
-use super::source::{BYTES_PER_WORK, ENTRY_WORK, STEP_WORK, SourceEntry, SourceInode, SourceWalk};
+use super::source::{BYTES_PER_WORK, ENTRY_WORK, STEP_WORK, SnapshotSourceEntry, SnapshotSourceWalk, SourceInode};
 use super::spool::Spool;
 use crate::kv::KvRead;
 use crate::state::extent::CHUNK_EXTENTS;
@@ -23,12 +23,12 @@ const BLOCKS_PER_STEP: usize = 32;
 #[derive(Debug)]
 pub(super) struct SourceReader {
     /// `None` after its end.
-    walk: Option<SourceWalk>,
+    walk: Option<SnapshotSourceWalk>,
     spool: Spool,
     /// That of the snapshot.
     number: u64,
     /// The rest of a block.
-    entries: VecDeque<SourceEntry>,
+    entries: VecDeque<SnapshotSourceEntry>,
     /// The remaining parts of one entry.
     parts: VecDeque<FrozenPart>,
     /// The inodes with several names whose copies the state does not have whole yet.
@@ -40,7 +40,7 @@ pub(super) struct SourceReader {
 impl SourceReader {
     /// The temporary file is in `directory`.
     pub(super) fn new(view: Box<dyn KvRead>, number: u64, source: InodeId, directory: &Path) -> Result<Self> {
-        let (walk, spool) = (Some(SourceWalk::new(view, source)?), Spool::create(directory)?);
+        let (walk, spool) = (Some(SnapshotSourceWalk::new(view, source)?), Spool::create(directory)?);
         let (entries, parts, copied, unfinished) = Default::default();
         Ok(SourceReader { walk, spool, number, entries, parts, copied, unfinished })
     }
@@ -91,7 +91,11 @@ impl SourceReader {
         Ok(())
     }
 
-    fn add_entry(&mut self, now: &Tx<'_>, SourceEntry { location, ino: source, inode }: SourceEntry) -> TxResult<()> {
+    fn add_entry(
+        &mut self,
+        now: &Tx<'_>,
+        SnapshotSourceEntry { location, ino: source, inode }: SnapshotSourceEntry,
+    ) -> TxResult<()> {
         let inode = match inode {
             Some(inode) if inode.record.is_directory() || !self.has_copy(now, source, &inode)? => inode,
             _ => {

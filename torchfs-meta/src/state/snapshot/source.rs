@@ -1,4 +1,4 @@
-//! [`SourceWalk`]: reads a directory tree from one view of the state, in blocks of limited size.
+//! [`SnapshotSourceWalk`]: reads a directory tree from one view of the state, in blocks of limited size.
 
 use crate::kv::KvRead;
 use crate::state::list::{self, ListDetail, PrefetchedRecords};
@@ -44,7 +44,7 @@ fn refuse_lazy_files<T>() -> TxResult<T> {
 
 /// A name in the source. It comes after the name of its directory.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SourceEntry {
+pub(super) struct SnapshotSourceEntry {
     /// The root has none.
     pub location: Option<(InodeId, Name)>,
     pub ino: InodeId,
@@ -72,7 +72,7 @@ impl SourceInode {
 }
 
 #[derive(Debug)]
-pub(super) struct SourceWalk {
+pub(super) struct SnapshotSourceWalk {
     view: Box<dyn KvRead>,
     /// The directories with entries that are not read yet: those after a name.
     directories: Vec<(InodeId, Option<Name>)>,
@@ -83,21 +83,21 @@ pub(super) struct SourceWalk {
     large: BTreeSet<InodeId>,
 }
 
-impl SourceWalk {
+impl SnapshotSourceWalk {
     pub(super) fn new(view: Box<dyn KvRead>, source: InodeId) -> Result<Self> {
         check_source(&Tx::new(&*view), source)?;
         let (directories, records, large) = Default::default();
-        Ok(SourceWalk { view, directories, page: [(None, source)].into(), records, large })
+        Ok(SnapshotSourceWalk { view, directories, page: [(None, source)].into(), records, large })
     }
 
     /// The next entries, or none at the end.
-    pub(super) fn next_block(&mut self) -> Result<Vec<SourceEntry>> {
+    pub(super) fn next_block(&mut self) -> Result<Vec<SnapshotSourceEntry>> {
         let (tx, mut block, mut work) = (Tx::new(&*self.view), Vec::new(), 0);
         while work < STEP_WORK {
             if let Some((location, ino)) = self.page.pop_front() {
                 if self.large.contains(&ino) {
                     work += ENTRY_WORK;
-                    block.push(SourceEntry { location, ino, inode: None });
+                    block.push(SnapshotSourceEntry { location, ino, inode: None });
                 } else if let Some(inode) = read_inode(&tx, ino, &self.records)? {
                     if inode.record.is_directory() {
                         self.directories.push((ino, None));
@@ -105,7 +105,7 @@ impl SourceWalk {
                         self.large.insert(ino);
                     }
                     work += inode.work();
-                    block.push(SourceEntry { location, ino, inode: Some(inode) });
+                    block.push(SnapshotSourceEntry { location, ino, inode: Some(inode) });
                 }
             } else if let Some((directory, after)) = self.directories.pop() {
                 let page = list::entries(&tx, directory, after.as_ref(), PAGE_ENTRIES)?;

@@ -30,9 +30,9 @@ const SLOTS: usize = 65_536;
 
 /// The hash of an inode or a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Slot(u64);
+struct AnswerHash(u64);
 
-impl Slot {
+impl AnswerHash {
     fn index(self) -> usize {
         self.0 as usize % SLOTS
     }
@@ -51,7 +51,7 @@ pub struct AnswerCache {
     /// Time of the last change in each slot. Empty while nothing is cached.
     changed: Vec<Moment>,
     /// The time of the latest changes by this client, by the hashes of their objects.
-    changed_here: FxHashMap<Slot, Moment>,
+    changed_here: FxHashMap<AnswerHash, Moment>,
     /// As `changed`, for its earlier changes.
     changed_here_earlier: Vec<Moment>,
     all_changed: Moment,
@@ -83,7 +83,7 @@ impl AnswerKey {
         }
     }
 
-    fn slot(&self) -> Slot {
+    fn slot(&self) -> AnswerHash {
         match self {
             AnswerKey::Entry(parent, name) => slot(*parent, Some(name)),
             key => slot(key.ino(), None),
@@ -153,7 +153,7 @@ impl AnswerCache {
         pieces.into_iter().for_each(|(key, piece)| self.put(key, now, piece));
     }
 
-    fn note_own_change(&mut self, slot: Slot) {
+    fn note_own_change(&mut self, slot: AnswerHash) {
         if self.changed_here.len() == SLOTS / 2 {
             for (slot, time) in self.changed_here.drain() {
                 let earlier = &mut self.changed_here_earlier[slot.index()];
@@ -396,7 +396,7 @@ impl AnswerCache {
     }
 
     /// Whether an answer requested at this time may be used now.
-    fn is_valid(&self, slot: Slot, asked: Moment) -> bool {
+    fn is_valid(&self, slot: AnswerHash, asked: Moment) -> bool {
         if self.may_be_old {
             let changed = self.changed_here.get(&slot).or(self.changed_here_earlier.get(slot.index()));
             return changed.is_some_and(|changed| asked >= *changed);
@@ -405,7 +405,7 @@ impl AnswerCache {
     }
 
     /// Whether no known change came after this time.
-    fn counts(&self, slot: Slot, asked: Moment) -> bool {
+    fn counts(&self, slot: AnswerHash, asked: Moment) -> bool {
         asked >= self.all_changed && self.changed.get(slot.index()).is_some_and(|changed| asked >= *changed)
     }
 }
@@ -429,17 +429,17 @@ fn is_outcome(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute)
 }
 
-fn slot_of(change: &ChangedObject) -> Slot {
+fn slot_of(change: &ChangedObject) -> AnswerHash {
     match change {
         ChangedObject::Inode(ino) => slot(*ino, None),
         ChangedObject::Name(parent, name) => slot(*parent, Some(name)),
     }
 }
 
-fn slot(ino: InodeId, name: Option<&Name>) -> Slot {
+fn slot(ino: InodeId, name: Option<&Name>) -> AnswerHash {
     let mut hasher = DefaultHasher::new();
     (ino, name).hash(&mut hasher);
-    Slot(hasher.finish())
+    AnswerHash(hasher.finish())
 }
 
 /// Approximate size in memory.

@@ -1,7 +1,7 @@
 //! [`CacheNodeList`]: the nodes of a group as one client knows them.
 //!
 //! A new leader learns the nodes one by one. So the client keeps the earlier nodes for a while, and no shard changes its
-//! home because of an election.
+//! owner because of an election.
 
 use crate::group::{CacheNode, CacheNodeId};
 use crate::rpc::group_message::{NODE_EXPIRY, NodeListVersion, POLL_INTERVAL};

@@ -3,7 +3,7 @@
 //! The level never falls, so any node can tell that it is high enough. Only the leader can tell that it is too low, because
 //! other nodes may lag. A request that depends on the level waits for one of these answers, and fails without one.
 
-use super::{AttemptOutcome, MetaClient, NodeConnection, PAUSE_MIN, RepeatableRequest, attempt, query_reply_in};
+use super::{AttemptOutcome, MetaClient, NodeConnection, PAUSE_MIN, RetriableRequest, attempt, query_reply_in};
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::{FORMAT_LEVEL_HASHES, MetaQuery, check_format_level};
 use crate::rpc::extended::{MetaMessage, MetaReply};
@@ -86,7 +86,7 @@ impl MetaClient {
         // Every node reports its level. Only the leader answers a query, and its state is current then.
         let make = &|_| Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat }));
         let (start, unclear_since) = (Instant::now(), &OnceLock::new());
-        let query = || RepeatableRequest { make, take: query_reply_in, patience: META_DEADLINE, unclear_since };
+        let query = || RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, unclear_since };
         while start.elapsed() < META_DEADLINE {
             let node = self.target();
             let outcome = attempt(&node, &query(), META_ATTEMPT_DEADLINE).await;

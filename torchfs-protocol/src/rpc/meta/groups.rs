@@ -1,6 +1,6 @@
 //! What the clients of cache groups ask the metadata leader. No request waits longer for a leader than [`META_DEADLINE`].
 
-use super::{MetaClient, RepeatableRequest, query_reply_in};
+use super::{MetaClient, RetriableRequest, query_reply_in};
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::{MetaQuery, QueryReply};
 use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
@@ -23,7 +23,7 @@ impl MetaClient {
             false => Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat })),
         };
         let unclear_since = &OnceLock::new();
-        let ask = RepeatableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, unclear_since };
+        let ask = RetriableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, unclear_since };
         Box::pin(self.ask(ask)).await
     }
 

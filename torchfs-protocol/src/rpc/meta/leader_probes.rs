@@ -1,7 +1,7 @@
 //! While a node is silent, a client asks the others who leads. It sends a small query, one at a time for all its requests.
 
 use super::attempt_failures::AttemptFailures;
-use super::{AttemptOutcome, MetaClient, NodeConnection, PROBE_DEADLINE, RepeatableRequest, attempt, query_reply_in};
+use super::{AttemptOutcome, MetaClient, NodeConnection, PROBE_DEADLINE, RetriableRequest, attempt, query_reply_in};
 use crate::meta::MetaQuery;
 use crate::rpc::MetaRpcRequest;
 use crate::rpc::extended::MetaMessage;
@@ -49,7 +49,7 @@ impl MetaClient {
         // All releases know this query, all roles may send it, and only the leader answers it.
         let make = &|_| Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat }));
         let unclear_since = &OnceLock::new();
-        let probe = RepeatableRequest { make, take: query_reply_in, patience: META_DEADLINE, unclear_since };
+        let probe = RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, unclear_since };
         let others = self.nodes.lock().all.clone();
         for other in others.iter().filter(|other| other.addr() != silent.addr()) {
             match attempt(other, &probe, PROBE_DEADLINE).await {

@@ -1,7 +1,7 @@
 //! Members that share the stripes of their archive.
 
 use super::UnpackRig;
-use crate::unpack::group::GroupSender;
+use crate::unpack::group::MemberSender;
 use crate::unpack::reader;
 use crate::{CompactOptions, Progress, UnpackOptions, compact_if_due, compact_tree};
 use std::time::{Duration, SystemTime};
@@ -85,7 +85,7 @@ async fn an_archive_that_changes_meanwhile_is_an_error() {
     std::fs::write(rig.path("a.tar"), [header.repeat(17_000), vec![0; 1024]].concat()).unwrap();
     for archive in [rig.stored("a.tar").await, rig.local("a.tar")] {
         let client = rig.rig.client.clone();
-        let (sender, mut groups) = GroupSender::new(&client, Profile::DEFAULT, Vec::new(), UnpackOptions::default());
+        let (sender, mut groups) = MemberSender::new(&client, Profile::DEFAULT, Vec::new(), UnpackOptions::default());
         let is_local = archive == rig.local("a.tar");
         let reading = tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender));
         while groups.is_empty() {

@@ -1,7 +1,7 @@
-//! [`GroupFetcher`]: fetches groups of records or small files into memory, with one task for each group.
+//! [`RecordFetcher`]: fetches groups of records or small files into memory, with one task for each group.
 
 use super::part::ListedOrder;
-use super::window::LEAD_RECORDS;
+use super::planner::PREFETCH_DEPTH_RECORDS;
 use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
 use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, fetch_ranges};
@@ -21,24 +21,24 @@ const FURTHER_BYTES_MAX: u64 = 64 << 30;
 /// A record that is in memory, or on its way there.
 #[derive(Clone, Debug)]
 pub(in crate::client) struct PrefetchedRecord {
-    fetch: Arc<GroupFetch>,
+    fetch: Arc<RecordFetch>,
     index: usize,
 }
 
 /// Records that are fetched together. Their memory is free when all are read.
 #[derive(Debug)]
-struct GroupFetch {
+struct RecordFetch {
     /// `None` for a record that could not be fetched.
     records: watch::Receiver<Option<Vec<Option<Bytes>>>>,
     priority: ReadPriority,
-    _memory: GroupMemory,
+    _memory: FetchMemory,
     _task: AbortOnDropHandle<()>,
 }
 
 /// The memory of a group, until it is dropped.
 #[derive(Debug)]
 #[expect(dead_code, reason = "it is only dropped")]
-pub(super) enum GroupMemory {
+pub(super) enum FetchMemory {
     Further(OwnedSemaphorePermit),
     ReadBuffers(RecordMemory),
 }
@@ -62,7 +62,7 @@ impl PrefetchedRecord {
 
 /// The sources and the memory of all groups of a client.
 #[derive(Debug)]
-pub(super) struct GroupFetcher {
+pub(super) struct RecordFetcher {
     reader: RangeReader,
     pub cache: Option<Cache>,
     buffers: Arc<ReadBuffers>,
@@ -92,21 +92,21 @@ impl PassingSource for WholeFiles {
     }
 }
 
-impl GroupFetcher {
+impl RecordFetcher {
     /// Groups take `further_bytes` of their own, and then a part of the read buffers.
     pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
         let further_bytes = further_bytes.min(FURTHER_BYTES_MAX);
         let further = Arc::new(Semaphore::new(further_bytes as usize));
-        let files_in_progress = Arc::new(Semaphore::new(LEAD_RECORDS as usize));
+        let files_in_progress = Arc::new(Semaphore::new(PREFETCH_DEPTH_RECORDS as usize));
         let bytes_max = buffers.record_bytes_max() + further_bytes;
-        GroupFetcher { reader, cache, buffers, further, files_in_progress, bytes_max }
+        RecordFetcher { reader, cache, buffers, further, files_in_progress, bytes_max }
     }
 
     /// `None` if there is no room.
-    pub fn take_memory(&self, bytes: u64) -> Option<GroupMemory> {
+    pub fn take_memory(&self, bytes: u64) -> Option<FetchMemory> {
         let further =
             u32::try_from(bytes).ok().and_then(|bytes| self.further.clone().try_acquire_many_owned(bytes).ok());
-        further.map(GroupMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(GroupMemory::ReadBuffers))
+        further.map(FetchMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(FetchMemory::ReadBuffers))
     }
 
     /// Starts to fetch exactly these ranges of the dataset with an id.
@@ -114,7 +114,7 @@ impl GroupFetcher {
         &self,
         ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
         dataset: u64,
-        memory: GroupMemory,
+        memory: FetchMemory,
     ) -> Vec<PrefetchedRecord> {
         let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
         spawn(ranges.len(), memory, async move {
@@ -131,11 +131,12 @@ impl GroupFetcher {
         &self,
         files: Vec<(Arc<ListedOrder>, u32)>,
         all: Vec<Arc<ListedOrder>>,
-        memory: GroupMemory,
+        memory: FetchMemory,
     ) -> Vec<PrefetchedRecord> {
         let dataset = files.first().map_or(0, |(order, _)| order.table.dataset_id());
         let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
-        let turn = self.files_in_progress.clone().acquire_many_owned((files.len() as u64).min(LEAD_RECORDS) as u32);
+        let turn =
+            self.files_in_progress.clone().acquire_many_owned((files.len() as u64).min(PREFETCH_DEPTH_RECORDS) as u32);
         spawn(files.len(), memory, async move {
             let _turn = turn.await;
             let opened = files.iter().map(|(order, number)| Arc::new(order.table.batch_file(*number))).collect();
@@ -157,11 +158,11 @@ impl GroupFetcher {
 /// Runs the fetch of a group. The reader of a failed record tries again, and gets the error.
 fn spawn(
     count: usize,
-    memory: GroupMemory,
+    memory: FetchMemory,
     fetch: impl Future<Output = Vec<Option<Bytes>>> + Send + 'static,
 ) -> Vec<PrefetchedRecord> {
     let ((sender, records), priority) = (watch::channel(None), ReadPriority::prefetch());
     let task = tokio::spawn(priority.clone().scope(async move { drop(sender.send_replace(Some(fetch.await))) }));
-    let fetch = Arc::new(GroupFetch { records, priority, _memory: memory, _task: AbortOnDropHandle::new(task) });
+    let fetch = Arc::new(RecordFetch { records, priority, _memory: memory, _task: AbortOnDropHandle::new(task) });
     (0..count).map(|index| PrefetchedRecord { fetch: fetch.clone(), index }).collect()
 }

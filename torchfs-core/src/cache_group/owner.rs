@@ -1,13 +1,13 @@
-//! [`ShardHome`]: the shards of one cache node. It fetches a missing shard once and whole, however many readers wait.
+//! [`ShardOwner`]: the shards of one cache node. It fetches a missing shard once and whole, however many readers wait.
 //!
 //! It returns only bytes that match the hash in the request. Its fetches bypass the readers of its client and have their
-//! own memory. They wait only for storage and for nodes that joined earlier, so homes cannot deadlock.
+//! own memory. They wait only for storage and for nodes that joined earlier, so owners cannot deadlock.
 //!
 //! # Joining
 //! A node knows all nodes that joined before it, but may not know later ones yet. So each reader asks a present or an
-//! earlier home of its shard, and a home asks all earlier ones before it asks storage:
-//! - If one has the shard or is fetching it, the new home takes it from there.
-//! - If one lacks it, that one does not fetch it during [`HANDOVER`]. Its readers learn of the new home meanwhile.
+//! earlier owner of its shard, and an owner asks all earlier ones before it asks storage:
+//! - If one has the shard or is fetching it, the new owner takes it from there.
+//! - If one lacks it, that one does not fetch it during [`HANDOVER`]. Its readers learn of the new owner meanwhile.
 
 use super::CacheGroupStats;
 use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, ShardChunks, pause_after, repeat_time};
@@ -20,7 +20,7 @@ use crate::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest, Rea
 use crate::layout::{Stripe, widen_to_blocks};
 use crate::memory::{MemoryBudget, MemoryUse};
 use crate::metrics::{GROUP_FETCHED_BYTES, GROUP_HELD_BYTES, GROUP_SERVED_BYTES, InstanceCounter};
-use crate::policy::group::{HomeRoom, Purpose};
+use crate::policy::group::{OwnedShards, Purpose};
 use crate::settings::SHARD_BYTES_MAX;
 use crate::shard::{ShardBlocks, ShardRead};
 use crate::stripe::{StripeIo, check_range};
@@ -42,7 +42,7 @@ const REQUEST_WAIT: Duration = Duration::from_millis(500);
 /// and must keep some for shards that are here. Further requests get `Fetching` at once.
 const WAITING_BYTES_MAX: usize = 24 << 20;
 
-/// How long a home leaves a shard to a later home that has asked for it. Lists of nodes are about a second old.
+/// How long an owner leaves a shard to a later owner that has asked for it. Lists of nodes are about a second old.
 const HANDOVER: Duration = Duration::from_secs(3);
 
 /// Most shards that are remembered for that.
@@ -60,7 +60,7 @@ const DISK_PAUSE: Duration = Duration::from_secs(30);
 /// Readers do not wait for fetches that have made no progress for this long.
 const STALL: Duration = Duration::from_secs(10);
 
-/// A home pauses after this many fetches in a row have not reached storage.
+/// An owner pauses after this many fetches in a row have not reached storage.
 const FAILED_FETCHES_MAX: u32 = 4;
 
 /// Nothing is fetched after records have named this many storage nodes. Each takes memory, and they are invented.
@@ -68,12 +68,12 @@ const STORAGE_NODES_MAX: usize = 16 * 1024;
 
 /// One cache node.
 #[derive(Debug)]
-pub(super) struct ShardHome {
+pub(super) struct ShardOwner {
     size_bytes: u64,
     files: ShardFiles,
     nodes: Arc<GroupNodes>,
     stripes: StripeIo,
-    state: Mutex<HomeState>,
+    state: Mutex<OwnerState>,
     began: Instant,
     /// Has [`WAITING_BYTES_MAX`] permits.
     waiting: Semaphore,
@@ -88,25 +88,25 @@ pub(super) struct ShardHome {
 }
 
 #[derive(Debug)]
-struct HomeState {
+struct OwnerState {
     /// It also has the shards that are being fetched.
-    room: HomeRoom<ShardKey>,
+    room: OwnedShards<ShardKey>,
     fetches: HashMap<ShardKey, FetchEnd>,
-    /// When later homes asked for missing shards: the latest, and those before.
+    /// When later owners asked for missing shards: the latest, and those before.
     handovers: [HashMap<ShardKey, Instant>; 2],
     paused_until: Option<Instant>,
-    outage: HomeOutage,
+    outage: OwnerOutage,
     /// When the fetches were last seen to make progress, and what storage had sent to this client by then.
     progress: (Instant, u64),
     /// The shards of the process before, until an order reads one of them.
     restored: HashSet<ShardKey>,
-    /// The latest search for shards that have other homes now, and its list.
+    /// The latest search for shards that have other owners now, and its list.
     sweep: Option<(Arc<GroupNodeList>, JoinHandle<()>)>,
 }
 
 /// What has happened since a fetch from storage last succeeded.
 #[derive(Debug, Default)]
-struct HomeOutage {
+struct OwnerOutage {
     failed_fetches: u32,
     pauses: u32,
     paused_until: Option<Instant>,
@@ -116,15 +116,15 @@ struct HomeOutage {
 type FetchEnd = watch::Receiver<Option<Result<()>>>;
 
 /// A valid read of a request.
-struct HomeRead {
+struct OwnerRead {
     chunks: ShardChunks,
     is_proven: bool,
 }
 
 /// How far a read has come.
-enum HomeStep {
-    Fetch(HomeRead, FetchEnd),
-    Disk(HomeRead),
+enum OwnerStep {
+    Fetch(OwnerRead, FetchEnd),
+    Disk(OwnerRead),
     Answer(GroupAnswer),
 }
 
@@ -135,32 +135,33 @@ pub(super) enum Requester {
     OtherClient,
 }
 
-/// A home as others call it. It does not own the home, because the home owns the link that owns this.
+/// An owner as others call it. Its reference is weak, because the owner holds the link that holds this.
 #[derive(Debug)]
-struct HomeService {
-    home: Weak<ShardHome>,
+struct OwnerService {
+    owner: Weak<ShardOwner>,
     requester: Requester,
 }
 
 #[async_trait]
-impl CacheNodeService for HomeService {
+impl CacheNodeService for OwnerService {
     async fn read(&self, request: GroupRequest) -> Result<Vec<GroupAnswer>> {
-        let home = self.home.upgrade().ok_or_else(|| Error::new(ErrorKind::Unavailable, "the cache node has ended"))?;
-        let answers = home.answer(request, self.requester).await?;
+        let owner =
+            self.owner.upgrade().ok_or_else(|| Error::new(ErrorKind::Unavailable, "the cache node has ended"))?;
+        let answers = owner.answer(request, self.requester).await?;
         if self.requester == Requester::OtherClient && !answers.is_empty() {
-            *home.last_served.lock() = Some(Instant::now());
+            *owner.last_served.lock() = Some(Instant::now());
             let bytes = |answer: &GroupAnswer| match answer {
                 GroupAnswer::Blocks(blocks) => blocks.data.len() as u64,
                 _ => 0,
             };
-            home.served_bytes.add(answers.iter().map(bytes).sum());
+            owner.served_bytes.add(answers.iter().map(bytes).sum());
         }
         Ok(answers)
     }
 }
 
-impl ShardHome {
-    /// Opens the home in the directory of a cache. It keeps the shards of the process before, and its id unless told.
+impl ShardOwner {
+    /// Opens the owner in the directory of a cache. It keeps the shards of the process before, and its id unless told.
     pub async fn open(
         cache: Cache,
         size_bytes: u64,
@@ -168,9 +169,9 @@ impl ShardHome {
         nodes: Arc<GroupNodes>,
         stripes: &StripeIo,
         memory: MemoryBudget,
-    ) -> Result<Arc<ShardHome>> {
+    ) -> Result<Arc<ShardOwner>> {
         let (files, room) = blocking(move || {
-            let ((files, found), mut room) = (ShardFiles::open(cache, needs_new_id)?, HomeRoom::new(size_bytes));
+            let ((files, found), mut room) = (ShardFiles::open(cache, needs_new_id)?, OwnedShards::new(size_bytes));
             // Their purposes are not stored, so their room counts as free until they are read.
             for key in found {
                 let evicted = room.admit(key, key.disk_bytes(), Purpose::Stream, Duration::ZERO);
@@ -181,18 +182,18 @@ impl ShardHome {
         })
         .await?;
         GROUP_HELD_BYTES.set(room.held_bytes() as f64);
-        let state = HomeState {
+        let state = OwnerState {
             restored: room.keys().into_iter().collect(),
             room,
             fetches: HashMap::new(),
             handovers: Default::default(),
             paused_until: None,
-            outage: HomeOutage::default(),
+            outage: OwnerOutage::default(),
             progress: (Instant::now(), 0),
             sweep: None,
         };
         let answer_bytes_max = memory.share_bytes(MemoryUse::GroupAnswers) as usize;
-        Ok(Arc::new(ShardHome {
+        Ok(Arc::new(ShardOwner {
             size_bytes,
             files,
             nodes,
@@ -215,14 +216,14 @@ impl ShardHome {
     }
 
     pub fn service(self: &Arc<Self>, requester: Requester) -> Arc<dyn CacheNodeService> {
-        Arc::new(HomeService { home: Arc::downgrade(self), requester })
+        Arc::new(OwnerService { owner: Arc::downgrade(self), requester })
     }
 
     pub fn last_served(&self) -> Option<Instant> {
         *self.last_served.lock()
     }
 
-    /// The counters that a home has.
+    /// The counters that an owner has.
     pub fn stats(&self) -> CacheGroupStats {
         CacheGroupStats {
             size_bytes: self.size_bytes,
@@ -248,30 +249,30 @@ impl ShardHome {
         let (mut steps, mut disk_bytes) = (Vec::with_capacity(request.reads.len()), 0usize);
         for step in self.look_up_all(request) {
             let step = match step {
-                HomeStep::Fetch(read, end) => match timeout_at(deadline, wait_for_end(end)).await {
-                    Ok(Ok(())) => HomeStep::Disk(read),
-                    Ok(Err(error)) => HomeStep::Answer(GroupAnswer::Failed(error)),
-                    Err(_) => HomeStep::Answer(self.answer_while_fetching()),
+                OwnerStep::Fetch(read, end) => match timeout_at(deadline, wait_for_end(end)).await {
+                    Ok(Ok(())) => OwnerStep::Disk(read),
+                    Ok(Err(error)) => OwnerStep::Answer(GroupAnswer::Failed(error)),
+                    Err(_) => OwnerStep::Answer(self.answer_while_fetching()),
                 },
                 step => step,
             };
-            if let HomeStep::Disk(read) = &step {
+            if let OwnerStep::Disk(read) = &step {
                 disk_bytes += read.chunks.range.len();
             }
             steps.push(step);
         }
         drop(waiting);
         if disk_bytes == 0 {
-            return Ok(steps.into_iter().map(HomeStep::into_answer).collect());
+            return Ok(steps.into_iter().map(OwnerStep::into_answer).collect());
         }
         let memory = self.answer_memory.clone().acquire_many_owned(disk_bytes.min(self.answer_bytes_max) as u32);
         let Ok(Ok(memory)) = timeout(REQUEST_WAIT, memory).await else {
-            return Ok(steps.into_iter().map(HomeStep::into_answer).collect());
+            return Ok(steps.into_iter().map(OwnerStep::into_answer).collect());
         };
-        let home = self.clone();
+        let owner = self.clone();
         blocking(move || {
-            let finish = |step: HomeStep| match step {
-                HomeStep::Disk(read) => home.read_from_disk(&read),
+            let finish = |step: OwnerStep| match step {
+                OwnerStep::Disk(read) => owner.read_from_disk(&read),
                 step => step.into_answer(),
             };
             let answers: Vec<GroupAnswer> = steps.into_iter().map(finish).collect();
@@ -290,7 +291,7 @@ impl ShardHome {
     }
 
     /// Whether fetches run and make no progress. However slow storage is, they are not stalled while it sends.
-    fn is_stalled(&self, state: &mut HomeState) -> bool {
+    fn is_stalled(&self, state: &mut OwnerState) -> bool {
         let received_bytes = self.stripes.traffic().received_bytes;
         if state.fetches.is_empty() || received_bytes != state.progress.1 {
             state.progress = (Instant::now(), received_bytes);
@@ -302,7 +303,7 @@ impl ShardHome {
         self.state.lock().progress.0 = Instant::now();
     }
 
-    fn look_up_all(self: &Arc<Self>, request: GroupRequest) -> Vec<HomeStep> {
+    fn look_up_all(self: &Arc<Self>, request: GroupRequest) -> Vec<OwnerStep> {
         let fetch_for = request.may_fetch.then_some(match request.purpose {
             ReadPurpose::Order(dataset) => Purpose::Order(dataset),
             ReadPurpose::Stream => Purpose::Stream,
@@ -311,26 +312,26 @@ impl ShardHome {
         let stripes: Vec<Arc<Stripe>> = request.stripes.into_iter().map(Arc::new).collect();
         let (list, mut steps) = (self.nodes.list(), Vec::with_capacity(request.reads.len()));
         for each in &request.reads {
-            steps.push(match HomeRead::checked(&stripes[each.stripe as usize], &each.read) {
+            steps.push(match OwnerRead::checked(&stripes[each.stripe as usize], &each.read) {
                 Ok(read) => self.look_up(&list, read, fetch_for),
-                Err(error) => HomeStep::Answer(GroupAnswer::Failed(error)),
+                Err(error) => OwnerStep::Answer(GroupAnswer::Failed(error)),
             });
         }
         steps
     }
 
     /// Finds a shard or its fetch. With a purpose, starts a fetch if there is room.
-    fn look_up(self: &Arc<Self>, list: &Arc<GroupNodeList>, read: HomeRead, fetch_for: Option<Purpose>) -> HomeStep {
+    fn look_up(self: &Arc<Self>, list: &Arc<GroupNodeList>, read: OwnerRead, fetch_for: Option<Purpose>) -> OwnerStep {
         let key = read.chunks.key();
-        // A node that stands in for the home evicts only for streams, whose shards leave by themselves.
-        let owned_for = fetch_for.filter(|purpose| *purpose == Purpose::Stream || list.is_home(self.id(), key));
+        // A node that stands in for the owner evicts only for streams, whose shards leave by themselves.
+        let owned_for = fetch_for.filter(|purpose| *purpose == Purpose::Stream || list.is_owner(self.id(), key));
         let mut state = self.state.lock();
         let now = self.began.elapsed();
         if let Some(purpose) = owned_for {
             state.room.touch(key, purpose, now);
         }
         if let Some(end) = state.fetches.get(&key) {
-            return HomeStep::Fetch(read, end.clone());
+            return OwnerStep::Fetch(read, end.clone());
         }
         if state.room.contains(key) {
             // The same dataset is read again. Its misses must not evict the shards that it has not reached yet.
@@ -339,27 +340,27 @@ impl ShardHome {
                     state.room.touch(restored, Purpose::Stream, now);
                 }
             }
-            return HomeStep::Disk(read);
+            return OwnerStep::Disk(read);
         }
         if fetch_for.is_none() {
             state.note_handover(key);
-            return HomeStep::Answer(GroupAnswer::Absent);
+            return OwnerStep::Answer(GroupAnswer::Absent);
         }
         if state.is_handed_over(key) || state.fetches.len() >= FETCHES_MAX {
-            return HomeStep::Answer(GroupAnswer::Fetching);
+            return OwnerStep::Answer(GroupAnswer::Fetching);
         }
         let is_paused = state.paused_until.is_some_and(|until| Instant::now() < until);
         let is_cut_off = state.outage.is_paused() || self.is_stalled(&mut state);
         // A small read is sooner at storage than behind the queue of fetches.
         let would_queue = fetch_for == Some(Purpose::Other) && self.fetch_memory.available_permits() == 0;
         if is_paused || is_cut_off || would_queue || self.stripes.known_nodes() >= STORAGE_NODES_MAX {
-            return HomeStep::Answer(GroupAnswer::Absent);
+            return OwnerStep::Answer(GroupAnswer::Absent);
         }
         let is_free = key.disk_bytes() <= self.size_bytes - state.room.held_bytes();
         let purpose = owned_for.or(is_free.then_some(Purpose::Stream));
         let Some(evicted) = purpose.and_then(|purpose| state.room.admit(key, key.disk_bytes(), purpose, now)) else {
             self.sweep(&mut state, list);
-            return HomeStep::Answer(GroupAnswer::Absent);
+            return OwnerStep::Answer(GroupAnswer::Absent);
         };
         if owned_for.is_none() {
             state.room.demote(key);
@@ -369,25 +370,25 @@ impl ShardHome {
         let (sender, end) = watch::channel(None);
         state.fetches.insert(key, end.clone());
         drop(state);
-        let (home, shard) = (self.clone(), ShardChunks { range: 0..key.len, ..read.chunks.clone() });
+        let (owner, shard) = (self.clone(), ShardChunks { range: 0..key.len, ..read.chunks.clone() });
         drop(tokio::spawn(async move {
-            let ended = home.closing.run_until_cancelled(Box::pin(home.fill(shard, evicted))).await;
+            let ended = owner.closing.run_until_cancelled(Box::pin(owner.fill(shard, evicted))).await;
             sender.send_replace(ended);
         }));
-        HomeStep::Fetch(read, end)
+        OwnerStep::Fetch(read, end)
     }
 
-    /// Frees the room of the shards whose home is now a node that joined later. Their dataset would protect them for ever.
-    fn sweep(self: &Arc<Self>, state: &mut HomeState, list: &Arc<GroupNodeList>) {
+    /// Frees the room of the shards whose owner is now a node that joined later. Their dataset would protect them for ever.
+    fn sweep(self: &Arc<Self>, state: &mut OwnerState, list: &Arc<GroupNodeList>) {
         if state.sweep.as_ref().is_some_and(|(swept, task)| Arc::ptr_eq(swept, list) || !task.is_finished()) {
             return;
         }
-        let (home, nodes) = (self.clone(), list.clone());
+        let (owner, nodes) = (self.clone(), list.clone());
         let task = spawn_blocking(move || {
-            let keys = home.state.lock().room.keys();
-            for key in keys.into_iter().take_while(|_| !home.closing.is_cancelled()) {
-                if !nodes.is_home(home.id(), key) {
-                    home.state.lock().room.demote(key);
+            let keys = owner.state.lock().room.keys();
+            for key in keys.into_iter().take_while(|_| !owner.closing.is_cancelled()) {
+                if !nodes.is_owner(owner.id(), key) {
+                    owner.state.lock().room.demote(key);
                 }
             }
         });
@@ -420,23 +421,23 @@ impl ShardHome {
 
     /// The outer error is that of storage, the inner one that of the disk.
     async fn fetch_and_store(self: &Arc<Self>, shard: ShardChunks, evicted: Vec<ShardKey>) -> Result<Result<()>> {
-        let (home, key) = (self.clone(), shard.key());
+        let (owner, key) = (self.clone(), shard.key());
         let made_room = blocking(move || {
-            home.files.remove(&evicted);
-            home.files.check_space(key)
+            owner.files.remove(&evicted);
+            owner.files.check_space(key)
         });
         if let Err(error) = made_room.await {
             return Ok(Err(error));
         }
         // The semaphore is never closed, and has room for any shard. Each holder has deadlines.
         let _memory = self.fetch_memory.acquire_many(key.len.max(FETCH_BYTES_MIN)).await;
-        let (home, bytes) = (self.clone(), self.fetch(&shard).await?);
-        Ok(blocking(move || home.files.write(key, &bytes)).await)
+        let (owner, bytes) = (self.clone(), self.fetch(&shard).await?);
+        Ok(blocking(move || owner.files.write(key, &bytes)).await)
     }
 
-    /// Returns a whole, verified shard: from an earlier home, or else from storage.
+    /// Returns a whole, verified shard: from an earlier owner, or else from storage.
     async fn fetch(&self, shard: &ShardChunks) -> Result<Bytes> {
-        let earlier = self.nodes.list().earlier_homes(self.id(), shard.key());
+        let earlier = self.nodes.list().earlier_owners(self.id(), shard.key());
         for node in earlier {
             if let Some(bytes) = self.take_over(&node, shard).await {
                 return Ok(bytes);
@@ -453,13 +454,13 @@ impl ShardHome {
         Ok(bytes)
     }
 
-    /// Returns a shard that an earlier home has or is fetching.
+    /// Returns a shard that an earlier owner has or is fetching.
     async fn take_over(&self, node: &GroupNode, shard: &ShardChunks) -> Option<Bytes> {
         let asked_at = Instant::now();
         while !node.is_avoided() {
             let again_at = repeat_time(asked_at);
             let mut asking = Box::pin(self.nodes.ask(node, vec![shard.clone()], None));
-            // The request has deadlines of its own, and the earlier home tells when it is stalled.
+            // The request has deadlines of its own, and the earlier owner tells when it is stalled.
             let answers = loop {
                 if let Ok(answers) = timeout(STALL / 2, &mut asking).await {
                     break answers;
@@ -480,7 +481,7 @@ impl ShardHome {
     }
 
     /// Blocks on the disk. A shard that cannot be read is dropped, so the next request fetches it again.
-    fn read_from_disk(&self, HomeRead { chunks, is_proven }: &HomeRead) -> GroupAnswer {
+    fn read_from_disk(&self, OwnerRead { chunks, is_proven }: &OwnerRead) -> GroupAnswer {
         let key = chunks.key();
         let offset = widen_to_blocks(&chunks.range, key.len).start;
         let answer = self.files.read(key, chunks.hash, &chunks.range).and_then(|(blocks, hashes)| {
@@ -510,7 +511,7 @@ async fn wait_for_end(mut end: FetchEnd) -> Result<()> {
     ended.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, "the cache node has ended")))
 }
 
-impl HomeState {
+impl OwnerState {
     fn note_handover(&mut self, key: ShardKey) {
         if self.handovers[0].len() >= HANDOVERS_MAX / 2 {
             self.handovers.swap(0, 1);
@@ -524,7 +525,7 @@ impl HomeState {
     }
 }
 
-impl HomeOutage {
+impl OwnerOutage {
     fn is_paused(&self) -> bool {
         self.paused_until.is_some_and(|until| Instant::now() < until)
     }
@@ -532,7 +533,7 @@ impl HomeOutage {
     /// Records the end of a fetch from storage.
     fn note(&mut self, failure: Option<&Error>) {
         let Some(error) = failure else {
-            *self = HomeOutage::default();
+            *self = OwnerOutage::default();
             return;
         };
         if self.is_paused() || !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) {
@@ -548,9 +549,9 @@ impl HomeOutage {
     }
 }
 
-impl HomeRead {
+impl OwnerRead {
     /// Checks a record and a read that another client has sent.
-    fn checked(stripe: &Arc<Stripe>, read: &ShardRead) -> Result<HomeRead> {
+    fn checked(stripe: &Arc<Stripe>, read: &ShardRead) -> Result<OwnerRead> {
         check_range(stripe, &(0..0))?;
         let proven = read.shard.proven_shard();
         let shard = proven.unwrap_or(read.shard);
@@ -561,16 +562,16 @@ impl HomeRead {
         }
         let without_hash = || Error::new(ErrorKind::InvalidInput, format!("the record of shard {shard} has no hash"));
         let chunks = ShardChunks::new(stripe, shard.index, &read.range).ok_or_else(without_hash)?;
-        Ok(HomeRead { chunks, is_proven: proven.is_some() })
+        Ok(OwnerRead { chunks, is_proven: proven.is_some() })
     }
 }
 
-impl HomeStep {
+impl OwnerStep {
     /// The reader asks again for what is not finished.
     fn into_answer(self) -> GroupAnswer {
         match self {
-            HomeStep::Answer(answer) => answer,
-            HomeStep::Fetch(..) | HomeStep::Disk(_) => GroupAnswer::Fetching,
+            OwnerStep::Answer(answer) => answer,
+            OwnerStep::Fetch(..) | OwnerStep::Disk(_) => GroupAnswer::Fetching,
         }
     }
 }
@@ -580,8 +581,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_home_pauses_longer_each_time_until_it_reaches_storage() {
-        let (mut outage, late) = (HomeOutage::default(), Error::new(ErrorKind::Timeout, "late"));
+    async fn an_owner_pauses_longer_each_time_until_it_reaches_storage() {
+        let (mut outage, late) = (OwnerOutage::default(), Error::new(ErrorKind::Timeout, "late"));
         (1..FAILED_FETCHES_MAX).for_each(|_| outage.note(Some(&late)));
         outage.note(Some(&Error::new(ErrorKind::Corrupt, "storage has answered")));
         for seconds in [30, 60] {

@@ -1,10 +1,11 @@
-//! [`RecordWindow`]: chooses the records of one name that wait in memory. Bookkeeping only: no I/O, no clock.
+//! [`RecordPlanner`]: chooses the records of one name that wait in memory. Bookkeeping only: no I/O, no clock.
 //!
 //! An [`OrderFollower`] knows where the reader is. Only the places near the reader are indexed for it, so the cost does
 //! not depend on the length of an order.
 //!
-//! Records are fetched in their order, up to the *lead* ahead of the reader. Each takes along its *run*: the records that
-//! are stored next to it and are needed within the *reach*. So a reader that shuffles within a window gets whole shards.
+//! Records are fetched in their order, up to the *prefetch depth* ahead of the reader. Each takes along its *run*: the
+//! records that are stored next to it and are needed within the *coalescing distance*. So a reader that shuffles within
+//! a window gets whole shards.
 
 use super::part::{OrderPart, RecordKey, RecordSite};
 use crate::error::Result;
@@ -15,23 +16,24 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
-/// The lead in places: what a fast reader takes in a tenth of a second.
-pub(super) const LEAD_RECORDS: u64 = 8192;
+/// The prefetch depth in places: what a fast reader takes in a tenth of a second.
+pub(super) const PREFETCH_DEPTH_RECORDS: u64 = 8192;
 
-/// The lead in bytes, if there is as much memory.
-const LEAD_BYTES: u64 = 64 << 20;
+/// The prefetch depth in bytes, if there is as much memory.
+const PREFETCH_DEPTH_BYTES: u64 = 64 << 20;
 
-/// The lead is at least this many turns of all workers.
-const LEAD_TURNS: u64 = 2;
+/// The prefetch depth is at least this many turns of all workers.
+const PREFETCH_DEPTH_TURNS: u64 = 2;
 
-/// The reach in places.
-const REACH_RECORDS: u64 = 1 << 16;
+/// The coalescing distance in places.
+const COALESCING_RECORDS: u64 = 1 << 16;
 
-/// The lead is fetched in this many groups or more. Each group needs few requests for each node.
+/// The records within the prefetch depth are fetched in this many groups or more. Each group needs few requests for
+/// each node.
 const GROUPS_AHEAD: u64 = 8;
 
 /// Most records of a group, with their runs. The reader of the first waits for all.
-const GROUP_RECORDS: u64 = LEAD_RECORDS / GROUPS_AHEAD;
+const GROUP_RECORDS: u64 = PREFETCH_DEPTH_RECORDS / GROUPS_AHEAD;
 
 /// Records count as neighbours if at most so many bytes lie between them, such as the headers of a tar file.
 const GAP_BYTES_MAX: u64 = 2048;
@@ -47,7 +49,7 @@ const RULES: FollowerRules = FollowerRules { cursor_run: 1, is_lasting: true };
 
 /// The epochs of one name. `T` is the content of a fetched record.
 #[derive(Debug)]
-pub struct RecordWindow<T> {
+pub struct RecordPlanner<T> {
     follower: OrderFollower<RecordSlots<T>>,
     /// All places before this one were offered.
     offered_end: u64,
@@ -87,16 +89,16 @@ struct RecordSlot<T> {
     content: Option<T>,
 }
 
-impl<T> Default for RecordWindow<T> {
+impl<T> Default for RecordPlanner<T> {
     fn default() -> Self {
         let (unread, unoffered) = Default::default();
         let slots =
             RecordSlots { slots: VecDeque::new(), front: 0, planned_bytes: 0, unread, unoffered, ahead_bytes: 0 };
-        RecordWindow { follower: OrderFollower::new(slots, RULES), offered_end: 0, share_bytes: 0 }
+        RecordPlanner { follower: OrderFollower::new(slots, RULES), offered_end: 0, share_bytes: 0 }
     }
 }
 
-impl<T: Clone> RecordWindow<T> {
+impl<T: Clone> RecordPlanner<T> {
     /// As [`OrderFollower::announce`].
     pub fn announce(&mut self, part: OrderPart) -> Result<()> {
         let drift = part.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1);
@@ -130,7 +132,7 @@ impl<T: Clone> RecordWindow<T> {
         self.follower.find(key).map(|place| (place, self.follower.distance(place)))
     }
 
-    /// Records the read of a place from [`RecordWindow::find`]. Returns the number and the length of its epoch, and its
+    /// Records the read of a place from [`RecordPlanner::find`]. Returns the number and the length of its epoch, and its
     /// content if it was fetched. After a stray or repeated read, the content still waits for its turn.
     pub fn take(&mut self, place: u64) -> Option<((u64, u64), Option<T>)> {
         let (slot, epoch) = (self.follower.index.slot(place), self.follower.part_at(place)?.header.epoch);
@@ -142,26 +144,26 @@ impl<T: Clone> RecordWindow<T> {
 
     /// The most bytes of the next group, if one is due and its share has room.
     pub fn due_bytes(&self) -> Option<u64> {
-        let ((lead_end, lead_bytes), index) = (self.lead(), &self.follower.index);
+        let ((depth_end, depth_bytes), index) = (self.prefetch_depth(), &self.follower.index);
         let (group_bytes, next) = (self.group_bytes(), self.offered_end);
-        let has_places = self.follower.end().min(next + GROUP_RECORDS) <= lead_end;
-        let has_bytes = self.distance_bytes(next) + group_bytes <= lead_bytes;
-        let is_due = next < index.end().min(lead_end) && has_places && has_bytes;
+        let has_places = self.follower.end().min(next + GROUP_RECORDS) <= depth_end;
+        let has_bytes = self.distance_bytes(next) + group_bytes <= depth_bytes;
+        let is_due = next < index.end().min(depth_end) && has_places && has_bytes;
         (is_due && index.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
     }
 
-    /// Offers the next records for fetching, with their runs. The first may exceed [`RecordWindow::due_bytes`]. Their
-    /// reader fetches those that get no [content](RecordWindow::fetching).
+    /// Offers the next records for fetching, with their runs. The first may exceed [`RecordPlanner::due_bytes`]. Their
+    /// reader fetches those that get no [content](RecordPlanner::fetching).
     pub fn next_group(&mut self) -> Vec<(u64, RecordKey)> {
-        let ((lead_end, lead_bytes), mut room) = (self.lead(), self.group_bytes());
+        let ((depth_end, depth_bytes), mut room) = (self.prefetch_depth(), self.group_bytes());
         let (mut group, first) = (Vec::new(), self.offered_end);
-        let end = self.follower.index.end().min(lead_end).min(first + GROUP_RECORDS);
+        let end = self.follower.index.end().min(depth_end).min(first + GROUP_RECORDS);
         for place in first..end {
             let index = &self.follower.index;
             let unoffered = index.slot(place).record.filter(|&(_, site)| index.unoffered.contains(&(site, place)));
             let len = unoffered.map_or(0, |(key, _)| key.len.into());
             let is_full = group.len() as u64 == GROUP_RECORDS || (!group.is_empty() && len > room);
-            if place > first && (is_full || self.distance_bytes(place) >= lead_bytes) {
+            if place > first && (is_full || self.distance_bytes(place) >= depth_bytes) {
                 break;
             }
             self.offered_end = place + 1;
@@ -169,7 +171,7 @@ impl<T: Clone> RecordWindow<T> {
             self.follower.index.unoffered.remove(&(site, place));
             group.push((place, key));
             room = room.saturating_sub(len);
-            if self.reach_bytes() > 0 {
+            if self.coalescing_bytes() > 0 {
                 self.add_run((site, place), len, &mut room, &mut group);
             }
         }
@@ -190,7 +192,7 @@ impl<T: Clone> RecordWindow<T> {
                 let Some((key, _)) = index.slot(place).record else { break };
                 let (len, end) = (u64::from(key.len), site.at + u64::from(key.len));
                 let is_near = site.at <= run.end + GAP_BYTES_MAX && run.start <= end + GAP_BYTES_MAX;
-                if !is_near || len > *room || self.distance_bytes(place) >= self.reach_bytes() {
+                if !is_near || len > *room || self.distance_bytes(place) >= self.coalescing_bytes() {
                     break;
                 }
                 self.follower.index.unoffered.remove(&(site, place));
@@ -200,7 +202,7 @@ impl<T: Clone> RecordWindow<T> {
         }
     }
 
-    /// Notes the fetch of a record from [`RecordWindow::next_group`].
+    /// Notes the fetch of a record from [`RecordPlanner::next_group`].
     pub fn fetching(&mut self, place: u64, content: T) {
         let index = &mut self.follower.index;
         let slot = &mut index.slots[(place - index.front) as usize];
@@ -222,21 +224,22 @@ impl<T: Clone> RecordWindow<T> {
         self.follower.part_at(place).map(|placed| (&placed.entries, (place - placed.first) as usize))
     }
 
-    /// The place at which the lead ends, and its bytes.
-    fn lead(&self) -> (u64, u64) {
+    /// The place at which the prefetch depth ends, and its bytes.
+    fn prefetch_depth(&self) -> (u64, u64) {
         let turn_records = self.follower.parts().back().map_or(1, |last| last.entries.turn_records);
-        let (turns, reader) = (turn_records.saturating_mul(LEAD_TURNS).min(REACH_RECORDS), self.follower.position());
-        let lead_bytes = self.distance_bytes(reader + turns).max(LEAD_BYTES);
-        (reader + turns.max(LEAD_RECORDS), lead_bytes.min(self.share_bytes))
+        let (turns, reader) =
+            (turn_records.saturating_mul(PREFETCH_DEPTH_TURNS).min(COALESCING_RECORDS), self.follower.position());
+        let depth_bytes = self.distance_bytes(reader + turns).max(PREFETCH_DEPTH_BYTES);
+        (reader + turns.max(PREFETCH_DEPTH_RECORDS), depth_bytes.min(self.share_bytes))
     }
 
     fn group_bytes(&self) -> u64 {
-        LEAD_BYTES.min(self.share_bytes) / GROUPS_AHEAD
+        PREFETCH_DEPTH_BYTES.min(self.share_bytes) / GROUPS_AHEAD
     }
 
-    /// A group frees its memory when all of its records are read. So runs take up to twice the reach.
-    fn reach_bytes(&self) -> u64 {
-        self.share_bytes.saturating_sub(LEAD_BYTES) / 2
+    /// A group frees its memory when all of its records are read. So runs take up to twice the coalescing distance.
+    fn coalescing_bytes(&self) -> u64 {
+        self.share_bytes.saturating_sub(PREFETCH_DEPTH_BYTES) / 2
     }
 
     /// The bytes of the indexed places between the reader and a place.
@@ -265,9 +268,9 @@ impl<T: Clone> RecordWindow<T> {
         let (low, reader) = (self.follower.low(), self.follower.position());
         self.follower.index.drop_before(low);
         self.offered_end = self.offered_end.max(low);
-        let near_end = reader + self.follower.drift().max(LEAD_RECORDS);
-        for place in self.follower.index.end()..self.follower.end().min(reader + REACH_RECORDS) {
-            if place >= near_end && self.distance_bytes(place) >= self.reach_bytes() {
+        let near_end = reader + self.follower.drift().max(PREFETCH_DEPTH_RECORDS);
+        for place in self.follower.index.end()..self.follower.end().min(reader + COALESCING_RECORDS) {
+            if place >= near_end && self.distance_bytes(place) >= self.coalescing_bytes() {
                 break;
             }
             let record = self.part_at(place).and_then(|(part, at)| part.entry(at));
@@ -363,5 +366,5 @@ impl<T> EntryIndex for RecordSlots<T> {
 }
 
 #[cfg(test)]
-#[path = "window_test.rs"]
+#[path = "planner_test.rs"]
 mod tests;

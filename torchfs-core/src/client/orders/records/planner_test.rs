@@ -1,0 +1,259 @@
+//! Tests of [`RecordPlanner`], whose records have their offset as content.
+
+use super::*;
+use crate::client::orders::records::order::RecordRange;
+use crate::client::orders::records::part::PartEntries;
+use crate::error::ErrorKind;
+use crate::ids::FileKey;
+use crate::policy::follower::UNBEGUN_PLACES;
+use proptest::prelude::*;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+
+const FILE: FileKey = FileKey::new(7, 1);
+
+fn part(epoch: u64, len: u32, offsets: impl IntoIterator<Item = u64>) -> OrderPart {
+    let records = offsets.into_iter().map(|offset| RecordRange::new(0, offset, len)).collect();
+    let entries = PartEntries::Records { files: vec![Some(FILE)], records };
+    OrderPart { epoch, continues: false, turn_records: 1, entries }
+}
+
+/// Records of ten bytes.
+fn epoch(number: u64, offsets: impl IntoIterator<Item = u64>) -> OrderPart {
+    part(number, 10, offsets)
+}
+
+fn with_share(bytes: u64) -> RecordPlanner<u64> {
+    let mut planner = RecordPlanner::default();
+    planner.set_share(bytes);
+    planner
+}
+
+fn unread(planner: &RecordPlanner<u64>) -> Vec<(RecordKey, u64)> {
+    let UnreadPlaces { first, further } = &planner.follower.index.unread;
+    assert!(further.iter().all(|(key, place)| first[key] < *place));
+    first.iter().map(|(key, place)| (*key, *place)).chain(further.iter().copied()).collect()
+}
+
+/// Fetches what is due, and returns the offsets of each group.
+fn fetch(planner: &mut RecordPlanner<u64>) -> Vec<Vec<u64>> {
+    let mut groups = Vec::new();
+    while planner.due_bytes().is_some() {
+        let group = planner.next_group();
+        group.iter().for_each(|&(place, key)| planner.fetching(place, key.offset));
+        groups.push(group.iter().map(|(_, key)| key.offset).collect());
+    }
+    groups
+}
+
+/// Returns the epoch that the read counts for, and whether the record was prefetched.
+fn read(planner: &mut RecordPlanner<u64>, offset: u64) -> Option<(u64, bool)> {
+    fetch(planner);
+    let ((epoch, _), content) = planner.take(planner.find(RecordKey { offset, len: 10, file: FILE })?.0)?;
+    assert!(content.is_none_or(|content| content == offset));
+    Some((epoch, content.is_some()))
+}
+
+#[test]
+fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
+    let mut planner = with_share(1000);
+    planner.announce(OrderPart { turn_records: 4 * 10, ..epoch(0, 0..40_000) }).unwrap();
+    for turn in (0..40_000).step_by(40) {
+        for offset in [3, 1, 0, 2].into_iter().flat_map(|worker| (0..10).map(move |at| turn + 10 * worker + at)) {
+            assert_eq!(read(&mut planner, offset), Some((0, true)));
+        }
+        assert!(planner.follower.index.slots.len() as u64 <= PREFETCH_DEPTH_RECORDS);
+    }
+    assert_eq!(
+        (planner.follower.index.ahead_bytes, unread(&planner).len(), planner.follower.index.unoffered.len()),
+        (0, 0, 0)
+    );
+}
+
+#[test]
+fn skipped_records_free_their_memory() {
+    let mut planner = with_share(1000);
+    planner.announce(epoch(0, 0..5000)).unwrap();
+    (1000..1016).for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, false))));
+    assert_eq!(read(&mut planner, 1016), Some((0, true)));
+    assert_eq!(read(&mut planner, 5), None);
+}
+
+#[test]
+fn stray_reads_far_ahead_skip_nothing() {
+    let mut planner = with_share(1000);
+    planner.announce(epoch(0, 0..5000)).unwrap();
+    (1..40).for_each(|stray| assert_eq!(read(&mut planner, 200 + stray * 100), Some((0, false))));
+    (0..200).for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, true))));
+}
+
+#[test]
+fn a_stray_read_leaves_its_record_for_its_turn() {
+    let mut planner = with_share(1 << 20);
+    planner.announce(epoch(0, 0..5000)).unwrap();
+    assert_eq!(read(&mut planner, 3000), Some((0, true)));
+    (0..5000).for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, true))));
+}
+
+#[test]
+fn a_record_that_is_read_twice_stays_in_the_next_epoch() {
+    let mut planner = with_share(1 << 20);
+    (0..2).for_each(|number| planner.announce(epoch(number, 0..1000)).unwrap());
+    (0..900).flat_map(|offset| [offset; 2]).for_each(|offset| assert!(read(&mut planner, offset).is_some()));
+    assert_eq!(planner.progress().map(|epoch| epoch.read).collect::<Vec<_>>(), [900, 0]);
+}
+
+#[test]
+fn a_reader_that_takes_every_tenth_record_is_followed() {
+    let mut planner = with_share(10_000);
+    planner.announce(epoch(0, 0..20_000)).unwrap();
+    (0..20_000).step_by(10).for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, true))));
+}
+
+#[test]
+fn a_reader_that_leaves_its_epoch_for_the_next_is_found_there() {
+    let mut next: Vec<u64> = (0..2000).collect();
+    next.shuffle(&mut StdRng::seed_from_u64(1));
+    let mut planner = with_share(1 << 20);
+    planner.announce(epoch(0, 0..2000)).unwrap();
+    planner.announce(epoch(1, next.clone())).unwrap();
+    next[..200].iter().for_each(|&offset| assert!(read(&mut planner, offset).is_some()));
+    assert_eq!(planner.progress().map(|epoch| epoch.epoch).collect::<Vec<_>>(), [1]);
+    next[200..].iter().for_each(|&offset| assert_eq!(read(&mut planner, offset), Some((1, true))));
+}
+
+#[test]
+fn an_order_in_parts_is_fetched_in_the_groups_of_a_whole_one() {
+    const PART: usize = 4096;
+    let mut offsets: Vec<u64> = (0..10 * PART as u64).map(|number| number * 10).collect();
+    offsets.chunks_mut(3 * PART).for_each(|window| window.shuffle(&mut StdRng::seed_from_u64(1)));
+    let groups_with = |part_records: usize| {
+        let (mut planner, mut groups) = (with_share(512 << 20), Vec::new());
+        for (number, part) in offsets.chunks(part_records).enumerate() {
+            planner
+                .announce(OrderPart { continues: number > 0, turn_records: 300, ..epoch(0, part.to_vec()) })
+                .unwrap();
+        }
+        // Three workers deliver their batches in reverse, also across the ends of parts.
+        for &offset in offsets.chunks(300).flat_map(|turn| turn.chunks(100).rev().flatten()) {
+            groups.extend(fetch(&mut planner));
+            assert_eq!(read(&mut planner, offset), Some((0, true)));
+        }
+        let entries = offsets.len() as u64;
+        assert_eq!(planner.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 0, entries, read: entries }]);
+        assert_eq!(planner.parts().count(), 1);
+        groups
+    };
+    assert!(groups_with(PART) == groups_with(offsets.len()));
+}
+
+#[test]
+fn an_epoch_that_begins_ends_the_one_before() {
+    let mut planner = with_share(1000);
+    planner.announce(epoch(0, 0..50_000)).unwrap();
+    planner.announce(epoch(1, (0..50_000).rev())).unwrap();
+    assert_eq!(read(&mut planner, 0), Some((0, true)));
+    planner.begin(1);
+    assert_eq!(read(&mut planner, 49_999), Some((1, true)));
+    assert_eq!(planner.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 1, entries: 50_000, read: 1 }]);
+}
+
+#[test]
+fn a_reader_that_has_finished_its_epoch_keeps_it_and_is_far_from_the_next_until_that_begins() {
+    let mut planner = with_share(1000);
+    planner.announce(epoch(0, 0..2)).unwrap();
+    planner.begin(0);
+    assert_eq!([0, 1].map(|offset| read(&mut planner, offset)), [Some((0, true)); 2]);
+    planner.announce(epoch(1, 2..4)).unwrap();
+    assert_eq!(planner.progress().map(|epoch| epoch.read).collect::<Vec<_>>(), [2, 0]);
+    let first = RecordKey { offset: 2, len: 10, file: FILE };
+    assert_eq!(planner.find(first), Some((2, UNBEGUN_PLACES)));
+    planner.begin(1);
+    assert_eq!(planner.find(first), Some((2, 0)));
+}
+
+#[test]
+fn an_epoch_in_parts_keeps_only_the_unread_ones_and_counts_all() {
+    let mut planner = with_share(1000);
+    let further = |number, first: u64| OrderPart { continues: true, ..epoch(number, first..first + 100) };
+    assert_eq!(planner.announce(further(3, 0)).unwrap_err().kind(), ErrorKind::InvalidInput);
+    planner.announce(epoch(3, 0..100)).unwrap();
+    for offset in 0..1000 {
+        if offset % 100 == 50 {
+            planner.announce(further(3, offset + 50)).unwrap();
+        }
+        assert_eq!(read(&mut planner, offset), Some((3, true)));
+        assert!(planner.parts().count() <= 2);
+    }
+    assert_eq!(planner.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 3, entries: 1100, read: 1000 }]);
+    assert_eq!(planner.announce(further(4, 0)).unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+/// 4,000 records of 100 KB in runs of 40, shuffled within windows of 100 MB. Returns the mean length of the joined ranges.
+fn records_per_range(share_bytes: u64) -> f64 {
+    const LEN: u32 = 100_000;
+    let mut random = StdRng::seed_from_u64(1);
+    let mut runs: Vec<u64> = (0..100).collect();
+    runs.shuffle(&mut random);
+    let mut offsets: Vec<u64> = runs.iter().flat_map(|run| (0..40).map(move |at| (run * 40 + at) * 100_000)).collect();
+    offsets.chunks_mut(1000).for_each(|window| window.shuffle(&mut random));
+    let (mut planner, mut ranges) = (with_share(share_bytes), 0);
+    planner.announce(part(0, LEN, offsets.clone())).unwrap();
+    for offset in offsets {
+        for mut group in fetch(&mut planner) {
+            group.sort_unstable();
+            ranges += group.chunk_by(|one, next| one + u64::from(LEN) == *next).count();
+        }
+        assert!(planner.follower.index.ahead_bytes <= share_bytes);
+        let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
+        assert_eq!(planner.take(place).unwrap().1, Some(offset));
+    }
+    4000.0 / ranges as f64
+}
+
+#[test]
+fn a_window_within_the_coalescing_distance_is_fetched_in_whole_runs() {
+    let (coalesced, without) = (records_per_range(512 << 20), records_per_range(PREFETCH_DEPTH_BYTES));
+    assert!(coalesced > 20.0 && without < 1.2, "{coalesced} and {without}");
+}
+
+#[test]
+fn the_runs_of_tiny_records_make_no_group_larger() {
+    let mut offsets: Vec<u64> = (0..20_000).map(|number| number * 10).collect();
+    offsets.shuffle(&mut StdRng::seed_from_u64(1));
+    let mut planner = with_share(512 << 20);
+    planner.announce(epoch(0, offsets.clone())).unwrap();
+    let groups = fetch(&mut planner);
+    assert_eq!(groups.iter().map(Vec::len).max(), Some(GROUP_RECORDS as usize));
+    offsets.into_iter().for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, true))));
+}
+
+proptest! {
+    #[test]
+    fn the_accounts_hold_after_any_steps(
+        share_bytes in prop::sample::select(vec![1000, 1 << 30]),
+        steps in prop::collection::vec((0u8..10, 0u64..4, 1u64..300), 1..80),
+    ) {
+        let mut planner = with_share(share_bytes);
+        for (step, number, value) in steps {
+            let announced = epoch(number, (0..value).map(|at| at * 7 % 200));
+            match step {
+                0 => planner.announce(announced).unwrap(),
+                1 => drop(planner.announce(OrderPart { continues: true, ..announced })),
+                2 => planner.begin(number),
+                3 => planner.forget_from(number),
+                _ => drop(read(&mut planner, value)),
+            }
+            let slots = planner.follower.index.slots.iter().filter(|slot| slot.record.is_some());
+            let fetched = slots.clone().filter(|slot| slot.content.is_some()).count();
+            prop_assert_eq!(unread(&planner).len(), slots.count());
+            prop_assert_eq!(planner.follower.index.unoffered.len(), unread(&planner).len() - fetched);
+            prop_assert_eq!(planner.follower.index.ahead_bytes, 10 * fetched as u64);
+            for (key, place) in unread(&planner) {
+                let (part, at) = planner.part_at(place).unwrap();
+                prop_assert_eq!(part.entry(at).map(|entry| entry.0), Some(key));
+            }
+        }
+    }
+}
