@@ -116,7 +116,7 @@ tests:
           - exp_labels: {severity: warning, node: "4"}
             exp_annotations:
               summary: Storage node 4 is 90% full.
-              description: Delete files or snapshots, or add storage nodes. If other nodes have room, run `torchfs rebalance`.
+              description: Delete files or snapshots, or add storage nodes. If other nodes have free space, run `torchfs rebalance`.
 
   - name: the first damaged shard counts, and so does a later one
     interval: 1m

@@ -110,7 +110,7 @@ driver:
     maxMemory: 8Gi
     cacheSize: 10Gi
     maxCacheSize: 100Gi
-    # Each mount is a pod, which displaces others on a node that has no room for it.
+    # Each mount is a pod, which displaces others on a node that has no capacity for it.
     maxPerNode: 32
     # Caches leave this part of their disk free. By default, the kubelet evicts pods below 15 %.
     keepFree: 20%

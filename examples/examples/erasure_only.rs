@@ -17,7 +17,7 @@ fn main() -> Result<()> {
     let nodes = (1..=9).map(candidate).collect::<Result<Vec<_>>>()?;
     let placing = Placing { shards: profile.shards(), shard_bytes: shape.shard_bytes.into(), key: 1 };
     let order = LeastLoaded.place(&nodes, &placing);
-    println!("{profile} of {} bytes goes to {:?}, spares are {:?}", content.len(), &order[..6], &order[6..]);
+    println!("{profile} of {} bytes goes to {:?}, spare nodes are {:?}", content.len(), &order[..6], &order[6..]);
 
     // Data shards are ranges of the content; only parity is computed.
     let data: Vec<&[u8]> = (0..4)

@@ -138,7 +138,10 @@ impl AgentSession {
             (AgentOp::Sync, header) => header.inspect(|_| agent.confirm_stored()),
             (_, Ok(header)) if has_queued(&header) => match agent.receipt.note_queued() {
                 Ok(()) => Ok(header),
-                Err(error) => Err(RequestError::new(Errno::IO, format!("cannot update the agent's receipt: {error}"))),
+                Err(error) => Err(RequestError::new(
+                    Errno::IO,
+                    format!("cannot update the agent's commit acknowledgement: {error}"),
+                )),
             },
             (_, header) => header,
         };

@@ -72,6 +72,8 @@ use values::PATH_RULES;
 /// A distributed file system for machine-learning training data.
 ///
 /// `torchfs demo` demonstrates it. `torchfs up --data DIR` starts a cluster on this machine.
+///
+/// First steps: docs/guide/try.md
 #[derive(Debug, Parser)]
 #[command(name = "torchfs", version, after_help = format!("{PATH_RULES}\n\n{EXIT_CODES}"), disable_help_subcommand = true)]
 pub struct Cli {
@@ -364,8 +366,8 @@ pub struct StoreArgs {
     /// Join the cluster at --meta without a token: FILE has the same secret as that of `torchfs meta --store-secret`
     #[arg(long, value_name = "FILE")]
     pub store_secret: Option<PathBuf>,
-    /// Bytes per second that repair and verification of shards may read and write, like 100M. They use an eighth of it while
-    /// clients are busy on the node
+    /// Throughput of repair and verification of shards, in bytes read and written per second, like 100M. They use an eighth
+    /// of it while clients are busy on the node
     #[arg(long, value_name = "SIZE", default_value = "100M")]
     pub background_rate: ByteSize,
     /// Start without the shards that the node at this address had. Required after its disk was replaced
@@ -430,8 +432,9 @@ Mount options for -o, as in fstab(5):
   timeo=SECONDS            time limit of soft (default 60)
   umount_timeo=SECONDS     how long an unmount waits for the cluster
                            (default and maximum 60)
-  restarts=N               give up after N servers in a row that last less than
-                           a second (default 5; 0: one process, no restarts)
+  restarts=N               give up after N servers in a row that serve for less
+                           than a second (default 5; 0: one process, no
+                           restarts)
 
 If the server of the mount crashes or is killed, programs pause and go on with the next one.
 
@@ -587,7 +590,8 @@ Some columns of --epochs:
               order was announced, and files were opened again
   late        files that were still being fetched when opened
   wasted      files that were prefetched, but evicted before being opened
-  from group  bytes from a cache group (docs/cache-groups.md)")]
+  from group  bytes from a cache group (docs/cache-groups.md)
+  hedged/won  hedged reads of other shards, and those whose answer was used")]
 pub struct StatsArgs {
     /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]
     #[arg(value_name = "PATH")]

@@ -31,7 +31,9 @@ pub(crate) fn more_nodes_hint(nodes: usize) -> String {
         2..4 => (nodes - 1, 1),
         _ => (nodes.min(6) - 2, 2),
     };
-    format!("run `torchfs policy set / --ec {data}+{parity}` (or name the directory that has the profile), or {start}")
+    format!(
+        "run `torchfs policy set / --ec {data}+{parity}` (or name the directory that sets the erasure code), or {start}"
+    )
 }
 
 /// The text of an error without its hint, and the hint. Commands print it on a line of its own.

@@ -99,7 +99,7 @@ impl ClusterLayout {
                 refuse(format!("{stores} storage nodes, not {asked}: they hold parts of its files"))
             }
             ClusterOptions { profile: Some(asked), .. } if *asked != self.profile => {
-                refuse(format!("profile {}, not {asked}: `torchfs policy set` changes it", self.profile))
+                refuse(format!("erasure code {}, not {asked}: `torchfs policy set` changes it", self.profile))
             }
             _ => Ok(self),
         }

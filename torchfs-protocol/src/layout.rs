@@ -60,7 +60,7 @@ impl Profile {
             return Ok(self);
         }
         // Metadata nodes store this text with the answer, so all releases must write the same one.
-        let message = format!("profile {self}: at least 1+1 and at most {SHARDS_MAX} shards in all are needed");
+        let message = format!("erasure code {self}: at least 1+1 and at most {SHARDS_MAX} shards in all are needed");
         Err(Error::new(ErrorKind::InvalidInput, message))
     }
 
@@ -100,7 +100,7 @@ impl FromStr for Profile {
         match (codec, numbers) {
             (Some(codec), Some((data, parity))) => Profile { codec, data, parity }.checked(),
             _ => {
-                let message = format!("'{text}' is not a profile: write K+M, like 4+2, or novelpoly:4+2");
+                let message = format!("'{text}' is not an erasure code: write K+M, like 4+2, or novelpoly:4+2");
                 Err(Error::new(ErrorKind::InvalidInput, message))
             }
         }

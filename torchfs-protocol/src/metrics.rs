@@ -56,7 +56,7 @@ table! {
         "time from a request to its answer";
     CLIENT_REQUEST_FAILURES: Counter["request"] = "torchfs_client_request_failures_total",
         "requests that failed; \"file not found\" is not a failure";
-    CLIENT_READ_BYTES: Counter = "torchfs_client_read_bytes_total", "bytes of shards and proofs in answers that a read waited for";
+    CLIENT_READ_BYTES: Counter = "torchfs_client_read_bytes_total", "bytes of shards and Merkle proofs in answers that a read waited for";
     CLIENT_RECEIVED_BYTES: Counter = "torchfs_client_received_bytes_total",
         "all bytes received from storage nodes, with answers that came too late";
     CLIENT_USED_BYTES: Counter = "torchfs_client_used_bytes_total", "bytes of files that readers got, from the network or a cache";
@@ -64,8 +64,8 @@ table! {
     CLIENT_CHECKSUM_FAILURES: Counter = "torchfs_client_checksum_failures_total",
         "answers of storage nodes with a wrong checksum";
     CLIENT_SPARE_REQUESTS: Counter = "torchfs_client_spare_requests_total",
-        "requests for other shards, sent because a shard was late, missing or damaged";
-    CLIENT_SPARES_WON: Counter = "torchfs_client_spares_won_total", "spare requests whose answer a read used";
+        "hedged reads: requests for other shards, sent because a shard was late, missing or damaged";
+    CLIENT_SPARES_WON: Counter = "torchfs_client_spares_won_total", "hedged reads whose answer a read used";
     CLIENT_METADATA_HITS: Counter = "torchfs_client_metadata_hits_total", "metadata requests answered from memory";
 
     // The disk cache of a client.
@@ -85,7 +85,7 @@ table! {
     GROUP_READ_BYTES: Counter = "torchfs_group_read_bytes_total",
         "verified bytes that readers got from cache nodes, the client's own included";
     GROUP_RECEIVED_BYTES: Counter = "torchfs_group_received_bytes_total", "all bytes received from other cache nodes";
-    GROUP_SERVED_BYTES: Counter = "torchfs_group_served_bytes_total", "bytes of shards and proofs given to other clients";
+    GROUP_SERVED_BYTES: Counter = "torchfs_group_served_bytes_total", "bytes of shards and Merkle proofs given to other clients";
     GROUP_FETCHED_BYTES: Counter = "torchfs_group_fetched_bytes_total", "bytes of shards fetched from storage for the group";
     GROUP_FAILURES: Counter = "torchfs_group_failures_total",
         "requests to cache nodes that failed, were late or brought wrong bytes";
@@ -140,7 +140,7 @@ table! {
     META_FULLEST_DISK_RATIO: Gauge["node"] = "torchfs_meta_fullest_disk_ratio",
         "used part of the fullest disk of a metadata node, from 0 to 1";
     META_DEGRADED_STRIPES: Gauge["node"] = "torchfs_meta_degraded_stripes",
-        "stripes of files that have less redundancy than their profile requires";
+        "stripes of files that have less redundancy than their erasure code requires";
     META_UNAVAILABLE_STRIPES: Gauge["node"] = "torchfs_meta_unavailable_stripes",
         "stripes that cannot be read until more storage nodes are up";
     META_DAMAGED_STRIPES: Gauge["node"] = "torchfs_meta_damaged_stripes",
@@ -151,7 +151,7 @@ table! {
     META_WATCHES: Counter = "torchfs_meta_watches_total", "answered watches: requests of clients that wait for changes";
     META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that asked for a lease and got none";
     META_PROPOSAL_SECONDS: Histogram = "torchfs_meta_proposal_seconds",
-        "time from the proposal of a change until a majority has stored it and the leader has applied it";
+        "time from the proposal of a change until a quorum has stored it and the leader has applied it";
 }
 
 /// Counts the events of one client, cache or mount, and adds them to a metric of the process.

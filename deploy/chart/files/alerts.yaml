@@ -12,7 +12,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No metadata node leads, so programs wait for the file system.
-          description: Start a majority of the metadata nodes. Their logs tell what they wait for.
+          description: Start a quorum (more than half) of the metadata nodes. Their logs tell what they wait for.
       - alert: TorchFSDataLoss
         expr: max by (namespace, job) (torchfs_meta_verdict) == 3
         labels: {severity: critical}
@@ -32,7 +32,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The cluster lacks redundancy, or has no room for any file.
+          summary: The cluster lacks redundancy, or has no free space for any file.
           description: Run `torchfs status`, which names the cause and what repair waits for.
       - alert: TorchFSStorageNodeDown
         expr: max by (namespace, job) (torchfs_meta_storage_nodes_down) > 0
@@ -47,14 +47,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Metadata nodes that are down: {{ $value }}."
-          description: Start or replace the nodes that `torchfs status` names. Without a majority, the cluster stops.
+          description: Start or replace the nodes that `torchfs status` names. Without a quorum, the cluster stops.
       - alert: TorchFSStorageNearlyFull
         expr: torchfs_store_used_bytes / torchfs_store_capacity_bytes > 0.85
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: Storage node {{ $labels.node }} is {{ $value | humanizePercentage }} full.
-          description: Delete files or snapshots, or add storage nodes. If other nodes have room, run `torchfs rebalance`.
+          description: Delete files or snapshots, or add storage nodes. If other nodes have free space, run `torchfs rebalance`.
       - alert: TorchFSMetadataDiskNearlyFull
         expr: max by (namespace, job) (torchfs_meta_fullest_disk_ratio) >= 0.8
         for: 10m

@@ -286,8 +286,8 @@ Examples:
   torchfs df
   torchfs df /team    also what the quotas on and above /team leave
 
-\"for content\" is the free space divided by the redundancy of the root directory's profile. Used space includes parity, \
-snapshots, and deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only \
+\"for content\" is the free space divided by the redundancy of the root directory's erasure code. Used space includes \
+parity, snapshots, and deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only \
 the content of existing files. After a rebalance or a drain, the old copies of moved shards count as used for up to an \
 hour. Those of compacted files stay until 25 hours after the latest metadata backup.
 
@@ -362,8 +362,8 @@ If PATH exists, it is replaced, and becomes an earlier version itself. So a seco
 In a directory with `--keep-deleted 0`, the command refuses instead. The version is moved to its name; `torchfs get \
 PATH@VERSION` copies it.
 
-Entries that cannot come back are reported, and the exit code is then not 0: their name is taken, a quota has no room, or \
-they are no longer kept.")]
+Entries that cannot come back are reported, and the exit code is then not 0: their name is taken, they would exceed a \
+quota, or they are no longer kept.")]
 pub struct UndeleteArgs {
     /// Restore everything that was deleted in an existing directory and is still kept
     #[arg(short, long, conflicts_with = "to")]

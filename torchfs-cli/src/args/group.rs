@@ -13,8 +13,8 @@ pub const GROUP_LISTEN_VARIABLE: &str = "TORCHFS_GROUP_LISTEN";
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct GroupArgs {
-    /// Share the cache with all mounts and agents of this cluster that give the same name, so that storage sends data
-    /// once for all of them. Opens a port (docs/cache-groups.md)
+    /// Join a cache group: a peer-to-peer cache of all mounts and agents of this cluster that give the same name. Storage
+    /// sends data once for all of them. Opens a port (docs/cache-groups.md)
     #[arg(long, value_name = "NAME", env = GROUP_VARIABLE, value_parser = group_name)]
     pub cache_group: Option<String>,
     /// The part of --cache-size that holds data for the group, like 100G or 90% of the cache [default: 50%]

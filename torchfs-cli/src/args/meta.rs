@@ -22,7 +22,7 @@ With secrets instead of tokens, the same line on hosts a, b and c:
       --peers 1=a:7100,2=b:7100,3=c:7100 \\
       --admin-secret admin.secret --store-secret store.secret
 
-A new cluster forms once all its metadata nodes are up at the same time. After that, a majority is enough.
+A new cluster forms once all its metadata nodes are up at the same time. After that, a quorum (more than half) is enough.
 
 Examples for a running cluster:
   torchfs meta ls
@@ -56,7 +56,7 @@ Example:
         #[arg(value_name = "ADDR")]
         addr: String,
     },
-    /// Remove a metadata node, running or not. Refused if too few nodes would be left to form a majority
+    /// Remove a metadata node, running or not. Refused if too few nodes would be left to form a quorum
     #[command(alias = "rm")]
     Remove {
         /// Its number, as `torchfs meta ls` shows it

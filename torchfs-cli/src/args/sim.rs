@@ -38,7 +38,7 @@ Orders are announced for --prefetch schedule, and for --policy schedule with --p
 hints.
 
 With --machines, the result has the bytes from the local caches, the group and storage, without and with a cache group. \
-The files are stored as by `torchfs put -r` with the default profile. All machines start together and read at the same \
+The files are stored as by `torchfs put -r` with the default erasure code. All machines start together and read at the same \
 pace. The default of --cache is then twice --group-size, or else 10GiB.
 
 TRACE is a recording of `torchfs trace record` or a text file with one path per line. A tab and the size in bytes may \
@@ -72,7 +72,7 @@ pub struct SimArgs {
     /// Number of machines, at most 1000, each with a cache; they divide each epoch like the ranks of one job
     #[arg(long, value_name = "N", value_parser = machine_count, conflicts_with_all = ONE_MACHINE_ARGS)]
     pub machines: Option<usize>,
-    /// Room that each machine takes from its cache for the group, in bytes or as a part of all files [default: half of
+    /// Capacity that each machine takes from its cache for the group, in bytes or as a part of all files [default: half of
     /// the cache]
     #[arg(long, value_name = "SIZE", value_parser = group_size)]
     #[arg(requires = "machines", conflicts_with_all = ONE_MACHINE_ARGS)]

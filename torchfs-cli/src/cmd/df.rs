@@ -1,4 +1,4 @@
-//! `torchfs df`: used and free space, what snapshots keep, and the room that quotas leave.
+//! `torchfs df`: used and free space, what snapshots keep, and the remaining quota.
 
 use super::connect;
 use super::paths::find_path;
@@ -98,7 +98,7 @@ fn write_room(out: &mut impl Write, space: &json::SpaceJson, room: QuotaRoom) ->
 }
 
 fn write_table(out: &mut impl Write, space: &json::SpaceJson) -> std::io::Result<()> {
-    let mut table = table(&["capacity", "used", "free", "use", "for content", "profile", "inodes"], ">>>>><>");
+    let mut table = table(&["capacity", "used", "free", "use", "for content", "erasure code", "inodes"], ">>>>><>");
     let percent = (space.used_bytes as f64 * 100.0 / space.capacity_bytes.max(1) as f64).ceil();
     table.add_row([
         size_text(space.capacity_bytes),

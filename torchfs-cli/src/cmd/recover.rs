@@ -253,7 +253,9 @@ fn not_stored(error: Error, aside: &UnsavedWrite, path: Option<&RemotePath>) -> 
              `torchfs recover put {id} /DIR` stores all saved files below a new directory; \
              `torchfs recover drop {id}` gives up the rest"
         )),
-        ErrorKind::NoSpace if aside.is_queue() => failure.hint("make room, and the same command continues"),
+        ErrorKind::NoSpace if aside.is_queue() => {
+            failure.hint("free space or raise the quota, and the same command continues")
+        }
         _ if path.is_some() || aside.is_queue() => failure,
         ErrorKind::Conflict if aside.is_append() => {
             failure.hint(format!("`torchfs recover put --append {id}` appends to the file; {own}"))

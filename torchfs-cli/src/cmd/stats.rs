@@ -183,14 +183,14 @@ fn write_text(
     write_advice(out, owner, &stats.small_files_written)
 }
 
-/// Where the bytes came from. In a group, those from storage are all that this machine has received, also as a home.
+/// Where the bytes came from. In a group, those from storage are all that this machine has received, also as an owner.
 fn sources_text(cache: &CacheStats, traffic: Option<TrafficStats>, group: Option<&CacheGroupStats>) -> String {
     let cached = size_text(cache.cache_bytes);
     match group.zip(traffic) {
         Some((group, traffic)) => {
             let (shared, stored) = (size_text(group.read_bytes), size_text(traffic.received_bytes));
             format!(
-                "{cached} from the cache, {shared} from the group, {stored} from storage (including fetches as a home)"
+                "{cached} from the cache, {shared} from the group, {stored} from storage (including fetches as owner node)"
             )
         }
         None => format!("{cached} from the cache, {} from storage", size_text(cache.storage_bytes)),
@@ -211,7 +211,7 @@ fn write_group(out: &mut impl Write, group: &CacheGroupStats) -> io::Result<()> 
     }
     writeln!(
         out,
-        "  {} received from other nodes; as a home, {} fetched from storage and {} served",
+        "  {} received from other nodes; as owner node, {} fetched from storage and {} served",
         size_text(group.received_bytes),
         size_text(group.fetched_bytes),
         size_text(group.served_bytes),
@@ -235,8 +235,8 @@ fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()>
     if used > 0 {
         write!(out, " ({:.2} bytes per byte)", received as f64 / used as f64)?;
     }
-    let spares = counted(traffic.spare_requests, "spare request", "spare requests");
-    writeln!(out, "\n{spares} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
+    let hedged = counted(traffic.spare_requests, "hedged read", "hedged reads");
+    writeln!(out, "\n{hedged} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
 }
 
 fn write_restarts(out: &mut impl Write, restarts: &RestartStats) -> io::Result<()> {

@@ -57,9 +57,10 @@ fn report_missing(report: UndeleteReport, directory: &RemotePath) -> CommandResu
         results.note(Err(match kind {
             _ if hinted.contains(&kind) => failure.without_hint(),
             Exists => failure.hint(format!("`{torchfs} versions {}` names it for `undelete --to`", quoted(&path))),
-            _ if is_over_quota => {
-                failure.hint(format!("make room; `{torchfs} undelete -r {}` then restores the rest", quoted(directory)))
-            }
+            _ if is_over_quota => failure.hint(format!(
+                "free space or raise the quota; `{torchfs} undelete -r {}` then restores the rest",
+                quoted(directory)
+            )),
             _ => failure,
         }))?;
         hinted.push(kind);

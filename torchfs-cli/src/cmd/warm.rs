@@ -201,7 +201,7 @@ fn coverage_result(path: &str, owner: &CacheOwner, warmth: &CacheCoverage, used_
 /// The failure for a cache that is too small: what uses the space, and the next step.
 fn no_room(owner: &CacheOwner, warmth: &CacheCoverage, used_bytes: Option<u64>) -> CommandError {
     let message = format!(
-        "{} of {} were left out: the cache has no room for {}",
+        "{} of {} were left out: the cache has no space for {}",
         size_text(warmth.left_out_bytes),
         size_text(warmth.bytes),
         counted(warmth.left_out_files, "file", "files"),
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn the_hint_tells_what_uses_the_space() {
         let text = said(&WARMTH);
-        assert!(text.contains("957 KiB of 960 KiB were left out: the cache has no room for 299 files"), "{text}");
+        assert!(text.contains("957 KiB of 960 KiB were left out: the cache has no space for 299 files"), "{text}");
         assert!(text.contains("of 8.00 MiB that these files could have, 8.00 MiB are needed by an"), "{text}");
         assert!(text.contains("`: > /mnt/.torchfs/schedule` forgets the order"), "{text}");
 

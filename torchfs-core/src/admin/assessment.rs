@@ -213,7 +213,7 @@ fn other_reasons(findings: &HealthFindings) -> Vec<String> {
     if status.degraded_stripes > 0 {
         let (degraded, all) = (count_text(status.degraded_stripes), counted(status.stripes, "stripe", "stripes"));
         let (have, their) = if status.degraded_stripes == 1 { ("has", "its") } else { ("have", "their") };
-        reasons.push(format!("{degraded} of {all} {have} less redundancy than {their} profile requires"));
+        reasons.push(format!("{degraded} of {all} {have} less redundancy than {their} erasure code requires"));
     }
     let metas = findings.health.iter().flat_map(|health| &health.metas);
     let damaged = metas.filter_map(|meta| Some((meta.id, meta.damage.as_ref()?)));
@@ -232,7 +232,7 @@ fn no_room_reason(status: &Status) -> Option<String> {
     let largest = full.iter().map(|load| load.capacity_bytes).max()?;
     let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
     Some(format!(
-        "{} of {up} storage nodes have no room, with a capacity of at most {}: free space, add nodes, or raise \
+        "{} of {up} storage nodes are full, with a capacity of at most {}: free space, add nodes, or raise \
          `torchfs store --capacity`",
         full.len(),
         size_text(largest)
@@ -372,7 +372,7 @@ mod tests {
         for (machines, end, warning) in [
             (stored(1, 0), ", or 1 machine failure", None),
             (stored(0, 7), none, Some("7 stripes have too many shards on one machine: `torchfs rebalance`")),
-            (stored(0, 0), none, Some("some files have a profile that needs more machines")),
+            (stored(0, 0), none, Some("some files have an erasure code that needs more machines")),
             (Some(two), none, Some("`torchfs policy set / --ec 2+2`")),
             (Some(MachineHealth { metadata_failures_tolerated: 0, ..machines(3) }), none, Some("`torchfs meta add`")),
             (Some(unsafe_on(1)), ", but no machine failure: all storage nodes are on one machine", None),
@@ -448,7 +448,7 @@ mod tests {
         };
         let full = with_capacities([500, 500, 500, 500, 500, 1 << 30]);
         assert_eq!((full.verdict, full.headline.as_str()), (Verdict::AtRisk, "AT RISK: no file can be written"));
-        assert!(full.reasons[0].starts_with("5 of 6 storage nodes have no room, with a capacity of at most 500 B"));
+        assert!(full.reasons[0].starts_with("5 of 6 storage nodes are full, with a capacity of at most 500 B"));
         assert_eq!(with_capacities([500, 1 << 30, 1 << 30, 1 << 30, 1 << 30, 1 << 30]).verdict, Verdict::Healthy);
     }
 

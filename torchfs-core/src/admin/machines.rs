@@ -30,8 +30,8 @@ pub(super) fn layout_warnings(findings: &HealthFindings) -> Vec<String> {
     if machines.new_file_failures_tolerated == 0 {
         warnings.push(profile_warning(findings, machines));
     } else if machines.stripes.is_some_and(|all| all.failures_tolerated == Some(0) && all.crowded_stripes == 0) {
-        let text = "some files have a profile that needs more machines to survive the failure of one: add machines and \
-                    run `torchfs rebalance`, or write these files again with the profile of /";
+        let text = "some files have an erasure code that needs more machines to survive the failure of one: add machines and \
+                    run `torchfs rebalance`, or write these files again with the erasure code of /";
         warnings.push(text.to_owned());
     }
     if machines.metadata_failures_tolerated == 0 {
@@ -49,7 +49,9 @@ pub(super) fn crowded_warning(findings: &HealthFindings) -> Option<String> {
     let is_full = |load: &NodeLoad| load.capacity_bytes.saturating_sub(load.used_bytes) < SHARD_BYTES_MAX as u64;
     let condition = match up.filter_map(|store| store.load).filter(is_full).count() as u64 {
         0 => String::new(),
-        full => format!(" as far as there is room; {} full", counted(full, "storage node is", "storage nodes are")),
+        full => {
+            format!(" as far as there is free space; {} full", counted(full, "storage node is", "storage nodes are"))
+        }
     };
     let stripes = counted(stripes, "stripe has", "stripes have");
     Some(format!("{stripes} too many shards on one machine: `torchfs rebalance` spreads the shards{condition}"))

@@ -193,7 +193,7 @@ impl Consensus {
     ) -> Result<T, ConsensusError> {
         timeout(META_ATTEMPT_DEADLINE, outcome).await.unwrap_or_else(|_| {
             let message = format!(
-                "no majority of metadata nodes stored the change within {} s; retry it under the same request id",
+                "no quorum of metadata nodes stored the change within {} s; retry it under the same request id",
                 META_ATTEMPT_DEADLINE.as_secs()
             );
             Err(ConsensusError::Failed(Error::new(ErrorKind::Timeout, message)))
@@ -231,7 +231,7 @@ impl Consensus {
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(lack))) => {
                 let answering: Vec<String> = lack.got.iter().map(u64::to_string).collect();
                 let message = format!(
-                    "only metadata node {} answers, which is not a majority: start the other nodes",
+                    "only metadata node {} answers, which is not a quorum: start the other nodes",
                     answering.join(" and ")
                 );
                 Err(ConsensusError::Failed(Error::new(ErrorKind::Unavailable, message)))

@@ -372,7 +372,8 @@ impl Consensus {
             self.recover(is_damage_accepted, founders).await?;
             if Instant::now() >= log_at && self.advice().is_none() {
                 info!(
-                    "this metadata node waits for a leader: more than half of all metadata nodes must run besides it"
+                    "this metadata node waits for a leader: more than half of all metadata nodes must run besides it, \
+                     to form a quorum"
                 );
                 log_at = Instant::now() + WAITING_LOG_EVERY;
             }

@@ -185,7 +185,7 @@ impl Consensus {
         match timeout(META_ATTEMPT_DEADLINE, self.raft.change_membership(change, false)).await {
             Ok(outcome) => changed(outcome),
             Err(_) => {
-                let message = "no majority of metadata nodes has stored the change of members yet";
+                let message = "no quorum of metadata nodes has stored the change of members yet";
                 Err(ConsensusError::Failed(Error::new(ErrorKind::Timeout, message)))
             }
         }
@@ -209,7 +209,7 @@ fn no_majority(id: MetaId, others: &VoterCount) -> String {
     }
     let silent: Vec<String> = others.silent.iter().map(MetaId::to_string).collect();
     format!(
-        "without metadata node {id}, only {} of {} voting nodes would answer, which is not a majority: first start \
+        "without metadata node {id}, only {} of {} voting nodes would answer, which is not a quorum: first start \
          metadata node {}",
         others.voters - others.silent.len(),
         others.voters,

@@ -18,7 +18,9 @@ impl Consensus {
             return Some(reason.to_owned());
         }
         let Some(index) = self.committed_at_leader().await else {
-            return Some("no leader answers: more than half of the metadata nodes must run".to_owned());
+            return Some(
+                "no leader answers: more than half of the metadata nodes must run to form a quorum".to_owned(),
+            );
         };
         let applying = self.wait_for("entries are applied", |now| now.last_applied.is_some_and(|id| id.index >= index));
         match tokio::time::timeout(APPLY_DEADLINE, applying).await {

@@ -55,7 +55,7 @@ pub(super) fn shortage(nodes: &BTreeMap<MetaId, DiskFullness>) -> Option<Error> 
     is_short.then(|| {
         let full = full.join(", ");
         let message =
-            format!("no space: the disk of {full} is full; delete files or snapshots, or make room on the disk");
+            format!("no space: the disk of {full} is full; delete files or snapshots, or free space on the disk");
         Error::new(ErrorKind::NoSpace, message)
     })
 }

@@ -49,7 +49,7 @@ impl MetadataServer {
 
 fn error_of(fault: MetaFault) -> Error {
     match fault {
-        MetaFault::NotLeader(_) => Error::new(ErrorKind::Unavailable, "no majority follows this metadata node"),
+        MetaFault::NotLeader(_) => Error::new(ErrorKind::Unavailable, "no quorum follows this metadata node"),
         MetaFault::Failed(error) => error,
     }
 }

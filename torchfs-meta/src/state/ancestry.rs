@@ -42,7 +42,7 @@ pub(super) fn ancestry(tx: &Tx<'_>, ino: InodeId, directory: &InodeRecord) -> Tx
                 below.push(at.0);
                 at = (parent, step(tx, parent)?);
             }
-            _ => return broken(format!("inode {} is above a directory and is none, or has no profile", at.0)),
+            _ => return broken(format!("inode {} is above a directory and is none, or has no erasure code", at.0)),
         }
     };
     for ino in below.into_iter().rev() {

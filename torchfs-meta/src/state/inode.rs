@@ -237,7 +237,10 @@ pub(super) fn set_profile(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, prof
     }
     let mut inode = directory(tx, ino)?;
     if profile.is_none() && ino == InodeId::ROOT {
-        return fail(ErrorKind::InvalidInput, "the root folder has nothing to inherit a profile from; give it one");
+        return fail(
+            ErrorKind::InvalidInput,
+            "the root folder has nothing to inherit an erasure code from; give it one",
+        );
     }
     inode.ctime = times.wall;
     put(tx, ino, &inode)?;

@@ -236,7 +236,7 @@ fn profile(tx: &Tx<'_>, ino: InodeId) -> TxResult<QueryReply> {
         InodeBody::Directory { profile, .. } => {
             (ancestry::ancestry(tx, ino, &inode::directory(tx, ino)?)?.profile, profile.is_some())
         }
-        _ => return fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no profile")),
+        _ => return fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no erasure code")),
     };
     Ok(QueryReply::Profile(profile, own))
 }

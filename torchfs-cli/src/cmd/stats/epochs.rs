@@ -117,7 +117,7 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
         "from storage",
         "received",
         "used",
-        "spares/won",
+        "hedged/won",
         "storage wait",
         "metadata wait",
         "file access",

@@ -263,7 +263,7 @@ impl SharedFile {
     /// # Errors
     /// `Protocol` if metadata sent none.
     pub fn profile(&self) -> Result<Profile> {
-        let unsaid = || Error::new(ErrorKind::Protocol, format!("metadata sent no profile for file {}", self.ino));
+        let unsaid = || Error::new(ErrorKind::Protocol, format!("metadata sent no erasure code for file {}", self.ino));
         self.state().latest.attr.profile.ok_or_else(unsaid)
     }
 }

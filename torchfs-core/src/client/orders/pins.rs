@@ -165,8 +165,8 @@ impl PinManager {
         let room = cache.room_bytes();
         if files.bytes() > room {
             let message = format!(
-                "pinning {} would raise the size of all pinned files to {} bytes (now {before}), but the cache has room \
-                 for {room}: `torchfs mount --cache-size` sets its limit",
+                "pinning {} would raise the size of all pinned files to {} bytes (now {before}), but the cache can \
+                 hold only {room}: `torchfs mount --cache-size` sets its limit",
                 shown(&path),
                 files.bytes(),
             );

@@ -166,7 +166,7 @@ impl QueueMark {
             let written = mark.write(slot, record.map(|record| MarkRecord { cause, ..record }));
             // Even without its cause, a mark that was set says that changes are lost.
             let Some(lost) = slot.take_if(|file| file.record.is_some()) else {
-                return written.and(Err(record_frame::damaged().context("the mark of the queue")));
+                return written.and(Err(record_frame::damaged().context("the dirty marker of the queue")));
             };
             // A mark that is not synced is lost only in a power failure.
             drop(sync(&lost.file, &mark.directory));
@@ -307,7 +307,7 @@ pub(super) fn unlock_marks(directory: &Path) -> Result<()> {
 }
 
 fn sync(file: &File, directory: &Path) -> Result<()> {
-    file.sync_data().io(|| format!("sync a mark in {}", directory.display()))?;
+    file.sync_data().io(|| format!("sync a dirty marker in {}", directory.display()))?;
     private_dir::sync(directory)
 }
 

@@ -190,7 +190,7 @@ impl RecoveryStore {
             total -= unsaved.bytes;
             unsaved.remove()?;
             let (id, ino) = (&unsaved.id, unsaved.record.ino);
-            tracing::warn!("removed the saved write {id} of file {ino} to make room for a newer one");
+            tracing::warn!("removed the saved write {id} of file {ino} to free space for a newer one");
         }
         Ok(())
     }

@@ -219,7 +219,7 @@ fn latest_copy(tx: &Tx<'_>, source: InodeId) -> TxResult<InodeId> {
 pub(super) fn frozen_inode(attr: &Attr, target: &[u8], parent: InodeId) -> TxResult<InodeRecord> {
     let body = match (attr.kind, attr.profile) {
         (FileKind::File, Some(profile)) => InodeBody::File { profile, directory: None },
-        (FileKind::File, None) => return fail(ErrorKind::InvalidInput, "a file needs a profile"),
+        (FileKind::File, None) => return fail(ErrorKind::InvalidInput, "a file needs an erasure code"),
         (FileKind::Directory, _) => InodeBody::Directory { parent, profile: None },
         (FileKind::Symlink, _) => InodeBody::Symlink(target.to_vec()),
         (FileKind::Fifo, _) => InodeBody::Fifo,

@@ -135,8 +135,8 @@ impl BuildJob {
         let (tx, source) = (Tx::new(view), self.record.source);
         if let Some(directory) = lost_since(&tx, source, self.record.created.minus(REQUEST_DELAY_MAX))? {
             let message = format!(
-                "it may lack closed files, because a machine has not stored its write-back queue or its appends in {}: make \
-                 room if a quota is full there, or run 'torchfs recover' on that machine. If the machine is gone, repeat this in \
+                "it may lack closed files, because a machine has not stored its write-back queue or its appends in {}: free \
+                 space if a quota is full there, or run 'torchfs recover' on that machine. If the machine is gone, repeat this in \
                  {} s to do without them",
                 printable(&DirectoryPaths::default().path(&tx, directory, "")?),
                 REQUEST_DELAY_MAX.as_secs()

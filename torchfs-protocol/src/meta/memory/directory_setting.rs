@@ -35,7 +35,7 @@ impl NamespaceModel {
                 self.entries(ino)?;
                 Ok(self.inherited(ino, Profile::DEFAULT, |at| self.inodes.get(&at)?.profile))
             }
-            _ => fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no profile")),
+            _ => fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no erasure code")),
         }
     }
 
@@ -43,7 +43,7 @@ impl NamespaceModel {
         profile.map(Profile::checked).transpose()?;
         self.entries(ino)?;
         if ino == InodeId::ROOT && profile.is_none() {
-            return fail(ErrorKind::InvalidInput, "the root directory has nothing to inherit a profile from");
+            return fail(ErrorKind::InvalidInput, "the root directory has nothing to inherit an erasure code from");
         }
         let now = self.now;
         let inode = self.inode_mut(ino)?;

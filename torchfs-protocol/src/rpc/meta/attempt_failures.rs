@@ -32,7 +32,7 @@ impl AttemptFailures {
         }
         let message = format!(
             "metadata did not answer within {seconds} s: {each}; more than half of the metadata nodes must run and reach \
-             each other"
+             each other to form a quorum"
         );
         Error::new(last.kind(), message)
     }
