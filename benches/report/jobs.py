@@ -31,7 +31,7 @@ DEADLINE_SECONDS = 1800
 WORKERS, BATCH = 2, 64
 # A batch is the list of the marks of its samples.
 LOADER_OPTIONS = {"batch_size": BATCH, "num_workers": WORKERS, "persistent_workers": True, "collate_fn": list}
-# More than the reach of an order, as real datasets are.
+# More than the coalescing distance of an order, as real datasets are.
 DATASET_BYTES = 880 * MB
 
 Result = TypeVar("Result")

@@ -129,7 +129,7 @@ impl BufferedAppends {
         if latest.is_none_or(|latest| latest.elapsed() >= FREQUENT_INTERVAL) {
             return false;
         }
-        // A commit of its own reports an unsettled queue.
+        // A commit of its own reports a refused or lost queue.
         let Ok(Some(mark)) = client.hold_queue_mark(parent, file.ino).await else { return false };
         let (job, mut holds) = (Job::current(), self.holds.lock().await);
         // A commit may have changed the size meanwhile.

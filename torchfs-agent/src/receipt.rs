@@ -11,10 +11,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Receipts of ended agents are removed at this age. A job reads those of its workers only when it ends.
+/// Acknowledgements of ended agents are removed at this age. A job reads those of its workers only when it ends.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Most files of one receipt. Each loss of the directory adds one.
+/// Most files of one acknowledgement. Each loss of the directory adds one.
 const FILES_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl ReceiptFiles {
 }
 
 impl CommitAcknowledgement {
-    /// The receipt of the agent with this socket and instance. It has no file yet.
+    /// The commit acknowledgement of the agent with this socket and instance. It has no file yet.
     pub fn new(socket: &Path, instance: &str) -> CommitAcknowledgement {
         socket.parent().into_iter().for_each(remove_old);
         CommitAcknowledgement { path: socket.with_file_name(format!("{instance}.receipt")), state: Mutex::default() }
@@ -51,7 +51,7 @@ impl CommitAcknowledgement {
             state.is_stored = false;
         }
         if state.files.is_empty() {
-            // Without a receipt, programs sync each change.
+            // Without an acknowledgement, programs sync each change.
             state.files.extend(self.create(false).ok());
         }
         Ok(())

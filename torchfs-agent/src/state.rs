@@ -134,7 +134,7 @@ impl AgentState {
         self.has_used_live_data.get_or_init(|| Box::pin(self.client.allow_write_back())).await;
     }
 
-    /// Updates the receipt, if no change is queued or refused.
+    /// Updates the commit acknowledgement, if no change is queued or refused.
     pub fn confirm_stored(&self) {
         self.receipt.confirm_if(|| {
             // In this order, because a commit may move appends into the queue.

@@ -108,7 +108,7 @@ struct ProgressLine<'a> {
     /// Done and total, if bytes are counted.
     bytes: Option<(u64, u64)>,
     files: (u64, u64),
-    /// Bytes per second, or files if no bytes are counted.
+    /// Throughput in bytes per second, or in files if no bytes are counted.
     per_second: u64,
     left: Duration,
     elapsed: Duration,

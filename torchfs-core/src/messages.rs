@@ -23,7 +23,7 @@ pub(crate) fn hinted(error: Error, hint: impl Into<String>) -> Error {
     Error::caused(error.kind(), error.to_string(), Hint(hint.into())).with_detail(error.detail())
 }
 
-/// What helps if a profile needs more storage nodes than these.
+/// What helps if an erasure code needs more storage nodes than these.
 pub(crate) fn more_nodes_hint(nodes: usize) -> String {
     let start = "start more storage nodes with `torchfs store`";
     let (data, parity) = match nodes {

@@ -8,14 +8,14 @@ use std::ops::AddAssign;
 #[serde(default)]
 #[non_exhaustive]
 pub struct TrafficStats {
-    /// Bytes that connections to storage nodes delivered: with proofs and messages, and with answers that came too late.
-    /// The headers of TCP, IP and TLS are not included.
+    /// Bytes that connections to storage nodes delivered: with Merkle proofs and messages, and with answers that came
+    /// too late. The headers of TCP, IP and TLS are not included.
     pub received_bytes: u64,
     /// Bytes of files that readers got, from the network or from a cache.
     pub used_bytes: u64,
     /// Requests for other shards, sent because a shard was late, missing or damaged.
     pub spare_requests: u64,
-    /// Spare requests whose answer a read used.
+    /// Hedged reads whose answer a read used.
     pub spares_won: u64,
 }
 

@@ -82,7 +82,8 @@ pub struct UnmountReport {
     pub holders: Option<Vec<MountHolder>>,
     /// Whether files that are open there may have uncommitted writes, because this process could not reach the mount.
     pub may_have_open_writes: bool,
-    /// The ids of the [queues](torchfs_core::WriteBackStats::unsettled) that were not settled before the unmount.
+    /// The ids of the [queues](torchfs_core::WriteBackStats::unsettled) that were neither replayed nor discarded before
+    /// the unmount.
     pub unsettled: Vec<String>,
     /// Those of them that earlier processes have left.
     pub inherited: Vec<String>,

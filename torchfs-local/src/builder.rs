@@ -55,7 +55,7 @@ impl Builder {
         self
     }
 
-    /// Erasure coding profile of new files. Default: 4+2.
+    /// Erasure code of new files. Default: 4+2.
     #[must_use]
     pub fn profile(mut self, profile: Profile) -> Self {
         self.options.profile = Some(profile);

@@ -1,7 +1,7 @@
 //! Issues certificates to machines with a token or a secret, and renews certificates.
 //!
 //! Only the leader does this, because it knows which tokens were used or revoked. The exception are the other metadata
-//! nodes of a new cluster: no majority exists before they have joined, so every node with the authority admits them.
+//! nodes of a new cluster: no quorum exists before they have joined, so every node with the authority admits them.
 //! It also admits each metadata node with the administrator's secret.
 
 use crate::service::MetadataServer;

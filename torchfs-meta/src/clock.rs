@@ -24,7 +24,7 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Returns the cluster time at `now`. It continues from `applied`, the latest time in the state. Without a majority
+    /// Returns the cluster time at `now`. It continues from `applied`, the latest time in the state. Without a quorum
     /// it stands still: clients cannot use the cluster then, so nothing of theirs may expire.
     pub fn read(&mut self, now: Instant, applied: Timestamp, has_majority: bool) -> Timestamp {
         let gap = self.read.map_or(Duration::ZERO, |read| now.saturating_duration_since(read));

@@ -16,7 +16,7 @@ pub struct MetaConfig {
     pub peers: BTreeMap<MetaId, String>,
     /// Its data directory.
     pub data: PathBuf,
-    /// The profile of the root directory of a new cluster.
+    /// The erasure code of the root directory of a new cluster.
     pub profile: Profile,
     /// Whether the cluster may continue without lost data if too few nodes have an intact data directory. Changes that
     /// only the lost data held are gone.

@@ -168,7 +168,7 @@ fn advice_on_root_share(free_bytes: u64, available_bytes: u64, held_bytes: u64) 
     })
 }
 
-/// Compaction rewrites tables, and a backup or a received snapshot needs room beside them. Compaction in the background
+/// Compaction rewrites tables, and a backup or a received snapshot needs space beside them. Compaction in the background
 /// cannot use the file `reserve`, so the share of a small disk comes on top of that.
 fn reserve_bytes(disk: &DiskUsage, table_bytes: u64) -> u64 {
     (RESERVE_BYTES + 2 * table_bytes).min(disk.capacity_bytes / RESERVE_SHARE + file_bytes(disk))

@@ -44,14 +44,14 @@ const LOCK_HOLDERS_MAX: usize = 4096;
 const UNUSED_NODE_EXPIRY: Duration = Duration::from_secs(600);
 
 /// A longer gap between two runs means that the leader was delayed: by other work on the machine, by a queue of
-/// changes, or because no majority answered.
+/// changes, or because no quorum answered.
 const RUN_GAP_MAX: Duration = RUN_INTERVAL.saturating_mul(3);
 
 /// The periodic tasks of one node. They do nothing while another node leads.
 #[derive(Debug)]
 pub struct LeaderTasks {
     server: Arc<MetadataServer>,
-    /// The profile of the root directory if this node founds the cluster.
+    /// The erasure code of the root directory if this node founds the cluster.
     profile: Profile,
     term: Option<u64>,
     leading_since: Option<Instant>,
@@ -126,7 +126,7 @@ impl LeaderTasks {
         }
         // Every run must read the cluster clock, because it counts from reading to reading.
         let now = self.server.proposer.cluster_time();
-        // Without a majority the state cannot change, and the leader cannot tell which clients are silent.
+        // Without a quorum the state cannot change, and the leader cannot tell which clients are silent.
         self.server.read_barrier().await?;
         self.discount_own_delay(term);
         self.server.client_activity.lock().listen(Instant::now(), RUN_GAP_MAX);

@@ -10,7 +10,7 @@ use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::{MetaStatus, NodeRecord, NodeState, Redundancy, StorageMachine, StripeCondition};
 use torchfs_protocol::placement::{Candidate, FailureDomain, LeastLoaded, PlacementPolicy, Placing};
 
-/// The profiles that `torchfs status` suggests, as data and parity shards. Those that take less space come first.
+/// The erasure codes that `torchfs status` suggests, as data and parity shards. Those that take less space come first.
 const SUGGESTED_PROFILES: [(u8, u8); 4] = [(4, 2), (2, 1), (2, 2), (1, 1)];
 
 /// The storage nodes with their machines.
@@ -108,7 +108,7 @@ impl MachineMap {
         self.nodes.get(&node).is_some_and(|node| node.state == NodeState::Up)
     }
 
-    /// The machine failures that a new stripe survives if all nodes have room. `shards` counts those with bytes.
+    /// The machine failures that a new stripe survives if all nodes have space. `shards` counts those with bytes.
     pub(crate) fn failures_tolerated_by_new(&self, shards: usize, parity: u8) -> u32 {
         let candidate = |(id, node): (&NodeId, &LocatedNode)| Candidate {
             node: *id,
@@ -124,14 +124,14 @@ impl MachineMap {
         survivable_losses(machines, parity.into())
     }
 
-    /// A profile for which there are enough nodes, and whose stripes survive the failure of a machine.
+    /// An erasure code for which there are enough nodes, and whose stripes survive the failure of a machine.
     pub(crate) fn safe_profile(&self) -> Option<Profile> {
         let up = self.nodes.keys().filter(|node| self.is_up(**node)).count();
         let mut profiles = SUGGESTED_PROFILES.iter().filter_map(|&(data, parity)| Profile::new(data, parity).ok());
         profiles.find(|one| one.shards() <= up && self.failures_tolerated_by_new(one.shards(), one.parity) > 0)
     }
 
-    /// The machine failures that leave a majority of the metadata nodes. Only their addresses are known.
+    /// The machine failures that leave a quorum of the metadata nodes. Only their addresses are known.
     pub(crate) fn metadata_failures_tolerated(&self, metas: &[MetaStatus]) -> u32 {
         let voters = metas.iter().filter(|meta| matches!(meta.state.as_str(), "leader" | "follower"));
         let spare = voters.clone().count().saturating_sub(metas.len() / 2 + 1);

@@ -176,7 +176,7 @@ impl NodeTracker {
     /// Chooses nodes for new stripes with these ids, and reserves the space.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`] if no node is up, [`ErrorKind::NoSpace`] if none that is up has room.
+    /// [`ErrorKind::Unavailable`] if no node is up, [`ErrorKind::NoSpace`] if none that is up has space.
     pub fn allocate(
         &mut self,
         policy: &dyn PlacementPolicy,
@@ -210,7 +210,7 @@ impl NodeTracker {
         Ok(allocations)
     }
 
-    /// Whether enough nodes accept writes for a stripe, but too few of them have room. A stripe fits on one node more
+    /// Whether enough nodes accept writes for a stripe, but too few of them have space. A stripe fits on one node more
     /// than it has data shards. With two parity shards that node is not needed, if the others take two shards.
     #[must_use]
     pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {

@@ -27,7 +27,7 @@ const PROPOSAL_BYTES_MAX: usize = 72 << 20;
 /// nodes send fewer.
 const SHARDS_MAX: usize = 4096;
 
-/// After this time without an answer from a majority, a leader may have been replaced.
+/// After this time without an answer from a quorum, a leader may have been replaced.
 const MAJORITY_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Proposes changes on one metadata node.
@@ -155,7 +155,7 @@ impl Proposer {
         Ok((applied.0?, position))
     }
 
-    /// The cluster time, which measures ages in the state. It stands still while no majority follows this node.
+    /// The cluster time, which measures ages in the state. It stands still while no quorum follows this node.
     #[must_use]
     pub fn cluster_time(&self) -> Timestamp {
         if self.state.format_level() < FORMAT_LEVEL_TWO_TIMES {

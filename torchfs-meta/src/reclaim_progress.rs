@@ -1,4 +1,4 @@
-//! [`ReclaimProgress`]: when writes have found no space, and when the leader has last made room for them.
+//! [`ReclaimProgress`]: when writes have found no space, and when the leader has last freed space for them.
 
 use tokio::time::Instant;
 use torchfs_protocol::meta::Timestamp;

@@ -302,7 +302,7 @@ impl RepairTargets {
         RepairTargets { domains, reliable: candidates(0), all: candidates(usize::MAX) }
     }
 
-    /// Whether a node has few bad shards, and room for another shard.
+    /// Whether a node has few bad shards, and space for another shard.
     fn is_reliable(&self, node: NodeId, shard_bytes: u64) -> bool {
         self.reliable.iter().any(|candidate| candidate.node == node && candidate.free_bytes() >= shard_bytes)
     }

@@ -104,7 +104,7 @@ impl MetadataServer {
         Ok(Some(Sweep::new(self.proposer.cluster_time(), refused_at, removals)))
     }
 
-    /// Drops earlier versions after a sweep, unless that may have made room. In a long shortage only removed snapshots
+    /// Drops earlier versions after a sweep, unless that may have freed space. In a long shortage only removed snapshots
     /// count, because some deleted files expire all the time.
     async fn finish_step(&self, term: u64, sweep: &Sweep) -> Result<(), MetaFault> {
         {

@@ -11,7 +11,7 @@ use std::ops::{Deref, DerefMut, Range};
 /// Alignment of the buffers. Files that require more for O_DIRECT use the page cache.
 pub const ALIGN_BYTES: usize = 4096;
 
-/// Room after the content. The longest proof of a part of a shard fits.
+/// Room after the content. The longest Merkle proof of a part of a shard fits.
 const SPARE_BYTES: usize = 1024;
 
 /// Minimum size of reused buffers. The allocator serves smaller ones without page faults.

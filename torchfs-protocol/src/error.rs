@@ -46,7 +46,7 @@ pub enum ErrorKind {
     ReadOnly,
     /// The operation is not supported.
     Unsupported,
-    /// Disks are full, or a [quota](Error::is_over_quota) is. Make room, then repeat.
+    /// Disks are full, or a [quota](Error::is_over_quota) is. Free space or raise the quota, then repeat.
     NoSpace,
     /// The object was replaced or deleted meanwhile. Open it again.
     Stale,

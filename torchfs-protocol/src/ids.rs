@@ -122,7 +122,7 @@ impl ShardId {
         ShardId { index: self.index | BLOCK_HASHES_INDEX, ..self }
     }
 
-    /// Names this shard in a read that returns chunks with their [proof](crate::integrity).
+    /// Names this shard in a read that returns chunks with their [Merkle proof](crate::integrity).
     #[must_use]
     pub fn proven_chunks(self) -> ShardId {
         ShardId { index: self.index | PROVEN_CHUNKS_INDEX, ..self }

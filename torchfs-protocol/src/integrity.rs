@@ -4,8 +4,8 @@
 //! *block hashes* are the chaining values of its 64 KiB subtrees. The hash of a shard follows from them. So a reader
 //! that has them can verify each block by itself. A shard of one block has no block hashes.
 //!
-//! The leaves of the tree are *chunks* of 1 KiB. A node computes the *proof* of any range of chunks from the blocks around
-//! it and the block hashes. So a reader verifies a small range without receiving the rest of its blocks.
+//! The leaves of the tree are *chunks* of 1 KiB. A node computes the *Merkle proof* of any range of chunks from the
+//! blocks around it and the block hashes. So a reader verifies a small range without receiving the rest of its blocks.
 
 mod proof;
 mod read_key;

@@ -28,10 +28,10 @@ pub enum Codec {
     Novelpoly,
 }
 
-/// The coding of content: codec, k data shards, m parity shards. Written `4+2` or `novelpoly:4+2`.
+/// An erasure code with its parameters: codec, k data shards, m parity shards. Written `4+2` or `novelpoly:4+2`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Profile {
-    /// The erasure code.
+    /// The algorithm.
     pub codec: Codec,
     /// k: the number of shards needed to read.
     pub data: u8,
@@ -43,7 +43,7 @@ impl Profile {
     /// 4+2 in GF(2^8): survives the loss of two nodes, and uses one and a half times the space.
     pub const DEFAULT: Profile = Profile { codec: Codec::Gf8, data: 4, parity: 2 };
 
-    /// Creates a profile with the default codec.
+    /// Creates an erasure code with the default codec.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] unless k ≥ 1, m ≥ 1 and k+m ≤ 64.
@@ -51,7 +51,7 @@ impl Profile {
         Profile { codec: Codec::Gf8, data, parity }.checked()
     }
 
-    /// Returns the profile if it is valid.
+    /// Returns the erasure code if it is valid.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] unless k ≥ 1, m ≥ 1 and k+m ≤ 64.
@@ -110,7 +110,7 @@ impl FromStr for Profile {
 /// The sizes of a stripe, which determine the length of every shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct StripeShape {
-    /// The profile.
+    /// The erasure code.
     pub profile: Profile,
     /// Bytes of content, including padding between packed files; at least 1.
     pub data_bytes: u32,
@@ -215,7 +215,7 @@ pub fn widen_to_blocks(range: &Range<u32>, len: u32) -> Range<u32> {
     widen(range, BLOCK_BYTES as u32, len)
 }
 
-/// Widens `range` to whole chunks, but not past `len`. [Proofs](crate::integrity) exist only for whole chunks.
+/// Widens `range` to whole chunks, but not past `len`. [Merkle proofs](crate::integrity) exist only for whole chunks.
 #[must_use]
 pub fn widen_to_chunks(range: &Range<u32>, len: u32) -> Range<u32> {
     widen(range, HASH_CHUNK_BYTES as u32, len)

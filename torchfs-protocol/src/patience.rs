@@ -1,4 +1,4 @@
-//! [`Patience`]: how long the operations of a client wait while the cluster does not answer.
+//! [`Patience`]: the retry timeout, which is how long the operations of a client wait while the cluster does not answer.
 //!
 //! Only failures that can end by themselves are retried: nodes that do not answer. A full disk, lost data or a refusal
 //! is returned at once.

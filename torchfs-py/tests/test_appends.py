@@ -25,7 +25,7 @@ def append(fs, path, text):
 
 @pytest.fixture
 def log(fs):
-    """A file whose second append is gathered."""
+    """A file whose second append is buffered."""
     path = f"{new_directory(fs)}/log"
     append(fs, path, "first ")
     append(fs, path, "second ")
@@ -57,11 +57,11 @@ def test_tensorboard_needs_few_commits_and_its_close_stores_all(fs, agent, nodes
     lambda fs, path: fs.open(path).size,
     lambda fs, path: fs.du(path.removesuffix("/log")),
 ], ids=["stat", "read", "open", "list"])
-def test_queries_see_gathered_bytes(size, fs, log):
+def test_queries_see_buffered_bytes(size, fs, log):
     assert size(fs, log) == len(LOG)
 
 
-def test_the_next_append_begins_after_gathered_bytes(fs, log):
+def test_the_next_append_begins_after_buffered_bytes(fs, log):
     with fs.open(log, "ab") as file:
         assert file.tell() == len(LOG)
 
@@ -73,7 +73,7 @@ def test_the_next_append_begins_after_gathered_bytes(fs, log):
     (lambda fs, path: fs.pipe(path, b"new"), {"log": "new"}),
     (lambda fs, path: append(fs, path, "x" * (2 << 20)), {"log": LOG + "x" * (2 << 20)}),
 ], ids=["rename", "copy", "remove", "replace", "large append"])
-def test_changes_come_after_gathered_bytes(change, expected, fs, log):
+def test_changes_come_after_buffered_bytes(change, expected, fs, log):
     change(fs, log)
     fs.sync()
     assert {name.rpartition("/")[2]: fs.read_text(name) for name in fs.find(log.removesuffix("/log"))} == expected
@@ -85,7 +85,7 @@ def test_other_clients_see_the_log_after(store, fs, log, nodes):
     assert nodes.run("cat", log) == LOG
 
 
-def test_gathered_bytes_are_stored_without_a_further_call(log, nodes):
+def test_buffered_bytes_are_stored_without_a_further_call(log, nodes):
     deadline = time.monotonic() + 60
     while nodes.run("cat", log) != LOG:
         assert time.monotonic() < deadline
@@ -93,7 +93,7 @@ def test_gathered_bytes_are_stored_without_a_further_call(log, nodes):
 
 
 @pytest.mark.parametrize("end", ["pass", "import os; os._exit(0)"], ids=["program", "agent"])
-def test_gathered_bytes_are_stored_at_the_end_of_the(end, fs, nodes):
+def test_buffered_bytes_are_stored_at_the_end_of_the(end, fs, nodes):
     path = f"{new_directory(fs)}/log"
     program = "import fsspec, sys\nfor text in 'first ', 'second ':\n with fsspec.open(sys.argv[1], 'a') as log: log.write(text)"
     with private_agent(nodes):

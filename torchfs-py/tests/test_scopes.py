@@ -1,4 +1,4 @@
-"""Work with a scoped token, on mounts and by URL: passages, lazy files that it may only read, and a change of the token."""
+"""Work with a scoped token, on mounts and by URL: ancestor directories, read-only lazy files, a change of the token."""
 
 import copy
 import functools
@@ -58,7 +58,7 @@ def team(cluster):
         yield machine, Path(point)
 
 
-def test_trees_in_a_passage_have_what_the_token_may_see(team, tmp_path):
+def test_trees_in_an_ancestor_directory_have_what_the_token_may_see(team, tmp_path):
     machine, point = team
     machine.run("get", "-r", "/teams", tmp_path / "got")
     machine.run("get", "-r", "-p", "/teams", tmp_path / "preserved")

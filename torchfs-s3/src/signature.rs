@@ -23,7 +23,7 @@ const EXPIRY_SECONDS_MAX: u64 = 7 * 24 * 3600;
 
 /// The sender of a request with a valid signature.
 #[derive(Debug)]
-pub struct Caller {
+pub struct VerifiedSender {
     pub is_read_only: bool,
     pub chain: SignatureChain,
 }
@@ -49,7 +49,7 @@ struct SignatureClaim<'a> {
 }
 
 /// Checks the signature of a request at a time in seconds since 1970.
-pub fn authenticate(request: &S3Request, keys: &AccessKeys, now: i64) -> S3Result<Caller> {
+pub fn authenticate(request: &S3Request, keys: &AccessKeys, now: i64) -> S3Result<VerifiedSender> {
     let claim = SignatureClaim::of(request)?;
     let (id, scope) = claim.credential.split_once('/').unwrap_or_default();
     let is_scope = matches!(scope.split('/').collect::<Vec<_>>()[..], [date, _, "s3", "aws4_request"]
@@ -82,7 +82,7 @@ pub fn authenticate(request: &S3Request, keys: &AccessKeys, now: i64) -> S3Resul
             "the signature is wrong: check the secret, and that no proxy changes the host or the path",
         ));
     }
-    Ok(Caller { is_read_only: key.is_read_only, chain })
+    Ok(VerifiedSender { is_read_only: key.is_read_only, chain })
 }
 
 impl<'a> SignatureClaim<'a> {

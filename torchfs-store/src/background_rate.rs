@@ -12,7 +12,7 @@ const BUSY_REQUESTS: u32 = 4;
 /// The factor by which it slows down.
 const BUSY_FACTOR: u32 = 8;
 
-/// Bytes per second that repair and scrub together may read or write.
+/// Throughput of repair and scrub together, in bytes read or written per second.
 #[derive(Debug)]
 pub(crate) struct BackgroundRate {
     store: Arc<dyn StorageEngine>,

@@ -13,7 +13,7 @@ use torchfs_core::layout::Stripe;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
-/// The horizon that the leader sends between a restore and its confirmation.
+/// The low watermark that the leader sends between a restore and its confirmation.
 pub(crate) const RESTORED_HORIZON: StripeId = StripeId(0);
 
 /// The first and the longest pause between two passes.

@@ -1,7 +1,7 @@
 //! Garbage collection: deletes shards that no file needs from this node.
 //!
 //! - Shards of stripes that were written and never committed, because the client died first. Only stripes below the
-//!   horizon are examined. The metadata cluster refuses any commit that names one of them, so a stripe that no file
+//!   low watermark are examined. The metadata cluster refuses any commit that names one of them, so a stripe that no file
 //!   names now stays unnamed.
 //! - Copies of shards that have moved to another node, or that their writer sent to two nodes. The other node must
 //!   confirm that it has the shard.
@@ -56,7 +56,7 @@ impl BackgroundWork {
         status.is_ok_and(|status| status.bytes_per_second > 0)
     }
 
-    /// Deletes shards of abandoned stripes below the horizon, and copies of moved shards. Then removes empty
+    /// Deletes shards of abandoned stripes below the low watermark, and copies of moved shards. Then removes empty
     /// directories. Returns the number of deleted shards.
     pub(crate) async fn collect(&self) -> Result<usize> {
         let Some(horizon) = self.horizon.borrow().filter(|horizon| *horizon != RESTORED_HORIZON) else { return Ok(0) };

@@ -2,7 +2,7 @@
 //! their stripe were deleted.
 //!
 //! A small file that is alone in its stripe takes up to three times its size, because parity shards are as long as its
-//! data. In a shared stripe it takes 1.5 times its size with the default profile, and files of a directory are read
+//! data. In a shared stripe it takes 1.5 times its size with the default erasure code, and files of a directory are read
 //! with few requests. A stripe is deleted as a whole, so it takes its full space until its last file has left.
 //!
 //! Large files get short or sparse stripes by scattered writes, overwrites and truncation. Only their
@@ -154,7 +154,7 @@ struct Compactor<'a> {
     client: &'a Client,
     options: CompactOptions,
     progress: &'a Progress,
-    /// By profile and by the nearest border above the files. A reader of one file can read its whole stripe.
+    /// By erasure code and by the nearest border above the files. A reader of one file can read its whole stripe.
     packers: HashMap<(Profile, Option<InodeId>), StripePacker<SourceFile>>,
     /// The directories of the scopes of all tokens.
     scopes: HashSet<InodeId>,

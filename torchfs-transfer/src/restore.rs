@@ -29,7 +29,7 @@ pub struct RestoreOptions {
 ///
 /// Entries get the modes, times, links and `user.*` attributes of the snapshot, and for root also its owners. Removed
 /// and replaced files become [earlier versions](Client::versions). Snapshots inside the target stay. The restoration is
-/// not atomic, and a repeated call continues one that was interrupted. If a quota has no room for both the old and the
+/// not atomic, and a repeated call continues one that was interrupted. If a quota is too small for both the old and the
 /// restored files, the old ones are removed first.
 ///
 /// ```
@@ -91,7 +91,7 @@ pub fn restore_snapshot_outcome<'a>(
     })
 }
 
-/// Whether the quotas on, above and below the target have room for the snapshot in place of the present content.
+/// Whether the quotas on, above and below the target suffice for the snapshot in place of the present content.
 async fn fits_quotas(client: &Client, snapshot: &RemotePath, target: &RemotePath) -> Result<bool> {
     let quotas = match client.quotas().await {
         // The client of a subdirectory cannot tell, so it removes nothing.

@@ -12,7 +12,7 @@ pub fn bytes_in_flight(client: &Client) -> u64 {
     client.content().stripe_window_bytes().max(BYTES_IN_FLIGHT_MIN)
 }
 
-/// Number of full stripes of a profile that may be read and not stored yet. It grows until all nodes are busy.
+/// Number of full stripes of an erasure code that may be read and not stored yet. It grows until all nodes are busy.
 pub fn stripes_in_flight(client: &Client, profile: Profile) -> usize {
     let stripe_bytes = content_bytes_per_stripe(profile);
     let for_nodes = client.stripes().write_window_bytes(profile).div_ceil(stripe_bytes);

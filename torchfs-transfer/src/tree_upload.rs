@@ -1,8 +1,8 @@
-//! [`TreeUpload`] drives a copy into the cluster: walker → room → reads → stripes → metadata batches. The stages run
+//! [`TreeUpload`] drives a copy into the cluster: walker → space check → reads → stripes → metadata batches. The stages run
 //! concurrently, each with a limit.
 //!
 //! One task per stripe reads the content and writes the stripe. Several tasks run at a time, which keeps disk and
-//! network busy. The driver itself only asks for room, and waits for all stages at once.
+//! network busy. The driver itself only asks for space, and waits for all stages at once.
 
 mod commits;
 mod entries;
@@ -76,7 +76,7 @@ pub struct TreeUpload<'a> {
 }
 
 impl<'a> TreeUpload<'a> {
-    /// Prepares an upload with the limits of a profile. If it stores data, the client must be one
+    /// Prepares an upload with the limits of an erasure code. If it stores data, the client must be one
     /// [for this upload](Client::for_upload).
     pub fn new(
         client: &'a Client,

@@ -145,7 +145,7 @@ fn directory_names(archives: &[ArchiveSource]) -> Result<Vec<Vec<u8>>> {
     archives.iter().map(name_of).collect()
 }
 
-/// The profile that the target has, or will inherit.
+/// The erasure code that the target has, or will inherit.
 async fn target_profile(client: &Client, mut path: &[u8]) -> Result<Profile> {
     loop {
         match client.stat(if path.is_empty() { b"/" } else { path }).await {

@@ -276,7 +276,7 @@ fn a_metadata_node_with_a_full_disk_goes_on_with_deletions() {
     }
     assert!(has_restarted(), "no write has failed");
 
-    // The full node is now needed for a majority.
+    // The full node is now needed for a quorum.
     cluster.kill_meta(1);
     wait_until_refused(&cluster);
     let first = names(&cluster).remove(0);

@@ -101,7 +101,7 @@ fn regressions_10_and_11_everything_is_there_after_all_nodes_were_killed() {
     assert_same_tree(&source, &copy);
 }
 
-/// Without a majority no request succeeds, and the client fails in bounded time instead of hanging.
+/// Without a quorum no request succeeds, and the client fails in bounded time instead of hanging.
 #[test]
 #[ignore = "long tier"]
 fn without_a_majority_the_client_gives_up_with_a_clear_error() {

@@ -82,7 +82,7 @@ fn nodes_and_mounts_count_what_they_do() {
         let option = format!("metrics={mount}");
         let mounted = Mount::start_with(&cluster, "mnt", &["-o", &option]);
         assert_eq!(fs::read(mounted.join("file")).expect("reads").len(), FILE_BYTES);
-        wait_until("spare requests are answered", || mounted.stats()["requests"]["in_flight"] == 0);
+        wait_until("hedged reads are answered", || mounted.stats()["requests"]["in_flight"] == 0);
         let (page, stats) = (MetricsPage::fetch(&mount), mounted.stats());
         for (series, field) in [
             ("torchfs_mount_opens_total", "/opens"),

@@ -94,7 +94,7 @@ fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
         let (content_bytes, repeated_bytes) = (100 * size as u64, number(&stats, "/cache/hits") * size as u64);
         assert!((content_bytes..=content_bytes + repeated_bytes).contains(&used), "{stats}");
         assert_eq!(number(&stats, "/epochs/0/traffic/used_bytes"), used, "{stats}");
-        // On a busy machine, some requests are late. A spare costs as much as they do.
+        // On a busy machine, some requests are late. A hedged read costs as much as they do.
         let received_max = factor_max * ((100 + spares) * size as u64) as f64;
         assert!(received > content_bytes + 100 * 64 && received as f64 <= received_max, "{stats}");
         assert!(number(&stats, "/epochs/0/traffic/received_bytes") > content_bytes, "{stats}");

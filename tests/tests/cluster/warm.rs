@@ -86,8 +86,8 @@ fn what_was_interrupted_goes_on_and_fetches_only_the_rest() {
     let all = (contents.len() * LARGE_BYTES) as u64;
     assert!(fs::read(mount.join("data").join(name(0))).expect("reads") == contents[0], "the mount has connections");
     let is_fetching = || mount.stats()["requests"]["in_flight"].as_u64() > Some(0);
-    // A spare request of that read would pass for one of the command, which may not handle signals yet.
-    wait_until("spare requests are answered", || !is_fetching());
+    // A hedged request of that read would pass for one of the command, which may not handle signals yet.
+    wait_until("hedged reads are answered", || !is_fetching());
     // Frozen storage nodes keep the command from finishing before it is interrupted.
     (0..STORES).for_each(|store| cluster.freeze_store(store));
     let mut child = cluster.command(["warm"]).arg(mount.join("data")).stdout(Stdio::null()).spawn().expect("starts");

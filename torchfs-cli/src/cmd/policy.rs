@@ -80,7 +80,7 @@ async fn set(
     Ok(())
 }
 
-/// Warns if a profile needs more storage nodes than are up.
+/// Warns if an erasure code needs more storage nodes than are up.
 pub async fn warn_if_too_few_nodes(global: &GlobalArgs, client: &Client, profile: Profile) -> CommandResult {
     if let Some(warning) = admin::profile_warning(client, profile).await?.filter(|_| !global.quiet) {
         note!("torchfs: warning: {warning}");

@@ -301,7 +301,7 @@ pub struct SpaceJson {
     pub capacity_bytes: u64,
     pub used_bytes: u64,
     pub free_bytes: u64,
-    /// Free space divided by the redundancy of the root directory's profile.
+    /// Free space divided by the redundancy of the root directory's erasure code.
     pub content_bytes: u64,
     pub inodes: u64,
     pub profile: Option<String>,

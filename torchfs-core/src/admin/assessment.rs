@@ -277,7 +277,7 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
     Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
 }
 
-/// The warning for a profile that needs more storage nodes than are up.
+/// The warning for an erasure code that needs more storage nodes than are up.
 pub(super) fn too_few_nodes<'a>(
     profile: Profile,
     mut all: impl Iterator<Item = &'a NodeRecord> + Clone,
@@ -296,7 +296,7 @@ pub(super) fn too_few_nodes<'a>(
     } else {
         "new files survive fewer failures until there are more".to_owned()
     };
-    // A node that is down needs a start, and no other profile.
+    // A node that is down needs a start, and no other erasure code.
     let is_any_down = all.any(|node| node.state == NodeState::Down);
     let hint = if is_any_down { String::new() } else { format!("; {}", more_nodes_hint(nodes)) };
     Some(format!("{profile} wants {wanted} storage nodes and {nodes} are there: {until}{hint}"))

@@ -30,7 +30,7 @@ pub struct HealthFindings {
     pub holders: Option<Vec<DelegationHolder>>,
     /// The stripes that lack hashes. Also `None` while the leader counts them after an upgrade.
     pub unhashed_stripes: Option<u64>,
-    /// The profile of the root directory.
+    /// The erasure code of the root directory.
     pub(super) profile: Profile,
     /// Reasons reported by storage nodes that are down but still run.
     pub(super) reasons_down: Vec<(NodeId, String)>,

@@ -36,7 +36,7 @@ pub async fn storage_nodes(client: &Client) -> Result<Vec<StorageNode>> {
     Ok(status.stores.iter().map(|store| StorageNode::new(store, repair.as_ref(), &peers)).collect())
 }
 
-/// A sentence on the consequences if a profile needs more storage nodes than are up.
+/// A sentence on the consequences if an erasure code needs more storage nodes than are up.
 pub async fn profile_warning(client: &Client, profile: Profile) -> Result<Option<String>> {
     Ok(too_few_nodes(profile, client.meta().map().await?.nodes.iter()))
 }

@@ -1,6 +1,6 @@
-//! Prefetching: chooses files, reserves room for them, and lets readers wait for files in flight.
+//! Prefetching: chooses files, reserves space for them, and lets readers wait for files in flight.
 //!
-//! Room is reserved when a fetch begins, by
+//! Space is reserved when a fetch begins, by
 //! [`ResidencyEngine::next_fetch`](crate::policy::ResidencyEngine::next_fetch). So fetches in flight cannot evict files
 //! that are needed sooner. If a prefetch fails, the reader of the file fetches it.
 
@@ -41,7 +41,7 @@ pub struct BatchLimits {
     pub ahead_bytes: u64,
 }
 
-/// A file to prefetch, part by part. It has its room in the cache, and its readers wait for its bytes. Deliver them
+/// A file to prefetch, part by part. It has its space in the cache, and its readers wait for its bytes. Deliver them
 /// soon, or drop this: then readers fetch the rest themselves.
 #[derive(Debug)]
 pub struct PendingFetch {
@@ -385,7 +385,7 @@ impl Shared {
 }
 
 impl PendingFetch {
-    /// Makes readers wait for some parts of an entry. The parts have their room, and the entry is held once for this.
+    /// Makes readers wait for some parts of an entry. The parts have their space, and the entry is held once for this.
     fn expected(
         shared: &Arc<Shared>,
         entry: &Arc<CacheEntry>,
@@ -405,7 +405,7 @@ impl PendingFetch {
     }
 }
 
-/// Parts of a file to fetch, with reserved room. The entry is held once. `evicted` was removed for it.
+/// Parts of a file to fetch, with reserved space. The entry is held once. `evicted` was removed for it.
 pub(super) struct ReservedFetch {
     pub entry: Arc<CacheEntry>,
     pub runs: Vec<Range<u64>>,
@@ -447,7 +447,7 @@ impl Index {
         Some(ReservedFetch { entry, runs, evicted })
     }
 
-    /// A part of a prefetch failed. Frees its room.
+    /// A part of a prefetch failed. Frees its space.
     pub(super) fn failed(&mut self, key: FileKey, bytes: u64, error: &Error) {
         self.residency.fetch_failed(key, bytes);
         self.warmings.fetch_failed(key, error);

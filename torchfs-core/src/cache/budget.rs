@@ -52,7 +52,7 @@ impl BufferBudget {
         }
     }
 
-    /// `None` if the budget has no room.
+    /// `None` if the budget has no space.
     pub fn take(&self, bytes: u64, purpose: BufferUse) -> Option<MemoryPermit> {
         let before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let permit = MemoryPermit { used_bytes: self.used_bytes.clone(), bytes };

@@ -74,7 +74,7 @@ impl DelayedWrites {
 }
 
 impl Shared {
-    /// Writes content later. `permit` bounds what is being written, and serves for the older content that makes room.
+    /// Writes content later. `permit` bounds what is being written, and serves for the older content that frees space.
     pub(super) fn write_later(self: &Arc<Self>, write: PendingWrite, permit: OwnedSemaphorePermit) {
         let (due, permit) = (self.delayed_writes.push(write), Arc::new(permit));
         due.into_iter().for_each(|write| write.start(self, permit.clone()));

@@ -193,7 +193,7 @@ impl Drop for FetchGuard {
     }
 }
 
-/// Fetched bytes that have their room and are not written yet. Readers get them from memory until this is dropped.
+/// Fetched bytes that have their space and are not written yet. Readers get them from memory until this is dropped.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     fetched: FetchedRange,
@@ -223,7 +223,7 @@ impl EntryHold {
         EntryHold { shared, entry }
     }
 
-    /// Starts a task that fetches whole pages for a reader, and stores them if there is room.
+    /// Starts a task that fetches whole pages for a reader, and stores them if there is space.
     pub fn start_fetch(
         &self,
         state: &mut EntryState,
@@ -269,7 +269,7 @@ impl EntryHold {
         fetch
     }
 
-    /// Makes readers wait for whole pages, which have their room, until they are delivered. With `is_written_later`, they
+    /// Makes readers wait for whole pages, which have their space, until they are delivered. With `is_written_later`, they
     /// first stay in memory.
     pub fn expect(self, range: Range<u64>, delivery: oneshot::Receiver<Result<FetchedPart>>, is_written_later: bool) {
         let (shared, entry, incoming) = (self.shared.clone(), self.entry.clone(), self.incoming_bytes());
@@ -314,11 +314,11 @@ impl EntryHold {
         IncomingBytes { shared: self.shared.clone(), bytes }
     }
 
-    /// Stores bytes on another thread, if there is room and the disk accepts them. Then drops `held`. The bytes of a stream
-    /// pass the page cache: new pages cost more than receiving them, and their reader has them from memory.
+    /// Stores bytes on another thread, if there is space and the disk accepts them. Then drops `held`. The bytes of a
+    /// stream pass the page cache: new pages cost more than receiving them, and their reader has them from memory.
     fn store(self, fetched: FetchedRange, purpose: RoomFor, is_stream: bool, held: impl Send + 'static) {
         let (bytes, writers) = (fetched.bytes(), self.shared.writers.clone());
-        // Prefetched bytes have their room already.
+        // Prefetched bytes have their space already.
         let search = (purpose != RoomFor::Prefetch).then(|| self.shared.reserve(self.entry.key, bytes, purpose));
         writers.run(bytes, move || {
             let EntryHold { shared, entry } = &self;
@@ -349,7 +349,7 @@ impl EntryHold {
         readahead.flatten().inspect(|readahead| readahead.clear());
     }
 
-    /// Writes if the disk has room, after evicting other content if necessary. Returns how many bytes are new.
+    /// Writes if the disk has space, after evicting other content if necessary. Returns how many bytes are new.
     pub fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor, is_direct: bool) -> Result<u64> {
         let Some(_reservation) = self.shared.reserve_disk(fetched.bytes(), purpose) else {
             return Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"));

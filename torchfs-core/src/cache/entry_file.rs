@@ -242,7 +242,7 @@ impl EntryHold {
         self.remove(Removal::All);
     }
 
-    /// Removes chunks from the disk, and frees their room. Returns their bytes. Blocks on the disk.
+    /// Removes chunks from the disk, and frees their space. Returns their bytes. Blocks on the disk.
     pub fn remove(&self, removal: Removal) -> u64 {
         let EntryHold { shared, entry } = self;
         let _content = entry.content.write();

@@ -42,7 +42,7 @@
 //! - The cache stores no more than its limit, and leaves 5 % of the disk free (at most 1 GiB).
 //! - A random reader fetches the pages that it reads. A sequential one gets readahead, within one budget for all files.
 //! - Parts of open files are evicted, too. So a file may be larger than the cache.
-//! - Bytes that have no room, or cannot be written, are read through.
+//! - Bytes that have no space, or cannot be written, are read through.
 //! - After a restart, only content that matches its checksum is served.
 //! - Several processes can use one directory. Each has its own limit, and copies complete files of the others instead
 //!   of fetching them.
@@ -186,7 +186,7 @@ pub struct CacheStats {
     /// Bytes copied from caches of other processes in the same directory.
     #[serde(default)]
     pub sibling_bytes: u64,
-    /// Fetched bytes that were not cached: there was no room, or the disk failed.
+    /// Fetched bytes that were not cached: there was no space, or the disk failed.
     pub unkept_bytes: u64,
     /// Files that were evicted, or replaced by a newer version.
     pub evictions: u64,
@@ -236,13 +236,13 @@ struct Shared {
     making_room: Mutex<()>,
     /// When a writer last found the disk full.
     writer_starved: Mutex<Option<Instant>>,
-    /// Bytes of files that have their room in the cache, and will reuse disk files that left it.
+    /// Bytes of files that have their space in the cache, and will reuse disk files that left it.
     incoming_bytes: AtomicU64,
     /// Wakes the prefetcher when there may be something to fetch.
     work: tokio::sync::Notify,
 }
 
-/// What needs room. It decides what may be evicted.
+/// What needs space. It decides what may be evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RoomFor {
     /// A file that is prefetched or warmed. It evicts no part of an open file.
@@ -254,7 +254,7 @@ enum RoomFor {
     Writer,
 }
 
-/// How far the search for room has come.
+/// How far the search for space has come.
 #[derive(Debug)]
 enum RoomSearch {
     Reserved,
@@ -391,7 +391,7 @@ impl Cache {
     /// Opens a file in the cache. While the result exists, parts of it are evicted only if they are older than what else
     /// could leave.
     ///
-    /// Returns `None` if the file is empty or larger than 4 TiB, if the cache has no room at all, or if it has the same
+    /// Returns `None` if the file is empty or larger than 4 TiB, if the cache has no space at all, or if it has the same
     /// version with another length. Such a version belongs to another history of the cluster, and must not be mixed with
     /// this one.
     #[must_use]
@@ -492,7 +492,7 @@ impl Shared {
         self.index().epochs.fetched(bytes);
     }
 
-    /// Frees room that [`Shared::reserve`] took.
+    /// Frees space that [`Shared::reserve`] took.
     fn release(&self, key: FileKey, bytes: u64) {
         self.index().residency.remove_bytes(key, bytes);
     }

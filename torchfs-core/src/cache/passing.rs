@@ -55,9 +55,9 @@ struct FileSources {
     kept: Vec<(usize, KeptFile, FetchSender)>,
 }
 
-/// A file that has its room. Its readers wait for the fetch, and get the bytes from memory until this is dropped.
+/// A file that has its space. Its readers wait for the fetch, and get the bytes from memory until this is dropped.
 struct KeptFile {
-    /// The part of its room that it has not filled.
+    /// The part of its space that it has not filled.
     unused_bytes: u64,
     _fetch: FetchGuard,
     hold: EntryHold,
@@ -160,7 +160,7 @@ impl Shared {
     }
 
     /// Writes the small files as one segment, and each other one by itself. So are all if the segment fails: a disk that is
-    /// nearly full may have room for some. Blocks on the disk.
+    /// nearly full may have space for some. Blocks on the disk.
     fn write_kept(self: &Arc<Self>, files: Vec<(KeptFile, Bytes)>) {
         let is_small = |(file, _): &(KeptFile, Bytes)| self.disk.has_holes && file.hold.entry.len <= MEMBER_BYTES_MAX;
         let (mut members, mut others): (Vec<_>, Vec<_>) = files.into_iter().partition(is_small);
@@ -188,7 +188,7 @@ impl Shared {
         }
     }
 
-    /// Holds the cached files, and makes room for those to keep, all under one lock. Blocks on the disk.
+    /// Holds the cached files, and frees space for those to keep, all under one lock. Blocks on the disk.
     fn choose_sources(
         self: &Arc<Self>,
         files: &[(DataFile, FileWorth)],
@@ -206,7 +206,7 @@ impl Shared {
                 None => sources.missing.push(number),
             }
         }
-        // No file that is worth this much or less finds room any more.
+        // No file that is worth this much or less finds space any more.
         let mut refused = FileWorth::Foreign;
         for &number in &sources.missing {
             let (file, own) = files[number];

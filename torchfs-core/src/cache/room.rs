@@ -1,4 +1,4 @@
-//! Makes room in the cache and on its disk: evicts closed files in the order of the eviction policy, and the least
+//! Frees space in the cache and on its disk: evicts closed files in the order of the eviction policy, and the least
 //! recently used parts of open files.
 
 use super::disk::DiskReservation;
@@ -40,7 +40,7 @@ impl Cache {
         self.shared.free_disk(bytes, RoomFor::Writer) > 0
     }
 
-    /// As [`Cache::free_disk`], but evicts pinned content. It is fetched again when there is room.
+    /// As [`Cache::free_disk`], but evicts pinned content. It is fetched again when there is space.
     pub(crate) fn free_disk_of_pins(&self, bytes: u64) -> bool {
         let shared = &self.shared;
         let keys: Vec<FileKey> = shared.index().residency.keys().collect();
@@ -60,7 +60,7 @@ impl Cache {
         self.shared.descriptors.close_all()
     }
 
-    /// Evicts parts of open files that no order names, if they leave announced orders no room to prefetch. Returns whether
+    /// Evicts parts of open files that no order names, if they leave announced orders no space to prefetch. Returns whether
     /// it did.
     pub(super) async fn make_room_for_orders(&self) -> bool {
         let shared = self.shared.clone();
@@ -83,7 +83,7 @@ impl Cache {
 }
 
 impl Shared {
-    /// Reserves room for bytes that a reader has fetched, as far as that needs no disk. Also returns the entries to
+    /// Reserves space for bytes that a reader has fetched, as far as that needs no disk. Also returns the entries to
     /// remove: evicted files and older versions of this one.
     pub(super) fn reserve(&self, key: FileKey, bytes: u64, purpose: RoomFor) -> (RoomSearch, Vec<Arc<CacheEntry>>) {
         let is_starved = self.writer_starved.lock().is_some_and(|since| since.elapsed() < WRITER_PRIORITY);
@@ -108,7 +108,7 @@ impl Shared {
         (search, index.evicted(evicted))
     }
 
-    /// Continues [`Shared::reserve`] on the disk. Returns whether the bytes have their room.
+    /// Continues [`Shared::reserve`] on the disk. Returns whether the bytes have their space.
     pub(super) fn finish_reserve(
         self: &Arc<Self>,
         (mut search, mut evicted): (RoomSearch, Vec<Arc<CacheEntry>>),

@@ -2,7 +2,7 @@
 //!
 //! Missing files are fetched by the prefetcher, in batches, when no announced order needs anything. Warming never
 //! evicts files that an announced order still needs, nor files of the same request. The selection is made before the
-//! first fetch: in the given order, each file for which there is still room. The room that is left then goes to the
+//! first fetch: in the given order, each file for which there is still space. The space that is left then goes to the
 //! beginning of the first large file that does not fit.
 
 use super::ahead::{PART_BYTES, ReservedFetch};
@@ -42,9 +42,9 @@ pub struct CacheCoverage {
     pub bytes: u64,
     /// Files that are completely cached. Empty ones always are.
     pub cached_files: u64,
-    /// Their total length, and what is cached of a file for which only a part has room.
+    /// Their total length, and what is cached of a file for which only a part has space.
     pub cached_bytes: u64,
-    /// Files for which there is no room.
+    /// Files for which there is no space.
     pub left_out_files: u64,
     /// Their total length, without that part.
     pub left_out_bytes: u64,
@@ -52,7 +52,7 @@ pub struct CacheCoverage {
     pub failed_files: u64,
     /// The error of the first one.
     pub first_failure: Option<String>,
-    /// Room for these files: the cache's limit or what its disk holds, without other pinned files.
+    /// Space for these files: the cache's limit or what its disk holds, without other pinned files.
     pub room_bytes: u64,
     /// The cache's limit.
     pub limit_bytes: u64,
@@ -145,12 +145,12 @@ struct WarmList {
     part: Option<PartSelection>,
 }
 
-/// A file of which only a part has room.
+/// A file of which only a part has space.
 #[derive(Clone, Copy, Debug)]
 struct PartSelection {
     /// Its index.
     at: u32,
-    /// The room for it.
+    /// The space for it.
     bytes: u64,
     /// How much of that is cached.
     cached_bytes: u64,
@@ -165,7 +165,7 @@ enum WarmChoice {
     Selected,
     /// A part of it fits.
     Part,
-    /// It does not fit. It may be cached anyway, until its room is needed.
+    /// It does not fit. It may be cached anyway, until its space is needed.
     NoRoom,
 }
 
@@ -189,7 +189,7 @@ struct PendingFile {
 enum FetchStep {
     /// It will be examined again.
     Queued,
-    /// Its room is reserved, and readers do not wait for it yet.
+    /// Its space is reserved, and readers do not wait for it yet.
     Starting,
     /// It is being fetched, for this request or for another one.
     InFlight,
@@ -241,7 +241,7 @@ impl Shared {
     /// Selects the files that fit. Also returns the indices of those that are already cached.
     fn select(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> (WarmList, Vec<u32>) {
         let order = order.unwrap_or_else(|| (0..files.files().len() as u32).collect());
-        // Pinned files have their room already.
+        // Pinned files have their space already.
         let mut room = self.room_bytes().saturating_sub(self.index().residency.pins_bytes());
         let mut list = WarmList {
             files: files.clone(),
@@ -293,7 +293,7 @@ impl WarmList {
         }
     }
 
-    /// Gives the room that whole files leave to the first large file that does not fit.
+    /// Gives the space that whole files leave to the first large file that does not fit.
     fn select_part(&mut self, order: &[u32], room: u64, residency: &ResidencyEngine<Arc<CacheEntry>>) {
         let (files, bytes) = (self.files.files(), room / CHUNK_BYTES * CHUNK_BYTES);
         let is_large = |at: u32| (SMALL_FILE_BYTES_MAX + 1..=CACHED_FILE_BYTES_MAX).contains(&files[at as usize].bytes);
@@ -318,7 +318,7 @@ impl WarmList {
         coverage
     }
 
-    /// Excludes a selected file for which there is no room after all.
+    /// Excludes a selected file for which there is no space after all.
     fn leave_out(&mut self, at: u32) {
         self.in_flight.remove(&at);
         if self.selections[at as usize] == WarmChoice::Selected {
@@ -499,7 +499,7 @@ impl Index {
         None
     }
 
-    /// Reserves one file, unless it is cached, in flight, or has no room.
+    /// Reserves one file, unless it is cached, in flight, or has no space.
     fn reserve_warm_fetch(
         &mut self,
         shared: &Shared,
@@ -519,7 +519,7 @@ impl Index {
             }
             let bytes = runs.iter().map(|run| run.end - run.start).sum();
             match (residency.make_room_for_warmed(file, bytes, |key| warmings.is_selected(key)), &mut part) {
-                // Open files and announced orders may have some of the room.
+                // Open files and announced orders may have some of the space.
                 (None, Some(part)) => part.bytes = part.bytes / 4 * 3 / CHUNK_BYTES * CHUNK_BYTES,
                 (evicted, _) => break (runs, bytes, evicted),
             }

@@ -47,7 +47,7 @@ use tokio::time::Instant;
 pub struct CacheGroupOptions {
     /// The name of the group: 1 to 64 letters, digits, `.`, `_` and `-`.
     pub name: String,
-    /// The room that this client gives to the group. It is taken from the size of its cache. Default: half of that.
+    /// The capacity that this client gives to the group. It is taken from the size of its cache. Default: half of that.
     pub size_bytes: Option<u64>,
     /// Where this client listens: `HOST:PORT`. Default: any free port, at the address that reaches metadata.
     pub listen: Option<String>,
@@ -66,15 +66,15 @@ pub struct CacheGroupStats {
     pub nodes: u64,
     /// Nodes that this client does not ask now, because they have failed.
     pub avoided_nodes: u64,
-    /// The room that this client gives to the group. 0 if it only reads.
+    /// The capacity that this client gives to the group. 0 if it only reads.
     pub size_bytes: u64,
-    /// The part of that room that is in use.
+    /// The part of that capacity that is in use.
     pub held_bytes: u64,
     /// Verified bytes that the readers of this client got from cache nodes, its own included.
     pub read_bytes: u64,
     /// Bytes that connections to other cache nodes delivered.
     pub received_bytes: u64,
-    /// Bytes of shards and proofs that this client gave to other clients.
+    /// Bytes of shards and Merkle proofs that this client gave to other clients.
     pub served_bytes: u64,
     /// Bytes of shards that this client fetched from storage for the group.
     pub fetched_bytes: u64,
@@ -102,7 +102,7 @@ impl CacheGroupOptions {
         CacheGroupOptions { name: name.into(), size_bytes: None, listen: None, serves: true }
     }
 
-    /// Checks the options, and returns the room for the group. `cache_bytes` is the size of the cache, if there is one.
+    /// Checks the options, and returns the capacity for the group. `cache_bytes` is the size of the cache, if there is one.
     pub(crate) fn owner_bytes(&self, cache_bytes: Option<u64>) -> Result<u64> {
         check_group_name(&self.name)?;
         let Some(cache_bytes) = cache_bytes.filter(|_| self.serves) else { return Ok(0) };

@@ -161,7 +161,7 @@ impl CacheNodeService for OwnerService {
 }
 
 impl ShardOwner {
-    /// Opens the owner in the directory of a cache. It keeps the shards of the process before, and its id unless told.
+    /// Opens the owned shards in the directory of a cache. It keeps the shards of the process before, and its id unless told.
     pub async fn open(
         cache: Cache,
         size_bytes: u64,
@@ -172,7 +172,7 @@ impl ShardOwner {
     ) -> Result<Arc<ShardOwner>> {
         let (files, room) = blocking(move || {
             let ((files, found), mut room) = (ShardFiles::open(cache, needs_new_id)?, OwnedShards::new(size_bytes));
-            // Their purposes are not stored, so their room counts as free until they are read.
+            // Their purposes are not stored, so their space counts as free until they are read.
             for key in found {
                 let evicted = room.admit(key, key.disk_bytes(), Purpose::Stream, Duration::ZERO);
                 files.remove(&evicted.unwrap_or_else(|| vec![key]));
@@ -320,7 +320,7 @@ impl ShardOwner {
         steps
     }
 
-    /// Finds a shard or its fetch. With a purpose, starts a fetch if there is room.
+    /// Finds a shard or its fetch. With a purpose, starts a fetch if there is space.
     fn look_up(self: &Arc<Self>, list: &Arc<GroupNodeList>, read: OwnerRead, fetch_for: Option<Purpose>) -> OwnerStep {
         let key = read.chunks.key();
         // A node that stands in for the owner evicts only for streams, whose shards leave by themselves.
@@ -378,7 +378,8 @@ impl ShardOwner {
         OwnerStep::Fetch(read, end)
     }
 
-    /// Frees the room of the shards whose owner is now a node that joined later. Their dataset would protect them for ever.
+    /// Frees the space of the shards whose owner is now a node that joined later. Their dataset would protect them for
+    /// ever.
     fn sweep(self: &Arc<Self>, state: &mut OwnerState, list: &Arc<GroupNodeList>) {
         if state.sweep.as_ref().is_some_and(|(swept, task)| Arc::ptr_eq(swept, list) || !task.is_finished()) {
             return;
@@ -395,7 +396,7 @@ impl ShardOwner {
         state.sweep = Some((list.clone(), task));
     }
 
-    /// Runs the fetch of a shard that has its room.
+    /// Runs the fetch of a shard that has its space.
     async fn fill(self: &Arc<Self>, shard: ShardChunks, evicted: Vec<ShardKey>) -> Result<()> {
         let key = shard.key();
         let stored = self.fetch_and_store(shard, evicted).await;
@@ -429,7 +430,7 @@ impl ShardOwner {
         if let Err(error) = made_room.await {
             return Ok(Err(error));
         }
-        // The semaphore is never closed, and has room for any shard. Each holder has deadlines.
+        // The semaphore is never closed, and has space for any shard. Each holder has deadlines.
         let _memory = self.fetch_memory.acquire_many(key.len.max(FETCH_BYTES_MIN)).await;
         let (owner, bytes) = (self.clone(), self.fetch(&shard).await?);
         Ok(blocking(move || owner.files.write(key, &bytes)).await)

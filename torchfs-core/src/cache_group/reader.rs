@@ -85,7 +85,7 @@ struct OwnerPart {
     asked_at: Option<Instant>,
 }
 
-/// One request. It is repeated for the parts that its node is fetching, and keeps its room in the window meanwhile.
+/// One request. It is repeated for the parts that its node is fetching, and keeps its space in the window meanwhile.
 struct OwnerRequest {
     /// The list by which the node was chosen.
     list: Arc<GroupNodeList>,

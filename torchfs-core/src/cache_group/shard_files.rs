@@ -50,7 +50,7 @@ impl ShardKey {
         u64::from_le_bytes(std::array::from_fn(|at| self.hash[at]))
     }
 
-    /// The room that its file takes.
+    /// The space that its file takes.
     pub fn disk_bytes(self) -> u64 {
         self.file_bytes().next_multiple_of(DISK_BLOCK_BYTES)
     }

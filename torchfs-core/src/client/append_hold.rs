@@ -1,4 +1,4 @@
-//! [`AppendHold`]: tells metadata in which directories an agent gathers appends, so that a snapshot waits for them.
+//! [`AppendHold`]: tells metadata in which directories an agent buffers appends, so that a snapshot waits for them.
 //!
 //! It is a delegation of a client of its own, and ends with each commit. So it needs no recall.
 
@@ -31,7 +31,7 @@ impl AppendHold {
         AppendHold { session, delegation, directories: BTreeSet::new(), is_requested: false }
     }
 
-    /// Returns whether appends in the directory may be gathered.
+    /// Returns whether appends in the directory may be buffered.
     pub async fn cover(&mut self, directory: InodeId) -> bool {
         if !self.directories.contains(&directory) {
             self.is_requested = true;

@@ -233,7 +233,7 @@ impl Client {
         self.inner.recovery.as_ref().map(|recovery| recovery.cache_dir())
     }
 
-    /// The outage that operations of this client wait for, if they have [patience](ClientBuilder::patience). Writes
+    /// The outage that operations of this client wait for, if they have a [retry timeout](ClientBuilder::patience). Writes
     /// need metadata, so an outage of metadata hides one of storage nodes.
     #[must_use]
     pub fn outage(&self) -> Option<Outage> {
@@ -241,7 +241,7 @@ impl Client {
         self.meta().outage().map(Outage::Metadata).or_else(storage)
     }
 
-    /// Ends the [patience](ClientBuilder::patience) of this client: waiting operations fail now, later ones at once.
+    /// Ends the [retry timeout](ClientBuilder::patience) of this client: waiting operations fail now, later ones at once.
     /// Writes that they could not commit are [saved for recovery](unsaved_writes).
     pub fn stop_waiting(&self) {
         self.inner.patience.end();

@@ -40,7 +40,7 @@ impl Vfs<'_> {
     }
 
     /// Creates an empty file without a name and opens it. It is deleted after it is closed, unless
-    /// [`MetaOp::Link`] gives it a name first. It gets the profile of `directory`.
+    /// [`MetaOp::Link`] gives it a name first. It gets the erasure code of `directory`.
     ///
     /// # Errors
     /// `NotFound` if the directory was removed, otherwise errors of metadata.

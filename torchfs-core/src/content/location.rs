@@ -20,7 +20,7 @@ pub(crate) enum Location {
     Origin(OriginPart),
 }
 
-/// A part of a lazy file lies between two multiples of this: a full stripe of the default profile.
+/// A part of a lazy file lies between two multiples of this: a full stripe of the default erasure code.
 pub const ORIGIN_PART_BYTES: u64 = 16 << 20;
 
 /// The bytes of a lazy file that are fetched and stored together.

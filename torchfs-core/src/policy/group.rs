@@ -9,10 +9,10 @@ use std::time::Duration;
 /// Most earlier owners that an owner asks. A shard in a group of 64 nodes has had about four.
 const EARLIER_OWNERS_MAX: usize = 8;
 
-/// A shard or dataset that nobody has read for this long gives up its room.
+/// A shard or dataset that nobody has read for this long gives up its space.
 const IDLE: Duration = Duration::from_secs(600);
 
-/// One part in this many of a room is reserved for streams.
+/// One part in this many of the capacity is reserved for streams.
 const STREAM_PART: u64 = 10;
 
 /// A cache node.
@@ -20,13 +20,13 @@ const STREAM_PART: u64 = 10;
 pub struct OwnerCandidate {
     /// Its id.
     pub id: u64,
-    /// Its room. It is the owner of a share of all shards in proportion to this.
+    /// Its capacity. It is the owner of a share of all shards in proportion to this.
     pub size_bytes: u64,
     /// Lower for a node that has joined earlier.
     pub joined: u64,
 }
 
-/// Returns the indices of the best `count` owners of a shard, the best first. A node without room owns nothing.
+/// Returns the indices of the best `count` owners of a shard, the best first. A node without capacity owns nothing.
 ///
 /// This is weighted rendezvous hashing: a node that joins or leaves changes the owners of its own share only.
 #[must_use]
@@ -91,14 +91,14 @@ fn exponential(bits: u64) -> f64 {
     f64::from(zeros) * std::f64::consts::LN_2 + 2.0 * ratio * series
 }
 
-/// Why a shard is read. It decides which room the shard may take.
+/// Why a shard is read. It decides which space the shard may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Purpose {
-    /// An announced order, with an id of its dataset. It takes free room, and that of idle shards and datasets.
+    /// An announced order, with an id of its dataset. It takes free space, and that of idle shards and datasets.
     Order(u64),
     /// Readahead, copying or warming. It also replaces the oldest shards of this purpose.
     Stream,
-    /// Any other read. It takes only free room.
+    /// Any other read. It takes only free space.
     Other,
 }
 
@@ -137,13 +137,14 @@ struct ClassQueue<K> {
     read_at: Duration,
 }
 
-/// Whether the shards of a class stay while they are in use. Such shards cannot take the room that is reserved for streams.
+/// Whether the shards of a class stay while they are in use. Such shards cannot take the space that is reserved for
+/// streams.
 fn is_protected(class: ShardClass) -> bool {
     matches!(class, Some(Purpose::Order(_) | Purpose::Other))
 }
 
 impl<K: Copy + Ord + Hash> OwnedShards<K> {
-    /// An empty room.
+    /// No shards yet.
     #[must_use]
     pub fn new(size_bytes: u64) -> Self {
         let (shards, classes) = (HashMap::new(), BTreeMap::new());
@@ -169,8 +170,8 @@ impl<K: Copy + Ord + Hash> OwnedShards<K> {
         true
     }
 
-    /// Gives a shard room, and returns the shards that were evicted for it. Returns `None` and evicts nothing if there is no
-    /// room for this purpose.
+    /// Gives a shard space, and returns the shards that were evicted for it. Returns `None` and evicts nothing if there
+    /// is no space for this purpose.
     pub fn admit(&mut self, key: K, bytes: u64, purpose: Purpose, now: Duration) -> Option<Vec<K>> {
         if self.touch(key, purpose, now) {
             return Some(Vec::new());
@@ -183,7 +184,7 @@ impl<K: Copy + Ord + Hash> OwnedShards<K> {
         Some(evicted)
     }
 
-    /// Frees the room of a shard, if it has any.
+    /// Frees the space of a shard, if it has any.
     pub fn remove(&mut self, key: K) {
         let Some(shard) = self.shards.remove(&key) else { return };
         self.held_bytes -= shard.bytes;
@@ -210,7 +211,7 @@ impl<K: Copy + Ord + Hash> OwnedShards<K> {
         self.classes.values().flat_map(|queue| queue.keys.values().copied()).collect()
     }
 
-    /// Records that another node is the owner of a shard. Its room then counts as free, until it is touched.
+    /// Records that another node is the owner of a shard. Its space then counts as free, until it is touched.
     pub(crate) fn demote(&mut self, key: K) {
         if let Some(shard) = self.shards.get(&key).copied() {
             self.remove(key);
@@ -296,7 +297,7 @@ mod tests {
         (0..count).map(|id| OwnerCandidate { id, size_bytes: 100, joined: id }).collect()
     }
 
-    /// A room for ten shards, after `count` shards have asked for room.
+    /// Capacity for ten shards, after `count` shards have asked for space.
     fn room_with(count: u32, purpose: Purpose) -> OwnedShards<u32> {
         let mut room = OwnedShards::new(100);
         for key in 0..count {

@@ -20,7 +20,7 @@
 //! let mut cache = ResidencyEngine::new(200, EvictionKind::Schedule.policy(), Prefetch::Schedule, PinSet::default());
 //! cache.announce(Schedule::new(0, dataset, vec![2, 0, 1])?)?;
 //!
-//! // There is room for two files: those that are read first.
+//! // There is space for two files: those that are read first.
 //! let mut fetch = |cache: &mut ResidencyEngine<()>| cache.next_fetch(200, |_| ()).map(|fetch| fetch.file);
 //! assert_eq!([fetch(&mut cache), fetch(&mut cache), fetch(&mut cache)], [Some(file(3)), Some(file(1)), None]);
 //!

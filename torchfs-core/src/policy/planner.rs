@@ -84,8 +84,8 @@ impl PrefetchPlanner {
         if self.timeline.revision() == revision { AffectedFiles::Keys(passed) } else { AffectedFiles::All }
     }
 
-    /// The next file to fetch, if any. The caller makes room with [`PrefetchPlanner::victims`], then calls
-    /// [`PrefetchPlanner::started`]. If there is no room, it asks again after the next open.
+    /// The next file to fetch, if any. The caller frees space with [`PrefetchPlanner::victims`], then calls
+    /// [`PrefetchPlanner::started`]. If there is no space, it asks again after the next open.
     #[must_use]
     pub fn next(&mut self, view: &CacheView<'_>) -> Option<FetchCandidate> {
         self.policy.next(&self.timeline, view)

@@ -54,7 +54,7 @@ pub struct Usage {
     pub unread_bytes: u64,
 }
 
-/// A file to fetch. It is in the cache already, with room for all of its bytes.
+/// A file to fetch. It is in the cache already, with space for all of its bytes.
 #[derive(Debug)]
 pub struct Fetch<C> {
     /// The file.
@@ -229,7 +229,7 @@ impl<C> ResidencyEngine<C> {
         if self.files.get(&key).is_some_and(is_empty) { self.remove(key) } else { None }
     }
 
-    /// Reserves room for more bytes of a file, without eviction.
+    /// Reserves space for more bytes of a file, without eviction.
     pub fn add_bytes(&mut self, key: FileKey, bytes: u64) {
         self.change(key, |resident| resident.reserved_bytes += bytes);
     }
@@ -239,7 +239,7 @@ impl<C> ResidencyEngine<C> {
         self.change(key, |resident| resident.reserved_bytes -= bytes);
     }
 
-    /// Reserves room for bytes that a reader fetched. Returns what was evicted for them, older versions of the file
+    /// Reserves space for bytes that a reader fetched. Returns what was evicted for them, older versions of the file
     /// included. `None` if too much of the cache is in use or pinned.
     pub fn reserve(&mut self, key: FileKey, bytes: u64) -> Option<Vec<Resident<C>>> {
         let older = self.older_versions(key);
@@ -370,7 +370,7 @@ impl<C> ResidencyEngine<C> {
         }
     }
 
-    /// Chooses the next file to prefetch, at most `ahead_bytes_max` ahead of the reader, and makes room for it.
+    /// Chooses the next file to prefetch, at most `ahead_bytes_max` ahead of the reader, and frees space for it.
     /// `content` makes what is stored for it.
     ///
     /// The rule that makes prefetching exact:
@@ -380,7 +380,7 @@ impl<C> ResidencyEngine<C> {
     ///    urgent, so an epoch fetches hardly more than the part of it that the cache did not hold.
     /// 3. All others are evicted freely: one of the two files must be fetched for their epoch anyway.
     ///
-    /// Of several orders, the one whose file is needed soonest and has room comes first.
+    /// Of several orders, the one whose file is needed soonest and has space comes first.
     pub fn next_fetch(&mut self, ahead_bytes_max: u64, content: impl FnOnce(DataFile) -> C) -> Option<Fetch<C>> {
         let ResidencyEngine { files, orders, limit_bytes, .. } = self;
         let is_held = |key: FileKey| files.contains_key(&key);
@@ -408,8 +408,8 @@ impl<C> ResidencyEngine<C> {
         }
     }
 
-    /// Makes room for `bytes` of a file that is warmed. Files for which `is_protected` holds stay. A pinned file evicts
-    /// what a reader needs later, too. `None` if there is not enough room.
+    /// Frees space for `bytes` of a file that is warmed. Files for which `is_protected` holds stay. A pinned file evicts
+    /// what a reader needs later, too. `None` if there is not enough space.
     pub fn make_room_for_warmed(
         &mut self,
         file: DataFile,

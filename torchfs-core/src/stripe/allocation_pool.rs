@@ -28,7 +28,7 @@ const SHARD_BYTES_AHEAD_MAX: u32 = 64 * 1024;
 /// Sizes are rounded up to a power of two, and to at least this. Files of all sizes then share a few pools.
 const SHARD_BYTES_STEP: u32 = 16 * 1024;
 
-/// Maximum number of pools. Further profiles and sizes are allocated one by one.
+/// Maximum number of pools. Further erasure codes and sizes are allocated one by one.
 const POOLS_MAX: usize = 48;
 
 /// The allocations that are ready for use.
@@ -37,7 +37,7 @@ pub(super) struct AllocationPool {
     pools: Mutex<HashMap<(Profile, u32), Arc<ShapePool>>>,
 }
 
-/// The allocations for one profile and size.
+/// The allocations for one erasure code and size.
 #[derive(Debug)]
 struct ShapePool {
     /// One caller sends the request. The callers that wait for it use its answer.

@@ -1,8 +1,8 @@
 //! [`BlockRead`]: reads a range of one shard and verifies it.
 //!
 //! The hash of the shard comes from metadata, and shows damage as well as a node that has altered data. A part of a shard
-//! comes as whole chunks with their [proof](crate::integrity). Without a hash, it comes as whole blocks, whose checksums
-//! show only damage. A client with a scope also needs the hash for the key of its request.
+//! comes as whole chunks with their [Merkle proof](crate::integrity). Without a hash, it comes as whole blocks, whose
+//! checksums show only damage. A client with a scope also needs the hash for the key of its request.
 
 use super::offload;
 use crate::checksum::verify_blocks;

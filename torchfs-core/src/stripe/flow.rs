@@ -1,11 +1,11 @@
 //! [`FlowControl`]: decides when each request for shards is sent, when it is late, and when it has failed.
 //!
 //! - Each node has a [window](super::window) and a queue. Requests that a reader waits for leave the queue first.
-//! - Small requests that a reader or writer waits for, and spare requests, do not queue.
+//! - Small requests that a reader or writer waits for, and hedged reads, do not queue.
 //! - An [optional](FlowPosition::optional) request stays in the queue while needed ones keep its node busy, for up to
 //!   [`OPTIONAL_WAIT`].
 //! - A request is [late](super::latency) by its time at the node, never by its time in the queue. No request is late while
-//!   most nodes are as slow. Spare requests for late ones have a budget.
+//!   most nodes are as slow. Hedged reads for late ones have a budget.
 //! - A node that is always late is bypassed: other shards replace its own, and only one request at a time probes it.
 //! - A request fails when its node has made no progress for [`SHARD_DEADLINE`].
 //!
@@ -45,10 +45,10 @@ const WAIT_UNKNOWN: Duration = Duration::from_millis(250);
 /// A node that sends nothing for this long is late, whatever the others do.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Each this many received bytes allow one byte of spare requests: 3 %.
+/// Each this many received bytes allow one byte of hedged reads: 3 %.
 const BYTES_PER_HEDGE_BYTE: u64 = 32;
 
-/// The budget for spare requests of a new client, and the most that a client can save.
+/// The budget for hedged reads of a new client, and the most that a client can save.
 const HEDGE_BYTES_FIRST: i64 = 1 << 20;
 const HEDGE_BYTES_MAX: i64 = 16 << 20;
 
@@ -77,7 +77,7 @@ pub(super) enum Lateness {
 #[derive(Debug)]
 struct FlowState {
     nodes: BTreeMap<NodeId, NodeFlow>,
-    /// Spare requests are allowed while this is positive.
+    /// Hedged reads are allowed while this is positive.
     hedge_bytes: i64,
 }
 
@@ -116,7 +116,7 @@ struct SentShardRequest {
     /// Bytes in flight when it was sent, its own included.
     load_bytes: u64,
     mark: WindowMark,
-    /// Whether spare requests race with it.
+    /// Whether hedged reads race with it.
     is_raced: bool,
 }
 
@@ -145,9 +145,9 @@ pub(super) struct RequestSlot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadRoute {
     Send,
-    /// The node is always late. Send the request to learn whether it has recovered, and spare requests too.
+    /// The node is always late. Send the request to learn whether it has recovered, and hedged reads too.
     Probe,
-    /// The node is always late, and is being probed. Send only spare requests. The slot still limits how many.
+    /// The node is always late, and is being probed. Send only hedged reads. The slot still limits how many.
     Bypass,
 }
 
@@ -296,7 +296,7 @@ impl FlowState {
     }
 
     /// Whether most other nodes in use have kept a request for at least half the time since `sent`. Then the network or
-    /// this client is slow, and spare requests would make it slower.
+    /// this client is slow, and hedged reads would make it slower.
     fn are_slow_together(&self, node: NodeId, sent: Instant, now: Instant) -> bool {
         let (halfway, mut slow, mut fast) = (sent + (now - sent) / 2, 0, 0);
         for (_, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
@@ -421,7 +421,7 @@ impl RequestSlot {
         Instant::now() + WAIT_MIN
     }
 
-    /// Returns `None` if spare requests of `hedge_bytes` should be sent now. Otherwise returns when to check again.
+    /// Returns `None` if hedged reads of `hedge_bytes` should be sent now. Otherwise returns when to check again.
     pub(super) fn check_late(&self, hedge_bytes: u64) -> Option<Instant> {
         let progress = self.flow.last_progress(self.node);
         let (mut state, now) = (self.flow.state.lock(), Instant::now());
@@ -455,7 +455,7 @@ impl RequestSlot {
         None
     }
 
-    /// Returns when spare requests of `hedge_bytes` should be sent.
+    /// Returns when hedged reads of `hedge_bytes` should be sent.
     pub(super) async fn late(&self, hedge_bytes: u64) {
         let mut check = Some(RequestSlot::first_check());
         while let Some(at) = check {

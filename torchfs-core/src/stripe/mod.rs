@@ -3,10 +3,11 @@
 //!
 //! - `write` has the entry points of writes. `encode` makes the shards. `stripe_write` sends them, and replaces nodes
 //!   that fail. `allocation_pool` allocates small stripes in advance.
-//! - `fetch` cuts a read into rows. `range_read` reads one: from any k shards, or with spares for missing, damaged or late ones.
+//! - `fetch` cuts a read into rows. `range_read` reads one: from any k shards, or with hedged reads for missing,
+//!   damaged or late ones.
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests.
-//! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no proofs.
+//! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no Merkle proofs.
 //! - `packer` assigns small files to positions in shared stripes.
 //! - `spread` decides which nodes may hold which shards.
 //! - `flow` queues all requests. `window` decides how much a node gets at a time, `latency` when it is late.
@@ -78,7 +79,7 @@ use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
 use uncommitted::StripeOwner;
 
-/// The smallest [`StripeIo::read_window_bytes`], if memory allows: three stripes of the default profile.
+/// The smallest [`StripeIo::read_window_bytes`], if memory allows: three stripes of the default erasure code.
 const READ_WINDOW_BYTES_MIN: u64 = 48 << 20;
 
 /// The smallest [`StripeIo::write_window_bytes`], if memory allows.

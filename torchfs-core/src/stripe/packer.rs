@@ -6,7 +6,7 @@
 use crate::layout::{Profile, StripeShape};
 use crate::settings::{BLOCK_BYTES, PACK_BYTES_MAX, SHARD_BYTES_MAX};
 
-/// Maximum content of a stripe that is held in memory. It only limits profiles with more than 16 data shards.
+/// Maximum content of a stripe that is held in memory. It only limits erasure codes with more than 16 data shards.
 const STRIPE_BYTES_MAX: u64 = 64 << 20;
 
 /// Bytes of content per stripe for a program that stores many files. This is a full stripe, but at most 64 MiB.
@@ -58,7 +58,7 @@ pub struct PackedFile<T> {
 }
 
 impl<T> StripePacker<T> {
-    /// Creates a packer for stripes of this profile.
+    /// Creates a packer for stripes of this erasure code.
     #[must_use]
     pub fn new(profile: Profile) -> Self {
         let even = content_bytes_per_stripe(profile) / u64::from(profile.data);

@@ -1,7 +1,7 @@
 //! [`ProofFallback`]: reads [proven chunks](ShardId::proven_chunks) from nodes of any release.
 //!
-//! Nodes of earlier releases send no proofs. The client reads their blocks and block hashes, and computes the proof as a
-//! node would. The reader verifies it like any other. Above this wrapper, a missing shard is always `NotFound`.
+//! Nodes of earlier releases send no Merkle proofs. The client reads their blocks and block hashes, and computes the
+//! proof as a node would. The reader verifies it like any other. Above this wrapper, a missing shard is always `NotFound`.
 
 use super::offload;
 use crate::error::{Error, ErrorKind, Result};

@@ -94,7 +94,7 @@ enum RequestStage {
     Queued,
     /// Sent and in time. It is checked again at this time.
     Sent(Instant),
-    /// Sent, and replaced by spare requests.
+    /// Sent, and replaced by hedged reads.
     Late,
     /// Not sent, because its node is always late.
     Bypassed,
@@ -375,7 +375,7 @@ impl<'a> StripeRangeRead<'a> {
         }
     }
 
-    /// The order of spare requests: shards of this read, then those of the least busy nodes, parity first. Nodes that are
+    /// The order of hedged reads: shards of this read, then those of the least busy nodes, parity first. Nodes that are
     /// always late come last.
     fn hedge_order(&self) -> Vec<usize> {
         let (flow, data) = (&self.shared.reads, usize::from(self.shape.profile.data));

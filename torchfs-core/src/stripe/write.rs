@@ -187,7 +187,7 @@ impl StripeIo {
         Ok((allocation, placement))
     }
 
-    /// Writes content of any length as stripes of the profile, several at a time. Each stripe is as large as possible.
+    /// Writes content of any length as stripes of the erasure code, several at a time. Each stripe is as large as possible.
     ///
     /// # Errors
     /// See [`StripeIo::write`]. Stripes already written are deleted as far as possible.

@@ -140,7 +140,7 @@ fn open_flags(opened: &OpenReply) -> FopenFlags {
 impl Reply<(FsStat, QuotaRoom)> for ReplyStatfs {
     fn send(self, (stat, room): (FsStat, QuotaRoom), _volume: &Volume) {
         // Capacity in blocks of 4 KiB of content: raw space, divided by the storage overhead of the root directory's
-        // profile.
+        // erasure code.
         let (k, n) = stat.profile.map_or((1, 1), |profile| (u64::from(profile.data), profile.shards() as u64));
         let blocks = |raw_bytes: u64| raw_bytes / 4096 * k / n;
         let free = blocks(stat.capacity_bytes.saturating_sub(stat.used_bytes));

@@ -22,7 +22,7 @@ pub const FROZEN_ATTRIBUTE: &str = "user.torchfs.frozen";
 pub const CACHE_ATTRIBUTE: &str = "system.torchfs.cache";
 
 /// Extended attribute of the root directory: the number of queued changes, and then the ids of the queues that `torchfs
-/// recover` must settle. Spaces separate them.
+/// recover` must replay or discard. Spaces separate them.
 pub const QUEUE_ATTRIBUTE: &str = "system.torchfs.queue";
 
 /// Extended attribute of the root directory. Reading it ends the recording of the mount's trace, because a program that

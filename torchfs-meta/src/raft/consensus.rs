@@ -48,7 +48,7 @@ const PURGE_ENTRIES_MAX: u64 = 20_000;
 /// Why a request to Raft failed.
 #[derive(Clone, Debug)]
 pub enum ConsensusError {
-    /// This node does not lead, or no majority has answered it lately. Another leader is named if it is known. Nothing
+    /// This node does not lead, or no quorum has answered it lately. Another leader is named if it is known. Nothing
     /// was done.
     NotLeader(Option<MetaId>),
     /// The request failed, or its outcome is unknown.
@@ -169,7 +169,7 @@ impl Consensus {
         self.id
     }
 
-    /// Proposes a command. Returns after a majority has stored it and this node has applied it.
+    /// Proposes a command. Returns after a quorum has stored it and this node has applied it.
     ///
     /// # Errors
     /// [`ConsensusError::NotLeader`] if nothing was done; `Timeout` or `Unavailable` if the outcome is unknown. The
@@ -216,7 +216,7 @@ impl Consensus {
     /// no message while the lease of the leader is valid, otherwise a round of heartbeats.
     ///
     /// # Errors
-    /// [`ConsensusError::NotLeader`], or `Unavailable` if no majority answers.
+    /// [`ConsensusError::NotLeader`], or `Unavailable` if no quorum answers.
     pub async fn read_barrier(&self) -> Result<u64, ConsensusError> {
         let option = LinearizerOption::new(None, true).with_wait_timeout(META_ATTEMPT_DEADLINE / 2);
         let Ok(ready) = timeout(META_ATTEMPT_DEADLINE, self.raft.ensure_linearizable(option)).await else {
@@ -240,7 +240,7 @@ impl Consensus {
         }
     }
 
-    /// The age of the last request by which a majority confirmed this leader. No other node led before that request.
+    /// The age of the last request by which a quorum confirmed this leader. No other node led before that request.
     /// `None` if there was none.
     #[must_use]
     pub fn confirmed(&self) -> Option<Duration> {

@@ -350,7 +350,7 @@ impl Consensus {
         blocking(move || state.sync()).await
     }
 
-    /// The index of the last committed entry, according to a leader that a majority has just confirmed.
+    /// The index of the last committed entry, according to a leader that a quorum has just confirmed.
     async fn committed(&self, founders: &BTreeMap<MetaId, String>, is_damage_accepted: bool) -> Result<u64> {
         let mut log_at = Instant::now() + WAITING_LOG_EVERY;
         loop {
@@ -382,9 +382,9 @@ impl Consensus {
     }
 }
 
-/// The index of the last committed entry, if this node leads and a majority confirms it.
+/// The index of the last committed entry, if this node leads and a quorum confirms it.
 pub(super) async fn committed(raft: &Raft<TypeConfig, StateMachine>) -> Result<Option<u64>> {
-    // This asks a majority now. An earlier confirmation may be older than the start of the process that asks.
+    // This asks a quorum now. An earlier confirmation may be older than the start of the process that asks.
     let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex);
     match timeout(META_ATTEMPT_DEADLINE / 2, confirmed).await {
         Ok(Ok(read)) => Ok(Some(read.read_log_id().index())),

@@ -183,7 +183,7 @@ impl LogStore {
     /// Checks that the log continues where `state` ends.
     ///
     /// The state may be ahead of the log by the entries that were being written when the power failed, because entries
-    /// are applied as soon as a majority has them. However, a node that has applied an entry has voted, and all purged
+    /// are applied as soon as a quorum has them. However, a node that has applied an entry has voted, and all purged
     /// entries must be in the state or in a snapshot.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! Changes of the membership.
 //!
 //! Raft's membership is the only record of the members, with their addresses. A change concerns one node at a time. A
-//! new node is a learner until it has caught up: it receives all entries, and no majority needs it.
+//! new node is a learner until it has caught up: it receives all entries, and no quorum needs it.
 
 use super::consensus::{Consensus, ConsensusError, changed};
 use super::members::Members;
@@ -33,7 +33,7 @@ const STOP_POLL: Duration = Duration::from_millis(50);
 /// How long a running node may take to answer.
 const ANSWER_DEADLINE: Duration = Duration::from_millis(200);
 
-/// What stands in the way of a majority.
+/// What stands in the way of a quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct VoterCount {
     voters: usize,
@@ -60,7 +60,7 @@ impl Consensus {
         // Two borrows at a time would block each other when Raft writes.
         let metrics = self.raft.metrics().borrow_watched().clone();
         let addrs = self.members().addrs;
-        // Until a change is complete, a majority before it and one after it are needed.
+        // Until a change is complete, a quorum before it and one after it are needed.
         let voters = metrics.membership_config.get_joint_config();
         let last = metrics.last_log_index.unwrap_or(0);
         let behind = |id: MetaId| {
@@ -119,7 +119,7 @@ impl Consensus {
     /// Removes a node. If it is this one, another node first becomes the leader, and has to be asked.
     ///
     /// # Errors
-    /// [`ConsensusError::NotLeader`]; `Conflict` if the other nodes would have no majority.
+    /// [`ConsensusError::NotLeader`]; `Conflict` if the other nodes would have no quorum.
     pub async fn remove_member(&self, id: MetaId) -> Result<(), ConsensusError> {
         let members = self.member_list();
         let Some(member) = members.iter().find(|member| member.status.id == id) else { return Ok(()) };
@@ -156,7 +156,7 @@ impl Consensus {
         self.transfer_leadership().await;
     }
 
-    /// Whether the other voters that answer now are a majority without this node.
+    /// Whether the other voters that answer now are a quorum without this node.
     async fn has_running_majority(&self) -> bool {
         let voters = self.member_list().into_iter().filter(|member| member.is_voter).map(|member| member.status.id);
         let (own, others): (Vec<MetaId>, Vec<MetaId>) = voters.partition(|id| *id == self.id);

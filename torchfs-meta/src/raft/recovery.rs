@@ -67,7 +67,7 @@ pub(super) fn decide(directories: &BTreeMap<MetaId, DirectoryReport>, is_damage_
         // If not, the operator must start the node with the longer log with this flag instead.
         directories.values().all(|one| one.damaged_log_end <= longest)
     } else if voters == 0 {
-        // A majority of copies has every entry that was acknowledged before the copies were made.
+        // A quorum of copies has every entry that was acknowledged before the copies were made.
         count(|one| one.damage.is_none() && one.log_end.is_some()) * 2 > directories.len()
     } else {
         // All nodes were stopped before the move, so no node lacks an acknowledged entry.

@@ -1,7 +1,7 @@
 //! Checks whether the metadata nodes have disk space for a change.
 //!
-//! A change is stored once a majority has it. The cluster is therefore full when the nodes with free space are not a
-//! majority. One node with a full disk does not matter.
+//! A change is stored once a quorum has it. The cluster is therefore full when the nodes with free space are not a
+//! quorum. One node with a full disk does not matter.
 
 use super::consensus::{Consensus, ConsensusError};
 use super::report::NodeReport;

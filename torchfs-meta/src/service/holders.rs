@@ -48,7 +48,7 @@ pub(super) struct DelegationStatus {
     pub lacks_storage: bool,
 }
 
-/// Whether stripes of a profile can be written while so many storage nodes are up.
+/// Whether stripes of an erasure code can be written while so many storage nodes are up.
 pub(super) fn is_writable(profile: Profile, nodes_up: usize) -> bool {
     nodes_up >= usize::from(profile.data) + usize::from(profile.parity == 1)
 }

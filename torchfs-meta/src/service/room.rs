@@ -1,4 +1,4 @@
-//! Tells writers whether the storage nodes have room, before they have sent anything.
+//! Tells writers whether the storage nodes have space, before they have sent anything.
 
 use super::{MetadataServer, SHARD_OVERHEAD_BYTES};
 use crate::state;
@@ -7,7 +7,7 @@ use torchfs_protocol::meta::{Allocate, StorageRoom};
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
-/// Storage is short when the nodes have no room for so many shards of the largest size.
+/// Storage is short when the nodes have no space for so many shards of the largest size.
 const SPARE_SHARDS: u32 = 16;
 
 impl MetadataServer {

@@ -26,7 +26,7 @@ const QUOTA_FACTOR: u64 = 2;
 /// It may hold this much more, because small stripes are counted with a rounded size.
 const SPARE_BYTES: u64 = 32 << 20;
 
-/// Maximum number of stripes of one token: 64 TiB with the default profile.
+/// Maximum number of stripes of one token: 64 TiB with the default erasure code.
 const STRIPES_MAX: u64 = 1 << 22;
 
 /// Stripes are allocated in advance only within this fraction of the limit. Clients of 0.3 do not release unused ones.

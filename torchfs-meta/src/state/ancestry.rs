@@ -1,4 +1,4 @@
-//! Walks from a directory up to the root. They determine its depth, its inherited profile, and whether it is below
+//! Walks from a directory up to the root. They determine its depth, its inherited erasure code, and whether it is below
 //! another directory.
 //!
 //! An entry that takes long to apply blocks the whole cluster. Therefore the walks of one command may visit only a
@@ -24,7 +24,7 @@ const STEPS_MAX: usize = 32 * 1024;
 pub(super) struct Ancestry {
     /// Number of directories above it.
     pub depth: usize,
-    /// The profile of new files in it: its own, or that of the nearest directory above that has one.
+    /// The erasure code of new files in it: its own, or that of the nearest directory above that has one.
     pub profile: Profile,
 }
 

@@ -17,7 +17,7 @@ use torchfs_protocol::{ClusterId, Error, ErrorKind, InodeId, MapVersion, NodeId,
 /// Maximum length of `host:port`. A DNS name has at most 253 bytes.
 const ADDR_BYTES_MAX: usize = 260;
 
-/// Maximum number of records of forgotten stripes that one advance of the horizon deletes. The next advance deletes
+/// Maximum number of records of forgotten stripes that one advance of the low watermark deletes. The next advance deletes
 /// more.
 const FORGOTTEN_MAX: usize = 4096;
 
@@ -279,7 +279,7 @@ pub(super) fn reserve_stripes(tx: &mut Tx<'_>, count: u32) -> TxResult<StripeId>
     Ok(first)
 }
 
-/// Advances the horizon. It never goes back, and never passes the last reserved id.
+/// Advances the low watermark. It never goes back, and never passes the last reserved id.
 pub(super) fn advance_horizon(tx: &mut Tx<'_>, stripe: StripeId) -> TxResult<()> {
     let horizon = edit_counters(tx, |counters| {
         counters.horizon = stripe.min(counters.next_stripe).max(counters.horizon);

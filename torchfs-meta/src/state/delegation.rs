@@ -131,7 +131,7 @@ pub(crate) fn delegations(view: &dyn KvRead) -> Result<Vec<(ClientId, Delegation
     table(&tx)?.into_iter().map(|(client, record)| Ok((client, record.id, is_recalled(&tx, record.id)?))).collect()
 }
 
-/// The profiles of the directories that a client holds.
+/// The erasure codes of the directories that a client holds.
 pub(crate) fn delegated_profiles(view: &dyn KvRead, client: ClientId) -> Result<Vec<Profile>> {
     let tx = Tx::new(view);
     let directories = table(&tx)?.remove(&client).map(|record| record.directories).unwrap_or_default();

@@ -13,7 +13,7 @@ use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::RETENTION_DEFAULT;
 use torchfs_protocol::{ErrorKind, InodeId};
 
-/// The profile of new files. The root always has its own.
+/// The erasure code of new files. The root always has its own.
 pub(super) const PROFILE: DirectorySetting<Profile> = DirectorySetting {
     name: "profile",
     storage: SettingStorage::Inode(|body| match body {

@@ -18,7 +18,7 @@ const PAGE: usize = 4096;
 /// Number of stripes from which one operation drops shards.
 const DROPPED_AT_A_TIME: usize = 512;
 
-/// The totals, the profile of the root directory, and the redundancy of all files. Reads the records of all degraded
+/// The totals, the erasure code of the root directory, and the redundancy of all files. Reads the records of all degraded
 /// stripes.
 ///
 /// # Errors
@@ -40,7 +40,7 @@ pub fn health(view: &dyn KvRead) -> Result<(Totals, Profile, StorageHealth)> {
     Ok((totals, profile, storage))
 }
 
-/// The profile of the root directory.
+/// The erasure code of the root directory.
 pub(crate) fn root_profile(view: &dyn KvRead) -> Result<Profile> {
     Ok(match inode::get_named(&Tx::new(view), InodeId::ROOT)?.body {
         InodeBody::Directory { profile: Some(profile), .. } => profile,

@@ -103,7 +103,7 @@ fn a_cluster_has_a_bounded_number_of_storage_nodes() {
     machine.run(register(9)).expect("registers again");
 }
 
-/// Regression: the status said "tolerates 2 storage node failures" although some files had profile 1+1.
+/// Regression: the status said "tolerates 2 storage node failures" although some files had erasure code 1+1.
 #[test]
 fn status_promises_no_more_failures_than_the_weakest_file_survives() {
     let mut machine = Machine::founded();

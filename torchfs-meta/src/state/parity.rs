@@ -16,7 +16,7 @@ use torchfs_protocol::{Result, StripeId};
 /// Number of stripes that one operation counts.
 const COUNTED_AT_A_TIME: usize = 4096;
 
-/// The smallest parity of any profile.
+/// The smallest parity of any erasure code.
 const PARITY_MIN: u8 = 1;
 
 /// The stripes in use by their number of parity shards.

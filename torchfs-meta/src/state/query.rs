@@ -95,7 +95,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
             let delegated = delegation::directories(tx, &directories[..directories.len().min(TOTALS_MAX)])?;
             ExtendedAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
         }
-        // The totals of a passage are those of other scopes.
+        // The totals of an ancestor directory are those of other scopes.
         ExtendedQuery::QuotaRoom(ino) if !scope::permits(tx, *ino, Right::Read)? => {
             ExtendedAnswer::QuotaRoom(QuotaRoom::default())
         }

@@ -103,7 +103,8 @@ pub(super) fn check_without_name(tx: &Tx<'_>, file: &InodeRecord) -> TxResult<()
 }
 
 /// No total counts a file without a name, so a token with a scope could fill the cluster with one temporary file. It gets
-/// the room of its last directory. A small file always fits, because a write-back queue must not fail for a quota.
+/// the remaining quota of its last directory. A small file always fits, because a write-back queue must not fail for a
+/// quota.
 fn room_without_name(tx: &Tx<'_>, file: &InodeRecord) -> TxResult<Option<LimitRoom>> {
     let InodeBody::File { directory: Some(mut directory), .. } = file.body else { return Ok(None) };
     if file.nlink > 0 || tx.scoped_token().is_none() || tx.format_level()? < FORMAT_LEVEL_0_4 {

@@ -55,12 +55,12 @@ pub(super) struct InodeRecord {
 #[serde(from = "StoredBody", into = "StoredBody")]
 pub(super) enum InodeBody {
     File {
-        /// The profile that was in effect when the file was created.
+        /// The erasure code that was in effect when the file was created.
         profile: Profile,
         /// The directory in which the file got its last name. `None` if that was before format level 7.
         directory: Option<InodeId>,
     },
-    /// The root is its own parent. A directory without a profile inherits its parent's.
+    /// The root is its own parent. A directory without an erasure code inherits its parent's.
     Directory {
         parent: InodeId,
         profile: Option<Profile>,
@@ -250,7 +250,7 @@ pub(super) struct StripeRecord {
 }
 
 impl StripeRecord {
-    /// Whether it has less redundancy than its profile requires, even with all nodes up.
+    /// Whether it has less redundancy than its erasure code requires, even with all nodes up.
     pub(super) fn is_flawed(&self) -> bool {
         self.bad != 0 || self.stripe.is_under_spread()
     }

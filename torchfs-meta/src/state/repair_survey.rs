@@ -122,7 +122,7 @@ fn examine(record: StripeRecord, nodes: &NodeAvailability) -> (RepairableStripe,
     (RepairableStripe { stripe: record.stripe, shards, bad, is_readable }, redundancy.failures_tolerated)
 }
 
-/// Whether a node can restore its own shard of the stripe, or has none and room for one.
+/// Whether a node can restore its own shard of the stripe, or has none and space for one.
 fn has_target(found: &RepairableStripe, nodes: &NodeAvailability) -> bool {
     let RepairableStripe { stripe, shards, bad, .. } = found;
     nodes.free_bytes.iter().any(|(&node, &free_bytes)| match stripe.nodes.contains(&Some(node)) {

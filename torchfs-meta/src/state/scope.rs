@@ -81,7 +81,7 @@ pub(super) fn is_of_removed_snapshot(tx: &Tx<'_>, ino: InodeId, inode: &InodeRec
         || inode.is_directory() && frozen::is_incomplete(tx, ino, inode)?)
 }
 
-/// The entry of a name as queries show it. In a passage, a name that does not lead into the scope is missing.
+/// The entry of a name as queries show it. In an ancestor directory, a name that does not lead into the scope is missing.
 pub(super) fn visible_entry(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<Option<EntryRecord>> {
     if permits(tx, location.0, Right::Read)? || is_passed_name(tx, location)? {
         return inode::entry(tx, location);
@@ -162,7 +162,7 @@ fn permits_file(
     Ok(false)
 }
 
-/// The right on a directory, without regard to passages. A deleted directory keeps its parent.
+/// The right on a directory, without regard to its being an ancestor of the scope. A deleted directory keeps its parent.
 fn inherited(tx: &Tx<'_>, scope: &ScopeCache, directory: InodeId) -> TxResult<Right> {
     let (mut known, mut below, mut at) = (scope.inherited.borrow_mut(), Vec::new(), directory);
     let right = loop {

@@ -163,7 +163,8 @@ pub(super) fn check_query(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<()> {
         return Ok(());
     }
     match query {
-        // A passage seems to have no other names, no extended attributes and no versions. A path is checked at each step.
+        // An ancestor directory seems to have no other names, no extended attributes and no versions. A path is checked
+        // at each step.
         MetaQuery::Lookup { parent: ino, .. }
         | MetaQuery::Xattr { ino, .. }
         | MetaQuery::Xattrs(ino)

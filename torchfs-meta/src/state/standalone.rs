@@ -58,7 +58,7 @@ impl StandaloneMetaStore {
     /// Opens a store. Founds a cluster in it if there is none.
     ///
     /// # Errors
-    /// If the store fails, or the profile is invalid.
+    /// If the store fails, or the erasure code is invalid.
     pub fn open(kv: Box<dyn Kv>, durability: Durability, cluster: ClusterId, profile: Profile) -> Result<Self> {
         let now = Timestamp::default();
         let inner =
@@ -86,7 +86,7 @@ impl StandaloneMetaStore {
         Ok(store)
     }
 
-    /// Creates a cluster in memory for tests, with the default profile and `count` storage nodes, numbered from 1.
+    /// Creates a cluster in memory for tests, with the default erasure code and `count` storage nodes, numbered from 1.
     /// Its clients get leases and delegations as from a leader.
     #[doc(hidden)]
     #[must_use]

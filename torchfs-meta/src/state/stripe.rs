@@ -354,7 +354,7 @@ pub(super) fn deleted(tx: &mut Tx<'_>, shards: &[ShardId]) -> TxResult<()> {
     Ok(())
 }
 
-/// Forgets a stripe. Above the horizon a record remains, which distinguishes it from stripes that are not committed
+/// Forgets a stripe. Above the low watermark a record remains, which distinguishes it from stripes that are not committed
 /// yet.
 fn forget(tx: &mut Tx<'_>, id: StripeId) -> TxResult<()> {
     tx.delete(keys::stripe(id));

@@ -1,4 +1,4 @@
-//! Queries of the metadata node itself: nodes, totals, garbage and the horizon.
+//! Queries of the metadata node itself: nodes, totals, garbage and the low watermark.
 
 use super::inode::{self, counters};
 use super::parity::ParityCounts;
@@ -30,7 +30,7 @@ pub struct Totals {
     pub stored_bytes: u64,
     /// Number of these stripes.
     pub stripes: u64,
-    /// How many of them have less redundancy than their profile requires, given the nodes that are down.
+    /// How many of them have less redundancy than their erasure code requires, given the nodes that are down.
     pub degraded_stripes: u64,
     /// How many of their shards are known to be damaged or missing.
     pub bad_shards: u64,

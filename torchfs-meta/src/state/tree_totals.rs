@@ -81,7 +81,7 @@ pub(super) fn is_exhausted(tx: &Tx<'_>) -> bool {
     tx.tree.steps > STEPS_MAX
 }
 
-/// Runs an operation, and settles its charges. Also returns the room of the quotas that it has added to.
+/// Runs an operation, and settles its charges. Also returns what remains of the quotas that it has added to.
 pub(super) fn tracked<T>(
     tx: &mut Tx<'_>,
     on_excess: OnExcess,

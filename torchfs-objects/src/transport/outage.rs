@@ -9,7 +9,7 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// An outage begins when a read has waited so long, and the server has delivered nothing to any read.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// It ends with the next byte. After this time, reads have their full patience again.
+/// It ends with the next byte. After this time, reads have their full retry timeout again.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
 /// How long a read tries during an outage.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);

@@ -47,7 +47,7 @@ pub struct CacheNode {
     pub id: CacheNodeId,
     /// `host:port`.
     pub addr: String,
-    /// The room that it gives to the group.
+    /// The capacity that it gives to the group.
     pub size_bytes: u64,
     /// Orders the nodes by their time of joining: lower is earlier. A node keeps it when the leader changes.
     pub joined: u64,
@@ -64,7 +64,7 @@ pub struct CacheGroupInfo {
     pub nodes: Vec<CacheNode>,
 }
 
-/// Why a client reads. It decides which room a missing shard may take.
+/// Why a client reads. It decides which space a missing shard may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ReadPurpose {
     /// An announced order, with an id of its dataset.

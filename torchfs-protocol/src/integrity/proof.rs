@@ -1,4 +1,4 @@
-//! Proofs of chunks: the chaining values of the largest subtrees outside a range of chunks, from left to right.
+//! Merkle proofs of chunks: the chaining values of the largest subtrees outside a range of chunks, from left to right.
 //!
 //! The hash of the shard follows from the chunks and their proof. The reader knows the length of the shard and the range,
 //! and so the shape of the tree: a node chooses nothing but the values.

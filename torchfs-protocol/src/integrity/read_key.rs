@@ -1,4 +1,4 @@
-//! [`ReadKey`]: shows a storage node that a client knows the hash of a shard.
+//! [`ReadKey`]: a capability. It shows a storage node that a client knows the hash of a shard.
 //!
 //! Metadata tells a client with a scope only the hashes of its own files. So nodes need no list of tokens.
 
@@ -11,7 +11,8 @@ use std::fmt;
 /// Separates keys from all other uses of a hash.
 const PURPOSE: &[u8] = b"torchfs read key";
 
-/// Permits reads of one shard. The hash does not follow from it, so a key that is overheard permits no commit.
+/// A capability that permits reads of one shard. The hash does not follow from it, so a key that is overheard permits
+/// no commit.
 #[doc(hidden)]
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct ReadKey([u8; HASH_BYTES]);

@@ -60,7 +60,7 @@ impl Stripe {
         size_of::<Stripe>() + size_of_val(&self.nodes[..]) + size_of_val(&self.hashes[..])
     }
 
-    /// Whether the stripe was stored with less redundancy than its profile requires: a shard is missing, or two are on
+    /// Whether the stripe was stored with less redundancy than its erasure code requires: a shard is missing, or two are on
     /// one node.
     #[must_use]
     pub fn is_under_spread(&self) -> bool {

@@ -17,7 +17,7 @@ pub const ALLOCATION_OP_STRIPES_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllocationOp {
     /// The leader hands out stripes, each with all nodes that may get its shards. Fails as a quota does if the token
-    /// would hold too much, or as busy if deletions will make room.
+    /// would hold too much, or as busy if deletions will free space.
     Record { token: TokenId, profile: Profile, shard_bytes: u32, stripes: Vec<Allocation> },
     /// A client has ended its work on these stripes. Those that are committed, or belong to another token, stay as they
     /// are.
@@ -36,7 +36,7 @@ pub enum ReleaseCause {
     Unused,
     /// Its shards are to be deleted. A later commit is `Stale`.
     GivenUp,
-    /// A saved write needs it. It stays for a day without reports, unless its token needs the room.
+    /// A saved write needs it. It stays for a day without reports, unless its token needs the space.
     Saved,
 }
 

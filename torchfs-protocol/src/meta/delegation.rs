@@ -74,7 +74,7 @@ pub struct WriteBackSetting {
     pub is_used: bool,
     /// Number of directories above the directory. Only if write-back is on, as the following field.
     pub depth: u32,
-    /// The profile of new files, and whether the directory itself sets it.
+    /// The erasure code of new files, and whether the directory itself sets it.
     pub profile: (Profile, bool),
 }
 

@@ -55,7 +55,7 @@ pub enum ExtendedQuery {
     /// The tokens that have a name or a scope.
     TokenDescriptions,
     /// What a writer may add to a file, or to a new one in a directory. Fails as a commit would if the sender may not
-    /// write there, and with `NoSpace` if the storage nodes can neither take nor make room for a stripe of `bytes`.
+    /// write there, and with `NoSpace` if the storage nodes can neither take nor free space for a stripe of `bytes`.
     WriteRoom {
         ino: InodeId,
         profile: Profile,

@@ -14,7 +14,7 @@ pub const STRIPE_CONDITIONS_MAX: usize = 4096;
 pub enum StripeCondition {
     /// Every shard exists, on a node of its own that is up.
     Whole,
-    /// It can be read, but has less redundancy than its profile requires.
+    /// It can be read, but has less redundancy than its erasure code requires.
     Degraded,
     /// Too many of its nodes are down. It can be read again when they are back.
     Unavailable,
@@ -139,7 +139,7 @@ pub struct MetaHealth {
 pub struct Health {
     /// Nodes and totals.
     pub status: Status,
-    /// The profile of the root directory.
+    /// The erasure code of the root directory.
     pub profile: Profile,
     /// The safety of the stored files.
     pub storage: StorageHealth,
@@ -148,7 +148,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Number of further metadata nodes that may fail with a majority left.
+    /// Number of further metadata nodes that may fail with a quorum left.
     #[must_use]
     pub fn meta_failures_tolerated(&self) -> u32 {
         let votes = |state: &str| state == "leader" || state == "follower";

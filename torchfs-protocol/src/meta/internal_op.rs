@@ -15,7 +15,7 @@ pub enum InternalOp {
     Found {
         /// The new cluster's id.
         cluster: ClusterId,
-        /// The root directory's profile.
+        /// The root directory's erasure code.
         profile: Profile,
     },
     /// Sets the state of a storage node.

@@ -18,11 +18,11 @@ pub struct StorageMachine {
 pub struct MachineHealth {
     /// The machines of all storage nodes.
     pub machines: Vec<StorageMachine>,
-    /// With a majority of the metadata nodes left.
+    /// With a quorum of the metadata nodes left.
     pub metadata_failures_tolerated: u32,
-    /// For a new file with the profile of the root directory.
+    /// For a new file with the erasure code of the root directory.
     pub new_file_failures_tolerated: u32,
-    /// If that is 0: a profile with which new files survive the failure of a machine.
+    /// If that is 0: an erasure code with which new files survive the failure of a machine.
     pub safer_profile: Option<Profile>,
     /// `None` while the leader counts.
     pub stripes: Option<StripeSpread>,

@@ -58,7 +58,7 @@ pub enum MembersReply {
 pub struct MetaMember {
     /// Its id, address and state.
     pub status: MetaStatus,
-    /// Whether it votes. If not, it is a learner: it receives all changes and does not count for a majority.
+    /// Whether it votes. If not, it is a learner: it receives all changes and does not count for a quorum.
     pub is_voter: bool,
     /// Number of log entries that the leader has and this node does not confirm yet; `None` if that is unknown.
     pub entries_behind: Option<u64>,

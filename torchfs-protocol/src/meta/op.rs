@@ -155,12 +155,12 @@ pub enum MetaOp {
         /// The attribute.
         name: XattrName,
     },
-    /// Sets the profile for new files in a directory and below it. `None` inherits the parent's profile. Answers
+    /// Sets the erasure code for new files in a directory and below it. `None` inherits the parent's erasure code. Answers
     /// `Done`.
     SetProfile {
         /// The directory.
         ino: InodeId,
-        /// The profile.
+        /// The erasure code.
         profile: Option<Profile>,
     },
     /// Carries a newer operation, such as an [added one](MetaOp::added). Otherwise it is refused; see [`NestedBatch`].

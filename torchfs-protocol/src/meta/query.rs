@@ -62,7 +62,7 @@ pub enum MetaQuery {
     },
     /// The names of all extended attributes. Answers `Names`.
     Xattrs(InodeId),
-    /// The profile for new files in this directory, and whether the directory itself sets it. Answers `Profile`.
+    /// The erasure code for new files in this directory, and whether the directory itself sets it. Answers `Profile`.
     Profile(InodeId),
     /// The capacity and use of the file system. Answers `FsStat`.
     FsStat,
@@ -141,7 +141,7 @@ pub enum QueryReply {
     Bytes(Vec<u8>),
     /// Names of attributes.
     Names(Vec<XattrName>),
-    /// The effective profile, and whether the directory itself sets it.
+    /// The effective erasure code, and whether the directory itself sets it.
     Profile(Profile, bool),
     /// The capacity and use of the file system.
     FsStat(FsStat),

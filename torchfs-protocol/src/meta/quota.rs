@@ -14,7 +14,7 @@ pub const FORMAT_LEVEL_QUOTAS: u32 = 9;
 #[doc(hidden)]
 pub const TOTALS_MAX: usize = 4096;
 
-/// With less room than this, nothing is queued for write-back, because a queue cannot fail for a quota.
+/// With less remaining quota than this, nothing is queued for write-back, because a queue cannot fail for a quota.
 const QUEUE_ROOM_BYTES: u64 = 256 << 20;
 const QUEUE_ROOM_FILES: u64 = 8192;
 
@@ -146,7 +146,7 @@ pub struct LimitRoom {
     pub free: u64,
 }
 
-/// Of the quotas on and above a directory, the limits with the least room.
+/// Of the quotas on and above a directory, the limits with the least remaining quota.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRoom {
@@ -165,7 +165,7 @@ impl QuotaRoom {
         narrow(&mut self.files, quota.files, totals.inodes());
     }
 
-    /// Whether there is room for a queue of changes.
+    /// Whether enough quota remains for a queue of changes.
     #[must_use]
     pub fn permits_queues(self) -> bool {
         self.bytes.is_none_or(|room| room.free >= QUEUE_ROOM_BYTES)
@@ -177,7 +177,7 @@ impl QuotaRoom {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteRoom {
-    /// The limit on bytes with the least room.
+    /// The limit on bytes with the least remaining quota.
     pub quota: Option<LimitRoom>,
     pub storage: StorageRoom,
 }

@@ -43,7 +43,7 @@ pub struct RepairStatus {
     pub is_rebalancing: bool,
     /// Bytes that still have to move for that.
     pub unbalanced_bytes: u64,
-    /// Bytes per second that were restored or moved in the last minute.
+    /// Throughput of restoring and moving shards in the last minute, in bytes per second.
     pub bytes_per_second: u64,
     /// Silent storage nodes, with the seconds until their shards are restored on other nodes.
     pub silent_nodes: Vec<(NodeId, u64)>,

@@ -169,7 +169,7 @@ pub struct Attr {
     pub rdev: u32,
     /// Size of the list of its extended attributes, as listxattr(2) counts it: the names and one byte each.
     pub xattr_bytes: u32,
-    /// The profile for new stripes of a regular file; `None` for everything else.
+    /// The erasure code for new stripes of a regular file; `None` for everything else.
     pub profile: Option<Profile>,
 }
 
@@ -365,7 +365,7 @@ pub struct FsStat {
     pub used_bytes: u64,
     /// Inodes in the namespace.
     pub inodes: u64,
-    /// The root directory's profile, from which the space for content can be estimated.
+    /// The root directory's erasure code, from which the space for content can be estimated.
     pub profile: Option<Profile>,
 }
 
@@ -469,15 +469,14 @@ pub struct HeartbeatReply {
     pub map: MapVersion,
     /// Shards to delete, at most a few hundred at a time. A later heartbeat confirms them.
     pub delete: Vec<ShardId>,
-    /// Shards of uncommitted stripes below this id may be deleted, because the stripes were given up (see `Horizon` in
-    /// the docs).
+    /// The low watermark: shards of uncommitted stripes below this id may be deleted, because the stripes were given up.
     pub horizon: StripeId,
 }
 
 /// A request to allocate stripes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocate {
-    /// Their profile.
+    /// Their erasure code.
     pub profile: Profile,
     /// Number of stripes.
     pub stripes: u32,
@@ -540,8 +539,8 @@ pub struct Status {
     pub stored_bytes: u64,
     /// Number of their stripes.
     pub stripes: u64,
-    /// Stripes with less redundancy than their profile requires: a shard is missing, damaged or on a node that is down,
-    /// or two shards are on one node.
+    /// Stripes with less redundancy than their erasure code requires: a shard is missing, damaged or on a node that is
+    /// down, or two shards are on one node.
     pub degraded_stripes: u64,
     /// Shards of these stripes that are known to be damaged or missing.
     pub bad_shards: u64,

@@ -15,7 +15,7 @@ pub const WRITING_NODES_MIN: usize = 2;
 pub struct VerdictFacts<'a> {
     /// Of its totals, only the degraded stripes count. They include all stripes with a bad shard.
     pub status: &'a Status,
-    /// The profile of the root directory.
+    /// The erasure code of the root directory.
     pub profile: Profile,
     /// The metadata nodes that answered the leader.
     pub metas: &'a [MetaHealth],

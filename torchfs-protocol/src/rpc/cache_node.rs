@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 /// Minimum duration of a request to a busy node, because its reader repeats it at once.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum size of the block hashes of a shard, and of a proof.
+/// Maximum size of the block hashes of a shard, and of a Merkle proof.
 const HASHES_BYTES_MAX: usize = SHARD_BYTES_MAX / BLOCK_BYTES * blake3::OUT_LEN;
 
 /// Maximum data in one answer. The rest of the frame is for checksums.

@@ -152,7 +152,7 @@ impl CertificateAuthority {
     }
 
     /// The secret with which another metadata node of a new cluster gets its first certificate, from any node that has
-    /// the authority. No majority can store tokens at that time. The token's id is [`TokenId::NONE`].
+    /// the authority. No quorum can store tokens at that time. The token's id is [`TokenId::NONE`].
     #[must_use]
     pub fn founding_secret(&self, node: MetaId) -> TokenSecret {
         let key = blake3::derive_key(FOUNDING_SECRET_CONTEXT, self.key.serialized_der());

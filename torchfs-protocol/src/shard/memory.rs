@@ -87,7 +87,7 @@ impl MemoryStore {
         self.shards.lock().remove(&shard).is_some()
     }
 
-    /// Sets whether the store knows proofs. Nodes of earlier releases do not.
+    /// Sets whether the store knows Merkle proofs. Nodes of earlier releases do not.
     pub fn set_sends_proofs(&self, sends_proofs: bool) {
         self.sends_proofs.store(sends_proofs, Ordering::Relaxed);
     }

@@ -40,8 +40,8 @@ pub struct ShardRead {
 
 /// Whole blocks of a shard with their checksums, which the receiver checks. The last block of a shard may be short.
 ///
-/// The answer to a read of [proven chunks](ShardId::proven_chunks) has chunks instead of blocks. Their proof follows them
-/// in `data`, and there are no checksums.
+/// The answer to a read of [proven chunks](ShardId::proven_chunks) has chunks instead of blocks. Their Merkle proof
+/// follows them in `data`, and there are no checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardBlocks {
     /// Offset of the first byte in the shard: a multiple of 64 KiB.

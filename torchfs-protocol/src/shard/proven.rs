@@ -9,8 +9,8 @@ use bytes::Bytes;
 use std::ops::Range;
 
 impl ShardBlocks {
-    /// Cuts the blocks to the chunks that cover `range`, and appends the proof of these chunks. `block_hashes` are those
-    /// of the shard, and empty for a shard of one block.
+    /// Cuts the blocks to the chunks that cover `range`, and appends the Merkle proof of these chunks. `block_hashes`
+    /// are those of the shard, and empty for a shard of one block.
     ///
     /// # Errors
     /// `Corrupt` if the blocks do not cover the range, or do not fit the block hashes.

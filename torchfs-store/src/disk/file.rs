@@ -69,7 +69,7 @@ pub fn read_header(path: &Path, expected: ShardIdentity) -> Result<ShardHeader> 
 pub enum ShardPart {
     /// The blocks that cover this range.
     Data(Range<u32>),
-    /// The chunks that cover this range, with their proof.
+    /// The chunks that cover this range, with their Merkle proof.
     ProvenChunks(Range<u32>),
     /// The block hashes, as if they were one block.
     BlockHashes,

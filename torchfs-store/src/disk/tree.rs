@@ -1,4 +1,4 @@
-//! The BLAKE3 tree of a shard: the chaining values of its pages, and proofs from stored values.
+//! The BLAKE3 tree of a shard: the chaining values of its pages, and Merkle proofs from stored values.
 //!
 //! The proofs are those of [`torchfs_core::integrity`]. With page hashes, a proof needs only the pages around its range.
 

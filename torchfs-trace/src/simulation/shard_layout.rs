@@ -1,4 +1,4 @@
-//! [`ShardLayout`]: the data shards of a dataset, as `torchfs put -r` stores it with the default profile.
+//! [`ShardLayout`]: the data shards of a dataset, as `torchfs put -r` stores it with the default erasure code.
 
 use std::ops::Range;
 use torchfs_core::integrity::HASH_BYTES;
@@ -26,7 +26,7 @@ pub(super) struct ShardLayout {
 pub(super) struct FilePiece {
     pub shard: u32,
     pub bytes: u32,
-    /// What a storage node sends for them: whole chunks, and their proof.
+    /// What a storage node sends for them: whole chunks, and their Merkle proof.
     pub sent_bytes: u32,
 }
 

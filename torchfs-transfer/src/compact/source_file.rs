@@ -59,7 +59,7 @@ impl SourceFile {
         let (mut parts, mut room) = (Vec::<SourceFile>::new(), 0);
         for (extent, source) in self.extents.iter().cloned() {
             let len = u64::from(extent.len);
-            // An extent of a wider profile may not fit.
+            // An extent of a wider erasure code may not fit.
             if !is_chosen(&extent, &source) || len > bytes_max {
                 continue;
             }

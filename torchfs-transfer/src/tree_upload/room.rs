@@ -1,4 +1,4 @@
-//! Compares each file with the room for it before it is sent. The copy stops at the first that does not fit.
+//! Compares each file with the space for it before it is sent. The copy stops at the first that does not fit.
 //!
 //! One answer of metadata serves many files. Only near a quota does a file wait until those before it are committed.
 
@@ -8,7 +8,7 @@ use torchfs_core::client::bulk::{ROOM_CHECK_BYTES_MIN, RoomNeed, STORAGE_CHECK_B
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Context, ErrorKind, IfFound, InodeId, Result};
 
-/// What a copy knows about its room.
+/// What a copy knows about its space.
 #[derive(Debug)]
 pub(super) struct TreeRoom {
     /// The directory that is asked for files whose own does not exist yet.

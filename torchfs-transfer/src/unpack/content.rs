@@ -36,7 +36,7 @@ impl MemberExtents {
     }
 }
 
-/// Writes stripes of one profile.
+/// Writes stripes of one erasure code.
 #[derive(Clone, Copy, Debug)]
 pub struct ContentWriter<'a> {
     pub client: &'a Client,

@@ -170,7 +170,7 @@ impl<'a> Extraction<'a> {
         ended
     }
 
-    /// Compares the data that members bring with the room in their directories.
+    /// Compares the data that members bring with the space in their directories.
     async fn check_room(&self, members: &[Member], places: &[MemberPlace]) -> Result<()> {
         let mut needs = BTreeMap::new();
         // A similar file may have the bytes already.

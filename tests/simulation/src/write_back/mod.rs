@@ -34,7 +34,7 @@ pub const OPERATIONS: u64 = 150;
 /// By then everything must have ended. The faults end within half a minute.
 const DEADLINE: Duration = Duration::from_secs(100);
 
-/// Longer than the scenario, so that no queue is refused for lack of patience.
+/// Longer than the scenario, so that no queue is refused at the retry timeout.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Time between two comparisons of the cluster with the histories, besides those after a `sync` or a waiting call.

@@ -59,7 +59,7 @@ async fn a_step_that_times_out_does_not_restart_the_build() {
     assert!(stalls > 1, "{stalls} stalls");
 }
 
-/// Regression: a leader refuses changes while no majority answers it, and the build took that for another leader.
+/// Regression: a leader refuses changes while no quorum answers it, and the build took that for another leader.
 #[tokio::test(start_paused = true)]
 async fn followers_that_answer_late_do_not_restart_the_build() {
     let cluster = TestCluster::start(3, MetaSettings::default()).await;

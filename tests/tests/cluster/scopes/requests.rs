@@ -1,5 +1,5 @@
-//! Every request of metadata from a client with a scope, against a directory that it may write, one that it may read, a
-//! passage, and a foreign one. A new request does not compile without its row.
+//! Every request of metadata from a client with a scope, against a directory that it may write, one that it may read, an
+//! ancestor directory, and a foreign one. A new request does not compile without its row.
 
 use super::{
     CLIENT, DELEGATION, LIFETIME, SECRET, TokenHolder, create_file, delegate, exclusive_lock, ino, name, new_inode,
@@ -58,7 +58,7 @@ const NOWHERE: Rule = [NO; 4];
 const WRITE: Rule = [YES, NO, NO, NO];
 const READ: Rule = [YES, YES, NO, NO];
 const STAT: Rule = [YES, YES, YES, NO];
-/// A passage seems not to have it.
+/// An ancestor directory seems not to have it.
 const CONTAINED: Rule = [YES, YES, EMPTY, NO];
 const MISSING: Rule = [EMPTY, EMPTY, EMPTY, NO];
 const SETTING: Rule = [YES, YES, EITHER, NO];
@@ -306,7 +306,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             ([INVALID; 4], names(MetaQuery::Open(file))),
         ],
         ExtendedQuery::TreeTotals(_) => [([YES, YES, EMPTY, EMPTY], ExtendedQuery::TreeTotals(vec![directory]))],
-        // `df` asks for the root, which is a passage.
+        // `df` asks for the root, which is an ancestor directory.
         ExtendedQuery::QuotaRoom(_) => [
             (STAT, ExtendedQuery::QuotaRoom(directory)),
             (READ, ExtendedQuery::QuotaRoom(file)),

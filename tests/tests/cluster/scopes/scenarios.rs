@@ -75,7 +75,7 @@ fn assert_denied<T: Debug>(result: Result<T>) {
 
 #[track_caller]
 fn assert_missing<T: Debug>(result: Result<T>) {
-    let error = result.expect_err("is hidden in a passage");
+    let error = result.expect_err("is hidden in an ancestor directory");
     assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
 }
 

@@ -18,7 +18,7 @@ use torchfs_transfer::Progress;
 /// The default of `torchfs mount --cache-size`.
 const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 
-/// Below this room of a node, the size of shards decides the result.
+/// Below this capacity of a node, the size of shards decides the result.
 const SMALL_ROOM_BYTES: u64 = 4 * SHARD_BYTES_MAX as u64;
 
 /// `sim --machines --json`.

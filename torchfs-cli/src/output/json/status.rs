@@ -93,7 +93,7 @@ fn cache_node(node: &CacheNode) -> impl Serialize {
     object! { id: node.id.to_string(), addr: &node.addr, size_bytes: node.size_bytes }
 }
 
-/// The room of all nodes of a group. Each node states its own, so the sum may overflow.
+/// The capacity of all nodes of a group. Each node states its own, so the sum may overflow.
 pub fn group_size_bytes(group: &CacheGroupInfo) -> u64 {
     group.nodes.iter().map(|node| node.size_bytes).fold(0, u64::saturating_add)
 }

@@ -1,4 +1,4 @@
-//! [`WriteCredit`]: what is left of the room that metadata has reported, so that few writes have to ask.
+//! [`WriteCredit`]: what is left of the space that metadata has reported, so that few writes have to ask.
 
 use crate::ids::InodeId;
 use parking_lot::Mutex;
@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long an answer admits writes. Other clients use the same room meanwhile.
+/// How long an answer admits writes. Other clients use the same space meanwhile.
 const CREDIT_TIME: Duration = Duration::from_secs(1);
 
-/// Directories whose room is remembered.
+/// Directories whose space is remembered.
 const DIRECTORIES_MAX: usize = 1024;
 
 /// Bytes that may be written without a question.
@@ -28,7 +28,7 @@ impl WriteCredit {
     }
 }
 
-/// What a client knows about the room for new files.
+/// What a client knows about the space for new files.
 #[derive(Debug, Default)]
 pub(in crate::client) struct WriteCredits {
     /// By how much commits have enlarged files, in any directory. Every credit shrinks by that.

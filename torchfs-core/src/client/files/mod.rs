@@ -152,7 +152,7 @@ impl File {
         })
     }
 
-    /// [`File::write_at`] for mapped pages, whose errors reach no program. It leaves the room to the commit.
+    /// [`File::write_at`] for mapped pages, whose errors reach no program. It leaves the check for space to the commit.
     ///
     /// # Errors
     /// The other errors of [`File::write_at`].

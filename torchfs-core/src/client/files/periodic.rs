@@ -28,7 +28,7 @@ pub struct PeriodicCommits {
 impl Client {
     /// Commits data that was appended to open files every `interval`, and calls `committed` after each commit. Files
     /// with changes before their committed end are skipped until [`File::commit`]. A failed commit loses no data and is
-    /// tried again. One that exceeds a quota waits until [`File::write_at`] finds room.
+    /// tried again. One that exceeds a quota waits until [`File::write_at`] finds space.
     #[must_use = "the commits stop when this is dropped"]
     pub fn commit_appended_every(
         &self,

@@ -128,7 +128,7 @@ pub(in crate::client) struct OpenFileState {
     /// The ranges of failed writes that were not written since, and the latest error.
     pub refusal: Option<(RangeSet<u64>, Error)>,
     pub credit: Option<WriteCredit>,
-    /// Whether a periodic commit has exceeded a quota. They pause until a write finds room, because each would upload its
+    /// Whether a periodic commit has exceeded a quota. They pause until a write finds space, because each would upload its
     /// data in vain.
     pub is_over_quota: bool,
     /// Stripes that this file shares with others after copies of ranges, and the time of the first copy.
@@ -258,7 +258,7 @@ impl SharedFile {
         self.state.lock()
     }
 
-    /// The erasure-coding profile of this file's new stripes.
+    /// The erasure code of this file's new stripes.
     ///
     /// # Errors
     /// `Protocol` if metadata sent none.

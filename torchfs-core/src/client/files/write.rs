@@ -103,7 +103,7 @@ impl File {
     /// Sends full stripes around `at` in the background. Waits while too many stripes are in flight, which slows down a
     /// writer that is faster than the cluster. The next commit reports failures.
     async fn send_full_stripes(&self, at: u64) {
-        // No stripe is smaller than one full shard, so most writes need no profile.
+        // No stripe is smaller than one full shard, so most writes need no erasure code.
         while self.open.state().full_stripe(at, SHARD_BYTES_MAX as u64).is_some() {
             let Ok(profile) = self.open.profile() else { return };
             if self.open.state().full_stripe(at, profile.stripe_bytes_max()).is_none() {

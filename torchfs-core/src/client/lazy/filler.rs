@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Small parts are stored when they have this [weight](OriginPart::weight). With one more part and with padding,
-/// they still fit into one stripe of the default profile, and their commits into one batch.
+/// they still fit into one stripe of the default erasure code, and their commits into one batch.
 const GROUP_BYTES: u64 = 12 << 20;
 
 /// A small part waits this long for others to share its stripe.

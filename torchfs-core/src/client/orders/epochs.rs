@@ -278,7 +278,7 @@ impl EpochOrder {
         }
     }
 
-    /// Resolves the entries to files. Returns the result and the schedule.
+    /// Resolves the entries to files. Returns the result and the order.
     pub(super) fn resolve(&self, catalog: &Catalog) -> Result<(AnnouncedOrder, Schedule)> {
         let mut announced = AnnouncedOrder { epoch: self.epoch, ..AnnouncedOrder::default() };
         let mut seen = vec![false; catalog.dataset().files().len()];

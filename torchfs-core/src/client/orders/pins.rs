@@ -49,7 +49,7 @@ impl Client {
     /// - `Unsupported` without a cache
     /// - `NotFound` if the path does not exist
     /// - `InvalidInput` if it is neither a file nor a directory
-    /// - `NoSpace` if the cache has no room for it beside the existing pins
+    /// - `NoSpace` if the cache has no space for it beside the existing pins
     /// - `TooLarge` for more than 1,024 pins
     /// - other errors of metadata
     pub async fn pin(&self, path: impl AsRef<[u8]>) -> Result<()> {

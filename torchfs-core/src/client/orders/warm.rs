@@ -117,7 +117,7 @@ impl Client {
     /// version.
     ///
     /// In a [cache group](crate::ClientBuilder::cache_group), it also brings all files into the group, as far as that has
-    /// room. [`Client::cache_group_stats`] then has the result.
+    /// space. [`Client::cache_group_stats`] then has the result.
     ///
     /// # Errors
     /// - `Unsupported` without a cache
@@ -199,7 +199,7 @@ impl Client {
     }
 }
 
-/// Brings files into the cache group, whether or not this machine has them or has room for them.
+/// Brings files into the cache group, whether or not this machine has them or has space for them.
 async fn fill_group(reader: RangeReader, catalogs: Arc<Catalogs>, selection: WarmSelection) {
     let WarmSelection { files, order, .. } = selection;
     let order: Vec<u32> = order.unwrap_or_else(|| (0..files.files().len() as u32).collect());

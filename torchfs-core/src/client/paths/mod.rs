@@ -292,7 +292,7 @@ impl Client {
         set.await.context(|| shown(path))
     }
 
-    /// The erasure-coding profile of a file, or of new files in a directory.
+    /// The erasure code of a file, or of new files in a directory.
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
@@ -302,7 +302,7 @@ impl Client {
         profile.await.map(|(profile, _)| profile).context(|| shown(path))
     }
 
-    /// Sets the erasure-coding profile of a directory.
+    /// Sets the erasure code of a directory.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.

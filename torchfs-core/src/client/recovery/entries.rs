@@ -30,7 +30,7 @@ pub struct UnsavedWrite {
     lost_programs: Option<Vec<u64>>,
 }
 
-/// The file whose removal settles a queue.
+/// The file whose removal ends a refused or lost queue.
 #[derive(Clone, Debug)]
 pub(in crate::client) struct RecoveryEntry {
     pub id: String,
@@ -42,7 +42,7 @@ impl RecoveryEntry {
         RecoveryEntry { id: path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), path }
     }
 
-    /// Blocks on the disk. A disk that fails settles nothing.
+    /// Blocks on the disk. A disk that fails ends no queue.
     pub fn is_gone(&self) -> bool {
         self.path.try_exists().is_ok_and(|exists| !exists)
     }
@@ -130,7 +130,7 @@ pub(super) fn records(directory: &Path) -> Result<Vec<Result<UnsavedWrite, Damag
 }
 
 impl UnsavedWrite {
-    /// Returns `None` if the record was removed in the meantime, and for a mark that is no lost queue.
+    /// Returns `None` if the record was removed in the meantime, and for a dirty marker that is no lost queue.
     fn read(directory: &Path, path: &Path) -> Result<Option<UnsavedWrite>, DamagedRecord> {
         let id = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let damaged = |error| DamagedRecord { directory: directory.to_owned(), id: id.clone(), error };

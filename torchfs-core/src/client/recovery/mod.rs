@@ -28,7 +28,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 tokio::task_local! {
-    /// Set during [`Client::recover`]. Its changes are never queued, and unsettled queues do not stop them.
+    /// Set during [`Client::recover`]. Its changes are never queued, and refused or lost queues do not stop them.
     static RECOVERING: ();
 }
 

@@ -1,7 +1,8 @@
-//! [`QueueMark`]: the file `recover/<id>.queue`, which is set while its client has accepted changes that are not committed.
+//! [`QueueMark`]: the dirty marker of a queue. It is the file `recover/<id>.queue`, which is set while its client has
+//! accepted changes that are not committed.
 //!
-//! The client locks it. A mark that is set and not locked is therefore a lost queue. The file has its final size from the
-//! start, so a disk that fills later does not keep the mark from being set.
+//! The client locks it. A marker that is set and not locked is therefore a lost queue. The file has its final size from the
+//! start, so a disk that fills later does not keep the marker from being set.
 
 use super::record_frame;
 use crate::blocking::blocking;
@@ -27,10 +28,10 @@ const MAGIC: &[u8; 8] = b"TFSQUEUE";
 const PROGRAMS_MAGIC: &[u8; 8] = b"TFSPROGS";
 /// One page, which a killed process writes whole or not at all.
 const MARK_BYTES: usize = 4096;
-/// A mark has this many keys, and this much of an error. Together they fit into it.
+/// A marker has this many keys, and this much of an error. Together they fit into it.
 const KEYS_MAX: usize = 300;
 const CAUSE_BYTES_MAX: usize = 900;
-/// Pause between two syncs of the mark.
+/// Pause between two syncs of the marker.
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
 
 /// What may depend on the uncommitted changes.
@@ -41,7 +42,7 @@ pub(in crate::client) enum MarkKey {
     Program(u64),
 }
 
-/// The content of a mark that is set. One that is clear has only zeros.
+/// The content of a marker that is set. One that is clear has only zeros.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MarkRecord {
     pub cluster: ClusterId,
@@ -52,7 +53,7 @@ pub(super) struct MarkRecord {
     pub directories: Vec<InodeId>,
     /// Why a running client has given the changes up.
     pub cause: Option<String>,
-    /// The programs that have made them: a second record, which release 0.3 ignores. Its marks lack it, and name only
+    /// The programs that have made them: a second record, which release 0.3 ignores. Its markers lack it, and name only
     /// some directories above the changes.
     #[serde(skip)]
     pub programs: Option<Vec<u64>>,
@@ -85,7 +86,7 @@ struct MarkFile {
     record: Option<MarkRecord>,
 }
 
-/// Keeps a key in the mark.
+/// Keeps a key in the marker.
 #[derive(Debug)]
 pub(in crate::client) struct MarkHold {
     mark: Arc<QueueMark>,
@@ -106,7 +107,7 @@ impl Drop for MarkHold {
 }
 
 impl QueueMark {
-    /// Makes a clear mark in a directory that only this process uses, if the disk has room. Removes the clear marks of
+    /// Makes a clear marker in a directory that only this process uses, if the disk has space. Removes the clear markers of
     /// earlier processes. Blocks on the disk.
     pub fn open(directory: &Path, cluster: ClusterId) -> Result<QueueMark> {
         for path in private_dir::list_with_extension(directory, MARK_EXTENSION)? {
@@ -128,7 +129,7 @@ impl QueueMark {
         })
     }
 
-    /// Adds keys to the mark. Returns `None` if it is full, or if the disk does not take it.
+    /// Adds keys to the marker. Returns `None` if it is full, or if the disk does not take it.
     pub async fn hold(self: &Arc<Self>, keys: BTreeSet<MarkKey>) -> Option<Vec<MarkHold>> {
         {
             let mut wanted = self.wanted.lock();
@@ -153,8 +154,8 @@ impl QueueMark {
         }
     }
 
-    /// Makes a lost queue of some keys that are held, and returns its path. On a full disk, the mark itself becomes
-    /// that, with all its keys. The next hold then makes a new mark.
+    /// Makes a lost queue of some keys that are held, and returns its path. On a full disk, the marker itself becomes
+    /// that, with all its keys. The next hold then makes a new marker.
     pub async fn abandon(self: &Arc<Self>, cause: &str, keys: BTreeSet<MarkKey>) -> Result<PathBuf> {
         let chars = cause.char_indices().take_while(|(at, _)| *at < CAUSE_BYTES_MAX);
         let (mark, cause) = (self.clone(), Some(chars.map(|(_, char)| char).collect()));
@@ -164,11 +165,11 @@ impl QueueMark {
             let record = mark.record(|key| !is_separate || keys.contains(key));
             let slot = if is_separate { &mut separate } else { &mut *own };
             let written = mark.write(slot, record.map(|record| MarkRecord { cause, ..record }));
-            // Even without its cause, a mark that was set says that changes are lost.
+            // Even without its cause, a marker that was set says that changes are lost.
             let Some(lost) = slot.take_if(|file| file.record.is_some()) else {
                 return written.and(Err(record_frame::damaged().context("the dirty marker of the queue")));
             };
-            // A mark that is not synced is lost only in a power failure.
+            // A marker that is not synced is lost only in a power failure.
             drop(sync(&lost.file, &mark.directory));
             drop(lost.file.unlock());
             Ok(lost.path.clone())
@@ -176,7 +177,7 @@ impl QueueMark {
         .await
     }
 
-    /// Removes a key when its last hold ends, and makes the mark survive a power failure. No change waits for the latter.
+    /// Removes a key when its last hold ends, and makes the marker survive a power failure. No change waits for the latter.
     pub async fn maintain(self: &Arc<Self>) -> Infallible {
         let clear = async {
             loop {
@@ -256,7 +257,7 @@ impl MarkRecord {
         Ok(MarkRecord { programs, ..record })
     }
 
-    /// Reads a mark. Returns `None` unless it is a lost queue. Blocks on the disk.
+    /// Reads a marker. Returns `None` unless it is a lost queue. Blocks on the disk.
     pub fn read_lost(path: &Path) -> Result<Option<MarkRecord>> {
         let Some(bytes) = read_unlocked(path)?.filter(|bytes| !is_clear(bytes)) else { return Ok(None) };
         MarkRecord::decode(&bytes).map(Some).map_err(|error| error.context(path.display()))
@@ -293,7 +294,7 @@ impl Drop for MarkFile {
     }
 }
 
-/// Replaces the locked marks in a directory that only this process uses by copies. A killed mount keeps its locks
+/// Replaces the locked markers in a directory that only this process uses by copies. A killed mount keeps its locks
 /// while one of its threads waits for the next server.
 pub(super) fn unlock_marks(directory: &Path) -> Result<()> {
     for path in private_dir::list_with_extension(directory, MARK_EXTENSION)? {
@@ -315,7 +316,7 @@ fn is_clear(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Returns `None` if the mark is gone, or its client runs.
+/// Returns `None` if the marker is gone, or its client runs.
 fn read_unlocked(path: &Path) -> Result<Option<Vec<u8>>> {
     let what = || format!("read {}", path.display());
     let Some(file) = File::open(path).io(what).if_found()? else { return Ok(None) };

@@ -78,7 +78,7 @@ impl RecoveryStore {
         &self.cache_dir
     }
 
-    /// Saves written pieces of a file and returns their id. Removes the oldest writes to make room. Blocks on the disk.
+    /// Saves written pieces of a file and returns their id. Removes the oldest writes to free space. Blocks on the disk.
     ///
     /// # Errors
     /// `TooLarge` if the pieces alone exceed the limit; otherwise errors of the operating system.
@@ -182,7 +182,7 @@ impl RecoveryStore {
         // Unreadable records do not prevent saving.
         let found: Vec<UnsavedWrite> = records(&self.directory)?.into_iter().flatten().collect();
         let mut total: u64 = found.iter().map(|unsaved| unsaved.bytes).sum();
-        // A queue stays until a user settles it: removing it would end the errors of programs.
+        // A queue stays until a user replays or discards it: removing it would end the errors of programs.
         for unsaved in found.into_iter().filter(|unsaved| !unsaved.is_queue() && !unsaved.is_lost()) {
             if total + bytes <= self.limit_bytes {
                 break;

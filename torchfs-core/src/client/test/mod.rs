@@ -108,7 +108,7 @@ impl MetaHooks for FaultyMeta {
 }
 
 impl ClientRig {
-    /// Six storage nodes and the profile 4+2.
+    /// Six storage nodes and the erasure code 4+2.
     pub async fn new() -> ClientRig {
         let nodes: Vec<_> = (0..6).map(|_| Arc::new(FaultyStore::new(Arc::new(MemoryStore::default())))).collect();
         let stores = MemoryStores::default();

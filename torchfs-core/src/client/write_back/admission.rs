@@ -1,4 +1,4 @@
-//! Decides which calls an unsettled queue fails: those of its jobs, and those in its directories. So success means
+//! Decides which calls a refused or lost queue fails: those of its jobs, and those in its directories. So success means
 //! stored, no marker overtakes its data, and other work goes on without a person.
 
 use super::job::Job;
@@ -45,7 +45,7 @@ impl ChangeQueue {
         self.check_changes(job, &markers).await
     }
 
-    /// Fails if one of the operations may depend on a queue that is not settled.
+    /// Fails if one of the operations may depend on a queue that is neither replayed nor discarded.
     pub(super) async fn check_changes(&self, job: Job, ops: &[&MetaOp]) -> Result<()> {
         if self.state.lock().refusals.is_empty() {
             return Ok(());
@@ -97,7 +97,7 @@ impl ChangeQueue {
         self.check_refusals(|refusal| is_reached(&refusal.reach)).await
     }
 
-    /// Fails while one of the chosen queues is not settled.
+    /// Fails while one of the chosen queues is neither replayed nor discarded.
     pub(super) async fn check_refusals(&self, is_chosen: impl Fn(&QueueRefusal) -> bool) -> Result<()> {
         if !self.state.lock().refusals.iter().any(&is_chosen) {
             return Ok(());
@@ -115,7 +115,7 @@ impl ChangeQueue {
         })
     }
 
-    /// Commits all changes that are queued now, and reports the chosen queues that are not settled.
+    /// Commits all changes that are queued now, and reports the chosen queues that are neither replayed nor discarded.
     async fn sync(&self, is_chosen: impl Fn(&QueueRefusal) -> bool) -> Result<()> {
         let drained = self.drain().await;
         let settled = self.check_refusals(&is_chosen).await;
@@ -123,7 +123,8 @@ impl ChangeQueue {
         if self.recovery.is_some() {
             return settled;
         }
-        // Without a cache directory, a person has nothing to settle. A concurrent call may have reported the loss.
+        // Without a cache directory, a person has nothing to replay or discard. A concurrent call may have reported the
+        // loss.
         let mut state = self.state.lock();
         let was_reported = state.refusals.is_empty();
         if settled.is_err() {
@@ -155,7 +156,7 @@ impl Client {
         Box::pin(queue.sync(|refusal| !refusal.is_inherited)).await
     }
 
-    /// The error for the changes that this client has accepted and not stored, until they are settled.
+    /// The error for the changes that this client has accepted and not stored, until they are replayed or discarded.
     #[doc(hidden)]
     #[must_use]
     pub fn own_refusal(&self) -> Option<Error> {
@@ -167,7 +168,7 @@ impl Vfs<'_> {
     /// Call this before a write is accepted, because many programs ignore the result of close(2).
     ///
     /// # Errors
-    /// That of the file's commit, if an unsettled queue stops it.
+    /// That of the file's commit, if a refused or lost queue stops it.
     #[doc(hidden)]
     pub async fn require_settled(self, file: InodeId) -> Result<()> {
         let Some(queue) = self.client.queue().filter(|queue| !queue.is_empty()) else { return Ok(()) };

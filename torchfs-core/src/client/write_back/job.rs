@@ -33,7 +33,7 @@ impl Job {
         Job { programs: [self.programs[0], name.map(fnv1a)], ..self }
     }
 
-    /// The names under which a mark has this job.
+    /// The names under which a dirty marker has this job.
     pub(super) fn programs(self) -> impl Iterator<Item = u64> {
         self.programs.into_iter().flatten()
     }
@@ -63,7 +63,7 @@ impl Job {
     }
 }
 
-/// Marks on disk have these hashes, so the function must not change.
+/// Dirty markers on disk have these hashes, so the function must not change.
 fn fnv1a(name: &str) -> u64 {
     name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

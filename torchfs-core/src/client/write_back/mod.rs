@@ -194,8 +194,8 @@ impl ChangeQueue {
         }
     }
 
-    /// Makes sure that the mark names a change that is about to be queued. `holds` are the caller's own, from the last
-    /// [`Obstacle::Unmarked`].
+    /// Makes sure that the dirty marker names a change that is about to be queued. `holds` are the caller's own, from
+    /// the last [`Obstacle::Unmarked`].
     fn keep_mark(&self, origin: &ChangeOrigin, holds: &mut Vec<MarkHold>) -> Result<(), Obstacle> {
         let mut held = self.mark.lock();
         let is_held = |key| held.contains_key(&key) || holds.iter().any(|hold| hold.key == key);
@@ -214,7 +214,7 @@ impl ChangeQueue {
         self.is_empty.store(state.sequences.is_empty() && state.refusals.is_empty(), Ordering::Release);
     }
 
-    /// Commits the queue up to one of its sequences. It takes at most the client's patience for each.
+    /// Commits the queue up to one of its sequences. It takes at most the client's retry timeout for each.
     fn wait_for<'a>(
         &'a self,
         choose: impl FnOnce(&mut VecDeque<QueuedSequence>) -> Option<&mut QueuedSequence> + Send + 'a,
@@ -395,7 +395,7 @@ impl Client {
 }
 
 impl Vfs<'_> {
-    /// The part of [`Client::allow_write_back`] that must precede the first change: from now on, unsettled queues of
+    /// The part of [`Client::allow_write_back`] that must precede the first change: from now on, refused or lost queues of
     /// earlier processes stop the changes that depend on them.
     pub fn start_queue(self) {
         self.client.inner.queue.get_or_init(|| ChangeQueue::start(&self.client.inner));

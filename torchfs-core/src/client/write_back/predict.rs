@@ -43,9 +43,9 @@ pub(super) enum Obstacle {
     Full,
     /// A request that may change the same inodes has no answer yet.
     DirectRequest,
-    /// The mark on disk lacks some of these keys.
+    /// The dirty marker on disk lacks some of these keys.
     Unmarked(BTreeSet<MarkKey>),
-    /// The operation was not compared with all queues that are not settled.
+    /// The operation was not compared with all refused or lost queues.
     Unchecked,
 }
 

@@ -20,7 +20,7 @@ pub(super) struct ChangeOrigin {
 }
 
 impl ChangeOrigin {
-    /// What the mark must name while the change is queued. `root` is the client's, by its number in the cluster.
+    /// What the dirty marker must name while the change is queued. `root` is the client's, by its number in the cluster.
     pub fn mark_keys(&self, root: InodeId) -> impl Iterator<Item = MarkKey> + use<> {
         let directories = self.directories.map(|ino| MarkKey::Directory(if ino == InodeId::ROOT { root } else { ino }));
         directories.into_iter().chain(self.job.programs().map(MarkKey::Program))

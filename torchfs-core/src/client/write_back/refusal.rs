@@ -1,5 +1,6 @@
-//! Queues that were refused or lost, in this process or an earlier one. They stay until a person has settled them with
-//! `torchfs recover`. A refusal takes no changes with it that can be committed without the refused ones.
+//! Queues that were refused or lost, in this process or an earlier one. They stay until a person has replayed or
+//! discarded them with `torchfs recover`. A refusal takes no changes with it that can be committed without the refused
+//! ones.
 
 use super::ChangeQueue;
 use super::change::QueuedChange;
@@ -21,13 +22,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often the statistics learn that a queue was settled. Calls look for themselves.
+/// How often the statistics learn that a queue was replayed or discarded. Calls look for themselves.
 const SETTLED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A queue that could not be saved is tried again after this many checks.
 const CHECKS_PER_SAVE: usize = 3;
 
-/// Keeps the client's mark set for changes that the caller has accepted and not committed. If the process dies meanwhile,
-/// they count as a lost queue.
+/// Keeps the client's dirty marker set for changes that the caller has accepted and not committed. If the process dies
+/// meanwhile, they count as a lost queue.
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct QueueMarkGuard {
@@ -54,11 +55,12 @@ impl QueueMarkGuard {
 }
 
 impl Client {
-    /// Sets the mark for changes of the current job to a file in a directory. Returns `None` if that fails: the caller
-    /// must then commit before it acknowledges. [`Client::sync`] clears the mark once all guards are dropped.
+    /// Sets the dirty marker for changes of the current job to a file in a directory. Returns `None` if that fails: the
+    /// caller must then commit before it acknowledges. [`Client::sync`] clears the dirty marker once all guards are
+    /// dropped.
     ///
     /// # Errors
-    /// As [`Client::sync`], while the changes could depend on a queue that is not settled.
+    /// As [`Client::sync`], while the changes could depend on a refused or lost queue.
     #[doc(hidden)]
     pub async fn hold_queue_mark(&self, directory: InodeId, file: InodeId) -> Result<Option<QueueMarkGuard>> {
         let Some((queue, _)) = self.inner.queue.get() else { return Ok(Some(QueueMarkGuard::default())) };
@@ -243,7 +245,7 @@ impl ChangeQueue {
         Ok(QueueRefusal::new(error, Some(recovery.entry(&id)), reach))
     }
 
-    /// Turns the caller's part of the mark into a lost queue.
+    /// Turns the caller's part of the dirty marker into a lost queue.
     async fn lose(&self, what: String, cause: &Error, origins: &[ChangeOrigin]) -> QueueRefusal {
         let keys = origins.iter().flat_map(|origin| origin.mark_keys(self.root)).collect();
         let (entry, message) = match &self.recovery {
@@ -300,14 +302,14 @@ impl ChangeQueue {
         self.note_length(&state);
     }
 
-    /// Clears the mark now, if the queue is empty.
+    /// Clears the dirty marker now, if the queue is empty.
     pub(super) async fn settle_mark(&self) {
         if let Some(recovery) = &self.recovery {
             recovery.mark.settle().await;
         }
     }
 
-    /// Saves the queues that the disk had no room for. Each then takes the place of its lost entry.
+    /// Saves the queues that the disk had no space for. Each then takes the place of its lost entry.
     pub(super) async fn save_again(&self) {
         let Ok(_turn) = self.save_turn.acquire().await else { return };
         let unsaved: Vec<_> = {
@@ -325,7 +327,7 @@ impl ChangeQueue {
         }
     }
 
-    /// Keeps the mark and the list of unsettled queues up to date.
+    /// Keeps the dirty marker and the list of refused or lost queues up to date.
     pub(super) async fn watch_cache_dir(&self) -> Infallible {
         let Some(recovery) = &self.recovery else { return std::future::pending().await };
         let refusals = async {

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 const SEQUENCE_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of changes in a sequence. Its batch has one more operation.
 const SEQUENCE_CHANGES_MAX: usize = BATCH_OPS_MAX - 1;
-/// A sequence ends at this much content: with its last file and padding, one stripe of the default profile.
+/// A sequence ends at this much content: with its last file and padding, one stripe of the default erasure code.
 pub(super) const SEQUENCE_BYTES_MAX: u64 = 14 << 20;
 /// Callers wait while the oldest change has this age. It limits what a crash loses.
 const QUEUE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -236,7 +236,7 @@ impl DirectRequest {
     }
 }
 
-/// A queue that was not committed, and that no person has settled.
+/// A queue that was not committed, and that no person has replayed or discarded.
 #[derive(Debug)]
 pub(super) struct QueueRefusal {
     pub error: Error,
@@ -278,7 +278,8 @@ pub struct WriteBackStats {
     pub recalls: u64,
     /// Changes that could not be committed.
     pub refused_changes: u64,
-    /// The error of the calls that depend on missing changes, until `torchfs recover` has settled all refused and lost queues.
+    /// The error of the calls that depend on missing changes, until `torchfs recover` has replayed or discarded all
+    /// refused and lost queues.
     pub refusal: Option<String>,
     /// The ids of those queues in `torchfs recover`. They include the queues of earlier processes.
     pub unsettled: Vec<String>,
@@ -399,7 +400,7 @@ impl QueueState {
         is_new || is_sealed
     }
 
-    /// The error of programs while one of the chosen queues is not settled.
+    /// The error of programs while one of the chosen queues is neither replayed nor discarded.
     pub fn refusal(&self, is_chosen: impl Fn(&QueueRefusal) -> bool) -> Option<Error> {
         let mut chosen = self.refusals.iter().filter(|refusal| is_chosen(refusal));
         let oldest = chosen.next()?;

@@ -91,10 +91,10 @@ pub(in crate::client) async fn write_group(
     answers
 }
 
-/// Assigns a batch to stripes. A content that is alone in its profile is spread over all data shards, like any other
+/// Assigns a batch to stripes. A content that is alone in its erasure code is spread over all data shards, like any other
 /// file.
 fn pack(group: &[(Profile, Bytes)]) -> Vec<PackedStripe<usize>> {
-    // Few entries: one per profile that is written at this moment.
+    // Few entries: one per erasure code that is written at this moment.
     let mut packers: Vec<(Profile, StripePacker<usize>)> = Vec::new();
     let mut stripes = Vec::new();
     for (file, (profile, data)) in group.iter().enumerate() {

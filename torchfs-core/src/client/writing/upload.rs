@@ -103,7 +103,7 @@ impl Client {
         Box::pin(async move {
             let mut nearest = split_path(path)?.0;
             let (mut resolved, mut is_path) = (self.namespace().resolve(path).await, true);
-            // New directories inherit the profile of the nearest one that exists.
+            // New directories inherit the erasure code of the nearest one that exists.
             while options.makes_parents && resolved.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
                 (resolved, is_path) = (self.namespace().resolve(nearest).await, false);
                 let Some(slash) = nearest.iter().rposition(|&byte| byte == b'/') else { break };
@@ -201,7 +201,7 @@ impl Upload {
         self.check()
     }
 
-    /// Checks that the quotas and the cluster have room for content of this length, before any of it is written.
+    /// Checks that the quotas and the cluster have space for content of this length, before any of it is written.
     #[doc(hidden)]
     pub async fn check_room(&self, bytes: u64) -> Result<()> {
         let Some(room) = &self.room else { return Ok(()) };

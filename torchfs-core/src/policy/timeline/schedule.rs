@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// Most entries of all announced orders together, and most files of a dataset: 16 Mi.
 pub const ENTRIES_MAX: usize = 16 << 20;
 
-/// How far opens may be out of order, unless a schedule says otherwise. Enough for four workers of a data loader that
+/// How far opens may be out of order, unless the announced order says otherwise. Enough for four workers of a data loader that
 /// hold two batches of 128 files each.
 pub const REORDER_DEFAULT: u32 = 1024;
 

@@ -23,7 +23,7 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
         SnapshotQuery::List { after } => SnapshotAnswer::Snapshots(list(tx, *after, names)?),
         SnapshotQuery::Progress(number) => SnapshotAnswer::Snapshots(vec![progress(tx, *number, names)?]),
         SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) => {
-            // A passage is in no snapshot.
+            // An ancestor directory is in no snapshot.
             scope::require(tx, *ino, Right::Pass)?;
             inode::directory(tx, *ino)?;
             let is_wanted =

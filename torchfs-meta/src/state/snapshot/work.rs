@@ -43,7 +43,7 @@ pub(crate) trait SnapshotHost: Sync {
         std::env::temp_dir()
     }
 
-    /// Whether the disks of metadata have no room for further records.
+    /// Whether the disks of metadata have no space for further records.
     fn is_metadata_full(&self) -> bool {
         false
     }

@@ -80,7 +80,7 @@ pub(super) async fn from_the_wire(case: Case) {
         let profile = Profile { data, parity, ..Profile::DEFAULT };
         refused(case.meta.set_profile(ROOT, Some(profile)).await, ErrorKind::InvalidInput);
     }
-    // The root of a subdirectory can inherit its profile.
+    // The root of a subdirectory can inherit its erasure code.
     if case.meta.profile(ROOT).await.expect("has one").1 {
         refused(case.meta.set_profile(ROOT, None).await, ErrorKind::InvalidInput);
     }

@@ -1,6 +1,6 @@
 //! The test suite for every [`MetaStore`].
 //!
-//! Every check runs on its own new cluster, with profile 4+2 on its empty root directory and without storage nodes.
+//! Every check runs on its own new cluster, with erasure code 4+2 on its empty root directory and without storage nodes.
 //! Checks that need nodes register some that exist in name only. A failed check panics. The store's clock must not run
 //! backwards.
 

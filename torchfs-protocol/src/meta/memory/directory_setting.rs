@@ -26,7 +26,7 @@ impl NamespaceModel {
         std::iter::successors(Some(directory), parent)
     }
 
-    /// The profile in effect, and whether the directory itself sets it.
+    /// The erasure code in effect, and whether the directory itself sets it.
     pub(super) fn profile(&self, ino: InodeId) -> Result<(Profile, bool)> {
         let inode = self.inode(ino)?;
         match (inode.kind.kind(), inode.profile) {

@@ -48,7 +48,7 @@ pub struct MemoryMeta {
 }
 
 impl MemoryMeta {
-    /// Creates a cluster with this profile on the root directory and without storage nodes. Nodes
+    /// Creates a cluster with this erasure code on the root directory and without storage nodes. Nodes
     /// [register](MetaOp::Register) as in any cluster.
     #[must_use]
     pub fn new(cluster: ClusterId, profile: Profile) -> Self {
@@ -56,7 +56,7 @@ impl MemoryMeta {
         MemoryMeta { model, feed: ChangeFeed::new(0), leases: Leases::new(LEASE), recalls: RecallWaits::default() }
     }
 
-    /// Creates a cluster with a random id, the default profile and `count` storage nodes, numbered from 1.
+    /// Creates a cluster with a random id, the default erasure code and `count` storage nodes, numbered from 1.
     #[must_use]
     pub fn with_nodes(count: u32) -> Self {
         let meta = MemoryMeta::new(ClusterId::random(), Profile::DEFAULT);
@@ -240,7 +240,7 @@ struct Inode {
     /// A file's size.
     size: u64,
     extents: ExtentMap,
-    /// The profile that a directory sets, or the one in effect when a file was created.
+    /// The erasure code that a directory sets, or the one in effect when a file was created.
     profile: Option<Profile>,
     /// The parent of a directory, or the directory in which a file got its last name.
     parent: InodeId,

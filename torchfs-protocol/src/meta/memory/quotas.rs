@@ -51,7 +51,7 @@ impl NamespaceModel {
         Ok(reply)
     }
 
-    /// Runs an operation of a sequence, and recalls its sender if it adds to a directory with little room.
+    /// Runs an operation of a sequence, and recalls its sender if it adds to a directory with little remaining quota.
     pub(super) fn run_queued(&mut self, op: &MetaOp) -> Result<OpReply> {
         if self.quotas.is_empty() {
             return self.run(op);

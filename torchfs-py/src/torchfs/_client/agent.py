@@ -201,7 +201,7 @@ class Agent:
         try:
             self.request({"op": "check_room", "path": path, "size": size}, path=path, repeatable=True)
         except OSError as error:
-            # The write itself reports other faults, and a lack of room if the agent is too old for this request.
+            # The write itself reports other faults, and a lack of space if the agent is too old for this request.
             if error.errno in (errno.EDQUOT, errno.ENOSPC):
                 raise
 

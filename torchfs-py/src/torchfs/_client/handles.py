@@ -101,7 +101,7 @@ class Upload:
         self.agent, self.path = agent, path
         header = {"op": "create", "exclusive": exclusive, "append": append, "parents": parents, "mode": mode}
         self._handle = _Handle(agent, header, path)
-        # Where an append begins. An agent that does not tell it gathers no appends either.
+        # Where an append begins. An agent that does not tell it buffers no appends either.
         self.start: int | None = self._handle.answer.get("size")
 
     def __reduce__(self) -> Any:
@@ -155,7 +155,7 @@ class PendingCopy(Upload):
 
 
 class _AppendingThread:
-    """Commits gathered appends when the thread that made them ends, before its `join` returns.
+    """Commits buffered appends when the thread that made them ends, before its `join` returns.
 
     TensorBoard's `close` does nothing to its file, but joins its thread. Other machines then see the whole log.
     """
@@ -178,7 +178,7 @@ class _AppendingThread:
 _thread = threading.local()
 
 
-def _note_gathered(agent: Agent) -> None:
+def _note_buffered(agent: Agent) -> None:
     appending = getattr(_thread, "appending", None)
     if appending is None or appending.process != os.getpid():
         appending = _thread.appending = _AppendingThread()
@@ -195,7 +195,7 @@ def commit(uploads: Sequence[Upload], *, gather: bool = False) -> list[OSError |
         header = {"op": "commit", "handles": [each.number for each in handles], **({"gather": True} if gather else {})}
         answer = uploads[0].agent.request(header, path=paths[0])
         if gather and answer.get("queued"):
-            _note_gathered(uploads[0].agent)
+            _note_buffered(uploads[0].agent)
         for index, handle, error in zip(indices, handles, errors_of(answer, paths)):
             handle.finalizer.detach()
             handle.close()

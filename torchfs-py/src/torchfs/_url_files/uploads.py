@@ -28,7 +28,7 @@ def upload(directory: PathLike, url: PathLike, *, meta: str | None = None) -> No
     """Makes `url` a directory with exactly the files of the local `directory`, such as one from `save_pretrained`.
 
     It replaces an existing directory in one step, and is durable when it returns. If it fails, the old one stays whole.
-    Symbolic links in `directory` are followed. Both need room until the old one is removed.
+    Symbolic links in `directory` are followed. Both need space until the old one is removed.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     if is_url(directory) or not is_url(url):

@@ -63,7 +63,7 @@ async fn compaction_moves_members_only_when_their_archive_is_gone() {
 async fn a_directory_with_another_profile_gets_stripes_of_its_own() {
     let rig = UnpackRig::new().await;
     let (client, profile) = (&rig.rig.client, Profile::new(1, 2).unwrap());
-    // With this profile, the second member takes three stripes.
+    // With this erasure code, the second member takes three stripes.
     rig.write_files([1000, 9 << 20, 2 << 20, 7]);
     rig.shell(PACK);
     client.mkdir("/safe").await.unwrap();

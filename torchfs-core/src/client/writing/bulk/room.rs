@@ -21,7 +21,7 @@ pub const STORAGE_CHECK_BYTES_MIN: u64 = 32 << 20;
 pub struct RoomNeed {
     /// The directory, or the nearest one above it that exists.
     pub directory: InodeId,
-    /// The profile of the new stripes.
+    /// The erasure code of the new stripes.
     pub profile: Profile,
     /// The bytes of the new content, without holes.
     pub bytes: u64,

@@ -60,7 +60,7 @@ impl Client {
         self.commit_in_groups(uploads.into_iter().zip(directories).map(locate).collect()).await
     }
 
-    /// The directory of each path with its profile, and the name in it.
+    /// The directory of each path with its erasure code, and the name in it.
     fn find_directories<'a>(
         &'a self,
         paths: Vec<(&'a [u8], UploadOptions)>,
