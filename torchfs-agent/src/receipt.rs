@@ -1,4 +1,5 @@
-//! [`Receipt`]: a file that tells programs whether all changes that an agent has queued are stored, also after its end.
+//! [`CommitAcknowledgement`]: a file that tells programs whether all changes that an agent has queued are stored, also
+//! after its end.
 //!
 //! It is empty before an answer has `queued`, and has one byte while nothing is queued or refused. The agent locks it
 //! while it runs. Programs keep it open, so the loss of its directory takes nothing from them.
@@ -10,14 +11,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Receipts of ended agents are removed at this age. A job reads those of its workers only when it ends.
+/// Acknowledgements of ended agents are removed at this age. A job reads those of its workers only when it ends.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Most files of one receipt. Each loss of the directory adds one.
+/// Most files of one acknowledgement. Each loss of the directory adds one.
 const FILES_MAX: usize = 16;
 
 #[derive(Debug)]
-pub struct Receipt {
+pub struct CommitAcknowledgement {
     path: PathBuf,
     state: Mutex<ReceiptFiles>,
 }
@@ -35,11 +36,11 @@ impl ReceiptFiles {
     }
 }
 
-impl Receipt {
-    /// The receipt of the agent with this socket and instance. It has no file yet.
-    pub fn new(socket: &Path, instance: &str) -> Receipt {
+impl CommitAcknowledgement {
+    /// The commit acknowledgement of the agent with this socket and instance. It has no file yet.
+    pub fn new(socket: &Path, instance: &str) -> CommitAcknowledgement {
         socket.parent().into_iter().for_each(remove_old);
-        Receipt { path: socket.with_file_name(format!("{instance}.receipt")), state: Mutex::default() }
+        CommitAcknowledgement { path: socket.with_file_name(format!("{instance}.receipt")), state: Mutex::default() }
     }
 
     /// Call it after a change was queued, and before its answer.
@@ -50,7 +51,7 @@ impl Receipt {
             state.is_stored = false;
         }
         if state.files.is_empty() {
-            // Without a receipt, programs sync each change.
+            // Without an acknowledgement, programs sync each change.
             state.files.extend(self.create(false).ok());
         }
         Ok(())

@@ -23,7 +23,7 @@ pub(crate) fn hinted(error: Error, hint: impl Into<String>) -> Error {
     Error::caused(error.kind(), error.to_string(), Hint(hint.into())).with_detail(error.detail())
 }
 
-/// What helps if a profile needs more storage nodes than these.
+/// What helps if an erasure code needs more storage nodes than these.
 pub(crate) fn more_nodes_hint(nodes: usize) -> String {
     let start = "start more storage nodes with `torchfs store`";
     let (data, parity) = match nodes {
@@ -31,7 +31,9 @@ pub(crate) fn more_nodes_hint(nodes: usize) -> String {
         2..4 => (nodes - 1, 1),
         _ => (nodes.min(6) - 2, 2),
     };
-    format!("run `torchfs policy set / --ec {data}+{parity}` (or name the directory that has the profile), or {start}")
+    format!(
+        "run `torchfs policy set / --ec {data}+{parity}` (or name the directory that sets the erasure code), or {start}"
+    )
 }
 
 /// The text of an error without its hint, and the hint. Commands print it on a line of its own.

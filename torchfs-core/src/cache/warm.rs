@@ -2,7 +2,7 @@
 //!
 //! Missing files are fetched by the prefetcher, in batches, when no announced order needs anything. Warming never
 //! evicts files that an announced order still needs, nor files of the same request. The selection is made before the
-//! first fetch: in the given order, each file for which there is still room. The room that is left then goes to the
+//! first fetch: in the given order, each file for which there is still space. The space that is left then goes to the
 //! beginning of the first large file that does not fit.
 
 use super::ahead::{PART_BYTES, ReservedFetch};
@@ -42,9 +42,9 @@ pub struct CacheCoverage {
     pub bytes: u64,
     /// Files that are completely cached. Empty ones always are.
     pub cached_files: u64,
-    /// Their total length, and what is cached of a file for which only a part has room.
+    /// Their total length, and what is cached of a file for which only a part has space.
     pub cached_bytes: u64,
-    /// Files for which there is no room.
+    /// Files for which there is no space.
     pub left_out_files: u64,
     /// Their total length, without that part.
     pub left_out_bytes: u64,
@@ -52,7 +52,7 @@ pub struct CacheCoverage {
     pub failed_files: u64,
     /// The error of the first one.
     pub first_failure: Option<String>,
-    /// Room for these files: the cache's limit or what its disk holds, without other pinned files.
+    /// Space for these files: the cache's limit or what its disk holds, without other pinned files.
     pub room_bytes: u64,
     /// The cache's limit.
     pub limit_bytes: u64,
@@ -134,7 +134,7 @@ pub(super) struct Warmings {
 struct WarmList {
     files: Arc<Dataset>,
     /// By index of the file.
-    selections: Vec<Selection>,
+    selections: Vec<WarmChoice>,
     /// Indices of the files that are not examined yet, the next one last.
     pending: Vec<u32>,
     in_flight: HashMap<u32, PendingFile>,
@@ -145,12 +145,12 @@ struct WarmList {
     part: Option<PartSelection>,
 }
 
-/// A file of which only a part has room.
+/// A file of which only a part has space.
 #[derive(Clone, Copy, Debug)]
 struct PartSelection {
     /// Its index.
     at: u32,
-    /// The room for it.
+    /// The space for it.
     bytes: u64,
     /// How much of that is cached.
     cached_bytes: u64,
@@ -158,14 +158,14 @@ struct PartSelection {
 
 /// Whether a file is to be cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Selection {
+enum WarmChoice {
     /// The request does not name it.
     NotRequested,
     /// It fits.
     Selected,
     /// A part of it fits.
     Part,
-    /// It does not fit. It may be cached anyway, until its room is needed.
+    /// It does not fit. It may be cached anyway, until its space is needed.
     NoRoom,
 }
 
@@ -189,7 +189,7 @@ struct PendingFile {
 enum FetchStep {
     /// It will be examined again.
     Queued,
-    /// Its room is reserved, and readers do not wait for it yet.
+    /// Its space is reserved, and readers do not wait for it yet.
     Starting,
     /// It is being fetched, for this request or for another one.
     InFlight,
@@ -241,11 +241,11 @@ impl Shared {
     /// Selects the files that fit. Also returns the indices of those that are already cached.
     fn select(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> (WarmList, Vec<u32>) {
         let order = order.unwrap_or_else(|| (0..files.files().len() as u32).collect());
-        // Pinned files have their room already.
+        // Pinned files have their space already.
         let mut room = self.room_bytes().saturating_sub(self.index().residency.pins_bytes());
         let mut list = WarmList {
             files: files.clone(),
-            selections: vec![Selection::NotRequested; files.files().len()],
+            selections: vec![WarmChoice::NotRequested; files.files().len()],
             pending: Vec::new(),
             in_flight: HashMap::new(),
             failures: 0,
@@ -257,7 +257,7 @@ impl Shared {
         for part in order.chunks(FILES_PER_LOCK) {
             let index = self.index();
             for &at in part {
-                if list.selections[at as usize] != Selection::NotRequested {
+                if list.selections[at as usize] != WarmChoice::NotRequested {
                     continue;
                 }
                 let file = files.files()[at as usize];
@@ -285,7 +285,7 @@ impl WarmList {
     fn add(&mut self, at: u32, file: DataFile, look: Lookup) {
         self.warmth.files += 1;
         self.warmth.bytes += file.bytes;
-        self.selections[at as usize] = if look.fits { Selection::Selected } else { Selection::NoRoom };
+        self.selections[at as usize] = if look.fits { WarmChoice::Selected } else { WarmChoice::NoRoom };
         match look {
             Lookup { is_cached: true, .. } => self.warmth.note_cached(file),
             Lookup { fits: true, .. } => self.pending.push(at),
@@ -293,16 +293,16 @@ impl WarmList {
         }
     }
 
-    /// Gives the room that whole files leave to the first large file that does not fit.
+    /// Gives the space that whole files leave to the first large file that does not fit.
     fn select_part(&mut self, order: &[u32], room: u64, residency: &ResidencyEngine<Arc<CacheEntry>>) {
         let (files, bytes) = (self.files.files(), room / CHUNK_BYTES * CHUNK_BYTES);
         let is_large = |at: u32| (SMALL_FILE_BYTES_MAX + 1..=CACHED_FILE_BYTES_MAX).contains(&files[at as usize].bytes);
-        let is_left_out = |at: u32| self.selections[at as usize] == Selection::NoRoom;
+        let is_left_out = |at: u32| self.selections[at as usize] == WarmChoice::NoRoom;
         let Some(at) = order.iter().copied().find(|&at| bytes > 0 && is_left_out(at) && is_large(at)) else { return };
         let file = files[at as usize];
         if !is_whole(residency, &file) {
             self.part = Some(PartSelection { at, bytes, cached_bytes: stored_bytes(residency, &file).min(bytes) });
-            self.selections[at as usize] = Selection::Part;
+            self.selections[at as usize] = WarmChoice::Part;
             self.pending.push(at);
         }
     }
@@ -318,11 +318,11 @@ impl WarmList {
         coverage
     }
 
-    /// Excludes a selected file for which there is no room after all.
+    /// Excludes a selected file for which there is no space after all.
     fn leave_out(&mut self, at: u32) {
         self.in_flight.remove(&at);
-        if self.selections[at as usize] == Selection::Selected {
-            self.selections[at as usize] = Selection::NoRoom;
+        if self.selections[at as usize] == WarmChoice::Selected {
+            self.selections[at as usize] = WarmChoice::NoRoom;
             self.warmth.note_left_out(self.files.files()[at as usize]);
         }
     }
@@ -337,11 +337,11 @@ impl WarmList {
         let end = files.len().min(*next + FILES_PER_LOCK);
         for (file, selection) in files[*next..end].iter().zip(&self.selections[*next..end]) {
             match selection {
-                Selection::NotRequested => {}
-                Selection::Part => warmth.note_left_out(*file),
+                WarmChoice::NotRequested => {}
+                WarmChoice::Part => warmth.note_left_out(*file),
                 _ if is_whole(file) => warmth.note_cached(*file),
-                Selection::NoRoom => warmth.note_left_out(*file),
-                Selection::Selected => {}
+                WarmChoice::NoRoom => warmth.note_left_out(*file),
+                WarmChoice::Selected => {}
             }
         }
         *next = end;
@@ -366,7 +366,7 @@ impl WarmList {
         let file = self.files.files()[at as usize];
         match status {
             FetchStatus::InFlight => return,
-            FetchStatus::Cached if self.selections[at as usize] == Selection::Part => {}
+            FetchStatus::Cached if self.selections[at as usize] == WarmChoice::Part => {}
             FetchStatus::Cached => {
                 self.warmth.note_cached(file);
                 self.failures = 0;
@@ -398,7 +398,7 @@ impl WarmList {
     fn selected_index(&self, key: FileKey) -> Option<u32> {
         self.files
             .index_of(key)
-            .filter(|&at| matches!(self.selections[at as usize], Selection::Selected | Selection::Part))
+            .filter(|&at| matches!(self.selections[at as usize], WarmChoice::Selected | WarmChoice::Part))
     }
 }
 
@@ -499,7 +499,7 @@ impl Index {
         None
     }
 
-    /// Reserves one file, unless it is cached, in flight, or has no room.
+    /// Reserves one file, unless it is cached, in flight, or has no space.
     fn reserve_warm_fetch(
         &mut self,
         shared: &Shared,
@@ -519,7 +519,7 @@ impl Index {
             }
             let bytes = runs.iter().map(|run| run.end - run.start).sum();
             match (residency.make_room_for_warmed(file, bytes, |key| warmings.is_selected(key)), &mut part) {
-                // Open files and announced orders may have some of the room.
+                // Open files and announced orders may have some of the space.
                 (None, Some(part)) => part.bytes = part.bytes / 4 * 3 / CHUNK_BYTES * CHUNK_BYTES,
                 (evicted, _) => break (runs, bytes, evicted),
             }

@@ -1,4 +1,4 @@
-//! Walks from a directory up to the root. They determine its depth, its inherited profile, and whether it is below
+//! Walks from a directory up to the root. They determine its depth, its inherited erasure code, and whether it is below
 //! another directory.
 //!
 //! An entry that takes long to apply blocks the whole cluster. Therefore the walks of one command may visit only a
@@ -24,7 +24,7 @@ const STEPS_MAX: usize = 32 * 1024;
 pub(super) struct Ancestry {
     /// Number of directories above it.
     pub depth: usize,
-    /// The profile of new files in it: its own, or that of the nearest directory above that has one.
+    /// The erasure code of new files in it: its own, or that of the nearest directory above that has one.
     pub profile: Profile,
 }
 
@@ -42,7 +42,7 @@ pub(super) fn ancestry(tx: &Tx<'_>, ino: InodeId, directory: &InodeRecord) -> Tx
                 below.push(at.0);
                 at = (parent, step(tx, parent)?);
             }
-            _ => return broken(format!("inode {} is above a directory and is none, or has no profile", at.0)),
+            _ => return broken(format!("inode {} is above a directory and is none, or has no erasure code", at.0)),
         }
     };
     for ino in below.into_iter().rev() {

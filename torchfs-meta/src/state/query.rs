@@ -95,7 +95,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
             let delegated = delegation::directories(tx, &directories[..directories.len().min(TOTALS_MAX)])?;
             ExtendedAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
         }
-        // The totals of a passage are those of other scopes.
+        // The totals of an ancestor directory are those of other scopes.
         ExtendedQuery::QuotaRoom(ino) if !scope::permits(tx, *ino, Right::Read)? => {
             ExtendedAnswer::QuotaRoom(QuotaRoom::default())
         }
@@ -236,7 +236,7 @@ fn profile(tx: &Tx<'_>, ino: InodeId) -> TxResult<QueryReply> {
         InodeBody::Directory { profile, .. } => {
             (ancestry::ancestry(tx, ino, &inode::directory(tx, ino)?)?.profile, profile.is_some())
         }
-        _ => return fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no profile")),
+        _ => return fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no erasure code")),
     };
     Ok(QueryReply::Profile(profile, own))
 }

@@ -49,7 +49,7 @@ impl Client {
     /// - `Unsupported` without a cache
     /// - `NotFound` if the path does not exist
     /// - `InvalidInput` if it is neither a file nor a directory
-    /// - `NoSpace` if the cache has no room for it beside the existing pins
+    /// - `NoSpace` if the cache has no space for it beside the existing pins
     /// - `TooLarge` for more than 1,024 pins
     /// - other errors of metadata
     pub async fn pin(&self, path: impl AsRef<[u8]>) -> Result<()> {
@@ -165,8 +165,8 @@ impl PinManager {
         let room = cache.room_bytes();
         if files.bytes() > room {
             let message = format!(
-                "pinning {} would raise the size of all pinned files to {} bytes (now {before}), but the cache has room \
-                 for {room}: `torchfs mount --cache-size` sets its limit",
+                "pinning {} would raise the size of all pinned files to {} bytes (now {before}), but the cache can \
+                 hold only {room}: `torchfs mount --cache-size` sets its limit",
                 shown(&path),
                 files.bytes(),
             );

@@ -1,7 +1,7 @@
 //! Members that share the stripes of their archive.
 
 use super::UnpackRig;
-use crate::unpack::group::GroupSender;
+use crate::unpack::group::MemberSender;
 use crate::unpack::reader;
 use crate::{CompactOptions, Progress, UnpackOptions, compact_if_due, compact_tree};
 use std::time::{Duration, SystemTime};
@@ -63,7 +63,7 @@ async fn compaction_moves_members_only_when_their_archive_is_gone() {
 async fn a_directory_with_another_profile_gets_stripes_of_its_own() {
     let rig = UnpackRig::new().await;
     let (client, profile) = (&rig.rig.client, Profile::new(1, 2).unwrap());
-    // With this profile, the second member takes three stripes.
+    // With this erasure code, the second member takes three stripes.
     rig.write_files([1000, 9 << 20, 2 << 20, 7]);
     rig.shell(PACK);
     client.mkdir("/safe").await.unwrap();
@@ -85,7 +85,7 @@ async fn an_archive_that_changes_meanwhile_is_an_error() {
     std::fs::write(rig.path("a.tar"), [header.repeat(17_000), vec![0; 1024]].concat()).unwrap();
     for archive in [rig.stored("a.tar").await, rig.local("a.tar")] {
         let client = rig.rig.client.clone();
-        let (sender, mut groups) = GroupSender::new(&client, Profile::DEFAULT, Vec::new(), UnpackOptions::default());
+        let (sender, mut groups) = MemberSender::new(&client, Profile::DEFAULT, Vec::new(), UnpackOptions::default());
         let is_local = archive == rig.local("a.tar");
         let reading = tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender));
         while groups.is_empty() {
