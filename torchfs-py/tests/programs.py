@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 from cluster import free_ports
 
-PAGES = Path(__file__).parents[2] / "docs" / "training"
+PAGES = Path(__file__).parents[2] / "docs"
 DEADLINE_SECONDS = 600
 
 
@@ -81,7 +81,7 @@ def _rank(program, rank, ranks, port, sender):
 
 
 def page_code(page, point):
-    """The Python blocks of a page in docs/training, for a mount at `point`."""
+    """The Python blocks of a page in docs, for a mount at `point`."""
     blocks = re.findall(r"```python\n(.*?)```", (PAGES / page).read_text(), re.DOTALL)
     assert blocks
     return [block.replace("/mnt/torchfs", point) for block in blocks]

@@ -188,10 +188,10 @@ def test_a_truncated_checkpoint_is_an_error(fs, url):
 
 
 def test_the_quick_start_runs(fs, url, tmp_path):
-    code = page_code("../../README.md", "")[0].replace("torchfs://", url)
+    code = page_code("../README.md", "")[0].replace("torchfs://", url)
     assert run_ranks(lambda: run_code(code, tmp_path)["batch"]) == [[b"content"] * 4] and fs.isfile(f"{url}/run/model.pt")
 
 
 def test_the_programs_of_the_page_run(url, tmp_path):
-    code = "\n".join(page_code("../fsspec.md", "")).replace("torchfs://", url)
+    code = "\n".join(page_code("fsspec.md", "")).replace("torchfs://", url)
     assert run_ranks(lambda: run_code(code, tmp_path)["state"]["step"]) == [100]

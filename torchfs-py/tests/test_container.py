@@ -1,4 +1,4 @@
-"""URLs work under the conditions of the pod in docs/containers.md, and mounts point to that page."""
+"""URLs work under the conditions of the pod in docs/guide/containers.md, and refused mounts point to docs/containers.md."""
 
 import os
 import shutil

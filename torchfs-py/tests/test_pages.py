@@ -1,4 +1,4 @@
-"""The programs on the pages for PyTorch, Accelerate, Lightning and Trainer run, and all that they read was announced."""
+"""The programs of the guide for PyTorch, Lightning, Accelerate and Trainer run, and all that they read was announced."""
 
 import os
 from functools import partial
@@ -31,17 +31,17 @@ def run(code, folder):
     run_code(code, folder)
 
 
-@pytest.mark.parametrize("page, block, ranks, names", [
-    ("pytorch.md", 0, 1, ["images/train", "images/valid"]),
-    ("pytorch.md", 1, 2, [f"images/train {rank}" for rank in OF_TWO]),
-    ("pytorch.md", 2, 1, ["images/train"]),
-    ("accelerate.md", 0, 2, [f"images/{name} {rank}" for name in ("train", "valid") for rank in OF_TWO]),
-    ("lightning.md", 0, 1, [f"{name} {rank}" for name in ("train", "validation") for rank in OF_TWO]),
-    ("trainer.md", 0, 1, ["eval", "train"]),
-])
-def test_the_program_of_a_page_announces_all_that_it_reads(page, block, ranks, names, cluster, images, tmp_path):
+@pytest.mark.parametrize("block, ranks, names", [
+    (0, 1, ["images/train", "images/valid"]),
+    (1, 2, [f"images/train {rank}" for rank in OF_TWO]),
+    (2, 1, ["images/train"]),
+    (3, 1, [f"{name} {rank}" for name in ("train", "validation") for rank in OF_TWO]),
+    (4, 2, [f"images/{name} {rank}" for name in ("train", "valid") for rank in OF_TWO]),
+    (5, 1, ["eval", "train"]),
+], ids=["PyTorch", "several ranks", "torchdata", "Lightning", "Accelerate", "Trainer"])
+def test_the_program_of_a_page_announces_all_that_it_reads(block, ranks, names, cluster, images, tmp_path):
     with cluster.mount() as point:
-        run_ranks(partial(run, page_code(page, f"{point}/images")[block], tmp_path), ranks)
+        run_ranks(partial(run, page_code("guide/frameworks.md", f"{point}/images")[block], tmp_path), ranks)
         rows = [row for row in torchfs.stats(point)["epochs"] if row["opens"]]
     assert sorted({str(row["name"]).split(" (")[0].removesuffix(" #2") for row in rows}) == names
     for epoch in range(2):

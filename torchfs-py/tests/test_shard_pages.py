@@ -60,34 +60,34 @@ def announced(point):
 
 
 def test_webdataset(point, tmp_path):
-    seen = run("webdataset.md", 0, point, tmp_path, 2, "seen += labels.tolist()")
+    seen = run("guide/streams.md", 0, point, tmp_path, 2, "seen += labels.tolist()")
     assert Counter(seen) == dict.fromkeys(range(40 * SAMPLES), 2)
     assert announced(point) == {0: (40, 40), 1: (40, 40)}
 
 
 def test_resampled_webdataset(point, tmp_path):
-    assert len(run("webdataset.md", 1, point, tmp_path, 1, "seen += labels.tolist()")) == 2 * 2 * 5 * 8
+    assert len(run("guide/streams.md", 1, point, tmp_path, 1, "seen += labels.tolist()")) == 2 * 2 * 5 * 8
     # Each of two workers needs seven shards for 40 samples.
     assert {epoch: opens for epoch, (_, opens) in announced(point).items()} == {0: 14, 1: 14}
 
 
 def test_streaming_datasets(point, tmp_path):
-    seen = run("datasets.md", 0, point, tmp_path, 2, "seen += batch['number'].tolist()")
+    seen = run("guide/streams.md", 2, point, tmp_path, 2, "seen += batch['number'].tolist()")
     assert Counter(seen) == dict.fromkeys(range(16 * SAMPLES), 2)
     assert announced(point) == {0: (16, 16), 1: (16, 16)}
 
 
 def test_image_folder(point, tmp_path):
-    seen = run("datasets.md", 1, point, tmp_path, 1, "seen += batch['image'][:, 0, 0, 0].tolist()")
+    seen = run("guide/streams.md", 3, point, tmp_path, 1, "seen += batch['image'][:, 0, 0, 0].tolist()")
     assert Counter(seen) == dict.fromkeys(range(PHOTOS), 2)
     assert announced(point) == {0: (PHOTOS, PHOTOS), 1: (PHOTOS, PHOTOS)}
 
 
 @pytest.mark.parametrize(("block", "remaining"), [(0, 8), (1, 16)], ids=["DataLoader", "Lightning"])
 def test_two_ranks_resume_the_last_checkpoint_of_one(cluster, point, tmp_path, block, remaining):
-    first = run("resume.md", block, point, tmp_path, 1, "seen.extend(batch)")
+    first = run("training/resume.md", block, point, tmp_path, 1, "seen.extend(batch)")
     assert len(first) == 2 * PHOTOS
     with cluster.mount() as other:
-        second = run("resume.md", block, other, tmp_path, 2, "seen.extend(batch)")
+        second = run("training/resume.md", block, other, tmp_path, 2, "seen.extend(batch)")
         assert announced(other) == {1: (remaining, remaining)}
     assert sorted(second) == sorted(first[-remaining:])

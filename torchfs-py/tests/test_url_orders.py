@@ -161,5 +161,5 @@ def run(code, folder):
 
 
 def test_the_programs_of_the_page_run(local, tmp_path):
-    for code in page_code("urls.md", ""):
+    for code in page_code("training/urls.md", ""):
         run_ranks(partial(run, code.replace("torchfs:///", f"{URL}/").replace("num_workers=4", "num_workers=1"), tmp_path))
