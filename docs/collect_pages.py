@@ -1,6 +1,7 @@
 """Checks the links of all Markdown files, and copies the pages of the book into the directory that is its argument.
 
 The copies keep their paths in the repository. So a link such as `../benches/README.md` works in both places.
+The book's summary also gets the decisions, from their index.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ CODE_BLOCK = re.compile(r"^ *(`{3,}).*?^ *\1", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`[^`]*`")
 # `[text](target)`, and the definition `[label]: target`.
 LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)|^\[[^\]^]+\]: +(\S+)", re.MULTILINE)
+# `- [title](page)`, alone on its line.
+INDEX_ENTRY = re.compile(r"^- \[.*\]\(([^)\s]+)\)$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -83,28 +86,42 @@ def repository_files() -> set[Path]:
     return {path for name in listing.split(b"\0") if (path := Path(os.fsdecode(name))).is_file()}
 
 
+def book_summary() -> str:
+    """The summary with paths from the repository's root, and with the decisions nested below the entry of their index."""
+
+    def rooted(source: Path, text: str) -> str:
+        return LINK.sub(lambda match: f"]({resolved(source, match[1])})", text)
+
+    decisions = [rooted(DECISION_INDEX, entry[0]) for entry in INDEX_ENTRY.finditer(prose(DECISION_INDEX))]
+    lines = []
+    for line in rooted(SUMMARY, SUMMARY.read_text(encoding="utf-8")).splitlines():
+        lines.append(line)
+        if line.endswith(f"]({DECISION_INDEX})"):
+            indent = line[: line.index("-")]
+            lines += [f"{indent}  {entry}" for entry in decisions]
+    return "\n".join(lines) + "\n"
+
+
 def copy_book(files: set[Path], directory: Path) -> None:
     for file in files:
         (directory / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, directory / file)
     # mdBook reads the summary at the top of its sources.
-    summary = LINK.sub(lambda match: f"]({resolved(SUMMARY, match[1])})", SUMMARY.read_text(encoding="utf-8"))
-    (directory / SUMMARY.name).write_text(summary, encoding="utf-8")
+    (directory / SUMMARY.name).write_text(book_summary(), encoding="utf-8")
 
 
 def main() -> None:
     files = repository_files()
     documents = sorted(file for file in files if file.suffix == ".md")
     links = [link for document in documents for link in relative_links(document)]
-    pages = {link.target for link in links if link.source == SUMMARY}
-    indexed = {link.target for link in links if link.source == DECISION_INDEX} | {DECISION_INDEX}
+    decisions = {resolved(DECISION_INDEX, page) for page in INDEX_ENTRY.findall(prose(DECISION_INDEX))}
+    pages = {link.target for link in links if link.source == SUMMARY} | decisions
 
     errors = [f"{link.source}:{link.line}: {link.target} {why}" for link in links if (why := defect(link, files, pages))]
     for document in documents:
         if SUMMARY.parent in document.parents and document not in pages:
-            errors.append(f"{document} is missing from {SUMMARY}")
-        if document.parent == DECISION_INDEX.parent and document not in indexed:
-            errors.append(f"{document} is missing from {DECISION_INDEX}")
+            is_decision = document.parent == DECISION_INDEX.parent and document != DECISION_INDEX
+            errors.append(f"{document} is missing from {DECISION_INDEX if is_decision else SUMMARY}")
     if errors:
         sys.exit("\n".join(errors))
     # Pages may link to other files, such as source code.
