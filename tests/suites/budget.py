@@ -102,7 +102,7 @@ def on_mount(cluster: Cluster) -> str:
 
 
 class AgentConnection:
-    """A connection to an agent, with the frames of docs/agent.md."""
+    """A connection to an agent, with the frames of docs/internals/agent-protocol.md."""
 
     def __init__(self, path: str) -> None:
         with socket.socket(socket.AF_UNIX) as connection:

@@ -1,5 +1,5 @@
 //! The agent, a mount without FUSE: serves a [`torchfs_core::Client`] to the programs of one user on a Unix socket.
-//! docs/agent.md defines the protocol.
+//! docs/internals/agent-protocol.md defines the protocol.
 //!
 //! Caching, orders, batches and uploads are in `torchfs-core`. This crate has the frames, handles, limits of memory, and
 //! the places of sockets.

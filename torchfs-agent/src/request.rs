@@ -184,7 +184,9 @@ impl AgentRequest {
             op: AgentOp,
             protocol: Option<u32>,
         }
-        let invalid = |error| RequestError::invalid(format!("the header is no request: {error}; see docs/agent.md"));
+        let invalid = |error| {
+            RequestError::invalid(format!("the header is no request: {error}; see docs/internals/agent-protocol.md"))
+        };
         if !header.trim_ascii_start().starts_with(b"{") {
             return Err(invalid("expected a JSON object".to_owned()));
         }

@@ -5,6 +5,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tonic::{Code, Status};
 
@@ -27,8 +28,21 @@ impl TorchfsProgram {
 
     /// Returns the output. An error has the program's message, and a code for its exit code.
     pub async fn run(&self, arguments: &[&str]) -> Result<String> {
-        let Ok(output) = tokio::time::timeout(DEADLINE, self.command().arg("--quiet").args(arguments).output()).await
-        else {
+        self.run_with_input(arguments, "").await
+    }
+
+    async fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<String> {
+        let run = async {
+            let mut command = self.command();
+            command.arg("--quiet").args(arguments).stdin(Stdio::piped());
+            let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+            if let Some(mut stdin) = child.stdin.take() {
+                // A program that has not read it fails with a message of its own.
+                stdin.write_all(input.as_bytes()).await.ok();
+            }
+            child.wait_with_output().await
+        };
+        let Ok(output) = tokio::time::timeout(DEADLINE, run).await else {
             let message = format!("the cluster at {} has not answered within {} s", self.meta, DEADLINE.as_secs());
             return Err(Status::deadline_exceeded(message));
         };
@@ -55,9 +69,9 @@ impl TorchfsProgram {
         serde_json::from_str(&output).map_err(|error| Status::internal(format!("torchfs printed no JSON: {error}")))
     }
 
-    /// Exchanges a token for credentials.
+    /// Exchanges a token for credentials. Other processes of the node would see it in an argument.
     pub async fn connect(&self, token: &str) -> Result<()> {
-        self.run(&["connect", "--", &with_addresses(token, &self.meta)?]).await.map(drop)
+        self.run_with_input(&["connect", "-"], &with_addresses(token.trim(), &self.meta)?).await.map(drop)
     }
 
     pub async fn has_read_only_access(&self) -> Result<bool> {
@@ -69,7 +83,7 @@ impl TorchfsProgram {
 fn with_addresses(token: &str, meta: &str) -> Result<String> {
     match token.split_once('@') {
         // Upper case is a checksum that covers the addresses.
-        Some((secret, _)) if !secret.contains('\0') => Ok(format!("{}@{meta}", secret.to_ascii_lowercase())),
+        Some((secret, _)) if !secret.contains(['\0', '\n']) => Ok(format!("{}@{meta}", secret.to_ascii_lowercase())),
         _ => Err(Status::invalid_argument("this is not a complete token, like `torchfs token create` prints")),
     }
 }

@@ -268,6 +268,20 @@ fn pasted_tokens_work_and_no_error_repeats_one() {
         run(command().env(CREDENTIALS, credentials.path()).args(["connect", &pasted])).ok();
         run(command().env(CREDENTIALS, credentials.path()).args(["ls", "/"])).ok();
     }
+    let from_stdin = |text: &str| {
+        let credentials = tempfile::tempdir().expect("temp directory");
+        torchfs_tests::run_with_input(
+            command().env(CREDENTIALS, credentials.path()).args(["connect", "-"]),
+            text.as_bytes(),
+        )
+    };
+    for saved in [token.clone(), format!("{token}\n"), format!("\u{feff}{token}\r\n")] {
+        assert!(from_stdin(&saved).stderr.contains("connected to cluster"));
+    }
+    for (saved, cause) in [("", "has no token"), (cut, "cut short")] {
+        let text = from_stdin(saved).failed_with(exit::USAGE);
+        assert!(text.contains(cause) && !text.contains(secret), "{text}");
+    }
     let store = ["store", "--listen", "127.0.0.1:0", "--data", "unused"];
     let refused: [&[&str]; 6] = [
         &["connect", cut],

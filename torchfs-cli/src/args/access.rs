@@ -3,6 +3,7 @@
 use super::{address, units};
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
+use std::io::{BufRead, Read};
 use std::path::PathBuf;
 use std::str::FromStr;
 use torchfs_core::admin::{TOKEN_NAME_CHARS_MAX, token_id_in};
@@ -93,6 +94,7 @@ pub enum TokenRole {
 #[command(after_help = "\
 Examples:
   torchfs connect TOKEN                 get access to the cluster of the token
+  torchfs connect - < FILE              the same, with the token in a file
   torchfs connect 10.0.0.1:7100,10.0.0.2:7100
                                         use this cluster, which the user can
                                         access or which has no TLS
@@ -108,7 +110,7 @@ another one for a shell or a command. `torchfs up` makes its cluster the default
 The known clusters and credentials are stored in ~/.config/torchfs, or in $TORCHFS_CREDENTIALS.")]
 pub struct ConnectArgs {
     /// Output of `torchfs token create client` on a machine of an administrator, or the metadata nodes of a cluster as
-    /// HOST:PORT,...
+    /// HOST:PORT,... With -, it is read from stdin, where other users of this machine cannot see it with ps(1)
     #[arg(value_name = "TOKEN|ADDR,...")]
     pub target: Option<ConnectTarget>,
     /// Become an administrator of the cluster at --meta: FILE has the same secret as that of `torchfs meta --admin-secret`
@@ -128,6 +130,9 @@ pub struct ConnectArgs {
     pub forget: Option<String>,
 }
 
+/// Far more than a token with the addresses of all metadata nodes.
+const LINE_BYTES_MAX: u64 = 64 << 10;
+
 /// What `torchfs connect` connects to.
 #[derive(Clone, Debug)]
 pub enum ConnectTarget {
@@ -137,10 +142,26 @@ pub enum ConnectTarget {
     Addresses(Vec<String>),
 }
 
+impl ConnectTarget {
+    /// Parses the first line of stdin.
+    fn from_stdin() -> Result<Self, String> {
+        let mut line = String::new();
+        let read = std::io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line);
+        read.map_err(|error| format!("cannot read a token from stdin: {error}"))?;
+        match units::trimmed(&line) {
+            "" | "-" => Err("the first line of stdin has no token".to_owned()),
+            text => text.parse(),
+        }
+    }
+}
+
 impl FromStr for ConnectTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if text == "-" {
+            return ConnectTarget::from_stdin();
+        }
         let addrs: Vec<String> = text.split(',').map(|addr| addr.trim().to_owned()).collect();
         if !text.contains('@') && addrs.iter().all(|addr| address(addr).is_ok()) {
             return Ok(ConnectTarget::Addresses(addrs));

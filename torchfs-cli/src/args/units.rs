@@ -256,7 +256,7 @@ fn scaled(number: &str, factor: u64) -> Option<u64> {
 }
 
 /// Without spaces, the end of a line, and the byte order mark of a file.
-fn trimmed(text: &str) -> &str {
+pub(super) fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 

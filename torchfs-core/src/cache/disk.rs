@@ -13,17 +13,18 @@
 
 use super::chunks::uncovered;
 use super::index_file::{IndexFile, IndexRecord, MEMBER_BYTES_MAX, StoredIndex};
-use super::instance_dir::{CacheLock, check_without_index};
+use super::instance_dir::{CacheLock, check_without_index, parse_hex};
 use crate::direct_io::{AlignedBuffer, direct_alignment};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
 use crate::private_dir::list;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io::IoSliceMut;
 use std::ops::Range;
@@ -395,15 +396,16 @@ pub(super) fn content_path(dir: &Path, name: u64) -> PathBuf {
     file_path(&dir.join("files"), name)
 }
 
+/// Four threads list the 256 directories of content. Programs wait for that when the server of a mount restarts.
+const DIRECTORIES_PER_THREAD: usize = 64;
+
 /// Frees all content that has no record, and returns the records whose content exists at its full length.
 fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexRecord>> {
-    let mut newest: BTreeMap<FileKey, usize> = BTreeMap::new();
-    for (number, record) in records.iter().enumerate() {
-        newest.insert(record.key(), number);
-    }
+    let newest: FxHashMap<FileKey, usize> = records.iter().map(IndexRecord::key).zip(0..).collect();
+    let mut found = content_lengths(files)?;
     // The length of each segment, and the pages of its members.
     let mut segments: BTreeMap<u64, (u64, Vec<Range<u64>>)> = BTreeMap::new();
-    let own_len = |name| std::fs::metadata(file_path(files, name)).ok().filter(|it| it.nlink() == 1).map(|it| it.len());
+    let own_len = |name| found.get(&name).copied();
     let mut is_whole = |record: &IndexRecord| {
         if record.checksums.len() as u64 != record.len.div_ceil(super::CHUNK_BYTES) {
             return false;
@@ -427,15 +429,42 @@ fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexR
             unused.into_iter().for_each(|range| _ = punch(&file, range));
         }
     }
-    let names: HashSet<PathBuf> = kept.iter().map(|record| file_path(files, record.location().0)).collect();
-    for directory in list(files)? {
-        for path in list(&directory)? {
-            if !names.contains(&path) {
-                std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
-            }
-        }
+    kept.iter().for_each(|record| _ = found.remove(&record.location().0));
+    for path in found.into_keys().map(|name| file_path(files, name)) {
+        std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
     }
     Ok(kept)
+}
+
+/// The length of each content file, by its name. Deletes other files, and those with hard links.
+fn content_lengths(files: &Path) -> Result<FxHashMap<u64, u64>> {
+    let directories = list(files)?;
+    let scan = |share: &[PathBuf]| share.iter().map(|directory| scan_content(directory)).collect::<Result<Vec<_>>>();
+    std::thread::scope(|scope| {
+        let start = |share| std::thread::Builder::new().spawn_scoped(scope, move || scan(share));
+        let threads: Vec<_> = directories.chunks(DIRECTORIES_PER_THREAD).map(start).collect();
+        let mut lengths = FxHashMap::default();
+        for thread in threads {
+            let joined = thread.io(|| "start a thread that lists the cache")?.join();
+            lengths.extend(joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?.into_iter().flatten());
+        }
+        Ok(lengths)
+    })
+}
+
+/// [`content_lengths`] for one subdirectory.
+fn scan_content(directory: &Path) -> Result<Vec<(u64, u64)>> {
+    let (what, mut lengths) = (|| format!("list {}", directory.display()), Vec::new());
+    let low_byte = directory.file_name().and_then(|name| parse_hex(name, 2));
+    for entry in std::fs::read_dir(directory).io(what)? {
+        let entry = entry.io(what)?;
+        let name = parse_hex(&entry.file_name(), 16).filter(|name| Some(name & 0xff) == low_byte);
+        match (name, entry.metadata()) {
+            (Some(name), Ok(found)) if found.is_file() && found.nlink() == 1 => lengths.push((name, found.len())),
+            _ => std::fs::remove_file(entry.path()).io(|| format!("remove {}", entry.path().display()))?,
+        }
+    }
+    Ok(lengths)
 }
 
 #[cfg(test)]
@@ -545,6 +574,22 @@ mod tests {
         drop(disk);
         let (disk, records) = Disk::open(dir.path(), ClusterId(6)).expect("another cluster");
         assert!(records.is_empty() && !disk.path(0).exists());
+    }
+
+    #[test]
+    fn a_restart_deletes_what_only_resembles_content() {
+        let dir = tempfile::tempdir().expect("directory");
+        let (disk, _) = Disk::open(dir.path(), ClusterId(5)).expect("opened");
+        let records = [0xab, 0x1ff, 0x40, 0x80].map(|number| record(number, 100));
+        records.iter().for_each(|record| _ = disk.make_file(record.name, 100).expect("made"));
+        disk.complete(&records, |_| true).expect("noted");
+        let strays = ["00/00000000000000ab", "ab/00000000000000AB", "ab/ab", "80/0000000000000080"];
+        let strays = strays.map(|name| dir.path().join("files").join(name));
+        strays.iter().for_each(|path| std::fs::write(path, [0; 100]).expect("written"));
+        std::fs::hard_link(disk.path(0x80), dir.path().join("mount.log")).expect("linked");
+        drop(disk);
+        assert_eq!(Disk::open(dir.path(), ClusterId(5)).expect("opened again").1, records[..3]);
+        assert!(strays.iter().all(|path| !path.exists()));
     }
 
     #[test]

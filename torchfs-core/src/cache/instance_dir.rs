@@ -140,10 +140,7 @@ pub(super) fn check_without_index(dir: &Path, found: &StoredIndex) -> Result<()>
 
 /// Whether a cache made the directory `files`: all names in it are those of content files.
 fn has_content_only(files: &Path) -> Result<bool> {
-    let is_hex = |path: &Path, digits: usize| {
-        let name = path.file_name().map(OsStr::as_encoded_bytes).unwrap_or_default();
-        name.len() == digits && name.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
-    };
+    let is_hex = |path: &Path, digits| path.file_name().and_then(|name| parse_hex(name, digits)).is_some();
     let directories = list(files)?;
     for directory in &directories {
         if !is_hex(directory, 2) || !directory.is_dir() || !list(directory)?.iter().all(|path| is_hex(path, 16)) {
@@ -151,6 +148,12 @@ fn has_content_only(files: &Path) -> Result<bool> {
         }
     }
     Ok(!directories.is_empty())
+}
+
+/// The number in a name of exactly so many hexadecimal digits, in lower case.
+pub(super) fn parse_hex(name: &OsStr, digits: usize) -> Option<u64> {
+    let is_digit = |digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+    u64::from_str_radix(name.to_str().filter(|name| name.len() == digits && name.bytes().all(is_digit))?, 16).ok()
 }
 
 fn not_a_cache(dir: &Path, other: &str) -> Error {

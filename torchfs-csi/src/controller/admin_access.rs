@@ -74,7 +74,7 @@ impl<'a> AdminAccess<'a> {
             return saved.try_for_each(|(name, content)| self.install(name, &decode(content)));
         }
         if let Some(token) = given.get("token") {
-            return self.torchfs.connect(token.trim()).await.context("cannot use the token");
+            return self.torchfs.connect(token).await.context("cannot use the token");
         }
         let pems = only_credentials(given.clone());
         if pems.is_empty() {

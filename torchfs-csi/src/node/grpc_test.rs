@@ -24,7 +24,8 @@ const ROOT_VARIABLE: &str = "CSI_TEST_ROOT";
 const MULTI_WRITER: i32 = 7;
 const TORCHFS: &str = r#"#!/bin/sh
 case "$*" in
-*connect*revoked*) exit 5 ;;
+*revoked*) exit 1 ;;
+*"connect -") ! grep -q revoked || exit 5 ;;
 *stat*/missing*) exit 3 ;;
 *stat*/outage*) exit 6 ;;
 *stat*/file*) echo '[{"type": "file"}]' ;;

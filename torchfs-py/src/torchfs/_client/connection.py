@@ -1,4 +1,4 @@
-"""`Connection`: the frames of docs/agent.md on one socket. It carries one request at a time, and a forked child closes it."""
+"""`Connection`: the frames of agent-protocol.md on one socket. It carries one request at a time, and a forked child closes it."""
 
 from __future__ import annotations
 

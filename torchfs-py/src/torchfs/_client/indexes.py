@@ -65,7 +65,7 @@ class FrozenDirectory:
         return FrozenDirectory(agent, path, answer["inode"], answer["snapshot"], index is not None, is_plain)
 
     def select(self, of: str, suffixes: Sequence[str] | None) -> tuple[IndexedListing, list[RowGroup]] | None:
-        """Rows of the index and their groups, as `select` in docs/agent.md. None if a walk may find others."""
+        """Rows of the index and their groups, as `select` in agent-protocol.md. None if a walk may find others."""
         if not self.is_plain or not all(map(str.isascii, suffixes or ())):
             return None
         # The agent ignores the case of a suffix, and a dataset compares it with names in lower case.
