@@ -4,7 +4,7 @@
 |---|---|
 | a block's first line `# on a, b and c` | it and the following blocks run on these machines, at the same time |
 | a Python block's first line `# NAME.py` | it is saved as that file. Other Python blocks are run |
-| a `text` block after a block | its last command prints these lines, at the latest after some repetitions |
+| a `text` block after a block | its last command prints these lines, with any exit code. `torchfs status` is repeated until it does |
 | `<!-- twice -->` before a block | a user would repeat it, so it runs twice |
 | `<!-- not run: REASON -->` | it cannot run here. Its flags are still compared with `--help` |
 | `<!-- fails: NAME -->`, `<!-- replaced: NAME -->` | before the block, this machine loses power, or gets empty disks |
@@ -86,9 +86,10 @@ class Reader:
                 self.network[name].start(re.sub(r"(?<![\w:/])/(srv|mnt)/", rf"{self.network.root}/{name}/\1/", command))
             for name, (code, output) in [(name, self.network[name].finish()) for name in self.names]:
                 report = f"on {name}, `{command}` exits with {code}:\n{output}"
-                if code == UNAVAILABLE or any(line not in output for line in prints.splitlines()):
+                is_expected = all(line in output for line in prints.splitlines()) if prints else code == 0
+                if not is_expected and (code == UNAVAILABLE or command == "torchfs status"):
                     return report
-                assert prints or code == 0, report
+                assert is_expected, report
                 assert "Warning: torchfs" not in output, report
             return None
 

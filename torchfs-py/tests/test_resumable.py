@@ -95,6 +95,13 @@ def test_track_counts_what_the_program_has_received(workers):
     assert state["consumed"] == 50
 
 
+@pytest.mark.parametrize("consumed, workers", [(50, 0), (50, 1), (48, 1)])
+def test_a_tracked_pass_without_a_batch_keeps_its_position(consumed, workers):
+    (sampler,) = samplers(50, 1, {"seed": 0, "epoch": 1, "consumed": consumed})
+    assert not list(sampler.track(DataLoader(range(50), 4, sampler=sampler, num_workers=workers, drop_last=True)))
+    assert sampler.state_dict().items() >= {"epoch": 1, "consumed": consumed}.items()
+
+
 def test_a_position_that_workers_have_drawn_ahead_of_is_refused():
     sampler = ResumableSampler(range(50))
     next(iter(DataLoader(range(50), 4, sampler=sampler, num_workers=1)))

@@ -140,7 +140,10 @@ class ResumableSampler(DistributedSampler):
         return self._counted(loader, batch_size)
 
     def _counted(self, loader: Any, batch_size: int) -> Iterator[Any]:
-        for count, batch in enumerate(loader, 1):
+        batches = iter(loader)
+        # A pass that resumes at the end of its epoch has no batch.
+        self._received = 0
+        for count, batch in enumerate(batches, 1):
             self._received = count * batch_size
             yield batch
 
