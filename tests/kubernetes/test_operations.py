@@ -47,6 +47,8 @@ def test_caches_leave_a_fifth_of_their_disk_free(kube, release):
     with release.changed({"driver.stateDir": disk}):
         start_pod(kube, "reader", {"/data": claimed("large")})
         assert kube.shell("reader", "cat /data/* /data/* | wc -c") == f"{120 << 20}\n"
+        # Prefetched content stays in memory for five seconds.
+        kube.shell("reader", "sleep 10")
         used = int(kube.on_node("df", "--output=used", "--block-size=1M", disk).split()[1])
         delete_pods(kube)
     assert 20 <= used <= 41
