@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import statistics
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -20,7 +22,9 @@ from work import keep_cores_awake, print_head, print_row, scaled, seconds, start
 
 FILES = scaled(1_000_000)
 # Short turns, because the speed of a machine changes within seconds.
-TURNS, TURN_SECONDS = max(scaled(40), 2), 0.1
+TURNS, TURN_SECONDS = max(scaled(30), 3), 0.04
+# Each has new mounts, because two processes of one program also differ in speed.
+ROUNDS = max(scaled(5), 1)
 KILLS = 3
 NUMBERS = count()
 
@@ -41,38 +45,50 @@ def rate(work: Callable[[], object]) -> float:
     return calls / (time.monotonic() - began)
 
 
-def compare(title: str, tops: list[Path], works: list[Callable[[], object]]) -> None:
+def compare(tops: list[Path], works: Sequence[Callable[[], object]]) -> tuple[float, ...]:
+    """The rates with and without the journal, their ratio, and the ratio of the two mounts without one."""
     turns = []
     for turn in range(TURNS):
-        rates = {}
-        for side in (turn % 2, 1 - turn % 2):
+        rates = [0.0] * len(tops)
+        for side in ((turn + step) % len(tops) for step in range(len(tops))):
             rates[side] = rate(works[side])
-            # What one mount has queued must not slow the other.
+            # What one mount has queued must not slow the next.
             seconds("sync", tops[side])
-        turns.append((rates[0], rates[1], rates[0] / rates[1]))
-    with_journal, without, ratios = zip(*turns)
-    print_row(title, median(with_journal), median(without), with_spread(ratios))
+        turns.append((rates[0], rates[1], rates[0] / rates[1], rates[2] / rates[1]))
+    return tuple(map(statistics.median, zip(*turns)))
 
 
-def measure_costs(cluster: Any) -> None:
-    mounts = [cluster.mount(f"cost-{restarts}", ["-o", f"restarts={restarts}"]) for restarts in (5, 0)]
+def costs_of_new_mounts(cluster: Any, number: int) -> dict[str, tuple[float, ...]]:
+    options = [["-o", f"restarts={restarts}"] for restarts in (5, 0, 0)]
+    mounts = [cluster.mount(f"cost-{number}-{side}", own) for side, own in enumerate(options)]
     tops = [mount.point / mount.point.name for mount in mounts]
     for top in tops:
         (top / "queued").mkdir(parents=True)
         (top / "read").write_bytes(bytes(FILE_BYTES))
         cluster.torchfs("policy", "set", f"/{top.name}/queued", "--write-back")
-    print_head("calls/s", "with the journal", "`restarts=0`", "ratio")
-    compare("open and close", tops, [partial(open_file, top) for top in tops])
-    compare("write a file of 12 KB, with write-back", tops, [partial(write_file, top) for top in tops])
+    costs = {"open and close": compare(tops, [partial(open_file, top) for top in tops])}
+    costs["write a file of 12 KB, with write-back"] = compare(tops, [partial(write_file, top) for top in tops])
     logs = [os.open(top / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND) for top in tops]
-    compare("append 80 bytes", tops, [partial(os.write, log, bytes(80)) for log in logs])
-    for log in logs:
+    costs["append 80 bytes"] = compare(tops, [partial(os.write, log, bytes(80)) for log in logs])
+    for log, mount in zip(logs, mounts):
         os.close(log)
+        mount.stop()
+        cluster.mounts.remove(mount)
+    return costs
+
+
+def measure_costs(cluster: Any) -> None:
+    rounds = [costs_of_new_mounts(cluster, number) for number in range(ROUNDS)]
+    print_head("calls/s", "with the journal", "`restarts=0`", "ratio", "ratio of two with `restarts=0`")
+    for work in rounds[0]:
+        with_journal, without, ratios, noise = zip(*(costs[work] for costs in rounds))
+        print_row(work, median(with_journal), median(without), with_spread(ratios), with_spread(noise))
+    sys.stdout.flush()
 
 
 def pause_seconds(mount: Any, file: Path) -> float:
     server = mount.server_pid
-    # The keeper gives up on servers that last less than a second.
+    # The keeper gives up on servers that serve for less than a second.
     time.sleep(1.5)
     began = time.monotonic()
     os.kill(server, signal.SIGKILL)
