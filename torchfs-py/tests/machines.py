@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 COMMAND_SECONDS = 600
+UNSHARE = ["unshare", "--pid", "--fork", "--mount-proc", "--net", "--uts", "--kill-child"]
 
 
 class Machine:
@@ -15,9 +16,8 @@ class Machine:
 
     def __init__(self, name, log, directory, environment):
         self.name, self._log = name, log
-        namespaces = ["unshare", "--pid", "--fork", "--mount-proc", "--net", "--uts", "--kill-child"]
         self._shell = subprocess.Popen(
-            ["setpriv", "--pdeathsig", "KILL", *namespaces, "bash", "--noprofile", "--norc"],
+            ["setpriv", "--pdeathsig", "KILL", *UNSHARE, "bash", "--noprofile", "--norc"],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, cwd=directory, env=environment,
         )
         self.check(f"set -o pipefail; echo {name} >/proc/sys/kernel/hostname && ip link set lo up")
@@ -74,7 +74,8 @@ class Network:
         (own / "home").mkdir(parents=True, exist_ok=True)
         environment = {**self._environment, "HOME": str(own / "home"), "TORCHFS_AGENT_DIR": f"/run/{name}"}
         machine = Machine(name, self.root / f"{name}.log", self.root / "work", environment)
-        machine.check(f"mount --bind {shlex.quote(str(self.root))}/hosts /etc/hosts && mount -t tmpfs none /run && mkdir /run/{name}")
+        machine.check(f"mount --bind {shlex.quote(str(self.root))}/hosts /etc/hosts")
+        machine.check(f"mount -t tmpfs none /run && mkdir /run/{name}")
         if name == self._switch:
             machine.check("ip link add eth0 type bridge")
         else:
@@ -82,8 +83,8 @@ class Network:
             port, switch = f"port{self._cables}", self[self._switch]
             # With a fixed hardware address, neighbours reach a replaced machine at once.
             hardware = f"02:00:00:00:00:{int(self._addresses[name].rsplit('.')[-1]):02x}"
-            ends = [port, "netns", switch.network, "type", "veth", "peer", "name", "eth0", "address", hardware, "netns", machine.network]
-            subprocess.run(["ip", "link", "add", *map(str, ends)], check=True)
+            ends = f"{port} netns {switch.network} type veth peer name eth0 address {hardware} netns {machine.network}"
+            subprocess.run(["ip", "link", "add", *ends.split()], check=True)
             switch.check(f"ip link set {port} master eth0 up")
         machine.check(f"ip address add {self._addresses[name]}/24 dev eth0 && ip link set eth0 up")
         return machine
@@ -97,8 +98,8 @@ class Network:
 
 
 def can_make_machines():
-    probe = ["unshare", "--pid", "--fork", "--mount-proc", "--net", "--uts", "ip", "link", "add", "type", "bridge"]
-    return os.geteuid() == 0 and Path("/dev/fuse").exists() and subprocess.run(probe, capture_output=True, check=False).returncode == 0
+    probe = subprocess.run([*UNSHARE, "ip", "link", "add", "type", "bridge"], capture_output=True, check=False)
+    return probe.returncode == 0 and Path("/dev/fuse").exists()
 
 
 def eventually(attempt, seconds=300):

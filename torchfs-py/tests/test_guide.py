@@ -4,7 +4,7 @@
 |---|---|
 | a block's first line `# on a, b and c` | it and the following blocks run on these machines, at the same time |
 | a Python block's first line `# NAME.py` | it is saved as that file. Other Python blocks are run |
-| a `text` block after a block | its last command prints these lines, with any exit code. `torchfs status` is repeated until it does |
+| a `text` block after a block | its last command prints these lines, with any exit code. `status` is repeated for that |
 | `<!-- twice -->` before a block | a user would repeat it, so it runs twice |
 | `<!-- not run: REASON -->` | it cannot run here. Its flags are still compared with `--help` |
 | `<!-- fails: NAME -->`, `<!-- replaced: NAME -->` | before the block, this machine loses power, or gets empty disks |
@@ -111,8 +111,8 @@ def network(tmp_path):
     started = Network(tmp_path, MACHINES, {
         "PATH": f"{tmp_path}/bin:{Path(sys.executable).parent}:/usr/bin:/usr/sbin:/bin:/sbin",
         "PYTHONPATH": f"{PACKAGE}/src:{PACKAGE}/tests/metadata",
-        "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1",
-        "AWS_ENDPOINT_URL": "http://bucket:9000", "AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": key, "AWS_REGION": "us-east-1",
+        "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "AWS_REGION": "us-east-1",
+        "AWS_ENDPOINT_URL": "http://bucket:9000", "AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": key,
     })
     try:
         bucket, programs = started["bucket"], shlex.quote(servers.stdout.strip())
@@ -145,7 +145,8 @@ def test_each_block_has_a_language_that_says_whether_it_runs():
 
 def test_commands_that_are_not_run_have_flags_that_exist():
     skipped = [block for page in PAGES for block in blocks(page) if block.mark.startswith("not run") and block.language == "sh"]
-    calls = [found[1].split() for block in skipped for line in block.commands() if (found := re.match(r"(?:sudo )?(?:torchfs|admin) ([^#]*)", line))]
+    lines = [line for block in skipped for line in block.commands()]
+    calls = [found[1].split() for line in lines if (found := re.match(r"(?:sudo )?(?:torchfs|admin) ([^#]*)", line))]
     assert calls
     for words in calls:
         subcommand = itertools.takewhile(str.isalpha, words)

@@ -70,6 +70,13 @@ fn commands_set_limits_and_stop_at_them() {
     assert!(space["quota_bytes"] == 10 * MIB && space["quota_files"] == 5 && space["quota_free_files"] == 0, "{space}");
     assert!(cluster.torchfs(["df", "/team"]).ok().contains("0 of 5 files are free"));
     assert!(json_of(&cluster, &["df"])["quota_bytes"].is_null());
+    let notices = |path| {
+        let warning = cluster.torchfs(["policy", "set", path, "--write-back"]).stderr;
+        let shown = cluster.torchfs(["policy", "get", path]).ok();
+        cluster.torchfs(["policy", "set", path, "--write-back=inherit"]).ok();
+        [warning, shown].map(|text| text.contains("too little is left of a quota"))
+    };
+    assert_eq!([notices("/team"), notices("/")], [[true; 2], [false; 2]]);
 
     cluster.torchfs(["quota", "set", "/team", "--snapshot-bytes", "1M"]).ok();
     let text = cluster.torchfs(["snapshot", "/team", "v1"]).failed_with(exit::NO_SPACE);

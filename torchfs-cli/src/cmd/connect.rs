@@ -8,8 +8,14 @@ use crate::output::{self, json, table};
 use futures::future::join_all;
 use std::io::Write;
 use std::path::Path;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use torchfs_core::security::{ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role};
 use torchfs_core::{Client, admin, config, rpc};
+
+/// A secret is first used right after the nodes of a new cluster were started, which still have to elect a leader.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 pub async fn run(global: &GlobalArgs, args: ConnectArgs) -> CommandResult {
     let keyring = Keyring::of_user()?;
@@ -47,10 +53,14 @@ async fn join_with_secret(global: &GlobalArgs, keyring: &Keyring, file: &Path) -
     let secret = load_secret("--admin-secret", file)?;
     let hint = "a secret does not name its cluster: list the metadata nodes with --meta HOST:PORT,...";
     let metadata_addrs = metas(global).map_err(|failure| failure.hint(hint))?;
-    match rpc::join_with_secret(&metadata_addrs, &secret, Role::Admin).await {
-        Ok((credentials, _)) => save(global, keyring, &KnownCluster { credentials, metadata_addrs }).await,
-        Err(error) if error.kind().is_transient() => Err(CommandError::from(error).hint(unreachable_hint(global))),
-        Err(error) => Err(error.into()),
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        match rpc::join_with_secret(&metadata_addrs, &secret, Role::Admin).await {
+            Ok((credentials, _)) => return save(global, keyring, &KnownCluster { credentials, metadata_addrs }).await,
+            Err(error) if !error.kind().is_transient() => return Err(error.into()),
+            Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            Err(error) => return Err(CommandError::from(error).hint(unreachable_hint(global))),
+        }
     }
 }
 

@@ -94,6 +94,9 @@ fn write_room(out: &mut impl Write, space: &json::SpaceJson, room: QuotaRoom) ->
         let (free, limit) = (output::count_text(files.free), output::count_text(files.limit));
         writeln!(out, "quota: {free} of {limit} files are free")?;
     }
+    if room != QuotaRoom::default() {
+        writeln!(out, "  parity and deleted files count in no quota; the table is of the whole cluster")?;
+    }
     Ok(())
 }
 

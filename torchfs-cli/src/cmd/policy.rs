@@ -12,6 +12,8 @@ use torchfs_core::{Client, admin};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
+const NEAR_QUOTA: &str = "nothing is queued here now, because too little is left of a quota: see docs/quotas.md";
+
 pub async fn run(global: &GlobalArgs, args: ProfileArgs) -> CommandResult {
     match args.action {
         PolicyAction::Get { path } => {
@@ -22,6 +24,9 @@ pub async fn run(global: &GlobalArgs, args: ProfileArgs) -> CommandResult {
             let write_back = separate_switch.or(write_back);
             let (client, path) = find_path(global, &path).await?;
             set(&client, &path, ec, keep_deleted, write_back).await.map_err(|failure| failure.context(&path))?;
+            if matches!(write_back, Some(PolicySwitch::On)) && !global.quiet && is_near_quota(&client, &path).await? {
+                note!("torchfs: warning: {NEAR_QUOTA}");
+            }
             match ec {
                 Some(ec) => warn_if_too_few_nodes(global, &client, ec).await,
                 None => Ok(()),
@@ -44,7 +49,15 @@ async fn get(client: &Client, path: &RemotePath) -> CommandResult {
     if write_back.is_on || write_back.is_own {
         writeln!(out, "write-back is {} ({})", if write_back.is_on { "on" } else { "off" }, source(write_back.is_own))?;
     }
+    if write_back.is_on && attr.kind == FileKind::Directory && is_near_quota(client, path).await? {
+        writeln!(out, "{NEAR_QUOTA}")?;
+    }
     Ok(out.flush()?)
+}
+
+async fn is_near_quota(client: &Client, directory: &RemotePath) -> CommandResult<bool> {
+    let ino = client.stat(directory.bytes()).await?.ino;
+    Ok(!client.namespace().quota_room(ino).await?.permits_queues())
 }
 
 /// `7 d`, `12 h`, `0 s`.

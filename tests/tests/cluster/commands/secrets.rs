@@ -46,6 +46,23 @@ fn a_metadata_node_without_a_secret_admits_nobody_with_one() {
 
 #[test]
 #[ignore = "long tier"]
+fn connecting_with_a_secret_waits_for_a_cluster_that_is_starting() {
+    let home = tempfile::tempdir().expect("a directory");
+    let (secret, user) = (home.path().join("secret").display().to_string(), home.path().join("user"));
+    fs::write(&secret, "a".repeat(32)).expect("writes");
+    let meta_args = vec![format!("--admin-secret={secret}")];
+    let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, meta_args, ..ClusterOptions::small() });
+    cluster.kill_meta(0);
+    let (metas, began) = (cluster.meta_addrs(), std::time::Instant::now());
+    let connect = std::thread::spawn(move || as_user(&user, &["connect", "--meta", &metas, "--admin-secret", &secret]));
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    cluster.start_meta(0);
+    let finished = connect.join().expect("ends");
+    assert!(finished.code == Some(0) || began.elapsed().as_secs() >= 15, "{finished:?}");
+}
+
+#[test]
+#[ignore = "long tier"]
 fn a_restarted_storage_node_waits_only_for_its_own_stripes() {
     let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, has_store_metrics: true, ..Default::default() });
     // It has shards on three of the six nodes.

@@ -219,8 +219,8 @@ pub fn verdict(epoch: &EpochStats) -> String {
             format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(epoch))
         }
         Bottleneck::Mount => format!(
-            "in {name}, the files were on this machine, so faster storage would not help. If training waits for its loader, use \
-             more workers or larger files"
+            "in {name}, readers waited mostly for file access: the files were on this machine, so faster storage would not \
+             help. If training waits for its loader, use more workers or larger files"
         ),
     }
 }

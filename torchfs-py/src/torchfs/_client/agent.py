@@ -1,4 +1,4 @@
-"""`Agent`: the requests of agent-protocol.md, from any thread and process. It holds no lock, so signals and forks cannot block it."""
+"""`Agent`: the requests of agent-protocol.md, from any thread and process. It has no lock that signals or forks could block."""
 
 from __future__ import annotations
 
