@@ -1,6 +1,5 @@
 """Machines on one network, each a shell in namespaces of its own for processes, mounts, addresses and its name. Needs root."""
 
-import os
 import select
 import shlex
 import subprocess
