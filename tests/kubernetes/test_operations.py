@@ -104,6 +104,7 @@ def test_a_change_that_would_stop_halfway_is_refused_first(kube, release):
         ({"driver.inlineVolumes": False}, "inlineVolumes cannot go"),
         ({"driver.enabled": False}, f"{path} on node. Delete these pods before you change driver.enabled"),
         ({"driver.stateDir": "/var/lib/other"}, "before you change driver.stateDir"),
+        ({"cluster.enabled": False, "external.meta": "other:7100", "external.secretName": "other"}, "you change cluster.enabled"),
     ]:
         with pytest.raises(CommandFailed, match=cause):
             release.upgrade(values)
@@ -114,6 +115,19 @@ def test_a_change_that_would_stop_halfway_is_refused_first(kube, release):
     assert release.pods("driver") and kube.shell("user", "cat /data/a") == "first\n"
     release.rollback(revision)
     assert release.status()["info"]["status"] == "deployed"
+
+
+def test_the_gateway_serves_behind_its_service_and_a_drain_leaves_one(kube, release):
+    release.torchfs("mkdir", "-p", "/buckets/runs")
+    token = release.torchfs("token", "create", "client", "--write", "/buckets")
+    release.kubectl("create", "secret", "generic", "s3", f"--from-literal=token={token}", f"--from-literal=keys=id {'s' * 20}")
+    values = {"enabled": True, "directory": "/buckets", "tokenSecret": "s3", "keysSecret": "s3", "insecure": True}
+    with release.changed({f"s3.{name}": value for name, value in values.items()}):
+        export = f"AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY={'s' * 20} torchfs get --endpoint http://{release.name}-s3:9000"
+        script = f"echo text | torchfs put - /source && {export} /source s3://runs/object && torchfs cat /buckets/runs/object"
+        assert kube.shell(f"deployment/{release.name}-web", script, release.namespace) == "text\n"
+        allowed = ["get", "pdb", f"{release.name}-s3", "--output=jsonpath={.status.disruptionsAllowed}"]
+        wait_until("a budget of one gateway", lambda: release.kubectl(*allowed) == "1")
 
 
 def test_the_hooks_of_a_rendering_refuse_what_it_cannot_see(kube, release):
