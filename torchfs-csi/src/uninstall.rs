@@ -36,7 +36,7 @@ pub async fn run(args: CheckUnusedArgs) -> Result<()> {
             let shown: Vec<String> = pods.iter().take(SHOWN_MAX).map(describe).collect();
             return Err(Status::failed_precondition(format!(
                 "nothing was changed, because pods still use TorchFS volumes (mounts: {}): {}. \
-                 Delete these pods, and try again",
+                 Delete these pods, and try again. To keep the release instead, run `helm rollback` to its last deployed revision",
                 pods.len(),
                 shown.join(", ")
             )));

@@ -20,7 +20,7 @@ values:
     object: /apis/apps/v1/namespaces/{{ $namespace }}/statefulsets/{{ $set }}
     field: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
     wanted: {{ $values.size }}
-    remedy: to enlarge the claims, first run `kubectl -n {{ $namespace }} delete statefulset {{ $set }} --cascade=orphan`
+    remedy: keep that value, or to enlarge the claims, first run `kubectl -n {{ $namespace }} delete statefulset {{ $set }} --cascade=orphan`
   - name: {{ $component }}.storageClass
     object: /apis/apps/v1/namespaces/{{ $namespace }}/statefulsets/{{ $set }}
     lookup: [apps/v1, StatefulSet, {{ quote $namespace }}, {{ $set }}]

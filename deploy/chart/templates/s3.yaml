@@ -15,6 +15,18 @@ spec:
     {{- include "torchfs.cluster.selector" $s3 | nindent 4 }}
   ports: [{name: s3, port: 9000, targetPort: s3}]
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "torchfs.cluster.metadata" $s3 | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  # A gateway that cannot start must not hold a drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "torchfs.cluster.selector" $s3 | nindent 6 }}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -35,7 +47,7 @@ spec:
       initContainers:
         - name: connect
           {{- include "torchfs.cluster.containerSettings" . | nindent 10 }}
-          command: [sh, -c, 'exec torchfs connect "$(cat /secrets/token/token)"']
+          command: [sh, -c, 'exec torchfs connect - </secrets/token/token']
           resources: {{ toJson .Values.s3.resources }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
@@ -48,8 +60,8 @@ spec:
             - s3
             - {{ quote $directory }}
             - --keys=/secrets/s3/keys
-            - --listen=0.0.0.0:9000
-            - --metrics=0.0.0.0:9100
+            - --listen=[::]:9000
+            - --metrics=[::]:9100
             - --memory={{ .Values.s3.memory }}
             {{- if .Values.s3.tlsSecret }}
             - --tls-cert=/secrets/tls/tls.crt

@@ -219,7 +219,8 @@ impl VolumePublisher {
             torchfs.connect(&request.token).await.context("cannot use the token in the volume's Secret")?;
         }
         let found = torchfs.json(&["stat", &cluster_path(path)]).await;
-        match text(&found.context(format!("cannot reach {path} with the volume's token"))?[0]["type"]) {
+        let kind = if path.contains('@') { "snapshot" } else { "directory" };
+        match text(&found.context(format!("cannot reach the {kind} {path} with the volume's token"))?[0]["type"]) {
             "directory" => Ok(()),
             other => Err(Status::invalid_argument(format!("{path} is a {other}, and a volume needs a directory"))),
         }

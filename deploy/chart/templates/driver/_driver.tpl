@@ -83,14 +83,17 @@ command:
 resources: {{ toJson .Values.driver.controller.resources }}
 {{- end }}
 
-{{/* Refuses an upgrade after which no driver could end the present mounts. */}}
+{{/* Refuses an upgrade after which no driver could end the present mounts, or no cluster would answer them. */}}
 {{- define "torchfs.driver.checkMounts" -}}
 {{- $prefix := printf "%s/mounts/" (clean .Values.driver.stateDir) -}}
+{{- $meta := printf "%s-meta" (include "torchfs.fullname" .) -}}
+{{- $owner := lookup "apps/v1" "StatefulSet" .Release.Namespace $meta | dig "metadata" "labels" "app.kubernetes.io/instance" "" -}}
+{{- $removesCluster := and (not .Values.cluster.enabled) (eq $owner .Release.Name) -}}
 {{- range (lookup "v1" "Pod" .Release.Namespace "").items -}}
 {{- $labels := .metadata.labels | default dict -}}
 {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (eq (get $labels "app.kubernetes.io/component") "mount") -}}
-{{- $value := not $.Values.driver.enabled | ternary "driver.enabled" "driver.stateDir" -}}
-{{- if not (and $.Values.driver.enabled (hasPrefix $prefix (last (first .spec.containers).command))) -}}
+{{- $value := not $.Values.driver.enabled | ternary "driver.enabled" ($removesCluster | ternary "cluster.enabled" "driver.stateDir") -}}
+{{- if or $removesCluster (not (and $.Values.driver.enabled (hasPrefix $prefix (last (first .spec.containers).command)))) -}}
 {{- fail (printf "nothing was changed, because pods still use TorchFS volumes, such as %s on %s. Delete these pods before you change %s" (get .metadata.annotations "csi.torchfs.io/path") .spec.nodeName $value) -}}
 {{- end -}}
 {{- end -}}
