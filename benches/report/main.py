@@ -227,7 +227,9 @@ def mount_rows(mounts: str) -> str:
     rows = [line for line in mounts.splitlines() if line.startswith("|")]
     at = rows[0].split("|").index(" TorchFS / SeaweedFS ")
     worst = min(rows[2:], key=lambda row: float(row.split("|")[at].split()[0]))
-    return "\n".join(rows[:2] + [row for row in rows if row == worst or row[2:].startswith(README_ROWS)])
+    shown = rows[:2] + [row for row in rows if row == worst or row[2:].startswith(README_ROWS)]
+    titles = rows[0].split("|")
+    return "\n".join("|".join(cell for cell, title in zip(row.split("|"), titles) if "baseline" not in title) for row in shown)
 
 
 def main() -> None:
