@@ -46,6 +46,7 @@ fn a_metadata_node_without_a_secret_admits_nobody_with_one() {
 
 #[test]
 #[ignore = "long tier"]
+#[expect(clippy::disallowed_methods, reason = "the first attempts of the command must find no node")]
 fn connecting_with_a_secret_waits_for_a_cluster_that_is_starting() {
     let home = tempfile::tempdir().expect("a directory");
     let (secret, user) = (home.path().join("secret").display().to_string(), home.path().join("user"));
