@@ -402,10 +402,10 @@ const DIRECTORIES_PER_THREAD: usize = 64;
 /// Frees all content that has no record, and returns the records whose content exists at its full length.
 fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexRecord>> {
     let newest: FxHashMap<FileKey, usize> = records.iter().map(IndexRecord::key).zip(0..).collect();
-    let mut found = content_lengths(files)?;
+    let FoundContent { mut lengths, strays } = FoundContent::below(files)?;
     // The length of each segment, and the pages of its members.
     let mut segments: BTreeMap<u64, (u64, Vec<Range<u64>>)> = BTreeMap::new();
-    let own_len = |name| found.get(&name).copied();
+    let own_len = |name| lengths.get(&name).copied();
     let mut is_whole = |record: &IndexRecord| {
         if record.checksums.len() as u64 != record.len.div_ceil(super::CHUNK_BYTES) {
             return false;
@@ -429,42 +429,56 @@ fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexR
             unused.into_iter().for_each(|range| _ = punch(&file, range));
         }
     }
-    kept.iter().for_each(|record| _ = found.remove(&record.location().0));
-    for path in found.into_keys().map(|name| file_path(files, name)) {
+    kept.iter().for_each(|record| _ = lengths.remove(&record.location().0));
+    for path in lengths.into_keys().map(|name| file_path(files, name)).chain(strays) {
         std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
     }
     Ok(kept)
 }
 
-/// The length of each content file, by its name. Deletes other files, and those with hard links.
-fn content_lengths(files: &Path) -> Result<FxHashMap<u64, u64>> {
-    let directories = list(files)?;
-    let scan = |share: &[PathBuf]| share.iter().map(|directory| scan_content(directory)).collect::<Result<Vec<_>>>();
-    std::thread::scope(|scope| {
-        let start = |share| std::thread::Builder::new().spawn_scoped(scope, move || scan(share));
-        let threads: Vec<_> = directories.chunks(DIRECTORIES_PER_THREAD).map(start).collect();
-        let mut lengths = FxHashMap::default();
-        for thread in threads {
-            let joined = thread.io(|| "start a thread that lists the cache")?.join();
-            lengths.extend(joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?.into_iter().flatten());
-        }
-        Ok(lengths)
-    })
+/// The files below `files`.
+#[derive(Default)]
+struct FoundContent {
+    /// The length of each content file, by its name.
+    lengths: FxHashMap<u64, u64>,
+    /// Files with other names, or with hard links.
+    strays: Vec<PathBuf>,
 }
 
-/// [`content_lengths`] for one subdirectory.
-fn scan_content(directory: &Path) -> Result<Vec<(u64, u64)>> {
-    let (what, mut lengths) = (|| format!("list {}", directory.display()), Vec::new());
-    let low_byte = directory.file_name().and_then(|name| parse_hex(name, 2));
-    for entry in std::fs::read_dir(directory).io(what)? {
-        let entry = entry.io(what)?;
-        let name = parse_hex(&entry.file_name(), 16).filter(|name| Some(name & 0xff) == low_byte);
-        match (name, entry.metadata()) {
-            (Some(name), Ok(found)) if found.is_file() && found.nlink() == 1 => lengths.push((name, found.len())),
-            _ => std::fs::remove_file(entry.path()).io(|| format!("remove {}", entry.path().display()))?,
-        }
+impl FoundContent {
+    fn below(files: &Path) -> Result<FoundContent> {
+        let directories = list(files)?;
+        std::thread::scope(|scope| {
+            let start = |share| std::thread::Builder::new().spawn_scoped(scope, move || FoundContent::within(share));
+            let threads: Vec<_> = directories.chunks(DIRECTORIES_PER_THREAD).map(start).collect();
+            let mut all = FoundContent::default();
+            for thread in threads {
+                let joined = thread.io(|| "start a thread that lists the cache")?.join();
+                let FoundContent { lengths, strays } =
+                    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+                all.lengths.extend(lengths);
+                all.strays.extend(strays);
+            }
+            Ok(all)
+        })
     }
-    Ok(lengths)
+
+    fn within(directories: &[PathBuf]) -> Result<FoundContent> {
+        let mut found = FoundContent::default();
+        for directory in directories {
+            let what = || format!("list {}", directory.display());
+            let low_byte = directory.file_name().and_then(|name| parse_hex(name, 2));
+            for entry in std::fs::read_dir(directory).io(what)? {
+                let entry = entry.io(what)?;
+                let name = parse_hex(&entry.file_name(), 16).filter(|name| Some(name & 0xff) == low_byte);
+                match (name, entry.metadata()) {
+                    (Some(name), Ok(it)) if it.is_file() && it.nlink() == 1 => _ = found.lengths.insert(name, it.len()),
+                    _ => found.strays.push(entry.path()),
+                }
+            }
+        }
+        Ok(found)
+    }
 }
 
 #[cfg(test)]
