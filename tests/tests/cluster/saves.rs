@@ -4,7 +4,7 @@ use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::process::Command;
-use torchfs_tests::{run, small_mounted_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, fuse_or_skip, run, wait_until};
 
 fn assert_over_quota(outcome: io::Result<()>, what: &str) {
     assert_eq!(outcome.expect_err(what).raw_os_error(), Some(Errno::DQUOT.raw_os_error()), "{what}");
@@ -12,7 +12,9 @@ fn assert_over_quota(outcome: io::Result<()>, what: &str) {
 
 #[test]
 fn what_does_not_fit_a_quota_replaces_nothing() {
-    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
+    let Some(cluster) = fuse_or_skip().then(Cluster::start_small) else { return };
+    // A periodic commit could store an open file just before its quota shrinks.
+    let mount = Mount::start_with(&cluster, "mnt", &["-o", "commit=0"]);
     let limit = |bytes: &str| cluster.torchfs(["quota", "set", "/", "--bytes", bytes]).ok();
     let stored = |name: &str| cluster.torchfs(["cat", &format!("/{name}")]).ok();
     let (good, next) = (mount.join("good"), mount.join("next"));
