@@ -1,7 +1,7 @@
 //! The calls of multipart uploads. The completion commits the extents of the parts, and moves no data.
 
 use super::listings::{KeyEncoding, page_limit};
-use super::upload_state::{MultipartUpload, StoredPart, is_id, no_such_upload, read_record, uploads_path};
+use super::upload_state::{MultipartUpload, StoredPart, UploadTurn, is_id, no_such_upload, read_record, uploads_path};
 use super::writes::{check_room, copy_source, stored};
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
 use crate::conditions::{copied_range, etag};
@@ -74,10 +74,10 @@ impl Gateway {
         let chosen = chosen_parts(&self.receive_items(request, "CompleteMultipartUpload", PARTS_MAX as usize).await?)?;
         let fingerprint = hash(&format!("{:?} {chosen:?}", key.key()));
         let join = async {
-            let (directory, headers) = multipart.take_turn().await?;
-            let joined = self.join_parts(key, head, &multipart, (directory, &headers), &chosen).await;
+            let turn = multipart.take_turn().await?;
+            let (directory, joined) = (turn.directory, self.join_parts(key, head, &multipart, &turn, &chosen).await);
             if joined.is_err() {
-                multipart.return_turn(directory).await;
+                multipart.return_turn(turn).await;
             }
             joined.map(|attr| (directory, attr))
         };
@@ -106,10 +106,10 @@ impl Gateway {
         key: &ObjectKey,
         request: &S3Request,
         multipart: &MultipartUpload<'_>,
-        (directory, headers): (InodeId, &ObjectHeaders),
+        turn: &UploadTurn,
         chosen: &[(u64, String)],
     ) -> S3Result<Attr> {
-        let parts = multipart.parts(directory).await?;
+        let parts = multipart.parts(turn.directory).await?;
         let parts: BTreeMap<_, _> = parts.into_iter().map(|part| ((part.number, part.etag), part.attr.ino)).collect();
         let find = |part: &(u64, String)| {
             let missing = || format!("no part {} with the ETag {} was uploaded", part.0, part.1);
@@ -133,7 +133,7 @@ impl Gateway {
             )));
         }
         write.upload.share(ranges)?;
-        self.commit(write, headers).await.map_err(|mut error| {
+        self.commit(write, &turn.headers).await.map_err(|mut error| {
             if error.code == "QuotaExceeded" {
                 error.message +=
                     "; parts and object count together for a moment, so a multipart upload needs twice its size";

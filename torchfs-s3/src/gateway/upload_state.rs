@@ -23,10 +23,12 @@ const RECORD_ATTRIBUTE: &str = "user.s3.upload";
 /// The answer to its completion, for a client that repeats it.
 const ANSWER_ATTRIBUTE: &str = "user.s3.answer";
 
-/// Set while a request completes or aborts the upload.
-const TURN_ATTRIBUTE: &str = "user.s3.turn";
+/// Set while a request completes or aborts the upload, with a number. That of a dead request stays, so that its
+/// successors compete for the next one.
+const TURN_ATTRIBUTE_PREFIX: &str = "user.s3.turn.";
 
-/// After this wait, the request that has the turn counts as cancelled, or its gateway as dead.
+/// After pauses of this sum, the request that has the turn counts as cancelled, or its gateway as dead. Time without an
+/// answer of metadata does not count, because that request waits for it too.
 const TURN_MAX: Duration = Duration::from_secs(20);
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -44,6 +46,14 @@ pub(super) struct MultipartUpload<'a> {
     key: &'a ObjectKey,
     pub id: String,
     path: String,
+}
+
+/// The right to end an upload.
+pub(super) struct UploadTurn {
+    pub directory: InodeId,
+    /// Those of the object.
+    pub headers: ObjectHeaders,
+    attribute: XattrName,
 }
 
 /// The file of a part.
@@ -112,22 +122,26 @@ impl<'a> MultipartUpload<'a> {
     }
 
     /// [`MultipartUpload::open`] for the one request that may end the upload. Others wait for its result.
-    pub async fn take_turn(&self) -> S3Result<(InodeId, ObjectHeaders)> {
-        let began = tokio::time::Instant::now();
+    pub async fn take_turn(&self) -> S3Result<UploadTurn> {
+        let mut paused = Duration::ZERO;
         loop {
-            let ((directory, headers), name) = (self.open().await?, XattrName::new(TURN_ATTRIBUTE)?);
-            let mode = if began.elapsed() < TURN_MAX { XattrMode::Create } else { XattrMode::Either };
-            match if_present(self.client.namespace().set_xattr(directory, name, Vec::new(), mode).await) {
+            let (directory, headers) = self.open().await?;
+            let attribute =
+                XattrName::new(format!("{TURN_ATTRIBUTE_PREFIX}{}", paused.as_secs() / TURN_MAX.as_secs()))?;
+            let take = self.client.namespace().set_xattr(directory, attribute.clone(), Vec::new(), XattrMode::Create);
+            match if_present(take.await) {
                 Err(error) if error.kind() == ErrorKind::Exists => tokio::time::sleep(TURN_POLL_INTERVAL).await,
-                taken => return taken?.map(|()| (directory, headers)).ok_or_else(no_such_upload),
+                taken => {
+                    return taken?.map(|()| UploadTurn { directory, headers, attribute }).ok_or_else(no_such_upload);
+                }
             }
+            paused += TURN_POLL_INTERVAL;
         }
     }
 
     /// Call this if the upload goes on.
-    pub async fn return_turn(&self, directory: InodeId) {
-        let remove = async { self.client.namespace().remove_xattr(directory, XattrName::new(TURN_ATTRIBUTE)?).await };
-        if let Err(error) = if_present(remove.await) {
+    pub async fn return_turn(&self, turn: UploadTurn) {
+        if let Err(error) = if_present(self.client.namespace().remove_xattr(turn.directory, turn.attribute).await) {
             tracing::debug!("the next completion of {} waits: {error}", self.path.escape_debug());
         }
     }
@@ -224,5 +238,48 @@ impl Gateway {
             }
         }
         remove_if_empty(&self.client, bucket).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hyper::HeaderMap;
+    use std::pin::pin;
+    use std::sync::Arc;
+    use tokio::time::{advance, timeout};
+    use torchfs_core::shard::memory::MemoryStores;
+    use torchfs_meta::state::StandaloneMetaStore;
+
+    async fn with_taken_turn(test: impl AsyncFnOnce(&MultipartUpload<'_>)) {
+        let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let client = Client::builder().build_with(meta, stores).await.expect("builds");
+        client.mkdir("/b").await.expect("creates");
+        let key = ObjectKey::parse(&BucketName::parse("b").expect("parses"), "k").expect("parses");
+        let headers = ObjectHeaders::of_request(&HeaderMap::new(), "k").expect("are valid");
+        let upload = MultipartUpload::create(&client, &key, &headers).await.expect("creates");
+        upload.take_turn().await.expect("is free");
+        test(&upload).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_request_inherits_the_turn_of_a_dead_gateway() {
+        with_taken_turn(async |upload| {
+            let wait = || timeout(TURN_MAX * 3 / 2, upload.take_turn());
+            let (one, other) = tokio::join!(wait(), wait());
+            assert_eq!([one, other].into_iter().flatten().flatten().count(), 1);
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_does_not_end_a_turn() {
+        with_taken_turn(async |upload| {
+            let mut waiter = pin!(upload.take_turn());
+            assert!(timeout(TURN_MAX / 4, &mut waiter).await.is_err());
+            advance(TURN_MAX * 3).await;
+            assert!(timeout(TURN_MAX / 4, &mut waiter).await.is_err());
+        })
+        .await;
     }
 }
