@@ -373,7 +373,7 @@ impl Filesystem for Adapter {
         let (len, data) = (data.len() as u64, Bytes::copy_from_slice(data));
         let writer = WritingThread { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
         let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(writer);
-        let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len);
+        let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len).timing_out(caller.is_some());
         let at = convert::write_at(offset, flags);
         let record = matches!(at, WritePosition::End(_)).then(|| self.record_of(&call)).flatten();
         self.answer_holding(call, reply, record.clone().map(|it| it as _), |volume, _| async move {
@@ -419,6 +419,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let call = call(TracedOp::Release, request, ino).through(handle).repeatable(resume::RELEASE, [handle.0, 0, 0]);
+        let call = call.timing_out(false);
         self.answer(call, reply, |volume, ino| async move { volume.release_with_locks(ino, handle.0).await });
     }
 

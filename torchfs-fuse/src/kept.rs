@@ -5,6 +5,7 @@ use crate::journal::MountJournal;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::time::Duration;
 use torchfs_core::Error;
 use torchfs_core::control::RestartStats;
 
@@ -24,6 +25,8 @@ pub struct KeptMount {
     pub keeper_address: String,
     /// The cache directory of the client.
     pub cache_dir: PathBuf,
+    /// How long a request waits for the takeover.
+    pub patience: Duration,
     /// Ends the process if it cannot take over. It must neither reply to a request nor unmount.
     pub abandon: fn(&Error) -> !,
 }

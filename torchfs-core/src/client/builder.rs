@@ -52,6 +52,7 @@ pub struct ClientBuilder {
     report_interval: Option<Duration>,
     umask: Option<u32>,
     patience: Patience,
+    connect_patience: Option<Patience>,
     keyring: Option<Keyring>,
     encryption: Encryption,
     kind: Option<PeerKind>,
@@ -162,6 +163,14 @@ impl ClientBuilder {
         self
     }
 
+    /// The [patience](ClientBuilder::patience) applies only after the first connection, which waits without limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn waits_to_connect(mut self) -> Self {
+        self.connect_patience = Some(Patience::new(Duration::MAX));
+        self
+    }
+
     /// Permission bits that new files and directories do not get, like umask(2). Default: 022. It applies to creation
     /// by path and to copies of trees, not to [`Vfs::create_inode`](super::Vfs::create_inode).
     #[must_use]
@@ -235,15 +244,16 @@ impl ClientBuilder {
             let logged = Once::new();
             let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
             let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
+            let patience = self.connect_patience.as_ref().unwrap_or(&self.patience);
             let connect = || async {
                 let connected = credentials.connect(introduction.clone()).await;
                 connected.inspect_err(|error| {
-                    if self.patience.repeats_after(error) {
+                    if patience.repeats_after(error) {
                         logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
                     }
                 })
             };
-            let meta = self.patience.repeat(WaitCause::Metadata, connect).await;
+            let meta = patience.repeat(WaitCause::Metadata, connect).await;
             let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
             if logged.is_completed() {
                 tracing::warn!("the cluster answers now");

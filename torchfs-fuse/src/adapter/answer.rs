@@ -98,12 +98,17 @@ impl Adapter {
         let is_change = volume.journal.is_some() && changes_files(call.op) && ControlInode::of(call.ino).is_none();
         let mut task: BoxFuture<'static, ()> = Box::pin(async move {
             let mut work = pin!(measured(async {
-                waiting_for(WaitCause::Metadata, volume.client.wait()).await;
+                let failed = |error| logged_errno(call.op.name(), &error);
+                if request.can_time_out {
+                    waiting_for(WaitCause::Metadata, volume.wait_for_client()).await.map_err(failed)?;
+                } else {
+                    waiting_for(WaitCause::Metadata, volume.client.wait()).await;
+                }
                 let _turn = if is_change { Some(volume.changes.read().await) } else { None };
                 if is_resent(request.id) {
                     volume.drop_undelivered(request.id);
                 }
-                Job::scope_of_thread(caller.0, job_of, work).await.map_err(|error| logged_errno(call.op.name(), &error))
+                Job::scope_of_thread(caller.0, job_of, work).await.map_err(failed)
             }));
             // Requests that need no waiting never poll this.
             let signal = async { interrupts.watch(request.id, caller).ending_signal(|| volume.outage()).await };
@@ -111,7 +116,9 @@ impl Adapter {
                 biased;
                 (result, waits) = &mut work => {
                     let (thread, ended) = (caller.0, Instant::now());
-                    volume.client.vfs().request_answered(&AnsweredRequest { thread, began, ended, waits });
+                    if let Some(client) = volume.client.connected() {
+                        client.vfs().request_answered(&AnsweredRequest { thread, began, ended, waits });
+                    }
                     Some(result)
                 }
                 // Polled before the signals, because a killed thread may still show its signal while it exits.
@@ -136,6 +143,10 @@ impl Adapter {
             if !is_answered && stores_data(call.op) {
                 // A failure is logged, and unstored writes are saved for `torchfs recover`.
                 drop(work.await);
+            } else if is_resent(request.id) {
+                // It may have failed before it began.
+                volume.client.wait().await;
+                volume.drop_undelivered(request.id);
             }
         });
         // The first poll runs on this thread. It completes requests that need no waiting, and waking another thread

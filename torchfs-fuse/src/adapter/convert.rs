@@ -36,6 +36,8 @@ pub struct KernelRequest {
     pub uid: u32,
     /// Its opcode and argument, if the next server can make it up.
     pub repeatable: Option<(u32, [u64; 3])>,
+    /// Whether it may fail before it has begun. The kernel repeats neither a release nor the write of a mapped page.
+    pub can_time_out: bool,
 }
 
 impl KernelRequest {
@@ -48,6 +50,10 @@ impl KernelRequest {
         KernelRequest { repeatable: Some((opcode, argument)), ..self }
     }
 
+    pub fn timing_out(self, can_time_out: bool) -> Self {
+        KernelRequest { can_time_out, ..self }
+    }
+
     /// Adds the range that the request names.
     pub fn at(self, offset: u64, len: u64) -> Self {
         KernelRequest { record: OperationRecord { offset, len, ..self.record }, ..self }
@@ -56,7 +62,7 @@ impl KernelRequest {
 
 pub fn call(op: TracedOp, request: &Request, number: INodeNo) -> KernelRequest {
     let record = OperationRecord { thread: request.pid(), ino: InodeId(number.0), ..OperationRecord::of(op) };
-    KernelRequest { id: request.request_id().0, record, uid: ids(request).0, repeatable: None }
+    KernelRequest { id: request.request_id().0, record, uid: ids(request).0, repeatable: None, can_time_out: true }
 }
 
 pub fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {

@@ -33,14 +33,14 @@ pub fn lock_range(owner: LockOwner, pid: u32, start: u64, end: u64) -> FileLock 
     FileLock { owner, pid, mode: LockMode::Exclusive, start, end: end.min(LOCK_END_MAX) }
 }
 
-/// Waits for the client of a server that has just taken over, and adds it to a range. `None` after a signal.
-async fn with_client(volume: &Volume, range: FileLock, signals: &SignalWatch) -> Option<FileLock> {
+/// Waits for the client of a server that has just taken over, and adds it to a range.
+async fn with_client(volume: &Volume, range: FileLock, signals: &SignalWatch) -> Result<FileLock, Errno> {
     tokio::select! {
         biased;
-        () = volume.client.wait() => {}
-        () = signals.ending_signal(|| volume.outage()) => return None,
+        waited = volume.wait_for_client() => waited.map_err(|error| logged_errno("lock", &error))?,
+        () = signals.ending_signal(|| volume.outage()) => return Err(Errno::EINTR),
     }
-    Some(FileLock { owner: Owner { client: volume.client.namespace().client_id(), ..range.owner }, ..range })
+    Ok(FileLock { owner: Owner { client: volume.client.namespace().client_id(), ..range.owner }, ..range })
 }
 
 impl Adapter {
@@ -56,7 +56,10 @@ impl Adapter {
     ) {
         let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
-            let Some(range) = with_client(&volume, range, &signals).await else { return reply.error(Errno::EINTR) };
+            let range = match with_client(&volume, range, &signals).await {
+                Ok(range) => range,
+                Err(errno) => return reply.error(errno),
+            };
             let is_done = match lock_mode(kind) {
                 Ok(Some(mode)) => volume.lock(handle, FileLock { mode, ..range }, action, signals).await,
                 Ok(None) => {
@@ -88,7 +91,10 @@ impl Adapter {
     pub fn test_lock(&self, request: &Request, handle: u64, range: FileLock, kind: i32, reply: ReplyLock) {
         let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
-            let Some(range) = with_client(&volume, range, &signals).await else { return reply.error(Errno::EINTR) };
+            let range = match with_client(&volume, range, &signals).await {
+                Ok(range) => range,
+                Err(errno) => return reply.error(errno),
+            };
             let found = match lock_mode(kind) {
                 Ok(Some(mode)) => tokio::select! {
                     biased;

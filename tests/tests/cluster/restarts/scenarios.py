@@ -237,14 +237,36 @@ def a_lost_file_keeps_its_name_until_it_is_written_again():
 
 def a_soft_mount_outlasts_a_crash_during_an_outage():
     put("/file", b"content")
-    mount = Mount("mnt", "-o", "soft,timeo=2,restarts=2")
+    put("/mapped", b"old")
+    mount = Mount("mnt", "-o", "soft,timeo=2,restarts=2,commit=0")
     wait_until("it is connected", lambda: error_of(os.stat, mount / "file") is None)
+    closed, kept, mapped = (open_file(mount / name) for name in ("closed", "kept", "mapped"))
+    os.write(closed, b"before the crash")
+    os.write(kept, b"one")
+    mapping = mmap.mmap(mapped, 0)
+    mapping[:] = b"new"
     time.sleep(1)
     with stopped(*nodes("meta")):
         mount.kill_server()
-        wait_until("three servers have given up", lambda: mount.log.read_text().count("cannot continue the mount") >= 3)
+        for call in [
+            (os.stat, mount / "unknown"),
+            (os.mkdir, mount / "directory"),
+            (os.write, kept, b"refused"),
+            (fcntl.flock, kept, fcntl.LOCK_EX),
+            (os.close, closed),
+        ]:
+            assert in_thread(error_of, *call).result(DEADLINE / 4) == "EIO", call
+        # The kernel would not send its pages again.
+        synced = in_thread(os.fsync, mapped)
+        time.sleep(3)
+        assert not synced.done()
     wait_until("it reads again", lambda: error_of((mount / "file").read_bytes) is None)
-    assert mount.stats()["restarts"]["count"] == 1
+    synced.result(DEADLINE)
+    os.write(kept, b" two")
+    os.close(kept)
+    wait_until("the closed file is stored", lambda: torchfs("cat", "/closed") == b"before the crash")
+    assert torchfs("cat", "/kept") == b"one two" and torchfs("cat", "/mapped") == b"new"
+    assert not (mount / "directory").exists() and mount.stats()["restarts"]["count"] == 1
 
 
 def warming_goes_on_and_a_recording_says_why_it_ends():

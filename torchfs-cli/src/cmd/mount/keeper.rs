@@ -79,7 +79,7 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
             keeper.note_restart("upgrade", "was replaced for an upgrade");
             continue;
         }
-        // With `-o soft`, a server does not wait long for the cluster. The mount does, and that is no further restart.
+        // With `-o soft`, a server gives up if the cluster fails during its takeover. That is no further restart.
         let has_waited = progress.serves_since.is_none() && began.elapsed() >= SERVED_MIN && !keeper.is_on_trial();
         if has_waited && end.as_ref().is_ok_and(|end| end.status.code() == Some(Exit::Unavailable as i32)) {
             continue;

@@ -90,7 +90,9 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
     };
     let (options, is_connected) = (mount_options(args, &setup), connecting.1.is_some());
     let mounted = match (kept, connecting) {
-        (Some(kept), connecting) => mount_and_hold(connecting, options, kept, &mut setup, descriptors)?,
+        (Some((keeper, journal)), connecting) => {
+            mount_and_hold(connecting, options, (keeper, journal, args.patience()), &mut setup, descriptors)?
+        }
         (None, (_, Some(client))) => mount(client, &mountpoint, options)?,
         (None, (connecting, None)) => mount_ahead(connecting, &mountpoint, options)?,
     };
@@ -117,7 +119,8 @@ pub fn resume(
     let file = descriptors.remove(CACHE_LOCK).ok_or_else(|| unknown(&CACHE_LOCK))?.into();
     let lock = CacheLock { dir: setup.instance_dir.clone().into(), file }.inherit(setup.cache_dir.as_ref())?;
     let lock = note_lock(lock, &mut setup, &mut descriptors)?;
-    let mut client = client(global, args, &setup, Some(lock))?;
+    // With `-o soft`, requests time out meanwhile. The mount stays, because it may have uncommitted writes.
+    let mut client = client(global, args, &setup, Some(lock))?.waits_to_connect();
     if is_lingering && let Some(mut group) = args.group().options(cache_bytes(args, &setup)?) {
         // The earlier server ends only after this one has answered.
         if let Some(addr) = group.listen.take_if(|addr| std::net::TcpListener::bind(&*addr).is_err()) {
@@ -134,7 +137,8 @@ pub fn resume(
     }
     let connecting = client.connect().inspect_ok(|_| metrics::set_waiting_for(None)).boxed();
     let options = mount_options(args, &setup);
-    let mounted = mount_and_hold((connecting, None), options, (keeper, journal), &mut setup, descriptors)?;
+    let mounted =
+        mount_and_hold((connecting, None), options, (keeper, journal, args.patience()), &mut setup, descriptors)?;
     Ok(running(mounted, args, setup))
 }
 
@@ -152,7 +156,7 @@ fn note_lock(lock: CacheLock, setup: &mut MountSetup, descriptors: &mut NamedDes
 fn mount_and_hold(
     connecting: Connecting,
     options: MountOptions,
-    (keeper, journal): (&KeeperLink, &'static MountJournal),
+    (keeper, journal, patience): (&KeeperLink, &'static MountJournal, Duration),
     setup: &mut MountSetup,
     mut descriptors: NamedDescriptors,
 ) -> CommandResult<MountSession> {
@@ -168,6 +172,7 @@ fn mount_and_hold(
         keeper_pid: keeper.pid,
         keeper_address: keeper.address.clone(),
         cache_dir: setup.instance_dir.clone().into(),
+        patience,
         abandon: |error| abandon(error, error.kind().is_transient()),
     };
     let mut devices = KeptDevices { descriptors, numbers: setup.device_numbers.clone() };

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashMap;
 use std::sync::Arc;
-use torchfs_core::{Client, ErrorKind, File, InodeId, Result};
+use tokio::time::timeout;
+use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result};
 
 /// Files that are restored at a time.
 const FILES_MAX: usize = 64;
@@ -50,6 +51,20 @@ impl Volume {
         each(journal.locks.all(), restore).await?;
         self.kernel.expire_all_names();
         Ok(())
+    }
+
+    /// Waits until requests can be answered.
+    ///
+    /// # Errors
+    /// `Timeout` on a soft mount whose cluster does not answer.
+    pub async fn wait_for_client(&self) -> Result<()> {
+        let Some(kept) = self.kept.as_ref().filter(|_| self.client.connected().is_none()) else {
+            self.client.wait().await;
+            return Ok(());
+        };
+        timeout(kept.patience, self.client.wait()).await.map_err(|_| {
+            Error::new(ErrorKind::Timeout, format!("the cluster did not answer within {} s", kept.patience.as_secs()))
+        })
     }
 
     async fn restore_file(
