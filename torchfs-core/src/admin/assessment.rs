@@ -80,6 +80,7 @@ impl From<HealthFindings> for HealthReport {
         warnings.extend(machines::crowded_warning(&findings));
         if verdict == Verdict::Healthy {
             warnings.extend(machines::layout_warnings(&findings));
+            warnings.extend(blocked_writes_warning(&findings));
         }
         let headline = match (verdict, findings.damaged_stripes()) {
             (Verdict::Healthy, _) => format!("HEALTHY: {}", tolerance(&findings, "")),
@@ -277,6 +278,24 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
     Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
 }
 
+/// Every file survives the loss of one node, so even a small one needs two.
+fn nodes_for_large_writes(profile: Profile) -> usize {
+    WRITING_NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2))
+}
+
+/// The headline counts the failures that stored files survive. Writes may stop earlier.
+fn blocked_writes_warning(findings: &HealthFindings) -> Option<String> {
+    let (profile, tolerated) = (findings.profile, findings.health.as_ref()?.storage.failures_tolerated);
+    let up = findings.status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
+    let least = nodes_for_large_writes(profile);
+    let failures = up.checked_sub(least)? + 1;
+    let down = if failures == 1 { "a storage node is".to_owned() } else { format!("{failures} storage nodes are") };
+    let writes = if least > WRITING_NODES_MIN { "large" } else { "all" };
+    (failures <= tolerated as usize).then(|| {
+        format!("while {down} down, {writes} writes wait, because {profile} needs {least} nodes for them: add a storage node")
+    })
+}
+
 /// The warning for an erasure code that needs more storage nodes than are up.
 pub(super) fn too_few_nodes<'a>(
     profile: Profile,
@@ -286,9 +305,7 @@ pub(super) fn too_few_nodes<'a>(
     if nodes >= profile.shards() {
         return None;
     }
-    // Every file survives the loss of one node, so even a small one needs two.
-    let least = WRITING_NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2));
-    let wanted = profile.shards();
+    let (least, wanted) = (nodes_for_large_writes(profile), profile.shards());
     let until = if nodes < WRITING_NODES_MIN {
         format!("no file can be written until there are {WRITING_NODES_MIN}")
     } else if nodes < least {
@@ -435,6 +452,25 @@ mod tests {
         assert!(none.reasons[0].contains("torchfs store"), "{none:?}");
         let all_down = assess(&cluster(&[Down; 6], &three));
         assert!(all_down.reasons[0].ends_with("no file can be written until there are 2"), "{all_down:?}");
+    }
+
+    #[test]
+    fn a_failure_that_files_survive_and_writes_do_not_gets_a_warning() {
+        for (data, parity, nodes, warning) in [
+            (2, 1, 3, Some("while a storage node is down, large writes wait, because 2+1 needs 3 nodes")),
+            (1, 1, 2, Some("while a storage node is down, all writes wait, because 1+1 needs 2 nodes")),
+            (1, 2, 3, Some("while 2 storage nodes are down, all writes wait, because 1+2 needs 2 nodes")),
+            (2, 1, 4, None),
+            (2, 2, 4, None),
+            (4, 2, 6, None),
+        ] {
+            let mut health = cluster(&vec![NodeState::Up; nodes], &["leader"]);
+            health.profile = Profile::new(data, parity).expect("is valid");
+            health.storage.failures_tolerated = parity.into();
+            let HealthReport { verdict, warnings, .. } = assess(&health);
+            assert_eq!((verdict, warnings.len()), (Verdict::Healthy, usize::from(warning.is_some())), "{warnings:?}");
+            assert!(warnings.concat().starts_with(warning.unwrap_or_default()), "{warnings:?}");
+        }
     }
 
     #[test]
