@@ -9,6 +9,7 @@ from volumes import dataset, free_memory, storage_class, volume_name, wait_for_e
 from workloads import claim, claimed, delete_pods, phase, pod, start_pod
 
 pytestmark = pytest.mark.usefixtures("nothing_remains")
+EXTERNAL_CLUSTER = {"cluster.enabled": False, "external.meta": "other:7100", "external.secretName": "other"}
 
 
 def test_with_a_wrong_kubelet_directory_no_pod_starts(kube, release):
@@ -104,7 +105,7 @@ def test_a_change_that_would_stop_halfway_is_refused_first(kube, release):
         ({"driver.inlineVolumes": False}, "inlineVolumes cannot go"),
         ({"driver.enabled": False}, f"{path} on node. Delete these pods before you change driver.enabled"),
         ({"driver.stateDir": "/var/lib/other"}, "before you change driver.stateDir"),
-        ({"cluster.enabled": False, "external.meta": "other:7100", "external.secretName": "other"}, "you change cluster.enabled"),
+        (EXTERNAL_CLUSTER, "you change cluster.enabled"),
     ]:
         with pytest.raises(CommandFailed, match=cause):
             release.upgrade(values)
@@ -142,12 +143,17 @@ def test_the_hooks_of_a_rendering_refuse_what_it_cannot_see(kube, release):
         try:
             ends = "--output=jsonpath={.status.succeeded}{.status.failed}"
             wait_until("the check", lambda: release.kubectl("get", "job/torchfs-check", ends))
-            return release.kubectl("logs", "job/torchfs-check")
+            return release.kubectl("logs", "job/torchfs-check", "--all-containers")
         finally:
             kube.kubectl("delete", "--filename=-", input=hooks)
 
+    path = dataset(kube, release, "rendered")
+    start_pod(kube, "user", {"/data": claimed("rendered")})
     assert check({"store.size": "2048Mi"}) == ""
     assert 'meta.replicas cannot go from "3" to "5"' in check({"meta.replicas": 5})
+    for values in [{"driver.stateDir": "/var/lib/other"}, EXTERNAL_CLUSTER]:
+        log = check(values)
+        assert f"{path} on node" in log and f"before you change {next(iter(values))}" in log
 
 
 def test_a_rollback_to_fewer_storage_pods_moves_their_shards(kube, release):

@@ -1,9 +1,11 @@
-//! `torchfs-csi check-unused`: the hook that keeps Helm from removing the driver while mounts exist. Only it can end them.
+//! `torchfs-csi check-unused`: the hook that keeps Helm from taking away what mounts need: the driver that can end them,
+//! and the cluster that answers them.
 
 use crate::api::{KubernetesApi, text};
 use crate::error::Result;
 use crate::settings::PATH_ANNOTATION;
 use serde_json::Value;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -15,6 +17,12 @@ pub struct CheckUnusedArgs {
     /// The labels of the mount pods, as KEY=VALUE,...
     #[arg(long)]
     selector: String,
+    /// The driver stays, with this state directory: only mounts outside it count
+    #[arg(long)]
+    state_dir: Option<PathBuf>,
+    /// The labels of metadata pods that go. If one exists, all mounts count
+    #[arg(long, requires = "state_dir")]
+    removed_nodes: Option<String>,
     /// How long to wait for mounts that are ending
     #[arg(long, default_value_t = 20)]
     wait_seconds: u32,
@@ -23,8 +31,15 @@ pub struct CheckUnusedArgs {
 pub async fn run(args: CheckUnusedArgs) -> Result<()> {
     let api = KubernetesApi::in_cluster()?;
     let deadline = Instant::now() + Duration::from_secs(args.wait_seconds.into());
+    let list = async |selector: &str| api.list(&api.own(&format!("pods?labelSelector={selector}")), |_| true).await;
+    let (kept_dir, remedy) = match (&args.state_dir, &args.removed_nodes) {
+        (None, _) => (None, ", and try again"),
+        (_, Some(nodes)) if !list(nodes).await?.items.is_empty() => (None, " before you change cluster.enabled"),
+        (Some(dir), _) => (Some(dir.join("mounts")), " before you change driver.stateDir"),
+    };
     loop {
-        let pods = api.list(&api.own(&format!("pods?labelSelector={}", args.selector)), |_| true).await?.items;
+        let mut pods = list(&args.selector).await?.items;
+        pods.retain(|pod| kept_dir.as_ref().is_none_or(|dir| !mount_directory(pod).starts_with(dir)));
         if pods.is_empty() {
             return Ok(());
         }
@@ -36,11 +51,17 @@ pub async fn run(args: CheckUnusedArgs) -> Result<()> {
             let shown: Vec<String> = pods.iter().take(SHOWN_MAX).map(describe).collect();
             return Err(Status::failed_precondition(format!(
                 "nothing was changed, because pods still use TorchFS volumes (mounts: {}): {}. \
-                 Delete these pods, and try again. To keep the release instead, run `helm rollback` to its last deployed revision",
+                 Delete these pods{remedy}. To keep the release instead, run `helm rollback` to its last deployed revision",
                 pods.len(),
                 shown.join(", ")
             )));
         }
         sleep(Duration::from_secs(1)).await;
     }
+}
+
+/// Every release passes it as the last argument.
+fn mount_directory(pod: &Value) -> &Path {
+    let command = pod["spec"]["containers"][0]["command"].as_array();
+    Path::new(command.and_then(|words| words.last()).map_or("", text))
 }

@@ -47,6 +47,12 @@ spec:
             - name: FIXED_VALUES
               value: {{ (include "torchfs.fixedValues" . | fromYaml).values | default list | toJson | replace "$" "$$" | quote }}
           resources: {{ toJson .Values.driver.controller.resources }}
-        {{- if not .Values.driver.enabled }}
-        - {{ include "torchfs.driver.checkUnusedContainer" . | indent 10 | trim }}
+        {{- $flags := list }}
+        {{- if .Values.driver.enabled }}
+        {{- $flags = list (printf "--state-dir=%s" (clean .Values.driver.stateDir)) }}
+        {{- if not .Values.cluster.enabled }}
+        {{- $flags = append $flags (printf "--removed-nodes=app.kubernetes.io/instance=%s,app.kubernetes.io/component=meta" .Release.Name) }}
         {{- end }}
+        {{- end }}
+        - {{ include "torchfs.driver.checkUnusedContainer" . | indent 10 | trim }}
+          args: {{ toJson $flags | replace "$" "$$" }}
