@@ -93,7 +93,8 @@ impl From<HealthFindings> for HealthReport {
             }
             (Verdict::Unavailable | Verdict::DataLoss, _) => format!("UNREADABLE: {}", unreadable(&findings)),
         };
-        let repairs = findings.repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores)).collect();
+        let repairs = findings.repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores));
+        let repairs = repairs.chain(no_spare_line(&findings)).collect();
         HealthReport { verdict, headline, reasons, warnings, repairs, findings }
     }
 }
@@ -231,7 +232,7 @@ fn other_reasons(findings: &HealthFindings) -> Vec<String> {
 fn no_room_reason(status: &Status) -> Option<String> {
     let full = loads_without_room(status);
     let largest = full.iter().map(|load| load.capacity_bytes).max()?;
-    let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
+    let up = nodes_up(status);
     Some(format!(
         "{} of {up} storage nodes are full, with a capacity of at most {}: free space, add nodes, or raise \
          `torchfs store --capacity`",
@@ -278,6 +279,19 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
     Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
 }
 
+/// Corrects the promise of a repair before it begins. From then on, metadata counts the shards that have no place.
+fn no_spare_line(findings: &HealthFindings) -> Option<String> {
+    let is_due = findings.repair.as_ref()?.silent_nodes.iter().any(|(_, seconds)| *seconds > 0);
+    let (profile, up) = (findings.profile, nodes_up(&findings.status));
+    (is_due && findings.status.degraded_stripes > 0 && up < profile.shards()).then(|| {
+        format!("stripes of {profile} need {} running storage nodes for that, and there are {up}", profile.shards())
+    })
+}
+
+fn nodes_up(status: &Status) -> usize {
+    status.stores.iter().filter(|store| store.record.state == NodeState::Up).count()
+}
+
 /// Every file survives the loss of one node, so even a small one needs two.
 fn nodes_for_large_writes(profile: Profile) -> usize {
     WRITING_NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2))
@@ -286,13 +300,13 @@ fn nodes_for_large_writes(profile: Profile) -> usize {
 /// The headline counts the failures that stored files survive. Writes may stop earlier.
 fn blocked_writes_warning(findings: &HealthFindings) -> Option<String> {
     let (profile, tolerated) = (findings.profile, findings.health.as_ref()?.storage.failures_tolerated);
-    let up = findings.status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
+    let up = nodes_up(&findings.status);
     let least = nodes_for_large_writes(profile);
     let failures = up.checked_sub(least)? + 1;
-    let down = if failures == 1 { "a storage node is".to_owned() } else { format!("{failures} storage nodes are") };
-    let writes = if least > WRITING_NODES_MIN { "large" } else { "all" };
+    let (writes, fail) =
+        (if least > WRITING_NODES_MIN { "large" } else { "all" }, if failures == 1 { "fails" } else { "fail" });
     (failures <= tolerated as usize).then(|| {
-        format!("while {down} down, {writes} writes wait, because {profile} needs {least} nodes for them: add a storage node")
+        format!("{writes} writes stop if {failures} of the {up} running storage nodes {fail}, because {profile} needs {least}: add one")
     })
 }
 
@@ -324,7 +338,8 @@ mod tests {
     use super::super::loss::LossCheck;
     use super::*;
     use crate::meta::{
-        Health, MachineHealth, MetaStatus, NodeLoad, StorageHealth, StorageMachine, StripeSpread, Timestamp,
+        Health, MachineHealth, MetaStatus, NodeLoad, RepairStatus, StorageHealth, StorageMachine, StripeSpread,
+        Timestamp,
     };
     use crate::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
 
@@ -457,9 +472,9 @@ mod tests {
     #[test]
     fn a_failure_that_files_survive_and_writes_do_not_gets_a_warning() {
         for (data, parity, nodes, warning) in [
-            (2, 1, 3, Some("while a storage node is down, large writes wait, because 2+1 needs 3 nodes")),
-            (1, 1, 2, Some("while a storage node is down, all writes wait, because 1+1 needs 2 nodes")),
-            (1, 2, 3, Some("while 2 storage nodes are down, all writes wait, because 1+2 needs 2 nodes")),
+            (2, 1, 3, Some("large writes stop if 1 of the 3 running storage nodes fails, because 2+1 needs 3")),
+            (1, 1, 2, Some("all writes stop if 1 of the 2 running storage nodes fails, because 1+1 needs 2")),
+            (1, 2, 3, Some("all writes stop if 2 of the 3 running storage nodes fail, because 1+2 needs 2")),
             (2, 1, 4, None),
             (2, 2, 4, None),
             (4, 2, 6, None),
@@ -471,6 +486,18 @@ mod tests {
             assert_eq!((verdict, warnings.len()), (Verdict::Healthy, usize::from(warning.is_some())), "{warnings:?}");
             assert!(warnings.concat().starts_with(warning.unwrap_or_default()), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn no_repair_is_promised_without_a_spare_node() {
+        let last_line = |nodes: usize| {
+            let mut health = cluster(&[vec![NodeState::Down], vec![NodeState::Up; nodes]].concat(), &["leader"]);
+            health.status.degraded_stripes = 1;
+            let repair = Some(RepairStatus { silent_nodes: vec![(NodeId(1), 540)], ..RepairStatus::default() });
+            HealthReport::from(HealthFindings { repair, ..findings(&health) }).repairs.pop().expect("has one")
+        };
+        assert_eq!(last_line(5), "stripes of 4+2 need 6 running storage nodes for that, and there are 5");
+        assert!(last_line(6).ends_with("if it does not return"));
     }
 
     #[test]
