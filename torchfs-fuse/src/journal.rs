@@ -23,7 +23,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, SystemTime};
 use torchfs_core::meta::ClientIdentity;
-use torchfs_core::{Client, ClientId, Error, ErrorKind, InodeId, IoContext, MemoryUse, Result};
+use torchfs_core::{Client, ClientId, ClusterId, Error, ErrorKind, InodeId, IoContext, MemoryUse, Result};
 
 /// The formats that this program reads. It writes the last.
 pub const JOURNAL_FORMATS: [u64; 1] = [1];
@@ -121,6 +121,11 @@ impl MountJournal {
     #[must_use]
     pub fn root(&self) -> Option<InodeId> {
         Some(InodeId(self.header.get(ROOT_AT))).filter(|ino| ino.0 != 0)
+    }
+
+    /// The cluster, once a server has connected.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        ClusterId(u128::from(self.header.get(CLUSTER_AT + 1)) << 64 | u128::from(self.header.get(CLUSTER_AT)))
     }
 
     /// When the first server began.

@@ -306,7 +306,7 @@ impl MountSession {
             };
             let end = async {
                 let _ = ended.wait_for(Option::is_some).await;
-                if let Err(error) = commit_inherited(&volume, patience).await {
+                if let Err(error) = volume.commit_inherited(patience).await {
                     let _ = failure.set(error);
                 }
             };
@@ -431,22 +431,6 @@ impl Drop for MountSession {
             tracing::warn!("{error}");
         }
     }
-}
-
-/// Commits the changes of an earlier server, if the file system was unmounted before this one had taken over. The
-/// kernel then resends no close.
-async fn commit_inherited(volume: &Volume, patience: Duration) -> Result<()> {
-    let files = volume.inherited_journal().map_or(0, |journal| journal.logs.inodes().len());
-    if files == 0 || volume.client.connected().is_some() {
-        return Ok(());
-    }
-    if timeout(patience, volume.client.wait()).await.is_err() {
-        let message = format!("the cluster does not answer: the uncommitted writes to {files} files are lost");
-        return Err(Error::new(ErrorKind::Unavailable, message));
-    }
-    // Writes that are not stored are saved for `torchfs recover`.
-    drop(volume.commit_all().await);
-    Ok(())
 }
 
 /// Converts the result of fuser's session. A connection that was shut down is no error.

@@ -50,6 +50,8 @@ scenarios! {
     #[ignore = "long tier"]
     warming_goes_on_and_a_recording_says_why_it_ends,
     #[ignore = "long tier"]
+    an_unmount_before_the_takeover_reports_what_it_loses,
+    #[ignore = "long tier"]
     a_lost_queue_is_reported_and_its_delegation_ends,
     #[ignore = "long tier"]
     an_upgrade_loses_no_write,

@@ -143,7 +143,11 @@ impl RunningMount {
             never = Box::pin(run_daily(|| self.mounted.client().filter(|_| !self.read_only).cloned())) => match never {},
         };
         metrics::set_waiting_for(Some("stopping".to_owned()));
-        let Some(client) = self.mounted.client() else { return ended };
+        let Some(client) = self.mounted.client() else {
+            ended?;
+            let earlier = self.mounted.entries_of_all_servers();
+            return check_unsaved(&self.cache_dir, |entry| earlier.iter().any(|id| id == entry.id()));
+        };
         stop.before(super::finish_filling(client, super::FILL_DEADLINE)).await;
         client.release_uncommitted(CLEANUP_DEADLINE).await;
         let cache_dir = client.cache_dir().unwrap_or(&self.cache_dir);

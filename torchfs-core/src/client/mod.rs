@@ -71,6 +71,8 @@ pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
+#[doc(hidden)]
+pub use takeover::{report_loss_offline, unsaved_since};
 pub use vfs::Vfs;
 pub use write_back::WriteBackStats;
 #[doc(hidden)]

@@ -2,11 +2,14 @@
 //! cluster, and reports what is lost.
 
 use super::recovery::entries::UnsavedWrite;
+use super::recovery::record::{RecoveryRecord, time_and_pid};
+use super::recovery::store::{own_entries, write_loss};
 use super::{File, Vfs};
 use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::InodeId;
+use crate::ids::{ClusterId, InodeId, Version};
 use crate::meta::{AddedOp, DelegationId, ExtendedOp, Name, Timestamp};
+use std::path::Path;
 
 #[doc(hidden)]
 impl Vfs<'_> {
@@ -16,9 +19,9 @@ impl Vfs<'_> {
     /// # Errors
     /// If metadata does not answer, or the cache directory cannot be read.
     pub async fn take_over(self, since: Timestamp) -> Result<()> {
-        let (client, meta) = (self.client.clone(), self.client.meta());
+        let (cache_dir, meta) = (self.client.cache_dir().map(Path::to_owned), self.client.meta());
         meta.fence().await?;
-        let unsaved = blocking(move || client.vfs().unsaved_since(since)).await?;
+        let unsaved = blocking(move || cache_dir.map_or(Ok(Vec::new()), |dir| unsaved_since(&dir, since))).await?;
         let any = DelegationId { number: u64::MAX, ..DelegationId::first() };
         // A snapshot that waits for a lost queue must fail.
         let has_lost_queue = unsaved.iter().any(UnsavedWrite::is_queue);
@@ -39,15 +42,32 @@ impl Vfs<'_> {
         let entries = self.client.inner.recovery.iter().flat_map(|recovery| &recovery.inherited);
         entries.filter(|entry| !entry.is_queue()).for_each(|file| self.note_unsaved(file));
     }
+}
 
-    /// The entries of `torchfs recover` that the processes of this mount have made. Blocks on the disk.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
-    pub fn unsaved_since(self, since: Timestamp) -> Result<Vec<UnsavedWrite>> {
-        let Some(recovery) = &self.client.inner.recovery else { return Ok(Vec::new()) };
-        Ok(recovery.own_entries()?.into_iter().filter(|write| write.at() >= since).collect())
-    }
+/// The entries of `torchfs recover` that the processes of a mount have made in their own cache directory. Blocks on the
+/// disk.
+///
+/// # Errors
+/// Errors of the operating system.
+#[doc(hidden)]
+pub fn unsaved_since(cache_dir: &Path, since: Timestamp) -> Result<Vec<UnsavedWrite>> {
+    Ok(own_entries(cache_dir)?.into_iter().filter(|write| write.at() >= since).collect())
+}
+
+/// [`File::report_loss`] for a process that has not reached its cluster. Blocks on the disk.
+///
+/// # Errors
+/// Errors of the operating system.
+#[doc(hidden)]
+pub fn report_loss_offline(
+    cache_dir: &Path,
+    (cluster, ino): (ClusterId, InodeId),
+    name: Option<(InodeId, Name)>,
+    why: &str,
+) -> Result<String> {
+    let ((at, pid), why, version) = (time_and_pid(), why.to_owned(), Version::NEW);
+    let record = RecoveryRecord { cluster, ino, name, version, visible: 0, size: 0, at, pid, why, parts: Vec::new() };
+    write_loss(cache_dir, &record)
 }
 
 #[doc(hidden)]

@@ -196,10 +196,9 @@ impl Volume {
 
     /// The ids of the entries that the servers of this mount have left for `torchfs recover`, if it was restarted.
     pub fn entries_of_all_servers(&self) -> Vec<String> {
-        let (Some(journal), Some(client)) = (self.inherited_journal(), self.client.connected()) else {
-            return Vec::new();
-        };
-        let entries = client.vfs().unsaved_since(journal.began().into()).inspect_err(|error| tracing::warn!("{error}"));
+        let Some(kept) = self.kept.as_ref().filter(|kept| kept.journal.is_inherited()) else { return Vec::new() };
+        let entries = torchfs_core::client::unsaved_since(&kept.cache_dir, kept.journal.began().into());
+        let entries = entries.inspect_err(|error| tracing::warn!("{error}"));
         entries.iter().flatten().map(|entry| entry.id().to_owned()).collect()
     }
 

@@ -292,6 +292,25 @@ def delegated_mount():
     return mount
 
 
+def an_unmount_before_the_takeover_reports_what_it_loses():
+    mount = Mount("file", "-o", "soft,timeo=1,umount_timeo=1,commit=0")
+    wait_until("it is connected", lambda: error_of(os.listdir, mount.point) is None)
+    log = open_file(mount / "log")
+    os.write(log, b"acknowledged")
+    with stopped(*nodes("meta")):
+        mount.kill_server()
+        assert error_of(os.close, log) == "EIO"
+        assert "writes to 1 file are lost" in mount.unmount(code=1)
+    assert [entry["is_lost"] for entry in mount.unsaved()] == [True]
+
+    mount = delegated_mount()
+    with stopped(*nodes("store")):
+        (mount / "queued/file").write_text("acknowledged")
+        with stopped(*nodes("meta")):
+            mount.kill_server()
+            assert "queued changes (write-back) may be lost" in mount.unmount(code=1)
+
+
 def a_lost_queue_is_reported_and_its_delegation_ends():
     mount = delegated_mount()
     with stopped(*nodes("store")):

@@ -106,15 +106,8 @@ impl RecoveryStore {
     /// Notes that writes to a file are lost, and returns the id of that entry. Blocks on the disk.
     pub fn save_loss(&self, record: &RecoveryRecord) -> Result<String> {
         let _turn = self.turn.lock();
-        private_dir::make_private(&self.directory)?;
         self.files.lock().insert(record.ino);
-        let id = format!("{:08x}", rand::random::<u32>());
-        self.write_record(&id, &encode_loss(record)?).map(|()| id)
-    }
-
-    /// The readable entries in the directory of this process. Blocks on the disk.
-    pub fn own_entries(&self) -> Result<Vec<UnsavedWrite>> {
-        Ok(records(&self.directory)?.into_iter().flatten().collect())
+        write_loss(&self.cache_dir, record)
     }
 
     /// The entry of a saved write.
@@ -163,7 +156,10 @@ impl RecoveryStore {
     /// Deletes the notes of lost writes to a file, but no saved bytes. Blocks on the disk.
     pub fn remove_losses_of(&self, ino: InodeId) -> Result<()> {
         let is_of_file = |unsaved: &UnsavedWrite| (unsaved.record.cluster, unsaved.record.ino) == (self.cluster, ino);
-        self.own_entries()?.into_iter().filter(|it| it.is_lost() && is_of_file(it)).try_for_each(|it| it.remove())
+        own_entries(&self.cache_dir)?
+            .into_iter()
+            .filter(|it| it.is_lost() && is_of_file(it))
+            .try_for_each(|it| it.remove())
     }
 
     /// Deletes a saved write.
@@ -204,8 +200,24 @@ impl RecoveryStore {
     }
 
     fn write_record(&self, id: &str, bytes: &[u8]) -> Result<()> {
-        private_dir::replace_file(&path(&self.directory, id, "record"), &path(&self.directory, id, "new"), bytes)
+        write_record(&self.directory, id, bytes)
     }
+}
+
+/// The readable entries in the cache directory of one process. Blocks on the disk.
+pub(in crate::client) fn own_entries(cache_dir: &Path) -> Result<Vec<UnsavedWrite>> {
+    Ok(records(&cache_dir.join(DIRECTORY))?.into_iter().flatten().collect())
+}
+
+/// [`RecoveryStore::save_loss`] for a process without a client.
+pub(in crate::client) fn write_loss(cache_dir: &Path, record: &RecoveryRecord) -> Result<String> {
+    let (directory, id) = (cache_dir.join(DIRECTORY), format!("{:08x}", rand::random::<u32>()));
+    private_dir::make_private(&directory)?;
+    write_record(&directory, &id, &encode_loss(record)?).map(|()| id)
+}
+
+fn write_record(directory: &Path, id: &str, bytes: &[u8]) -> Result<()> {
+    private_dir::replace_file(&path(directory, id, "record"), &path(directory, id, "new"), bytes)
 }
 
 /// Whether a path is named like a data file or new record that was not completed. Other files must not be removed.

@@ -9,13 +9,17 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result};
+use torchfs_core::blocking::blocking;
+use torchfs_core::client::report_loss_offline;
+use torchfs_core::{Client, Context, Error, ErrorKind, File, InodeId, Result};
 
 /// Files that are restored at a time.
 const FILES_MAX: usize = 64;
 
 const LOSS: &str = "the mount's server ended before they were committed";
+const LOSS_AT_UNMOUNT: &str = "the mount's server ended, and the cluster did not answer before the unmount";
 
 impl Volume {
     /// Prepares the client of a mount with a journal, before it gets the first request.
@@ -65,6 +69,32 @@ impl Volume {
         timeout(kept.patience, self.client.wait()).await.map_err(|_| {
             Error::new(ErrorKind::Timeout, format!("the cluster did not answer within {} s", kept.patience.as_secs()))
         })
+    }
+
+    /// Call this when the mount has ended. Commits the inherited changes, or lists their files for `torchfs recover` if the
+    /// takeover does not succeed within `patience`.
+    pub async fn commit_inherited(&self, patience: Duration) -> Result<()> {
+        let Some(kept) = self.kept.as_ref().filter(|kept| kept.journal.is_inherited()) else { return Ok(()) };
+        let (journal, cache_dir) = (kept.journal, kept.cache_dir.clone());
+        if self.client.connected().is_some() || journal.logs.inodes().is_empty() {
+            return Ok(());
+        }
+        if timeout(patience, self.client.wait()).await.is_ok() {
+            // Writes that are not stored are saved for `torchfs recover`.
+            drop(self.commit_all().await);
+            return Ok(());
+        }
+        let report = move |ino| {
+            let name = match journal.logs.inherited(ino) {
+                InheritedLog::Lost(name) => name,
+                InheritedLog::Changes(_) => None,
+            };
+            let in_cluster = |parent| journal.root().filter(|_| parent == InodeId::ROOT).unwrap_or(parent);
+            let name = name.map(|(parent, name)| (in_cluster(parent), name));
+            report_loss_offline(&cache_dir, (journal.cluster(), ino), name, LOSS_AT_UNMOUNT).map(drop)
+        };
+        let reported = blocking(move || journal.logs.inodes().into_iter().try_for_each(report)).await;
+        reported.context(|| "uncommitted writes are lost, and noting that failed")
     }
 
     async fn restore_file(
