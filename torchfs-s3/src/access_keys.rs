@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, private_dir, text_file};
 
 const SECRET_CHARS_MIN: usize = 16;
-const FILE_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The access keys of a gateway. Each line of their file has an id, a secret and optionally `read-only`, separated by
 /// spaces. Lines that begin with `#` are comments.
@@ -18,6 +18,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub struct AccessKeys {
     first_id: String,
     keys: BTreeMap<String, AccessKey>,
+    pub(crate) file: Option<PathBuf>,
 }
 
 #[derive(Clone)]
@@ -27,7 +28,8 @@ pub(crate) struct AccessKey {
 }
 
 impl AccessKeys {
-    /// Reads a file of keys. A missing file is created with one random key, and only its owner may read it.
+    /// Reads a file of keys. A missing file is created with one random key, and only its owner may read it. A gateway
+    /// with these keys follows later changes of the file.
     ///
     /// # Errors
     /// `InvalidInput` with the number of a wrong line, or for a file without keys; errors of the file.
@@ -36,6 +38,15 @@ impl AccessKeys {
             Some(bytes) => text_file::decode_lossy(bytes),
             None => create(path).io(|| format!("create {}", path.display()))?,
         };
+        let empty = || Error::new(ErrorKind::InvalidInput, "the file has no key; remove it to get a random one");
+        let keys = AccessKeys::parse(&text).and_then(|keys| if keys.keys.is_empty() { Err(empty()) } else { Ok(keys) });
+        Ok(AccessKeys { file: Some(path.to_owned()), ..keys.context(|| path.display().to_string())? })
+    }
+
+    /// Reads the file of a running gateway. It may have no key, so that the last one can be revoked.
+    pub(crate) fn reload(path: &Path) -> Result<AccessKeys> {
+        let missing = || Error::new(ErrorKind::NotFound, format!("{} is missing", path.display()));
+        let text = text_file::decode_lossy(private_dir::read_bounded(path, FILE_BYTES_MAX)?.ok_or_else(missing)?);
         AccessKeys::parse(&text).context(|| path.display().to_string())
     }
 
@@ -67,8 +78,7 @@ impl AccessKeys {
             }
             first_id.get_or_insert_with(|| id.to_owned());
         }
-        let empty = || Error::new(ErrorKind::InvalidInput, "the file has no key; remove it to get a random one");
-        Ok(AccessKeys { first_id: first_id.ok_or_else(empty)?, keys })
+        Ok(AccessKeys { first_id: first_id.unwrap_or_default(), keys, file: None })
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<&AccessKey> {
@@ -117,7 +127,9 @@ mod tests {
             ("SECRET/SECRET-SECRET a", "line 1: an id"),
             ("a SECRET-SECRET-SECRET\na SECRET-SECRET-SECRET", "line 2: an earlier line"),
         ] {
-            let error = AccessKeys::parse(text).expect_err("is wrong").to_string();
+            let file = tempfile::NamedTempFile::new().expect("creates");
+            std::fs::write(&file, text).expect("writes");
+            let error = AccessKeys::load_or_create(file.path()).expect_err("is wrong").to_string();
             assert!(error.contains(cause) && !error.contains("SECRET"), "{error}");
         }
     }

@@ -26,6 +26,7 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request};
 use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::watch;
 use torchfs_core::blocking::blocking;
 use torchfs_core::meta::{Attr, FileKind, Timestamp};
 use torchfs_core::{Client, MemoryUse, metrics};
@@ -35,7 +36,7 @@ const REQUESTS_AT_A_TIME: usize = 64;
 
 pub struct Gateway {
     client: Client,
-    keys: AccessKeys,
+    keys: watch::Receiver<AccessKeys>,
     memory: BodyMemory,
 }
 
@@ -53,7 +54,7 @@ impl SignedRequest<'_> {
 }
 
 impl Gateway {
-    pub fn new(client: Client, keys: AccessKeys, memory_deadline: Duration) -> Self {
+    pub fn new(client: Client, keys: watch::Receiver<AccessKeys>, memory_deadline: Duration) -> Self {
         let memory =
             BodyMemory::new(client.memory().for_gateway().share_bytes(MemoryUse::GatewayBodies), memory_deadline);
         Gateway { client, keys, memory }
@@ -84,7 +85,7 @@ impl Gateway {
     async fn try_answer(&self, parts: Parts, body: &mut RequestBody) -> S3Result<S3Response> {
         let began = Instant::now();
         let mut head = S3Request::parse(parts.method, &parts.uri, parts.headers)?;
-        let caller = authenticate(&head, &self.keys, Timestamp::from(SystemTime::now()).seconds)?;
+        let caller = authenticate(&head, &self.keys.borrow(), Timestamp::from(SystemTime::now()).seconds)?;
         if caller.is_read_only && !matches!(head.method, Method::GET | Method::HEAD) {
             return Err(S3Error::forbidden("AccessDenied", "this key is read-only"));
         }

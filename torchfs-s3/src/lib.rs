@@ -28,6 +28,7 @@ mod memory;
 mod names;
 mod object_headers;
 mod payload;
+mod reload;
 mod request;
 mod response;
 mod server;

@@ -2,6 +2,7 @@
 
 use crate::access_keys::AccessKeys;
 use crate::gateway::Gateway;
+use crate::reload::follow_files;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::server::conn::http1;
@@ -9,13 +10,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -53,6 +54,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub struct GatewaySettings {
     keys: AccessKeys,
     tls: Option<TlsAcceptor>,
+    tls_files: Option<[PathBuf; 2]>,
     pub(crate) memory_deadline: Duration,
     pub(crate) connections_max: usize,
 }
@@ -62,28 +64,33 @@ impl GatewaySettings {
     #[must_use]
     pub fn new(keys: AccessKeys) -> Self {
         let connections_max = CONNECTIONS_MAX.min(descriptors::limit() / 2);
-        GatewaySettings { keys, tls: None, memory_deadline: MEMORY_DEADLINE, connections_max }
+        GatewaySettings { keys, tls: None, tls_files: None, memory_deadline: MEMORY_DEADLINE, connections_max }
     }
 
-    /// Serves HTTPS, with a chain of certificates and its private key from PEM files.
+    /// Serves HTTPS, with a chain of certificates and its private key from PEM files. New connections follow later
+    /// changes of the files.
     ///
     /// # Errors
     /// `InvalidInput` if a file has other content or the two do not match; errors of the files.
     pub fn with_tls(self, certificates: &Path, key: &Path) -> Result<Self> {
-        let read = |path: &Path| std::fs::read(path).io(|| format!("read {}", path.display()));
-        let lacks = |path: &Path, what: &str| {
-            Error::new(ErrorKind::InvalidInput, format!("{} has no {what} in the PEM format", path.display()))
-        };
-        let chain = CertificateDer::pem_slice_iter(&read(certificates)?).collect::<Result<Vec<_>, _>>();
-        let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or_else(|| lacks(certificates, "certificate"))?;
-        let private = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| lacks(key, "private key"))?;
-        let builder =
-            ServerConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
-        let config = builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private));
-        let what = || format!("use the certificate {} with the key {}", certificates.display(), key.display());
-        let config = config.map_err(|error| Error::caused(ErrorKind::InvalidInput, what(), error))?;
-        Ok(GatewaySettings { tls: Some(Arc::new(config).into()), ..self })
+        let tls_files = Some([certificates.to_owned(), key.to_owned()]);
+        Ok(GatewaySettings { tls: Some(load_tls(certificates, key)?), tls_files, ..self })
     }
+}
+
+fn load_tls(certificates: &Path, key: &Path) -> Result<TlsAcceptor> {
+    let read = |path: &Path| std::fs::read(path).io(|| format!("read {}", path.display()));
+    let lacks = |path: &Path, what: &str| {
+        Error::new(ErrorKind::InvalidInput, format!("{} has no {what} in the PEM format", path.display()))
+    };
+    let chain = CertificateDer::pem_slice_iter(&read(certificates)?).collect::<Result<Vec<_>, _>>();
+    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or_else(|| lacks(certificates, "certificate"))?;
+    let private = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| lacks(key, "private key"))?;
+    let builder = ServerConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
+    let config = builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private));
+    let what = || format!("use the certificate {} with the key {}", certificates.display(), key.display());
+    let config = config.map_err(|error| Error::caused(ErrorKind::InvalidInput, what(), error))?;
+    Ok(Arc::new(config).into())
 }
 
 impl fmt::Debug for GatewaySettings {
@@ -108,7 +115,7 @@ pub fn serve<'a>(
 /// What all connections share.
 struct GatewayServer {
     gateway: Gateway,
-    tls: Option<TlsAcceptor>,
+    tls: watch::Receiver<Option<TlsAcceptor>>,
     buffer_bytes: usize,
     /// A connection that it wakes ends at once if it is idle, and otherwise after its answer. The oldest comes first.
     closing: Notify,
@@ -124,7 +131,11 @@ fn serve_until(
     stop: BoxFuture<'_, ()>,
 ) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let GatewaySettings { keys, tls, memory_deadline, connections_max } = settings;
+        let GatewaySettings { keys, tls, tls_files, memory_deadline, connections_max } = settings;
+        let keys_file = keys.file.clone().map(|file| [file]);
+        let ((new_keys, keys), (new_tls, tls)) = (watch::channel(keys), watch::channel(tls));
+        let follow_keys = follow_files("access keys", keys_file, |[file]| AccessKeys::reload(file), new_keys);
+        let follow_tls = follow_files("certificate", tls_files, |[chain, key]| load_tls(chain, key).map(Some), new_tls);
         let buffer_bytes = if client.memory().for_gateway().is_tight() { BUFFER_BYTES_TIGHT } else { BUFFER_BYTES };
         client.namespace().cache_metadata().await;
         let gateway = Gateway::new(client, keys, memory_deadline);
@@ -133,6 +144,8 @@ fn serve_until(
         tokio::select! {
             never = server.accept(&listener, &mut connections, connections_max) => match never {},
             never = server.gateway.expire_uploads_forever() => match never {},
+            never = follow_keys => match never {},
+            never = follow_tls => match never {},
             () = stop => drop(listener),
         }
         let finish = async {
@@ -181,7 +194,8 @@ impl GatewayServer {
             tracing::debug!("cannot set the options of a connection: {error}");
         }
         let mut closing = pin!(self.closing.notified());
-        let stream: Box<dyn ClientStream> = match &self.tls {
+        let tls = self.tls.borrow().clone();
+        let stream: Box<dyn ClientStream> = match tls {
             None => Box::new(stream),
             Some(tls) => tokio::select! {
                 () = &mut closing => return,

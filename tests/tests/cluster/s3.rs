@@ -231,6 +231,45 @@ fn gateways_share_a_cache_group_and_are_not_ready_without_metadata() {
 
 #[test]
 #[ignore = "long tier"]
+fn a_running_gateway_follows_its_keys_and_its_certificate() {
+    let cluster = cluster_with_bucket();
+    let [keys, certificate, key, log] = ["s3 keys", "cert.pem", "key.pem", "log"].map(|name| cluster.dir().join(name));
+    let renew = |trusted: &Path| {
+        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("generates");
+        let encoded = pem::encode(&pem::Pem::new("CERTIFICATE", made.cert.der().to_vec()));
+        write_file(&key, pem::encode(&pem::Pem::new("PRIVATE KEY", made.signing_key.serialize_der())).as_bytes());
+        write_file(&certificate, encoded.as_bytes());
+        write_file(trusted, encoded.as_bytes());
+    };
+    let [first, second] = ["first.pem", "second.pem"].map(|name| cluster.dir().join(name));
+    renew(&first);
+    write_file(&keys, b"old 0123456789abcdef\n");
+    let mut command = cluster.command(["s3", "/top", "--tls-cert", text(&certificate), "--tls-key", text(&key)]);
+    let gateway = GatewayProcess::start(&cluster, command.stderr(fs::File::create(&log).expect("creates")));
+    let status = |id: &str, trusted: &Path| {
+        let mut curl = gateway.curl("GET", "/b");
+        curl.args(["--user", &format!("{id}:0123456789abcdef"), "-o", "/dev/null", "--cacert", text(trusted)]);
+        String::from_utf8(run(&mut curl).stdout).expect("is text")
+    };
+    assert_eq!([status("old", &first), status("new", &first)], ["200", "403"]);
+
+    renew(&second);
+    write_file(&keys, b"new 0123456789abcdef\n");
+    wait_until("both have changed", || status("new", &second) == "200");
+    assert_eq!([status("old", &second), status("new", &first)], ["403", "000"]);
+
+    write_file(&keys, b"new short\n");
+    fs::remove_file(&key).expect("removes");
+    let is_logged = |cause: &str| fs::read_to_string(&log).expect("reads").contains(cause);
+    wait_until("both faults are logged", || is_logged("line 1: a secret needs") && is_logged("key.pem"));
+    assert_eq!(status("new", &second), "200");
+
+    write_file(&keys, b"# new 0123456789abcdef\n");
+    wait_until("the last key is revoked", || status("new", &second) == "403");
+}
+
+#[test]
+#[ignore = "long tier"]
 fn a_gateway_refuses_to_start_open_or_with_wrong_files() {
     let cluster = cluster_with_bucket();
     let (keys, other) = (cluster.dir().join("keys"), cluster.dir().join("other"));

@@ -107,7 +107,8 @@ async fn nothing_is_left_after_an_abort_or_the_expiry() {
     let page = rig.send("GET /b?uploads&max-uploads=2").await;
     let next = format!("GET /b?uploads&key-marker=k&upload-id-marker={}", page.field("NextUploadIdMarker"));
     assert_eq!([page.texts_after("<Key>"), rig.send(&next).await.texts_after("<Key>")].concat(), ["j", "k", "k"]);
-    let gateway = Gateway::new(rig.client(Client::builder()).await, AccessKeys::parse(KEYS).expect("parses"), DEADLINE);
+    let (_, keys) = tokio::sync::watch::channel(AccessKeys::parse(KEYS).expect("parses"));
+    let gateway = Gateway::new(rig.client(Client::builder()).await, keys, DEADLINE);
     let after_days = |days: u64| now().plus(Duration::from_secs(days * 24 * 3600));
     gateway.expire_uploads(after_days(6)).await.expect("expires");
     assert_eq!(rig.names("/top/b/.torchfs-uploads").await.len(), 3);
