@@ -44,6 +44,8 @@ scenarios! {
     #[ignore = "long tier"]
     a_large_unfinished_file_fails_loudly,
     #[ignore = "long tier"]
+    an_uncommitted_copy_survives_unless_its_source_was_large_and_unfinished,
+    #[ignore = "long tier"]
     a_lost_file_keeps_its_name_until_it_is_written_again,
     #[ignore = "long tier"]
     a_soft_mount_outlasts_a_crash_during_an_outage,

@@ -45,9 +45,9 @@ pub use builder::ClientBuilder;
 pub use files::async_io::{FileReader, FileWriter};
 pub use files::options::OpenOptions;
 pub use files::periodic::PeriodicCommits;
-#[doc(hidden)]
-pub use files::witness::CommitWitness;
 pub use files::{File, OpenMode};
+#[doc(hidden)]
+pub use files::{copy::CopyRecord, witness::CommitWitness};
 pub use lazy::FillReport;
 pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
 #[doc(hidden)]

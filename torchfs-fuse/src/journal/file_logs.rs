@@ -11,6 +11,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, VecDeque};
 use std::io::IoSlice;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -58,6 +59,8 @@ pub enum FileChange {
         end: u64,
     },
     Attributes(AttrChange),
+    /// The data is a [`CopyRecord`](torchfs_core::client::CopyRecord).
+    Copy,
 }
 
 /// What an earlier server has left of a file.
@@ -95,6 +98,7 @@ struct LoggedChange {
     count: u64,
     end: u64,
     bytes: u64,
+    has_copy: bool,
 }
 
 fn region(slot: JournalSlot) -> u64 {
@@ -128,15 +132,25 @@ impl FileLogs {
         self.table.occupied().map(|slot| InodeId(slot.get(0))).collect()
     }
 
-    /// The files whose changes a crash would lose.
-    pub fn marked(&self) -> Vec<InodeId> {
+    /// The files whose changes a crash may lose: marked ones, and copies, whose logged stripes may be deleted by now.
+    pub fn at_risk(&self) -> Vec<InodeId> {
         let inodes: Vec<InodeId> = self.files.lock().keys().copied().collect();
-        inodes.into_iter().filter(|&ino| self.with_log(ino, |_, slot| is_marked(slot)) == Some(true)).collect()
+        let is_at_risk = |log: &mut FileLog, slot| is_marked(slot) || log.changes.iter().any(|change| change.has_copy);
+        inodes.into_iter().filter(|&ino| self.with_log(ino, is_at_risk) == Some(true)).collect()
     }
 
     /// Call this after a change through a handle, before the reply.
     pub fn record(&self, file: &File, handle: u64, change: FileChange, data: &[u8]) {
         self.add(file, |log, slot, count| self.append(log, slot, count, (handle, change), data));
+    }
+
+    /// Call this after a copy to a range of the file, before the reply.
+    pub async fn record_copy(&self, file: &File, handle: u64, range: Range<u64>) {
+        let copy = file.record_copy(range, FILE_BYTES_MAX).await.ok().flatten();
+        match copy.and_then(|copy| postcard::to_allocvec(&copy).ok()) {
+            Some(data) => self.record(file, handle, FileChange::Copy, &data),
+            None => self.mark(file),
+        }
     }
 
     /// Call this after a change that cannot be repeated, and after a failure that the next server must not forget.
@@ -163,11 +177,12 @@ impl FileLogs {
         slot.set(UNLOGGED_END_AT, end);
         slot.set(END_AT, end);
         self.release(&mut log, slot, u64::MAX);
-        log.changes.push_back(LoggedChange { count, end, bytes: 0 });
+        log.changes.push_back(LoggedChange { count, end, bytes: 0, has_copy: false });
         log.is_paused = true;
     }
 
     fn append(&self, log: &mut FileLog, slot: JournalSlot, count: u64, change: (u64, FileChange), data: &[u8]) -> bool {
+        let has_copy = change.1 == FileChange::Copy;
         let Ok(head) = postcard::to_allocvec(&(change, data.len() as u64)) else { return false };
         let (at, len) = (slot.get(END_AT), head.len() + data.len());
         let (end, bytes) = (at + len as u64, CHANGE_BYTES_MIN.max(data.len() as u64));
@@ -179,7 +194,7 @@ impl FileLogs {
             return false;
         }
         log.bytes += bytes;
-        log.changes.push_back(LoggedChange { count, end, bytes });
+        log.changes.push_back(LoggedChange { count, end, bytes, has_copy });
         crash_point();
         let is_written =
             rustix::io::pwritev(self.file, &[IoSlice::new(&head), IoSlice::new(data)], region(slot) + at) == Ok(len);
@@ -264,12 +279,13 @@ impl FileLogs {
     }
 
     /// Call this when the file has the inherited changes. The next commit covers them.
-    pub fn repeated(&self, file: &File) {
+    pub fn repeated(&self, file: &File, changes: &[(u64, FileChange, Bytes)]) {
+        let has_copy = changes.iter().any(|(_, change, _)| *change == FileChange::Copy);
         self.with_log(file.ino(), |log, slot| {
             let Some(count) = file.uncommitted_changes() else { return self.clear(log) };
             let end = slot.get(END_AT);
             log.bytes = end - slot.get(START_AT);
-            log.changes.push_back(LoggedChange { count, end, bytes: log.bytes });
+            log.changes.push_back(LoggedChange { count, end, bytes: log.bytes, has_copy });
             self.bytes.fetch_add(log.bytes, Relaxed);
         });
     }

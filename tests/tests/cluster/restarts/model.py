@@ -64,6 +64,7 @@ class Program:
                 (os.fsync, file),
                 (fcntl.flock, file, choose([fcntl.LOCK_SH | fcntl.LOCK_NB, fcntl.LOCK_UN])),
                 (self.write_mapped, file, data),
+                *[(self.copy, choose(self.files), file, offset, self.random.randrange(9000))] * 2,
                 (self.close, file),
                 (self.close, file),
             ]
@@ -79,6 +80,11 @@ class Program:
             with mmap.mmap(file, size) as mapping:
                 mapping[: len(data)] = data[:size]
                 mapping.flush()
+
+    def copy(self, source, target, start, to):
+        # Some local file systems refuse the overlap before they shorten the range to the source.
+        if size := min(3000, max(0, os.fstat(source).st_size - start)):
+            os.copy_file_range(source, target, size, start, to)
 
     def close(self, file):
         self.files.remove(file)

@@ -220,6 +220,37 @@ def a_large_unfinished_file_fails_loudly():
     assert mount.unsaved() == []
 
 
+def an_uncommitted_copy_survives_unless_its_source_was_large_and_unfinished():
+    content = os.urandom(6 * MIB)
+    put("/source", content)
+    mount = Mount("mnt", "-o", "commit=0")
+    source, copy, unfinished, lost = (open_file(mount / name) for name in ("source", "copy", "unfinished", "lost"))
+    # The copy gets stripes, a hole, bytes that only the server has, and another hole.
+    os.pwrite(source, b"staged", 7 * MIB)
+    os.ftruncate(source, 8 * MIB)
+    os.write(copy, b"x" * 10)
+    assert os.copy_file_range(source, copy, 9 * MIB, 1, 5) == 8 * MIB - 1
+    os.pwrite(copy, b"later", 100)
+    os.pwrite(source, b"change", 7 * MIB)
+    expected = bytearray(b"x" * 5 + content[1:] + bytes(MIB) + b"staged" + bytes(MIB - 6))
+    expected[100:105] = b"later"
+    os.write(unfinished, b"x" * 5 * MIB)
+    assert os.copy_file_range(unfinished, lost, 5 * MIB, 0, 0) == 5 * MIB
+    os.close(unfinished)
+    os.close(source)
+    os.unlink(mount / "source")
+    for _ in range(2):
+        mount.kill_server()
+        assert os.pread(copy, 5, 100) == b"later"
+    # Only a server that stays can give the copy stripes of its own before those of the source are deleted.
+    upgrade = subprocess.Popen([TORCHFS, "mount", "--upgrade", mount.point], stderr=subprocess.PIPE, text=True)
+    assert "waiting for a program to close or sync" in upgrade.stderr.readline()
+    os.fsync(copy)
+    assert upgrade.wait(DEADLINE) == 0
+    assert [error_of(os.close, file) for file in (copy, lost)] == [None, "EIO"]
+    assert torchfs("cat", "/copy") == expected and [entry["name"] for entry in mount.unsaved()] == ["lost"]
+
+
 def a_lost_file_keeps_its_name_until_it_is_written_again():
     mount = Mount("mnt", "-o", "commit=0")
     files = [open_file(mount / name) for name in ("kept.tmp", "again.tmp")]

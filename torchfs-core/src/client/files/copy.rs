@@ -5,12 +5,16 @@
 //! committed before then has its own reference. A copy that stays open longer gets its own stripes.
 
 use super::shared::{OpenFileState, SharedFile};
-use super::write::store;
+use super::write::{gather, store};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::{Client, File};
 use crate::content::Location;
 use crate::error::{Error, ErrorKind, Result};
+use crate::layout::Stripe;
 use crate::settings::GARBAGE_GRACE;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +22,19 @@ use tokio::time::Instant;
 
 /// Maximum time that an open file relies on stripes of another file. It leaves enough time to copy many gigabytes.
 pub(super) const BORROWED_AGE_MAX: Duration = Duration::from_secs(GARBAGE_GRACE.as_secs() / 4);
+
+/// Uncommitted ranges of a file, in a form that outlives this process. The journal of a mount stores their encoding.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CopyRecord(Vec<(Range<u64>, CopiedContent)>);
+
+/// The encoding depends on the order of the variants.
+#[derive(Debug, Serialize, Deserialize)]
+enum CopiedContent {
+    Hole,
+    Stripe { stripe: Arc<Stripe>, at: u32 },
+    Bytes(Bytes),
+}
 
 impl File {
     /// Copies up to `len` bytes from `offset` of this file to `target_offset` of `target`. Returns the number of bytes,
@@ -50,6 +67,57 @@ impl File {
             target.open.state().insert_shared(pieces, offset, target_offset);
         }
         Ok(len)
+    }
+
+    /// Describes what a copy has put into a range of this file, without a request to storage. `None` if that has more
+    /// than `staged_bytes_max` in the staging area, or stripes that only this process keeps alive.
+    ///
+    /// # Errors
+    /// If the staging area cannot be read.
+    #[doc(hidden)]
+    pub fn record_copy(&self, range: Range<u64>, staged_bytes_max: u64) -> BoxFuture<'_, Result<Option<CopyRecord>>> {
+        Box::pin(async move {
+            let pieces = self.open.state().overlay.within(range);
+            let (mut parts, mut staged_bytes) = (Vec::new(), 0);
+            for piece in &pieces {
+                let content = match &piece.source {
+                    PieceSource::Hole { .. } => CopiedContent::Hole,
+                    PieceSource::Sent { owner: Some(_), .. } => return Ok(None),
+                    PieceSource::Sent { stripe, at, .. } => CopiedContent::Stripe { stripe: stripe.clone(), at: *at },
+                    PieceSource::Staged { .. } | PieceSource::Sending { .. } => {
+                        staged_bytes += piece.len();
+                        if staged_bytes > staged_bytes_max {
+                            return Ok(None);
+                        }
+                        CopiedContent::Bytes(gather(self.client.stripes(), std::slice::from_ref(piece)).await?)
+                    }
+                };
+                parts.push((piece.range.clone(), content));
+            }
+            Ok(Some(CopyRecord(parts)))
+        })
+    }
+
+    /// Repeats the copy of an earlier process. The commit fails if its stripes have been deleted since.
+    ///
+    /// # Errors
+    /// See [`File::write_mapped`].
+    #[doc(hidden)]
+    pub fn repeat_copy(&self, record: CopyRecord) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for (range, content) in record.0 {
+                let source = match content {
+                    CopiedContent::Hole => PieceSource::Hole { upload: None },
+                    CopiedContent::Stripe { stripe, at } => PieceSource::Sent { stripe, at, upload: None, owner: None },
+                    CopiedContent::Bytes(bytes) => {
+                        self.write_mapped(range.start, bytes).await?;
+                        continue;
+                    }
+                };
+                self.open.state().insert_shared(vec![FilePiece { range, source }], 0, 0);
+            }
+            Ok(())
+        })
     }
 }
 

@@ -6,7 +6,7 @@
 mod access;
 pub(super) mod async_io;
 pub(super) mod commit;
-mod copy;
+pub(super) mod copy;
 pub(super) mod credit;
 mod deferred_attrs;
 mod holes;

@@ -277,7 +277,11 @@ impl Volume {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
             filled => filled?,
         }
-        source.file.copy_range(from.1, target.change(), to.1, bytes).inspect(|_| self.mark(&target.file))
+        let copied = source.file.copy_range(from.1, target.change(), to.1, bytes)?;
+        if let Some(logs) = self.logs().filter(|_| copied > 0) {
+            logs.record_copy(&target.file, to.0, to.1..to.1 + copied).await;
+        }
+        Ok(copied)
     }
 
     /// lseek(2) with SEEK_DATA and SEEK_HOLE. `None` if there is no data or hole after `offset`. A file with a writer

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use torchfs_core::{Error, ErrorKind, Result};
 
-/// How long an upgrade waits for large files to be committed.
+/// How long an upgrade waits for large files and copies to be committed.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
 
 /// How long new changes wait for those in progress, and the time that programs get before the next attempt.
@@ -25,7 +25,7 @@ impl Volume {
         };
         let (began, mut told) = (Instant::now(), String::new());
         while began.elapsed() < HANDOVER_DEADLINE {
-            let (obstacle, pause) = match (journal.logs.marked().first(), self.outage()) {
+            let (obstacle, pause) = match (journal.logs.at_risk().first(), self.outage()) {
                 (_, Some(_)) => ("the cluster".to_owned(), POLL_INTERVAL),
                 (Some(ino), _) => (format!("a program to close or sync the file with inode {ino}"), POLL_INTERVAL),
                 (None, None) => {
@@ -34,7 +34,7 @@ impl Volume {
                         self.client.sync_all_jobs().await.map(|()| turn)
                     };
                     match timeout(PAUSE_MAX, stop_changes).await.ok().transpose()? {
-                        Some(turn) if journal.logs.marked().is_empty() => {
+                        Some(turn) if journal.logs.at_risk().is_empty() => {
                             std::mem::forget(turn);
                             return Ok(());
                         }

@@ -114,7 +114,7 @@ impl Volume {
                 }
                 InheritedLog::Changes(changes) => match repeat(client, &file, &changes).await {
                     Ok(()) => {
-                        journal.logs.repeated(&file);
+                        journal.logs.repeated(&file, &changes);
                         for handle in handles {
                             self.restore_handle(&handle, &file, changes.iter().any(|it| it.0 == handle.number));
                         }
@@ -179,6 +179,10 @@ async fn repeat(client: &Client, file: &File, changes: &[(u64, FileChange, Bytes
             FileChange::Truncate { size } => file.truncate(size).await?,
             FileChange::Punch { start, end } => file.punch(start..end)?,
             FileChange::Attributes(ref change) => _ = client.vfs().set_attr_inode(file.ino(), change.clone()).await?,
+            FileChange::Copy => {
+                let damaged = |error| Error::caused(ErrorKind::Protocol, "decode a copy in the journal", error);
+                file.repeat_copy(postcard::from_bytes(data).map_err(damaged)?).await?;
+            }
         }
     }
     Ok(())
