@@ -539,7 +539,7 @@ process is listed as lost, and can only be dropped. Until the entry is gone, tha
 the job and in its directories, and so does the next one with its cache directory.")]
 pub struct RecoverArgs {
     /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
-    /// or ~/.cache/torchfs, and below $TORCHFS_CACHE_DIR]
+    /// or ~/.cache/torchfs, and the default ones below $TORCHFS_CACHE_DIR]
     #[arg(long, value_name = "DIR", global = true)]
     pub cache_dir: Option<PathBuf>,
     #[command(subcommand)]

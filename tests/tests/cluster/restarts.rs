@@ -58,6 +58,8 @@ scenarios! {
     #[ignore = "long tier"]
     an_upgrade_loses_no_write,
     #[ignore = "long tier"]
+    an_upgrade_waits_for_the_cluster_and_says_so,
+    #[ignore = "long tier"]
     a_broken_upgrade_leaves_the_old_program,
     #[ignore = "long tier"]
     readers_go_on_without_resending,

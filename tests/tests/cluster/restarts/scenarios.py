@@ -252,7 +252,8 @@ def an_uncommitted_copy_survives_unless_its_source_was_large_and_unfinished():
 
 
 def a_lost_file_keeps_its_name_until_it_is_written_again():
-    mount = Mount("mnt", "-o", "commit=0")
+    torchfs("mkdir", "/run")
+    mount = Mount("mnt", "--subdir", "/run", "-o", "commit=0")
     files = [open_file(mount / name) for name in ("kept.tmp", "again.tmp")]
     for file in files:
         os.write(file, b"x" * 5 * MIB)
@@ -261,9 +262,10 @@ def a_lost_file_keeps_its_name_until_it_is_written_again():
     (mount / "again.tmp").write_text("whole")
     os.rename(mount / "again.tmp", mount / "again")
     assert [entry["name"] for entry in mount.unsaved()] == ["kept.tmp"]
+    assert b": the file was created as /run/kept.tmp\n" in torchfs("recover", "--cache-dir", mount.cache)
     mount.unmount(code=1)
     mount.log.unlink()
-    assert error_of(os.rename, Mount("mnt") / "kept.tmp", mount / "again") == "EIO"
+    assert error_of(os.rename, Mount("mnt", "--subdir", "/run") / "kept.tmp", mount / "again") == "EIO"
 
 
 def a_soft_mount_outlasts_a_crash_during_an_outage():
@@ -399,6 +401,23 @@ os.close(large)"""
     other = Mount("other")
     assert [(other / f"queued/file{number}").read_text() for number in range(count)] == list(map(str, range(count)))
     assert [(other / name).stat().st_size for name in ("large", "log")] == [5 * MIB + 1, count]
+
+
+def an_upgrade_waits_for_the_cluster_and_says_so():
+    put("/file", b"cached")
+    mount = Mount("mnt")
+    file = open_file(mount / "file", os.O_RDONLY)
+    for has_crashed in (False, True):
+        assert os.pread(file, 9, 0) == b"cached" and os.statvfs(mount.point)
+        with stopped(*nodes("meta")):
+            if has_crashed:
+                mount.kill_server()
+            server = mount.server()
+            upgrade = subprocess.Popen([TORCHFS, "mount", "--upgrade", mount.point], stderr=subprocess.PIPE, text=True)
+            said = in_thread(upgrade.stderr.readline).result(DEADLINE / 4)
+            assert "waiting for" in said and "the cluster" in said and mount.server() == server, said
+        assert upgrade.wait(DEADLINE) == 0
+    assert mount.stats()["restarts"]["causes"]["upgrade"] == 2
 
 
 def a_broken_upgrade_leaves_the_old_program():

@@ -53,6 +53,8 @@ struct PendingUpgrade {
 struct ServerProgress {
     serves_since: Option<Instant>,
     is_handed_over: bool,
+    /// It has said nothing until the end of its trial.
+    is_late: bool,
 }
 
 /// Runs servers until one ends the mount. The result is that of the last.
@@ -82,9 +84,17 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
         // With `-o soft`, a server gives up if the cluster fails during its takeover. That is no further restart.
         let has_waited = progress.serves_since.is_none() && began.elapsed() >= SERVED_MIN && !keeper.is_on_trial();
         if has_waited && end.as_ref().is_ok_and(|end| end.status.code() == Some(Exit::Unavailable as i32)) {
+            keeper.fail_upgrade(CommandError::new(
+                Exit::Unavailable,
+                "the cluster does not answer; the old program goes on",
+            ));
             continue;
         }
-        let (cause, what) = end.map_or_else(|error| ("crash", format!("could not run ({error})")), |end| end.cause());
+        let (cause, mut what) =
+            end.map_or_else(|error| ("crash", format!("could not run ({error})")), |end| end.cause());
+        if progress.is_late {
+            what = format!("has not answered within {} s, for which it needs the cluster", TRIAL_DEADLINE.as_secs());
+        }
         let is_trial = keeper.is_on_trial();
         let subject = if is_trial { "the new program" } else { "the server of the mount" };
         keeper.fail_upgrade(CommandError::new(Exit::Failed, format!("{subject} {what}; the old program goes on")));
@@ -189,11 +199,11 @@ impl Keeper {
                     link.send(&Message::CancelUpgrade);
                 }
                 () = sleep_until(trial_end.unwrap_or_else(Instant::now)), if trial_end.is_some() => {
-                    tracing::error!("the new program does not answer after {} s", TRIAL_DEADLINE.as_secs());
+                    progress.is_late = true;
                     server.kill();
                     return server.end().await;
                 }
-                Ok(command) = UpgradeSocket::accept(self.socket.as_ref()) => self.begin_upgrade(command, &link).await,
+                Ok(command) = UpgradeSocket::accept(self.socket.as_ref()) => self.begin_upgrade(command, &link, progress).await,
             }
         }
     }
@@ -241,7 +251,7 @@ impl Keeper {
         }
     }
 
-    async fn begin_upgrade(&mut self, command: Link, server: &Link) {
+    async fn begin_upgrade(&mut self, command: Link, server: &Link, progress: &ServerProgress) {
         let refuse =
             |exit, text: &str| command.send(&Message::UpgradeFailed { failure: CommandError::new(exit, text) });
         if !command.is_trusted() {
@@ -252,6 +262,9 @@ impl Keeper {
         match descriptors.remove("program") {
             _ if self.upgrade.is_some() => refuse(Exit::Unavailable, "another upgrade is in progress"),
             Some(program) => {
+                if progress.serves_since.is_none() {
+                    command.send(&Message::UpgradeWaits { obstacle: "the server to reach the cluster".to_owned() });
+                }
                 server.send(&request);
                 self.upgrade = Some(PendingUpgrade { command: Some(command), program, trial_end: None });
             }

@@ -3,6 +3,7 @@
 use super::Volume;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+use torchfs_core::meta::MetaQuery;
 use torchfs_core::{Error, ErrorKind, Result};
 
 /// How long an upgrade waits for large files and copies to be committed.
@@ -28,6 +29,7 @@ impl Volume {
             let (obstacle, pause) = match (journal.logs.at_risk().first(), self.outage()) {
                 (_, Some(_)) => ("the cluster".to_owned(), POLL_INTERVAL),
                 (Some(ino), _) => (format!("a program to close or sync the file with inode {ino}"), POLL_INTERVAL),
+                (None, None) if !self.reaches_metadata().await? => ("the cluster".to_owned(), POLL_INTERVAL),
                 (None, None) => {
                     let stop_changes = async {
                         let turn = self.changes.write().await;
@@ -51,5 +53,13 @@ impl Volume {
         }
         let minutes = HANDOVER_DEADLINE.as_secs() / 60;
         Err(Error::new(ErrorKind::Timeout, format!("waited {minutes} minutes for {told}")))
+    }
+
+    /// The next server answers nothing before it has connected, and an idle one may not have noticed an outage yet.
+    async fn reaches_metadata(&self) -> Result<bool> {
+        match timeout(PAUSE_MAX, self.client.meta().query(MetaQuery::FsStat)).await {
+            Ok(Err(error)) if !error.kind().is_transient() => Err(error),
+            answer => Ok(matches!(answer, Ok(Ok(_)))),
+        }
     }
 }
