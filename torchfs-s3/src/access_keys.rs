@@ -47,7 +47,11 @@ impl AccessKeys {
     pub(crate) fn reload(path: &Path) -> Result<AccessKeys> {
         let missing = || Error::new(ErrorKind::NotFound, format!("{} is missing", path.display()));
         let text = text_file::decode_lossy(private_dir::read_bounded(path, FILE_BYTES_MAX)?.ok_or_else(missing)?);
-        AccessKeys::parse(&text).context(|| path.display().to_string())
+        let keys = AccessKeys::parse(&text).context(|| path.display().to_string())?;
+        if keys.keys.is_empty() {
+            tracing::warn!("{} has no key, so all requests are refused", path.display());
+        }
+        Ok(keys)
     }
 
     /// The id of the first key in the file.

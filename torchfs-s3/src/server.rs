@@ -24,7 +24,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use torchfs_core::{Client, Error, ErrorKind, IoContext, Result, descriptors, metrics};
+use torchfs_core::{Client, Error, ErrorKind, IoContext, Result, descriptors, metrics, text_file};
 
 const CONNECTIONS_MAX: usize = 1024;
 
@@ -79,7 +79,7 @@ impl GatewaySettings {
 }
 
 fn load_tls(certificates: &Path, key: &Path) -> Result<TlsAcceptor> {
-    let read = |path: &Path| std::fs::read(path).io(|| format!("read {}", path.display()));
+    let read = |path: &Path| std::fs::read(path).map(text_file::decode_text).io(|| format!("read {}", path.display()));
     let lacks = |path: &Path, what: &str| {
         Error::new(ErrorKind::InvalidInput, format!("{} has no {what} in the PEM format", path.display()))
     };

@@ -238,7 +238,7 @@ fn a_running_gateway_follows_its_keys_and_its_certificate() {
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("generates");
         let encoded = pem::encode(&pem::Pem::new("CERTIFICATE", made.cert.der().to_vec()));
         write_file(&key, pem::encode(&pem::Pem::new("PRIVATE KEY", made.signing_key.serialize_der())).as_bytes());
-        write_file(&certificate, encoded.as_bytes());
+        write_file(&certificate, format!("\u{feff}{encoded}").as_bytes());
         write_file(trusted, encoded.as_bytes());
     };
     let [first, second] = ["first.pem", "second.pem"].map(|name| cluster.dir().join(name));

@@ -12,7 +12,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use torchfs_core::blocking::blocking;
 use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite};
 use torchfs_core::config::UnsavedWrites;
@@ -29,9 +29,8 @@ const QUEUE_HINT: &str = "`torchfs recover put ID` repeats queued changes, and `
 const LOST_HINT: &str = "check the files that were closed there since then, and acknowledge the loss with `torchfs \
                          recover drop ID`. Until then, their jobs and directories refuse changes on this machine";
 
-const LOST_FILE_HINT: &str = "a file whose writes are lost has what was committed before, and `find MOUNTPOINT \
-                              -inum INODE` finds it. Its entry goes when it is written again or removed through its \
-                              mount, or with `torchfs recover drop ID`";
+const LOST_FILE_HINT: &str = "a file whose writes are lost has what was committed before. Its entry goes when it is \
+                              written again or removed, or with `torchfs recover drop ID`";
 
 /// How long the list waits for the cluster, which only turns inode numbers into paths.
 const PATHS_DEADLINE: Duration = Duration::from_secs(3);
@@ -91,29 +90,20 @@ fn damaged<'a>(found: &'a UnsavedWrites, id: &str) -> Option<&'a DamagedRecord> 
     found.damaged.iter().find(|record| record.id() == id)
 }
 
-/// Says where the changes of each lost queue were, and where each lost file was created.
+/// Says where the changes of each lost queue were.
 async fn lost_places(global: &GlobalArgs, found: &UnsavedWrites) -> Vec<String> {
-    let has_place =
-        |aside: &&UnsavedWrite| !aside.lost_in().is_empty() || is_lost_file(aside) && aside.name().is_some();
-    let lost: Vec<&UnsavedWrite> = found.whole.iter().filter(has_place).collect();
+    let lost: Vec<&UnsavedWrite> = found.whole.iter().filter(|aside| !aside.lost_in().is_empty()).collect();
     if lost.is_empty() {
         return Vec::new();
     }
     let client = timeout(PATHS_DEADLINE, connect(global)).await.ok().and_then(Result::ok);
-    let (mut lines, end) = (Vec::new(), Instant::now() + PATHS_DEADLINE);
+    let mut lines = Vec::new();
     for aside in lost {
         let paths = match &client {
-            Some(client) => timeout_at(end, Box::pin(client.lost_paths(aside))).await.ok().and_then(Result::ok),
+            Some(client) => timeout(PATHS_DEADLINE, Box::pin(client.lost_paths(aside))).await.ok().and_then(Result::ok),
             None => None,
         };
-        let mut paths = paths.into_iter().flatten().chain(std::iter::repeat(None));
-        if let Some((_, name)) = aside.name().filter(|_| is_lost_file(aside)) {
-            if let Some(directory) = paths.next().flatten() {
-                let path = [directory.strip_suffix(b"/").unwrap_or(&directory), b"/", name.as_bytes()].concat();
-                lines.push(format!("{}: the file was created as {}", aside.id(), printable(&path)));
-            }
-            continue;
-        }
+        let paths = paths.into_iter().flatten().chain(std::iter::repeat(None));
         let shown =
             |(ino, path): (_, Option<Vec<u8>>)| path.map_or_else(|| format!("inode {ino}"), |path| printable(&path));
         let mut places: Vec<String> = aside.lost_in().iter().zip(paths).map(shown).collect();
@@ -135,8 +125,9 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
     } else {
         let mut rows = table(&["id", "when", "size", "written", "file", "why it was not stored"], "<<>><<");
         for aside in &found.whole {
-            let size = if aside.is_queue() || aside.is_lost() { "-".to_owned() } else { size_text(aside.size()) };
-            let written = if is_lost_file(aside) { "lost".to_owned() } else { size_text(aside.written_bytes()) };
+            let size = if aside.is_queue() { "-".to_owned() } else { size_text(aside.size()) };
+            let is_lost_file = aside.is_lost() && !aside.is_queue();
+            let written = if is_lost_file { "lost".to_owned() } else { size_text(aside.written_bytes()) };
             let why = printable(aside.why().as_bytes());
             rows.add_row([aside.id().to_owned(), short_time_text(aside.at()), size, written, file(aside), why]);
         }
@@ -150,7 +141,7 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
     if !as_json && !global.quiet && found.whole.iter().any(|aside| aside.is_queue() && aside.is_lost()) {
         note!("  hint: {LOST_HINT}");
     }
-    if !as_json && !global.quiet && found.whole.iter().any(is_lost_file) {
+    if !as_json && !global.quiet && found.whole.iter().any(|aside| !aside.is_queue() && aside.is_lost()) {
         note!("  hint: {LOST_FILE_HINT}");
     }
     for dir in found.private.iter().filter(|_| !global.quiet) {
@@ -161,10 +152,6 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
         results.note(Err(unreadable(record)))?;
     }
     results.finish()
-}
-
-fn is_lost_file(aside: &UnsavedWrite) -> bool {
-    aside.is_lost() && !aside.is_queue()
 }
 
 fn unreadable(record: &DamagedRecord) -> CommandError {

@@ -245,8 +245,7 @@ impl Client {
         file.commit().await
     }
 
-    /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in), or of the directory in which a lost file was
-    /// created; `None` for one that is gone.
+    /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in); `None` for one that is gone.
     ///
     /// # Errors
     /// `WrongCluster`, or errors of metadata.
@@ -254,8 +253,7 @@ impl Client {
     pub async fn lost_paths(&self, lost: &UnsavedWrite) -> Result<Vec<Option<Vec<u8>>>> {
         self.check_cluster(lost).await?;
         let mut paths = Vec::new();
-        let created_in = lost.name().filter(|_| !lost.is_queue()).map(|(directory, _)| directory);
-        for directory in lost.lost_in().iter().chain(created_in) {
+        for directory in lost.lost_in() {
             paths.push(self.directory_path(*directory).await.if_found()?);
         }
         Ok(paths)
