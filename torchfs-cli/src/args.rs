@@ -527,7 +527,7 @@ When close(2) or fsync(2) fails, for example because too few nodes are up, the f
 unsaved writes stay in the cache directory of the mount. They may take as much space as the cache; beyond that, the \
 oldest are deleted. Full stripes of large files that were already sent stay on the storage nodes for a day.
 
-Existing files are listed by inode number: `find /mnt/torchfs -inum N` finds the path.
+The list shows the present path of each file if the cluster answers. Otherwise `find /mnt/torchfs -inum N` finds it later.
 
 If the file has changed since, its unsaved writes can only be appended (--append) or stored as a new file. A new file \
 has zeros where the previous content is missing.

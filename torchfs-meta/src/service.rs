@@ -424,6 +424,7 @@ impl MetadataServer {
             | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::SnapshotSource(_)
+            | ExtendedQuery::FileDirectory(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions

@@ -48,6 +48,8 @@ scenarios! {
     #[ignore = "long tier"]
     a_lost_file_keeps_its_name_until_it_is_written_again,
     #[ignore = "long tier"]
+    recover_shows_the_present_paths_of_lost_files,
+    #[ignore = "long tier"]
     a_soft_mount_outlasts_a_crash_during_an_outage,
     #[ignore = "long tier"]
     warming_goes_on_and_a_recording_says_why_it_ends,

@@ -6,18 +6,19 @@ use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, json, printable, short_time_text, size_text, table, time_text};
+use futures::future::join;
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::io::Write;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use torchfs_core::blocking::blocking;
 use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite};
 use torchfs_core::config::UnsavedWrites;
 use torchfs_core::text::shell_quoted;
-use torchfs_core::{Error, ErrorKind};
+use torchfs_core::{Client, Error, ErrorKind};
 use torchfs_fuse::cache_dirs;
 
 /// Maximum number of ranges in a message.
@@ -30,7 +31,7 @@ const LOST_HINT: &str = "check the files that were closed there since then, and 
                          recover drop ID`. Until then, their jobs and directories refuse changes on this machine";
 
 const LOST_FILE_HINT: &str = "a file whose writes are lost has what was committed before. Its entry goes when it is \
-                              written again or removed, or with `torchfs recover drop ID`";
+                              written again or removed through its mount, or with `torchfs recover drop ID`";
 
 /// How long the list waits for the cluster, which only turns inode numbers into paths.
 const PATHS_DEADLINE: Duration = Duration::from_secs(3);
@@ -91,15 +92,10 @@ fn damaged<'a>(found: &'a UnsavedWrites, id: &str) -> Option<&'a DamagedRecord> 
 }
 
 /// Says where the changes of each lost queue were.
-async fn lost_places(global: &GlobalArgs, found: &UnsavedWrites) -> Vec<String> {
-    let lost: Vec<&UnsavedWrite> = found.whole.iter().filter(|aside| !aside.lost_in().is_empty()).collect();
-    if lost.is_empty() {
-        return Vec::new();
-    }
-    let client = timeout(PATHS_DEADLINE, connect(global)).await.ok().and_then(Result::ok);
+async fn lost_places(client: Option<&Client>, found: &UnsavedWrites) -> Vec<String> {
     let mut lines = Vec::new();
-    for aside in lost {
-        let paths = match &client {
+    for aside in found.whole.iter().filter(|aside| !aside.lost_in().is_empty()) {
+        let paths = match client {
             Some(client) => timeout(PATHS_DEADLINE, Box::pin(client.lost_paths(aside))).await.ok().and_then(Result::ok),
             None => None,
         };
@@ -114,8 +110,30 @@ async fn lost_places(global: &GlobalArgs, found: &UnsavedWrites) -> Vec<String> 
     lines
 }
 
+/// Names the file of each entry: by its present path if the cluster tells that in time.
+async fn file_labels(client: Option<&Client>, found: &UnsavedWrites) -> Vec<String> {
+    let (mut labels, end) = (Vec::new(), Instant::now() + PATHS_DEADLINE);
+    for aside in &found.whole {
+        let path = match client.filter(|_| !aside.is_queue() && Instant::now() < end) {
+            Some(client) => {
+                timeout_at(end, Box::pin(client.unsaved_path(aside))).await.ok().and_then(Result::ok).flatten()
+            }
+            None => None,
+        };
+        labels.push(path.map_or_else(|| file(aside), |path| format!("{} (inode {})", printable(&path), aside.ino())));
+    }
+    labels
+}
+
 async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandResult {
-    let places = if as_json { Vec::new() } else { Box::pin(lost_places(global, found)).await };
+    let has_inodes = !as_json && found.whole.iter().any(|aside| !aside.is_queue() || !aside.lost_in().is_empty());
+    let client = if has_inodes {
+        timeout(PATHS_DEADLINE, Box::pin(connect(global))).await.ok().and_then(Result::ok)
+    } else {
+        None
+    };
+    let (places, labels) =
+        Box::pin(join(lost_places(client.as_ref(), found), file_labels(client.as_ref(), found))).await;
     let mut out = output::stdout();
     if as_json {
         json::write(&mut out, &found.whole.iter().map(write_json).collect::<Vec<_>>())?;
@@ -124,12 +142,12 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
         writeln!(out, "nothing is set aside in {}", searched.join(", "))?;
     } else {
         let mut rows = table(&["id", "when", "size", "written", "file", "why it was not stored"], "<<>><<");
-        for aside in &found.whole {
-            let size = if aside.is_queue() { "-".to_owned() } else { size_text(aside.size()) };
+        for (aside, label) in found.whole.iter().zip(labels) {
+            let size = if aside.is_queue() || aside.is_lost() { "-".to_owned() } else { size_text(aside.size()) };
             let is_lost_file = aside.is_lost() && !aside.is_queue();
             let written = if is_lost_file { "lost".to_owned() } else { size_text(aside.written_bytes()) };
             let why = printable(aside.why().as_bytes());
-            rows.add_row([aside.id().to_owned(), short_time_text(aside.at()), size, written, file(aside), why]);
+            rows.add_row([aside.id().to_owned(), short_time_text(aside.at()), size, written, label, why]);
         }
         output::write_table(&mut out, &rows)?;
         places.iter().try_for_each(|line| writeln!(out, "{line}"))?;

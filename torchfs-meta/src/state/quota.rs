@@ -73,12 +73,22 @@ pub(super) fn upwards(tx: &Tx<'_>, mut ino: InodeId, known: &BTreeSet<InodeId>) 
     Ok(found)
 }
 
+/// `None` unless `ino` is a file with a counted name.
+fn charged_for(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<InodeId>> {
+    let file = inode::find(tx, ino)?.filter(|inode| !inode.is_directory());
+    Ok(file.map_or(Ok(None), |inode| charges::names(tx, ino, &inode))?.map(|names| names.charged))
+}
+
+/// See [`ExtendedQuery::FileDirectory`](torchfs_protocol::meta::ExtendedQuery::FileDirectory).
+pub(super) fn charged_directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<InodeId>> {
+    let Some(directory) = charged_for(tx, ino)? else { return Ok(None) };
+    Ok(scope::permits(tx, directory, Right::Read)?.then_some(directory))
+}
+
 /// See [`ExtendedQuery::QuotaRoom`](torchfs_protocol::meta::ExtendedQuery::QuotaRoom).
 pub(super) fn room(tx: &Tx<'_>, ino: InodeId) -> TxResult<QuotaRoom> {
     let mut room = QuotaRoom::default();
-    let file = inode::find(tx, ino)?.filter(|inode| !inode.is_directory());
-    let names = file.map_or(Ok(None), |inode| charges::names(tx, ino, &inode))?;
-    for directory in upwards(tx, names.map_or(ino, |names| names.charged), &BTreeSet::new())? {
+    for directory in upwards(tx, charged_for(tx, ino)?.unwrap_or(ino), &BTreeSet::new())? {
         let record = tree_totals::record(tx, directory)?;
         room.narrow(record.quota, record.totals);
     }

@@ -208,7 +208,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         }
         ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
         ExtendedQuery::WriteRoom { ino, .. } => require(tx, *ino, Write),
-        ExtendedQuery::SnapshotSource(ino) => require(tx, *ino, Read),
+        ExtendedQuery::SnapshotSource(ino) | ExtendedQuery::FileDirectory(ino) => require(tx, *ino, Read),
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
         // They describe nodes and stripes, as the status does.

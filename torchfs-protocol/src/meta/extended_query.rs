@@ -77,6 +77,9 @@ pub enum ExtendedQuery {
         client: ClientId,
         seen: Option<u64>,
     },
+    /// The directory that is charged for a file, and so has one of its names. There is no answer for a file without a
+    /// name, before its names are counted, or if the sender may not read that directory.
+    FileDirectory(InodeId),
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -106,6 +109,7 @@ pub enum ExtendedAnswer {
         answer: WatchAnswer,
         last: u64,
     },
+    FileDirectory(Option<InodeId>),
 }
 
 impl ExtendedQuery {
@@ -126,7 +130,7 @@ impl ExtendedQuery {
             }
             ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Some(FORMAT_LEVEL_0_4),
-            ExtendedQuery::Changes { .. } => Some(FORMAT_LEVEL_0_4),
+            ExtendedQuery::Changes { .. } | ExtendedQuery::FileDirectory(_) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(SnapshotQuery::Details(_) | SnapshotQuery::Index(_)) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),

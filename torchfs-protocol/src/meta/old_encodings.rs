@@ -79,6 +79,7 @@ impl ExtendedQuery {
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::WriteRoom { .. }
             | ExtendedQuery::SnapshotSource(_)
+            | ExtendedQuery::FileDirectory(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -106,6 +107,7 @@ impl ExtendedAnswer {
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::WriteRoom { .. }
             | ExtendedQuery::SnapshotSource(_)
+            | ExtendedQuery::FileDirectory(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -134,6 +136,7 @@ impl ExtendedAnswer {
             | ExtendedAnswer::Snapshots(_)
             | ExtendedAnswer::WriteRoom(_)
             | ExtendedAnswer::SnapshotSource(_)
+            | ExtendedAnswer::FileDirectory(_)
             | ExtendedAnswer::SnapshotUsage(_)
             | ExtendedAnswer::ScopeDirectories(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),

@@ -185,6 +185,16 @@ impl MetaSession {
         Ok(all)
     }
 
+    /// [`ExtendedQuery::FileDirectory`].
+    ///
+    /// # Errors
+    /// The error of the query. `Unsupported` below format level 10.
+    #[doc(hidden)]
+    pub async fn file_directory(&self, file: InodeId) -> Result<Option<InodeId>> {
+        let answer = self.store().query_extended(ExtendedQuery::FileDirectory(file)).await?;
+        expect_variant!(answer, ExtendedAnswer::FileDirectory(directory) => directory)
+    }
+
     /// [`ExtendedQuery::ScopeDirectories`].
     ///
     /// # Errors

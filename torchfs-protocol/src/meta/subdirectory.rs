@@ -234,6 +234,13 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
+            ExtendedQuery::FileDirectory(file) => {
+                let mut answer = self.inner.query_extended(ExtendedQuery::FileDirectory(file)).await?;
+                if let ExtendedAnswer::FileDirectory(Some(directory)) = &mut answer {
+                    self.to_outer(directory);
+                }
+                Ok(answer)
+            }
             ExtendedQuery::TreeTotals(mut directories) => {
                 directories.iter_mut().for_each(|ino| self.to_inner(ino));
                 self.inner.query_extended(ExtendedQuery::TreeTotals(directories)).await

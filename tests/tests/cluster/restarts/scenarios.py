@@ -252,8 +252,7 @@ def an_uncommitted_copy_survives_unless_its_source_was_large_and_unfinished():
 
 
 def a_lost_file_keeps_its_name_until_it_is_written_again():
-    torchfs("mkdir", "/run")
-    mount = Mount("mnt", "--subdir", "/run", "-o", "commit=0")
+    mount = Mount("mnt", "-o", "commit=0")
     files = [open_file(mount / name) for name in ("kept.tmp", "again.tmp")]
     for file in files:
         os.write(file, b"x" * 5 * MIB)
@@ -262,10 +261,26 @@ def a_lost_file_keeps_its_name_until_it_is_written_again():
     (mount / "again.tmp").write_text("whole")
     os.rename(mount / "again.tmp", mount / "again")
     assert [entry["name"] for entry in mount.unsaved()] == ["kept.tmp"]
-    assert b": the file was created as /run/kept.tmp\n" in torchfs("recover", "--cache-dir", mount.cache)
     mount.unmount(code=1)
     mount.log.unlink()
-    assert error_of(os.rename, Mount("mnt", "--subdir", "/run") / "kept.tmp", mount / "again") == "EIO"
+    assert error_of(os.rename, Mount("mnt") / "kept.tmp", mount / "again") == "EIO"
+
+
+def recover_shows_the_present_paths_of_lost_files():
+    torchfs("mkdir", "-p", "/run/a")
+    put("/run/a/model", b"old")
+    mount = Mount("mnt", "--subdir", "/run", "-o", "commit=0")
+    files = [open_file(mount / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) for name in ("a/model", "new", "removed")]
+    for file in files:
+        os.write(file, b"x" * 5 * MIB)
+    mount.kill_server()
+    assert [error_of(os.close, file) for file in files] == ["EIO"] * 3
+    torchfs("mv", "/run/a", "/run/b")
+    torchfs("rm", "/run/removed")
+    listed = torchfs("recover", "--cache-dir", mount.cache).decode()
+    assert all(f" {name} (inode" in listed for name in ("/run/b/model", "/run/new", "removed")), listed
+    with stopped(*nodes("meta")):
+        assert b" new (inode" in torchfs("recover", "--cache-dir", mount.cache)
 
 
 def a_soft_mount_outlasts_a_crash_during_an_outage():

@@ -315,6 +315,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (WRITE, ExtendedQuery::WriteRoom { ino: file, profile: Profile::DEFAULT, bytes: 1 }),
         ],
         ExtendedQuery::SnapshotSource(_) => [(READ, ExtendedQuery::SnapshotSource(at.snapshot_root))],
+        ExtendedQuery::FileDirectory(_) => [(READ, ExtendedQuery::FileDirectory(file))],
         ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
         ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],
         ExtendedQuery::Quotas { .. } => [(ANYWHERE, ExtendedQuery::Quotas { after: None })],

@@ -254,15 +254,30 @@ impl Client {
         self.check_cluster(lost).await?;
         let mut paths = Vec::new();
         for directory in lost.lost_in() {
-            paths.push(self.directory_path(*directory).await.if_found()?);
+            paths.push(self.path_of(*directory, None).await.if_found()?);
         }
         Ok(paths)
     }
 
-    async fn directory_path(&self, mut ino: InodeId) -> Result<Vec<u8>> {
+    /// A present path of the file of an unsaved write; `None` if it has no name that this client can find.
+    ///
+    /// # Errors
+    /// `WrongCluster`, or errors of metadata.
+    #[doc(hidden)]
+    pub async fn unsaved_path(&self, unsaved: &UnsavedWrite) -> Result<Option<Vec<u8>>> {
+        self.check_cluster(unsaved).await?;
+        let Some(directory) = self.namespace().file_directory(unsaved.ino()).await? else { return Ok(None) };
+        self.path_of(unsaved.ino(), Some(directory)).await.if_found()
+    }
+
+    /// Only a directory knows its parent, so a file needs `known_parent`.
+    async fn path_of(&self, mut ino: InodeId, mut known_parent: Option<InodeId>) -> Result<Vec<u8>> {
         let mut path = Vec::new();
         while ino != InodeId::ROOT {
-            let parent = self.namespace().parent(ino).await?.ino;
+            let parent = match known_parent.take() {
+                Some(parent) => parent,
+                None => self.namespace().parent(ino).await?.ino,
+            };
             let mut entries = self.namespace().list(parent).entries().try_filter(|entry| ready(entry.attr.ino == ino));
             let entry = entries.try_next().await?.ok_or_else(no_such_file)?;
             drop(entries);

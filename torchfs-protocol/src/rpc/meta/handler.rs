@@ -169,6 +169,7 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::QuotaRoom(_)
         | ExtendedQuery::WriteRoom { .. }
         | ExtendedQuery::SnapshotSource(_)
+        | ExtendedQuery::FileDirectory(_)
         | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::Names { .. } => 0,
     }
