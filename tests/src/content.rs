@@ -1,25 +1,23 @@
 //! Distinguishable bytes, and comparison of trees.
 
-use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
 use std::path::Path;
 use std::process::Command;
 
-/// Random bytes, the same for the same seed.
+/// Random bytes, the same for the same seed. The generators of `rand` are generic, and so very slow in this unoptimised crate.
 #[derive(Debug)]
-pub struct Noise(StdRng);
+pub struct Noise(blake3::OutputReader);
 
 impl Noise {
     /// Starts a sequence.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Noise(StdRng::seed_from_u64(seed))
+        Noise(blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof())
     }
 
     /// Returns the next bytes.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        self.0.fill_bytes(&mut bytes);
+        self.0.fill(&mut bytes);
         bytes
     }
 }

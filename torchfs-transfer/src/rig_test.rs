@@ -2,8 +2,6 @@
 
 use crate::xattr::{self, Xattrs};
 use crate::{TreeOptions, TreeReport, get_tree, put_tree};
-use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -177,7 +175,7 @@ pub fn assert_same(left: &Path, right: &Path) {
 /// Pseudo-random bytes that depend on the seed.
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
     bytes
 }
 

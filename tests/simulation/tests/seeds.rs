@@ -191,5 +191,6 @@ fn a_planted_bug_is_found() {
         let text = text(&simulate(seed, &["--operations", "100", "--bug"]));
         text.contains(" violations, ") && !text.contains(": 0 violations, ")
     };
-    assert!((1..=BUG_SEEDS).any(is_found), "queries that miss the latest change are not noticed");
+    // The bug can stall a run until its time limit, which takes long. The last seed finds it without that.
+    assert!((1..=BUG_SEEDS).rev().any(is_found), "queries that miss the latest change are not noticed");
 }
