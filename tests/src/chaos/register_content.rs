@@ -56,6 +56,7 @@ mod tests {
             assert!(decode(&bytes[..at]).is_err(), "the first {at} bytes");
         }
         let mixture = [&bytes[..200], &encode(ContentId { client: 3, number: 78 }, 300)[200..]].concat();
-        assert!(decode(&mixture).is_err_and(|error| error.contains("byte 200")));
+        let first = (200..300).find(|&at| mixture[at] != bytes[at]).expect("the contents differ");
+        assert!(decode(&mixture).is_err_and(|error| error.contains(&format!("byte {first} "))));
     }
 }
