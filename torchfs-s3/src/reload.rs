@@ -19,7 +19,9 @@ pub async fn follow_files<const N: usize, T: Send + 'static>(
     load: fn(&[PathBuf; N]) -> Result<T>,
     setting: watch::Sender<T>,
 ) -> Infallible {
-    let Some(files) = files else { return std::future::pending().await };
+    // A pipe gives its content only once.
+    let is_pipe = |path: &PathBuf| path.metadata().is_ok_and(|found| !found.is_file());
+    let Some(files) = files.filter(|files| !files.iter().any(is_pipe)) else { return std::future::pending().await };
     // Contents are compared, because Kubernetes replaces a link, and a copy may keep the time of its source.
     let read = |path: PathBuf| private_dir::read_bounded(&path, FILE_BYTES_MAX).ok().flatten();
     // The files may have changed since the setting was loaded, so the first content counts as a change.

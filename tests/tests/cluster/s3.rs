@@ -270,6 +270,26 @@ fn a_running_gateway_follows_its_keys_and_its_certificate() {
 
 #[test]
 #[ignore = "long tier"]
+#[expect(clippy::disallowed_methods, reason = "it lets a timer of the gateway expire")]
+fn keys_from_a_pipe_stay_valid() {
+    let cluster = cluster_with_bucket();
+    let mut command = cluster.command(["--quiet", "s3", "/top", "--keys=/dev/stdin", "--listen=127.0.0.1:0"]);
+    let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("starts");
+    let mut gateway = GatewayProcess { process, variables: Vec::new() };
+    gateway.process.stdin.take().expect("is piped").write_all(b"id 0123456789abcdef\n").expect("writes");
+    let mut lines = BufReader::new(gateway.process.stdout.take().expect("is piped")).lines();
+    let first = lines.next().expect("prints").expect("reads");
+    let endpoint = first.trim_start_matches("export AWS_ENDPOINT_URL=");
+    let variables =
+        [("AWS_ENDPOINT_URL", endpoint), ("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "0123456789abcdef")];
+    gateway.variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    // A second read would have found the pipe empty by now.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    assert_eq!(gateway.put("/b/k", "one"), "200");
+}
+
+#[test]
+#[ignore = "long tier"]
 fn a_gateway_refuses_to_start_open_or_with_wrong_files() {
     let cluster = cluster_with_bucket();
     let (keys, other) = (cluster.dir().join("keys"), cluster.dir().join("other"));
