@@ -325,8 +325,7 @@ async fn a_leader_with_too_little_processor_time_stays_leader_and_answers_everyo
     println!("under overload: at least {batches} batches of each reader, {failed} with an outage, {changes} changes");
     assert_eq!(term(), term_before);
     assert!(batches >= 8 && changes >= 2);
-    // A known limit: of 1,000 readers, some wait for a watch long enough to see an outage.
-    assert!(failed == 0 || crowd.readers.len() >= 2 * LEASES);
+    assert_eq!(failed, 0);
 
     // With all nodes on that one processor, clients may see an outage. It ends by itself.
     let addrs = || crowd.cluster.peers.values().map(|addr| addr.parse().expect("an address"));

@@ -278,6 +278,22 @@ async fn without_a_lease_nothing_is_answered_from_memory_and_with_the_next_it_is
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_late_watch_is_no_outage_while_the_leader_answers_catch_ups() {
+    let far = RemoteStore::new(5, 1000);
+    let client = far.client();
+    let _watching = WatchTask::start(&client);
+    settle().await;
+    far.watch_us.store((10 * LEADER_SILENCE_MAX).as_micros() as u64, Ordering::Relaxed);
+    for _ in 0..4 {
+        sleep(LEADER_SILENCE_MAX * 3 / 4).await;
+        assert_eq!(client.outage(), None);
+        assert!(client.catch_up(&|_| {}).await.expect("answers"));
+    }
+    sleep(LEADER_SILENCE_MAX * 5 / 4).await;
+    assert!(client.outage().is_some_and(|time| time < 2 * LEADER_SILENCE_MAX), "it counts from the last answer");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_watch_begins_with_an_empty_cache() {
     let far = RemoteStore::new(6, 1000);
     let client = far.client();

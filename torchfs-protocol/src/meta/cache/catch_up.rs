@@ -30,6 +30,7 @@ impl MetaCache {
             let (answer, last) = self.ask_changes(client, seen, due).await?;
             {
                 let mut state = self.state();
+                state.catch_up_answers += 1;
                 if state.has_new_token || state.restarts != restarts {
                     // The answer may be of another token, or older than what a watch has brought meanwhile.
                     continue;

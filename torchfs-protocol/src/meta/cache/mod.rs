@@ -90,11 +90,13 @@ struct CacheState {
     seen: Option<u64>,
     /// How often the cache has forgotten everything because the changes were unknown.
     restarts: u64,
+    /// The number of answers to catch-ups.
+    catch_up_answers: u64,
     /// When metadata last answered that it does not know the query for changes.
     changes_refused: Option<Instant>,
     demand: CacheDemand,
     lease: Option<Lease>,
-    /// When the unanswered watch began; `None` while a leader answers.
+    /// When the silence of the leader began; `None` while a leader answers.
     silent_since: Option<Instant>,
     /// Time of the last query. Without queries the lease is not renewed, because it would only delay others.
     asked: Option<Instant>,
@@ -479,11 +481,17 @@ impl MetaCache {
         Ok(changes)
     }
 
-    /// Records that the leader is silent when a watch gets no answer for long.
+    /// Records that the leader is silent when a watch gets no answer for long, and no catch-up gets one either. An
+    /// overloaded leader answers catch-ups sooner than watches.
     async fn note_silence(&self) -> Infallible {
-        let began = Instant::now();
-        for _ in 0..SILENCE_STEPS {
+        let (mut began, mut answers, mut steps) = (Instant::now(), self.state().catch_up_answers, 0);
+        while steps < SILENCE_STEPS {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
+            steps += 1;
+            let latest = self.state().catch_up_answers;
+            if latest != answers {
+                (began, answers, steps) = (Instant::now(), latest, 0);
+            }
         }
         self.state().leader_is_silent(began);
         pending().await

@@ -15,6 +15,8 @@ pub struct RemoteStore {
     latency_us_max: u64,
     /// Additional delay of commands.
     pub command_us: AtomicU64,
+    /// Additional delay of watches that wait for changes.
+    pub watch_us: AtomicU64,
     /// Commands that are held back, if enabled.
     delayed: Mutex<Option<Vec<Command>>>,
 }
@@ -23,8 +25,8 @@ impl RemoteStore {
     pub fn new(seed: u64, latency_us_max: u64) -> Arc<Self> {
         let memory = Arc::new(MemoryMeta::new(ClusterId(1), Profile::DEFAULT));
         let random = AtomicU64::new(seed | 1);
-        let (queries, command_us, delayed) = (AtomicU64::new(0), AtomicU64::new(0), Mutex::default());
-        Arc::new(RemoteStore { memory, queries, random, latency_us_max, command_us, delayed })
+        let (queries, command_us, watch_us, delayed) = Default::default();
+        Arc::new(RemoteStore { memory, queries, random, latency_us_max, command_us, watch_us, delayed })
     }
 
     pub fn random(&self) -> u64 {
@@ -90,6 +92,10 @@ impl MetaHooks for RemoteStore {
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
+        let delay_us = self.watch_us.load(Ordering::Relaxed);
+        if delay_us > 0 && watch.wish != LeaseRequest::Leave {
+            sleep(Duration::from_micros(delay_us)).await;
+        }
         self.travel().await;
         let changes = self.memory.watch(watch).await;
         self.travel().await;
