@@ -38,6 +38,7 @@ mod log;
 mod memory;
 mod output;
 mod progress;
+mod resident_pages;
 mod signal;
 
 use std::process::ExitCode;
@@ -49,6 +50,9 @@ fn main() -> ExitCode {
         Err(error) => return args::report_refusal(error),
     };
     memory::limit_heaps(&cli.command);
+    if matches!(cli.command, args::CliCommand::Mount(_)) {
+        resident_pages::fault_in_zeroed_memory();
+    }
     if let Err(error) = torchfs_core::descriptors::raise_limit() {
         note!("torchfs: warning: {error}");
     }

@@ -11,6 +11,7 @@ mod once;
 mod reply;
 mod resume;
 
+pub use init::MESSAGE_BYTES_MAX;
 pub use notifier::FuseNotifier;
 
 use crate::fs::caller::{Caller, WritingThread};

@@ -27,6 +27,8 @@ mod kept;
 mod mount_process;
 mod unmount;
 
+#[doc(hidden)]
+pub use adapter::MESSAGE_BYTES_MAX;
 pub use attach::{RemountOptions, remount};
 #[doc(hidden)]
 pub use credentials::reload_credentials;

@@ -34,6 +34,8 @@ scenarios! {
     #[ignore = "long tier"]
     calls_take_effect_once_wherever_the_server_dies,
     #[ignore = "long tier"]
+    a_call_that_the_kernel_is_copying_outlasts_a_kill,
+    #[ignore = "long tier"]
     one_of_two_dying_mounts_wins_each_name,
     #[ignore = "long tier"]
     changes_that_wait_for_metadata_take_effect_once,

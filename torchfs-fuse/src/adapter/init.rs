@@ -9,6 +9,10 @@ use std::sync::atomic::Ordering;
 /// Maximum size of a write request.
 const WRITE_BYTES_MAX: u32 = 1024 * 1024;
 
+/// No request or reply is larger, with its headers. Reads have the limit of writes or of readahead, whichever is higher.
+pub const MESSAGE_BYTES_MAX: usize =
+    4096 + if WRITE_BYTES_MAX > READAHEAD_BYTES { WRITE_BYTES_MAX } else { READAHEAD_BYTES } as usize;
+
 impl Adapter {
     /// Answers FUSE_INIT.
     pub fn configure(&self, config: &mut KernelConfig) {

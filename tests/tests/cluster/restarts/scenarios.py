@@ -5,6 +5,7 @@ import fcntl
 import json
 import mmap
 import os
+import random
 import shutil
 import signal
 import socket
@@ -101,6 +102,26 @@ def calls_take_effect_once_wherever_the_server_dies():
             os.close(file)
     assert model.tree(Mount("other").point) == model.tree(expected.root)
     assert int(os.getxattr(mount.point, "system.torchfs.restarts")) > steps / 20 and mount.unsaved() == []
+
+
+def a_call_that_the_kernel_is_copying_outlasts_a_kill():
+    mount = Mount("mnt", "-o", "commit=0")
+    written, sparse = open_file(mount / "written"), open_file(mount / "sparse", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
+    os.ftruncate(sparse, MIB)
+    os.fsync(sparse)
+    content, buffer, delays = os.urandom(MIB), mmap.mmap(-1, MIB), random.Random(1)
+    calls = {"write": lambda: os.pwrite(written, content, 0), "read": lambda: os.preadv(sparse, [buffer], 0)}
+    failed = []
+    for name in list(calls) * 30:
+        os.fsync(written)
+        server, delay = int(os.getxattr(mount.point, "system.torchfs.pid")), delays.uniform(0, 0.0012)
+        kill = in_thread(lambda server, delay: (time.sleep(delay), os.kill(server, signal.SIGKILL)), server, delay)
+        failed += [name] * (error_of(calls[name]) is not None)
+        kill.result(DEADLINE)
+        wait_until("the server is dead", lambda server=server: has_ended(server))
+    assert not failed, failed
+    os.close(written)
+    assert torchfs("cat", "/written") == content
 
 
 def one_of_two_dying_mounts_wins_each_name():
