@@ -235,6 +235,7 @@ def a_large_unfinished_file_fails_loudly():
     assert torchfs("cat", "/large.tmp", "/small", "/synced") == b"x" * 9 * MIB + b"end"
     [entry] = mount.unsaved()
     assert (entry["name"], entry["is_lost"], entry["is_queue"]) == ("large.tmp", True, False), entry
+    assert "not in its journal, which holds at most 4 MiB" in mount.log.read_text()
     assert "were not saved" in torchfs("recover", "--cache-dir", mount.cache, "put", entry["id"], code=7)
     assert "writes to 1 file are lost" in mount.unmount(code=1)
     torchfs("recover", "--cache-dir", mount.cache, "drop", entry["id"])

@@ -18,7 +18,8 @@ use torchfs_core::{Client, Context, Error, ErrorKind, File, InodeId, Result};
 /// Files that are restored at a time.
 const FILES_MAX: usize = 64;
 
-const LOSS: &str = "the mount's server ended before they were committed";
+const LOSS: &str = "the mount's server ended before they were committed, and they were not in its journal, \
+    which holds at most 4 MiB of a file, and a share of the memory budget for all files";
 const LOSS_AT_UNMOUNT: &str = "the mount's server ended, and the cluster did not answer before the unmount";
 
 impl Volume {
