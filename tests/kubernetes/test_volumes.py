@@ -90,9 +90,10 @@ def test_unsaved_writes_do_not_fill_the_node(kube, release):
         start_pod(kube, name, volumes)
         leave_unsaved(kube, release, name, f"/volumes/{volume_name(kube, 'overrun')}", 3)
         delete_pods(kube)
+    # The reader comes first: the kubelet has one backoff for a volume, and a refused pod can take every retry.
+    start_pod(kube, "onlooker", {"/data": {"persistentVolumeClaim": {"claimName": "overrun", "readOnly": True}}})
     kube.apply(pod("third", volumes))
     wait_for_event(kube, "third", "more than its cacheSize")
-    start_pod(kube, "onlooker", {"/data": {"persistentVolumeClaim": {"claimName": "overrun", "readOnly": True}}})
     kept = re.findall(rf"{STATE}/unsaved/\S+", kube.events("third"))[-1]
     release.kubectl("exec", f"daemonset/{release.name}-driver", "--", "sh", "-c", f"rm -r {kept}")
     wait_until("the third pod", lambda: phase(kube, "third") == "Running")
