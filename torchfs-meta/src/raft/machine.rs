@@ -52,12 +52,7 @@ const COPY_RECORDS: usize = 1024;
 /// Room for the journals of a copy of the state, and for the records that no table has yet.
 const COPY_MARGIN_BYTES: u64 = 512 << 20;
 
-type SnapshotOf = Snapshot<
-    openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>,
-    u64,
-    openraft::impls::BasicNode,
-    SnapshotFile,
->;
+type SnapshotOf = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// The last applied entry, the membership and the cluster time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

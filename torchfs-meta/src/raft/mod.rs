@@ -32,6 +32,7 @@ mod space;
 #[cfg(test)]
 mod stall_test;
 mod synced;
+mod wire;
 
 pub use self::consensus::{Consensus, ConsensusError, LogPosition, MemberStatus};
 pub use self::joining::JoinOptions;

@@ -5,6 +5,7 @@ use super::members::{Members, MembershipReader};
 use super::peer_levels::PeerLevels;
 use super::report::NodeReport;
 use super::snapshot::SnapshotFile;
+use super::wire::{AppendReply, VoteCall};
 use super::{LogId, StateStore, TypeConfig, Vote, decode, encode};
 use crate::identity::{Incarnations, Introduction, PeerMatch};
 use futures::future::BoxFuture;
@@ -13,8 +14,8 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::impls::BasicNode;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -55,8 +56,8 @@ pub(super) struct Envelope {
 #[serde(bound = "")]
 pub(super) enum PeerRequest {
     Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
+    Vote(VoteCall),
+    PreVote(VoteCall),
     Transfer(TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     /// Introduces the sender: see [`super::joining`].
@@ -129,7 +130,7 @@ pub(super) struct SnapshotChunk {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub(super) enum PeerResponse {
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(AppendReply),
     Vote(VoteResponse<TypeConfig>),
     Transfer(TransferLeaderResponse<TypeConfig>),
     Stored,
@@ -409,10 +410,11 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let deadline = if self.channel == Channel::Control { option.hard_ttl() } else { APPEND_DEADLINE };
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
         match self.ask(PeerRequest::Append(request), deadline).await {
-            Ok(PeerResponse::Append(response)) => Ok(response),
+            Ok(PeerResponse::Append(reply)) => reply.into_result(previous, last).map_err(|error| failed(Err(error))),
             other => Err(failed(other)),
         }
     }
@@ -422,7 +424,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask(PeerRequest::Vote(request), option.hard_ttl()).await {
+        match self.ask(PeerRequest::Vote(request.into()), option.hard_ttl()).await {
             Ok(PeerResponse::Vote(response)) => Ok(response),
             other => Err(failed(other)),
         }
@@ -433,7 +435,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask(PeerRequest::PreVote(request), option.hard_ttl()).await {
+        match self.ask(PeerRequest::PreVote(request.into()), option.hard_ttl()).await {
             Ok(PeerResponse::Vote(response)) => Ok(response),
             other => Err(failed(other)),
         }

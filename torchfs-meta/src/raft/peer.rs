@@ -7,6 +7,7 @@ use super::joining::{committed, recover_from};
 use super::network::{Envelope, GreetingRefusal, GreetingReply, PeerRequest, PeerResponse, RaftPeers, SnapshotChunk};
 use super::report::NodeReports;
 use super::snapshot::{SnapshotFile, SnapshotMeta};
+use super::wire::AppendReply;
 use super::{LogEntry, StateMachine, StateStore, TypeConfig, Vote, decode, encode, stopped};
 use crate::identity::{Incarnations, Introduction, PeerMatch};
 use async_trait::async_trait;
@@ -101,8 +102,10 @@ impl PeerService {
         }
         match request {
             PeerRequest::Append(request) => self.append(request).await,
-            PeerRequest::Vote(request) => self.raft.vote(request).await.map(PeerResponse::Vote).map_err(stopped),
-            PeerRequest::PreVote(request) => self.raft.pre_vote(request).await.map(PeerResponse::Vote).map_err(stopped),
+            PeerRequest::Vote(request) => self.raft.vote(request.into()).await.map(PeerResponse::Vote).map_err(stopped),
+            PeerRequest::PreVote(request) => {
+                self.raft.pre_vote(request.into()).await.map(PeerResponse::Vote).map_err(stopped)
+            }
             PeerRequest::Transfer(request) => {
                 let answer = self.raft.handle_transfer_leader(request).await;
                 answer.map(PeerResponse::Transfer).map_err(|fatal| stopped(RaftError::<_>::Fatal(fatal)))
@@ -142,7 +145,9 @@ impl PeerService {
             }
             return Err(error);
         }
-        self.raft.append_entries(request).await.map(PeerResponse::Append).map_err(stopped)
+        let last = request.last_log_id();
+        let result = self.raft.append_entries(request).await.map_err(stopped)?;
+        Ok(PeerResponse::Append(AppendReply::new(result, last)))
     }
 
     async fn answer_greeting(&self, peer: Introduction) -> Result<PeerResponse> {

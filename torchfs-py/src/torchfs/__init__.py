@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from torchfs.resumable import ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 # Names that need PyTorch, and their modules.
 _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "_orders.loaders"}
