@@ -318,6 +318,7 @@ fn the_command_lines_of_the_releases_are_accepted() {
         include_str!("../../tests/compatibility/d3f96c7/commands.txt"),
         include_str!("../../tests/compatibility/babc8cd3/commands.txt"),
         include_str!("../../tests/compatibility/8caee39a/commands.txt"),
+        include_str!("../../tests/compatibility/5e6ab2dd/commands.txt"),
     ];
     for line in lists.into_iter().flat_map(str::lines) {
         let words: Vec<&str> = line.split(' ').collect();

@@ -27,14 +27,20 @@ HANDLE = "HANDLE"
 # Stands for the digest of the latest `list_files`.
 DIGEST = "DIGEST"
 
+# Stands for the inode of the latest `open_frozen`.
+BOUND = "BOUND"
+
 # The values of these fields are the same in each run.
 CONSTANTS = {"errno", "index", "mode", "more", "protocol", "queued", "size", "target"}
 
 # The answers to these depend on work in the background, and sending them again does no harm.
 REPEATABLE = {"orders", "put", "stats"}
 
+ALL_FILES = {"of": "files", "suffixes": None}
+FROZEN_ROWS: Header = {"bound": BOUND, "select": ALL_FILES}
+
 REQUESTS: list[tuple[Header, bytes]] = [
-    ({"op": "hello", "protocol": 1, "umask": 0o027}, b""),
+    ({"op": "hello", "protocol": 1, "umask": 0o027, "id": "job"}, b""),
     ({"op": "stats"}, b""),
     ({"op": "unknown"}, b""),
     ({"op": "mkdir", "path": "/data/below", "parents": True, "mode": 0o777}, b""),
@@ -106,6 +112,20 @@ REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "restore_snapshot", "path": "/data@v1", "to": "/write-back"}, b""),
     ({"op": "restore_snapshot", "path": "/data@v1", "to": "/write-back", "force": True}, b""),
     ({"op": "remove_snapshot", "path": "/data@v1"}, b""),
+    ({"op": "create_snapshot", "path": "/data", "label": "v2", "message": "a text", "protect": True, "index": True}, b""),
+    ({"op": "remove_snapshot", "path": "/data@v2"}, b""),
+    *(({"op": f"{verb}_snapshot", "path": "/data@v2"}, b"") for verb in ["unprotect", "protect", "index"]),
+    ({"op": "open_frozen", "path": "/data@v2", "select": ALL_FILES}, b""),
+    ({"op": "index_rows", **FROZEN_ROWS, "path": "/data@v2", "count": 1}, struct.pack("<I", 0)),
+    ({"op": "announce_indices", **FROZEN_ROWS, "name": "rows", "epoch": 0, "path": "/data@v2", "count": 1}, struct.pack("<I", 0)),
+    ({"op": "read", **FROZEN_ROWS, "directory": "/data@v2", "count": 1}, struct.pack("<I", 0)),
+    ({"op": "list", "path": "/data", "depth": None, "skip_snapshots": True}, b""),
+    ({"op": "list_directories", "paths": ["/source"]}, b""),
+    ({"op": "settings", "paths": ["/write-back", "/data"]}, b""),
+    ({"op": "check_room", "path": "/data/large", "size": 1 << 20}, b""),
+    ({"op": "copy", "from": "/data/a", "to": "/data/copy", "mode": 0o600}, b""),
+    ({"op": "rename", "from": "/data/copy", "to": "/data/log", "exchange": True}, b""),
+    ({"op": "sync", "path": "/write-back"}, b""),
     ({"op": "stop"}, b""),
 ]
 
@@ -115,19 +135,21 @@ class AgentClient:
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.stream = connection, connection.makefile("rb")
-        self.handle, self.digest = 0, ""
+        self.handle, self.digest, self.bound = 0, "", 0
 
     def exchange(self, request: Header, payload: str) -> tuple[set[str], str]:
         """The fields and the payload of an answer. Of several answers, the last one counts, with the entries of all."""
-        header = json.dumps(request).replace(f'"{HANDLE}"', str(self.handle)).replace(DIGEST, self.digest).encode()
+        text = json.dumps(request).replace(f'"{HANDLE}"', str(self.handle)).replace(DIGEST, self.digest)
+        header = text.replace(f'"{BOUND}"', str(self.bound)).encode()
         self.connection.sendall(struct.pack("<II", len(header), len(payload)) + header + payload.encode("latin-1"))
         entries = set()
         while True:
             content, answer = self.receive("<Q"), json.loads(self.receive("<I"))
-            if request["op"] == "list":
-                entries |= {f".entries[]={entry_text(entry)}" for entry in answer.pop("entries", ())}
+            if request["op"] in ("list", "list_directories"):
+                entries |= {f".{kind}[]={entry_text(entry)}" for kind in ("entries", "links") for entry in answer.pop(kind, ())}
             if not answer.get("more"):
                 self.handle, self.digest = answer.get("handle", self.handle), answer.get("digest", self.digest)
+                self.bound = answer.get("inode", self.bound)
                 return {*entries, *fields(answer), *constants(answer)}, content.decode("latin-1")
 
     def receive(self, length_layout: str) -> bytes:

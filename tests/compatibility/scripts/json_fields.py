@@ -118,6 +118,11 @@ def observe_snapshots(cluster: Cluster, observer: Observer) -> None:
     observer.observe("snapshot", lambda: cluster.json("snapshot", "/data", next(labels)))
     observer.command("snapshot digest", "/data@v1")
     observer.command("snapshot ls")
+    if observer.is_recording or "snapshot index" in observer.expected:
+        for words in ["snapshot index", "snapshot protect", "snapshot unprotect"]:
+            observer.command(words, "/data@v1")
+        indexed = ["--index", "--protect", "--message", "a text"]
+        observer.observe("snapshot create", lambda: cluster.json("snapshot", "create", "/data", next(labels), *indexed))
     observer.command("snapshot diff", "/data@v1", "/cold")
     for words in ["snapshot restore --dry-run", "snapshot restore"]:
         observer.command(words, "/data@v1", "--to", "/clone")

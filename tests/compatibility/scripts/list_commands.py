@@ -37,6 +37,8 @@ VALUES = {
     "FILE.svg": ["plot.svg"],
     "ID": ["0123abcd"],
     "PATH": ["/a"],
+    "MODE": ["755"],
+    "OWNER": ["1000", "1000:100"],
 }
 
 MOUNT_OPTIONS = """rw allow_other noallow_other exec noexec remount hard soft timeo=30 umount_timeo=30 commit=5 local_lock=all
@@ -44,7 +46,8 @@ MOUNT_OPTIONS = """rw allow_other noallow_other exec noexec remount hard soft ti
     max_read=4096 blksize=4096 defaults auto noauto user nouser users owner group nofail _netdev dev nodev suid nosuid async
     dirsync atime noatime relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime iversion
     noiversion silent loud default_permissions passthrough nopassthrough awake noawake x-systemd.automount
-    read_buffers=64M instance_credentials memory=512M cache_group=job group_size=1G group_listen=127.0.0.1:7300"""
+    read_buffers=64M instance_credentials memory=512M cache_group=job group_size=1G group_listen=127.0.0.1:7300
+    hide_snapshots restarts=0"""
 
 # What the help does not list.
 HIDDEN = ["ls -A", "meta rm 1", "mount /a --fake", "mount /a --serve-background"]
@@ -53,6 +56,7 @@ HIDDEN += [f"policy set /a --write-back{value}" for value in ["=true", "=yes", "
 HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
 HIDDEN += ["snapshot /a v1", "snapshot /a@v1", "quota set /a --bytes none --files none"]
 HIDDEN += ["snapshot list", "snapshot remove /a@v1", "snapshot delete /a@v1"]
+HIDDEN += ["mount-keeper /a", "chmod -r 755 /a", "chown -r 1:1 /a"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}

@@ -24,6 +24,7 @@ UNCHECKED_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClon
 
 # Public paths of foreign items. The others are `crate::Name`, or `crate::module::Name` in MODULAR_CRATES.
 FOREIGN_PATHS = {
+    "BoxFuture": "futures::future::BoxFuture",
     "BoxStream": "futures::stream::BoxStream",
     "Deserialize": "serde::Deserialize",
     "DeserializeOwned": "serde::de::DeserializeOwned",

@@ -6,15 +6,19 @@ It needs root and /dev/fuse. tests/tests/cluster/upgrade.rs opens the result.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
+import socket
 import stat
+import struct
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from processes import Cluster, wait_until
+from agent_protocol import AgentClient
+from processes import DEADLINE_SECONDS, Cluster, wait_until
 
 KINDS = {stat.S_IFREG: "File", stat.S_IFDIR: "Directory", stat.S_IFLNK: "Symlink", stat.S_IFIFO: "Fifo"}
 
@@ -50,7 +54,7 @@ def listing(root: Path) -> str:
                 line += f" {os.readlink(path)}"
             elif kind == "Directory":
                 directories.append(path)
-            if os.listxattr(path, follow_symlinks=False):
+            if "user.label" in os.listxattr(path, follow_symlinks=False):
                 line += f" user.label={os.getxattr(path, 'user.label').decode()}"
             lines.append(line + "\n")
     return "".join(lines)
@@ -132,6 +136,49 @@ def fill_group_cache(cluster: Cluster) -> None:
     cluster.run("agent", "stop", wrapper=group)
 
 
+def write_indexed_snapshot(cluster: Cluster) -> None:
+    (cluster.mountpoint / "indexed").mkdir()
+    for number in range(3):
+        (cluster.mountpoint / f"indexed/{number}").write_bytes(content(f"indexed {number}", 5000))
+    cluster.run("quota", "set", "/indexed", "--snapshot-bytes", "2M")
+    cluster.run("snapshot", "/indexed", "v1", "--index", "--protect", "--message", "with an index")
+
+
+def fill_segment_cache(cluster: Cluster) -> None:
+    """An agent stores the small files of an order of indices in one segment."""
+    started = json.loads(cluster.run("agent", "start", "--json", "--cache-dir", cluster.directory / "agents"))
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(DEADLINE_SECONDS)
+        connection.connect(started["socket"])
+        agent = AgentClient(connection)
+        agent.exchange({"op": "hello", "protocol": 1}, "")
+        agent.exchange({"op": "list_files", "path": "/indexed"}, "")
+        order = {"op": "announce_indices", "name": "all", "epoch": 0, "path": "/indexed", "digest": agent.digest, "count": 3}
+        agent.exchange({**order, "begins": True}, struct.pack("<3I", 0, 1, 2).decode())
+        agent.exchange({"op": "read", "count": 3, "directory": "/indexed"}, "\0".join("012"))
+        wait_until("the files are cached", lambda: cluster.json("stats", "torchfs://")[0]["cache"]["files"] == 3)
+    cluster.run("agent", "stop")
+    # Here, a mount can open it.
+    next((cluster.directory / "agents").iterdir()).rename(cluster.directory / "segment-cache")
+
+
+def put_object(cluster: Cluster) -> None:
+    """An object with headers. The file `etag` has the ETag that its writer got."""
+    keys, addr = cluster.directory / "keys", f"{cluster.host}:9000"
+    keys.write_text(f"fixture {'0' * 40}\n")
+    keys.chmod(0o600)
+    cluster.run("mkdir", "-p", "/buckets/b")
+    cluster.spawn("s3", "s3", "/buckets", "--keys", keys, "--listen", addr)
+    curl = ["curl", "-q", "--silent", "--fail", "--noproxy", "*", "--retry", "10", "--retry-connrefused", "--request", "PUT"]
+    curl += ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"fixture:{'0' * 40}", "--write-out", "%header{etag}"]
+    for header in ["x-amz-content-sha256: UNSIGNED-PAYLOAD", "content-type: text/csv", "x-amz-meta-split: train"]:
+        curl += ["--header", header]
+    etag = subprocess.check_output([*curl, "--data-binary", "a,b", f"http://{addr}/b/below/object"], timeout=DEADLINE_SECONDS)
+    (cluster.directory / "etag").write_bytes(etag)
+    cluster.kill("s3")
+    keys.unlink()
+
+
 def origin_addr(stem: str) -> str:
     """upgrade.rs serves the same address. It has the format level in it, so that tests of releases can run together."""
     return f"127.252.0.{Path(stem).name.split('-')[1]}:7300"
@@ -147,6 +194,9 @@ def main(program: str, stem: str) -> None:
             write_shared_and_queued_files(cluster)
             write_team_files(cluster)
             fill_group_cache(cluster)
+            write_indexed_snapshot(cluster)
+            fill_segment_cache(cluster)
+            put_object(cluster)
             cluster.run("pin", cluster.mountpoint / "data/images")
             cluster.run("warm", cluster.mountpoint / "data/large.bin")
             # Listed while it is closed: a mount shows times of open files that it has not stored.
@@ -162,7 +212,7 @@ def main(program: str, stem: str) -> None:
             # The next token that is created decodes this one, and forgets it if its certificates have expired.
             cluster.run("connect", cluster.run("token", "create", "client", "--read-only").strip())
         # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
-        left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount", "./agent"]
+        left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount", "./agent", "./agents"]
         options = [f"--exclude={pattern}" for pattern in left_out]
         subprocess.run(["tar", "--sort=name", *options, "-czSf", f"{stem}.tar.gz", "-C", directory, "."], check=True)
 

@@ -73,9 +73,10 @@ class Cluster:
         self.run("umount", self.mountpoint, check=False)
         self.processes["mount"].wait(DEADLINE_SECONDS)
 
-    def spawn(self, name: str, *args: object) -> None:
+    def spawn(self, name: str, *args: object, program: str = "") -> None:
+        words = [program or self.program, *map(str, args)]
         with open(self.directory / f"{name}.log", "ab") as log:
-            self.processes[name] = subprocess.Popen([self.program, *map(str, args)], env=self.env, stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen(words, env=self.env, stdout=log, stderr=log)
 
     def kill(self, *names: str) -> None:
         for name in names:

@@ -14,3 +14,7 @@ mod release_0_2 {
 mod release_0_3 {
     include!("../8caee39a/rust.rs");
 }
+
+mod release_0_4 {
+    include!("../5e6ab2dd/rust.rs");
+}

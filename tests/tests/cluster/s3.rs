@@ -10,14 +10,14 @@ use torchfs_tests::{
 };
 
 /// A running `torchfs s3`, which is killed when this is dropped.
-struct GatewayProcess {
+pub struct GatewayProcess {
     process: Child,
     /// What a shell has after it has run the printed lines.
     variables: Vec<(String, String)>,
 }
 
 impl GatewayProcess {
-    fn start(cluster: &Cluster, command: &mut Command) -> Self {
+    pub fn start(cluster: &Cluster, command: &mut Command) -> Self {
         let command = command.arg("--keys").arg(cluster.dir().join("s3 keys")).args(["--listen", "127.0.0.1:0"]);
         let mut process = command.arg("--quiet").stdout(Stdio::piped()).spawn().expect("starts");
         let lines = BufReader::new(process.stdout.take().expect("is piped")).lines().take(4);
@@ -34,7 +34,7 @@ impl GatewayProcess {
         &self.variables.iter().find(|(it, _)| it == name).expect("is set").1
     }
 
-    fn curl(&self, method: &str, path: &str) -> Command {
+    pub fn curl(&self, method: &str, path: &str) -> Command {
         let mut curl = Command::new("curl");
         let user = format!("{}:{}", self.variable("AWS_ACCESS_KEY_ID"), self.variable("AWS_SECRET_ACCESS_KEY"));
         curl.args(["-q", "--silent", "--noproxy", "*", "--write-out", "%{http_code}", "--request", method]);

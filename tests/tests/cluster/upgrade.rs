@@ -5,6 +5,7 @@
 //! archive lists its contents. `tests/compatibility` has the script that makes one.
 
 use crate::quotas::assert_usage_equals_a_walk;
+use crate::s3::GatewayProcess;
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
@@ -48,6 +49,14 @@ const RELEASE_0_3: RecordedRelease = RecordedRelease {
     archive: "format-9-8caee39a.tar.gz",
     listing: include_str!("../../fixtures/format-9-8caee39a.txt"),
     cached_files: 29,
+    unsaved_name: "",
+};
+
+/// Also has a protected snapshot with an index, an object of the S3 gateway, page tables, and a segment in `segment-cache`.
+const RELEASE_0_4: RecordedRelease = RecordedRelease {
+    archive: "format-10-5e6ab2dd.tar.gz",
+    listing: include_str!("../../fixtures/format-10-5e6ab2dd.txt"),
+    cached_files: 36,
     unsaved_name: "",
 };
 
@@ -96,8 +105,9 @@ async fn label(client: &Client, attr: &Attr) -> String {
         return String::new();
     }
     let name = XattrName::new("user.label").expect("a name");
-    let value = client.meta().xattr(attr.ino, name).await.expect("the attribute");
-    format!(" user.label={}", String::from_utf8_lossy(&value))
+    // The S3 gateway sets other attributes. A label that is lost shows in the list.
+    let value = client.meta().xattr(attr.ino, name).await;
+    value.map(|value| format!(" user.label={}", String::from_utf8_lossy(&value))).unwrap_or_default()
 }
 
 /// Compares all files with the list, stores the unsaved write of the cache, and restarts all nodes.
@@ -142,13 +152,40 @@ async fn everything_that_0_2_stored_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_that_0_3_stored_is_there() {
-    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_3, "127.252.0.9:7300").await;
-    let json =
-        |command: &mut Command| -> Value { serde_json::from_str(&run(command.arg("--json")).ok()).expect("JSON") };
+    assert_team_is_whole(&assert_release_with_origin_is_whole(&RELEASE_0_3, "127.252.0.9:7300").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_that_0_4_stored_is_there() {
+    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_4, "127.252.0.10:7300").await;
+    let snapshot = &json(&mut cluster.command(["snapshot", "ls", "/indexed"]))["snapshots"][0];
+    assert!(snapshot["protected"] == true && snapshot["message"] == "with an index", "{snapshot}");
+    let index = json(&mut cluster.command(["snapshot", "index", "/indexed@v1"]));
+    assert_eq!(index.get("index_bytes"), Some(&Value::Null), "the old index counts, so none is built: {index}");
+    let quota = &json(&mut cluster.command(["quota", "ls"]))[0];
+    assert!(quota["path"] == "/indexed" && quota["quota_snapshot_bytes"] == 2 << 20, "{quota}");
+    cluster.torchfs(["quota", "rm", "/indexed"]).ok();
+    assert_team_is_whole(&cluster);
+
+    let gateway = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/buckets"]));
+    let answer = run(gateway.curl("GET", "/b/below/object").arg("--include")).ok();
+    let etag = format!("etag: {}", std::fs::read_to_string(cluster.dir().join("etag")).expect("reads"));
+    for line in ["content-type: text/csv", "x-amz-meta-split: train", &etag, "a,b200"] {
+        assert!(answer.lines().any(|found| found == line), "{line} is not in {answer}");
+    }
+}
+
+fn json(command: &mut Command) -> Value {
+    serde_json::from_str(&run(command.arg("--json")).ok()).expect("JSON")
+}
+
+/// The quota, the snapshot, the token and the cache group that releases have from 0.3 on.
+fn assert_team_is_whole(cluster: &Cluster) {
     let list = |what: &str| json(&mut cluster.command([what, "ls"]));
     let mut quota = json!({"path": "/team", "bytes": 3018, "files": 2, "quota_bytes": 1 << 20, "quota_files": 10});
-    let snapshot = &list("snapshot")["snapshots"][0];
+    let snapshot = &json(&mut cluster.command(["snapshot", "ls", "/team"]))["snapshots"][0];
     (quota["bytes_in_snapshots"], quota["quota_snapshot_bytes"]) = (snapshot["added_bytes"].clone(), Value::Null);
     assert_eq!(list("quota"), json!([quota]));
     assert!(snapshot["path"] == "/team@v1" && snapshot["state"] == "ready" && snapshot["files"] == 3, "{snapshot}");
@@ -207,23 +244,33 @@ async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedReleas
 #[ignore = "long tier"]
 fn the_caches_of_the_releases_have_their_files_and_pins() {
     if fuse_or_skip() {
-        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3].iter().for_each(assert_cache_is_whole);
+        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4].iter().for_each(assert_cache_is_whole);
     }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_segment_that_an_agent_of_0_4_cached_has_its_files() {
+    if fuse_or_skip() {
+        let cluster = cluster(RELEASE_0_4.archive);
+        let listing: Vec<_> = RELEASE_0_4.listing.lines().filter(|line| line.starts_with("/indexed/")).collect();
+        assert_read_from_cache(&Mount::start(&cluster, "segment"), &listing.join("\n"), 3);
+    }
+}
+
+fn assert_read_from_cache(mount: &Mount, listing: &str, cached_files: u64) {
+    for (path, attributes) in listing.lines().filter_map(|line| line[1..].split_once(": File ")) {
+        let content = std::fs::read(mount.join(path)).expect("reads");
+        assert!(attributes.contains(&format!(" {:08x}", crc32c::crc32c(&content))), "{path}");
+    }
+    let cache = &mount.stats()["cache"];
+    assert_eq!((cache["files"].as_u64(), cache["storage_bytes"].as_u64()), (Some(cached_files), Some(0)), "{cache}");
 }
 
 fn assert_cache_is_whole(release: &RecordedRelease) {
     let cluster = cluster(release.archive);
     let mount = Mount::start(&cluster, "mount");
-    for (path, attributes) in release.listing.lines().filter_map(|line| line[1..].split_once(": File ")) {
-        let content = std::fs::read(mount.join(path)).expect("reads");
-        assert!(attributes.contains(&format!(" {:08x}", crc32c::crc32c(&content))), "{path}");
-    }
-    let cache = &mount.stats()["cache"];
-    assert_eq!(
-        (cache["files"].as_u64(), cache["storage_bytes"].as_u64()),
-        (Some(release.cached_files), Some(0)),
-        "{cache}"
-    );
+    assert_read_from_cache(&mount, release.listing, release.cached_files);
     wait_until("the pin covers the images", || {
         let pins = run(cluster.command(["pin", "--list", "--json"]).arg(mount.path())).ok();
         let pins: Value = serde_json::from_str(&pins).expect("JSON");
@@ -239,6 +286,7 @@ fn the_json_fields_of_the_releases_are_there() {
             "d3f96c7/json.txt",
             "babc8cd3/json.txt",
             "8caee39a/json.txt",
+            "5e6ab2dd/json.txt",
         ]))
         .ok();
     }
