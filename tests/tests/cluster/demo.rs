@@ -53,6 +53,7 @@ fn assert_verified(demo: CommandOutput) -> String {
     assert!(text.contains("files/s") && text.contains("MB/s"), "a table: {text}");
     assert!(text.contains("120 of 120"), "every file is verified: {text}");
     assert!(text.contains("local disk") && text.contains("100 %"), "it compares itself: {text}");
+    assert_eq!(text.contains("not those of a release build"), cfg!(debug_assertions), "{text}");
     // The dataset has 4.7 MiB.
     let received = |name: &str| {
         let row = text.lines().find(|line| line.contains(name)).unwrap_or_else(|| panic!("no '{name}' in {text}"));

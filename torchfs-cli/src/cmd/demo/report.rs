@@ -55,6 +55,10 @@ impl DemoReport {
         if is_in_memory(&dataset.root) {
             writeln!(out, "          the dataset is on tmpfs, so both baselines read from memory")?;
         }
+        if cfg!(debug_assertions) {
+            writeln!(out, "build     this is a debug build, so its rates are not those of a release build;")?;
+            writeln!(out, "          `./demo --release` or an installed `torchfs demo` shows those")?;
+        }
         if self.failures() == 0 {
             let files = count_text(dataset.files.len() as u64);
             writeln!(out, "proved    all {files} files had the bytes of the source in every epoch, also while")?;
