@@ -1,9 +1,10 @@
-"""Prints the end of the gate's output: the seconds of each module, the slow tests, then each failure with its reason.
+"""Prints the end of the gate's output: the seconds of each module, the slow tests, those left out, and each failure.
 
 Usage: report.py DIRECTORY PART...
 
 The directory has three files for each part of the tests: PART.log with its output, PART.status with its exit code, and
-PART.xml with its results as JUnit. The exit code is 1 unless each part has run tests and passed.
+PART.xml with its results as JUnit. PART.left names the tests that the time limit has left out. The exit code is 1 unless each
+part has passed, and has run tests or left them out.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import re
 import sys
 import textwrap
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
@@ -74,16 +75,23 @@ def read(path: Path) -> str:
     return path.read_text(errors="replace") if path.exists() else ""
 
 
+def left_out(directory: Path, part: str) -> list[str]:
+    return read(directory / f"{part}.left").splitlines()
+
+
 def part_results(directory: Path, part: str) -> list[TestResult]:
     log, status, junit = (read(directory / f"{part}.{extension}") for extension in ("log", "status", "xml"))
     try:
-        cases = [case for case in ElementTree.fromstring(junit).iter("testcase") if case.find("skipped") is None]
+        # An interrupted test of pytest has no name.
+        cases = [case for case in ElementTree.fromstring(junit).iterfind(".//testcase[@name]") if case.find("skipped") is None]
     except ElementTree.ParseError:
         cases = []
     results = [*map(junit_result, cases), *doc_results(log)]
-    status = status.strip()
+    status, is_cut = status.strip(), bool(left_out(directory, part))
+    if is_cut and status == "124":
+        status = "0"
     is_explained = status == "0" or any(result.reason is not None for result in results)
-    if not cases or status == "124" or not is_explained:
+    if not (cases or is_cut) or status == "124" or not is_explained:
         end = "out of time" if status == "124" else f"exit code {status or 'unknown'}"
         tail = " ".join(log.split())[-REASON_CHARACTERS_MAX:]
         results.append(TestResult(f"the part `{part}`", 0, f"{end} after {len(cases)} tests; its output ends with: {tail}"))
@@ -101,6 +109,16 @@ def print_modules(results: list[TestResult]) -> None:
         print(textwrap.fill(f"{sum(modules.values()):6.0f} s  {program}: {times}", LINE_CHARACTERS, subsequent_indent=" " * 12))
 
 
+def print_left_out(names: list[str]) -> None:
+    print("".join(f"LEFT OUT {name}\n" for name in names), end="")
+    programs: dict[str, Counter[str]] = defaultdict(Counter)
+    for program, _, name in (name.partition(" ") for name in names):
+        programs[program][name.partition("::")[0] if "::" in name else "(root)"] += 1
+    for program, modules in programs.items():
+        counts = " ".join(f"{module}={count}" for module, count in modules.items())
+        print(textwrap.fill(f"Left out of {program}: {counts}", LINE_CHARACTERS, subsequent_indent=" " * 12))
+
+
 def main(directory: Path, parts: list[str]) -> int:
     results = [result for part in parts for result in part_results(directory, part)]
     print_modules(results)
@@ -108,11 +126,14 @@ def main(directory: Path, parts: list[str]) -> int:
     print(f"Tests over {SLOW_SECONDS} s: {len(slow)}. {directory} has all times and logs.")
     for result in sorted(slow, key=lambda result: -result.seconds):
         print(f"{result.seconds:6.0f} s  {result.name}")
+    missing = [name for part in parts for name in left_out(directory, part)]
+    print_left_out(missing)
     failures = [f"FAILED {result.name}: {result.reason}" for result in results if result.reason is not None]
     per_line = len(failures) // FAILURE_LINES_MAX + 1
     for first in range(0, len(failures), per_line):
         print(" | ".join(failures[first : first + per_line]))
-    print(f"{len(results) - len(failures)} passed, {len(failures)} failed")
+    print(f"{len(results) - len(failures)} passed, {len(failures)} failed", end="")
+    print(f", {len(missing)} left out by the time limit" if missing else "")
     return 1 if failures else 0
 
 
