@@ -105,7 +105,8 @@ def write(cluster: Cluster, release: str, program: str, stop: threading.Event) -
     """Stores files that contain their path. Each `put` must succeed."""
     paths = []
     for path in itertools.takewhile(lambda _: not stop.wait(0.05), (f"/written/{release}-{n}" for n in itertools.count())):
-        subprocess.run([program, "-q", "put", "-", path], input=path.encode(), env=cluster.env, timeout=DEADLINE_SECONDS, check=True)
+        put = [program, "-q", "put", "-", path]
+        subprocess.run(put, input=path.encode(), env=cluster.env, timeout=DEADLINE_SECONDS, check=True)
         paths.append(path)
     return paths
 
