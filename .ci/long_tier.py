@@ -48,31 +48,34 @@ def order_from(start: int, tests: list[TestId]) -> str:
     return "".join(f"[[profile.long.overrides]]\nfilter = '{tests}'\npriority = {level}\n" for tests, level in levels)
 
 
-def keep_finished(end: float) -> set[TestId]:
-    """Removes the interrupted tests from the results, and returns the others."""
-    results, finished = ElementTree.parse(JUNIT), set()
+def keep_finished(end: float) -> tuple[set[TestId], dict[TestId, float]]:
+    """Removes the interrupted tests from the results. Returns the finished ones, and the seconds of the others."""
+    results, finished, interrupted = ElementTree.parse(JUNIT), set(), {}
     for suite in results.iter("testsuite"):
         for case in suite.findall("testcase"):
             began = datetime.fromisoformat(case.attrib["timestamp"].replace("Z", "+00:00")).timestamp()
+            test = case.attrib["classname"], case.attrib["name"]
             # The times are rounded.
             if began + float(case.attrib["time"]) < end - 0.01:
-                finished.add((case.attrib["classname"], case.attrib["name"]))
+                finished.add(test)
             else:
+                interrupted[test] = max(end - began, 0)
                 suite.remove(case)
     results.write(JUNIT)
-    return finished
+    return finished, interrupted
 
 
-def leave_out(tests: list[TestId]) -> None:
+def leave_out(tests: list[TestId], interrupted: dict[TestId, float]) -> None:
     print(f"The time limit leaves out {len(tests)} tests. Those that it has interrupted are no failures.")
-    Path(os.environ["TORCHFS_GATE_LEFT_OUT"]).write_text("".join(f"{program} {name}\n" for program, name in tests))
+    notes = {test: f" (interrupted after {seconds:.0f} s)" for test, seconds in interrupted.items()}
+    Path(os.environ["TORCHFS_GATE_LEFT_OUT"]).write_text("".join(f"{' '.join(test)}{notes.get(test, '')}\n" for test in tests))
 
 
 def main(arguments: list[str]) -> int:
     end, start, tests = float(os.environ["TORCHFS_GATE_END"]), os.environ.get("TORCHFS_GATE_START"), selected(arguments)
     # nextest needs some seconds until it can stop in order.
     if time.time() + STOP_SECONDS >= end:
-        leave_out(tests)
+        leave_out(tests, {})
         return 0
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as settings:
         settings.write(order_from(int(start), tests) if start and tests else "")
@@ -81,12 +84,12 @@ def main(arguments: list[str]) -> int:
         try:
             return nextest.wait(end - time.time())
         except subprocess.TimeoutExpired:
-            interrupted = time.time()
+            end = time.time()
             nextest.send_signal(signal.SIGINT)
             nextest.wait(STOP_SECONDS)
     # Failures before the signal stay in the results.
-    finished = keep_finished(interrupted)
-    leave_out([test for test in tests if test not in finished])
+    finished, interrupted = keep_finished(end)
+    leave_out([test for test in tests if test not in finished], interrupted)
     return 0
 
 

@@ -110,7 +110,8 @@ def print_modules(results: list[TestResult]) -> None:
 
 
 def print_left_out(names: list[str]) -> None:
-    print("".join(f"LEFT OUT {name}\n" for name in names), end="")
+    # The interrupted ones come last: one with many seconds may hang.
+    print("".join(f"LEFT OUT {name}\n" for name in sorted(names, key=lambda name: name.endswith(" s)"))), end="")
     programs: dict[str, Counter[str]] = defaultdict(Counter)
     for program, _, name in (name.partition(" ") for name in names):
         programs[program][name.partition("::")[0] if "::" in name else "(root)"] += 1

@@ -14,7 +14,8 @@ import pytest
 
 END = float(os.environ.get("TORCHFS_GATE_END") or time.time() + float(os.environ.get("TORCHFS_SEARCH_SECONDS", "inf")))
 
-unfinished: dict[str, None] = {}
+unfinished: dict[str, pytest.Item] = {}
+began: dict[str, float] = {}
 
 
 def is_required(item: pytest.Item) -> bool:
@@ -29,7 +30,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         first = paths.index(paths[int(start) % len(paths)])
         items[:] = items[first:] + items[:first]
     items.sort(key=lambda item: not is_required(item))
-    unfinished.update(dict.fromkeys(item.nodeid for item in items))
+    unfinished.update({item.nodeid: item for item in items})
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -42,13 +43,22 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     return bool(item.config.hook.pytest_runtest_protocol(item=item, nextitem=None))
 
 
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    if report.when == "call" or not report.passed:
-        unfinished.pop(report.nodeid, None)
+def pytest_runtest_logstart(nodeid: str) -> None:
+    began[nodeid] = time.time()
+
+
+def pytest_runtest_logfinish(nodeid: str) -> None:
+    unfinished.pop(nodeid, None)
+
+
+def left_out_line(name: str) -> str:
+    note = f" (interrupted after {time.time() - began[name]:.0f} s)" if name in began else ""
+    return f"python {name.removeprefix('tests/')}{note}\n"
 
 
 def pytest_sessionfinish() -> None:
-    if unfinished and time.time() >= END:
+    # Without the list, an interruption counts as a failure.
+    if unfinished and time.time() >= END and not any(map(is_required, unfinished.values())):
         print(f"\nThe time limit leaves out {len(unfinished)} tests.")
         if path := os.environ.get("TORCHFS_GATE_LEFT_OUT"):
-            Path(path).write_text("".join(f"python {name.removeprefix('tests/')}\n" for name in unfinished))
+            Path(path).write_text("".join(map(left_out_line, unfinished)))

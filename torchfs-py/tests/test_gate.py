@@ -12,16 +12,16 @@ CI = Path(__file__).parents[2] / ".ci"
 FILES = ["test_a.py", "test_b.py", "test_c.py", "test_release_x.py"]
 
 
-def run_gate(directory, seconds, start="", failing=None):
+def run_gate(directory, seconds, start="", failing=None, interrupted=None):
     """Returns the files whose tests ran, in their order, and the report with its exit code."""
     for name in FILES:
         test = f"def test_it():\n    print({name!r}, file=open('ran', 'a'))\n    assert {name != failing}\n"
-        (directory / name).write_text(test)
+        (directory / name).write_text(test + "    raise KeyboardInterrupt\n" * (name == interrupted))
     variables = {"END": time.time() + seconds, "START": start, "LEFT_OUT": directory / "python.left"}
     env = {**os.environ, "PYTHONPATH": str(CI), **{f"TORCHFS_GATE_{name}": str(value) for name, value in variables.items()}}
     command = [sys.executable, "-B", "-m", "pytest", "-p", "time_limit", "--disable-plugin-autoload", "--junitxml=python.xml"]
     tests = subprocess.run(command, cwd=directory, env=env, capture_output=True, timeout=120)
-    (directory / "python.status").write_text(str(tests.returncode))
+    (directory / "python.status").write_text("124" if interrupted else str(tests.returncode))
     report = subprocess.run([sys.executable, CI / "report.py", directory, "python"], capture_output=True, text=True, timeout=120)
     return (directory / "ran").read_text().split(), report.stdout, report.returncode
 
@@ -39,3 +39,8 @@ def test_without_time_the_report_names_what_did_not_run_and_keeps_failures(tmp_p
     left_out = [line for line in report.splitlines() if line.startswith("LEFT OUT")]
     assert left_out == [f"LEFT OUT python {name}::test_it" for name in FILES[:3]]
     assert report.endswith("3 left out by the time limit\n") and code == bool(failing)
+
+
+def test_a_test_of_releases_that_does_not_end_fails_the_gate(tmp_path):
+    _, report, code = run_gate(tmp_path, -1, interrupted="test_release_x.py")
+    assert "FAILED the part `python`: out of time" in report and code == 1
