@@ -320,7 +320,7 @@ fn the_command_lines_of_the_releases_are_accepted() {
         include_str!("../../tests/compatibility/8caee39a/commands.txt"),
         include_str!("../../tests/compatibility/5e6ab2dd/commands.txt"),
     ];
-    for line in lists.into_iter().flat_map(str::lines) {
+    for line in lists.into_iter().flat_map(str::lines).collect::<std::collections::BTreeSet<_>>() {
         let words: Vec<&str> = line.split(' ').collect();
         parse(&words).unwrap_or_else(|error| panic!("torchfs {line}: {error}"));
     }

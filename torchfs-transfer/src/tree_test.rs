@@ -103,7 +103,9 @@ async fn a_tree_with_every_kind_of_entry_is_copied_exactly() {
     let options = exact();
     let get = get_tree(&rig.client, "/tree", &back, options.clone()).await.unwrap();
     assert!(get.failed.is_empty(), "{:?}", get.failed);
-    assert!(rig.reads() < 150, "small files were fetched one by one");
+    // A busy machine cuts large reads into more requests, and hedges some.
+    let reads = rig.reads() as u64;
+    assert!(reads < get.files / 4, "{reads} reads: small files were fetched one by one");
     assert_same(&source, &back);
     assert_eq!(
         (get.files, get.directories, get.others, get.bytes),

@@ -67,6 +67,8 @@ ONLY_HELP = {"snapshot"}
 
 # Flags that need another one.
 COMPANIONS = {"sim --group-size": "--machines 2", "sim --same-data": "--machines 2"}
+COMPANIONS |= {"s3 --cache-size": "--cache-dir 1", "s3 --tls-cert": "--tls-key 1", "s3 --tls-key": "--tls-cert 1"}
+COMPANIONS |= {f"snapshot {flag}": "/a v1" for flag in ["--index", "--no-index", "--protect", "--message", "-m"]}
 
 ENTRY = re.compile(r"^ {2,6}(?:(-\w)(?:, )?)?(--[\w-]+)?(\[=)? ?(?:[<\[]([^>\]]+)[>\]])?")
 
