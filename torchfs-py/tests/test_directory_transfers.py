@@ -2,6 +2,7 @@
 
 import errno
 import os
+import random
 from functools import partial
 from pathlib import Path
 
@@ -154,13 +155,37 @@ def test_a_copy_is_fetched_again_only_after_a_change(agent, fs, url):
     assert files_in(torchfs.download(url)) == {**OLD, "weights": b"new"} and files_in(first) == OLD
 
 
+@pytest.mark.filterwarnings("ignore:.*is damaged, and is fetched again")
+def test_a_copy_that_its_disk_has_damaged_is_fetched_again(url, new):
+    torchfs.upload(new, url)
+    chance, copy = random.Random(1), Path(torchfs.download(url))
+    for path in [copy / "weights", copy / "more/shard", copy.with_suffix(".json"), copy.with_suffix(".crc")]:
+        for kind in range(4):
+            content, status = path.read_bytes(), path.stat()
+            at = chance.randrange(len(content))
+            flipped = bytes([content[at] ^ 1 << chance.randrange(8)]) + content[at + 1 :]
+            path.write_bytes(content[:at] + [bytes(len(flipped)), flipped, b"", (b"old" * 999)[: len(flipped)]][kind])
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+            assert files_in(torchfs.download(url)) == NEW
+
+
+def test_a_download_fails_if_its_disk_cannot_read_it(url, monkeypatch):
+    def fail(path):
+        raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+
+    monkeypatch.setattr(downloads, "_checksum", fail)
+    with pytest.warns(Warning, match="fetched again"), pytest.raises(OSError, match="this disk damages downloads"):
+        torchfs.download(url)
+
+
 def test_a_directory_that_changes_during_a_download_is_fetched_again(fs, url, monkeypatch):
     fetch, changes = downloads._fetch, [b"new"]
 
     def fetch_and_change(*arguments):
-        fetch(*arguments)
+        checksums = fetch(*arguments)
         if changes:
             fs.pipe(f"{url}/weights", changes.pop())
+        return checksums
 
     monkeypatch.setattr(downloads, "_fetch", fetch_and_change)
     assert files_in(torchfs.download(url))["weights"] == b"new"

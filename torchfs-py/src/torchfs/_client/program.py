@@ -11,8 +11,10 @@ import subprocess
 import sysconfig
 from typing import Any
 
+from torchfs._client.connection import timeout_seconds
 from torchfs.notices import warn
 
+# The start of an agent may take this much longer than a request.
 _START_SECONDS = 120
 
 # By the exit code of the program. None is ENOENT: libraries would take the file that they asked for as absent.
@@ -94,14 +96,14 @@ def start_agent(meta: str | None) -> str:
 
 def _run(command: list[str], environment: dict[str, str]) -> tuple[int, bytes, bytes]:
     """The exit code, stdout and stderr."""
-    pipe = subprocess.PIPE
+    pipe, seconds = subprocess.PIPE, _START_SECONDS + round(timeout_seconds())
     try:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=environment)
     except OSError as error:
         raise OSError(errno.ENOEXEC, f"cannot run {command[0]}: {error.strerror}") from None
     with process:
         try:
-            for _ in range(_START_SECONDS):
+            for _ in range(seconds):
                 code = process.poll()
                 try:
                     printed, errors = process.communicate(timeout=1)
@@ -112,4 +114,4 @@ def _run(command: list[str], environment: dict[str, str]) -> tuple[int, bytes, b
                         return code, partial.stdout or b"", partial.stderr or b""
         finally:
             process.kill()
-    raise OSError(errno.ETIMEDOUT, f"`{command[0]} agent start` did not end within {_START_SECONDS} s")
+    raise OSError(errno.ETIMEDOUT, f"`{command[0]} agent start` did not end within {seconds} s")

@@ -161,6 +161,10 @@ class CheckpointCallback(TrainerCallback):
         with tempfile.TemporaryDirectory(prefix=HIDDEN_PREFIX, dir=output_dir) as temporary:
             self._fs.get(self._path(step) + "/", temporary, recursive=True)
             names = _files_below(Path(temporary)) - {_SEQUENCE}
+            for name in names:
+                # Only this reports a write that the disk fails later. The trainer would resume from zeros.
+                with open(Path(temporary, name), "rb") as file:
+                    os.fsync(file.fileno())
             for name in _files_below(target) - names:
                 (target / name).unlink(missing_ok=True)
             for name in names:

@@ -1,7 +1,8 @@
 """`download`: a local copy of a directory, for libraries that take no URL. The processes of a user share it.
 
 The cache has a directory for each URL. In it, `VERSION/` is a copy and `VERSION.json` its manifest. The time of the manifest
-is that of the last use, and a process locks the manifest of the copy that it has got last.
+is that of the last use, and a process locks the manifest of the copy that it has got last. `VERSION.crc` has the CRC-32 of
+each file, as it came from the cluster.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Iterator
+import zlib
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
@@ -23,6 +25,7 @@ from torchfs._client.handles import OpenFile
 from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs.mount import PathLike
+from torchfs.notices import warn
 
 # How often a directory is fetched, if it changes meanwhile.
 _ATTEMPTS = 4
@@ -44,6 +47,7 @@ def download(url: PathLike, *, meta: str | None = None) -> str:
 
     All ranks may call it at once, and one of each machine fetches. Later calls return the same directory, unless the URL or
     the copy has changed. So save nothing in it. Symbolic links are followed, and snapshots below `url` are left out.
+    Each call verifies the copy, and fetches a damaged one again.
     The copy is below TORCHFS_CACHE_DIR, or else the usual cache directory.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
@@ -57,16 +61,24 @@ def download(url: PathLike, *, meta: str | None = None) -> str:
         raise OSError(errno.ENOTDIR, "download takes a directory: read a file with fsspec.open", url)
     place.mkdir(exist_ok=True)
     with _locked(place / "lock", fcntl.LOCK_EX):
-        copy = _current_copy(agent, url, place)
+        copy = _current_copy(agent, url, place, _is_unchanged)
         _hold(copy)
         _remove_copies(place, _OUTDATED_SECONDS)
+    # Without the lock, so that ranks verify at the same time.
+    if not _is_intact(copy):
+        warn(f"the copy of {url} in {place} is damaged, and is fetched again")
+        with _locked(place / "lock", fcntl.LOCK_EX):
+            copy = _current_copy(agent, url, place, _is_intact)
+            _hold(copy)
+            if not _is_intact(copy):
+                raise OSError(errno.EIO, "this disk damages downloads: TORCHFS_CACHE_DIR chooses another one", str(place))
     for other in place.parent.iterdir():
         with suppress(BlockingIOError, NotADirectoryError), _locked(other / "lock", fcntl.LOCK_EX | fcntl.LOCK_NB):
             _remove_copies(other, _UNUSED_SECONDS)
     return str(copy)
 
 
-def _current_copy(agent: Agent, url: str, place: Path) -> Path:
+def _current_copy(agent: Agent, url: str, place: Path, may_stay: Callable[[Path], bool]) -> Path:
     partial = place / "partial"
     for attempts_left in reversed(range(_ATTEMPTS)):
         try:
@@ -75,13 +87,14 @@ def _current_copy(agent: Agent, url: str, place: Path) -> Path:
             walk.require_whole()
             version = _version(tree)
             copy = place / version
-            if any(tree.values()) and not _is_intact(copy):
-                _fetch(agent, url, tree, partial)
+            if any(tree.values()) and not may_stay(copy):
+                checksums = _fetch(agent, url, tree, partial)
                 if _version(_tree(TreeWalk(agent, url))) != version:
                     continue
                 if copy.exists():
                     _remove(copy)
                 copy.with_suffix(".json").write_text(_manifest(partial))
+                copy.with_suffix(".crc").write_text(json.dumps(checksums, sort_keys=True))
                 partial.rename(copy)
         except OSError as error:
             # A file or directory was replaced meanwhile.
@@ -109,17 +122,19 @@ def _digest(value: Any) -> str:
     return hashlib.blake2b(json.dumps(value).encode(), digest_size=12).hexdigest()
 
 
-def _fetch(agent: Agent, url: str, tree: _Tree, target: Path) -> None:
+def _fetch(agent: Agent, url: str, tree: _Tree, target: Path) -> dict[str, int]:
+    """Returns the checksum of each file."""
     # A killed process may have left one.
     shutil.rmtree(target, ignore_errors=True)
     for directory in ["", *(path for path, its in tree.items() if its is None)]:
         (target / directory).mkdir()
     batches: list[list[tuple[str, Entry]]] = []
-    total = _BATCH_BYTES
+    total, checksums = _BATCH_BYTES, {}
     for path, its in tree.items():
         if its and its.size >= _BATCH_BYTES:
-            with closing(OpenFile(agent, os.path.join(path_of(url), path))) as source, _new_file(target / path, its) as file:
-                file.writelines(source.read(offset, _BATCH_BYTES) for offset in range(0, its.size, _BATCH_BYTES))
+            with closing(OpenFile(agent, os.path.join(path_of(url), path))) as source:
+                parts = (source.read(offset, _BATCH_BYTES) for offset in range(0, its.size, _BATCH_BYTES))
+                checksums[path] = _write(target / path, its, parts)
         elif its:
             if (total := total + its.size) >= _BATCH_BYTES:
                 batches.append([])
@@ -127,28 +142,52 @@ def _fetch(agent: Agent, url: str, tree: _Tree, target: Path) -> None:
             batches[-1].append((path, its))
     for batch in batches:
         for (path, entry), content in zip(batch, contents(agent.read([path for path, _ in batch], directory=path_of(url)))):
-            with _new_file(target / path, entry) as file:
-                file.write(content)
+            checksums[path] = _write(target / path, entry, [content])
+    return checksums
 
 
-@contextmanager
-def _new_file(path: Path, source: Entry) -> Iterator[IO[bytes]]:
+def _write(path: Path, source: Entry, parts: Iterable[bytes]) -> int:
+    checksum = 0
     with open(path, "xb") as file:
-        yield file
+        for part in parts:
+            checksum = zlib.crc32(part, checksum)
+            file.write(part)
         file.flush()
         # With the time of the source, every later write shows, however coarse the clock of the disk is.
         os.utime(file.fileno(), ns=(source.mtime_ns, source.mtime_ns))
         os.fsync(file.fileno())
+    return checksum
+
+
+def _checksum(path: Path) -> int:
+    checksum = 0
+    with open(path, "rb", buffering=0) as file:
+        while part := file.read(1 << 20):
+            checksum = zlib.crc32(part, checksum)
+    return checksum
+
+
+def _files(copy: Path) -> dict[str, Path]:
+    return {str(path.relative_to(copy)): path for path in sorted(copy.rglob("*")) if not path.is_dir()}
 
 
 def _manifest(copy: Path) -> str:
-    files = ((str(path.relative_to(copy)), path.lstat()) for path in sorted(copy.rglob("*")) if not path.is_dir())
+    files = ((name, path.lstat()) for name, path in _files(copy).items())
     return json.dumps([[name, status.st_ino, status.st_size, status.st_mtime_ns] for name, status in files])
 
 
+def _is_unchanged(copy: Path) -> bool:
+    """Whether no program has changed the copy. One of release 0.4 has no checksums, and does not count."""
+    with suppress(OSError):
+        return copy.with_suffix(".crc").exists() and copy.with_suffix(".json").read_bytes() == _manifest(copy).encode()
+    return False
+
+
 def _is_intact(copy: Path) -> bool:
-    manifest = copy.with_suffix(".json")
-    return copy.is_dir() and manifest.exists() and manifest.read_text() == _manifest(copy)
+    with suppress(OSError, ValueError):
+        expected = json.loads(copy.with_suffix(".crc").read_bytes())
+        return bool(expected == {name: _checksum(path) for name, path in _files(copy).items()})
+    return False
 
 
 def _hold(copy: Path) -> None:
@@ -168,6 +207,7 @@ def _remove_copies(place: Path, unused_seconds: float) -> None:
         if time.time() - manifest.stat().st_mtime > unused_seconds:
             with suppress(BlockingIOError), _locked(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB):
                 _remove(manifest.with_suffix(""))
+                manifest.with_suffix(".crc").unlink(missing_ok=True)
                 manifest.unlink()
 
 
