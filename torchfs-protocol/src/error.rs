@@ -130,6 +130,16 @@ pub enum ErrorDetail {
     Quota,
 }
 
+/// How far a connection came to a peer that has neither answered nor refused. It is never sent.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerSilence {
+    /// Nothing has accepted it in time. The address may be wrong.
+    BeforeAccept,
+    /// It was accepted, and one side has given up its handshake.
+    InHandshake,
+}
+
 /// A failure: its kind, the failed operation, and the cause.
 ///
 /// ```
@@ -147,12 +157,13 @@ struct Inner {
     message: String,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
     detail: Option<ErrorDetail>,
+    silence: Option<PeerSilence>,
 }
 
 impl Error {
     /// Creates an error. The message is lower case, names the object, and has no full stop.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Error(Box::new(Inner { kind, message: message.into(), source: None, detail: None }))
+        Error(Box::new(Inner { kind, message: message.into(), source: None, detail: None, silence: None }))
     }
 
     /// Creates the error of a node that refused a request because it has too many others.
@@ -166,7 +177,13 @@ impl Error {
         message: impl Into<String>,
         source: impl std::error::Error + Send + Sync + 'static,
     ) -> Self {
-        Error(Box::new(Inner { kind, message: message.into(), source: Some(Arc::new(source)), detail: None }))
+        Error(Box::new(Inner {
+            kind,
+            message: message.into(),
+            source: Some(Arc::new(source)),
+            detail: None,
+            silence: None,
+        }))
     }
 
     /// Creates an error of the local operating system for the operation `what`. ENOSPC and EDQUOT become
@@ -224,6 +241,21 @@ impl Error {
     #[must_use]
     pub fn with_detail(mut self, detail: Option<ErrorDetail>) -> Self {
         self.0.detail = detail;
+        self
+    }
+
+    /// Set if a connection has failed because its peer may be slow.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn silence(&self) -> Option<PeerSilence> {
+        self.0.silence
+    }
+
+    /// Replaces the [silence](Error::silence).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_silence(mut self, silence: impl Into<Option<PeerSilence>>) -> Self {
+        self.0.silence = silence.into();
         self
     }
 

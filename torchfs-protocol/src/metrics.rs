@@ -80,6 +80,9 @@ table! {
     CACHE_PREFETCHES_LATE: Counter = "torchfs_cache_prefetches_late_total", "files opened while they were prefetched";
     CACHE_PREFETCHES_WASTED: Counter = "torchfs_cache_prefetches_wasted_total",
         "prefetched files that were evicted before they were opened";
+    CACHE_DISK_FAILURES: Counter = "torchfs_cache_disk_failures_total",
+        "reads and writes of the cache's disk that failed or returned wrong bytes";
+    CACHE_DISK_SET_ASIDE: Gauge = "torchfs_cache_disk_set_aside", "1 while the cache's disk is set aside, otherwise 0";
 
     // The cache group of a client.
     GROUP_READ_BYTES: Counter = "torchfs_group_read_bytes_total",

@@ -1,10 +1,11 @@
 //! [`ClientCredentials`]: the certificate of a client, which it renews while it runs.
 
+use super::slow_peers::repeat_while_slow;
 use super::{Endpoint, Introduction, MetaClient, Security, are_outdated, renew};
-use crate::error::Result;
+use crate::error::{ErrorKind, PeerSilence, Result};
 use crate::ids::ClusterId;
 use crate::security::{Encryption, Keyring, KnownCluster, SavedAddrs, TlsConfig, TlsCredentials};
-use crate::settings::CONNECT_DEADLINE;
+use crate::settings::{CONNECT_DEADLINE, META_DEADLINE};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,35 +35,73 @@ impl ClientCredentials {
         ClientCredentials { addrs, keyring, encryption, security: watch::Sender::default() }
     }
 
+    /// The same settings, without the credentials that were found with them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        ClientCredentials { security: watch::Sender::default(), ..self.clone() }
+    }
+
     /// Finds the credentials. New connections of the endpoint use the latest ones.
     ///
     /// # Errors
     /// As [`Endpoint::of_client`].
     pub async fn endpoint(&self) -> Result<Endpoint> {
-        let endpoint = Endpoint::of_client(&self.addrs, &self.keyring, self.encryption).await?;
+        Ok(self.follow(Endpoint::of_client(&self.addrs, &self.keyring, self.encryption).await?))
+    }
+
+    fn follow(&self, endpoint: Endpoint) -> Endpoint {
         self.security.send_replace(Arc::clone(&endpoint.security().borrow()));
-        Ok(endpoint.following_security(self.security.subscribe()))
+        endpoint.following_security(self.security.subscribe())
     }
 
     /// Connects to the cluster. If no metadata node answers at the addresses, and the keyring knows that others have
-    /// replaced them, it connects to those.
+    /// replaced them, it connects to those. It waits for slow nodes as long as a request does.
     ///
     /// # Errors
     /// As [`ClientCredentials::endpoint`] and [`MetaClient::connect`].
     pub async fn connect(&self, introduction: Option<Introduction>) -> Result<MetaClient> {
-        self.connect_boxed(introduction).await
+        self.connect_within(META_DEADLINE, introduction).await
     }
 
-    fn connect_boxed(&self, introduction: Option<Introduction>) -> BoxFuture<'_, Result<MetaClient>> {
+    /// [`ClientCredentials::connect`] with another time for slow nodes.
+    #[doc(hidden)]
+    pub fn connect_within(
+        &self,
+        limit: Duration,
+        introduction: Option<Introduction>,
+    ) -> BoxFuture<'_, Result<MetaClient>> {
+        let is_known = || {
+            let contexts = self.keyring.contexts().unwrap_or_default();
+            contexts.iter().flat_map(|context| &context.metadata_addrs).any(|addr| self.addrs.contains(addr))
+        };
+        // A handshake that is given up wastes the work of a node. If all clients do so, a slow node admits none.
+        let deadline = limit.clamp(CONNECT_DEADLINE, META_DEADLINE);
+        Box::pin(repeat_while_slow(limit, is_known, move || self.connect_once(deadline, introduction.clone())))
+    }
+
+    fn connect_once(
+        &self,
+        deadline: Duration,
+        introduction: Option<Introduction>,
+    ) -> BoxFuture<'_, Result<MetaClient>> {
         Box::pin(async move {
-            let endpoint = self.endpoint().await?.introducing(introduction);
-            let error = match MetaClient::connect(self.addrs.clone(), endpoint.clone()).await {
+            let (endpoint, slow) = Endpoint::choose(&self.addrs, &self.keyring, self.encryption, deadline).await?;
+            let deadline = if slow.is_some() { CONNECT_DEADLINE } else { deadline };
+            let endpoint = self.follow(endpoint).introducing(introduction);
+            let error = match MetaClient::connect_within(self.addrs.clone(), endpoint.clone(), deadline).await {
+                // The nodes answer now, so the next attempt can choose a certificate.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    return Err(slow.map_or(error, |slow| slow.with_silence(PeerSilence::InHandshake)));
+                }
                 Err(error) if error.kind().is_transient() => error,
                 connected => return connected,
             };
             let Some((cluster, addrs)) = self.keyring.moved_cluster(&self.addrs)? else { return Err(error) };
             let endpoint = endpoint.with_cluster(watch::channel(Some(cluster)).1);
-            let Ok(client) = MetaClient::connect(addrs.clone(), endpoint).await else { return Err(error) };
+            let (moved, silence) =
+                (MetaClient::connect_within(addrs.clone(), endpoint, deadline).await, error.silence());
+            let client = moved.map_err(|other| error.with_silence(silence.max(other.silence())))?;
             let (given, used) = (self.addrs.join(","), addrs.join(","));
             tracing::warn!(
                 "no metadata node answers at {given}; using {used}, which are those of the same cluster now"

@@ -163,7 +163,12 @@ where
     /// # Errors
     /// As [`Endpoint::connect`]. `Unavailable` if the peer cannot be reached or failed a moment ago.
     pub(super) async fn connect(&self) -> Result<Option<ClusterId>> {
-        let (live, _) = self.ready().await?;
+        self.connect_within(self.service.connect_deadline()).await
+    }
+
+    /// [`Connection::connect`] with another deadline for each step of the handshake.
+    pub(super) async fn connect_within(&self, deadline: Duration) -> Result<Option<ClusterId>> {
+        let (live, _) = self.ready(deadline).await?;
         if live.greeted.cluster.is_none() {
             // The peer may learn its cluster later, and reports it only in a handshake.
             self.forget(&live);
@@ -177,7 +182,7 @@ where
     /// # Errors
     /// As [`Connection::connect`].
     pub(super) async fn knows_peers(&self) -> Result<bool> {
-        Ok(self.ready().await?.0.greeted.knows_peers)
+        Ok(self.ready(self.service.connect_deadline()).await?.0.greeted.knows_peers)
     }
 
     /// Sends a request and waits for the answer. The request must be safe to repeat. If an older connection turns out
@@ -200,11 +205,16 @@ where
         deadline: Duration,
     ) -> Result<Resp> {
         let began = Instant::now();
+        // The deadline of requests grows while a metadata node is slow, and its handshakes are as slow.
+        let connect_deadline = match self.service {
+            WireService::Meta => deadline.max(self.service.connect_deadline()),
+            service => service.connect_deadline(),
+        };
         let mut may_repeat = true;
         loop {
             let (live, is_new) = tokio::select! {
                 biased;
-                ready = self.ready() => ready?,
+                ready = self.ready(connect_deadline) => ready?,
                 () = self.progress.silent_for(deadline, began) => return Err(self.late(deadline)),
             };
             let heard = live.heard.load(Ordering::Relaxed);
@@ -240,7 +250,7 @@ where
         }
     }
 
-    async fn ready(&self) -> Result<(Arc<EstablishedConnection<Req, Resp>>, bool)> {
+    async fn ready(&self, deadline: Duration) -> Result<(Arc<EstablishedConnection<Req, Resp>>, bool)> {
         let cell = {
             let mut state = self.state.lock();
             if state.live.get().is_some_and(|live| live.dispatch.is_finished() || self.is_outdated(live)) {
@@ -249,7 +259,7 @@ where
             Arc::clone(&state.live)
         };
         let is_new = !cell.initialized();
-        let live = cell.get_or_try_init(|| async { self.dial().await.map(Arc::new) }).await?;
+        let live = cell.get_or_try_init(|| async { self.dial(deadline).await.map(Arc::new) }).await?;
         Ok((live.clone(), is_new))
     }
 
@@ -261,14 +271,14 @@ where
             && (self.service == WireService::Cache || live.security.token() != present.token())
     }
 
-    async fn dial(&self) -> Result<EstablishedConnection<Req, Resp>> {
+    async fn dial(&self, deadline: Duration) -> Result<EstablishedConnection<Req, Resp>> {
         if let Some(failure) = &self.state.lock().failure
             && Instant::now() < failure.until
         {
             return Err(failure.error.clone());
         }
         let security = Arc::clone(&self.endpoint.security().borrow());
-        let connected = self.endpoint.connect(&self.addr, self.service, self.node, &self.progress).await;
+        let connected = self.endpoint.connect(&self.addr, self.service, self.node, deadline, &self.progress).await;
         let mut state = self.state.lock();
         match connected {
             Ok((stream, greeted)) => {

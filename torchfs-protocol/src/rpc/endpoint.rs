@@ -8,7 +8,7 @@ use super::secure_stream::{SecureStream, after_handshake};
 use super::security_settings::Security;
 use super::transport::ConnectionProgress;
 use super::{Socket, WireService, socket};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, PeerSilence, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::security::{
     self, AuthorityFingerprint, Role, ScopeDirectory, SeenCertificates, TlsConfig, TlsCredentials, TokenId,
@@ -164,7 +164,8 @@ impl Endpoint {
         &self.security
     }
 
-    /// Opens a connection to a service. Returns it with what the peer says about itself.
+    /// Opens a connection to a service. Returns it with what the peer says about itself. `deadline` is for each step
+    /// after the peer has accepted.
     ///
     /// # Errors
     /// As [`socket::connect`], [`handshake::greet`] and [`security::explain`].
@@ -173,6 +174,7 @@ impl Endpoint {
         addr: &'a str,
         service: WireService,
         node: Option<(NodeId, NodeUuid)>,
+        deadline: Duration,
         progress: &'a ConnectionProgress,
     ) -> BoxFuture<'a, Result<(SecureStream, Greeted)>> {
         Box::pin(async move {
@@ -180,7 +182,17 @@ impl Endpoint {
             let expected = PeerIdentity { cluster: self.cluster(), node: node.map(|(number, _)| number) };
             if let Some(tls) = &security.tls {
                 let stream = socket::connect(addr, service.connect_deadline()).await?;
-                match connect_tls(stream, addr, service, tls, expected, node.map(|(_, uuid)| uuid), progress).await {
+                match connect_tls(
+                    stream,
+                    addr,
+                    (service, deadline),
+                    tls,
+                    expected,
+                    node.map(|(_, uuid)| uuid),
+                    progress,
+                )
+                .await
+                {
                     connected if service == WireService::Cache => return connected,
                     // Releases without TLS close the connection.
                     Err(error) if security.allows_plain && error.kind() == ErrorKind::Unavailable => {}
@@ -188,7 +200,7 @@ impl Endpoint {
                 }
             }
             let mut stream = socket::connect(addr, service.connect_deadline()).await?;
-            let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
+            let greeted = handshake::greet(&mut stream, addr, service, expected, deadline).await?;
             Ok((SecureStream::Left(stream), greeted))
         })
     }
@@ -223,16 +235,19 @@ impl Endpoint {
 async fn connect_tls(
     stream: Box<dyn Socket>,
     addr: &str,
-    service: WireService,
+    (service, deadline): (WireService, Duration),
     tls: &TlsConfig,
     expected: PeerIdentity,
     uuid: Option<NodeUuid>,
     progress: &ConnectionProgress,
 ) -> Result<(SecureStream, Greeted)> {
-    let late = |_| Error::new(ErrorKind::Unavailable, format!("{addr} did not finish the TLS handshake in time"));
+    let late = |_| {
+        Error::new(ErrorKind::Unavailable, format!("{addr} did not finish the TLS handshake in time"))
+            .with_silence(PeerSilence::InHandshake)
+    };
     let connector = if service == WireService::Cache { tls.cache_connector()? } else { tls.connector() };
     let connecting = connector.connect(server_name(tls, service)?, BufferedSocket::new(stream));
-    let connected = timeout(service.connect_deadline(), connecting).await.map_err(late)?;
+    let connected = timeout(deadline, connecting).await.map_err(late)?;
     let mut stream = connected.map_err(|error| match security::explain(error, addr) {
         error if error.kind() == ErrorKind::Protocol => handshake::another_kind(addr, service),
         error => error,
@@ -252,7 +267,7 @@ async fn connect_tls(
     if service == WireService::Cache {
         check_cache_node(peer.map_or(Peer::Unknown, |(subject, id)| Peer::Certified(subject, id)), addr, tls)?;
     }
-    let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
+    let greeted = handshake::greet(&mut stream, addr, service, expected, deadline).await?;
     Ok((after_handshake(stream.into(), mode), greeted))
 }
 

@@ -1,13 +1,13 @@
 //! The handshake at the start of every connection: protocol version, service and cluster.
 //!
 //! Its layout never changes, so any two versions recognise each other. No request is sent before it ends, and both
-//! sides give up after [`WireService::connect_deadline`].
+//! sides have a deadline.
 
 use super::{PROTOCOL_VERSION, WireService};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, PeerSilence, Result};
 use crate::ids::{ClusterId, NodeId};
 use crate::security::explain;
-use crate::settings::CONNECT_DEADLINE;
+use crate::settings::{CONNECT_DEADLINE, META_DEADLINE};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
@@ -155,15 +155,15 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     addr: &str,
     service: WireService,
     wanted: PeerIdentity,
+    deadline: Duration,
 ) -> Result<Greeted> {
     let hello = Hello { version: PROTOCOL_VERSION, service: service as u8, cluster: wanted.cluster };
-    let deadline = service.connect_deadline();
     let welcome = timeout(deadline, exchange(stream, addr, hello)).await.map_err(|_| {
         let message = format!(
             "{addr} accepted the connection but sent nothing for {} s; is it a TorchFS node?",
             deadline.as_secs()
         );
-        Error::new(ErrorKind::Unavailable, message)
+        Error::new(ErrorKind::Unavailable, message).with_silence(PeerSilence::InHandshake)
     })??;
     if welcome.version == TLS_VERSION {
         let message = format!(
@@ -246,9 +246,10 @@ pub(super) struct Welcomed {
     pub(super) missed: Option<ClusterId>,
 }
 
-/// How long a server waits for each step of a client.
+/// How long a server waits for each step of a client. A metadata node waits as long as a client that starts.
 pub(super) fn accept_deadline(offered: &[WireService]) -> Duration {
-    offered.iter().map(|service| service.connect_deadline()).fold(CONNECT_DEADLINE, Duration::max)
+    let least = if offered.contains(&WireService::Meta) { META_DEADLINE } else { CONNECT_DEADLINE };
+    offered.iter().map(|service| service.connect_deadline()).fold(least, Duration::max)
 }
 
 /// The server's side.
@@ -325,6 +326,7 @@ pub(super) async fn welcome_plain<S: AsyncRead + AsyncWrite + Unpin>(
 pub(super) async fn request_authority<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     addr: &str,
+    deadline: Duration,
 ) -> Result<Vec<u8>> {
     let asking = async {
         let hello = Hello { version: TLS_VERSION, service: WireService::Meta as u8, cluster: None };
@@ -340,8 +342,11 @@ pub(super) async fn request_authority<S: AsyncRead + AsyncWrite + Unpin>(
         stream.read_exact(&mut authority).await.map_err(|error| explain(error, addr))?;
         Ok(authority)
     };
-    let late = |_| Error::new(ErrorKind::Unavailable, format!("{addr} accepted the connection but sent nothing"));
-    timeout(CONNECT_DEADLINE, asking).await.map_err(late)?
+    let late = |_| {
+        Error::new(ErrorKind::Unavailable, format!("{addr} accepted the connection but sent nothing"))
+            .with_silence(PeerSilence::InHandshake)
+    };
+    timeout(deadline, asking).await.map_err(late)?
 }
 
 #[cfg(test)]
@@ -363,7 +368,8 @@ mod tests {
     ) -> (Result<Greeted>, Option<WireService>) {
         let (mut near, mut far) = tokio::io::duplex(256);
         let server = welcome(&mut far, offered, of(server_cluster));
-        let (greeted, welcomed) = tokio::join!(greet(&mut near, "node:1", service, of(cluster)), server);
+        let (greeted, welcomed) =
+            tokio::join!(greet(&mut near, "node:1", service, of(cluster), CONNECT_DEADLINE), server);
         (greeted, welcomed.service)
     }
 
@@ -406,7 +412,7 @@ mod tests {
             let (mut near, mut far) = tokio::io::duplex(256);
             let peer = |node: Option<u32>| PeerIdentity { cluster: Some(OURS), node: node.map(NodeId) };
             let server = welcome(&mut far, &[WireService::Store], peer(found));
-            tokio::join!(greet(&mut near, "node:1", WireService::Store, peer(wanted)), server).0
+            tokio::join!(greet(&mut near, "node:1", WireService::Store, peer(wanted), CONNECT_DEADLINE), server).0
         };
         for (wanted, found) in [(Some(3), Some(3)), (Some(3), None), (None, Some(5))] {
             meet(wanted, found).await.expect("agrees");
@@ -421,8 +427,9 @@ mod tests {
         let (mut near, mut far) = tokio::io::duplex(256);
         let server = Welcome { version: 77, offered: 0xff, peer: PeerIdentity::default() }.to_bytes();
         far.write_all(&server).await.expect("room");
-        let error =
-            greet(&mut near, "node:1", WireService::Store, PeerIdentity::default()).await.expect_err("another version");
+        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default(), CONNECT_DEADLINE)
+            .await
+            .expect_err("another version");
         assert_eq!(error.kind(), ErrorKind::Protocol);
         assert!(error.to_string().contains("version 77"), "{error}");
 
@@ -438,7 +445,9 @@ mod tests {
     async fn another_protocol_is_recognised_at_the_first_byte() {
         let (mut near, mut far) = tokio::io::duplex(256);
         far.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.expect("room");
-        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default()).await.expect_err("HTTP");
+        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default(), CONNECT_DEADLINE)
+            .await
+            .expect_err("HTTP");
         assert_eq!(error.to_string(), "node:1 does not speak the TorchFS protocol; check the address");
 
         let (mut near, mut far) = tokio::io::duplex(256);
@@ -449,7 +458,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silence_ends_at_the_deadline() {
         let (mut near, mut far) = tokio::io::duplex(256);
-        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default()).await.expect_err("silent");
+        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default(), CONNECT_DEADLINE)
+            .await
+            .expect_err("silent");
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.to_string().contains("sent nothing"), "{error}");
         let (_open, mut silent) = tokio::io::duplex(256);

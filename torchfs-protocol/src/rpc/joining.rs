@@ -3,6 +3,7 @@
 use super::connection::Connection;
 use super::handshake::request_authority;
 use super::security_settings::Security;
+use super::slow_peers::repeat_while_slow;
 use super::{Endpoint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::security::{
@@ -14,6 +15,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// Joins a cluster with a token. Returns the new credentials. A metadata node also gets the authority's key as text.
 ///
@@ -21,6 +23,10 @@ use std::collections::VecDeque;
 /// `WrongCluster` if none of the addresses in the token belongs to the token's cluster, `PermissionDenied` if the token
 /// is not valid for the role, `Unavailable` if no metadata node answers.
 pub async fn join(token: &JoinToken, role: Role) -> Result<(TlsCredentials, Option<String>)> {
+    repeat_while_slow(META_DEADLINE, || false, || Box::pin(join_once(token, role))).await
+}
+
+async fn join_once(token: &JoinToken, role: Role) -> Result<(TlsCredentials, Option<String>)> {
     let mut failure = Error::new(ErrorKind::InvalidInput, "the token names no metadata nodes");
     for addr in &token.metadata_addrs {
         match authority_at(addr).await {
@@ -32,6 +38,7 @@ pub async fn join(token: &JoinToken, role: Role) -> Result<(TlsCredentials, Opti
                 let message = format!("{addr} belongs to another cluster than the token");
                 failure = Error::new(ErrorKind::WrongCluster, message);
             }
+            Err(error) if error.silence() < failure.silence() => {}
             Err(error) => failure = error,
         }
     }
@@ -105,13 +112,13 @@ pub async fn are_outdated(credentials: &TlsCredentials, addrs: &[String]) -> boo
 /// # Errors
 /// `Protocol` if the node uses no certificates, `Unavailable` if it does not answer.
 pub async fn authority_at(addr: &str) -> Result<AuthorityCertificates> {
-    authority_at_boxed(addr).await
+    authority_within(addr, CONNECT_DEADLINE).await
 }
 
-fn authority_at_boxed(addr: &str) -> BoxFuture<'_, Result<AuthorityCertificates>> {
+fn authority_within(addr: &str, deadline: Duration) -> BoxFuture<'_, Result<AuthorityCertificates>> {
     Box::pin(async move {
         let mut stream = socket::connect(addr, CONNECT_DEADLINE).await?;
-        AuthorityCertificates::from_der(&request_authority(&mut stream, addr).await?)
+        AuthorityCertificates::from_der(&request_authority(&mut stream, addr, deadline).await?)
     })
 }
 
@@ -125,15 +132,27 @@ impl Endpoint {
     /// `PermissionDenied` if a known address no longer belongs to the cluster of its credentials, and no other does. If the
     /// keyring cannot be read.
     pub async fn of_client(addrs: &[String], keyring: &Keyring, encryption: Encryption) -> Result<Self> {
+        Ok(Endpoint::choose(addrs, keyring, encryption, CONNECT_DEADLINE).await?.0)
+    }
+
+    /// [`Endpoint::of_client`]. If it has no credentials only because the nodes are slow, it comes with their error.
+    pub(super) async fn choose(
+        addrs: &[String],
+        keyring: &Keyring,
+        encryption: Encryption,
+        deadline: Duration,
+    ) -> Result<(Self, Option<Error>)> {
         let known = keyring.clusters()?;
         if known.is_empty() {
-            return Ok(Endpoint::default());
+            return Ok((Endpoint::default(), None));
         }
         let is_here = |cluster: &KnownCluster| cluster.metadata_addrs.iter().any(|addr| addrs.contains(addr));
-        let mut asked: FuturesUnordered<_> =
-            addrs.iter().map(|addr| async move { (addr, authority_at(addr).await) }).collect();
         let mut chosen = known.iter().find(|cluster| is_here(cluster));
-        let (mut is_silent, mut refusal) = (true, None);
+        // At a known address, the choice needs no answer.
+        let deadline = if chosen.is_some() { CONNECT_DEADLINE } else { deadline };
+        let mut asked: FuturesUnordered<_> =
+            addrs.iter().map(|addr| async move { (addr, authority_within(addr, deadline).await) }).collect();
+        let (mut is_silent, mut refusal, mut slow) = (true, None, None);
         while let Some((addr, answer)) = asked.next().await {
             is_silent &= answer.as_ref().is_err_and(|error| error.kind().is_transient());
             match answer {
@@ -142,6 +161,7 @@ impl Endpoint {
                     refusal = None;
                     break;
                 }
+                Err(error) if error.silence().is_some() => slow = Some(error),
                 // Another authority or none. An attacker could answer so to get a plain connection.
                 Err(error) if error.kind() != ErrorKind::Protocol => {}
                 _ => match chosen {
@@ -163,9 +183,9 @@ impl Endpoint {
         match chosen {
             Some(cluster) => {
                 let tls = TlsConfig::new(cluster.credentials.clone(), encryption)?;
-                Ok(Endpoint::default().secured(Security::from(tls)))
+                Ok((Endpoint::default().secured(Security::from(tls)), None))
             }
-            None => Ok(Endpoint::default()),
+            None => Ok((Endpoint::default(), slow.filter(|_| is_silent))),
         }
     }
 }

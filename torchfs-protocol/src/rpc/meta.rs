@@ -31,7 +31,7 @@ use crate::meta::{
 };
 use crate::patience::Patience;
 use crate::security::TokenId;
-use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
+use crate::settings::{CHANGE_REPEATED_MAX, CONNECT_DEADLINE, META_ATTEMPT_DEADLINE, META_DEADLINE};
 use crate::shard::space_is_being_freed;
 use crate::waits::WaitCause;
 use async_trait::async_trait;
@@ -135,10 +135,15 @@ impl MetaClient {
     /// Within about five seconds. `InvalidInput` for an invalid address. Otherwise the errors of all addresses, as
     /// `Unavailable` unless all have the same kind.
     pub async fn connect(addrs: Vec<String>, endpoint: Endpoint) -> Result<MetaClient> {
-        Self::connect_boxed(addrs, endpoint).await
+        Self::connect_within(addrs, endpoint, CONNECT_DEADLINE).await
     }
 
-    fn connect_boxed(addrs: Vec<String>, endpoint: Endpoint) -> BoxFuture<'static, Result<MetaClient>> {
+    /// [`MetaClient::connect`] with another deadline for each step of the first handshake.
+    pub(super) fn connect_within(
+        addrs: Vec<String>,
+        endpoint: Endpoint,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<MetaClient>> {
         Box::pin(async move {
             if addrs.is_empty() {
                 return Err(Error::new(ErrorKind::InvalidInput, "the address of a metadata node is missing"));
@@ -148,7 +153,11 @@ impl MetaClient {
             let endpoint = endpoint.with_cluster(watch);
             let node = |addr| Arc::new(Connection::new(addr, Service::Meta, endpoint.clone()));
             let all: Vec<Arc<NodeConnection>> = addrs.into_iter().map(node).collect();
-            let (next, cluster) = find_cluster(&all).await?;
+            let (began, attempt_deadline) = (Instant::now(), AttemptDeadline::default());
+            let (next, cluster) = find_cluster(&all, deadline).await?;
+            if began.elapsed() > CONNECT_DEADLINE {
+                attempt_deadline.note_answer(began.elapsed());
+            }
             known.send_replace(Some(cluster));
             let client = MetaClient {
                 cluster,
@@ -157,7 +166,7 @@ impl MetaClient {
                 patience: Patience::default(),
                 format_level: KnownFormatLevel::default(),
                 member_query: member_addrs::MemberQuery::default(),
-                attempt_deadline: AttemptDeadline::default(),
+                attempt_deadline,
                 last_probes: tokio::sync::Mutex::default(),
             };
             // After a failure, the first request that depends on the level asks again.

@@ -55,6 +55,7 @@ mod security_settings;
 mod security_test;
 mod server;
 mod shard_writers;
+mod slow_peers;
 mod socket;
 mod stall_detector;
 mod status_queries;

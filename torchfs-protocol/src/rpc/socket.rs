@@ -3,7 +3,7 @@
 use super::network::{Socket, dialer};
 use super::resolver::resolve;
 use crate::address::split_addr;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, PeerSilence, Result};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -39,18 +39,18 @@ pub(super) fn connect(addr: &str, deadline: Duration) -> BoxFuture<'_, Result<Bo
         let candidates = resolve(addr).await?;
         // All attempts begin in the first half of the deadline.
         let delay = NEXT_ADDRESS_DELAY.min(deadline / 2 / candidates.len().max(1) as u32);
-        let failure =
-            match timeout(deadline, first_success(candidates.into_iter().map(connect_one).collect(), delay)).await {
-                Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    format!("{addr} refused the connection")
-                }
-                Ok(Err(error)) => {
-                    return Err(Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error));
-                }
-                Err(_) => format!("{addr} did not answer within {:.1} s", deadline.as_secs_f64()),
-            };
-        Err(Error::new(ErrorKind::Unavailable, failure))
+        let unavailable = |what: &str| Error::new(ErrorKind::Unavailable, format!("{addr} {what}"));
+        match timeout(deadline, first_success(candidates.into_iter().map(connect_one).collect(), delay)).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                Err(unavailable("refused the connection"))
+            }
+            Ok(Err(error)) => Err(Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error)),
+            Err(_) => {
+                let late = unavailable(&format!("did not answer within {:.1} s", deadline.as_secs_f64()));
+                Err(late.with_silence(PeerSilence::BeforeAccept))
+            }
+        }
     })
 }
 

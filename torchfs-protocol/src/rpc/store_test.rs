@@ -243,7 +243,9 @@ async fn a_client_that_ignores_the_bound_is_held_back() {
     let offered = Arc::clone(&store);
     let node = Running::start(|server| server.store(offered)).await;
     let mut stream = TcpStream::connect(&node.addr).await.expect("connects");
-    handshake::greet(&mut stream, &node.addr, WireService::Store, Default::default()).await.expect("greeted");
+    handshake::greet(&mut stream, &node.addr, WireService::Store, Default::default(), SHARD_DEADLINE)
+        .await
+        .expect("greeted");
     for id in 0..400 {
         let message = StoreRpcRequest::Get { read: whole(0, 1000) };
         let mut frame = bytes::BytesMut::new();
@@ -390,7 +392,9 @@ async fn invalid_connections_do_not_disturb_a_server() {
     }
     // A peer whose handshake is correct, and whose first frame announces 4 GiB.
     let mut liar = TcpStream::connect(&node.addr).await.expect("connects");
-    handshake::greet(&mut liar, &node.addr, WireService::Store, Default::default()).await.expect("greeted");
+    handshake::greet(&mut liar, &node.addr, WireService::Store, Default::default(), SHARD_DEADLINE)
+        .await
+        .expect("greeted");
     liar.write_all(b"TFm\x01\xff\xff\xff\xff\xff\xff\xff\xff").await.expect("sends");
     let mut end = Vec::new();
     let read = tokio::time::timeout(PATIENCE, liar.read_to_end(&mut end)).await.expect("is hung up on");
@@ -403,7 +407,9 @@ async fn invalid_connections_do_not_disturb_a_server() {
 /// A raw connection that sends a few bytes. After that, the paused clock advances.
 pub(super) async fn silent_after(node: &Running, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(&node.addr).await.expect("connects");
-    handshake::greet(&mut stream, &node.addr, WireService::Store, Default::default()).await.expect("greeted");
+    handshake::greet(&mut stream, &node.addr, WireService::Store, Default::default(), SHARD_DEADLINE)
+        .await
+        .expect("greeted");
     stream.write_all(bytes).await.expect("sends");
     stream
 }

@@ -9,7 +9,7 @@ use super::cache_node_verifier::CacheNodeVerifier;
 use super::credentials::TlsCredentials;
 use super::subject::{CertificateId, Subject, TokenId, cluster_of_authority, meta_name, store_name};
 use super::verification::subject_of;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, PeerSilence, Result};
 use crate::ids::ClusterId;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -301,12 +301,10 @@ pub(crate) fn explain(error: std::io::Error, addr: &str) -> Error {
         Some(Tls::AlertReceived(AlertDescription::NoApplicationProtocol)) => {
             "it does not agree on whether connections are encrypted"
         }
-        _ => {
-            return Error::caused(
-                ErrorKind::Unavailable,
-                format!("{addr} closed the connection during the handshake"),
-                error,
-            );
+        answer => {
+            let silence = answer.is_none().then_some(PeerSilence::InHandshake);
+            let message = format!("{addr} closed the connection during the handshake");
+            return Error::caused(ErrorKind::Unavailable, message, error).with_silence(silence);
         }
     };
     Error::new(ErrorKind::Unavailable, format!("cannot connect to {addr}: {reason}"))

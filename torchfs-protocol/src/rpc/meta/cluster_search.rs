@@ -4,12 +4,13 @@ use super::{NodeConnection, PAUSE_MAX, PAUSE_MIN};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
-use crate::settings::META_DEADLINE;
+use crate::rpc::slow_peers::silence_of;
+use crate::settings::{CONNECT_DEADLINE, META_DEADLINE};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the first connection is attempted when no node answers: long enough for a cluster that is starting.
 const FIRST_CONNECT: Duration = Duration::from_secs(1);
@@ -17,19 +18,27 @@ const FIRST_CONNECT: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster of which some metadata nodes do not answer.
 const INCOMPLETE_CLUSTER: Duration = Duration::from_secs(5);
 
-/// Returns the first node that knows its cluster, and the cluster.
-pub(super) async fn find_cluster(nodes: &[Arc<NodeConnection>]) -> Result<(usize, ClusterId)> {
+/// Returns the first node that knows its cluster, and the cluster. `deadline` is for each step of a handshake.
+pub(super) async fn find_cluster(nodes: &[Arc<NodeConnection>], deadline: Duration) -> Result<(usize, ClusterId)> {
     let (start, mut pauses) = (Instant::now(), Backoff::new(PAUSE_MIN, PAUSE_MAX));
     let mut is_logged = false;
     loop {
         let dial = |(at, node): (usize, &Arc<NodeConnection>)| {
             let node = Arc::clone(node);
-            async move { (at, node.connect().await) }
+            async move { (at, node.connect_within(deadline).await) }
         };
         let mut dialled: FuturesUnordered<_> = nodes.iter().enumerate().map(dial).collect();
         let mut failures = Vec::new();
-        let mut is_founding = false;
-        while let Some((at, result)) = dialled.next().await {
+        let (mut is_founding, mut is_refused) = (false, false);
+        loop {
+            // Wrong credentials do not wait for a slow node.
+            let next = if is_refused {
+                timeout(CONNECT_DEADLINE, dialled.next()).await.ok().flatten()
+            } else {
+                dialled.next().await
+            };
+            let Some((at, result)) = next else { break };
+            is_refused |= result.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
             match result {
                 Ok(Some(cluster)) => return Ok((at, cluster)),
                 Ok(None) => is_founding = true,
@@ -63,7 +72,8 @@ fn unreachable(failures: Vec<Error>) -> Error {
     match kind {
         // All nodes give the same reason.
         ErrorKind::PermissionDenied => Error::new(kind, format!("no access to the cluster: {}", list(&failures[..1]))),
-        _ => Error::new(kind, format!("cannot reach the cluster: {}", list(&failures))),
+        _ => Error::new(kind, format!("cannot reach the cluster: {}", list(&failures)))
+            .with_silence(silence_of(&failures)),
     }
 }
 
