@@ -219,3 +219,16 @@ tests:
       - expr: *firing
         eval_time: 52m
         exp_samples: *restarted
+
+  - name: a cache's disk counts while it is set aside
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_cache_disk_set_aside{instance="m1"}', values: 0x4 1x4 0x4}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TorchFSCacheDiskSetAside"}', value: 1}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []

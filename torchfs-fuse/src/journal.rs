@@ -5,6 +5,7 @@
 
 mod crash_points;
 mod file_logs;
+mod listed_names;
 mod locks;
 mod requests;
 mod slots;
@@ -14,6 +15,7 @@ pub(crate) use file_logs::{FileChange, FileLogs, InheritedLog};
 pub(crate) use requests::{RepeatableRequest, RequestRecord, is_resent, unique};
 pub(crate) use slots::{JournalSlot, SlotTable};
 
+use listed_names::ListedNames;
 use locks::LockRecords;
 use requests::RequestRecords;
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
@@ -21,7 +23,9 @@ use rustix::process::{Resource, getrlimit};
 use std::fmt;
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, SystemTime};
+use torchfs_core::client::MarkMirror;
 use torchfs_core::meta::ClientIdentity;
 use torchfs_core::{Client, ClientId, ClusterId, Error, ErrorKind, InodeId, IoContext, MemoryUse, Result};
 
@@ -39,6 +43,12 @@ const BEGAN_AT: usize = 4;
 const CLUSTER_AT: usize = 5;
 const ROOT_AT: usize = 7;
 
+/// The word in the slot of the first connection that has the end of the ring of listed names.
+const RING_END_AT: usize = 3;
+
+/// Where the file has the copy of the dirty marker: between the tables and the first log.
+const MARK_OFFSET: u64 = 1 << 39;
+
 /// The number of slots of each table, and their words. Only slots that were used take memory.
 const TABLES: [(usize, usize); 6] = [(3, 8), (1 << 28, 2), (1 << 23, 8), (1 << 20, 8), (1 << 22, 8), (1 << 20, 8)];
 
@@ -54,6 +64,7 @@ pub struct MountJournal {
     pub(crate) requests: RequestRecords,
     pub(crate) locks: LockRecords,
     pub(crate) logs: FileLogs,
+    pub(crate) listed: ListedNames,
 }
 
 impl MountJournal {
@@ -108,6 +119,7 @@ impl MountJournal {
             requests: RequestRecords::new(requests),
             locks: LockRecords::new(locks),
             logs: FileLogs::new(logs, file),
+            listed: ListedNames { file, ring_end: fixed.at(1).word(RING_END_AT) },
         })))
     }
 
@@ -124,7 +136,8 @@ impl MountJournal {
     }
 
     /// The cluster, once a server has connected.
-    pub(crate) fn cluster(&self) -> ClusterId {
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
         ClusterId(u128::from(self.header.get(CLUSTER_AT + 1)) << 64 | u128::from(self.header.get(CLUSTER_AT)))
     }
 
@@ -144,21 +157,27 @@ impl MountJournal {
     }
 
     /// Records the commits and locks of a client from now on.
-    ///
-    /// # Errors
-    /// `WrongCluster` if the numbers that the kernel has would name other files.
-    pub(crate) fn attach(&'static self, client: &Client) -> Result<()> {
+    pub(crate) fn attach(&'static self, client: &Client) {
         let cluster = client.cluster_id().map_or(0, |cluster| cluster.0);
         let words = [(CLUSTER_AT, cluster as u64), (CLUSTER_AT + 1, (cluster >> 64) as u64)];
-        if self.root().is_some() && words.iter().any(|&(at, word)| self.header.get(at) != word) {
-            return Err(Error::new(ErrorKind::WrongCluster, "the addresses of the mount lead to another cluster now"));
-        }
         words.iter().for_each(|&(at, word)| self.header.set(at, word));
         self.header.set(ROOT_AT, client.vfs().cluster_inode(InodeId::ROOT).0);
         self.logs.set_limit(client.memory().share_bytes(MemoryUse::Journal));
         client.vfs().set_commit_witness(&self.logs);
         client.namespace().locks().set_witness(&self.locks);
-        Ok(())
+    }
+}
+
+impl MarkMirror for MountJournal {
+    fn store_mark(&self, page: &[u8]) {
+        if let Err(error) = self.file.write_all_at(page, MARK_OFFSET) {
+            tracing::warn!("only the disk of the cache has the dirty marker of the write-back queue: {error}");
+        }
+    }
+
+    fn load_mark(&self, page: &mut [u8]) {
+        // The file ends before it if no server has stored one.
+        let _ = self.file.read_exact_at(page, MARK_OFFSET);
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::sync::watch;
 use torchfs_core::Error;
 use torchfs_core::control::RestartStats;
 
@@ -27,6 +28,8 @@ pub struct KeptMount {
     pub cache_dir: PathBuf,
     /// How long a request waits for the takeover.
     pub patience: Duration,
+    /// Those of its [`Takeover`](torchfs_core::client::Takeover).
+    pub refusals: watch::Sender<Option<Error>>,
     /// Ends the process if it cannot take over. It must neither reply to a request nor unmount.
     pub abandon: fn(&Error) -> !,
 }

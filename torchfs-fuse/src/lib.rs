@@ -185,7 +185,7 @@ pub fn mount_kept(
 ) -> Result<MountSession> {
     let journal = kept.journal;
     fs::job::KEPT_MOUNT.get_or_init(|| journal.identity().client.0.to_string());
-    client.iter().try_for_each(|client| journal.attach(client))?;
+    client.iter().for_each(|client| journal.attach(client));
     let mounted = start(connecting, mountpoint, options, Some((kept, devices)))?;
     client.into_iter().for_each(|client| mounted.volume.client.connect(client));
     Ok(mounted)

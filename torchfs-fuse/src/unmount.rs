@@ -5,7 +5,7 @@
 use crate::UNMOUNT_PATIENCE;
 use crate::fs::special::{
     CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
-    RECORDED_ATTRIBUTE,
+    RECORDED_ATTRIBUTE, UNLISTED_QUEUE,
 };
 use crate::mount_process::{MountHolder, Process, holders_of};
 use rustix::fs::{getxattr, syncfs};
@@ -98,7 +98,7 @@ pub struct UnmountReport {
 /// # Errors
 /// `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS, `Conflict` if it is in use,
 /// `Unavailable` if its process hangs, `Timeout` if its process does not end, `NotPermitted` if it belongs to another
-/// user.
+/// user, `Io` if it has lost queued changes that `torchfs recover` cannot list.
 pub async fn unmount(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<Unmounted> {
     Ok(unmount_with_report(mountpoint, in_use).await?.unmounted)
 }
@@ -110,6 +110,16 @@ pub async fn unmount(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<Unmounte
 pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<UnmountReport> {
     // A blocking thread: the kernel writes pages back through the mount's process before a call returns.
     let (mount, server) = blocking(move || start_unmount(&mountpoint, in_use)).await?;
+    let report = wait_for_end(mount, server).await?;
+    if report.unsettled.iter().any(|id| id == UNLISTED_QUEUE) {
+        let message =
+            "unmounted, but queued changes (write-back) may be lost, and the cache's disk has no record of them";
+        return Err(Error::new(ErrorKind::Io, message));
+    }
+    Ok(report)
+}
+
+async fn wait_for_end(mount: MountInfo, server: MountServer) -> Result<UnmountReport> {
     let unmounted = Unmounted { pid: server.pid, cache_dir: server.cache_dir };
     let (unsettled, inherited) = (server.unsettled, server.inherited);
     let report = UnmountReport { unmounted, unsettled, inherited, ..UnmountReport::default() };

@@ -100,6 +100,12 @@ groups:
         annotations:
           summary: The mount at {{ $labels.instance }} does not answer, so its programs wait or fail.
           description: Read its log. In Kubernetes, `kubectl describe` its pod.
+      - alert: TorchFSCacheDiskSetAside
+        expr: torchfs_cache_disk_set_aside > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The cache's disk at {{ $labels.instance }} fails, so nothing new is cached there.
+          description: Run `torchfs stats` on that machine for the cause, and replace the disk.
       # The counter may appear only with the first restart.
       - alert: TorchFSMountRestarted
         expr: |

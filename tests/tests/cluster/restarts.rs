@@ -1,11 +1,11 @@
-//! Programs on a mount whose server is killed or upgraded. Each test runs the function of its name in
-//! `restarts/scenarios.py`: Python has the system calls, and the programs that use mounts.
+//! Programs whose mount's server is killed or upgraded, whose local disk fails, or that start at a bad moment. Each test
+//! runs the function of its name in a file of `restarts/`: Python has the system calls, and the programs that use mounts.
 
 use std::path::Path;
 use std::process::Command;
 use torchfs_tests::{Cluster, fuse_or_skip};
 
-fn run_scenario(name: &str) {
+fn run_scenario(file: &str, name: &str) {
     let Some(cluster) = fuse_or_skip().then(Cluster::start_small) else { return };
     if !rustix::process::geteuid().is_root() {
         return torchfs_skip::skip("the scenarios need root");
@@ -14,7 +14,7 @@ fn run_scenario(name: &str) {
     let mut python = Command::new("unshare");
     python
         .args(["--mount", "python3", "-B"])
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/restarts/scenarios.py"))
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/restarts").join(file))
         .arg(name);
     python.envs(torchfs.get_envs().filter_map(|(variable, value)| Some((variable, value?))));
     python.env("TORCHFS", torchfs.get_program()).env("TORCHFS_META", cluster.meta_addrs());
@@ -22,14 +22,15 @@ fn run_scenario(name: &str) {
 }
 
 macro_rules! scenarios {
-    ($($(#[$tier:meta])? $name:ident,)*) => {
+    ($file:literal: $($(#[$tier:meta])? $name:ident,)*) => {
         $(#[test] $(#[$tier])? fn $name() {
-            run_scenario(stringify!($name));
+            run_scenario($file, stringify!($name));
         })*
     };
 }
 
 scenarios! {
+    "scenarios.py":
     programs_keep_their_files_mappings_and_directories,
     #[ignore = "long tier"]
     calls_take_effect_once_wherever_the_server_dies,
@@ -66,6 +67,16 @@ scenarios! {
     #[ignore = "long tier"]
     a_broken_upgrade_leaves_the_old_program,
     #[ignore = "long tier"]
+    a_server_takes_over_between_two_tokens,
+    #[ignore = "long tier"]
+    writes_outside_a_new_scope_stop_an_upgrade_and_are_reported_after_a_crash,
+    #[ignore = "long tier"]
+    a_listing_goes_on_after_a_removed_entry,
+    #[ignore = "long tier"]
+    an_old_kernel_that_offers_to_resend_can_upgrade,
+    #[ignore = "long tier"]
+    a_service_is_ready_when_it_is_mounted,
+    #[ignore = "long tier"]
     readers_go_on_without_resending,
     #[ignore = "long tier"]
     a_server_that_waits_in_the_kernel_is_replaced,
@@ -77,4 +88,29 @@ scenarios! {
     a_mount_outlives_the_container_of_its_keeper,
     #[ignore = "long tier"]
     a_mount_of_an_ordinary_user_survives,
+}
+
+scenarios! {
+    "bad_disks.py":
+    #[ignore = "long tier"]
+    damaged_cached_files_and_shards_are_fetched_again,
+    #[ignore = "long tier"]
+    damaged_staged_bytes_fail_the_save_and_damaged_orders_are_refused,
+    #[ignore = "long tier"]
+    damaged_saved_writes_and_queues_are_not_stored,
+    #[ignore = "long tier"]
+    a_lost_queue_is_reported_without_its_dirty_marker,
+    a_server_takes_over_on_a_full_disk_and_keeps_its_cache,
+    #[ignore = "long tier"]
+    jobs_go_on_and_start_with_a_dead_disk,
+    #[ignore = "long tier"]
+    an_upgrade_moves_the_cache_and_the_log_to_a_replaced_disk,
+}
+
+scenarios! {
+    "job_starts.py":
+    #[ignore = "long tier"]
+    a_job_that_starts_in_a_pause_waits,
+    #[ignore = "long tier"]
+    a_crowd_of_commands_and_ranks_starts_at_once,
 }

@@ -7,7 +7,7 @@ mod status;
 pub use identity::absolute_paths;
 
 use super::unsaved::{check_own_writes, check_unsaved_writes};
-use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics};
+use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics, unless_disk_fails};
 use crate::args::{
     AgentAction, AgentArgs, AgentOptions, GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, GlobalArgs,
     METRICS_VARIABLE, group_of_job,
@@ -23,9 +23,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_agent::{AgentConnection, AgentDirectory, AgentFiles, AgentInfo, AgentSettings};
 use torchfs_core::cache::Cache;
+use torchfs_core::control::MountReport;
 use torchfs_core::private_dir::{self, make_private};
 use torchfs_core::rpc::{ClientCredentials, PeerKind};
-use torchfs_core::security::Keyring;
+use torchfs_core::security::{ClusterContext, Keyring, Role};
+use torchfs_core::settings::META_DEADLINE;
 use torchfs_core::{Client, ClusterId, Context, IoContext, config};
 
 /// How long `torchfs connect` waits for agents.
@@ -89,18 +91,33 @@ pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -
     }
 }
 
-/// Asks the cluster for its id, which names the agent however the addresses were written.
-async fn locate(global: &GlobalArgs, group: Option<&str>) -> CommandResult<(ClusterId, AgentFiles)> {
+/// Asks the cluster for its id, which names the agent however the addresses were written. Waits `patience` for slow
+/// nodes.
+async fn locate(
+    global: &GlobalArgs,
+    group: Option<&str>,
+    patience: Duration,
+) -> CommandResult<(ClusterId, AgentFiles)> {
     let metas = metas(global)?;
     let credentials = ClientCredentials::new(metas.clone(), Keyring::of_user()?, global.encryption);
-    let connected = credentials.connect(None).await.context(|| format!("connect to {}", metas.join(", ")));
+    let connected =
+        credentials.connect_within(patience, None).await.context(|| format!("connect to {}", metas.join(", ")));
     let meta = connected.map_err(|error| cannot_connect(global, error))?;
+    Ok((meta.cluster(), files_of(global, meta.cluster(), meta.endpoint().role(), group)?))
+}
+
+fn files_of(
+    global: &GlobalArgs,
+    cluster: ClusterId,
+    role: Option<Role>,
+    group: Option<&str>,
+) -> CommandResult<AgentFiles> {
     // A job must not use an agent with other credentials, or with less encryption. The id of the cluster salts the hash.
-    let role = meta.endpoint().role().map(|role| role.to_string()).unwrap_or_default();
+    let role = role.map(|role| role.to_string()).unwrap_or_default();
     // Nor one of another cache group: a job without a group wants no open port, and one with a group counts on it.
     let group = group.map(|name| format!("{GROUP_VARIABLE}={name}")).unwrap_or_default();
-    let identity = format!("{} {role} {:?} {}{group}", meta.cluster(), global.encryption, identity::of_job()?);
-    Ok((meta.cluster(), AgentDirectory::of_user()?.files(&identity)?))
+    let identity = format!("{cluster} {role} {:?} {}{group}", global.encryption, identity::of_job()?);
+    Ok(AgentDirectory::of_user()?.files(&identity)?)
 }
 
 /// Greets the agents below this job's `TORCHFS_AGENT_DIR`, which makes them read their keyring.
@@ -149,7 +166,7 @@ impl RunningAgent {
         let mut agents = RunningAgent::with_any_credentials(global).await?;
         let group = group_of_job();
         if agents.len() > 1
-            && let Ok((_, own)) = Box::pin(locate(global, group.as_deref())).await
+            && let Ok((_, own)) = Box::pin(locate(global, group.as_deref(), Duration::ZERO)).await
         {
             agents.sort_by_key(|agent| agent.files == own);
         }
@@ -168,7 +185,7 @@ impl RunningAgent {
         if agents.iter().any(is_named) {
             return Ok(agents.into_iter().filter(is_named).collect());
         }
-        let cluster = Box::pin(locate(global, None)).await?.0.to_string();
+        let cluster = Box::pin(locate(global, None, META_DEADLINE)).await?.0.to_string();
         Ok(agents.into_iter().filter(|agent| agent.info().cluster == cluster).collect())
     }
 
@@ -180,8 +197,39 @@ impl RunningAgent {
 
     /// The agent that Python would use, started with the settings of the environment if necessary.
     pub async fn ensure(global: &GlobalArgs) -> CommandResult<RunningAgent> {
-        let group = group_of_job();
-        launch::ensure_running(global, &locate(global, group.as_deref()).await?.1, None).await
+        RunningAgent::find_or_start(global, group_of_job().as_deref(), None).await
+    }
+
+    async fn find_or_start(
+        global: &GlobalArgs,
+        group: Option<&str>,
+        options: Option<&AgentOptions>,
+    ) -> CommandResult<RunningAgent> {
+        if let Some(agent) = RunningAgent::by_keyring(global, group).await? {
+            return Ok(agent);
+        }
+        let patience = options.unwrap_or(&AgentOptions::default()).timeout.0;
+        launch::ensure_running(global, &locate(global, group, patience).await?.1, options, patience).await
+    }
+
+    /// Finds the job's agent without a connection to the cluster: the credentials name it. A cluster without TLS must be
+    /// asked, because nothing else shows that another one has taken its addresses.
+    async fn by_keyring(global: &GlobalArgs, group: Option<&str>) -> CommandResult<Option<RunningAgent>> {
+        let (metas, mut contexts) = (metas(global)?, Keyring::of_user()?.contexts()?);
+        let is_named = |addrs: &[String]| addrs.iter().any(|addr| metas.contains(addr));
+        let is_known = contexts.iter().any(|context| is_named(&context.metadata_addrs));
+        contexts.retain(|context| {
+            context.role.is_some() && !context.is_stopped && is_named(&context.metadata_addrs) == is_known
+        });
+        for ClusterContext { cluster, role, .. } in contexts {
+            match RunningAgent::at(&files_of(global, cluster, role, group)?).await {
+                found if is_known => return found,
+                Ok(Some(agent)) if is_named(&agent.info().metadata_addrs) => return Ok(Some(agent)),
+                // It may be the agent of another cluster.
+                _ => {}
+            }
+        }
+        Ok(None)
     }
 
     /// The name of its cache group; empty without one.
@@ -214,9 +262,12 @@ impl RunningAgent {
 async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> CommandResult {
     options.group.check()?;
     let group = options.group.name();
-    let agent = launch::ensure_running(global, &locate(global, group).await?.1, Some(options)).await?;
+    let mut agent = RunningAgent::find_or_start(global, group, Some(options)).await?;
+    // The job's first request reports an agent that has ended meanwhile.
+    let disk = agent.connection.stats::<MountReport>().await.ok().and_then(|report| report.cache_disk?.set_aside);
     let mut out = output::stdout();
-    let warnings = unapplied_settings(options, &agent);
+    let mut warnings = unapplied_settings(options, &agent);
+    warnings.extend(disk.map(|cause| format!("the disk of the cache is set aside, so nothing new is cached: {cause}")));
     if as_json {
         let started = json::object! { #[serde(flatten)] agent: agent.json(), warnings: warnings };
         writeln!(out, "{}", serde_json::json!(started))?;
@@ -323,7 +374,7 @@ async fn serve(
 ) -> CommandResult {
     options.group.check()?;
     let connect = async {
-        let (cluster, files) = locate(global, options.group.name()).await?;
+        let (cluster, files) = locate(global, options.group.name(), options.timeout.0).await?;
         if let Some(other) = RunningAgent::at(&files).await? {
             let message = format!("the agent of this cluster already runs, as process {}", other.info().pid);
             return Err(CommandError::new(Exit::Exists, message).hint("`torchfs agent stop` ends it"));
@@ -369,7 +420,7 @@ fn cache_dir(options: &AgentOptions, cluster: ClusterId) -> CommandResult<PathBu
             }
         },
     };
-    make_private(&dir).context(|| "cache directory")?;
+    unless_disk_fails(&dir, make_private(&dir)).context(|| "cache directory")?;
     tracing::info!("the cache is in {}", dir.display());
     Ok(dir)
 }

@@ -29,7 +29,11 @@ pub async fn listen(flag: &str, addr: &str) -> CommandResult<TcpListener> {
         }
     };
     match bound {
-        Ok(listener) => Ok(listener),
+        Ok(listener) => {
+            // All ranks of a job connect at once. The kernel lowers this backlog to net.core.somaxconn.
+            rustix::net::listen(&listener, i32::MAX).io(|| format!("listen on {addr}"))?;
+            Ok(listener)
+        }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let failure = CommandError::from(Error::caused(ErrorKind::Exists, format!("listen on {addr}"), error));
             Err(failure.hint(format!("another process uses the port: choose another with {flag}")))

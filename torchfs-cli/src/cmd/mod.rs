@@ -41,6 +41,7 @@ mod repair;
 mod rm;
 mod s3;
 mod scrub;
+mod service_manager;
 mod sim;
 mod snapshot;
 mod snapshot_paths;
@@ -317,8 +318,18 @@ fn load_secret(flag: &str, file: &Path) -> CommandResult<JoinSecret> {
 fn disk_bytes(directory: &Path) -> CommandResult<u64> {
     let what = || format!("read the disk size of {}", directory.display());
     let path = std::path::absolute(directory).io(what)?;
-    let disk = rustix::fs::statvfs(path.ancestors().find(|above| above.exists()).unwrap_or(&path)).io(what)?;
+    // A failed disk may not answer. A cache does not use it then.
+    let disk = path.ancestors().find_map(|above| rustix::fs::statvfs(above).ok());
+    let disk = disk.map_or_else(|| rustix::fs::statvfs(&path), Ok).io(what)?;
     Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
+}
+
+/// Passes over the error of a cache directory on a full or failed disk. The client finds it too, and sets the disk aside.
+fn unless_disk_fails<T>(cache_dir: &Path, result: torchfs_core::Result<T>) -> torchfs_core::Result<Option<T>> {
+    match result {
+        Err(error) if torchfs_core::cache::is_full_or_failed(cache_dir, &error) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// The umask of this process.

@@ -16,7 +16,7 @@ pub use log_file::LogFile;
 
 use super::compact::run_daily;
 use super::unsaved::{check_entries as check_unsaved, is_own_write};
-use super::{CLEANUP_DEADLINE, blocking, endpoint, make_files_private, metrics};
+use super::{CLEANUP_DEADLINE, blocking, endpoint, make_files_private, metrics, service_manager, unless_disk_fails};
 use crate::args::{GlobalArgs, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
@@ -96,6 +96,9 @@ async fn serve(
         return serve_kept(&background::report(started)?, keeper, stop).await;
     }
     let served = started?;
+    if keeper.is_none() {
+        service_manager::notify_ready();
+    }
     let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
     remark!(global, "mounted on {shown}; Ctrl-C or `torchfs umount {quoted}` stops it");
     if served.mounted.client().is_none() {
@@ -202,8 +205,7 @@ fn cache_dir(args: &MountArgs, mountpoint: &Path) -> CommandResult<PathBuf> {
         let message = format!("the cache directory {} is inside the mountpoint", dir.display());
         return Err(CommandError::usage(message).hint("choose another one with --cache-dir"));
     }
-    make_private(&dir).context(|| "cache directory")?;
     // Checked before the log file is created there.
-    check_entries(&dir).context(|| "cache directory")?;
+    unless_disk_fails(&dir, make_private(&dir).and_then(|_| check_entries(&dir))).context(|| "cache directory")?;
     Ok(dir)
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
-use torchfs_core::cache::CacheStats;
+use torchfs_core::cache::{CacheDiskStats, CacheStats};
 use torchfs_core::config::url_path;
 use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
@@ -112,6 +112,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     } else {
         let (group, holder) = (report.cache_group.as_ref(), report.awaited_holder.as_ref());
         write_text(out, owner, &report.stats, report.traffic, group, holder)?;
+        report.cache_disk.iter().try_for_each(|disk| write_disk(out, disk))?;
         report.restarts.iter().try_for_each(|restarts| write_restarts(out, restarts))?;
         report.memory.iter().try_for_each(|memory| write_memory(out, memory))?;
         write_origin(out, report.origin.unwrap_or_default())?;
@@ -237,6 +238,24 @@ fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()>
     }
     let hedged = counted(traffic.spare_requests, "hedged read", "hedged reads");
     writeln!(out, "\n{hedged} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
+}
+
+fn write_disk(out: &mut impl Write, disk: &CacheDiskStats) -> io::Result<()> {
+    let failures = counted(disk.failures, "failure", "failures");
+    match &disk.set_aside {
+        Some(cause) => {
+            writeln!(
+                out,
+                "\nthe disk of the cache is SET ASIDE, and has had {failures}: {}",
+                printable(cause.as_bytes())
+            )?;
+            writeln!(out, "nothing new is cached, and writes wait in memory: see docs/cache-disk.md")
+        }
+        None if disk.failures > 0 => {
+            writeln!(out, "\nthe disk of the cache has had {failures}: see docs/cache-disk.md")
+        }
+        None => Ok(()),
+    }
 }
 
 fn write_restarts(out: &mut impl Write, restarts: &RestartStats) -> io::Result<()> {

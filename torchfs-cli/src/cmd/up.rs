@@ -113,6 +113,7 @@ fn start_failure(error: Error, data: &Path) -> CommandError {
 async fn serve(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster, stop: &mut StopSignals) -> CommandResult {
     let Some(ready) = stop.before(Box::pin(get_ready(global, args, cluster))).await else { return Ok(()) };
     let mounted = ready?;
+    super::service_manager::notify_ready();
     metrics::set_waiting_for(None);
     match mounted {
         Some(served) => served.until_stopped(stop).await,

@@ -309,7 +309,10 @@ impl Cache {
     /// Starts to prefetch the next files, if they are worth the requests.
     pub async fn start_prefetches(&self, limits: BatchLimits) -> Vec<PendingFetch> {
         let shared = self.shared.clone();
-        let limits = BatchLimits { ahead_bytes: limits.ahead_bytes.min(shared.limit_bytes / AHEAD_PART), ..limits };
+        let mut limits = BatchLimits { ahead_bytes: limits.ahead_bytes.min(shared.limit_bytes / AHEAD_PART), ..limits };
+        if shared.disk.health.is_set_aside() {
+            limits.ahead_bytes = limits.ahead_bytes.min(shared.delayed_writes.ahead_bytes_max());
+        }
         let (first, limits) = {
             let mut index = shared.index();
             let timelines = index.residency.timelines().map(|(_, timeline)| timeline);
@@ -394,7 +397,8 @@ impl PendingFetch {
     ) -> PendingFetch {
         let hold = EntryHold::new(shared.clone(), entry.clone());
         // Warmed files count when they are on the disk. Other processes copy files from there, too.
-        let is_written_later = cause == FetchCause::Order && !shared.peers.are_present();
+        let is_written_later =
+            cause == FetchCause::Order && (!shared.peers.are_present() || shared.disk.health.is_set_aside());
         let mut parts = VecDeque::new();
         for (hold, run) in std::iter::repeat_n(hold, runs.len()).zip(runs) {
             let (sender, receiver) = oneshot::channel();

@@ -1,10 +1,12 @@
 //! [`CacheBuilder`]: the settings of a [`Cache`].
 
-use super::{Cache, CacheLock};
-use crate::error::Result;
+use super::disk::Disk;
+use super::{Cache, CacheLock, DiskHealth};
+use crate::error::{Error, Result};
+use crate::ids::ClusterId;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
 use crate::policy::prefetch::Prefetch;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Default limit of a cache: 10 GiB.
 const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
@@ -92,6 +94,21 @@ impl CacheBuilder {
     /// `Conflict` if sixteen processes use the directory, `InvalidInput` if it contains other data, or what the
     /// operating system reports.
     pub fn open(self) -> Result<Cache> {
-        Cache::new(self)
+        self.open_or_set_aside(|_, _| false)
+    }
+
+    /// After an error of its directory that `is_tolerated`, the cache works without a disk.
+    pub(crate) fn open_or_set_aside(mut self, is_tolerated: impl Fn(&Path, &Error) -> bool) -> Result<Cache> {
+        let (cluster, dir) =
+            (ClusterId(self.source_id), self.lock.as_ref().map_or(&self.dir, |lock| &lock.dir).clone());
+        let opened =
+            self.lock.take().map_or_else(|| Disk::open(&dir, cluster), |lock| Disk::open_locked(lock, cluster));
+        let (disk, records) = match opened {
+            Err(error) if is_tolerated(&dir, &error) => {
+                (Disk::unopened(dir.clone(), DiskHealth::unusable(dir, &error)), Vec::new())
+            }
+            opened => opened?,
+        };
+        Ok(Cache::new(self, disk, records))
     }
 }

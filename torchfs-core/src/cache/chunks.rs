@@ -1,9 +1,10 @@
 //! [`ChunkMap`]: which bytes of a file are on the disk of the cache, and when they were last used. It does no I/O.
 //!
-//! Presence is known by page, so that a random reader stores only what it has read. Checksums and eviction work by chunk.
+//! Presence is known by page, so that a random reader stores only what it has read. Eviction works by chunk.
+//! Each stored byte has a [checksum](super::checksums).
 
 use super::CHUNK_BYTES;
-use std::collections::BTreeMap;
+use super::checksums::{CheckedSpan, ReadCheck, SECTION_BYTES, SectionChecksums};
 use std::ops::Range;
 
 /// Unit of presence: a page of the kernel, and a block of most file systems.
@@ -12,18 +13,55 @@ pub(super) const PAGE_BYTES: u64 = 4096;
 /// If a range has more gaps than this, stored bytes between close gaps are fetched again. That saves requests.
 const GAPS_MAX: usize = 16;
 
-/// One bit for each page of a chunk.
-type PageBits = [u64; (CHUNK_BYTES / PAGE_BYTES / 64) as usize];
+/// The pages of a partial chunk.
+#[derive(Clone, Debug, Default)]
+struct StoredPages {
+    /// One bit for each page of the chunk.
+    bits: [u64; (CHUNK_BYTES / PAGE_BYTES / 64) as usize],
+    /// The CRC32C of each stored page, in order.
+    checksums: Vec<u32>,
+}
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+impl StoredPages {
+    /// How many stored pages are before the one at an offset.
+    fn rank(&self, offset: u64) -> usize {
+        let (word, bit) = page_bit(offset);
+        let before: u32 = self.bits[..word].iter().map(|bits| bits.count_ones()).sum();
+        (before + (self.bits[word] & (bit - 1)).count_ones()) as usize
+    }
+}
+
+#[derive(Clone, Debug)]
 enum Chunk {
     Missing,
-    /// Some pages are stored, or all of them and the checksum is not known yet.
-    Partial,
-    /// Found at start, or written past the page cache. The checksum is the one that it must have.
-    Unverified(u32),
-    /// Written or verified by this process.
-    Stored(u32),
+    /// Some pages are stored, or all of them and the checksum of the chunk is not known yet.
+    Partial(Box<StoredPages>),
+    /// Its CRC32C. A small file and a chunk that was found at start get sections at their first partial read.
+    Complete(u32, Option<Box<SectionChecksums>>),
+}
+
+impl Chunk {
+    fn is_missing(&self) -> bool {
+        matches!(self, Chunk::Missing)
+    }
+}
+
+/// The checksums of bytes to store: of a whole chunk, or of each page of a part of one.
+#[derive(Debug)]
+pub(super) enum PartChecksums {
+    Chunk(Box<SectionChecksums>),
+    Pages(Vec<u32>),
+}
+
+impl PartChecksums {
+    /// For whole pages within one chunk of a file of `len` bytes. `pieces` gives the bytes of a range.
+    pub fn of<P: Iterator<Item: AsRef<[u8]>>>(part: Range<u64>, len: u64, pieces: impl Fn(Range<u64>) -> P) -> Self {
+        if part == widen(&part, CHUNK_BYTES, len) {
+            return PartChecksums::Chunk(Box::new(SectionChecksums::of(pieces(part))));
+        }
+        let checksum = |page| pieces(page).fold(0, |checksum, piece| crc32c::crc32c_append(checksum, piece.as_ref()));
+        PartChecksums::Pages(cut(part, PAGE_BYTES).map(checksum).collect())
+    }
 }
 
 /// The stored parts of one file. Times are ticks of [`ReadBuffers::tick`](super::ReadBuffers::tick).
@@ -32,8 +70,6 @@ pub(super) struct ChunkMap {
     len: u64,
     /// Each chunk, and its last use.
     chunks: Vec<(Chunk, u64)>,
-    /// The pages of partial chunks.
-    pages: BTreeMap<u32, PageBits>,
     stored_bytes: u64,
     last_use: u64,
     /// Chunks by their last use when this list was made, the oldest last. Chunks that were used since are skipped.
@@ -62,7 +98,7 @@ pub(super) fn uncovered(range: Range<u64>, covered: impl IntoIterator<Item = Ran
     gaps
 }
 
-fn chunk_at(offset: u64) -> u32 {
+pub(super) fn chunk_at(offset: u64) -> u32 {
     (offset / CHUNK_BYTES) as u32
 }
 
@@ -76,18 +112,18 @@ impl ChunkMap {
     /// Nothing of a file of `len` bytes is stored.
     pub fn empty(len: u64) -> Self {
         let chunks = vec![(Chunk::Missing, 0); len.div_ceil(CHUNK_BYTES) as usize];
-        ChunkMap { len, chunks, pages: BTreeMap::new(), stored_bytes: 0, last_use: 0, by_use: Vec::new() }
+        ChunkMap { len, chunks, stored_bytes: 0, last_use: 0, by_use: Vec::new() }
     }
 
     /// A complete file that was found at start.
     pub fn found(len: u64, checksums: &[u32]) -> Self {
-        let chunks = checksums.iter().map(|&checksum| (Chunk::Unverified(checksum), 0)).collect();
+        let chunks = checksums.iter().map(|&checksum| (Chunk::Complete(checksum, None), 0)).collect();
         ChunkMap { len, chunks, stored_bytes: len, ..ChunkMap::empty(0) }
     }
 
     /// A file of one chunk that was just written.
     pub fn whole(len: u64, checksum: u32, now: u64) -> Self {
-        let chunks = vec![(Chunk::Stored(checksum), now)];
+        let chunks = vec![(Chunk::Complete(checksum, None), now)];
         ChunkMap { len, chunks, stored_bytes: len, last_use: now, ..ChunkMap::empty(0) }
     }
 
@@ -112,12 +148,12 @@ impl ChunkMap {
     /// Whether the byte at `at` is stored, and the end of its chunk or page.
     fn step(&self, at: u64) -> (bool, u64) {
         let end_of = |unit| (at / unit + 1) * unit;
-        match self.chunks[chunk_at(at) as usize].0 {
-            Chunk::Partial => {
+        match &self.chunks[chunk_at(at) as usize].0 {
+            Chunk::Partial(pages) => {
                 let (word, bit) = page_bit(at);
-                (self.pages.get(&chunk_at(at)).is_some_and(|pages| pages[word] & bit != 0), end_of(PAGE_BYTES))
+                (pages.bits[word] & bit != 0, end_of(PAGE_BYTES))
             }
-            chunk => (chunk != Chunk::Missing, end_of(CHUNK_BYTES)),
+            chunk => (!chunk.is_missing(), end_of(CHUNK_BYTES)),
         }
     }
 
@@ -161,55 +197,68 @@ impl ChunkMap {
         gaps
     }
 
-    /// Records that a range of whole pages is stored. Returns how many of its bytes are new.
-    pub fn add(&mut self, range: Range<u64>, now: u64) -> u64 {
-        let mut new_bytes = 0;
-        for part in self.gaps(range.clone()).into_iter().flat_map(|gap| cut(gap, CHUNK_BYTES)) {
-            new_bytes += part.end - part.start;
-            self.chunks[chunk_at(part.start) as usize].0 = Chunk::Partial;
-            let pages = self.pages.entry(chunk_at(part.start)).or_default();
-            part.step_by(PAGE_BYTES as usize).map(page_bit).for_each(|(word, bit)| pages[word] |= bit);
-        }
+    /// Records that whole pages within one chunk are stored. Returns how many of their bytes are new.
+    pub fn add(&mut self, part: Range<u64>, checksums: PartChecksums, now: u64) -> u64 {
+        let gaps = self.gaps(part.clone());
+        let new_bytes = gaps.iter().map(|gap| gap.end - gap.start).sum();
+        let chunk = &mut self.chunks[chunk_at(part.start) as usize].0;
+        *chunk = match (std::mem::replace(chunk, Chunk::Missing), checksums) {
+            (complete @ Chunk::Complete(..), _) => complete,
+            (_, PartChecksums::Chunk(sections)) => {
+                Chunk::Complete(sections.whole(), (self.len > CHUNK_BYTES).then_some(sections))
+            }
+            (before, PartChecksums::Pages(checksums)) => {
+                let mut pages = if let Chunk::Partial(pages) = before { pages } else { Box::default() };
+                for page in gaps.into_iter().flat_map(|gap| gap.step_by(PAGE_BYTES as usize)) {
+                    let ((word, bit), rank) = (page_bit(page), pages.rank(page));
+                    pages.bits[word] |= bit;
+                    pages.checksums.insert(rank, checksums[((page - part.start) / PAGE_BYTES) as usize]);
+                }
+                Chunk::Partial(pages)
+            }
+        };
         self.stored_bytes += new_bytes;
-        self.touch(&range, now);
+        self.touch(&part, now);
         new_bytes
     }
 
-    /// The chunks of a range that are complete and need [`ChunkMap::confirm`].
+    /// The chunks of a range that have all their pages, and need [`ChunkMap::confirm`].
     pub fn unconfirmed(&self, range: &Range<u64>) -> Vec<u32> {
-        let is_due = |&chunk: &u32| self.pages.contains_key(&chunk) && self.contains(&self.bytes_of(chunk));
+        let is_due = |&chunk: &u32| {
+            matches!(self.chunks[chunk as usize].0, Chunk::Partial(_)) && self.contains(&self.bytes_of(chunk))
+        };
         (chunk_at(range.start)..=chunk_at(range.end - 1)).filter(is_due).collect()
     }
 
-    /// The first chunk of a range that is not verified yet, with the checksum that it must have.
-    pub fn unverified(&self, range: &Range<u64>) -> Option<(u32, u32)> {
-        (chunk_at(range.start)..=chunk_at(range.end - 1)).find_map(|chunk| match self.chunks[chunk as usize].0 {
-            Chunk::Unverified(checksum) => Some((chunk, checksum)),
-            _ => None,
-        })
+    /// Sets the checksums of a chunk that has all its pages.
+    pub fn confirm(&mut self, chunk: u32, sections: SectionChecksums) {
+        self.chunks[chunk as usize].0 = Chunk::Complete(sections.whole(), Some(Box::new(sections)));
     }
 
-    /// Sets the checksum of a complete chunk.
-    pub fn confirm(&mut self, chunk: u32, checksum: u32) {
-        self.chunks[chunk as usize].0 = Chunk::Stored(checksum);
-        self.pages.remove(&chunk);
-        if self.pages.is_empty() {
-            // An emptied map keeps its node, which is larger than all else that a small file needs.
-            self.pages = BTreeMap::new();
+    /// What a read of a range must pass. `None` unless all of it is stored.
+    pub fn check(&self, range: &Range<u64>) -> Option<ReadCheck> {
+        let mut spans = self.contains(range).then(Vec::new)?;
+        for part in cut(range.clone(), CHUNK_BYTES) {
+            let widened = |unit| widen(&part, unit, self.len);
+            let span = |(range, &checksum): (_, &u32)| CheckedSpan { range, seed: 0, checksum };
+            match &self.chunks[chunk_at(part.start) as usize].0 {
+                Chunk::Missing => return None,
+                Chunk::Partial(pages) => {
+                    let checksums = &pages.checksums[pages.rank(part.start)..];
+                    spans.extend(cut(widened(PAGE_BYTES), PAGE_BYTES).zip(checksums).map(span));
+                }
+                Chunk::Complete(_, Some(sections)) => spans.push(sections.span(widened(SECTION_BYTES))),
+                Chunk::Complete(checksum, None) => spans.push(span((widened(CHUNK_BYTES), checksum))),
+            }
         }
-    }
-
-    /// Makes the next read verify a complete chunk.
-    pub fn distrust(&mut self, chunk: u32, checksum: u32) {
-        self.confirm(chunk, checksum);
-        self.chunks[chunk as usize].0 = Chunk::Unverified(checksum);
+        Some(ReadCheck(spans))
     }
 
     /// The checksums of all chunks, if all are stored.
     pub fn checksums(&self) -> Option<Vec<u32>> {
         let checksum = |(chunk, _): &(Chunk, u64)| match chunk {
-            Chunk::Missing | Chunk::Partial => None,
-            Chunk::Unverified(checksum) | Chunk::Stored(checksum) => Some(*checksum),
+            Chunk::Missing | Chunk::Partial(_) => None,
+            Chunk::Complete(checksum, _) => Some(*checksum),
         };
         self.is_complete().then(|| self.chunks.iter().map(checksum).collect())?
     }
@@ -225,13 +274,13 @@ impl ChunkMap {
     pub fn oldest(&mut self) -> Option<(u64, u32)> {
         while self.stored_bytes > 0 {
             let Some(&(listed, chunk)) = self.by_use.last() else {
-                let stored = (0..).zip(&self.chunks).filter(|(_, (chunk, _))| *chunk != Chunk::Missing);
+                let stored = (0..).zip(&self.chunks).filter(|(_, (chunk, _))| !chunk.is_missing());
                 self.by_use = stored.map(|(chunk, (_, used))| (*used, chunk)).collect();
                 self.by_use.sort_unstable_by(|one, other| other.cmp(one));
                 continue;
             };
             match self.chunks[chunk as usize] {
-                (state, used) if state != Chunk::Missing && used == listed => return Some((used, chunk)),
+                (ref state, used) if !state.is_missing() && used == listed => return Some((used, chunk)),
                 _ => self.by_use.pop(),
             };
         }
@@ -244,7 +293,6 @@ impl ChunkMap {
         let missing: u64 = self.gaps(range.clone()).iter().map(|gap| gap.end - gap.start).sum();
         let bytes = range.end - range.start - missing;
         self.chunks[chunk as usize].0 = Chunk::Missing;
-        self.pages.remove(&chunk);
         self.stored_bytes -= bytes;
         bytes
     }
@@ -257,6 +305,21 @@ mod tests {
 
     const LEN: u64 = 3 * CHUNK_BYTES + 5000;
 
+    fn content(range: Range<u64>) -> &'static [u8] {
+        static CONTENT: std::sync::LazyLock<Vec<u8>> =
+            std::sync::LazyLock::new(|| (0..LEN).map(|at| (at % 251 + at / 4096) as u8).collect());
+        &CONTENT[range.start as usize..range.end as usize]
+    }
+
+    fn store(map: &mut ChunkMap, range: Range<u64>, now: u64) -> u64 {
+        let checksums = |part| PartChecksums::of(part, LEN, |range| content(range).chunks(50_000));
+        let new_bytes = cut(range.clone(), CHUNK_BYTES).map(|part| map.add(part.clone(), checksums(part), now)).sum();
+        for chunk in map.unconfirmed(&range) {
+            map.confirm(chunk, SectionChecksums::of([content(map.bytes_of(chunk))]));
+        }
+        new_bytes
+    }
+
     proptest! {
         #[test]
         fn the_map_agrees_with_a_list_of_pages(steps in prop::collection::vec((0..LEN, 1..CHUNK_BYTES, 0..4), 1..30)) {
@@ -268,13 +331,17 @@ mod tests {
             };
             for (now, (start, len, kind)) in (1..).zip(steps) {
                 let gaps = if kind == 0 && let Some((used, chunk)) = map.oldest() {
-                    prop_assert!(map.chunks.iter().all(|other| other.0 == Chunk::Missing || other.1 >= used));
+                    prop_assert!(map.chunks.iter().all(|other| other.0.is_missing() || other.1 >= used));
                     map.remove(chunk);
                     set(map.bytes_of(chunk), false)
                 } else {
                     let range = widen(&(start..start + len), PAGE_BYTES, LEN);
-                    map.add(range.clone(), now);
-                    map.unconfirmed(&range).into_iter().for_each(|chunk| map.confirm(chunk, 7));
+                    store(&mut map, range.clone(), now);
+                    let check = map.check(&(start..range.end)).expect("it is stored");
+                    let mut bytes = content(check.range()).to_vec();
+                    prop_assert!(check.passes(&bytes) && bytes.len() as u64 <= len + 2 * SECTION_BYTES);
+                    bytes[check.place_of(&(start..range.end)).start] ^= 1;
+                    prop_assert!(!check.passes(&bytes));
                     set(range, true)
                 };
                 prop_assert_eq!(map.stored_bytes(), LEN - gaps.iter().map(|gap| gap.end - gap.start).sum::<u64>());
@@ -287,7 +354,8 @@ mod tests {
     #[test]
     fn many_gaps_are_fetched_together() {
         let mut map = ChunkMap::empty(LEN);
-        (0..100).for_each(|page| assert_eq!(map.add(2 * page * PAGE_BYTES..(2 * page + 1) * PAGE_BYTES, 1), 4096));
+        (0..100)
+            .for_each(|page| assert_eq!(store(&mut map, 2 * page * PAGE_BYTES..(2 * page + 1) * PAGE_BYTES, 1), 4096));
         assert_eq!(map.to_fetch(0..8 * PAGE_BYTES).len(), 4);
         assert_eq!(map.to_fetch(0..LEN), std::slice::from_ref(&(PAGE_BYTES..LEN)));
     }

@@ -67,6 +67,11 @@ impl DelayedWrites {
         }
     }
 
+    /// How far files can be prefetched without a disk. Files that were read stay in the other half until they are the oldest.
+    pub fn ahead_bytes_max(&self) -> u64 {
+        self.bytes_max.min(self.budget.bytes_max(BufferUse::Prefetch)) / 2
+    }
+
     /// Since when the oldest content is in memory.
     fn oldest(&self) -> Option<Instant> {
         self.queue.lock().writes.front().map(|(since, _)| *since)
@@ -82,9 +87,9 @@ impl Shared {
 }
 
 impl Cache {
-    /// When the oldest content must be written.
+    /// When the oldest content must be written. A disk that is set aside would only lose it.
     pub(super) fn write_due_at(&self) -> Option<Instant> {
-        self.shared.delayed_writes.oldest().map(|since| since + AGE_MAX)
+        self.shared.delayed_writes.oldest().filter(|_| !self.disk_health().is_set_aside()).map(|since| since + AGE_MAX)
     }
 
     /// Writes the content that must be written by now.

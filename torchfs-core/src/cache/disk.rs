@@ -12,6 +12,7 @@
 //! one.
 
 use super::chunks::uncovered;
+use super::disk_health::DiskHealth;
 use super::index_file::{IndexFile, IndexRecord, MEMBER_BYTES_MAX, StoredIndex};
 use super::instance_dir::{CacheLock, check_without_index, parse_hex};
 use crate::direct_io::{AlignedBuffer, direct_alignment};
@@ -30,6 +31,7 @@ use std::io::IoSliceMut;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Files of at most this size are reused for other content: creating a file costs as much as writing it.
@@ -42,7 +44,9 @@ const KEEP_FREE_VARIABLE: &str = "TORCHFS_CACHE_KEEP_FREE";
 #[derive(Debug)]
 pub(super) struct Disk {
     dir: PathBuf,
-    index: IndexFile,
+    /// The index, and the lock. `None` if the directory could not be opened.
+    opened: Option<(IndexFile, File)>,
+    pub health: Arc<DiskHealth>,
     next_name: AtomicU64,
     spares: Mutex<SpareFiles>,
     /// Sum of all [`DiskReservation`]s.
@@ -50,7 +54,6 @@ pub(super) struct Disk {
     keep_free_percent: u64,
     /// Whether its file system can free a part of a file, which segments need.
     pub has_holes: bool,
-    _lock: File,
 }
 
 /// Space for a write in progress. The file system still reports it as free.
@@ -114,28 +117,29 @@ impl Disk {
                 Vec::new()
             }
         };
+        let next_name = records.iter().map(|record| record.name.max(record.location().0) + 1).max().unwrap_or(0);
         let records = retain_complete(&files, records)?;
-        let index = IndexFile::create(dir, cluster, &records)?;
+        let index = match IndexFile::create(dir, cluster, &records) {
+            Err(error) if error.kind() == ErrorKind::NoSpace => IndexFile::reopen(dir, cluster).ok_or(error)?,
+            created => created?,
+        };
         for number in 0..=255u8 {
             let sub = files.join(format!("{number:02x}"));
             std::fs::create_dir_all(&sub).io(|| format!("create {}", sub.display()))?;
         }
-        let next_name = records.iter().map(|record| record.name.max(record.location().0) + 1).max().unwrap_or(0);
-        let (next_name, (spares, writing_bytes)) = (AtomicU64::new(next_name), Default::default());
-        let has_holes = punch(&lock, 0..1);
-        Ok((
-            Disk {
-                dir: dir.into(),
-                index,
-                next_name,
-                spares,
-                writing_bytes,
-                keep_free_percent,
-                has_holes,
-                _lock: lock,
-            },
-            records,
-        ))
+        let (next_name, has_holes) = (AtomicU64::new(next_name), punch(&lock, 0..1));
+        let unopened = Disk::unopened(dir.into(), DiskHealth::new(dir.into()));
+        Ok((Disk { opened: Some((index, lock)), next_name, keep_free_percent, has_holes, ..unopened }, records))
+    }
+
+    /// A directory that this process leaves alone.
+    pub fn unopened(dir: PathBuf, health: Arc<DiskHealth>) -> Disk {
+        let (next_name, spares, writing_bytes) = Default::default();
+        Disk { dir, opened: None, health, next_name, spares, writing_bytes, keep_free_percent: 0, has_holes: false }
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.opened.is_some()
     }
 
     /// The directory of this process: the one that was given or, if other processes use it too, a subdirectory.
@@ -255,6 +259,9 @@ impl Disk {
 
     /// How many bytes can be written while [`reserve_bytes`] stay free.
     pub fn free_bytes(&self) -> u64 {
+        if self.health.is_set_aside() {
+            return 0;
+        }
         // If the file system does not report its free space, writes fail when it is full.
         let Ok(found) = rustix::fs::statvfs(&self.dir) else { return u64::MAX };
         let (free, total) = (found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize);
@@ -284,8 +291,10 @@ impl Disk {
     /// Deletes a file. A failure wastes disk space until the next start.
     pub fn remove(&self, name: u64) {
         let path = self.path(name);
-        if let Err(error) = std::fs::remove_file(&path)
+        if self.is_open()
+            && let Err(error) = std::fs::remove_file(&path)
             && error.kind() != std::io::ErrorKind::NotFound
+            && !self.health.is_set_aside()
         {
             tracing::warn!(path = %path.display(), %error, "a file that left the cache cannot be deleted");
         }
@@ -296,8 +305,9 @@ impl Disk {
     /// # Errors
     /// What the operating system reports. The files are then not found after a restart.
     pub fn complete(&self, records: &[IndexRecord], is_cached: impl Fn(&IndexRecord) -> bool) -> Result<()> {
-        self.index.append(records)?;
-        self.index.rewrite_when_due(is_cached)
+        let Some((index, _)) = &self.opened else { return Ok(()) };
+        index.append(records)?;
+        index.rewrite_when_due(is_cached)
     }
 }
 
@@ -331,14 +341,6 @@ pub(super) fn punch(file: &File, range: Range<u64>) -> bool {
     rustix::fs::fallocate(file, flags, range.start, range.end - range.start).is_ok()
 }
 
-/// The checksum of a chunk of a cache file.
-///
-/// # Errors
-/// What the operating system reports.
-pub(super) fn checksum(file: &File, chunk: Range<u64>) -> Result<u32> {
-    Ok(crc32c::crc32c(&read_range(file, chunk)?))
-}
-
 /// Writes to a cache file at a position.
 ///
 /// # Errors
@@ -347,18 +349,17 @@ pub(super) fn write_at(file: &File, bytes: &[u8], offset: u64) -> Result<()> {
     file.write_all_at(bytes, offset).io(|| "write to the cache")
 }
 
-/// Writes the pieces of a whole chunk past the page cache, and returns its checksum.
+/// Writes the pieces of a whole chunk past the page cache.
 ///
 /// # Errors
 /// What the operating system reports.
-pub(super) fn write_direct(file: &File, pieces: impl Iterator<Item = Bytes>, offset: u64) -> Result<u32> {
+pub(super) fn write_direct(file: &File, pieces: impl Iterator<Item = Bytes>, offset: u64) -> Result<()> {
     let (mut chunk, mut at) = (AlignedBuffer::take(super::CHUNK_BYTES as usize), 0);
     for piece in pieces {
         chunk[at..at + piece.len()].copy_from_slice(&piece);
         at += piece.len();
     }
-    let checksum = crc32c::crc32c(&chunk);
-    write_at(file, &chunk, offset).map(|()| checksum)
+    write_at(file, &chunk, offset)
 }
 
 /// Reads bytes that the kernel has in memory, without waiting for the disk (RWF_NOWAIT, preadv2(2)). Returns false if

@@ -40,6 +40,8 @@ pub(super) struct CacheEntry {
 pub(super) struct EntryState {
     /// Whether there is a file on the disk, with content or without.
     pub has_file: bool,
+    /// Whether an earlier process has written that file.
+    pub is_inherited: bool,
     /// Set if that file is a [segment](super::segments).
     pub place: Option<SegmentPlace>,
     /// Whether fetched bytes first stay in [memory](super::delayed_writes).
@@ -70,6 +72,7 @@ impl CacheEntry {
         let (has_file, fetches, readahead) = (chunks.stored_bytes() > 0, InflightFetches::default(), Weak::new());
         let state = EntryState {
             has_file,
+            is_inherited: has_file,
             place: None,
             is_written_later: false,
             is_disk_behind: false,
@@ -111,7 +114,7 @@ impl CacheEntry {
 impl EntryState {
     /// Records that nothing of it is on the disk.
     pub fn clear(&mut self, len: u64) {
-        (self.chunks, self.has_file, self.place) = (ChunkMap::empty(len), false, None);
+        (self.chunks, self.has_file, self.is_inherited, self.place) = (ChunkMap::empty(len), false, false, None);
     }
 
     fn is_available(&self, len: u64) -> bool {
@@ -351,15 +354,14 @@ impl EntryHold {
 
     /// Writes if the disk has space, after evicting other content if necessary. Returns how many bytes are new.
     pub fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor, is_direct: bool) -> Result<u64> {
-        let Some(_reservation) = self.shared.reserve_disk(fetched.bytes(), purpose) else {
-            return Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"));
-        };
-        match self.write(fetched, is_direct) {
+        let _reservation = self.shared.reserve_disk(fetched.bytes(), purpose)?;
+        let written = match self.write(fetched, is_direct) {
             Err(error) if error.kind() == ErrorKind::NoSpace && self.shared.free_disk(fetched.bytes(), purpose) > 0 => {
                 self.write(fetched, is_direct)
             }
             written => written,
-        }
+        };
+        written.inspect_err(|error| _ = self.shared.disk.health.note(error))
     }
 }
 

@@ -1,11 +1,14 @@
-//! The content file of a [`CacheEntry`](super::entry::CacheEntry): reads, writes and removes parts of it.
+//! The content file of a [`CacheEntry`](super::entry::CacheEntry): reads, writes and removes parts of it. Each read
+//! is verified.
 //!
 //! A removed part reads as zeros. So a reader or writer holds the entry's `content` lock for reading, from its look at
 //! the chunks to the end of its access. Parts are removed only with that lock held for writing.
 
-use super::chunks::{ChunkMap, cut};
+use super::checksums::{ReadCheck, SECTION_BYTES, SectionChecksums};
+use super::chunks::{ChunkMap, PartChecksums, chunk_at, cut};
+use super::disk_health::forget_pages;
 use super::entry::EntryHold;
-use super::index_file::IndexRecord;
+use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::FetchedRange;
 use super::{CHUNK_BYTES, Shared, disk};
 use crate::error::{Error, ErrorKind, Result};
@@ -67,66 +70,66 @@ impl EntryHold {
         Some(bytes)
     }
 
-    /// Fills `out` with the bytes at `offset`, if they are stored and verified, and the kernel has them in memory.
+    /// Fills `out` with the bytes at `offset`, if they are stored and intact, and the kernel has them in memory.
     pub fn read_nonblocking(&self, out: &mut [u8], offset: u64) -> bool {
         let (EntryHold { shared, entry }, range) = (self, offset..offset + out.len() as u64);
         let Some(_content) = entry.content.try_read() else { return false };
-        let place = {
-            let state = entry.state();
-            if !state.chunks.contains(&range) || state.chunks.unverified(&range).is_some() {
-                return false;
-            }
-            state.place
-        };
+        let Some((check, place)) = self.check(&range) else { return false };
         let open = || Some(shared.descriptors.insert(entry.name, shared.disk.open_nonblocking(entry.name, entry.len)?));
         let (file, start) = match place {
             Some(place) => (shared.descriptors.get(place.segment), place.offset.into()),
             None => (shared.descriptors.get(entry.name).or_else(open), 0),
         };
-        file.is_some_and(|file| disk::read_nonblocking(&file, out, start + offset))
+        let (Some(file), wide) = (file, check.range()) else { return false };
+        let read = |bytes: &mut [u8]| disk::read_nonblocking(&file, bytes, start + wide.start) && check.passes(bytes);
+        if wide == range {
+            return read(out);
+        }
+        let mut bytes = vec![0; (wide.end - wide.start) as usize];
+        let is_read = read(&mut bytes);
+        if is_read {
+            out.copy_from_slice(self.wanted_part(&check, &bytes, &range));
+        }
+        is_read
+    }
+
+    /// What a read must pass, and the segment of the file. `None` unless the range is stored.
+    fn check(&self, range: &Range<u64>) -> Option<(ReadCheck, Option<SegmentPlace>)> {
+        let state = self.entry.state();
+        Some((state.chunks.check(range)?, state.place))
+    }
+
+    /// Cuts a range out of verified bytes. A chunk that had to be read whole gets its sections.
+    fn wanted_part<'a>(&self, check: &ReadCheck, bytes: &'a [u8], wanted: &Range<u64>) -> &'a [u8] {
+        for read in check.0.iter().map(|span| &span.range) {
+            if read.start + SECTION_BYTES <= wanted.start || wanted.end + SECTION_BYTES <= read.end {
+                let sections = SectionChecksums::of([&bytes[check.place_of(read)]]);
+                self.entry.state().chunks.confirm(chunk_at(read.start), sections);
+            }
+        }
+        &bytes[check.place_of(wanted)]
     }
 
     fn read_blocking(&self, range: Range<u64>) -> DiskRead {
         let content = self.entry.content.read();
-        let place = {
-            let state = self.entry.state();
-            if !state.chunks.contains(&range) {
-                return DiskRead::Missing;
-            }
-            state.place
-        };
+        let Some((check, place)) = self.check(&range) else { return DiskRead::Missing };
         let (file, start) = match place {
             Some(place) => (self.shared.open_segment(place.segment), place.offset.into()),
             None => (self.open(), 0),
         };
-        let read = file.and_then(|file| {
-            let damaged = self.verify(&file, start, &range)?;
-            Ok((disk::read_range(&file, start + range.start..start + range.end)?, damaged))
-        });
-        drop(content);
-        match read {
-            Ok((bytes, damaged)) if damaged.is_empty() => return DiskRead::Bytes(bytes),
-            Ok((_, damaged)) => damaged.into_iter().for_each(|chunk| _ = self.remove(Removal::Chunk(chunk))),
-            Err(error) if is_damage(&error) => self.discard(&error),
+        let damage = match file.and_then(|file| read_verified(&file, start, &check)) {
+            Ok(Ok(bytes)) if check.range() == range => return DiskRead::Bytes(bytes),
+            Ok(Ok(bytes)) => return DiskRead::Bytes(Bytes::copy_from_slice(self.wanted_part(&check, &bytes, &range))),
+            Ok(Err(chunks)) => Ok(chunks),
+            Err(error) if is_damage(&error) => Err(error),
             Err(_) => return DiskRead::Unavailable,
+        };
+        drop(content);
+        match damage {
+            Ok(chunks) => self.discard_chunks(chunks),
+            Err(error) => self.discard(&error),
         }
         DiskRead::Missing
-    }
-
-    /// Verifies the chunks of a range that need it. The content begins at `start` of the file. Returns the damaged ones.
-    fn verify(&self, file: &File, start: u64, range: &Range<u64>) -> Result<Vec<u32>> {
-        let (mut damaged, mut at) = (Vec::new(), range.start);
-        while at < range.end {
-            let Some((chunk, checksum)) = self.entry.state().chunks.unverified(&(at..range.end)) else { break };
-            let bytes = self.entry.state().chunks.bytes_of(chunk);
-            at = bytes.end;
-            if disk::checksum(file, start + bytes.start..start + bytes.end)? == checksum {
-                self.entry.state().chunks.confirm(chunk, checksum);
-            } else {
-                damaged.push(chunk);
-            }
-        }
-        Ok(damaged)
     }
 
     /// Writes whole pages. With `is_direct`, whole chunks pass the page cache. Returns how many bytes were not stored
@@ -149,37 +152,32 @@ impl EntryHold {
             }
             Err(error) => return Err(error),
         };
-        let direct = match self.write_pages(&file, fetched, is_direct) {
-            Ok(direct) => direct,
-            Err(error) => {
-                drop(content);
-                let _content = self.entry.content.write();
-                let gaps = self.entry.state().chunks.gaps(fetched.range.clone());
-                gaps.into_iter().for_each(|gap| _ = disk::punch(&file, gap));
-                return Err(error);
-            }
-        };
+        let checksums = |part| PartChecksums::of(part, self.entry.len, |range| fetched.slices(range));
+        let parts: Vec<_> =
+            cut(fetched.range.clone(), CHUNK_BYTES).map(|part| (part.clone(), checksums(part))).collect();
+        if let Err(error) = self.write_pages(&file, fetched, is_direct) {
+            drop(content);
+            let _content = self.entry.content.write();
+            let gaps = self.entry.state().chunks.gaps(fetched.range.clone());
+            gaps.into_iter().for_each(|gap| _ = disk::punch(&file, gap));
+            return Err(error);
+        }
         let new_bytes = {
-            let chunks = &mut self.entry.state().chunks;
-            let new_bytes = chunks.add(fetched.range.clone(), self.shared.buffers.tick());
-            // Linux may keep the zeros that it has read ahead in the hole, if other writes are pending beside them.
-            direct.into_iter().for_each(|(chunk, checksum)| chunks.distrust(chunk, checksum));
-            new_bytes
+            let (chunks, now) = (&mut self.entry.state().chunks, self.shared.buffers.tick());
+            parts.into_iter().map(|(part, checksums)| chunks.add(part, checksums, now)).sum()
         };
-        self.confirm(&file, fetched, new_bytes > 0);
+        self.confirm(&file, &fetched.range, new_bytes > 0);
         Ok(new_bytes)
     }
 
-    /// Returns the chunks that have passed the page cache, with their checksums.
-    fn write_pages(&self, file: &File, fetched: &FetchedRange, is_direct: bool) -> Result<Vec<(u32, u32)>> {
+    fn write_pages(&self, file: &File, fetched: &FetchedRange, is_direct: bool) -> Result<()> {
         let Range { start, end } = fetched.range;
         let whole = start.next_multiple_of(CHUNK_BYTES)..end / CHUNK_BYTES * CHUNK_BYTES;
         let direct = (is_direct && !whole.is_empty()).then(|| self.shared.disk.open_direct(self.entry.name, file));
-        let (mut checksums, mut buffered) = (Vec::new(), [start..end, end..end]);
+        let mut buffered = [start..end, end..end];
         if let Some(direct) = direct.flatten() {
             for chunk in cut(whole.clone(), CHUNK_BYTES) {
-                let checksum = disk::write_direct(&direct, fetched.slices(chunk.clone()), chunk.start)?;
-                checksums.push(((chunk.start / CHUNK_BYTES) as u32, checksum));
+                disk::write_direct(&direct, fetched.slices(chunk.clone()), chunk.start)?;
             }
             buffered = [start..whole.start, whole.end..end];
         }
@@ -190,22 +188,18 @@ impl EntryHold {
                 at += piece.len() as u64;
             }
         }
-        Ok(checksums)
+        Ok(())
     }
 
     /// Computes the checksums of the chunks that a write has completed, and records the file if it is complete.
-    fn confirm(&self, file: &File, written: &FetchedRange, has_new_bytes: bool) {
-        let chunks = self.entry.state().chunks.unconfirmed(&written.range);
+    fn confirm(&self, file: &File, written: &Range<u64>, has_new_bytes: bool) {
+        let chunks = self.entry.state().chunks.unconfirmed(written);
         for &chunk in &chunks {
-            let bytes = self.entry.state().chunks.bytes_of(chunk);
-            let checksum = if written.range.start <= bytes.start && bytes.end <= written.range.end {
-                Ok(written.slices(bytes).fold(0, |checksum, piece| crc32c::crc32c_append(checksum, &piece)))
-            } else {
-                disk::checksum(file, bytes)
-            };
-            // Without its checksum, the file is only fetched again after a restart.
-            if let Ok(checksum) = checksum {
-                self.entry.state().chunks.confirm(chunk, checksum);
+            let range = self.entry.state().chunks.bytes_of(chunk);
+            // Otherwise its pages keep their checksums, and their next reader finds the damage.
+            if let Some(Ok(Ok(bytes))) = self.check(&range).map(|(check, _)| read_verified(file, 0, &check)) {
+                let sections = SectionChecksums::of([bytes]);
+                self.entry.state().chunks.confirm(chunk, sections);
             }
         }
         let checksums = self.entry.state().chunks.checksums();
@@ -234,12 +228,23 @@ impl EntryHold {
     }
 
     fn discard(&self, error: &Error) {
-        let cause = match error.kind() {
-            ErrorKind::NotFound | ErrorKind::Corrupt => "another program changes the cache directory",
-            _ => "a file of the cache cannot be read",
-        };
-        tracing::warn!(%error, "{cause}: the file is fetched again");
-        self.remove(Removal::All);
+        if self.remove(Removal::All) == 0 {
+            return;
+        }
+        if error.kind() == ErrorKind::Corrupt || !self.shared.disk.health.note(error) {
+            tracing::warn!(%error, "another program changes the cache directory: the file is fetched again");
+        }
+    }
+
+    /// Of concurrent readers, only the one that removes the chunks counts the damage.
+    fn discard_chunks(&self, chunks: Vec<u32>) {
+        let (health, is_inherited) = (&self.shared.disk.health, self.entry.state().is_inherited);
+        if chunks.into_iter().map(|chunk| self.remove(Removal::Chunk(chunk))).sum::<u64>() > 0 {
+            let message = format!("cached bytes of file {} do not match their checksum", self.entry.key.ino);
+            let error = Error::new(ErrorKind::Corrupt, message);
+            // Content is not synced, so a power cut damages it on a good disk too.
+            if is_inherited { health.count(&error) } else { _ = health.note(&error) }
+        }
     }
 
     /// Removes chunks from the disk, and frees their space. Returns their bytes. Blocks on the disk.
@@ -299,6 +304,21 @@ impl Shared {
             opened => opened,
         }
     }
+}
+
+/// Reads the range of a check, of content that begins at `start` of a file. The inner error names the damaged chunks.
+fn read_verified(file: &File, start: u64, check: &ReadCheck) -> Result<Result<Bytes, Vec<u32>>> {
+    let range = start + check.range().start..start + check.range().end;
+    let bytes = disk::read_range(file, range.clone())?;
+    if check.passes(&bytes) {
+        return Ok(Ok(bytes));
+    }
+    // After a direct write, Linux may keep the zeros that it has read ahead in the hole. That is no fault of the disk.
+    forget_pages(file);
+    let bytes = disk::read_range(file, range)?;
+    let mut damaged: Vec<u32> = check.mismatches(&bytes).map(|span| chunk_at(span.range.start)).collect();
+    damaged.dedup();
+    Ok(if damaged.is_empty() { Ok(bytes) } else { Err(damaged) })
 }
 
 /// Marks some chunks as missing, and returns their ranges.

@@ -94,7 +94,7 @@ impl IndexRecord {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StoredIndex {
     Nothing,
-    /// An empty file.
+    /// An empty or unreadable file.
     Empty,
     /// A file that does not start like an index.
     Unknown,
@@ -147,6 +147,8 @@ impl IndexFile {
             Ok(bytes) if bytes.is_empty() => Ok(StoredIndex::Empty),
             Ok(_) => Ok(StoredIndex::Unknown),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(StoredIndex::Nothing),
+            // A new index gets other sectors.
+            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => Ok(StoredIndex::Empty),
             Err(error) => Err(Error::io(format!("read {}", path.display()), error)),
         }
     }
@@ -165,6 +167,17 @@ impl IndexFile {
         new.sync()?;
         let (tail, rewriting) = (Mutex::new(new.replace(dir)?), Mutex::default());
         Ok(IndexFile { dir: dir.to_owned(), cluster, tail, rewriting })
+    }
+
+    /// Continues the index of a directory whose disk has no space for a new one. `None` if it has none of this cluster.
+    pub fn reopen(dir: &Path, cluster: ClusterId) -> Option<IndexFile> {
+        // If this fails, the next index overwrites it.
+        let _ = std::fs::remove_file(dir.join(NEW_NAME));
+        let bytes = std::fs::read(dir.join("index")).ok()?;
+        let (_, damaged) = parse_records(bytes.strip_prefix(&header(cluster)[..])?);
+        let file = File::options().read(true).write(true).open(dir.join("index")).ok()?;
+        let tail = Mutex::new(IndexTail::new(file, (bytes.len() - damaged.len()) as u64));
+        Some(IndexFile { dir: dir.to_owned(), cluster, tail, rewriting: Mutex::default() })
     }
 
     /// Adds files.

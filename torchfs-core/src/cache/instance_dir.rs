@@ -8,7 +8,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::Signal;
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -82,12 +82,17 @@ impl CacheLock {
         lock_instance_dir(root)
     }
 
-    /// Makes this process the holder of a lock that it has received. Takes a new one if the directory was deleted.
+    /// Makes this process the holder of a lock that it has received. Takes a new one if the directory was deleted,
+    /// or if its disk was replaced.
     ///
     /// # Errors
     /// As [`CacheLock::take`].
     pub fn inherit(self, root: &Path) -> Result<CacheLock> {
-        if self.file.metadata().is_ok_and(|found| found.nlink() == 0) {
+        let is_replaced = |held: &Metadata| match self.dir.join("lock").metadata() {
+            Ok(found) => (found.dev(), found.ino()) != (held.dev(), held.ino()),
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        };
+        if self.file.metadata().map_or(true, |held| held.nlink() == 0 || is_replaced(&held)) {
             return CacheLock::take(root);
         }
         note_holder(&self.file);

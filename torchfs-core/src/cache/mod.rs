@@ -43,7 +43,7 @@
 //! - A random reader fetches the pages that it reads. A sequential one gets readahead, within one budget for all files.
 //! - Parts of open files are evicted, too. So a file may be larger than the cache.
 //! - Bytes that have no space, or cannot be written, are read through.
-//! - After a restart, only content that matches its checksum is served.
+//! - Each read from the disk is verified, and damaged bytes are fetched again. A disk that keeps failing gets no new content.
 //! - Several processes can use one directory. Each has its own limit, and copies complete files of the others instead
 //!   of fetching them.
 
@@ -51,10 +51,12 @@ mod ahead;
 mod budget;
 mod builder;
 mod cached_file;
+mod checksums;
 mod chunks;
 mod delayed_writes;
 mod descriptors;
 mod disk;
+mod disk_health;
 mod entry;
 mod entry_file;
 mod epoch_detector;
@@ -83,6 +85,11 @@ pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
+pub(crate) use checksums::{CheckedSpan, ReadCheck};
+pub use disk_health::CacheDiskStats;
+#[doc(hidden)]
+pub use disk_health::is_full_or_failed;
+pub(crate) use disk_health::{DiskHealth, nameless_file};
 pub(crate) use epochs::Availability;
 pub use epochs::{EpochRow, EpochStats};
 pub use instance_dir::check_entries;
@@ -136,7 +143,7 @@ pub const CHUNK_BYTES: u64 = 1024 * 1024;
 /// Files of up to this length are fetched whole when their first bytes are read, as they are when they are predicted.
 const SMALL_FILE_BYTES_MAX: u64 = FORESEEN_BYTES_MAX;
 
-/// Longer files are read without the cache: 4 TiB. An open file takes 16 bytes of memory for each chunk.
+/// Longer files are read without the cache: 4 TiB. An open file takes 24 bytes of memory for each chunk.
 const CACHED_FILE_BYTES_MAX: u64 = 4 << 40;
 
 /// Readahead of a source without [`ByteSource::readahead_bytes`].
@@ -319,14 +326,12 @@ impl Cache {
         CacheBuilder::new(dir.into())
     }
 
-    fn new(settings: CacheBuilder) -> Result<Cache> {
-        let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes, lock } =
+    fn new(settings: CacheBuilder, disk: Disk, records: Vec<IndexRecord>) -> Cache {
+        let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes, .. } =
             settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
-        let (disk, records) =
-            lock.map_or_else(|| Disk::open(&dir, cluster), |lock| Disk::open_locked(lock, cluster))?;
         let pins = PinFile::new(disk.dir().to_owned(), cluster);
-        let pin_set = if pins.read().is_empty() { PinSet::default() } else { PinSet::Unknown };
+        let pin_set = if !disk.is_open() || pins.read().is_empty() { PinSet::default() } else { PinSet::Unknown };
         let mut index = Index {
             residency: ResidencyEngine::new(limit_bytes, eviction, prefetch, pin_set),
             open: FxHashMap::default(),
@@ -360,7 +365,7 @@ impl Cache {
         });
         let evicted = shared.index().make_room(0);
         shared.remove(&evicted);
-        Ok(Cache { shared })
+        Cache { shared }
     }
 
     /// The directory of this process: the one that was given or, if other processes use it too, a subdirectory.
@@ -429,6 +434,21 @@ impl Cache {
     /// How many bytes may still be written to its disk. Blocks on the disk.
     pub(crate) fn disk_free_bytes(&self) -> u64 {
         self.shared.disk.free_bytes()
+    }
+
+    /// Whether this process has opened and locked the directory.
+    pub(crate) fn owns_dir(&self) -> bool {
+        self.shared.disk.is_open()
+    }
+
+    pub(crate) fn disk_health(&self) -> &Arc<DiskHealth> {
+        &self.shared.disk.health
+    }
+
+    /// The failures of its disk since the cache was opened.
+    #[must_use]
+    pub fn disk_stats(&self) -> CacheDiskStats {
+        self.disk_health().stats()
     }
 
     /// Statistics since the cache was opened.

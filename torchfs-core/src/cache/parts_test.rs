@@ -165,6 +165,22 @@ async fn a_stream_passes_the_page_cache_and_is_verified_at_its_next_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_damaged_page_does_not_enter_the_checksum_of_its_chunk() {
+    let (rig, page) = (PartsRig::new(64 * MIB), 5 * MIB + 8192..5 * MIB + 12288);
+    let shard = rig.open(1, 16 * MIB);
+    shard.read(page.clone()).await;
+    assert_eq!(rig.fetched().await, 4096);
+    let file = std::fs::File::options().write(true).open(shard.file.path()).expect("opens");
+    disk::write_at(&file, b"damage", page.start).expect("written");
+    shard.read(page.end..6 * MIB).await;
+    shard.read(5 * MIB..page.start).await;
+    rig.fetched().await;
+    drop(shard);
+    rig.open(1, 16 * MIB).read(page).await;
+    assert_eq!(rig.cache.disk_stats(), CacheDiskStats { failures: 1, set_aside: None });
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_page_cache_takes_a_stream_that_has_waited_for_the_disk() {
     let (rig, len) = (PartsRig::new(64 * MIB), 24 * MIB);
     let mut shard = rig.open(1, len);
@@ -177,7 +193,11 @@ async fn the_page_cache_takes_a_stream_that_has_waited_for_the_disk() {
     assert_eq!(rig.fetched().await, len);
     let entry = rig.cache.shared.index().entry(FileKey::new(1, 1)).expect("cached");
     assert!(entry.state().chunks.is_complete());
-    assert_eq!(entry.state().chunks.unverified(&(0..len)), None, "no chunk was written directly");
+    let file = std::fs::File::open(shard.file.path()).expect("opens");
+    // Other file systems, such as tmpfs, have no direct writes.
+    if crate::direct_io::direct_alignment(&file).is_some() {
+        assert!(disk::read_nonblocking(&file, &mut vec![0; len as usize], 0), "no chunk was written directly");
+    }
 }
 
 #[tokio::test(start_paused = true)]

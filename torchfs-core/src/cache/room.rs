@@ -5,6 +5,7 @@ use super::disk::DiskReservation;
 use super::entry::{CacheEntry, EntryHold};
 use super::entry_file::Removal;
 use super::{Cache, Index, RoomFor, RoomSearch, SMALL_FILE_BYTES_MAX, Shared};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::EpochProgress;
 use crate::policy::eviction::NextUse;
@@ -132,19 +133,21 @@ impl Shared {
         (self.limit_bytes / STEP_PART).min(SMALL_FILE_BYTES_MAX)
     }
 
-    /// Reserves disk space for a write, and evicts content if necessary. `None` if the write would fill up the disk.
-    /// Blocks on the disk.
-    pub(super) fn reserve_disk(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> Option<DiskReservation<'_>> {
+    /// Reserves disk space for a write, and evicts content if necessary. Fails if the write would fill up the disk,
+    /// or if that is set aside. Blocks on the disk.
+    pub(super) fn reserve_disk(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> Result<DiskReservation<'_>> {
+        self.disk.health.probe_when_due();
+        self.disk.health.require_in_use()?;
         // One thread at a time. Otherwise each thread would take the same space, or evict files for the same bytes.
         let _turn = self.making_room.lock();
         for _ in 0..ROOM_ROUNDS_MAX {
             match self.disk.missing_bytes(bytes) {
-                0 => return Some(self.disk.reserve(bytes)),
+                0 => return Ok(self.disk.reserve(bytes)),
                 missing if self.free_disk(missing, purpose) == 0 => break,
                 _ => {}
             }
         }
-        None
+        Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"))
     }
 
     /// Evicts content until `bytes` of the disk are free, or none is left. Returns how many were freed.

@@ -65,8 +65,7 @@ impl Shared {
             places.push(place);
             end = place.pages(entry.len).end;
         }
-        let no_room = || Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache");
-        let _reservation = self.reserve_disk(end, RoomFor::Prefetch).ok_or_else(no_room)?;
+        let _reservation = self.reserve_disk(end, RoomFor::Prefetch)?;
         let file = self.with_descriptor(|| self.disk.make_segment(segment))?;
         write_all(&file, &mut slices).io(|| "write to the cache").inspect_err(|_| self.disk.remove(segment))?;
         self.descriptors.insert(segment, file);
@@ -172,14 +171,9 @@ impl CacheEntry {
     /// the read needed no lock.
     fn confirm_member(&self, place: SegmentPlace, content: &[u8], now: u64) -> bool {
         let mut state = self.state();
-        if state.place != Some(place) {
+        if state.place != Some(place) || !state.chunks.check(&(0..self.len)).is_some_and(|check| check.passes(content))
+        {
             return false;
-        }
-        if let Some((chunk, checksum)) = state.chunks.unverified(&(0..self.len)) {
-            if crc32c::crc32c(content) != checksum {
-                return false;
-            }
-            state.chunks.confirm(chunk, checksum);
         }
         state.chunks.touch(&(0..self.len), now);
         true

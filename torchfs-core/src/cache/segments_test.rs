@@ -200,3 +200,27 @@ async fn failed_fetches_return_their_room_and_files_of_any_size_are_kept() {
     assert_eq!(content_files(dir.path()).len(), 2);
     assert_eq!(pass(&cache, &group, 0..0).await, 2);
 }
+
+#[tokio::test]
+async fn members_that_were_read_before_are_verified_again() {
+    use rand::{Rng, SeedableRng};
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    for kind in 0..4 {
+        let dir = tempfile::tempdir().expect("directory");
+        let cache = open(dir.path(), 10);
+        assert_eq!([pass(&cache, &files(1..11), 0..0).await, pass(&cache, &files(1..11), 0..0).await], [10, 0]);
+        let path = &content_files(dir.path())[0];
+        let mut bytes = std::fs::read(path).expect("reads");
+        let at = (random.random_range(1..10) * PADDED_BYTES + random.random_range(0..FILE_BYTES - 100)) as usize;
+        match kind {
+            0 => bytes[at..].fill(0),
+            1 => bytes[at] ^= 1,
+            2 => bytes.truncate(at),
+            _ => bytes.copy_within(..100, at),
+        }
+        std::fs::write(path, bytes).expect("damaged");
+        let fetched = pass(&cache, &files(1..11), 0..0).await;
+        assert!(fetched > 0 && cache.disk_stats().failures == fetched, "{kind}: {fetched}");
+        assert_eq!(pass(&cache, &files(1..11), 0..0).await, 0);
+    }
+}

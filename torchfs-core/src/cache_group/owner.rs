@@ -501,7 +501,7 @@ impl ShardOwner {
             GROUP_HELD_BYTES.set(state.room.held_bytes() as f64);
             drop(state);
             tracing::warn!(%error, "a shard of the cache group cannot be read from the local disk, and is dropped");
-            self.files.remove(&[key]);
+            self.files.discard(key, &error);
         }
         GroupAnswer::Absent
     }

@@ -72,6 +72,7 @@ impl ShardKey {
 impl ShardFiles {
     /// Opens or creates the directory. Also returns its shards, the oldest first.
     pub fn open(cache: Cache, needs_new_id: bool) -> Result<(ShardFiles, Vec<ShardKey>)> {
+        cache.disk_health().require_in_use()?;
         let dir = cache.dir().join(GROUP_DIRECTORY);
         make_private(&dir)?;
         if needs_new_id {
@@ -90,8 +91,9 @@ impl ShardFiles {
         Ok((ShardFiles { dir, cache, id }, found.into_iter().map(|(_, key)| key).collect()))
     }
 
-    /// Fails with `NoSpace` if a shard would take space that the cache leaves free.
+    /// Fails with `NoSpace` if a shard would take space that the cache leaves free, and `Io` if the disk is set aside.
     pub fn check_space(&self, key: ShardKey) -> Result<()> {
+        self.cache.disk_health().require_in_use()?;
         if self.cache.disk_free_bytes() < key.disk_bytes() {
             return Err(Error::new(ErrorKind::NoSpace, format!("the disk of {} is full", self.dir.display())));
         }
@@ -107,7 +109,13 @@ impl ShardFiles {
             file.write_all(shard)?;
             file.write_all(&block_hashes(shard))
         };
-        write().io(|| format!("write {}", path.display())).inspect_err(|_| self.remove(&[key]))
+        write().io(|| format!("write {}", path.display())).inspect_err(|error| self.discard(key, error))
+    }
+
+    /// Deletes a shard that could not be written or read.
+    pub fn discard(&self, key: ShardKey, error: &Error) {
+        self.cache.disk_health().note(error);
+        self.remove(&[key]);
     }
 
     /// Returns the verified blocks that cover a range, and the block hashes. `hash` is that of the key.

@@ -1,7 +1,7 @@
 //! [`ClientBuilder`]: the settings of a client, and the assembly of its parts.
 
-use super::connection::{ClusterConnection, introduction};
-use super::files::reporter::OpenFileReporter;
+use super::connection::{ClusterConnection, Takeover, introduction};
+use super::files::reporter::{OpenFileReporter, repeat};
 use super::lazy::filler::Filler;
 use super::orders::Orders;
 use super::orders::catalog::Catalogs;
@@ -9,8 +9,9 @@ use super::orders::pins::PinManager;
 use super::recovery::store::RecoveryStore;
 use super::writing::Writing;
 use super::writing::staging::{self, Staging};
-use super::{Client, FileCreator, Inner};
-use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers};
+use super::{Client, FileCreator, Inner, MarkMirror};
+use crate::blocking::{blocking, spawn_blocking};
+use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
 use crate::cache_group::{CacheGroup, CacheGroupOptions, remove_group_shards};
 use crate::content::{FillPolicy, OriginParts, RangeReader};
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -29,12 +30,16 @@ use crate::shard::ShardStores;
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use futures::future::BoxFuture;
+use std::path::Path;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 use torchfs_objects::Access;
 
 /// Default umask: only the owner may write.
 const UMASK_DEFAULT: u32 = 0o022;
+
+/// Time between two looks whether a disk that is set aside is due for a probe.
+const PROBE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Settings of a connection. Only the metadata addresses are required.
 #[derive(Debug, Default)]
@@ -52,7 +57,8 @@ pub struct ClientBuilder {
     report_interval: Option<Duration>,
     umask: Option<u32>,
     patience: Patience,
-    connect_patience: Option<Patience>,
+    takeover: Option<Takeover>,
+    mark_mirror: Option<&'static dyn MarkMirror>,
     keyring: Option<Keyring>,
     encryption: Encryption,
     kind: Option<PeerKind>,
@@ -97,6 +103,8 @@ impl ClientBuilder {
     ///
     /// Several clients may share a cache directory. Each keeps to its own limit, and copies files that another client
     /// has instead of fetching them.
+    ///
+    /// A client whose cache is on a full or failed disk works without that: see [`Client::cache_disk_stats`].
     ///
     /// Without a cache, writes are staged in the system's temporary directory, and none is saved.
     #[must_use]
@@ -163,11 +171,19 @@ impl ClientBuilder {
         self
     }
 
-    /// The [patience](ClientBuilder::patience) applies only after the first connection, which waits without limit.
+    /// Continues a mount. The [patience](ClientBuilder::patience) applies only after the first connection.
     #[doc(hidden)]
     #[must_use]
-    pub fn waits_to_connect(mut self) -> Self {
-        self.connect_patience = Some(Patience::new(Duration::MAX));
+    pub fn taking_over(mut self, takeover: Takeover) -> Self {
+        self.takeover = Some(takeover);
+        self
+    }
+
+    /// Reports a lost write-back queue also if the disk of the cache has lost its dirty marker.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mark_mirror(mut self, mirror: &'static dyn MarkMirror) -> Self {
+        self.mark_mirror = Some(mirror);
         self
     }
 
@@ -244,7 +260,7 @@ impl ClientBuilder {
             let logged = Once::new();
             let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
             let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
-            let patience = self.connect_patience.as_ref().unwrap_or(&self.patience);
+            let patience = &self.patience;
             let connect = || async {
                 let connected = credentials.connect(introduction.clone()).await;
                 connected.inspect_err(|error| {
@@ -253,7 +269,10 @@ impl ClientBuilder {
                     }
                 })
             };
-            let meta = patience.repeat(WaitCause::Metadata, connect).await;
+            let meta = match &self.takeover {
+                Some(takeover) => Ok(takeover.connect(&credentials, introduction.clone()).await),
+                None => patience.repeat(WaitCause::Metadata, connect).await,
+            };
             let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
             if logged.is_completed() {
                 tracing::warn!("the cluster answers now");
@@ -322,7 +341,10 @@ impl ClientBuilder {
             let (cache, recovery, pins) = match self.cache {
                 Some(cache) => {
                     let cache = cache.read_buffer_bytes(read_buffer_bytes);
-                    let (cache, recovery, pins) = open_cache(cache, owner_bytes, namespace.cluster_id().await?).await?;
+                    let (cluster, is_takeover) = (namespace.cluster_id().await?, self.takeover.is_some());
+                    let is_tolerated = move |dir: &Path, error: &Error| is_takeover || is_full_or_failed(dir, error);
+                    let open = move || open_cache(cache, owner_bytes, cluster, is_tolerated, self.mark_mirror);
+                    let (cache, recovery, pins) = blocking(open).await?;
                     (Some(cache), Some(Arc::new(recovery)), pins)
                 }
                 None => (None, None, Vec::new()),
@@ -373,6 +395,7 @@ impl ClientBuilder {
                 queue: OnceLock::new(),
                 witness: OnceLock::new(),
                 reporter: OpenFileReporter::start(client.clone(), interval),
+                _disk_probes: repeat(client.clone(), PROBE_CHECK_INTERVAL, probe_disk),
                 connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
             });
             let client = Client::of(inner);
@@ -392,23 +415,33 @@ impl Client {
 }
 
 /// Opens the cache, and what lies in its directory: writes saved for recovery, and pins. It leaves `owner_bytes` of its
-/// size to a cache group.
-async fn open_cache(
+/// size to a cache group. Blocks on the disk.
+fn open_cache(
     cache: CacheBuilder,
     owner_bytes: u64,
     cluster: ClusterId,
+    is_tolerated: impl Fn(&Path, &Error) -> bool,
+    mirror: Option<&'static dyn MarkMirror>,
 ) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
-    let open = move || {
-        let limit_bytes = cache.max_bytes;
-        let cache = cache.max_bytes(limit_bytes - owner_bytes).source_id(cluster.0).open()?;
-        if owner_bytes == 0 {
-            remove_group_shards(cache.dir())?;
-        }
-        // `CacheBuilder::open` chooses the directory that belongs to this process.
-        staging::remove_leftovers(&cache.dir().join("staging"))?;
-        let recovery = RecoveryStore::open(cache.dir(), limit_bytes, cluster)?;
-        let pins = cache.pins();
-        Ok((cache, recovery, pins))
-    };
-    crate::blocking::blocking(open).await
+    let limit_bytes = cache.max_bytes;
+    let cache = cache.max_bytes(limit_bytes - owner_bytes).source_id(cluster.0).open_or_set_aside(is_tolerated)?;
+    let recovery = RecoveryStore::open(&cache, limit_bytes, cluster, mirror);
+    if !cache.owns_dir() {
+        return Ok((cache, recovery, Vec::new()));
+    }
+    let shards = if owner_bytes == 0 { remove_group_shards(cache.dir()) } else { Ok(()) };
+    if let Err(error) = shards.and(staging::remove_leftovers(&cache.dir().join("staging"))) {
+        tracing::warn!("files of an earlier process stay in the cache directory: {error}");
+    }
+    let pins = cache.pins();
+    Ok((cache, recovery, pins))
+}
+
+async fn probe_disk(client: Arc<Inner>) {
+    let health = client.writing.staging.health.clone();
+    drop(client);
+    if health.is_set_aside() {
+        // The task fails only when the runtime ends.
+        spawn_blocking(move || health.probe_when_due()).await.ok();
+    }
 }

@@ -3,21 +3,80 @@
 
 use super::files::reporter::repeat;
 use super::{Client, Inner};
+use crate::backoff::Backoff;
 use crate::blocking::blocking;
 use crate::content::FillPolicy;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::CacheGroupInfo;
-use crate::ids::ClusterId;
+use crate::ids::{ClusterId, InodeId};
+use crate::meta::{MetaQuery, MetaStore};
 use crate::rpc::{
     CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, Introduction, MetaClient, PeerInfo, PeerKind, cache_groups,
 };
 use crate::security::{ClientAccess, Role};
+use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Time between two counts of unfinished writes.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pauses between two attempts of a [`Takeover`]. Programs get a refusal only at the end of an attempt.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The start of a client that continues a mount. The last one has outlasted outages, a revoked token and a failed disk, so
+/// none of these fails it.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Takeover {
+    /// The cluster of the mount, once one of its servers has connected.
+    pub cluster: Option<ClusterId>,
+    /// Gets the error of each attempt that the cluster refuses.
+    pub refusals: watch::Sender<Option<Error>>,
+}
+
+impl Takeover {
+    /// Returns when the cluster of the mount answers and admits the credentials in the keyring.
+    pub(super) async fn connect(
+        &self,
+        credentials: &ClientCredentials,
+        introduction: Option<Introduction>,
+    ) -> MetaClient {
+        let (mut pauses, mut logged) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), None);
+        loop {
+            let error = match connect_admitted(credentials, introduction.clone(), self.cluster).await {
+                Ok(meta) => {
+                    logged.inspect(|_| tracing::warn!("the cluster answers now"));
+                    return meta;
+                }
+                Err(error) => error,
+            };
+            if logged.replace(error.kind()) != Some(error.kind()) {
+                tracing::warn!("waiting for the cluster: {error}");
+            }
+            if error.kind() == ErrorKind::PermissionDenied {
+                self.refusals.send_replace(Some(error));
+            }
+            tokio::time::sleep(pauses.next_pause()).await;
+        }
+    }
+}
+
+async fn connect_admitted(
+    credentials: &ClientCredentials,
+    introduction: Option<Introduction>,
+    cluster: Option<ClusterId>,
+) -> Result<MetaClient> {
+    let meta = credentials.connect(introduction).await?;
+    if cluster.is_some_and(|cluster| cluster != meta.cluster()) {
+        return Err(Error::new(ErrorKind::WrongCluster, "the addresses of the mount lead to another cluster now"));
+    }
+    // A revoked certificate passes the handshake.
+    meta.query(MetaQuery::FsStat).await.map(|_| meta)
+}
 
 #[derive(Debug)]
 pub(super) struct ClusterConnection {
@@ -75,6 +134,29 @@ impl Client {
         let reload = blocking(move || credentials.reload());
         // The keyring may be on a network file system. The client keeps trying, and logs failures.
         tokio::time::timeout(Duration::from_secs(1), reload).await.ok();
+    }
+
+    /// Connects once more, as a new process with the same settings would, and opens the `changed` files.
+    ///
+    /// # Errors
+    /// What would keep that process waiting, or from restoring their changes.
+    #[doc(hidden)]
+    pub fn check_reconnect(&self, changed: Vec<InodeId>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(connection) = &self.inner.connection else { return Ok(()) };
+            let meta = connect_admitted(&connection.credentials.detached(), None, self.cluster_id()).await?;
+            if !meta.endpoint().is_scoped() {
+                return Ok(());
+            }
+            for ino in changed {
+                if let Err(error) = meta.query(MetaQuery::Open(ino)).await
+                    && error.kind() != ErrorKind::NotFound
+                {
+                    return Err(error.context(format!("it would lose the writes to file {ino}")));
+                }
+            }
+            Ok(())
+        })
     }
 
     /// The settings for further connections to nodes. `torchfs status` lists no client for those.

@@ -42,6 +42,8 @@ pub use crate::namespace::{LockRelease, LockTable};
 pub use append_hold::AppendHold;
 pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot};
 pub use builder::ClientBuilder;
+#[doc(hidden)]
+pub use connection::Takeover;
 pub use files::async_io::{FileReader, FileWriter};
 pub use files::options::OpenOptions;
 pub use files::periodic::PeriodicCommits;
@@ -71,6 +73,8 @@ pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
+#[doc(hidden)]
+pub use recovery::queue_mark::MarkMirror;
 #[doc(hidden)]
 pub use takeover::{report_loss_offline, unsaved_since};
 pub use vfs::Vfs;
@@ -151,6 +155,8 @@ struct Inner {
     requests: Arc<RequestCounters>,
     patience: Patience,
     reporter: OpenFileReporter,
+    /// Probes the local disk while it is set aside.
+    _disk_probes: tokio_util::task::AbortOnDropHandle<()>,
     witness: OnceLock<&'static dyn CommitWitness>,
     /// The write-back queue, once it is allowed. Dropping the guard commits it.
     queue: OnceLock<(Arc<ChangeQueue>, DropGuard)>,

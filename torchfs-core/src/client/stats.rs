@@ -1,7 +1,7 @@
 //! Statistics of a client, its cache and its cluster.
 
 use super::Client;
-use crate::cache::{Cache, CacheStats, EpochRow, EpochStats};
+use crate::cache::{Cache, CacheDiskStats, CacheStats, EpochRow, EpochStats};
 use crate::cache_group::{CacheGroup, CacheGroupStats};
 use crate::content::OriginStats;
 use crate::error::Result;
@@ -17,6 +17,12 @@ impl Client {
     #[must_use]
     pub fn cache_stats(&self) -> Option<CacheStats> {
         self.inner.cache.as_ref().map(Cache::stats)
+    }
+
+    /// The failures of the cache's disk; `None` without a cache.
+    #[must_use]
+    pub fn cache_disk_stats(&self) -> Option<CacheDiskStats> {
+        self.inner.cache.as_ref().map(Cache::disk_stats)
     }
 
     /// Counters of the [cache group](super::ClientBuilder::cache_group); `None` without one.

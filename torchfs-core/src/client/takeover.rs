@@ -17,14 +17,18 @@ impl Vfs<'_> {
     /// failed to save `since` the mount began cannot be renamed.
     ///
     /// # Errors
-    /// If metadata does not answer, or the cache directory cannot be read.
+    /// If metadata does not answer.
     pub async fn take_over(self, since: Timestamp) -> Result<()> {
         let (cache_dir, meta) = (self.client.cache_dir().map(Path::to_owned), self.client.meta());
         meta.fence().await?;
-        let unsaved = blocking(move || cache_dir.map_or(Ok(Vec::new()), |dir| unsaved_since(&dir, since))).await?;
+        let unsaved = blocking(move || cache_dir.map_or(Ok(Vec::new()), |dir| unsaved_since(&dir, since))).await;
+        let unsaved = unsaved
+            .inspect_err(|error| tracing::error!("earlier failed saves are unknown: {error}"))
+            .unwrap_or_default();
         let any = DelegationId { number: u64::MAX, ..DelegationId::first() };
         // A snapshot that waits for a lost queue must fail.
-        let has_lost_queue = unsaved.iter().any(UnsavedWrite::is_queue);
+        let has_lost_queue = unsaved.iter().any(UnsavedWrite::is_queue)
+            || self.client.inner.recovery.as_ref().is_some_and(|recovery| recovery.unrecorded.is_some());
         let is_abandoned = has_lost_queue && meta.apply(ExtendedOp::AbandonDelegation(any).into()).await.is_ok();
         // Other errors say that this client or this cluster has no delegations.
         if !is_abandoned

@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::hinted;
-use crate::rpc::{self, Endpoint};
+use crate::rpc;
 use crate::security::{AuthorityFingerprint, ClusterContext, Encryption, Keyring, KnownCluster};
 use futures::future::join_all;
 use std::time::Duration;
@@ -57,11 +57,11 @@ pub fn known_cluster(keyring: &Keyring, addr: &str) -> Result<ClusterContext> {
 /// # Errors
 /// If the cluster does not answer or does not accept the credentials; errors of writing the keyring.
 pub async fn make_default(keyring: &Keyring, metadata_addrs: Vec<String>, encryption: Encryption) -> Result<()> {
-    let authority = Endpoint::of_client(&metadata_addrs, keyring, encryption).await?.authority();
     let client = Client::builder().metadata_addrs(&metadata_addrs).keyring(keyring.clone()).encryption(encryption);
     let client = client.connect().await?;
     // The first answer shows that the credentials are valid.
     client.fs_stat().await?;
+    let authority = client.endpoint()?.authority();
     let is_here = |known: &KnownCluster| {
         authority.is_some_and(|found| found == AuthorityFingerprint::of(known.credentials.authority().current()))
     };

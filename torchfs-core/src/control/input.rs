@@ -94,13 +94,15 @@ pub struct ControlInput {
 struct OverflowFile {
     file: File,
     bytes: usize,
+    /// The CRC32C of what was written.
+    checksum: u32,
 }
 
 impl OverflowFile {
     fn create() -> Option<Self> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::open(std::env::temp_dir(), flags, Mode::RUSR | Mode::WUSR).ok()?;
-        Some(OverflowFile { file: file.into(), bytes: 0 })
+        Some(OverflowFile { file: file.into(), bytes: 0, checksum: 0 })
     }
 
     /// Returns `beginning` and the content of the file.
@@ -109,6 +111,11 @@ impl OverflowFile {
         let (first, rest) = whole.split_at_mut(beginning.len());
         first.copy_from_slice(beginning);
         self.file.read_exact_at(rest, 0).io(|| "read the temporary file of the text")?;
+        if crc32c::crc32c(rest) != self.checksum {
+            let message =
+                format!("the disk of {} has damaged the text: write it again", std::env::temp_dir().display());
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
         Ok(whole)
     }
 }
@@ -168,6 +175,7 @@ impl ControlInput {
         if let Some(overflow) = &mut self.overflow {
             if overflow.file.write_all_at(data, overflow.bytes as u64).is_ok() {
                 overflow.bytes += data.len();
+                overflow.checksum = crc32c::crc32c_append(overflow.checksum, data);
                 return Ok(());
             }
             self.bytes = overflow.read_after(&self.bytes)?;

@@ -1,7 +1,7 @@
 //! [`MountStats`]: the content of `.torchfs/stats`.
 
 use super::json;
-use crate::cache::{CacheStats, EpochRow, EpochStats};
+use crate::cache::{CacheDiskStats, CacheStats, EpochRow, EpochStats};
 use crate::cache_group::CacheGroupStats;
 use crate::client::{Client, Outage, WriteBackStats};
 use crate::content::OriginStats;
@@ -78,6 +78,8 @@ pub struct MountReport {
     pub cache_group: Option<CacheGroupStats>,
     /// The restarts of the mount's server. `None` if nothing would restart it.
     pub restarts: Option<RestartStats>,
+    /// The failures of the cache's disk. `None` without a cache, or from an earlier release.
+    pub cache_disk: Option<CacheDiskStats>,
 }
 
 /// How often the server of a mount was replaced. The other counters begin with each server.
@@ -115,8 +117,19 @@ impl MountReport {
         let (traffic, origin) = (Some(client.traffic()), Some(client.origin_stats()));
         let awaited_holder = client.awaited_holder().map(|(part, time)| OutageStats { part, seconds: time.as_secs() });
         let (write_back, memory) = (client.write_back_stats(), client.memory().stats());
-        let cache_group = client.cache_group_stats();
-        MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group, restarts: None }
+        let (cache_group, cache_disk) = (client.cache_group_stats(), client.cache_disk_stats());
+        MountReport {
+            stats,
+            epochs,
+            traffic,
+            origin,
+            write_back,
+            awaited_holder,
+            memory,
+            cache_group,
+            cache_disk,
+            restarts: None,
+        }
     }
 
     /// Returns the report as text.
@@ -136,6 +149,7 @@ impl Serialize for MountReport {
         fields["awaited_holder"] = serde_json::to_value(&self.awaited_holder).map_err(ser::Error::custom)?;
         fields["memory"] = serde_json::to_value(&self.memory).map_err(ser::Error::custom)?;
         fields["cache_group"] = serde_json::to_value(&self.cache_group).map_err(ser::Error::custom)?;
+        fields["cache_disk"] = serde_json::to_value(&self.cache_disk).map_err(ser::Error::custom)?;
         fields["restarts"] = serde_json::to_value(&self.restarts).map_err(ser::Error::custom)?;
         if let Some(times) = serial_times() {
             fields["serial"] = serde_json::to_value(times).map_err(ser::Error::custom)?;
@@ -155,9 +169,21 @@ impl<'de> Deserialize<'de> for MountReport {
         let awaited_holder = Deserialize::deserialize(&fields["awaited_holder"]).map_err(de::Error::custom)?;
         let memory = Deserialize::deserialize(&fields["memory"]).map_err(de::Error::custom)?;
         let cache_group = Deserialize::deserialize(&fields["cache_group"]).map_err(de::Error::custom)?;
+        let cache_disk = Deserialize::deserialize(&fields["cache_disk"]).map_err(de::Error::custom)?;
         let restarts = Deserialize::deserialize(&fields["restarts"]).map_err(de::Error::custom)?;
         let epochs = epochs.unwrap_or_default();
-        Ok(MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group, restarts })
+        Ok(MountReport {
+            stats,
+            epochs,
+            traffic,
+            origin,
+            write_back,
+            awaited_holder,
+            memory,
+            cache_group,
+            cache_disk,
+            restarts,
+        })
     }
 }
 

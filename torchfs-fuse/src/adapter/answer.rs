@@ -59,7 +59,7 @@ impl Adapter {
     }
 
     fn repeatable_record(&self, request: &KernelRequest) -> HeldRecord {
-        let is_needed = !self.volume.kernel_release.resends_requests() && self.mode != AdapterMode::ControlFiles;
+        let is_needed = !self.volume.resends_requests() && self.mode != AdapterMode::ControlFiles;
         let (opcode, argument) = request.repeatable.filter(|_| is_needed)?;
         let repeatable =
             RepeatableRequest { opcode, thread: request.record.thread, node: request.record.ino.0, argument };

@@ -41,6 +41,8 @@ impl Adapter {
             && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         self.volume.maps_direct_handles.store(maps_direct_handles, Ordering::Relaxed);
         agreed.set(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP, maps_direct_handles);
+        let offers_resend = config.capabilities().contains(InitFlags::FUSE_HAS_RESEND);
+        self.volume.can_resend.get_or_init(|| offers_resend && !KernelRelease::is_assumed_not_to_resend());
         self.record_agreement(config, agreed);
         // If a value is out of range, the setter returns the nearest valid one.
         if let Err(nearest) = config.set_max_write(WRITE_BYTES_MAX) {

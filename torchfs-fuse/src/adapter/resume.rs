@@ -1,6 +1,6 @@
 //! Continues a connection to the kernel that an earlier server has begun.
 //!
-//! Linux 6.9 and later resend the requests without a reply. On older kernels, each server reads its own clone of the
+//! Kernels with FUSE_HAS_RESEND resend the requests without a reply. On others, each server reads its own clone of the
 //! device. The next one answers through that clone what it can, and closing it ends the rest.
 
 use super::{Adapter, AdapterMode};
@@ -51,7 +51,7 @@ impl Adapter {
     }
 
     pub(super) fn note_request(&self, request: u64) {
-        if !self.volume.kernel_release.resends_requests() {
+        if !self.volume.resends_requests() {
             self.connection().inspect(|slot| _ = slot.word(LATEST_REQUEST_AT).fetch_max(request, Relaxed));
         }
     }
@@ -63,6 +63,7 @@ impl Adapter {
         earlier_clone: Option<OwnedFd>,
         config: Config,
     ) -> io::Result<Session<Adapter>> {
+        self.volume.can_resend.get_or_init(|| earlier_clone.is_none());
         // fuser cannot skip FUSE_INIT, which the kernel sends only once.
         let (session, _) = self.made_up_session(config)?;
         replace_descriptor(session.as_fd(), device)?;
@@ -79,8 +80,7 @@ impl Adapter {
     /// Returns the descriptors that the next server needs. Call it before the session runs.
     pub fn keep(&self, session: &Session<Adapter>) -> io::Result<KeptConnection> {
         let device = session.as_fd().try_clone_to_owned()?;
-        let clone =
-            (!self.volume.kernel_release.resends_requests()).then(|| clone_device(device.as_fd())).transpose()?;
+        let clone = (!self.volume.resends_requests()).then(|| clone_device(device.as_fd())).transpose()?;
         clone.iter().try_for_each(|clone| replace_descriptor(session.as_fd(), clone.as_fd()))?;
         Ok(KeptConnection { device: Some(device), clone })
     }

@@ -4,7 +4,7 @@ mod directory;
 mod recent_listings;
 mod record;
 
-pub use directory::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after};
+pub use directory::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after, offset_after_bytes};
 pub use recent_listings::RecentListings;
 pub use record::InheritedFile;
 
@@ -156,7 +156,7 @@ impl Handles {
         for slot in journal.iter().flat_map(|journal| journal.handles.occupied()) {
             let (number, ino) = (slot.get(record::NUMBER_AT), InodeId(slot.get(record::INODE_AT)));
             let handle = if record::is_directory(slot) {
-                Handle::Directory(Arc::new(OpenDir::new(ino)))
+                Handle::Directory(Arc::new(OpenDir { slot: slot.into(), ..OpenDir::new(ino) }))
             } else {
                 tables.lost.insert(number, ino);
                 Handle::Lost
@@ -277,6 +277,10 @@ impl Handles {
         let mut tables = self.tables.lock();
         self.forget_loss(&mut tables, number);
         let (handle, slot) = tables.open.remove(&number)?;
+        drop(tables);
+        if let (Handle::Directory(_), Some(journal), Some(slot)) = (&handle, self.journal, slot) {
+            journal.listed.release(slot);
+        }
         slot.into_iter().for_each(JournalSlot::free);
         Some(handle)
     }

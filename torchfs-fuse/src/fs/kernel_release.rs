@@ -35,8 +35,10 @@ impl KernelRelease {
         Ok(running.min(parsed.ok_or_else(|| Error::new(ErrorKind::InvalidInput, message()))?))
     }
 
-    pub fn resends_requests(self) -> bool {
-        self >= KernelRelease::RESEND
+    /// Whether the environment names a release that cannot resend. Otherwise the kernel's offer decides, whatever its number.
+    pub fn is_assumed_not_to_resend() -> bool {
+        let assumed = std::env::var(ASSUMED_VARIABLE).ok().and_then(|text| KernelRelease::parse(&text));
+        assumed.is_some_and(|release| release < KernelRelease::RESEND)
     }
 
     fn parse(text: &str) -> Option<KernelRelease> {

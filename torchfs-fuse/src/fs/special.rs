@@ -25,6 +25,9 @@ pub const CACHE_ATTRIBUTE: &str = "system.torchfs.cache";
 /// recover` must replay or discard. Spaces separate them.
 pub const QUEUE_ATTRIBUTE: &str = "system.torchfs.queue";
 
+/// Its id for a lost queue that has no entry in `torchfs recover`, because the disk has taken none.
+pub const UNLISTED_QUEUE: &str = "unlisted";
+
 /// Extended attribute of the root directory. Reading it ends the recording of the mount's trace, because a program that
 /// reads the trace would keep the mount in use. The value says whether there was a recording.
 pub const RECORDED_ATTRIBUTE: &str = "system.torchfs.recorded";

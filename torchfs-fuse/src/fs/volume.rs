@@ -25,7 +25,7 @@ use crate::fs::kernel_release::KernelRelease;
 use crate::fs::late_client::LateClient;
 use crate::fs::special::{
     CACHE_ATTRIBUTE, ControlInode, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
-    RECORDED_ATTRIBUTE, RESTARTS_ATTRIBUTE, not_permitted,
+    RECORDED_ATTRIBUTE, RESTARTS_ATTRIBUTE, UNLISTED_QUEUE, not_permitted,
 };
 use crate::journal::{FileChange, FileLogs, MountJournal};
 use crate::kept::KeptMount;
@@ -35,8 +35,8 @@ use refused_renames::RefusedRenames;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::time::timeout;
 use torchfs_core::client::Outage;
@@ -117,6 +117,8 @@ pub struct Volume {
     pub kernel_release: KernelRelease,
     /// Whether the kernel has agreed to map [direct](OpenFile::is_direct) handles.
     pub maps_direct_handles: AtomicBool,
+    /// Whether the kernel resends requests for the next server. The first server of the mount decides it.
+    pub can_resend: OnceLock<bool>,
     /// Whether locks apply to this machine only.
     pub has_local_locks: bool,
     /// Whether listings leave out snapshots.
@@ -159,6 +161,7 @@ impl Volume {
             kernel: Arc::new(kernel),
             kernel_release: settings.kernel_release,
             maps_direct_handles: AtomicBool::new(false),
+            can_resend: OnceLock::new(),
             has_local_locks: settings.has_local_locks,
             hides_snapshots: AtomicBool::new(false),
             recorder,
@@ -176,6 +179,10 @@ impl Volume {
             journal,
             changes: tokio::sync::RwLock::default(),
         }
+    }
+
+    pub fn resends_requests(&self) -> bool {
+        self.can_resend.get() == Some(&true)
     }
 
     /// The journal, unless this server is the first.
@@ -271,6 +278,10 @@ impl Volume {
             }
             QUEUE_ATTRIBUTE => {
                 let mut queue = self.client.connected().and_then(Client::write_back_stats).unwrap_or_default();
+                let has_own_refusal = self.client.connected().and_then(Client::own_refusal).is_some();
+                if has_own_refusal && queue.unsettled == queue.inherited {
+                    queue.unsettled.push(UNLISTED_QUEUE.to_owned());
+                }
                 let own = self.entries_of_all_servers();
                 queue.inherited.retain(|id| !own.contains(id));
                 queue.unsettled.extend(own);

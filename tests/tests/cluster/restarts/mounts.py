@@ -2,10 +2,12 @@
 
 import ctypes
 import errno
+import faulthandler
 import json
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import Future
@@ -14,6 +16,7 @@ from pathlib import Path
 
 TORCHFS = os.environ["TORCHFS"]
 DEADLINE = 120
+MIB = 1 << 20
 MNT_DETACH = 2
 started = []
 
@@ -26,10 +29,19 @@ def wait_until(what, condition):
     return result
 
 
-def torchfs(*words, code=0, given=b""):
-    done = subprocess.run([TORCHFS, *map(str, words)], input=given, capture_output=True, timeout=DEADLINE, check=False)
+def torchfs(*words, code=0, given=b"", **variables):
+    command, environment = [TORCHFS, *map(str, words)], {**os.environ, **variables}
+    done = subprocess.run(command, env=environment, input=given, capture_output=True, timeout=DEADLINE, check=False)
     assert done.returncode == code, done
     return done.stderr.decode() if code else done.stdout
+
+
+def put(path, content):
+    torchfs("put", "-", path, given=content)
+
+
+def open_file(path, flags=os.O_RDWR | os.O_CREAT):
+    return os.open(path, flags, 0o644)
 
 
 def error_of(call, *arguments):
@@ -160,3 +172,24 @@ class Mount:
         subprocess.run(["umount", "-fl", self.point], stderr=subprocess.DEVNULL, check=False)
         self.keeper.kill()
         print(f"{self.log.name} ends with:\n{self.log.read_text()[-3000:]}")
+
+
+def delegated_mount(name="mnt", *options):
+    torchfs("mkdir", "-p", "/queued")
+    torchfs("policy", "set", "/queued", "--write-back")
+    mount = Mount(name, *options)
+    wait_until("changes are queued", lambda: (mount / f"queued/{time.time()}").touch() or mount.stats()["write_back"]["commits"])
+    os.fsync(root := open_file(mount.point, os.O_RDONLY))
+    os.close(root)
+    return mount
+
+
+def run_scenarios(scenarios):
+    detach_other_tests()
+    faulthandler.register(signal.SIGTERM, chain=True)
+    try:
+        for name in os.environ.get("TORCHFS_RESTART_SCENARIOS", sys.argv[1]).split():
+            scenarios[name]()
+    finally:
+        for each in started:
+            each.abort()

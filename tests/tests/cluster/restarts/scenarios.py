@@ -1,11 +1,11 @@
 """The tests of restarts.rs. `scenarios.py NAME` runs one, in an empty directory and a new mount namespace."""
 
-import faulthandler
 import fcntl
 import json
 import mmap
 import os
 import random
+import resource
 import shutil
 import signal
 import socket
@@ -14,36 +14,30 @@ import sys
 import time
 import urllib.request
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import model
 from mounts import (
     DEADLINE,
+    MIB,
     TORCHFS,
     Mount,
-    detach_other_tests,
+    delegated_mount,
     error_of,
     has_ended,
     in_thread,
     nodes,
+    open_file,
     proc_text,
-    started,
+    put,
+    run_scenarios,
     stopped,
     thread_states,
     torchfs,
     wait_until,
     waiting_calls,
 )
-
-MIB = 1 << 20
-
-
-def put(path, content):
-    torchfs("put", "-", path, given=content)
-
-
-def open_file(path, flags=os.O_RDWR | os.O_CREAT):
-    return os.open(path, flags, 0o644)
 
 
 def programs_keep_their_files_mappings_and_directories():
@@ -352,16 +346,6 @@ def warming_goes_on_and_a_recording_says_why_it_ends():
     torchfs("warm", "--check", mount / "file")
 
 
-def delegated_mount():
-    torchfs("mkdir", "/queued")
-    torchfs("policy", "set", "/queued", "--write-back")
-    mount = Mount("mnt")
-    wait_until("changes are queued", lambda: (mount / f"queued/{time.time()}").touch() or mount.stats()["write_back"]["commits"])
-    os.fsync(root := open_file(mount.point, os.O_RDONLY))
-    os.close(root)
-    return mount
-
-
 def an_unmount_before_the_takeover_reports_what_it_loses():
     mount = Mount("file", "-o", "soft,timeo=1,umount_timeo=1,commit=0")
     wait_until("it is connected", lambda: error_of(os.listdir, mount.point) is None)
@@ -457,19 +441,20 @@ def an_upgrade_waits_for_the_cluster_and_says_so():
     assert mount.stats()["restarts"]["causes"]["upgrade"] == 2
 
 
+def failure_of_upgrade(mount, program, formats):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as keeper, open(program, "rb") as opened:
+        keeper.connect(os.getxattr(mount.point, "system.torchfs.keeper").split()[1])
+        request = json.dumps([{"kind": "upgrade", "formats": formats}, ["program"]])
+        socket.send_fds(keeper, [request.encode()], [opened.fileno()])
+        answers = iter(lambda: json.loads(keeper.recv(9999))[0], None)
+        return next(answer for answer in answers if answer["kind"] != "upgrade_waits")["failure"]["message"]
+
+
 def a_broken_upgrade_leaves_the_old_program():
     mount = Mount("mnt", "-o", "commit=0")
     file = open_file(mount / "file")
     os.write(file, b"kept")
-
-    def upgrade(program, formats):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as keeper, open(program, "rb") as opened:
-            keeper.connect(os.getxattr(mount.point, "system.torchfs.keeper").split()[1])
-            request = json.dumps([{"kind": "upgrade", "formats": formats}, ["program"]])
-            socket.send_fds(keeper, [request.encode()], [opened.fileno()])
-            answers = iter(lambda: json.loads(keeper.recv(9999))[0], None)
-            return next(answer for answer in answers if answer["kind"] != "upgrade_waits")["failure"]["message"]
-
+    upgrade = partial(failure_of_upgrade, mount)
     assert "cannot read the journal" in upgrade(TORCHFS, [99]) and mount.stats()["restarts"]["count"] == 0
     assert "the new program has ended with exit status: 1; the old program goes on" in upgrade("/bin/false", [1])
     assert os.pread(file, 9, 0) == b"kept"
@@ -483,6 +468,84 @@ def a_broken_upgrade_leaves_the_old_program():
     assert os.stat(address).st_mode & 0o077 == 0
     mount.unmount()
     assert not os.path.exists(address)
+
+
+def a_server_takes_over_between_two_tokens():
+    put("/file", b"content")
+    old, new = (torchfs("token", "create", "client", "--name", name).decode().strip() for name in ("old", "new"))
+    keys = {"TORCHFS_CREDENTIALS": os.path.abspath("keys")}
+    torchfs("connect", old, **keys)
+    mount = Mount("mnt", "-o", "commit=0,restarts=5", **keys)
+    log = open_file(mount / "log")
+    os.write(log, b"kept")
+    for lose_access in (partial(torchfs, "token", "revoke", "old"), partial(shutil.rmtree, "keys")):
+        lose_access()
+        wait_until("access has ended", lambda: subprocess.run([TORCHFS, "ls"], env={**os.environ, **keys}).returncode)
+        assert "a new server could not connect" in torchfs("mount", "--upgrade", mount.point, code=5)
+        mount.kill_server()
+        assert [error_of(os.statvfs, mount.point) for _ in range(3)] == ["EACCES"] * 3
+        torchfs("connect", new, **keys)
+        assert (mount / "file").read_bytes() == b"content"
+    os.close(log)
+    assert torchfs("cat", "/log") == b"kept" and mount.stats()["restarts"]["count"] == 2
+
+
+def writes_outside_a_new_scope_stop_an_upgrade_and_are_reported_after_a_crash():
+    torchfs("mkdir", "/data")
+    wide, narrow = (torchfs("token", "create", "client", *scope).decode().strip() for scope in ([], ["--write", "/data"]))
+    keys = {"TORCHFS_CREDENTIALS": os.path.abspath("keys")}
+    torchfs("connect", wide, **keys)
+    mount = Mount("mnt", "-o", "commit=0", **keys)
+    outside, inside = (open_file(mount / name) for name in ("outside", "data/inside"))
+    for file in (outside, inside):
+        os.write(file, b"written")
+    torchfs("connect", narrow, **keys)
+    assert "would lose the writes" in torchfs("mount", "--upgrade", mount.point, code=5)
+    mount.kill_server()
+    assert [error_of(os.close, file) for file in (outside, inside)] == ["EIO", None]
+    assert torchfs("cat", "/data/inside") == b"written" and "writes to 1 file are lost" in mount.unmount(code=1)
+
+
+def a_listing_goes_on_after_a_removed_entry():
+    names = [f"{number:04}".ljust(200, "x") for number in range(1500)]
+    os.mkdir("source")
+    for name in names:
+        Path("source", name).touch()
+    for mode in ("rw", "ro"):
+        torchfs("put", "-r", "source", f"/{mode}")
+        mount = Mount(mode, "-o", mode)
+        listing = os.scandir(mount / mode)
+        seen = [next(listing).name for _ in range(10)]
+        # Other listings push its names out of the ring. Only an open directory outlasts that.
+        for _ in range(10 if mode == "rw" else 0):
+            os.listdir(mount / mode)
+        torchfs("rm", *(f"/{mode}/{name}" for name in names[10:400]))
+        mount.kill_server()
+        torchfs("mount", "--upgrade", mount.point)
+        seen += [entry.name for entry in listing]
+        assert len(seen) == len(set(seen)) and seen[-1100:] == names[400:], (mode, len(seen), len(set(seen)))
+
+
+def an_old_kernel_that_offers_to_resend_can_upgrade():
+    Path("release").write_text("5.14.0-570.el9\n")
+    subprocess.run(["mount", "--bind", "release", "/proc/sys/kernel/osrelease"], check=True)
+    mount = Mount("mnt")
+    for _ in range(2):
+        torchfs("mount", "--upgrade", mount.point)
+    assert mount.stats()["restarts"]["causes"] == {"upgrade": 2}
+
+
+def a_service_is_ready_when_it_is_mounted():
+    for restarts, name in ((5, os.path.abspath("notify")), (0, f"@{os.getcwd()}")):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+            manager.bind(name.replace("@", "\0"))
+            heard = in_thread(lambda: (manager.recvmsg(99, 99), proc_text("self/mounts")))
+            mount = Mount(f"mnt{restarts}", "-o", f"restarts={restarts}", NOTIFY_SOCKET=name)
+            (message, [(_, _, sender)], *_), mounts = heard.result(DEADLINE / 4)
+        # systemd listens only to the main process.
+        assert (message, int.from_bytes(sender[:4], sys.byteorder)) == (b"READY=1", mount.keeper.pid)
+        assert f" {mount.point} " in mounts
 
 
 def readers_go_on_without_resending():
@@ -546,10 +609,9 @@ def a_server_that_waits_in_the_kernel_is_replaced():
 
 def a_crash_loop_ends_the_mount():
     mount = Mount("mnt", "-o", "restarts=5")
-    # No later server can use the cache.
-    shutil.rmtree(mount.cache)
-    mount.cache.write_text("")
-    mount.kill_server()
+    # No later server can map the journal.
+    resource.prlimit(mount.keeper.pid, resource.RLIMIT_AS, (4096 * MIB, 4096 * MIB))
+    assert failure_of_upgrade(mount, TORCHFS, [1]).endswith("the mount has ended: see its log")
     assert error_of(os.statvfs, mount.point) in ("ENOTCONN", "ECONNABORTED") and mount.keeper.wait(DEADLINE) == 1
     assert "5 times in a row" in mount.log.read_text() and error_of(os.statvfs, mount.point) == "ENOTCONN"
     torchfs("umount", mount.point)
@@ -665,11 +727,4 @@ def a_mount_of_an_ordinary_user_survives():
 
 
 if __name__ == "__main__":
-    detach_other_tests()
-    faulthandler.register(signal.SIGTERM, chain=True)
-    try:
-        for name in os.environ.get("TORCHFS_RESTART_SCENARIOS", sys.argv[1]).split():
-            globals()[name]()
-    finally:
-        for each in started:
-            each.abort()
+    run_scenarios(globals())

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use torchfs_agent::AgentFiles;
 use torchfs_core::IoContext;
 
-/// Time for the end of an earlier agent, connecting, and opening a cache of millions of files.
+/// Time for the end of an earlier agent, and for opening a cache of millions of files.
 pub const START_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Time between two attempts to reach a new agent.
@@ -24,15 +24,22 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 const RESTORE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Connects to an agent, and starts it first if necessary. Without options, it takes them from the environment.
+/// `patience` is its time for a slow cluster.
 pub async fn ensure_running(
     global: &GlobalArgs,
     files: &AgentFiles,
     options: Option<&AgentOptions>,
+    patience: Duration,
 ) -> CommandResult<RunningAgent> {
     if let Some(agent) = RunningAgent::at(files).await? {
         return Ok(agent);
     }
-    let _starting = files.lock_starting(START_DEADLINE).await?;
+    let deadline = START_DEADLINE.saturating_add(patience);
+    let _starting = files.lock_starting(deadline).await?;
+    // All ranks of a job take the lock in turn, so they must not each search the processes.
+    if let Some(agent) = RunningAgent::at(files).await? {
+        return Ok(agent);
+    }
     // After the loss of the directory, no lock keeps a second agent from starting beside the first.
     let waiting = Instant::now();
     loop {
@@ -62,10 +69,10 @@ pub async fn ensure_running(
                 return Ok(agent);
             }
             (None, Some(status)) => return Err(start_failure(status, &log, logged_bytes)),
-            (None, None) if began.elapsed() < START_DEADLINE => {}
+            (None, None) if began.elapsed() < deadline => {}
             (None, None) => {
                 child.start_kill().io(|| "stop the agent")?;
-                let message = format!("the agent is not ready after {} s", START_DEADLINE.as_secs());
+                let message = format!("the agent is not ready after {} s", deadline.as_secs());
                 return Err(CommandError::new(Exit::Unavailable, message).hint(format!("see {}", log.display())));
             }
         }

@@ -8,6 +8,7 @@ use rustix::fs::OFlags;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -16,6 +17,8 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use torchfs_core::IoContext;
+use torchfs_core::cache::check_entries;
+use torchfs_core::private_dir::make_private;
 use torchfs_core::settings::META_DEADLINE;
 
 /// Reported by the serving process when the mount is usable.
@@ -112,6 +115,17 @@ fn open_log(path: &Path) -> torchfs_core::Result<File> {
     let no_link = OFlags::NOFOLLOW.bits() as i32;
     let log = OpenOptions::new().create(true).append(true).custom_flags(no_link).open(path);
     log.io(|| format!("open {}", path.display()))
+}
+
+/// Makes the log in `cache_dir` the stderr of this process. Its disk may have been replaced.
+pub fn reopen_log(cache_dir: &Path) {
+    let checked = make_private(cache_dir).and_then(|_| check_entries(cache_dir));
+    match checked.and_then(|()| open_log(&LogFile::path(cache_dir))) {
+        #[expect(unsafe_code, reason = "the standard library has no dup2(2)")]
+        // SAFETY: dup2 takes two integers, and stderr is open before and after it.
+        Ok(log) => _ = unsafe { libc::dup2(log.as_raw_fd(), libc::STDERR_FILENO) },
+        Err(error) => tracing::warn!("cannot open the log again: {error}"),
+    }
 }
 
 /// The output of the child, up to the report that the file system is mounted.

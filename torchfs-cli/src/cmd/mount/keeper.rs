@@ -3,16 +3,19 @@
 //!
 //! The rules: never two servers at once, and no file on the mount in this process.
 
+use super::background::reopen_log;
 use super::holder::HolderLink;
 use super::link::{Heritage, Link, Message, NamedDescriptors, receive_if_linked};
 use super::server_process::{ServerCommand, ServerEnd, ServerProcess, own_program};
 use super::upgrade::UpgradeSocket;
 use crate::args::{MountArgs, own_words};
 use crate::cmd::agent::absolute_paths;
+use crate::cmd::service_manager;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 use torchfs_core::IoContext;
@@ -22,6 +25,9 @@ const SERVED_MIN: Duration = Duration::from_secs(1);
 
 /// How long the server of a new program may take until it answers requests.
 const TRIAL_DEADLINE: Duration = Duration::from_secs(60);
+
+/// How long the command of a failed upgrade waits until the old program answers requests again.
+const ROLLBACK_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long a command may take to send its request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(1);
@@ -35,9 +41,12 @@ struct Keeper {
     /// Where commands ask for an upgrade. `None` if it could not be made.
     socket: Option<UpgradeSocket>,
     upgrade: Option<PendingUpgrade>,
+    rollback: Option<PendingRollback>,
     /// The signals so far. Each server gets all of them.
     stops: u32,
     is_background: bool,
+    /// Where a mount in the background has its log. Each server inherits it from this process.
+    log_dir: Option<PathBuf>,
 }
 
 struct PendingUpgrade {
@@ -46,6 +55,13 @@ struct PendingUpgrade {
     program: OwnedFd,
     /// Set when the old server is killed. The new one must answer requests by then.
     trial_end: Option<Instant>,
+}
+
+/// An upgrade that has failed without a server. Its command learns that when it is clear what has become of the mount.
+struct PendingRollback {
+    command: Link,
+    failure: CommandError,
+    deadline: Instant,
 }
 
 /// What a server has said.
@@ -84,10 +100,7 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
         // With `-o soft`, a server gives up if the cluster fails during its takeover. That is no further restart.
         let has_waited = progress.serves_since.is_none() && began.elapsed() >= SERVED_MIN && !keeper.is_on_trial();
         if has_waited && end.as_ref().is_ok_and(|end| end.status.code() == Some(Exit::Unavailable as i32)) {
-            keeper.fail_upgrade(CommandError::new(
-                Exit::Unavailable,
-                "the cluster does not answer; the old program goes on",
-            ));
+            keeper.roll_back(CommandError::new(Exit::Unavailable, "the cluster does not answer"));
             continue;
         }
         let (cause, mut what) =
@@ -97,7 +110,7 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
         }
         let is_trial = keeper.is_on_trial();
         let subject = if is_trial { "the new program" } else { "the server of the mount" };
-        keeper.fail_upgrade(CommandError::new(Exit::Failed, format!("{subject} {what}; the old program goes on")));
+        keeper.roll_back(CommandError::new(Exit::Failed, format!("{subject} {what}")));
         let has_served = progress.serves_since.is_some_and(|since| since.elapsed() >= SERVED_MIN);
         quick_deaths = if has_served || is_trial { 0 } else { quick_deaths + 1 };
         if quick_deaths >= args.restarts_max() && !has_served {
@@ -130,8 +143,10 @@ impl Keeper {
             holder: None,
             socket: socket.ok(),
             upgrade: None,
+            rollback: None,
             stops: 0,
             is_background: args.serve_background,
+            log_dir: args.cache_dir().filter(|_| args.serve_background).map(PathBuf::from),
         })
     }
 
@@ -144,6 +159,9 @@ impl Keeper {
     }
 
     fn note_restart(&mut self, cause: &str, what: &str) {
+        if let Some(dir) = &self.log_dir {
+            reopen_log(dir);
+        }
         tracing::warn!("the server of the mount {what}: programs wait for the next one");
         let restarts = &mut self.heritage.restarts;
         restarts.count += 1;
@@ -161,6 +179,7 @@ impl Keeper {
         (self.heritage.setup, self.descriptors) = (None, NamedDescriptors::new());
         self.holder.take().into_iter().for_each(HolderLink::release);
         self.fail_upgrade(CommandError::new(Exit::Failed, "the mount has ended"));
+        self.end_rollback("the mount has ended: see its log");
     }
 
     /// Starts a server, and returns after its end.
@@ -182,6 +201,7 @@ impl Keeper {
         loop {
             let trial_end = self.upgrade.as_ref().and_then(|upgrade| upgrade.trial_end);
             let command = self.upgrade.as_ref().and_then(|upgrade| upgrade.command.as_ref());
+            let rollback_end = self.rollback.as_ref().map(|rollback| rollback.deadline);
             tokio::select! {
                 biased;
                 received = link.receive(), if is_linked => match received {
@@ -203,6 +223,9 @@ impl Keeper {
                     server.kill();
                     return server.end().await;
                 }
+                () = sleep_until(rollback_end.unwrap_or_else(Instant::now)), if rollback_end.is_some() => {
+                    self.end_rollback("the old program was started again, and does not serve yet: see its log");
+                }
                 Ok(command) = UpgradeSocket::accept(self.socket.as_ref()) => self.begin_upgrade(command, &link, progress).await,
             }
         }
@@ -215,6 +238,10 @@ impl Keeper {
         (server, link): (&mut ServerProcess, &Link),
         progress: &mut ServerProgress,
     ) {
+        // Programs then wait on the mount, and no longer find the bare directory. A server without a journal holds nothing.
+        if matches!(message, Message::Hold { .. } | Message::Serving) && !self.is_background {
+            service_manager::notify_ready();
+        }
         match message {
             Message::Started { proc_id } => server.proc_id = proc_id,
             Message::Hold { heritage } => {
@@ -229,6 +256,7 @@ impl Keeper {
             }
             Message::Serving => {
                 progress.serves_since = Some(Instant::now());
+                self.end_rollback("the old program goes on");
                 if let Some(upgrade) = self.upgrade.take_if(|upgrade| upgrade.trial_end.is_some()) {
                     self.program = upgrade.program;
                     upgrade.command.inspect(|command| command.send(&Message::Upgraded));
@@ -260,7 +288,9 @@ impl Keeper {
         let request = timeout(REQUEST_DEADLINE, command.receive()).await.ok().flatten();
         let Some((request @ Message::Upgrade { .. }, mut descriptors)) = request else { return };
         match descriptors.remove("program") {
-            _ if self.upgrade.is_some() => refuse(Exit::Unavailable, "another upgrade is in progress"),
+            _ if self.upgrade.is_some() || self.rollback.is_some() => {
+                refuse(Exit::Unavailable, "another upgrade is in progress")
+            }
             Some(program) => {
                 if progress.serves_since.is_none() {
                     command.send(&Message::UpgradeWaits { obstacle: "the server to reach the cluster".to_owned() });
@@ -269,6 +299,19 @@ impl Keeper {
                 self.upgrade = Some(PendingUpgrade { command: Some(command), program, trial_end: None });
             }
             None => refuse(Exit::Usage, "the request names no program"),
+        }
+    }
+
+    fn roll_back(&mut self, failure: CommandError) {
+        if let Some(command) = self.upgrade.take().and_then(|upgrade| upgrade.command) {
+            self.rollback = Some(PendingRollback { command, failure, deadline: Instant::now() + ROLLBACK_DEADLINE });
+        }
+    }
+
+    fn end_rollback(&mut self, outcome: &str) {
+        if let Some(PendingRollback { command, failure, .. }) = self.rollback.take() {
+            let failure = CommandError::new(failure.exit, format!("{}; {outcome}", failure.message));
+            command.send(&Message::UpgradeFailed { failure });
         }
     }
 

@@ -8,7 +8,7 @@ use super::link::NamedDescriptors;
 use super::{RunningMount, WAITING, cache_dir, is_for_binds, mountpoint};
 use crate::args::{GlobalArgs, MemorySize, MountArgs};
 use crate::cmd::listen::listen;
-use crate::cmd::{cannot_connect, disk_bytes, metas, metrics};
+use crate::cmd::{cannot_connect, disk_bytes, metas, metrics, unless_disk_fails};
 use crate::exit::{CommandError, CommandResult, Exit};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt};
@@ -18,8 +18,10 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use torchfs_core::blocking::blocking;
 use torchfs_core::cache::{Cache, CacheLock};
+use torchfs_core::client::Takeover;
 use torchfs_core::metrics::MOUNT_RESTARTS;
 use torchfs_core::rpc::PeerKind;
 use torchfs_core::{Client, ClientBuilder, IoContext, Result};
@@ -43,6 +45,8 @@ struct MountSetup {
     instance_dir: OsString,
     read_only: bool,
     device_numbers: [Option<String>; 2],
+    /// The size of the cache's disk, which may have failed since. Release 0.4 does not note it.
+    disk_bytes: Option<u64>,
 }
 
 /// A client that is connecting, and the client itself if it has connected.
@@ -60,18 +64,20 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         mountpoint: mountpoint.clone().into(),
         metas,
         cache_dir: cache_dir.clone().into(),
-        instance_dir: OsString::new(),
+        instance_dir: cache_dir.clone().into(),
+        disk_bytes: Some(disk_bytes(&cache_dir)?),
         read_only: args.read_only().unwrap_or(false),
         device_numbers: Default::default(),
     };
     let warn = |error: &_| tracing::warn!("the mount will not survive a crash of its server: {error}");
     let kept = keeper.and_then(|keeper| Some((keeper, MountJournal::create().inspect_err(warn).ok()?)));
     let is_kept = kept.is_some();
-    let lock = blocking(move || is_kept.then(|| CacheLock::take(&cache_dir)).transpose());
+    let lock =
+        blocking(move || if is_kept { unless_disk_fails(&cache_dir, CacheLock::take(&cache_dir)) } else { Ok(None) });
     let lock = lock.await?.map(|lock| note_lock(lock, &mut setup, &mut descriptors)).transpose()?;
     let mut client = client(global, args, &setup, lock)?;
     if let Some((_, journal)) = kept {
-        client = client.identity(journal.identity());
+        client = client.identity(journal.identity()).mark_mirror(journal);
     }
     let mut connecting = client.connect().boxed();
     let connecting: Connecting = match tokio::time::timeout(CONNECT_PATIENCE, &mut connecting).await {
@@ -91,7 +97,8 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
     let (options, is_connected) = (mount_options(args, &setup), connecting.1.is_some());
     let mounted = match (kept, connecting) {
         (Some((keeper, journal)), connecting) => {
-            mount_and_hold(connecting, options, (keeper, journal, args.patience()), &mut setup, descriptors)?
+            let kept = kept_mount(keeper, journal, args, &setup);
+            mount_and_hold(connecting, options, (keeper, kept), &mut setup, descriptors)?
         }
         (None, (_, Some(client))) => mount(client, &mountpoint, options)?,
         (None, (connecting, None)) => mount_ahead(connecting, &mountpoint, options)?,
@@ -116,29 +123,36 @@ pub fn resume(
     if let Some(listener) = descriptors.remove(METRICS) {
         serve_metrics(TcpListener::from_std(listener.into()).io(|| "listen for Prometheus")?, &mut descriptors)?;
     }
-    let file = descriptors.remove(CACHE_LOCK).ok_or_else(|| unknown(&CACHE_LOCK))?.into();
-    let lock = CacheLock { dir: setup.instance_dir.clone().into(), file }.inherit(setup.cache_dir.as_ref())?;
-    let lock = note_lock(lock, &mut setup, &mut descriptors)?;
+    let lock = match descriptors.remove(CACHE_LOCK) {
+        Some(file) => {
+            CacheLock { dir: setup.instance_dir.clone().into(), file: file.into() }.inherit(setup.cache_dir.as_ref())
+        }
+        None => CacheLock::take(setup.cache_dir.as_ref()),
+    };
+    // Without a lock, the client tries once more, and then sets the disk aside.
+    let lock = lock.ok().map(|lock| note_lock(lock, &mut setup, &mut descriptors)).transpose()?;
+    let kept = kept_mount(keeper, journal, args, &setup);
     // With `-o soft`, requests time out meanwhile. The mount stays, because it may have uncommitted writes.
-    let mut client = client(global, args, &setup, Some(lock))?.waits_to_connect();
-    if is_lingering && let Some(mut group) = args.group().options(cache_bytes(args, &setup)?) {
-        // The earlier server ends only after this one has answered.
+    let takeover = Takeover { cluster: journal.root().map(|_| journal.cluster()), refusals: kept.refusals.clone() };
+    let mut client = client(global, args, &setup, lock)?.taking_over(takeover);
+    if let Some(mut group) = args.group().options(cache_bytes(args, &setup)?) {
+        // A lingering server ends only after this one has answered.
         if let Some(addr) = group.listen.take_if(|addr| std::net::TcpListener::bind(&*addr).is_err()) {
-            tracing::warn!("the last server still listens on {addr}: this one serves the cache group at another port");
+            let cause = if is_lingering { "the last server still listens" } else { "no server can listen" };
+            tracing::warn!("{cause} on {addr}: this one serves the cache group at another port");
         }
         client = client.cache_group(group);
     }
     // A read-only mount has no locks and no changes.
     if !setup.read_only {
-        client = client.identity(journal.identity());
+        client = client.identity(journal.identity()).mark_mirror(journal);
     }
     if let Some(root) = journal.root() {
         client = client.root(root);
     }
     let connecting = client.connect().inspect_ok(|_| metrics::set_waiting_for(None)).boxed();
     let options = mount_options(args, &setup);
-    let mounted =
-        mount_and_hold((connecting, None), options, (keeper, journal, args.patience()), &mut setup, descriptors)?;
+    let mounted = mount_and_hold((connecting, None), options, (keeper, kept), &mut setup, descriptors)?;
     Ok(running(mounted, args, setup))
 }
 
@@ -153,28 +167,32 @@ fn note_lock(lock: CacheLock, setup: &mut MountSetup, descriptors: &mut NamedDes
     Ok(lock)
 }
 
-fn mount_and_hold(
-    connecting: Connecting,
-    options: MountOptions,
-    (keeper, journal, patience): (&KeeperLink, &'static MountJournal, Duration),
-    setup: &mut MountSetup,
-    mut descriptors: NamedDescriptors,
-) -> CommandResult<MountSession> {
-    let what = || "give the mount to its keeper";
-    descriptors.insert(JOURNAL.to_owned(), journal.as_fd().try_clone_to_owned().io(what)?);
-    // Each series exists from the start, so that its first restart is an increase.
-    for cause in ["crash", "kill", "memory", "upgrade", "container"] {
-        MOUNT_RESTARTS.of(cause).increment(keeper.restarts.causes.get(cause).copied().unwrap_or(0));
-    }
-    let kept = KeptMount {
+fn kept_mount(keeper: &KeeperLink, journal: &'static MountJournal, args: &MountArgs, setup: &MountSetup) -> KeptMount {
+    KeptMount {
         journal,
         restarts: keeper.restarts.clone(),
         keeper_pid: keeper.pid,
         keeper_address: keeper.address.clone(),
         cache_dir: setup.instance_dir.clone().into(),
-        patience,
+        patience: args.patience(),
+        refusals: watch::Sender::default(),
         abandon: |error| abandon(error, error.kind().is_transient()),
-    };
+    }
+}
+
+fn mount_and_hold(
+    connecting: Connecting,
+    options: MountOptions,
+    (keeper, kept): (&KeeperLink, KeptMount),
+    setup: &mut MountSetup,
+    mut descriptors: NamedDescriptors,
+) -> CommandResult<MountSession> {
+    let (journal, what) = (kept.journal, || "give the mount to its keeper");
+    descriptors.insert(JOURNAL.to_owned(), journal.as_fd().try_clone_to_owned().io(what)?);
+    // Each series exists from the start, so that its first restart is an increase.
+    for cause in ["crash", "kill", "memory", "upgrade", "container"] {
+        MOUNT_RESTARTS.of(cause).increment(keeper.restarts.causes.get(cause).copied().unwrap_or(0));
+    }
     let mut devices = KeptDevices { descriptors, numbers: setup.device_numbers.clone() };
     let mounted = mount_kept(connecting, setup.mountpoint.as_ref(), options, (kept, &mut devices))?;
     setup.device_numbers = devices.numbers;
@@ -186,7 +204,7 @@ fn mount_and_hold(
 }
 
 fn cache_bytes(args: &MountArgs, setup: &MountSetup) -> CommandResult<u64> {
-    Ok(args.cache_size().of(disk_bytes(setup.cache_dir.as_ref())?))
+    Ok(args.cache_size().of(setup.disk_bytes.map_or_else(|| disk_bytes(setup.cache_dir.as_ref()), Ok)?))
 }
 
 fn client(

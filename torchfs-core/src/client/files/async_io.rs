@@ -1,5 +1,6 @@
 //! [`FileReader`] and [`FileWriter`]: open files with the I/O traits of tokio.
 
+use crate::client::writing::staging::PreferredStorage;
 use crate::client::{File, OpenMode};
 use crate::error::{Error, ErrorKind, Result};
 use bytes::{Buf, Bytes, BytesMut};
@@ -154,7 +155,9 @@ impl FileWriter {
             let staged = data.clone();
             let done = Operation::new(async move {
                 // Without these bytes, a later commit would store a file with a gap.
-                file.stage(offset, staged).await.inspect_err(|error| file.write_lost(error.clone()))
+                file.stage(offset, staged, PreferredStorage::Disk)
+                    .await
+                    .inspect_err(|error| file.write_lost(error.clone()))
             });
             self.write = Some(RunningWrite { offset, data, done });
         }

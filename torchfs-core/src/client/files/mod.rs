@@ -24,6 +24,7 @@ pub(super) mod witness;
 pub(super) mod write;
 
 use super::Client;
+use super::writing::staging::PreferredStorage;
 use crate::cache::{CachedFile, UncachedFile};
 use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
@@ -143,7 +144,7 @@ impl File {
             let range = offset..offset + data.len() as u64;
             let written = async {
                 self.admit(range.clone()).await?;
-                self.stage(offset, data).await
+                self.stage(offset, data, PreferredStorage::Disk).await
             };
             written.await.inspect_err(|error| {
                 self.open.state().record_refusal(range, error.clone());
@@ -160,8 +161,17 @@ impl File {
     pub fn write_mapped(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.check_change(offset.checked_add(data.len() as u64))?;
-            self.stage(offset, data).await
+            self.stage(offset, data, PreferredStorage::Disk).await
         })
+    }
+
+    /// Repeats a write from the journal of a mount. It was admitted before, and needs no space on the local disk.
+    ///
+    /// # Errors
+    /// As [`File::write_mapped`].
+    #[doc(hidden)]
+    pub fn repeat_write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.stage(offset, data, PreferredStorage::Memory))
     }
 
     /// Records that written bytes are lost: the kernel drops pages of a memory mapping that it cannot write back. A

@@ -371,29 +371,39 @@ impl OpenFileState {
         (is_large || self.sequential.has_block()) && (offset == self.sequential.end || offset == self.size())
     }
 
-    /// Reserves staging space for `len` bytes of a write.
+    /// Reserves staging space for `len` bytes of a write. `prefer` applies beyond the first bytes of the file.
     ///
     /// # Errors
     /// If no staging file can be used.
-    pub fn reserve(&mut self, staging: &Arc<Staging>, len: usize) -> Result<(Arc<Block>, usize)> {
+    pub fn reserve(
+        &mut self,
+        staging: &Arc<Staging>,
+        len: usize,
+        prefer: PreferredStorage,
+    ) -> Result<(Arc<Block>, usize)> {
         if len >= BLOCK_BYTES {
-            return Ok((self.new_block(staging, len)?, 0));
+            return Ok((self.new_block(staging, len, prefer)?, 0));
         }
         if let Some(tail) = &mut self.tail
             && tail.used + len <= tail.block.len()
+            && (tail.block.is_memory() || !staging.health.is_set_aside())
         {
             tail.used += len;
             return Ok((tail.block.clone(), tail.used - len));
         }
-        let block = self.new_block(staging, BLOCK_BYTES)?;
+        let block = self.new_block(staging, BLOCK_BYTES, prefer)?;
         self.tail = Some(SharedBlock { block: block.clone(), used: len });
         Ok((block, 0))
     }
 
-    fn new_block(&mut self, staging: &Arc<Staging>, len: usize) -> Result<Arc<Block>> {
+    /// Lets go of the block that small writes share, so that its upload frees it.
+    pub fn release_shared_block(&mut self) {
+        self.tail = None;
+    }
+
+    fn new_block(&mut self, staging: &Arc<Staging>, len: usize, prefer: PreferredStorage) -> Result<Arc<Block>> {
         let memory_bytes = self.memory_bytes + len as u64;
-        let prefer =
-            if memory_bytes <= FILE_MEMORY_BYTES_MAX { PreferredStorage::Memory } else { PreferredStorage::Disk };
+        let prefer = if memory_bytes <= FILE_MEMORY_BYTES_MAX { PreferredStorage::Memory } else { prefer };
         let block = staging.block(len, prefer)?;
         if block.is_memory() {
             self.memory_bytes = memory_bytes;

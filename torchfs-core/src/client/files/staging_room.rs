@@ -1,12 +1,12 @@
 //! A writer that finds the staging disk full waits while staged bytes of any file can be sent to the cluster. It fails
-//! only when other data fills the disk.
+//! only when other data fills the disk. While the disk is set aside, the same holds for the memory.
 
 use super::File;
 use super::shared::{BackgroundUploads, SharedFile};
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::writing::overlay::{FilePiece, PieceSource};
-use crate::client::writing::staging::ROOM_BYTES_MIN;
+use crate::client::writing::staging::{Block, ROOM_BYTES_MIN};
 use crate::waits::{WaitCause, waiting_for};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const IDLE_RETRIES_MAX: u32 = 12;
 /// Less than this of a file is not sent early. Tiny stripes would make the file slow to read.
 const EARLY_UPLOAD_BYTES_MIN: u64 = 256 * 1024;
 
-/// Bytes of a file on the staging disk.
+/// Bytes of a file in the place that is full.
 #[derive(Default)]
 struct StagedBytes {
     /// Those that are being sent.
@@ -30,13 +30,13 @@ struct StagedBytes {
 }
 
 impl SharedFile {
-    fn staged_bytes(&self) -> StagedBytes {
+    fn staged_bytes(&self, is_full: impl Fn(&Block) -> bool) -> StagedBytes {
         let (state, mut bytes) = (self.state(), StagedBytes::default());
         let may_send = state.background_uploads == BackgroundUploads::Enabled;
         for piece in state.overlay.pieces() {
             match &piece.source {
-                PieceSource::Sending { block, .. } if !block.is_memory() => bytes.sending += piece.len(),
-                PieceSource::Staged { block, .. } if !block.is_memory() && may_send => bytes.idle += piece.len(),
+                PieceSource::Sending { block, .. } if is_full(block) => bytes.sending += piece.len(),
+                PieceSource::Staged { block, .. } if is_full(block) && may_send => bytes.idle += piece.len(),
                 _ => {}
             }
         }
@@ -48,12 +48,15 @@ impl File {
     /// Frees space on the staging disk, or waits for it. Returns whether to try the write again. `idle_retries` counts the
     /// calls in a row that found nothing to free. Uploads have their own deadlines.
     pub(super) async fn wait_for_staging_room(&self, idle_retries: &mut u32) -> bool {
-        let files = self.client.open_files().all();
-        let staged: Vec<StagedBytes> = files.iter().map(|file| file.staged_bytes()).collect();
+        let (files, is_memory) = (self.client.open_files().all(), self.stages_in_memory());
+        // A few bytes that were not overwritten keep their whole block.
+        let bytes_min = if is_memory { 1 } else { EARLY_UPLOAD_BYTES_MIN };
+        let staged: Vec<StagedBytes> =
+            files.iter().map(|file| file.staged_bytes(|block| block.is_memory() == is_memory)).collect();
         let largest = files.iter().zip(&staged).max_by_key(|(_, staged)| staged.idle);
         if staged.iter().any(|staged| staged.sending > 0) {
             *idle_retries = 0;
-        } else if let Some((file, _)) = largest.filter(|(_, staged)| staged.idle >= EARLY_UPLOAD_BYTES_MIN)
+        } else if let Some((file, _)) = largest.filter(|(_, staged)| staged.idle >= bytes_min)
             && self.send_early(file).await
         {
             *idle_retries = 0;
@@ -65,7 +68,7 @@ impl File {
             waiting_for(WaitCause::Storage, tokio::time::sleep(RETRY_PAUSE)).await;
             return true;
         }
-        let Some(cache) = self.client.inner.cache.clone() else { return false };
+        let Some(cache) = self.client.inner.cache.clone().filter(|_| !is_memory) else { return false };
         blocking(move || Ok(Cache::free_disk_of_pins(&cache, ROOM_BYTES_MIN))).await.unwrap_or(false)
     }
 
@@ -85,6 +88,7 @@ impl File {
                 room -= bytes;
             }
         }
+        state.release_shared_block();
         if !pieces.is_empty() {
             self.client.start_upload(file, &mut state, (profile, upload, pieces), permit);
         }

@@ -6,7 +6,7 @@ use crate::blocking::blocking;
 use crate::client::writing::UPLOAD_UNIT_BYTES;
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::sequential::BlockPart;
-use crate::client::writing::staging::FILE_MEMORY_BYTES_MAX;
+use crate::client::writing::staging::{FILE_MEMORY_BYTES_MAX, PreferredStorage};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::patience::Patience;
@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 const PIECE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl File {
-    pub(super) async fn stage(&self, mut offset: u64, mut data: Bytes) -> Result<()> {
+    pub(super) async fn stage(&self, mut offset: u64, mut data: Bytes, prefer: PreferredStorage) -> Result<()> {
         while !data.is_empty() {
             // This sends data of earlier writes. If the write is cancelled while it waits here, nothing of this piece
             // is staged.
@@ -29,10 +29,13 @@ impl File {
             self.send_full_stripes(before).await;
             let piece = data.split_to(data.len().min(PIECE_BYTES_MAX));
             let len = piece.len();
-            let mut idle_retries = 0;
-            while let Err(error) = self.stage_piece(offset, piece.clone()).await {
-                if error.kind() != ErrorKind::NoSpace || !Box::pin(self.wait_for_staging_room(&mut idle_retries)).await
-                {
+            let (mut idle_retries, mut has_left_disk) = (0, false);
+            while let Err(error) = self.stage_piece(offset, piece.clone(), prefer).await {
+                let may_succeed = match error.kind() {
+                    ErrorKind::NoSpace => Box::pin(self.wait_for_staging_room(&mut idle_retries)).await,
+                    _ => self.stages_in_memory() && !std::mem::replace(&mut has_left_disk, true),
+                };
+                if !may_succeed {
                     return Err(error);
                 }
             }
@@ -41,7 +44,12 @@ impl File {
         Ok(())
     }
 
-    async fn stage_piece(&self, offset: u64, piece: Bytes) -> Result<()> {
+    /// Whether the staging disk is set aside.
+    pub(super) fn stages_in_memory(&self) -> bool {
+        self.client.inner.writing.staging.health.is_set_aside()
+    }
+
+    async fn stage_piece(&self, offset: u64, piece: Bytes, prefer: PreferredStorage) -> Result<()> {
         let len = piece.len();
         let uploads = {
             let state = self.open.state();
@@ -52,7 +60,7 @@ impl File {
         {
             return self.fill_parts(offset, &piece, parts);
         }
-        let (block, at) = self.open.state().reserve(&self.client.inner.writing.staging, len)?;
+        let (block, at) = self.open.state().reserve(&self.client.inner.writing.staging, len, prefer)?;
         if block.is_memory() {
             block.write(at, &piece)?;
         } else {
@@ -94,8 +102,12 @@ impl File {
         if is_sequential && let Some(parts) = self.reserve_sequential(offset, data.len()) {
             return self.fill_parts(offset, data, parts);
         }
-        let (block, at) = self.open.state().reserve(&self.client.inner.writing.staging, data.len())?;
-        block.write(at, data)?;
+        let write = || {
+            let staging = &self.client.inner.writing.staging;
+            let (block, at) = self.open.state().reserve(staging, data.len(), PreferredStorage::Disk)?;
+            block.write(at, data).map(|()| (block, at))
+        };
+        let (block, at) = write().or_else(|error| if self.stages_in_memory() { write() } else { Err(error) })?;
         self.open.state().record_write(offset, data.len(), block, at);
         Ok(())
     }

@@ -162,6 +162,7 @@ impl PinManager {
         }
         pins.push(PinEntry { path: path.clone(), owner: owner.clone(), listed: Some(listed) });
         let (cache, files, paths) = (shared.cache.clone(), union(&pins).await?, paths(&pins));
+        cache.disk_health().require_in_use()?;
         let room = cache.room_bytes();
         if files.bytes() > room {
             let message = format!(

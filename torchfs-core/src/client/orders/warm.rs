@@ -120,13 +120,16 @@ impl Client {
     /// space. [`Client::cache_group_stats`] then has the result.
     ///
     /// # Errors
-    /// - `Unsupported` without a cache
+    /// - `Unsupported` without a cache, `Io` if its disk is set aside
     /// - `NotFound` if the path does not exist or the order contains no files
     /// - `InvalidInput` if it is neither a file nor a directory
     /// - `TooLarge` for more than [`ENTRIES_MAX`](crate::policy::ENTRIES_MAX) files
     /// - other errors of metadata
     pub async fn warm(&self, order: WarmOrder) -> Result<Warming> {
         let cache = self.cache_to_warm()?;
+        if !self.content().has_group() {
+            cache.disk_health().require_in_use()?;
+        }
         let mut selection = self.files_of(order).await?;
         let group_fill = self.content().has_group().then(|| {
             let (reader, catalogs) = (RangeReader::clone(self.content()), self.inner.orders.catalogs.clone());

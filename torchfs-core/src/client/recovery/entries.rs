@@ -147,7 +147,7 @@ impl UnsavedWrite {
         Ok(Some(unsaved))
     }
 
-    fn of_mark(directory: &Path, id: String, mark: MarkRecord) -> UnsavedWrite {
+    pub(super) fn of_mark(directory: &Path, id: String, mark: MarkRecord) -> UnsavedWrite {
         let MarkRecord { cluster, pid, since, directories, cause, programs } = mark;
         let record = RecoveryRecord {
             cluster,
@@ -291,8 +291,11 @@ impl UnsavedWrite {
         let path = self.path("data");
         let file = File::open(&path).io(|| format!("open {}", path.display()))?;
         let mut bytes = BytesMut::zeroed((range.end - range.start).min(SAVED_PART_BYTES_MAX) as usize);
-        file.read_exact_at(&mut bytes, range.start).io(|| format!("read {}", path.display()))?;
-        if bytes.len() as u64 != range.end - range.start || crc32c::crc32c(&bytes) != crc32c {
+        let is_cut = match file.read_exact_at(&mut bytes, range.start) {
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => true,
+            read => read.map(|()| false).io(|| format!("read {}", path.display()))?,
+        };
+        if is_cut || bytes.len() as u64 != range.end - range.start || crc32c::crc32c(&bytes) != crc32c {
             let message = format!("{} is damaged at {}", path.display(), range.start);
             return Err(Error::new(ErrorKind::Corrupt, message));
         }

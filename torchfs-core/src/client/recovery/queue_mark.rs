@@ -6,6 +6,7 @@
 
 use super::record_frame;
 use crate::blocking::blocking;
+use crate::cache::DiskHealth;
 use crate::error::{Error, IfFound, IoContext, Result};
 use crate::ids::{ClusterId, InodeId};
 use crate::meta::Timestamp;
@@ -14,10 +15,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::fmt::Debug;
 use std::fs::{File, TryLockError};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 use tokio::sync::Notify;
@@ -59,10 +62,23 @@ pub(super) struct MarkRecord {
     pub programs: Option<Vec<u64>>,
 }
 
+/// A copy of the dirty marker that outlives its process without a disk: the journal of a mount.
+#[doc(hidden)]
+pub trait MarkMirror: Debug + Send + Sync {
+    /// Replaces the copy, which is one page.
+    fn store_mark(&self, page: &[u8]);
+
+    /// Reads the copy into a page of zeros.
+    fn load_mark(&self, page: &mut [u8]);
+}
+
 #[derive(Debug)]
 pub(in crate::client) struct QueueMark {
     directory: PathBuf,
     cluster: ClusterId,
+    health: Arc<DiskHealth>,
+    mirror: Option<&'static dyn MarkMirror>,
+    is_mirror_set: AtomicBool,
     /// Never locked during a call to the disk.
     wanted: Mutex<WantedMark>,
     file: Mutex<Option<MarkFile>>,
@@ -107,30 +123,35 @@ impl Drop for MarkHold {
 }
 
 impl QueueMark {
-    /// Makes a clear marker in a directory that only this process uses, if the disk has space. Removes the clear markers of
-    /// earlier processes. Blocks on the disk.
-    pub fn open(directory: &Path, cluster: ClusterId) -> Result<QueueMark> {
-        for path in private_dir::list_with_extension(directory, MARK_EXTENSION)? {
-            if read_unlocked(&path).is_ok_and(|bytes| bytes.is_some_and(|bytes| is_clear(&bytes))) {
-                private_dir::remove_file(&path)?;
-            }
-        }
+    /// Makes a clear marker in a directory that only this process uses, if the disk takes it. Blocks on the disk.
+    pub fn open(
+        directory: &Path,
+        cluster: ClusterId,
+        health: Arc<DiskHealth>,
+        mirror: Option<&'static dyn MarkMirror>,
+    ) -> QueueMark {
         // The first hold tries again, and reports the error.
-        let file = Mutex::new(MarkFile::create(directory).ok());
-        let (wanted, released, written) = Default::default();
-        Ok(QueueMark {
-            directory: directory.to_owned(),
-            cluster,
-            wanted,
-            file,
-            released,
-            written,
-            warning: Once::new(),
-        })
+        let file = Mutex::new(health.require_in_use().and_then(|()| MarkFile::create(directory)).ok());
+        let (wanted, released, written, is_mirror_set) = Default::default();
+        let (directory, warning) = (directory.to_owned(), Once::new());
+        let mark =
+            QueueMark { directory, cluster, health, mirror, is_mirror_set, wanted, file, released, written, warning };
+        mark.update_mirror(None);
+        mark
+    }
+
+    fn update_mirror(&self, record: Option<&MarkRecord>) {
+        if let Some(mirror) = self.mirror
+            && let Ok(page) = page_of(record)
+        {
+            mirror.store_mark(&page);
+            self.is_mirror_set.store(record.is_some(), Ordering::Relaxed);
+        }
     }
 
     /// Adds keys to the marker. Returns `None` if it is full, or if the disk does not take it.
     pub async fn hold(self: &Arc<Self>, keys: BTreeSet<MarkKey>) -> Option<Vec<MarkHold>> {
+        self.health.require_in_use().ok()?;
         {
             let mut wanted = self.wanted.lock();
             if wanted.holds.len() + keys.iter().filter(|key| !wanted.holds.contains_key(key)).count() > KEYS_MAX {
@@ -149,6 +170,7 @@ impl QueueMark {
     /// Removes the keys that are not held.
     pub async fn settle(self: &Arc<Self>) {
         let is_clear = self.file.try_lock().is_some_and(|file| file.as_ref().is_none_or(|file| file.record.is_none()));
+        let is_clear = is_clear && !self.is_mirror_set.load(Ordering::Relaxed);
         if !is_clear && let Err(error) = self.update().await {
             tracing::warn!("a later process may report committed changes as lost: {error}");
         }
@@ -194,6 +216,7 @@ impl QueueMark {
                     file.map_or(Ok(()), |file| sync(&file, &mark.directory))
                 });
                 if let Err(error) = synced.await {
+                    self.health.note_severe(&error);
                     tracing::debug!("{error}");
                 }
                 tokio::time::sleep(SYNC_PAUSE).await;
@@ -210,7 +233,10 @@ impl QueueMark {
         let mark = self.clone();
         blocking(move || {
             let mut slot = mark.file.lock();
-            mark.write(&mut slot, mark.record(|_| true))
+            let record = mark.record(|_| true);
+            let written = mark.write(&mut slot, record.clone());
+            mark.update_mirror(record.as_ref());
+            written.inspect_err(|error| _ = mark.health.note_severe(error))
         })
         .await
     }
@@ -257,6 +283,20 @@ impl MarkRecord {
         Ok(MarkRecord { programs, ..record })
     }
 
+    /// The marker of the last process, if it was set.
+    pub fn mirrored(mirror: &dyn MarkMirror) -> Option<MarkRecord> {
+        let mut page = [0; MARK_BYTES];
+        mirror.load_mark(&mut page);
+        MarkRecord::decode(&page).ok()
+    }
+
+    /// Writes it as a lost queue. Blocks on the disk.
+    pub fn write_lost(&self, directory: &Path) -> Result<()> {
+        let mut mark = MarkFile::create(directory)?;
+        mark.write(Some(self.clone()))?;
+        sync(&mark.file, directory)
+    }
+
     /// Reads a marker. Returns `None` unless it is a lost queue. Blocks on the disk.
     pub fn read_lost(path: &Path) -> Result<Option<MarkRecord>> {
         let Some(bytes) = read_unlocked(path)?.filter(|bytes| !is_clear(bytes)) else { return Ok(None) };
@@ -277,9 +317,7 @@ impl MarkFile {
     }
 
     fn write(&mut self, record: Option<MarkRecord>) -> Result<()> {
-        let mut bytes = record.as_ref().map_or(Ok(Vec::new()), MarkRecord::encode)?;
-        bytes.resize(MARK_BYTES, 0);
-        self.file.write_all_at(&bytes, 0).io(|| format!("write {}", self.path.display()))?;
+        self.file.write_all_at(&page_of(record.as_ref())?, 0).io(|| format!("write {}", self.path.display()))?;
         self.record = record;
         Ok(())
     }
@@ -294,13 +332,20 @@ impl Drop for MarkFile {
     }
 }
 
-/// Replaces the locked markers in a directory that only this process uses by copies. A killed mount keeps its locks
-/// while one of its threads waits for the next server.
-pub(super) fn unlock_marks(directory: &Path) -> Result<()> {
+fn page_of(record: Option<&MarkRecord>) -> Result<Vec<u8>> {
+    let mut page = record.map_or(Ok(Vec::new()), MarkRecord::encode)?;
+    page.resize(MARK_BYTES, 0);
+    Ok(page)
+}
+
+/// Removes the clear markers in a directory that only this process uses, and replaces the locked ones by copies. A killed
+/// mount keeps its locks while one of its threads waits for the next server.
+pub(super) fn adopt_marks(directory: &Path) -> Result<()> {
     for path in private_dir::list_with_extension(directory, MARK_EXTENSION)? {
-        if read_unlocked(&path).is_ok_and(|bytes| bytes.is_none())
-            && let Some(bytes) = private_dir::read_bounded(&path, MARK_BYTES as u64)?
-        {
+        let Ok(Some(bytes)) = private_dir::read_bounded(&path, MARK_BYTES as u64) else { continue };
+        if is_clear(&bytes) {
+            private_dir::remove_file(&path)?;
+        } else if read_unlocked(&path).is_ok_and(|bytes| bytes.is_none()) {
             private_dir::replace_file(&path, &path.with_extension("new"), &bytes)?;
         }
     }
@@ -336,7 +381,7 @@ mod tests {
     use torchfs_corpus::Corpus;
 
     fn open(directory: &Path) -> Arc<QueueMark> {
-        Arc::new(QueueMark::open(directory, ClusterId(1)).expect("opens"))
+        Arc::new(QueueMark::open(directory, ClusterId(1), DiskHealth::new(directory.to_owned()), None))
     }
 
     fn keys(directories: impl IntoIterator<Item = u64>) -> BTreeSet<MarkKey> {

@@ -10,13 +10,14 @@
 //! complete. The total size is limited; the oldest writes are removed first.
 
 use super::entries::{DIRECTORY, RecoveryEntry, UnsavedWrite, has_id, path, records, remove, unsaved_writes};
-use super::queue_mark::{QueueMark, unlock_marks};
+use super::queue_mark::{MarkMirror, MarkRecord, QueueMark, adopt_marks};
 use super::record::{RangeLocation, RecoveryRecord, SAVED_PART_BYTES_MAX, SavedRange, encode, encode_loss};
+use crate::cache::{self, Cache};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::staging::Staging;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, InodeId};
-use crate::{cache, private_dir};
+use crate::private_dir;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::fs::File;
@@ -39,6 +40,10 @@ pub(in crate::client) struct RecoveryStore {
     /// The queues and lost files of this cluster when the store was opened. They include those of the other instances
     /// of the cache directory, because a process may get another instance than its predecessor.
     pub inherited: Vec<UnsavedWrite>,
+    /// A lost queue of the last process that only its [`MarkMirror`] has, because the disk takes no entry.
+    pub unrecorded: Option<UnsavedWrite>,
+    /// The error of all saves, if this process has not opened the cache directory.
+    access: Result<()>,
     cache_root: PathBuf,
     turn: Mutex<()>,
     /// Files that may have saved writes. Most clients have none, and skip the disk when a file is deleted.
@@ -46,26 +51,43 @@ pub(in crate::client) struct RecoveryStore {
 }
 
 impl RecoveryStore {
-    /// Opens the store in a cache directory that only this process uses. Removes incomplete files of earlier processes.
-    /// Blocks on the disk.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
-    pub fn open(cache_dir: &Path, limit_bytes: u64, cluster: ClusterId) -> Result<RecoveryStore> {
-        let directory = cache_dir.join(DIRECTORY);
-        for path in private_dir::list(&directory)?.iter().filter(|path| is_unfinished(path)) {
-            private_dir::remove_file(path)?;
-        }
-        unlock_marks(&directory)?;
-        // Other processes use this path, with other working directories.
-        let cache_dir = std::path::absolute(cache_dir).io(|| cache_dir.display().to_string())?;
-        let ours = records(&directory)?.into_iter().flatten().filter(|unsaved| unsaved.record.cluster == cluster);
-        let files = Mutex::new(ours.map(|unsaved| unsaved.record.ino).collect());
+    /// Opens the store in the directory of a cache, with the entries that can be read. Removes incomplete files of earlier
+    /// processes. Blocks on the disk.
+    pub fn open(cache: &Cache, limit_bytes: u64, cluster: ClusterId, mirror: Option<&'static dyn MarkMirror>) -> Self {
+        let (cache_dir, health) = (cache.dir().to_owned(), cache.disk_health().clone());
         let (directory, cache_root) = (cache_dir.join(DIRECTORY), cache::root_of_instance(&cache_dir).to_owned());
-        let mut inherited = unsaved_writes(&cache_root)?;
+        let warn =
+            |error: &Error| tracing::error!("writes that earlier processes have not stored may be unknown: {error}");
+        let access = if cache.owns_dir() { Ok(()) } else { health.require_in_use() };
+        if access.is_ok() {
+            adopt_marks(&directory).and_then(|()| remove_unfinished(&directory)).inspect_err(warn).ok();
+        }
+        let found = access.clone().and_then(|()| records(&directory)).unwrap_or_default();
+        found.iter().filter_map(|record| record.as_ref().err()).for_each(|damaged| warn(damaged.error()));
+        let ours: Vec<_> = found.into_iter().flatten().filter(|unsaved| unsaved.record.cluster == cluster).collect();
+        let is_listed = |mark: &MarkRecord| {
+            let has_all = |lost: &UnsavedWrite| mark.directories.iter().all(|ino| lost.lost_in().contains(ino));
+            ours.iter().any(|lost| lost.at() == mark.since && has_all(lost))
+        };
+        let unlisted = mirror.and_then(MarkRecord::mirrored).filter(|mark| !is_listed(mark));
+        let unrecorded =
+            unlisted.filter(|mark| access.is_err() || mark.write_lost(&directory).inspect_err(warn).is_err());
+        let mut inherited = unsaved_writes(&cache_root).inspect_err(warn).unwrap_or_default();
         inherited.retain(|unsaved| (unsaved.is_queue() || unsaved.is_lost()) && unsaved.record.cluster == cluster);
-        let (mark, turn) = (Arc::new(QueueMark::open(&directory, cluster)?), Mutex::default());
-        Ok(RecoveryStore { cache_dir, directory, limit_bytes, cluster, mark, inherited, cache_root, turn, files })
+        RecoveryStore {
+            // The mirror keeps that queue for the next process.
+            mark: Arc::new(QueueMark::open(&directory, cluster, health, mirror.filter(|_| unrecorded.is_none()))),
+            unrecorded: unrecorded.map(|mark| UnsavedWrite::of_mark(&directory, String::new(), mark)),
+            files: Mutex::new(ours.iter().map(UnsavedWrite::ino).collect()),
+            turn: Mutex::default(),
+            cache_dir,
+            directory,
+            limit_bytes,
+            cluster,
+            inherited,
+            access,
+            cache_root,
+        }
     }
 
     /// The cache directory that this process shares with others.
@@ -106,6 +128,7 @@ impl RecoveryStore {
     /// Notes that writes to a file are lost, and returns the id of that entry. Blocks on the disk.
     pub fn save_loss(&self, record: &RecoveryRecord) -> Result<String> {
         let _turn = self.turn.lock();
+        self.access.clone()?;
         self.files.lock().insert(record.ino);
         write_loss(&self.cache_dir, record)
     }
@@ -123,6 +146,7 @@ impl RecoveryStore {
         fill: &FillDataFile<'_>,
     ) -> Result<String> {
         let _turn = self.turn.lock();
+        self.access.clone()?;
         private_dir::make_private(&self.directory)?;
         self.make_room(bytes)?;
         self.files.lock().insert(record.ino);
@@ -220,6 +244,13 @@ fn write_record(directory: &Path, id: &str, bytes: &[u8]) -> Result<()> {
     private_dir::replace_file(&path(directory, id, "record"), &path(directory, id, "new"), bytes)
 }
 
+fn remove_unfinished(directory: &Path) -> Result<()> {
+    private_dir::list(directory)?
+        .iter()
+        .filter(|path| is_unfinished(path))
+        .try_for_each(|path| private_dir::remove_file(path))
+}
+
 /// Whether a path is named like a data file or new record that was not completed. Other files must not be removed.
 fn is_unfinished(path: &Path) -> bool {
     has_id(path)
@@ -263,11 +294,12 @@ mod tests {
     #[test]
     fn opening_removes_incomplete_records_but_no_other_files() {
         let dir = tempfile::tempdir().expect("directory");
+        let cache = Cache::builder(dir.path()).open().expect("opens");
         let recover = dir.path().join(DIRECTORY);
         std::fs::create_dir_all(recover.join("directory")).expect("mkdir");
         let names = ["0123abcd.data", "0123abcd.new", "photo.jpg", "results.data", "0123abce.txt"];
         names.iter().for_each(|name| std::fs::write(recover.join(name), "x").expect("writes"));
-        RecoveryStore::open(dir.path(), 1 << 20, ClusterId(1)).expect("opens");
+        RecoveryStore::open(&cache, 1 << 20, ClusterId(1), None);
         let left: Vec<bool> = names.iter().map(|name| recover.join(name).exists()).collect();
         assert_eq!(left, [false, false, true, true, true]);
     }
@@ -275,8 +307,9 @@ mod tests {
     #[test]
     fn deleting_a_file_keeps_saved_writes_of_other_clusters() {
         let dir = tempfile::tempdir().expect("directory");
+        let cache = Cache::builder(dir.path()).open().expect("opens");
         private_dir::make_private(&dir.path().join(DIRECTORY)).expect("makes");
-        let open = |cluster| RecoveryStore::open(dir.path(), 1 << 20, ClusterId(cluster)).expect("opens");
+        let open = |cluster| RecoveryStore::open(&cache, 1 << 20, ClusterId(cluster), None);
         open(1).write_record("00000001", &encode(&record()).expect("encodes")).expect("writes");
         let (one, other) = (open(1), open(2));
         assert!(one.may_contain(InodeId(2)) && !other.may_contain(InodeId(2)));

@@ -394,16 +394,23 @@ async fn a_damaged_or_failing_disk_only_makes_shards_absent() {
     let rig = GroupRig::with_model(Duration::ZERO).await;
     let (machines, reader) = (rig.machines(2, 2 * MODEL_BYTES).await, rig.reader().await);
     load_model(&reader).await;
-    for path in crate::private_dir::list(&rig.shard_dir(0)).unwrap() {
-        let inverted: Vec<u8> = std::fs::read(&path).unwrap().iter().map(|byte| !byte).collect();
-        std::fs::write(&path, inverted).unwrap();
-    }
+    let damage = |shards| {
+        for path in crate::private_dir::list(&rig.shard_dir(0)).unwrap().into_iter().take(shards) {
+            let inverted: Vec<u8> = std::fs::read(&path).unwrap().iter().map(|byte| !byte).collect();
+            std::fs::write(&path, inverted).unwrap();
+        }
+    };
+    let held_bytes = stats(&machines[0]).held_bytes;
+    damage(8);
     std::fs::remove_dir_all(rig.shard_dir(1)).unwrap();
     for _ in 0..2 {
         load_model(&reader).await;
     }
     assert_eq!((stats(&reader).failures, stats(&machines[1]).held_bytes), (0, 0));
-    assert!(stats(&machines[0]).held_bytes > 0, "damaged shards are fetched again");
+    assert!(stats(&machines[0]).held_bytes >= held_bytes, "damaged shards are fetched again");
+    damage(usize::MAX);
+    load_model(&reader).await;
+    assert!(machines[0].cache_disk_stats().unwrap().set_aside.is_some() && stats(&reader).failures == 0);
 }
 
 #[tokio::test(start_paused = true)]

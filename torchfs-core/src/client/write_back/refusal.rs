@@ -84,6 +84,15 @@ struct RefusedChanges {
 
 /// The queues that earlier processes have left in the cache directory. `root` is the client's.
 pub(super) fn inherited(recovery: &RecoveryStore, root: InodeId) -> Vec<QueueRefusal> {
+    let reach = |queue: &UnsavedWrite| {
+        let reach = queue.lost_programs().map(|programs| LossReach::of_mark(queue.lost_in(), programs, root));
+        reach.unwrap_or_else(LossReach::everywhere)
+    };
+    let unrecorded = recovery.unrecorded.iter().map(|queue| {
+        let message = format!("queued changes may be lost ({}): {EFFECT} this is mounted again", queue.why());
+        tracing::error!("{message}");
+        QueueRefusal::new(Error::new(ErrorKind::Io, message), None, reach(queue))
+    });
     let refusal = |queue: &UnsavedWrite| {
         let message = if queue.is_lost() {
             format!(
@@ -96,15 +105,13 @@ pub(super) fn inherited(recovery: &RecoveryStore, root: InodeId) -> Vec<QueueRef
             format!("process {pid} could not store its queued changes ({why}): {}", put_hint(recovery, queue.id()))
         };
         tracing::error!("{message}");
-        let reach = queue.lost_programs().map(|programs| LossReach::of_mark(queue.lost_in(), programs, root));
-        let reach = reach.unwrap_or_else(LossReach::everywhere);
         QueueRefusal {
             is_inherited: true,
             unread: (!queue.is_lost()).then(|| queue.clone()),
-            ..QueueRefusal::new(Error::new(ErrorKind::Io, message), Some(queue.entry()), reach)
+            ..QueueRefusal::new(Error::new(ErrorKind::Io, message), Some(queue.entry()), reach(queue))
         }
     };
-    recovery.inherited.iter().filter(|entry| entry.is_queue()).map(refusal).collect()
+    recovery.inherited.iter().filter(|entry| entry.is_queue()).map(refusal).chain(unrecorded).collect()
 }
 
 const EFFECT: &str = "changes of their jobs and in their directories fail until";

@@ -9,17 +9,21 @@
 //!
 //! Staging shares its disk with the cache and has priority: when the disk is full, the cache evicts content.
 //! After that, the writer [waits for uploads](crate::client::files::staging_room).
+//!
+//! Each read from the disk is verified. One failure sets the disk aside, and new blocks then stay in memory.
 
 mod buffers;
+mod checksums;
 
-use crate::cache::Cache;
-use crate::error::{Context, ErrorKind, IoContext, Result};
+use crate::cache::{CHUNK_BYTES, Cache, DiskHealth, ReadCheck, UNWRITTEN_UNITS_MAX, nameless_file};
+use crate::error::{Context, Error, ErrorKind, IoContext, Result};
 use crate::private_dir;
 use buffers::{ShardBuffer, ShardBuffers};
 use bytes::Bytes;
+use checksums::StagedChecksums;
 use parking_lot::Mutex;
 use std::fs::File;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,6 +37,9 @@ pub(in crate::client) const FILE_MEMORY_BYTES_MAX: u64 = 1024 * 1024;
 /// The sum of these bytes over all files. Sequential writes use what they leave, and more in large clusters.
 const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
+/// While the disk is set aside, blocks also get the memory of the cache's writes. Sequential writes cannot take it.
+const SPARE_MEMORY_BYTES: u64 = UNWRITTEN_UNITS_MAX as u64 * CHUNK_BYTES;
+
 /// Number of times that the cache is asked to free space before a write fails with `NoSpace`.
 const ROOM_ROUNDS_MAX: u32 = 8;
 
@@ -45,6 +52,7 @@ pub(in crate::client) struct Staging {
     dir: PathBuf,
     /// The cache on the same disk.
     cache: Option<Cache>,
+    pub health: Arc<DiskHealth>,
     memory_bytes: AtomicU64,
     /// Its share of the memory budget, which lowers the other limits.
     share_bytes: u64,
@@ -74,7 +82,7 @@ pub(in crate::client) struct Block {
 enum BlockStorage {
     Memory(Mutex<Vec<u8>>),
     Shard(Mutex<ShardMemory>),
-    Disk { file: Arc<File>, at: u64 },
+    Disk { file: Arc<File>, at: u64, checksums: Mutex<StagedChecksums> },
 }
 
 /// The memory of a block of sequential writes.
@@ -101,8 +109,10 @@ impl Staging {
 
     /// Creates staging space in a directory, which need not exist yet. `cache` is the cache on the same disk.
     fn within(share_bytes: u64, dir: impl Into<PathBuf>, cache: Option<Cache>) -> Arc<Self> {
+        let dir: PathBuf = dir.into();
         Arc::new(Staging {
-            dir: dir.into(),
+            health: cache.as_ref().map_or_else(|| DiskHealth::new(dir.clone()), |cache| cache.disk_health().clone()),
+            dir,
             cache,
             memory_bytes: AtomicU64::new(0),
             share_bytes,
@@ -118,7 +128,7 @@ impl Staging {
         let staging = Staging::within(share_bytes, cache.dir().join("staging"), Some(cache));
         // Then writes need no descriptor later. After a failure, the first write tries again and reports the error.
         let opening = staging.clone();
-        crate::blocking::blocking(move || opening.take_disk(0).map(drop)).await.ok();
+        crate::blocking::blocking(move || opening.block(0, PreferredStorage::Disk).map(drop)).await.ok();
         staging
     }
 
@@ -146,11 +156,17 @@ impl Staging {
     /// Allocates a block of `len` bytes.
     ///
     /// # Errors
-    /// If the staging file cannot be created.
+    /// If the staging file cannot be created. `NoSpace` if its disk is set aside and the memory is full.
     pub fn block(self: &Arc<Self>, len: usize, prefer: PreferredStorage) -> Result<Arc<Block>> {
-        let place = match prefer {
-            PreferredStorage::Memory if self.take_memory(len as u64) => BlockStorage::Memory(Mutex::default()),
-            PreferredStorage::Memory | PreferredStorage::Disk => self.take_disk(len as u64)?,
+        let place = match (self.health.require_in_use(), prefer) {
+            (Ok(()), PreferredStorage::Memory) if self.take_memory(len as u64, 0) => {
+                BlockStorage::Memory(Mutex::default())
+            }
+            (Ok(()), _) => self.take_disk(len as u64).inspect_err(|error| _ = self.health.note_severe(error))?,
+            (Err(_), _) if self.take_memory(len as u64, SPARE_MEMORY_BYTES) => BlockStorage::Memory(Mutex::default()),
+            (Err(error), _) => {
+                return Err(error.with_kind(ErrorKind::NoSpace).context("the memory for writes is full"));
+            }
         };
         Ok(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
     }
@@ -174,9 +190,10 @@ impl Staging {
         self.spool.lock().is_some()
     }
 
-    fn take_memory(&self, len: u64) -> bool {
+    fn take_memory(&self, len: u64, spare_bytes: u64) -> bool {
         let taken = self.memory_bytes.fetch_add(len, Ordering::Relaxed) + len;
-        let fits = taken <= MEMORY_BYTES_MAX && taken + self.buffers.used_bytes() <= self.share_bytes;
+        let fits = taken <= MEMORY_BYTES_MAX
+            && taken + self.buffers.used_bytes() <= self.share_bytes.saturating_add(spare_bytes);
         if !fits {
             self.memory_bytes.fetch_sub(len, Ordering::Relaxed);
         }
@@ -188,8 +205,11 @@ impl Staging {
         let spool = match &mut *spool {
             Some(spool) => spool,
             none => {
-                let file =
-                    self.with_room(BLOCK_BYTES, || nameless_file(&self.dir)).context(|| "open a staging file")?;
+                let open = || {
+                    std::fs::create_dir_all(&self.dir).io(|| format!("create directory {}", self.dir.display()))?;
+                    nameless_file(&self.dir)
+                };
+                let file = self.with_room(BLOCK_BYTES, open).context(|| "open a staging file")?;
                 none.insert(StagingSpool { file: Arc::new(file), end: 0, live_bytes: 0 })
             }
         };
@@ -197,7 +217,7 @@ impl Staging {
         // Blocks are aligned to pages, so that releasing one frees all of its space.
         spool.end += len.next_multiple_of(4096);
         spool.live_bytes += len;
-        Ok(BlockStorage::Disk { file: spool.file.clone(), at })
+        Ok(BlockStorage::Disk { file: spool.file.clone(), at, checksums: Mutex::default() })
     }
 
     /// Releases the space of a block. On file systems without hole punching, space is released when no block is left.
@@ -256,17 +276,22 @@ impl Block {
                 write_memory(&mut buffer.bytes, at, bytes);
                 Ok(())
             }
-            BlockStorage::Disk { file, at: start } => self.staging.with_room(bytes.len(), || {
-                let written = file.write_all_at(bytes, start + at as u64);
-                written.io(|| format!("write to the staging directory {}", self.staging.dir.display()))
-            }),
+            BlockStorage::Disk { file, at: start, checksums } => {
+                let written = self.staging.with_room(bytes.len(), || {
+                    let written = file.write_all_at(bytes, start + at as u64);
+                    written.io(|| format!("write to the staging directory {}", self.staging.dir.display()))
+                });
+                written.inspect_err(|error| _ = self.staging.health.note_severe(error))?;
+                checksums.lock().add(at as u64, bytes);
+                Ok(())
+            }
         }
     }
 
     /// Reads written bytes into `out`.
     ///
     /// # Errors
-    /// If the staging file cannot be read.
+    /// If the staging file cannot be read; `Corrupt` if it has other bytes.
     pub fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
         match &self.place {
             BlockStorage::Memory(memory) => {
@@ -283,11 +308,30 @@ impl Block {
                 out.copy_from_slice(&bytes[at..at + out.len()]);
                 Ok(())
             }
-            BlockStorage::Disk { file, at: start } => {
-                let read = file.read_exact_at(out, start + at as u64);
-                read.io(|| format!("read from the staging directory {}", self.staging.dir.display()))
+            BlockStorage::Disk { file, at: start, checksums } => {
+                let wanted = at as u64..(at + out.len()) as u64;
+                let check = checksums.lock().check(&wanted);
+                if check.range() == wanted {
+                    return self.read_verified(file, *start, &check, out);
+                }
+                let mut wide = vec![0; check.place_of(&check.range()).len()];
+                self.read_verified(file, *start, &check, &mut wide)?;
+                out.copy_from_slice(&wide[check.place_of(&wanted)]);
+                Ok(())
             }
         }
+    }
+
+    fn read_verified(&self, file: &File, start: u64, check: &ReadCheck, out: &mut [u8]) -> Result<()> {
+        let dir = self.staging.dir.display();
+        let error = match file.read_exact_at(out, start + check.range().start) {
+            Ok(()) if check.passes(out) => return Ok(()),
+            Ok(()) => Error::new(ErrorKind::Corrupt, format!("written bytes in {dir} do not match their checksum")),
+            // No kind of error may make a commit wait for the cluster.
+            Err(error) => Error::caused(ErrorKind::Io, format!("read from the staging directory {dir}"), error),
+        };
+        self.staging.health.note_severe(&error);
+        Err(error)
     }
 }
 
@@ -298,7 +342,7 @@ impl Drop for Block {
                 self.staging.memory_bytes.fetch_sub(u64::from(self.len), Ordering::Relaxed);
             }
             BlockStorage::Shard(_) => self.staging.buffers.release(),
-            BlockStorage::Disk { file, at } => self.staging.release(file, *at, u64::from(self.len)),
+            BlockStorage::Disk { file, at, .. } => self.staging.release(file, *at, u64::from(self.len)),
         }
     }
 }
@@ -312,21 +356,6 @@ fn write_memory(memory: &mut Vec<u8>, at: usize, bytes: &[u8]) {
         memory.resize(at + bytes.len(), 0);
     }
     memory[at..at + bytes.len()].copy_from_slice(bytes);
-}
-
-/// Creates a file without a name in `dir`. Where the file system does not support that, the name is removed at once.
-fn nameless_file(dir: &Path) -> Result<File> {
-    use rustix::fs::{Mode, OFlags};
-    std::fs::create_dir_all(dir).io(|| format!("create directory {}", dir.display()))?;
-    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    if let Ok(descriptor) = rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
-        return Ok(File::from(descriptor));
-    }
-    let path = dir.join(format!("torchfs-staging-{:016x}", rand::random::<u64>()));
-    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
-    let file = file.io(|| format!("make {}", path.display()))?;
-    std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
-    Ok(file)
 }
 
 /// Removes staging files of processes that died while creating them.
@@ -364,6 +393,25 @@ mod tests {
         drop(blocks);
         assert_eq!(file.metadata().expect("metadata").len(), 0);
         assert_eq!(std::fs::read_dir(dir.path().join("staging")).expect("directory").count(), 0, "it has no name");
+    }
+
+    #[test]
+    fn writes_in_any_order_are_verified_and_damage_sets_the_disk_aside() {
+        let dir = tempfile::tempdir().expect("directory");
+        let staging = Staging::new(dir.path(), None);
+        let content: Vec<u8> = (0..200_000).map(|at| (at % 251) as u8).collect();
+        let block = staging.block(content.len(), PreferredStorage::Disk).expect("block");
+        for range in [10..11, 11..5000, 5001..200_000, 0..10, 5000..5001] {
+            block.write(range.start, &content[range]).expect("written");
+        }
+        let read = |range: std::ops::Range<usize>| {
+            let mut out = vec![0; range.len()];
+            block.read(range.start, &mut out).map(|()| assert!(out == content[range])).map_err(|error| error.kind())
+        };
+        assert_eq!([0..200_000, 9..12, 4999..80_000].map(read), [Ok(()); 3]);
+        staging.spool.lock().as_ref().expect("spool").file.write_all_at(&[255], 5000).expect("damaged");
+        assert_eq!([0..10, 5000..5001].map(read), [Ok(()), Err(ErrorKind::Corrupt)]);
+        assert!(staging.block(1, PreferredStorage::Disk).expect("block").is_memory());
     }
 
     #[test]

@@ -4,8 +4,9 @@
 //! descriptor, and after a remount. Metadata lists by name, so an offset must be converted back to a name: see
 //! [`ListingCursor::position`].
 
+use crate::journal::JournalSlot;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use torchfs_core::InodeId;
 use torchfs_core::meta::{DirEntry, Name};
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,7 +16,11 @@ pub const DOTS_END: u64 = 2;
 
 /// The offset after an entry. It fits into the signed numbers of telldir(3).
 pub fn offset_after(name: &Name) -> u64 {
-    DOTS_END + 1 + (xxh3_64(name.as_bytes()) >> 2)
+    offset_after_bytes(name.as_bytes())
+}
+
+pub fn offset_after_bytes(name: &[u8]) -> u64 {
+    DOTS_END + 1 + (xxh3_64(name) >> 2)
 }
 
 /// A directory that is being listed.
@@ -25,11 +30,13 @@ pub struct OpenDir {
     pub cursor: tokio::sync::Mutex<ListingCursor>,
     /// Whether the listing uses the pages of others. That needs a mount which hears of every change of the directory.
     pub shares_pages: bool,
+    /// The slot of its handle, on a mount with a journal.
+    pub slot: OnceLock<JournalSlot>,
 }
 
 impl OpenDir {
     pub fn new(ino: InodeId) -> Self {
-        OpenDir { ino, cursor: tokio::sync::Mutex::default(), shares_pages: false }
+        OpenDir { ino, cursor: tokio::sync::Mutex::default(), shares_pages: false, slot: OnceLock::new() }
     }
 
     /// For one request of a kernel that lists directories without opening them.

@@ -23,7 +23,9 @@ const LOST: u64 = 32;
 pub(super) fn insert(table: &'static SlotTable, number: u64, request: u64, handle: &Handle) -> Option<JournalSlot> {
     let open = match handle {
         Handle::File(open) => open,
-        Handle::Directory(dir) => return Some(table.insert(&[number, dir.ino.0, request, DIRECTORY])),
+        Handle::Directory(dir) => {
+            return Some(*dir.slot.get_or_init(|| table.insert(&[number, dir.ino.0, request, DIRECTORY])));
+        }
         _ => return None,
     };
     let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };

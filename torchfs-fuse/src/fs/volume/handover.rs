@@ -3,8 +3,7 @@
 use super::Volume;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use torchfs_core::meta::MetaQuery;
-use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_core::{Error, ErrorKind, InodeId, Result};
 
 /// How long an upgrade waits for large files and copies to be committed.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
@@ -21,7 +20,7 @@ impl Volume {
     /// # Errors
     /// If no such moment comes. The mount then goes on.
     pub async fn hand_over(&self, mut waits: impl FnMut(&str)) -> Result<()> {
-        let Some(journal) = self.journal.filter(|_| self.kernel_release.resends_requests()) else {
+        let Some(journal) = self.journal.filter(|_| self.resends_requests()) else {
             return Err(Error::new(ErrorKind::Unsupported, "an upgrade needs Linux 6.9 or later: mount again instead"));
         };
         let (began, mut told) = (Instant::now(), String::new());
@@ -29,7 +28,9 @@ impl Volume {
             let (obstacle, pause) = match (journal.logs.at_risk().first(), self.outage()) {
                 (_, Some(_)) => ("the cluster".to_owned(), POLL_INTERVAL),
                 (Some(ino), _) => (format!("a program to close or sync the file with inode {ino}"), POLL_INTERVAL),
-                (None, None) if !self.reaches_metadata().await? => ("the cluster".to_owned(), POLL_INTERVAL),
+                (None, None) if !self.reaches_metadata(journal.logs.inodes()).await? => {
+                    ("the cluster".to_owned(), POLL_INTERVAL)
+                }
                 (None, None) => {
                     let stop_changes = async {
                         let turn = self.changes.write().await;
@@ -55,11 +56,12 @@ impl Volume {
         Err(Error::new(ErrorKind::Timeout, format!("waited {minutes} minutes for {told}")))
     }
 
-    /// The next server answers nothing before it has connected, and an idle one may not have noticed an outage yet.
-    async fn reaches_metadata(&self) -> Result<bool> {
-        match timeout(PAUSE_MAX, self.client.meta().query(MetaQuery::FsStat)).await {
-            Ok(Err(error)) if !error.kind().is_transient() => Err(error),
-            answer => Ok(matches!(answer, Ok(Ok(_)))),
+    /// The next server answers nothing before it has connected. This one may have missed an outage, or use credentials
+    /// that have left the keyring.
+    async fn reaches_metadata(&self, changed: Vec<InodeId>) -> Result<bool> {
+        match timeout(PAUSE_MAX, self.client.check_reconnect(changed)).await {
+            Ok(Err(error)) if !error.kind().is_transient() => Err(error.context("a new server could not connect")),
+            answer => Ok(matches!(answer, Ok(Ok(())))),
         }
     }
 }

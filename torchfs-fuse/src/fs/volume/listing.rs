@@ -1,7 +1,7 @@
 //! Lists directories. The kernel requests the entries after an offset, metadata returns those after a name.
 
 use super::Volume;
-use crate::fs::handles::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after};
+use crate::fs::handles::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after, offset_after_bytes};
 use crate::fs::special::ControlInode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -59,6 +59,10 @@ impl Volume {
         let changes = self.listings.lock().changes();
         let mut cursor = dir.cursor.lock().await;
         self.send_entries(dir, &mut cursor, offset, take).await?;
+        if let Some(journal) = self.journal.filter(|_| !cursor.sent.is_empty()) {
+            let names = (cursor.sent.start..=cursor.sent.end).filter_map(|position| cursor.page.before(position));
+            journal.listed.record(dir.slot.get().copied(), names);
+        }
         let mut listings = self.listings.lock();
         listings.entries_sent(dir.ino, &cursor);
         if dir.shares_pages {
@@ -123,6 +127,8 @@ impl Volume {
             return self.fetch_page(dir.ino, None, PAGE_ENTRIES).await;
         }
         let name = self.listings.lock().name_before(dir.ino, offset);
+        let is_before = |name: &[u8]| offset_after_bytes(name) == offset;
+        let name = name.or_else(|| self.inherited_journal()?.listed.find(dir.slot.get().copied(), is_before));
         if name.is_some() {
             return self.fetch_page(dir.ino, name, if dir.shares_pages { PAGE_ENTRIES } else { REPLY_ENTRIES }).await;
         }

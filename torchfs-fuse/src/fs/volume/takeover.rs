@@ -8,6 +8,7 @@ use crate::journal::{FileChange, InheritedLog, MountJournal};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -21,15 +22,16 @@ const FILES_MAX: usize = 64;
 const LOSS: &str = "the mount's server ended before they were committed, and they were not in its journal, \
     which holds at most 4 MiB of a file, and a share of the memory budget for all files";
 const LOSS_AT_UNMOUNT: &str = "the mount's server ended, and the cluster did not answer before the unmount";
+const LOSS_OF_ACCESS: &str = "the mount's server ended, and the token of the next one may not open the file";
 
 impl Volume {
     /// Prepares the client of a mount with a journal, before it gets the first request.
     ///
     /// # Errors
-    /// If the cluster does not answer, or is another one. The next server can try again.
+    /// If the cluster does not answer. The next server can try again.
     pub async fn take_over(&self, client: &Client) -> Result<()> {
         let Some(journal) = self.journal else { return Ok(()) };
-        journal.attach(client)?;
+        journal.attach(client);
         if !journal.is_inherited() {
             return Ok(());
         }
@@ -61,15 +63,26 @@ impl Volume {
     /// Waits until requests can be answered.
     ///
     /// # Errors
-    /// `Timeout` on a soft mount whose cluster does not answer.
+    /// `Timeout` on a soft mount whose cluster does not answer. `PermissionDenied` if the next attempt to connect is
+    /// refused, so a call after `torchfs connect` gets no earlier refusal.
     pub async fn wait_for_client(&self) -> Result<()> {
         let Some(kept) = self.kept.as_ref().filter(|_| self.client.connected().is_none()) else {
             self.client.wait().await;
             return Ok(());
         };
-        timeout(kept.patience, self.client.wait()).await.map_err(|_| {
+        let mut refusals = kept.refusals.subscribe();
+        let refusal = async {
+            refusals.changed().await.ok()?;
+            refusals.borrow().clone()
+        };
+        let late = |_| {
             Error::new(ErrorKind::Timeout, format!("the cluster did not answer within {} s", kept.patience.as_secs()))
-        })
+        };
+        tokio::select! {
+            biased;
+            connected = timeout(kept.patience, self.client.wait()) => connected.map_err(late),
+            Some(error) = refusal => Err(error),
+        }
     }
 
     /// Call this when the mount has ended. Commits the inherited changes, or lists their files for `torchfs recover` if the
@@ -85,15 +98,7 @@ impl Volume {
             drop(self.commit_all().await);
             return Ok(());
         }
-        let report = move |ino| {
-            let name = match journal.logs.inherited(ino) {
-                InheritedLog::Lost(name) => name,
-                InheritedLog::Changes(_) => None,
-            };
-            let in_cluster = |parent| journal.root().filter(|_| parent == InodeId::ROOT).unwrap_or(parent);
-            let name = name.map(|(parent, name)| (in_cluster(parent), name));
-            report_loss_offline(&cache_dir, (journal.cluster(), ino), name, LOSS_AT_UNMOUNT).map(drop)
-        };
+        let report = move |ino| report_log_lost(&cache_dir, journal, ino, LOSS_AT_UNMOUNT);
         let reported = blocking(move || journal.logs.inodes().into_iter().try_for_each(report)).await;
         reported.context(|| "uncommitted writes are lost, and noting that failed")
     }
@@ -101,12 +106,22 @@ impl Volume {
     async fn restore_file(
         &self,
         client: &Client,
-        journal: &MountJournal,
+        journal: &'static MountJournal,
         ino: InodeId,
         handles: Vec<InheritedFile>,
     ) -> Result<()> {
         let mut name = None;
-        if let Some(file) = reopen(client, ino).await? {
+        let reopened = reopen(client, ino).await?;
+        let has_writes =
+            || !matches!(journal.logs.inherited(ino), InheritedLog::Changes(changes) if changes.is_empty());
+        if matches!(reopened, Err(ErrorKind::PermissionDenied))
+            && has_writes()
+            && let Some(cache_dir) = self.kept.as_ref().map(|kept| kept.cache_dir.clone())
+            && let Err(error) = blocking(move || report_log_lost(&cache_dir, journal, ino, LOSS_OF_ACCESS)).await
+        {
+            tracing::error!("writes to file {ino} are lost ({LOSS_OF_ACCESS}), and noting that failed: {error}");
+        }
+        if let Ok(file) = reopened {
             match journal.logs.inherited(ino) {
                 // Only an open without a reply leaves changes without a handle, and the kernel repeats it.
                 InheritedLog::Changes(_) if handles.is_empty() => {
@@ -161,14 +176,29 @@ async fn each<T, F: Future<Output = Result<()>>>(
     stream::iter(items).map(Ok).try_for_each_concurrent(FILES_MAX, work).await
 }
 
-/// `None` if the file is gone, or the token may no longer open it.
-async fn reopen(client: &Client, ino: InodeId) -> Result<Option<File>> {
+/// Lists a file that cannot be opened for `torchfs recover`. Blocks on the disk.
+fn report_log_lost(cache_dir: &Path, journal: &MountJournal, ino: InodeId, why: &str) -> Result<()> {
+    let name = match journal.logs.inherited(ino) {
+        InheritedLog::Lost(name) => name,
+        InheritedLog::Changes(_) => None,
+    };
+    let in_cluster = |parent| journal.root().filter(|_| parent == InodeId::ROOT).unwrap_or(parent);
+    let name = name.map(|(parent, name)| (in_cluster(parent), name));
+    report_loss_offline(cache_dir, (journal.cluster(), ino), name, why).map(drop)
+}
+
+/// The inner error says that the file is gone, or that the token may no longer open it.
+async fn reopen(client: &Client, ino: InodeId) -> Result<std::result::Result<File, ErrorKind>> {
     match client.open_inode(ino).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            if error.kind() == ErrorKind::PermissionDenied {
+                // If the token was revoked just now, the next server waits for another one.
+                client.check_reconnect(Vec::new()).await?;
+            }
             tracing::error!("programs that have file {ino} open get errors: it cannot be opened again: {error}");
-            Ok(None)
+            Ok(Err(error.kind()))
         }
-        opened => opened.map(Some),
+        opened => opened.map(Ok),
     }
 }
 
@@ -176,7 +206,7 @@ async fn repeat(client: &Client, file: &File, changes: &[(u64, FileChange, Bytes
     for (_, change, data) in changes {
         match *change {
             // The write was admitted before, so the commit decides about quotas.
-            FileChange::Write { offset } => file.write_mapped(offset, data.clone()).await?,
+            FileChange::Write { offset } => file.repeat_write(offset, data.clone()).await?,
             FileChange::Truncate { size } => file.truncate(size).await?,
             FileChange::Punch { start, end } => file.punch(start..end)?,
             FileChange::Attributes(ref change) => _ = client.vfs().set_attr_inode(file.ino(), change.clone()).await?,
