@@ -39,6 +39,9 @@ pub struct AgentInfo {
     /// The settings with which it was started, by the names of their environment variables.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
+    /// What it can do beyond the first requests of its protocol. Empty before release 0.5.
+    #[serde(default)]
+    pub capabilities: Vec<String>,
 }
 
 /// A connection to an agent of this user.

@@ -19,6 +19,7 @@ mod request;
 mod server;
 mod session;
 mod snapshots;
+mod staged;
 mod state;
 mod writes;
 

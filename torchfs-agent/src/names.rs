@@ -13,8 +13,9 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
 use torchfs_core::client::DatasetListing;
-use torchfs_core::meta::{AttrChange, DirEntry, FileKind, QuotaUsage, RenameMode, SetTime, Timestamp};
-use torchfs_core::namespace::{TreePage, TreePages};
+use torchfs_core::meta::publish::is_staging_name;
+use torchfs_core::meta::{AttrChange, DirEntry, FileKind, RenameMode, SetTime, Timestamp};
+use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
 use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
 
 /// Paths that are removed at a time. Concurrent changes share requests to metadata.
@@ -46,27 +47,12 @@ pub async fn stat(client: &Client, request: AgentRequest) -> RequestResult {
 pub async fn settings(client: &Client, request: AgentRequest) -> RequestResult {
     let paths = required(request.paths, "paths")?;
     check_entries(paths.len())?;
-    let quotas = match client.quotas().await {
-        // Such a cluster has none.
-        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) => Vec::new(),
-        quotas => quotas?,
-    };
-    let mut found = Vec::new();
+    let mut directories = Vec::new();
     for some in paths.chunks(ENTRIES_PER_ANSWER) {
-        found.extend(try_join_all(some.iter().map(|path| own_settings(client, &path.0, &quotas))).await?);
+        directories
+            .extend(try_join_all(some.iter().map(|path| client.stat(&path.0))).await?.into_iter().map(|attr| attr.ino));
     }
-    Ok(json!({"settings": found}).to_string())
-}
-
-async fn own_settings(client: &Client, path: &[u8], quotas: &[QuotaUsage]) -> Result<Vec<&'static str>> {
-    let attr = client.stat(path).await?;
-    let own = [
-        ("quota", quotas.iter().any(|quota| quota.ino == attr.ino)),
-        ("ec", client.namespace().profile(attr.ino).await?.1),
-        ("keep-deleted", client.namespace().retention(attr.ino).await?.1),
-        ("write-back", client.write_back(path).await?.is_own),
-    ];
-    Ok(own.into_iter().filter_map(|(name, is_own)| is_own.then_some(name)).collect())
+    Ok(json!({"settings": client.own_settings(&directories).await?}).to_string())
 }
 
 /// Sends all answers of a listing but the last, which it returns.
@@ -81,15 +67,20 @@ pub async fn list(client: &Client, request: AgentRequest, stream: &mut FrameStre
         Ok(top) => top,
         Err(error) => return Ok(Err(error.into())),
     };
-    let skips_snapshots = request.skip_snapshots && !top.is_frozen();
-    let mut tree = TreePages::new(client.namespace(), top.ino, RemotePath::new(&path[..]), depth);
+    let top = match depth {
+        1 => TreeRoot::whole(top.ino),
+        _ if request.skip_snapshots => TreeRoot::from(&top),
+        _ => TreeRoot::from(&top).with_snapshots(),
+    };
+    let mut tree = TreePages::new(client.namespace(), top, RemotePath::new(&path[..]), depth);
     let mut entries = String::new();
-    while let Some(page) = tree.next_page_entering(&|_, attr| !(skips_snapshots && attr.is_frozen())).await {
+    while let Some(page) = tree.next_page().await.transpose() {
         let page = match page {
             Ok(page) => page,
-            Err((directory, error)) => return Ok(Err(error.context(directory).into())),
+            Err(error) => return Ok(Err(error.into())),
         };
-        for entry in &page.listing.entries {
+        let snapshots = page.omitted.iter().filter(|entry| !is_staging_name(entry.name.as_bytes()));
+        for entry in page.listing.entries.iter().chain(snapshots) {
             if entries.len() >= OWN_BYTES {
                 stream.answer(header(&std::mem::take(&mut entries), "true")).await?;
             }
@@ -127,7 +118,8 @@ pub async fn list_directories(
 }
 
 async fn first_page(client: &Client, path: &[u8]) -> Result<(TreePages, Option<TreePage>)> {
-    let mut tree = TreePages::new(client.namespace(), client.stat(path).await?.ino, RemotePath::new(path), 1);
+    let top = TreeRoot::from(&client.stat(path).await?).with_snapshots();
+    let mut tree = TreePages::new(client.namespace(), top, RemotePath::new(path), 1);
     let page = tree.next_page().await?;
     Ok((tree, page))
 }

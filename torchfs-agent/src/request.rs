@@ -9,6 +9,10 @@ use torchfs_core::snapshot_index::Selection;
 /// The version of the protocol. Requests and fields are added without a new one.
 pub const PROTOCOL: u32 = 1;
 
+/// What `hello` announces. Each name stands for requests and fields that not every agent of this protocol has.
+pub const CAPABILITIES: [&str; 7] =
+    ["versions", "snapshots", "exchange", "skip_snapshots", "snapshot_details", "indexes", "staged_directories"];
+
 /// Most entries of one request.
 pub const ENTRIES_MAX: usize = 65_536;
 
@@ -59,6 +63,11 @@ pub enum AgentOp {
     IndexSnapshot,
     OpenFrozen,
     IndexRows,
+    StageDirectory,
+    MkdirStaged,
+    PublishDirectory,
+    AbortDirectory,
+    Unpublish,
     #[default]
     #[serde(other)]
     Unknown,
@@ -67,8 +76,10 @@ pub enum AgentOp {
 impl AgentOp {
     /// Whether it changes files or names, so that write-back may queue it.
     pub fn changes_files(self) -> bool {
+        use AgentOp::{AbortDirectory, MkdirStaged, PublishDirectory, StageDirectory, Unpublish};
         use AgentOp::{Commit, Copy, CopyFiles, Mkdir, Put, Remove, Rename, Rmdir, Touch};
         matches!(self, Mkdir | Rename | Copy | CopyFiles | Remove | Rmdir | Touch | Commit | Put)
+            || matches!(self, StageDirectory | MkdirStaged | PublishDirectory | AbortDirectory | Unpublish)
     }
 
     /// Whether it gains from a lease, unless it is bound to a snapshot. A read decides that by its files, and an

@@ -5,7 +5,7 @@ use crate::connection::AgentInfo;
 use crate::frame::FrameStream;
 use crate::location::{AgentFiles, AgentLock};
 use crate::receipt::CommitAcknowledgement;
-use crate::request::PROTOCOL;
+use crate::request::{CAPABILITIES, PROTOCOL};
 use crate::session::serve_connection;
 use crate::state::AgentState;
 use rustix::io::Errno;
@@ -76,6 +76,7 @@ pub async fn serve(
     client.vfs().start_queue();
     let info = AgentInfo {
         protocol: PROTOCOL,
+        capabilities: CAPABILITIES.map(str::to_owned).into(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         pid: std::process::id(),
         cluster: client.namespace().cluster_id().await?.to_string(),

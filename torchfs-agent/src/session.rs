@@ -4,7 +4,7 @@ use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, 
 use crate::frame::{FrameStream, SEND_BUFFER_BYTES};
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState};
-use crate::{indexes, names, orders, reads, snapshots, writes};
+use crate::{indexes, names, orders, reads, snapshots, staged, writes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
@@ -229,7 +229,7 @@ async fn execute_change(peer: &AgentPeer, request: AgentRequest, payload: Bytes)
     }
     // No change overtakes the job's appends, except removals: they make the room that a failed commit may have lacked.
     if let Err(error) = peer.agent.appends.commit().await
-        && !matches!(request.op, AgentOp::Remove | AgentOp::Rmdir)
+        && !matches!(request.op, AgentOp::Remove | AgentOp::Rmdir | AgentOp::AbortDirectory)
     {
         request.handles.into_iter().flatten().for_each(|handle| drop(peer.agent.handles.remove(handle)));
         return Err(error.into());
@@ -260,6 +260,11 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Rename => Box::pin(names::rename(client, request)),
         AgentOp::Remove => Box::pin(names::remove(client, request)),
         AgentOp::Rmdir => Box::pin(names::rmdir(client, request)),
+        AgentOp::StageDirectory => Box::pin(staged::stage(client, request)),
+        AgentOp::MkdirStaged => Box::pin(staged::mkdir(client, request)),
+        AgentOp::PublishDirectory => Box::pin(staged::publish(client, request)),
+        AgentOp::AbortDirectory => Box::pin(staged::abort(client, request)),
+        AgentOp::Unpublish => Box::pin(staged::unpublish(client, request)),
         AgentOp::Touch => Box::pin(names::touch(client, request)),
         AgentOp::Copy => Box::pin(writes::copy(peer, request)),
         AgentOp::CopyFiles => Box::pin(writes::copy_files(peer, request)),
@@ -277,7 +282,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Orders => return Ok(orders::orders(agent)),
         AgentOp::Stats => return Ok(orders::stats(agent)),
         AgentOp::Stop => return Ok(done()),
-        // `answer` executes the other known requests. The Python package recognises this message.
+        // `answer` executes the other known requests. Released Python packages recognise this message.
         _ => {
             let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);
             return Err(RequestError::new(Errno::OPNOTSUPP, message));

@@ -167,8 +167,9 @@ pub use cache_group::{CacheGroupOptions, CacheGroupStats};
 #[cfg(feature = "client")]
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
-    File, FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
-    RecordRange, SnapshotDigest, SnapshotOptions, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
+    File, FileReader, FileSnapshot, FileWriter, LinkHandling, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin,
+    PublishCondition, PublishOptions, ReceiptState, RecordOrder, RecordRange, SnapshotDigest, SnapshotOptions,
+    StagedDirectory, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
 };
 #[cfg(feature = "client")]
 #[doc(hidden)]

@@ -17,7 +17,6 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
 use torchfs_protocol::security::{FORMAT_LEVEL_SCOPES, TokenId};
-use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{ClientId, Error, ErrorKind, MetaId, RequestId, Result};
 
 /// Maximum size of a proposal. A batch of the largest extended attributes fits, and a frame can hold it.
@@ -187,11 +186,7 @@ fn check(request: &MetaRequest) -> Result<()> {
     if !request.is_public() {
         return Err(Error::new(ErrorKind::NotPermitted, "only the metadata leader itself can make this change"));
     }
-    let count = request.ops().len();
-    if count > BATCH_OPS_MAX {
-        let message = format!("batch of {count} operations; at most {BATCH_OPS_MAX} are possible");
-        return Err(Error::new(ErrorKind::InvalidInput, message));
-    }
+    MetaOp::check_count(request.ops())?;
     let reported = |op: &MetaOp| match op {
         MetaOp::ReportShards(shards) | MetaOp::ReportGoodShards(shards) => shards.len(),
         MetaOp::ReportHashes { hashes, .. } => hashes.len(),

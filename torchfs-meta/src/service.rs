@@ -425,6 +425,8 @@ impl MetadataServer {
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::SnapshotSource(_)
             | ExtendedQuery::FileDirectory(_)
+            | ExtendedQuery::FormatLevel
+            | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions

@@ -5,12 +5,17 @@ use crate::request::S3Request;
 use chrono::DateTime;
 use hyper::StatusCode;
 use std::ops::Range;
+use torchfs_core::FileKey;
 use torchfs_core::meta::Attr;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The ETag of a file's version, with its quotes. The suffix tells clients that it is no MD5.
 pub fn etag(attr: &Attr) -> String {
-    let version = u128::from(attr.ino.0) << 64 | u128::from(attr.version.0);
+    etag_of(FileKey { ino: attr.ino, version: attr.version })
+}
+
+pub fn etag_of(file: FileKey) -> String {
+    let version = u128::from(file.ino.0) << 64 | u128::from(file.version.0);
     format!("\"{:032x}-1\"", xxh3_128(&version.to_le_bytes()))
 }
 

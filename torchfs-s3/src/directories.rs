@@ -3,9 +3,10 @@
 
 use crate::error::{S3Error, S3Result, if_present};
 use crate::names::ObjectKey;
-use torchfs_core::client::IMPLICIT_DIRECTORY_ATTRIBUTE as IMPLICIT_ATTRIBUTE;
 use torchfs_core::meta::{Attr, FileKind, XattrMode, XattrName};
 use torchfs_core::{Client, Error, ErrorKind, Result};
+
+const IMPLICIT_ATTRIBUTE: &str = "user.s3.implicit";
 
 /// How often a write makes its directories while deletions remove them.
 pub const ATTEMPTS_MAX: usize = 16;
@@ -28,7 +29,7 @@ pub async fn prune_parents(client: &Client, key: &ObjectKey) -> Result<()> {
         if attr.kind != FileKind::Directory || attr.size > 0 || !is_implicit(client, &attr).await? {
             break;
         }
-        match if_present(client.rmdir(path).await) {
+        match if_present(client.rmdir_if_unconfigured(path).await) {
             // A token may have the right to write in a directory, and not above it.
             Err(error) if matches!(error.kind(), ErrorKind::NotEmpty | ErrorKind::PermissionDenied) => break,
             removed => drop(removed?),

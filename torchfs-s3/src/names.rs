@@ -3,11 +3,8 @@
 use crate::error::{S3Error, S3Result};
 use crate::request::percent_decoded;
 use std::fmt;
+use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::settings::{NAME_BYTES_MAX, PATH_BYTES_MAX};
-
-/// The directory of a bucket's multipart uploads. No key has this name at any level, because a gateway further up or a
-/// snapshot shows a bucket as a prefix.
-pub const UPLOADS_NAME: &str = ".torchfs-uploads";
 
 /// The name of a directory below the gateway's root.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,5 +102,8 @@ impl ObjectKey {
 
 /// Whether a key may have this text between two `/`.
 pub fn is_key_name(name: &str) -> bool {
-    !matches!(name, "" | "." | ".." | UPLOADS_NAME) && name.len() <= NAME_BYTES_MAX && !name.contains('\0')
+    !matches!(name, "" | "." | "..")
+        && !is_staging_name(name.as_bytes())
+        && name.len() <= NAME_BYTES_MAX
+        && !name.contains('\0')
 }

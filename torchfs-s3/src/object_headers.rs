@@ -1,12 +1,12 @@
 //! [`ObjectHeaders`]: the content type and metadata of an object, in the attribute `user.s3` of its file.
 //!
-//! The attribute names the version that it describes, so a change through a mount ends it. An object that has only the type
+//! It is published with the content, and the next commit drops it. An object that has only the type
 //! of its extension needs no attribute. docs/s3.md has the format.
 
 use crate::error::{S3Error, S3Result, if_present};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
-use torchfs_core::meta::{Attr, XattrMode, XattrName};
+use torchfs_core::meta::{Attr, XattrName};
 use torchfs_core::{Client, Result};
 
 const ATTRIBUTE: &str = "user.s3";
@@ -54,24 +54,25 @@ impl ObjectHeaders {
     /// Those in an attribute if it describes this version, and otherwise the type of the key's extension.
     pub fn of_version(attribute: &[u8], attr: &Attr, key: &str) -> Self {
         let (first, headers) = ObjectHeaders::decode(attribute, key);
-        // Files in snapshots have lost their version.
-        let is_current = match first.strip_prefix("1 ").and_then(|rest| rest.split_once(' ')) {
-            Some((version, _)) if !attr.is_frozen() => version == attr.version.0.to_string(),
-            Some((_, rest)) => rest == time_and_size(attr),
-            None => false,
+        let size = attr.size.to_string();
+        let is_current = match first.split(' ').collect::<Vec<_>>()[..] {
+            // Below format level 11, it outlasts a commit of a mount.
+            ["2", bytes] => bytes == size,
+            // Release 0.4 left outdated ones in place. Copies and files in snapshots have lost their version.
+            ["1", version, time, bytes] => {
+                bytes == size && (version == attr.version.0.to_string() || time == attr.mtime.as_nanos().to_string())
+            }
+            _ => false,
         };
         if is_current { headers } else { ObjectHeaders::with_type(HeaderMap::new(), key) }
     }
 
-    /// Stores them for the version that a write of `key` has committed.
-    pub async fn store(&self, client: &Client, attr: &Attr, key: &str) -> Result<()> {
+    /// The attributes of an object with this key and size.
+    pub fn attributes(&self, key: &str, size: u64) -> Result<Vec<(XattrName, Vec<u8>)>> {
         if *self == ObjectHeaders::with_type(HeaderMap::new(), key) {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let value = self.encode(&format!("1 {} {}", attr.version.0, time_and_size(attr)));
-        let set = client.namespace().set_xattr(attr.ino, XattrName::new(ATTRIBUTE)?, value, XattrMode::Either).await;
-        // The object may be deleted already.
-        if_present(set).map(drop)
+        Ok(vec![(XattrName::new(ATTRIBUTE)?, self.encode(&format!("2 {size}")))])
     }
 
     /// A first line, and a line for each header.
@@ -103,10 +104,6 @@ impl ObjectHeaders {
 
 fn is_stored(name: &HeaderName) -> bool {
     STANDARD_NAMES.contains(&name.as_str()) || name.as_str().starts_with("x-amz-meta-")
-}
-
-fn time_and_size(attr: &Attr) -> String {
-    format!("{} {}", attr.mtime.as_nanos(), attr.size)
 }
 
 fn type_by_extension(key: &str) -> &'static str {

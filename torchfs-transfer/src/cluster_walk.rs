@@ -16,19 +16,16 @@ use std::path::{Path, PathBuf};
 use tokio::sync::mpsc::Sender;
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
-use torchfs_core::namespace::{Namespace, TreePage, TreePages};
+use torchfs_core::namespace::{Namespace, TreePage, TreePages, TreeRoot};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
-/// Walks a tree depth first. Subdirectories are entered after all entries of their parent. Snapshots below the root are
-/// left out.
+/// Walks a tree depth first. Subdirectories are entered after all entries of their parent.
 #[derive(Debug)]
 pub struct ClusterWalker<'a> {
     namespace: &'a Namespace,
     owner: OwnerPolicy,
     root: &'a RemotePath,
     exclusions: &'a Exclusions,
-    /// Whether the root is in a snapshot. Otherwise, each frozen entry is a snapshot of its own.
-    is_frozen: bool,
     found: Sender<WalkEvent>,
     slots: InodeSlot,
     /// The first name of each file that has several.
@@ -47,7 +44,6 @@ impl<'a> ClusterWalker<'a> {
             owner: OwnerPolicy::of(client),
             root,
             exclusions,
-            is_frozen: false,
             found,
             slots: TARGET_PARENT,
             linked: HashMap::new(),
@@ -62,22 +58,22 @@ impl<'a> ClusterWalker<'a> {
     /// Errors of the cluster, and `Cancelled` if the receiver was dropped.
     pub async fn walk(mut self, attr: Attr, name: Name) -> Result<()> {
         let (namespace, root, exclusions) = (self.namespace, self.root, self.exclusions);
-        let (ino, kind, is_frozen) = (attr.ino, attr.kind, attr.is_frozen());
-        self.is_frozen = is_frozen;
+        let (top, kind) = (TreeRoot::from(&attr), attr.kind);
         let mut first = list_one(namespace, attr).await?;
         first.listing.entries[0].name = name;
         self.visit(first).await?;
         if kind != FileKind::Directory {
             return Ok(());
         }
-        let mut pages = TreePages::with_extents(namespace, ino, root.clone()).depth_first();
-        let enters = |path: &RemotePath, attr: &Attr| {
-            (is_frozen || !attr.is_frozen()) && !is_excluded(exclusions, root, path, attr)
-        };
+        let mut pages = TreePages::with_extents(namespace, top, root.clone()).depth_first();
+        let enters = |path: &RemotePath, attr: &Attr| !is_excluded(exclusions, root, path, attr);
         while let Some(page) = pages.next_page_entering(&enters).await {
             match page {
-                Ok(TreePage { directory, listing, .. }) => {
+                Ok(TreePage { directory, listing, omitted, .. }) => {
                     self.skip_to(Some(&directory)).await?;
+                    for entry in omitted {
+                        self.send(WalkEvent::Omitted(entry.name)).await?;
+                    }
                     let page = PageWithXattrs::complete(namespace, listing).await?;
                     self.visit(page).await?;
                 }
@@ -100,9 +96,7 @@ impl<'a> ClusterWalker<'a> {
         let stripes = ListedStripes::new(stripes);
         for entry in entries {
             let path = if parent == TARGET_PARENT { directory.clone() } else { directory.join(entry.name.as_bytes()) };
-            if entry.attr.is_frozen() && !self.is_frozen {
-                self.send(WalkEvent::Snapshot(entry.name)).await?;
-            } else if !is_excluded(self.exclusions, self.root, &path, &entry.attr) {
+            if !is_excluded(self.exclusions, self.root, &path, &entry.attr) {
                 let found = self.describe(path, parent, &entry, xattrs.get(&entry.attr.ino), &stripes)?;
                 self.send(WalkEvent::Entry(Box::new(found))).await?;
             }

@@ -26,10 +26,11 @@ use std::time::Instant;
 use torchfs_core::client::bulk::write_packed;
 use torchfs_core::content::ListedStripes;
 use torchfs_core::layout::{Profile, Stripe, StripeShape};
+use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{
     Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
 };
-use torchfs_core::namespace::{TreePage, TreePages};
+use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result, StripeId};
@@ -214,7 +215,8 @@ impl<'a> Compactor<'a> {
         (ino, path): (InodeId, RemotePath),
         enters: &(dyn Fn(&RemotePath, &Attr) -> bool + Sync),
     ) {
-        let mut tree = TreePages::with_extents(self.client.namespace(), ino, path).depth_first().one_at_a_time();
+        let mut tree =
+            TreePages::with_extents(self.client.namespace(), TreeRoot::whole(ino), path).depth_first().one_at_a_time();
         while let Some(page) = self.with_pause(tree.next_page_entering(&enters)).await {
             let (path, added) = match page {
                 Ok(TreePage { directory, listing, .. }) => {
@@ -228,6 +230,11 @@ impl<'a> Compactor<'a> {
 
     async fn add_page(&mut self, walk: Walk, directory: &RemotePath, listing: Listing) -> Result<()> {
         let Listing { entries, stripes, .. } = listing;
+        let has_staged = entries.iter().any(|entry| is_staging_name(entry.name.as_bytes()));
+        if has_staged && walk == Walk::Survey && !self.options.is_dry_run {
+            let expired = self.client.expire_staged(directory, std::time::SystemTime::now().into()).await;
+            self.report.failed.extend(expired.err().map(|error| (directory.to_string(), error)));
+        }
         let (stripes, listed) = (self.source_stripes(&stripes).await?, ListedStripes::new(stripes));
         let border = upwards(directory).find_map(|path| self.borders.get(&path).copied());
         for entry in entries {

@@ -1,7 +1,7 @@
 //! Tests of copies and syncs inside a cluster, over in-memory stores.
 
 use crate::cluster_walk::ClusterWalker;
-use crate::rig_test::{TransferRig, assert_same, bytes, exact};
+use crate::rig_test::{TransferRig, assert_same, bytes, exact, overwrite};
 use crate::source_walk::Destination;
 use crate::tree_test::create_mixed_tree;
 use crate::tree_upload::TreeUpload;
@@ -149,7 +149,8 @@ async fn a_file_that_changes_after_its_listing_is_copied_in_its_new_version() {
     write_all(&client, &[("/a/new", "old"), ("/a/replaces", "old"), ("/b/replaces", "other")]).await;
     let mut stored = 0;
     let change = async {
-        write_all(&client, &[("/a/new", "changed"), ("/a/replaces", "changed")]).await;
+        overwrite(&client, "/a/new", "changed").await;
+        overwrite(&client, "/a/replaces", "changed").await;
         stored = stored_bytes(&client).await;
     };
     let report = copy_around(&client, Box::pin(change)).await;
@@ -187,7 +188,7 @@ async fn a_removed_file_that_has_lost_its_stripes_is_not_copied() {
     client.set_retention("/", Some(Duration::ZERO)).await.unwrap();
     write_all(&client, &[("/a/f", "old"), ("/b/f", "kept")]).await;
     let remove = async {
-        client.write_file("/a/f", "").await.unwrap();
+        overwrite(&client, "/a/f", "").await;
         client.unlink("/a/f").await.unwrap();
     };
     let report = copy_around(&client, Box::pin(remove)).await;

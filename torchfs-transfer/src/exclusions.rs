@@ -2,6 +2,7 @@
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use std::path::Path;
+use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::{Error, ErrorKind, Result};
 
 /// Patterns like those of a `.gitignore` file. They apply to paths relative to the directory that is synchronized.
@@ -38,16 +39,26 @@ impl Exclusions {
         built.map(Exclusions).map_err(|error| Error::caused(ErrorKind::InvalidInput, "invalid patterns", error))
     }
 
-    /// Whether no entry is excluded.
+    /// Whether there is no pattern.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Whether an entry is excluded, with everything below it. The path is relative to the synchronized directory.
+    /// Unfinished work always is.
     pub(crate) fn contains(&self, path: &Path, is_directory: bool) -> bool {
+        is_unfinished(path) || self.matches(path, is_directory)
+    }
+
+    /// Whether a pattern excludes an entry.
+    pub(crate) fn matches(&self, path: &Path, is_directory: bool) -> bool {
         !self.0.is_empty() && path != Path::new("") && self.0.matched(path, is_directory).is_ignore()
     }
+}
+
+pub(crate) fn is_unfinished(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| is_staging_name(name.as_encoded_bytes()))
 }
 
 #[cfg(test)]

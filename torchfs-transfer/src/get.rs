@@ -30,6 +30,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 use torchfs_core::content::{FileContent, FileRange, ListedStripes};
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Name};
+use torchfs_core::namespace::TreeRoot;
 use torchfs_core::namespace::{DirectoryPages, Namespace};
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 
@@ -78,7 +79,7 @@ fn get_tree_boxed<'a>(
         let target = target.to_owned();
         let (tree, target) = blocking(move || (LocalTree::new(&target).map(Arc::new), target)).await?;
         let mut get = TreeDownload::new(client, tree?, options);
-        get.is_frozen = attr.is_frozen();
+        get.source = TreeRoot::from(&attr);
         if attr.kind == FileKind::Directory {
             let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await.context(shown)?;
             let xattrs = xattrs.into_values().flatten().collect();
@@ -169,8 +170,7 @@ pub struct TreeDownload<'a> {
     pub report: TreeReport,
     /// Set for a sync.
     pub target: Option<LocalTarget>,
-    /// Whether the source is in a snapshot. Otherwise, each frozen entry is a snapshot of its own.
-    pub is_frozen: bool,
+    pub source: TreeRoot,
     directories: Vec<PendingDirectory>,
     listings: JoinSet<(PendingDirectory, Result<ComparedPage>)>,
     /// Changes of existing entries before further ones are created.
@@ -219,7 +219,7 @@ impl<'a> TreeDownload<'a> {
             options,
             report: TreeReport::default(),
             target: None,
-            is_frozen: false,
+            source: TreeRoot::whole(InodeId::ROOT),
             directories: Vec::new(),
             listings: JoinSet::new(),
             preparing: JoinSet::new(),
@@ -306,16 +306,14 @@ impl<'a> TreeDownload<'a> {
         self.add_listed(path, page, local)
     }
 
-    /// Adds the entries of a directory. Leaves out snapshots, and a sync also those that exist.
+    /// Adds the entries of a directory that are part of the tree. A sync leaves out those that exist.
     ///
     /// # Errors
     /// `Protocol` if metadata sent an incomplete entry.
     pub fn add_listed(&mut self, path: PathBuf, mut page: PageWithXattrs, mut local: Vec<LocalEntry>) -> Result<()> {
-        if !self.is_frozen {
-            for snapshot in page.listing.entries.extract_if(.., |entry| entry.attr.is_frozen()) {
-                // An earlier copy of it stays.
-                local.retain(|there| there.listed.name != snapshot.name);
-            }
+        for omitted in self.source.omit(&mut page.listing) {
+            // An earlier copy of it stays.
+            local.retain(|there| there.listed.name != omitted.name);
         }
         let Some(target) = &mut self.target else { return self.add_to(&path, page) };
         let LocalChanges { entered, filled, linked, work } = target.plan(&path, &mut page, local)?;

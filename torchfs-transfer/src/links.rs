@@ -111,8 +111,8 @@ pub fn links_out_of<'a>(client: &'a Client, directory: &'a [u8]) -> BoxFuture<'a
         if client.usage(directory).await?.others == 0 {
             return Ok(links);
         }
-        let root = client.stat(directory).await?.ino;
-        let mut pages = TreePages::new(client.namespace(), root, RemotePath::new(directory), usize::MAX);
+        let root = client.stat(directory).await?;
+        let mut pages = TreePages::new(client.namespace(), &root, RemotePath::new(directory), usize::MAX);
         while let Some(page) = pages.next_page().await? {
             for entry in page.listing.entries {
                 if let Some(text) = entry.target.filter(|text| leads_out(page.depth, text)) {

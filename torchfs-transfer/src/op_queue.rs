@@ -8,10 +8,12 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Stripe;
+use torchfs_core::meta::publish::{PublishOp, is_content_attribute};
 use torchfs_core::meta::{
     AddedOp, AttrChange, ContentChange, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, OriginObject, SetTime,
     XattrMode, XattrName,
 };
+use torchfs_core::namespace::as_publication;
 use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
 
@@ -231,7 +233,7 @@ impl OpQueue {
             let unmet = op.what.needs().find(|&need| !matches!(self.slot(need), SlotState::Known(_)));
             match unmet.map(|need| self.slot(need)) {
                 None => {
-                    self.ready_bytes += op.what.bytes();
+                    self.ready_bytes += op.bytes();
                     self.ready.push_back(op);
                 }
                 Some(SlotState::Failed(kind)) => {
@@ -259,11 +261,11 @@ impl OpQueue {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(op) = self.ready.front() {
-            bytes += op.what.bytes();
+            bytes += op.bytes();
             if !batch.is_empty() && (bytes > BATCH_BYTES || batch.len() == BATCH_OPS_MAX) {
                 break;
             }
-            self.ready_bytes -= op.what.bytes();
+            self.ready_bytes -= op.bytes();
             batch.extend(self.ready.pop_front());
         }
         Some(batch)
@@ -271,6 +273,14 @@ impl OpQueue {
 
     /// Converts a ready operation for metadata.
     pub fn to_meta(&self, op: &PendingOp) -> MetaOp {
+        let plain = self.without_attributes(op);
+        let mut attributes = op.xattrs.iter().filter(|(name, _)| op.what.carries(name)).cloned().peekable();
+        let Some(mut file) = attributes.peek().and_then(|_| as_publication(&plain)) else { return plain };
+        file.attributes.extend(attributes);
+        PublishOp::File(file).into()
+    }
+
+    fn without_attributes(&self, op: &PendingOp) -> MetaOp {
         match op.what.clone() {
             OpKind::Create { parent, name, inode, if_exists, content } => {
                 MetaOp::Create { parent: self.number(parent), name, inode, if_exists, content }
@@ -307,7 +317,8 @@ impl OpQueue {
             Ok(reply) => match reply.attr() {
                 Some(attr) => {
                     let set = |(name, value)| OpKind::Xattr { ino: attr.ino, name, value };
-                    let xattrs = std::mem::take(&mut op.xattrs).into_iter().map(set);
+                    let xattrs =
+                        std::mem::take(&mut op.xattrs).into_iter().filter(|(name, _)| !op.what.carries(name)).map(set);
                     let mut failed =
                         self.sort(xattrs.map(|what| PendingOp::new(op.path.clone(), what, None)).collect());
                     failed.extend(op.slot.into_iter().flat_map(|slot| self.resolve_slot(slot, attr.ino)));
@@ -353,6 +364,14 @@ pub fn is_of_the_cluster(kind: ErrorKind) -> bool {
     )
 }
 
+impl PendingOp {
+    /// Approximate size on the wire.
+    fn bytes(&self) -> usize {
+        let carried = self.xattrs.iter().filter(|(name, _)| self.what.carries(name));
+        self.what.bytes() + carried.map(|(name, value)| name.as_bytes().len() + value.len()).sum::<usize>()
+    }
+}
+
 impl OpKind {
     fn needs(&self) -> impl Iterator<Item = InodeSlot> + use<> {
         let (first, second) = match self {
@@ -362,6 +381,11 @@ impl OpKind {
             OpKind::Xattr { .. } => (None, None),
         };
         first.into_iter().chain(second)
+    }
+
+    /// Whether an attribute is committed together with the content.
+    fn carries(&self, name: &XattrName) -> bool {
+        matches!(self, OpKind::Create { inode, .. } if inode.kind == NewKind::File) && is_content_attribute(name)
     }
 
     fn can_replace(&self) -> bool {

@@ -182,3 +182,10 @@ pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
 pub fn write(path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
     std::fs::write(path, content).expect("writes");
 }
+
+/// Writes a file in place, as a program on a mount does. Without a retention, that releases its stripes at once.
+pub async fn overwrite(client: &Client, path: &str, content: &'static str) {
+    let file = client.create(path).await.unwrap();
+    file.write_at(0, content.into()).await.unwrap();
+    file.close().await.unwrap();
+}

@@ -1,6 +1,6 @@
 //! Tests of comparisons and restorations of snapshots, and of copies around them, over in-memory stores.
 
-use crate::rig_test::{TransferRig, bytes, exact};
+use crate::rig_test::{TransferRig, bytes, exact, overwrite};
 use crate::sharing::{shared_file, shared_range};
 use crate::{CompactOptions, Progress, RestoreOptions, SyncOptions, SyncReport};
 use crate::{choose_restore_target, compact_tree, copy_tree, diff_trees, restore_snapshot};
@@ -320,7 +320,7 @@ async fn a_file_of_several_snapshots_is_compacted_once() {
     };
     assert_eq!(compact().await, 0, "moving a shared stripe would free nothing");
     for number in 0..10 {
-        client.write_file(format!("/data/{number}"), "").await.unwrap();
+        overwrite(&client, &format!("/data/{number}"), "").await;
     }
     assert_eq!([compact().await, compact().await], [10, 0]);
     assert_eq!(client.read_file("/data@v1/7").await.unwrap(), vec![7_u8; 100_000]);

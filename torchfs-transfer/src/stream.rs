@@ -42,7 +42,7 @@ pub async fn put_stream(
         None => inode,
     };
     let (if_exists, content) = (IfExists::Replace, Some(content.into_file(size, None)));
-    client.namespace().apply_for_attr(MetaOp::Create { parent, name, inode, if_exists, content }).await.context(shown)
+    client.namespace().publish(MetaOp::Create { parent, name, inode, if_exists, content }).await.context(shown)
 }
 
 /// Stores the content of a stream, several stripes at a time. It stops where the content passes its `room`.

@@ -231,7 +231,7 @@ fn sync_from_cluster_boxed<'a>(
         }
         let parent = path.parent().map(Path::to_owned).unwrap_or_default();
         let mut download = TreeDownload::new(client, Arc::clone(&tree), options.copy.clone());
-        download.is_frozen = attr.is_frozen();
+        download.source = (&attr).into();
         download.target = Some(LocalTarget::new(client, tree, path.clone(), options));
         let root = DirEntry { name, attr, target: None, extents: Vec::new() };
         let listing = Listing { entries: vec![root], stripes: Vec::new(), more: false };

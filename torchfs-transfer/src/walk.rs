@@ -3,7 +3,7 @@
 //! thread. Each entry is accessed through its open directory, so other users cannot redirect the walk out of the tree.
 //! A walk that follows links resolves each to a path without links, and goes on there.
 
-use crate::exclusions::Exclusions;
+use crate::exclusions::{Exclusions, is_unfinished};
 use crate::links::SourceLinks;
 use crate::local_tree::{FileId, LocalTree, inode_on_mount, into_itself, open_directory, open_source, path_of_open};
 use crate::sync::plan::ListedEntry;
@@ -37,8 +37,8 @@ pub enum WalkEvent {
     Entry(Box<SourceEntry>),
     /// A path that cannot be read.
     Failed(PathBuf, Error),
-    /// A snapshot in the current directory. It is not copied, and an entry of the target with its name stays.
-    Snapshot(Name),
+    /// A snapshot, or unfinished work. It is not copied, and an entry of the target with its name stays.
+    Omitted(Name),
     /// All entries of a directory were sent, or it cannot be listed. Only for a sync.
     DirectoryEnd {
         /// The directory.
@@ -335,7 +335,8 @@ impl Walker {
     }
 
     fn is_excluded(&self, below: &Path, kind: FileType) -> bool {
-        self.exclusions.as_ref().is_some_and(|exclusions| exclusions.contains(below, kind == FileType::Directory))
+        is_unfinished(below)
+            || self.exclusions.as_ref().is_some_and(|exclusions| exclusions.matches(below, kind == FileType::Directory))
     }
 
     fn visit(

@@ -7,7 +7,7 @@ use crate::ids::StripeId;
 use crate::layout::{Extent, Stripe};
 use crate::meta::{FileKind, OriginObjectId, StripeCondition};
 use crate::namespace::origin_bytes;
-use crate::namespace::walk::{TreePage, TreePages};
+use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
@@ -37,7 +37,7 @@ impl StoredFiles {
         let attr = client.stat(&path).await?;
         match attr.kind {
             FileKind::Directory => {
-                Ok(StoredFiles::Directory(TreePages::with_extents(client.namespace(), attr.ino, path)))
+                Ok(StoredFiles::Directory(TreePages::with_extents(client.namespace(), TreeRoot::whole(attr.ino), path)))
             }
             FileKind::File => {
                 let (_, content) = client.namespace().open(attr.ino).await?;

@@ -66,7 +66,7 @@ impl TokenOptions {
         let mut scope: Vec<ScopeDirectory> = Vec::new();
         for (paths, is_writable) in [(&self.writable, true), (&self.readable, false)] {
             for path in paths {
-                let attr = client.keep_directory(path.bytes()).await?;
+                let attr = client.stat(path.bytes()).await?;
                 if attr.kind != FileKind::Directory {
                     return Err(Error::new(ErrorKind::NotDirectory, format!("{path} is not a directory")));
                 }

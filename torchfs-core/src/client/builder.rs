@@ -38,8 +38,8 @@ use torchfs_objects::Access;
 /// Default umask: only the owner may write.
 const UMASK_DEFAULT: u32 = 0o022;
 
-/// Time between two looks whether a disk that is set aside is due for a probe.
-const PROBE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Time between two looks whether a disk that is set aside is due for a probe, or a failed save lacks its mark.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Settings of a connection. Only the metadata addresses are required.
 #[derive(Debug, Default)]
@@ -177,6 +177,13 @@ impl ClientBuilder {
     pub fn taking_over(mut self, takeover: Takeover) -> Self {
         self.takeover = Some(takeover);
         self
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `patience`"]
+    #[must_use]
+    pub fn waits_to_connect(self) -> Self {
+        self.taking_over(Takeover { cluster: None, refusals: tokio::sync::watch::Sender::default() })
     }
 
     /// Reports a lost write-back queue also if the disk of the cache has lost its dirty marker.
@@ -395,7 +402,7 @@ impl ClientBuilder {
                 queue: OnceLock::new(),
                 witness: OnceLock::new(),
                 reporter: OpenFileReporter::start(client.clone(), interval),
-                _disk_probes: repeat(client.clone(), PROBE_CHECK_INTERVAL, probe_disk),
+                _retries: repeat(client.clone(), RETRY_INTERVAL, retry),
                 connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
             });
             let client = Client::of(inner);
@@ -437,9 +444,9 @@ fn open_cache(
     Ok((cache, recovery, pins))
 }
 
-async fn probe_disk(client: Arc<Inner>) {
+async fn retry(client: Arc<Inner>) {
     let health = client.writing.staging.health.clone();
-    drop(client);
+    Client::of(client).vfs().send_marks().await;
     if health.is_set_aside() {
         // The task fails only when the runtime ends.
         spawn_blocking(move || health.probe_when_due()).await.ok();

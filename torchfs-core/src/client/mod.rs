@@ -30,6 +30,7 @@ mod in_memory;
 mod lazy;
 mod orders;
 mod paths;
+mod publishing;
 mod recovery;
 mod stats;
 mod takeover;
@@ -62,15 +63,17 @@ pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
 #[doc(hidden)]
-pub use paths::IMPLICIT_DIRECTORY_ATTRIBUTE;
-#[doc(hidden)]
 pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
 #[doc(hidden)]
 pub use paths::snapshot_indexing::IndexBuild;
 pub use paths::snapshots::SnapshotOptions;
+#[doc(hidden)]
+pub use paths::sorted_walk::{SortedStep, SortedWalk};
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
+pub use publishing::directory::StagedDirectory;
+pub use publishing::options::{LinkHandling, PublishCondition, PublishOptions, ReceiptState};
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 #[doc(hidden)]
@@ -156,7 +159,7 @@ struct Inner {
     patience: Patience,
     reporter: OpenFileReporter,
     /// Probes the local disk while it is set aside.
-    _disk_probes: tokio_util::task::AbortOnDropHandle<()>,
+    _retries: tokio_util::task::AbortOnDropHandle<()>,
     witness: OnceLock<&'static dyn CommitWitness>,
     /// The write-back queue, once it is allowed. Dropping the guard commits it.
     queue: OnceLock<(Arc<ChangeQueue>, DropGuard)>,

@@ -38,6 +38,7 @@ impl Vfs<'_> {
             return Err(error);
         }
         unsaved.iter().filter(|write| !write.is_queue() && !write.is_lost()).for_each(|write| self.note_unsaved(write));
+        self.send_marks().await;
         Ok(())
     }
 
@@ -92,7 +93,7 @@ impl File {
             self.open.name.get_or_init(|| name);
         }
         let error = Error::new(ErrorKind::Io, why);
-        self.note_unstored(error.clone());
+        self.note_unstored(&error).await;
         let Some(recovery) = self.client.inner.recovery.clone() else { return };
         let (ino, record) = (self.ino(), self.recovery_record(&self.open.state(), recovery.cluster, &error));
         match blocking(move || recovery.save_loss(&record)).await {

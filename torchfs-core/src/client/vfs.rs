@@ -7,7 +7,7 @@ use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::{Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, RenameMode};
-use crate::namespace::LockTable;
+use crate::namespace::{LockTable, staging_name};
 use crate::policy::DataFile;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl Vfs<'_> {
     /// # Errors
     /// `NotFound` if the directory was removed, otherwise errors of metadata.
     pub async fn create_unnamed(self, directory: InodeId, inode: NewInode) -> Result<File> {
-        let name = Name::new(format!(".torchfs-unnamed-{:032x}", rand::random::<u128>()))?;
+        let name = staging_name(b"unnamed")?;
         let create =
             MetaOp::Create { parent: directory, name: name.clone(), inode, if_exists: IfExists::Fail, content: None };
         // In one batch, so that no other client sees the name.

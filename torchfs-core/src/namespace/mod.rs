@@ -10,6 +10,7 @@ mod listing;
 mod locks;
 mod paths;
 mod pattern;
+mod publication;
 mod usage;
 pub(crate) mod walk;
 mod watch;
@@ -25,11 +26,14 @@ pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
 #[doc(hidden)]
 pub use pattern::has_wildcards;
+#[doc(hidden)]
+pub use publication::as_publication;
+pub(crate) use publication::staging_name;
 pub(crate) use usage::origin_bytes;
 pub use usage::{TreeUsage, UsageCounter};
 pub use walk::WalkEntry;
 #[doc(hidden)]
-pub use walk::{TreePage, TreePages};
+pub use walk::{TreePage, TreePages, TreeRoot};
 pub use watch::ChangeSubscription;
 
 use crate::error::Result;
@@ -67,6 +71,8 @@ pub struct Namespace {
     watcher: Arc<Watcher>,
     /// The write-back queue, once the client allows it.
     queue: Arc<OnceLock<Weak<dyn ChangeAcceptor>>>,
+    /// Set once the cluster is known to publish.
+    publishes: Arc<OnceLock<()>>,
     /// Ends the watcher's task with the last clone.
     _task: Arc<DropGuard>,
 }
@@ -75,7 +81,7 @@ impl Namespace {
     /// `store` may take up to `deadline` for a change.
     pub(crate) fn new(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
         let (watcher, task) = Watcher::start(MetaSession::with_identity(store, deadline, identity), deadline);
-        Namespace { watcher, queue: Arc::default(), _task: Arc::new(task) }
+        Namespace { watcher, queue: Arc::default(), publishes: Arc::default(), _task: Arc::new(task) }
     }
 
     pub(crate) fn session(&self) -> &MetaSession {

@@ -4,6 +4,7 @@
 
 use super::Namespace;
 use super::walk::TreePages;
+use super::walk::TreeRoot;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Extent;
@@ -93,15 +94,15 @@ impl UsageCounter {
             _ => Vec::new(),
         };
         let mut found = HashMap::from([(root.clone(), self.usage_of(&attr, &extents))]);
+        // Unfinished work takes space, as in the totals of metadata.
+        let top = TreeRoot::from(&attr).with_staged();
         let mut pages = match attr.kind {
-            FileKind::Directory if has_lazy_files => TreePages::with_extents(namespace, attr.ino, root),
-            FileKind::Directory => TreePages::new(namespace, attr.ino, root, usize::MAX),
-            _ => TreePages::new(namespace, attr.ino, root, 0),
+            FileKind::Directory if has_lazy_files => TreePages::with_extents(namespace, top, root),
+            FileKind::Directory => TreePages::new(namespace, top, root, usize::MAX),
+            _ => TreePages::new(namespace, top, root, 0),
         };
         while let Some(page) = pages.next_page_entering(&|_, _| false).await {
-            let mut page = page.map_err(|(path, error)| error.context(path))?;
-            // As in the totals of metadata, a snapshot counts only from inside.
-            page.listing.entries.retain(|entry| attr.is_frozen() || !entry.attr.is_frozen());
+            let page = page.map_err(|(path, error)| error.context(path))?;
             let attrs: Vec<&Attr> = page.listing.entries.iter().map(|entry| &entry.attr).collect();
             let known = self.known_usages(namespace, &attrs, page.depth).await?;
             let mut sum = TreeUsage::default();

@@ -3,6 +3,7 @@
 use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::meta::publish::is_staging_name;
 use crate::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use crate::remote_path::RemotePath;
 use crate::settings::LIST_ENTRIES_MAX;
@@ -30,6 +31,49 @@ pub struct WalkEntry {
     pub attr: Attr,
 }
 
+/// A directory, and what counts as its tree. That of an [`Attr`] has neither unfinished work nor snapshots below it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct TreeRoot {
+    pub ino: InodeId,
+    has_frozen: bool,
+    has_staged: bool,
+}
+
+impl From<&Attr> for TreeRoot {
+    fn from(top: &Attr) -> Self {
+        TreeRoot { ino: top.ino, has_frozen: top.is_frozen(), has_staged: false }
+    }
+}
+
+impl TreeRoot {
+    /// With every entry, as for a removal or a check.
+    #[must_use]
+    pub fn whole(ino: InodeId) -> Self {
+        TreeRoot { ino, has_frozen: true, has_staged: true }
+    }
+
+    #[must_use]
+    pub fn with_snapshots(self) -> Self {
+        TreeRoot { has_frozen: true, ..self }
+    }
+
+    #[must_use]
+    pub fn with_staged(self) -> Self {
+        TreeRoot { has_staged: true, ..self }
+    }
+
+    #[must_use]
+    pub fn includes(self, entry: &DirEntry) -> bool {
+        (self.has_frozen || !entry.attr.is_frozen()) && (self.has_staged || !is_staging_name(entry.name.as_bytes()))
+    }
+
+    /// Takes the entries out of a page that are no part of the tree.
+    pub fn omit(self, listing: &mut Listing) -> Vec<DirEntry> {
+        listing.entries.extract_if(.., |entry| !self.includes(entry)).collect()
+    }
+}
+
 /// Some entries of a directory.
 #[doc(hidden)]
 #[derive(Debug)]
@@ -39,6 +83,8 @@ pub struct TreePage {
     /// The [`WalkEntry::depth`] of the entries.
     pub depth: usize,
     pub listing: Listing,
+    /// The entries that are no part of the tree.
+    pub omitted: Vec<DirEntry>,
 }
 
 /// The pages of a directory and of all directories below it. Parents come first. A directory that is removed meanwhile is
@@ -50,6 +96,7 @@ pub struct TreePage {
 #[derive(Debug)]
 pub struct TreePages {
     namespace: Namespace,
+    root: TreeRoot,
     max_depth: usize,
     has_extents: bool,
     is_remembered: bool,
@@ -82,8 +129,10 @@ impl WaitingPage {
 
 impl TreePages {
     /// Lists entries down to `max_depth`, level by level.
-    pub fn new(namespace: &Namespace, ino: InodeId, path: RemotePath, max_depth: usize) -> Self {
+    pub fn new(namespace: &Namespace, root: impl Into<TreeRoot>, path: RemotePath, max_depth: usize) -> Self {
+        let root = root.into();
         TreePages {
+            root,
             namespace: namespace.clone(),
             max_depth,
             has_extents: false,
@@ -91,21 +140,21 @@ impl TreePages {
             page_entries: LIST_ENTRIES_MAX as u32,
             listings_max: LISTINGS,
             is_depth_first: false,
-            waiting: (max_depth > 0).then(|| WaitingPage::first(ino, path, 1)).into_iter().collect(),
+            waiting: (max_depth > 0).then(|| WaitingPage::first(root.ino, path, 1)).into_iter().collect(),
             below: Vec::new(),
             answered: 0,
         }
     }
 
     /// Lists all entries, with the extents and stripes of files.
-    pub fn with_extents(namespace: &Namespace, ino: InodeId, path: RemotePath) -> Self {
-        let tree = Self::new(namespace, ino, path, usize::MAX);
+    pub fn with_extents(namespace: &Namespace, root: impl Into<TreeRoot>, path: RemotePath) -> Self {
+        let tree = Self::new(namespace, root, path, usize::MAX);
         TreePages { has_extents: true, page_entries: ENTRIES_WITH_EXTENTS, ..tree }
     }
 
     /// Begins with a page that has these entries of a directory, and lists everything below them.
     pub(crate) fn of_entries(namespace: &Namespace, ino: InodeId, path: RemotePath, entries: Vec<DirEntry>) -> Self {
-        let mut tree = Self::new(namespace, ino, path, usize::MAX);
+        let mut tree = Self::new(namespace, TreeRoot::whole(ino), path, usize::MAX);
         (tree.waiting[0].answer, tree.answered) = (Some(Ok(Listing { entries, stripes: Vec::new(), more: false })), 1);
         tree
     }
@@ -156,28 +205,27 @@ impl TreePages {
                 }
                 let WaitingPage { ino, directory, depth, answer, .. } = self.waiting.pop_front()?;
                 self.answered -= 1;
-                let listing = match answer? {
+                let mut listing = match answer? {
                     Ok(listing) => listing,
                     Err(error) if error.kind() == ErrorKind::NotFound && depth > 1 => continue,
                     Err(error) => return Some(Err((directory, error))),
                 };
+                let after = listing.entries.last().filter(|_| listing.more).map(|last| last.name.clone());
+                let omitted = self.root.omit(&mut listing);
                 for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
                     let below = WaitingPage::first(entry.attr.ino, directory.join(entry.name.as_bytes()), depth + 1);
                     if depth < self.max_depth && enters(&below.directory, &entry.attr) {
                         if self.is_depth_first { self.below.push(below) } else { self.waiting.push_back(below) }
                     }
                 }
-                if let Some(last) = listing.entries.last().filter(|_| listing.more) {
-                    let next = WaitingPage {
-                        after: Some(last.name.clone()),
-                        ..WaitingPage::first(ino, directory.clone(), depth)
-                    };
+                if after.is_some() {
+                    let next = WaitingPage { after, ..WaitingPage::first(ino, directory.clone(), depth) };
                     // Level by level, large directories take turns, so that they are listed at the same time.
                     let is_ahead = |page: &&WaitingPage| page.answer.is_some() || page.after.is_some();
                     let turn = if self.is_depth_first { 0 } else { self.waiting.iter().take_while(is_ahead).count() };
                     self.waiting.insert(turn, next);
                 }
-                return Some(Ok(TreePage { ino, directory, depth, listing }));
+                return Some(Ok(TreePage { ino, directory, depth, listing, omitted }));
             }
         })
     }
@@ -215,7 +263,8 @@ mod tests {
         for path in ["/a/1/x", "/a/2", "/a/3/y", "/b/4", "/b/5", "/b/hidden/z", "/c/6"] {
             client.mkdir_all(path).await.expect("creates");
         }
-        let tree = TreePages::new(client.namespace(), InodeId::ROOT, RemotePath::new(b"/"), usize::MAX);
+        let tree =
+            TreePages::new(client.namespace(), TreeRoot::whole(InodeId::ROOT), RemotePath::new(b"/"), usize::MAX);
         let (mut tree, mut pages) = (TreePages { page_entries: 2, ..order(tree) }, Vec::new());
         while let Some(page) = tree.next_page_entering(&|path, _| path.bytes() != b"/b/hidden").await {
             let names: String =

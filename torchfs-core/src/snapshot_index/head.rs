@@ -44,7 +44,7 @@ pub(super) struct IndexedDirectory {
     pub special_files: u64,
     /// Whether a name is not UTF-8.
     pub has_raw_names: bool,
-    /// Whether a name is that of an unfinished upload.
+    /// Whether a name is that of an unfinished upload. Only indexes of release 0.4 have such names.
     pub has_uploads: bool,
     /// The lowest and the highest inode of its files.
     pub inodes: Option<(u64, u64)>,

@@ -11,9 +11,6 @@ use crate::meta::FileKind;
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 
-/// `torchfs.upload` has a new directory under such a name until it is complete.
-const UPLOAD_PREFIX: &[u8] = b".torchfs-upload-";
-
 /// A byte range of an archive.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +86,6 @@ impl IndexWriter {
         let number = *self.directory_numbers.get(prefix).ok_or_else(|| damaged("a name comes before its directory"))?;
         let directory = &mut self.directories[number as usize];
         directory.has_raw_names |= std::str::from_utf8(name).is_err();
-        directory.has_uploads |= name.starts_with(UPLOAD_PREFIX);
         Ok(number)
     }
 

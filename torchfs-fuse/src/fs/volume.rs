@@ -492,8 +492,8 @@ impl Volume {
             refuse_frozen(&file.attr())?;
         }
         if request.access == AccessMode::Read {
-            if self.refused_renames.has(request.caller) && self.client.vfs().has_unstored_files() {
-                Box::pin(self.client.vfs().require_stored(&file.attr())).await?;
+            if self.refused_renames.has(request.caller) {
+                self.client.vfs().require_unmarked(file.attr()).await?;
             }
             file.begin_reading();
         }
@@ -546,7 +546,9 @@ impl Volume {
 
     pub async fn rename(&self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode, by: Caller) -> Result<()> {
         let renamed = self.commit_and_rename(from, to, mode).await;
-        if renamed.is_err() && self.client.vfs().has_unstored_files() {
+        let is_of_save =
+            |error: &Error| matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::PermissionDenied | ErrorKind::Io);
+        if renamed.as_ref().is_err_and(|error| is_of_save(error) || error.kind().is_transient()) {
             self.refused_renames.add(by);
         }
         renamed

@@ -7,7 +7,7 @@ use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{charges, directory_setting, frozen, lock, members, origin, quota, retention, stripe, xattr};
+use super::{charges, directory_setting, failed_save, frozen, lock, members, origin, quota, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{Attr, ContentChange, OriginObjectId, SetTime, Timestamp, VersionEnd};
@@ -39,6 +39,7 @@ pub(super) fn commit(
     if version.is_some_and(|version| version != inode.version) {
         return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
     }
+    forget_content(tx, ino, &mut inode)?;
     let allocated_before = inode.allocated;
     charges::reweigh(tx, ino, &mut inode, |tx, inode| {
         if version.is_none() || !is_move(inode, content) {
@@ -56,6 +57,12 @@ pub(super) fn commit(
     }
     inode::put(tx, ino, &inode)?;
     Ok(inode.attr(ino))
+}
+
+/// Removes what describes the present content of a file. The inode is changed but not written.
+pub(super) fn forget_content(tx: &mut Tx<'_>, ino: InodeId, inode: &mut InodeRecord) -> TxResult<()> {
+    failed_save::take(tx, ino)?;
+    xattr::drop_content_attributes(tx, ino, inode)
 }
 
 /// See [`MetaOp::MoveExtents`](torchfs_protocol::meta::MetaOp::MoveExtents). The inode's record is not written.
@@ -293,6 +300,7 @@ fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize>
     }
     xattr::clear(tx, ino)?;
     lock::clear(tx, ino)?;
+    failed_save::take(tx, ino)?;
     if inode.is_directory() {
         directory_setting::forget(tx, ino)?;
         quota::forget(tx, ino)?;

@@ -4,6 +4,7 @@ use super::EntryTimes;
 use super::ancestry;
 use super::charges;
 use super::content;
+use super::failed_save;
 use super::frozen;
 use super::inode::{self, CountChange};
 use super::keys;
@@ -118,6 +119,7 @@ fn replace(
     let profile = ancestry::ancestry(tx, parent_ino, parent)?.profile;
     let mut inode = inode::get_named(tx, ino)?;
     frozen::require_changeable(&inode)?;
+    content::forget_content(tx, ino, &mut inode)?;
     let whole = ContentChange { keep_bytes: Some(0), ..content.cloned().unwrap_or_else(ContentChange::nothing) };
     charges::reweigh(tx, ino, &mut inode, |tx, inode| {
         content::keep_replaced(tx, times, ino, inode, &whole)?;
@@ -145,6 +147,7 @@ pub(super) fn link(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, location: E
         return fail(ErrorKind::NotPermitted, format!("inode {ino} is a folder, which has one name only"));
     }
     frozen::require_changeable(&inode)?;
+    failed_save::require_none(tx, times.wall, EntryRecord { ino, kind: inode.kind() }, None)?;
     if inode.nlink == 0 {
         if tx.format_level()? < FORMAT_LEVEL_NAMING {
             return fail(ErrorKind::NotFound, format!("inode {ino} was removed"));

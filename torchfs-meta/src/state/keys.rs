@@ -162,6 +162,8 @@ pub(super) enum TreeTable {
     TokenHoldings,
     PendingDeletions,
     SnapshotIndexes,
+    FailedSaves,
+    FailedSavesBelow,
 }
 
 impl TreeTable {
@@ -188,6 +190,10 @@ pub(super) fn frozen(ino: InodeId) -> Key {
 
 pub(super) fn frozen_names_in(ino: InodeId, directory: InodeId) -> Key {
     Key::of(&[&frozen(ino), &directory.0.to_be_bytes()])
+}
+
+pub(super) fn failed_save_below(directory: InodeId, file: InodeId) -> Key {
+    Key::of(&[&TreeTable::FailedSavesBelow.key(directory.0), &file.0.to_be_bytes()])
 }
 
 pub(super) fn build_copy(snapshot: u64, source: InodeId) -> Key {

@@ -9,7 +9,7 @@ use super::{inode, keys};
 use crate::kv::KvRead;
 use serde::Serialize;
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::{FileLock, FileLocks, LockAction, OpReply};
+use torchfs_protocol::meta::{FileLock, FileLocks, LockAction, LockMode, OpReply};
 use torchfs_protocol::{ClientId, InodeId, Result};
 
 /// Maximum number of files on which one expiry releases locks.
@@ -32,6 +32,10 @@ pub(super) fn conflict(tx: &Tx<'_>, ino: InodeId, lock: &FileLock) -> TxResult<O
     let locks = read(tx, ino)?;
     locks.check_client(lock.owner.client)?;
     Ok(locks.conflict(lock))
+}
+
+pub(super) fn is_held_exclusively(tx: &Tx<'_>, ino: InodeId) -> TxResult<bool> {
+    Ok(read(tx, ino)?.held.iter().any(|lock| lock.mode == LockMode::Exclusive))
 }
 
 /// Refuses the client of the current command if it has lost a lock on the file.

@@ -28,6 +28,7 @@ mod dir;
 mod directory_setting;
 mod entry_owners;
 mod extent;
+mod failed_save;
 mod format;
 mod frozen;
 mod fsck;
@@ -42,10 +43,14 @@ mod members;
 #[cfg(test)]
 mod model_test;
 mod moved;
+mod name_search;
 #[cfg(test)]
 mod nodes_test;
 mod origin;
 mod parity;
+mod publish;
+#[cfg(test)]
+mod publish_test;
 mod query;
 mod quota;
 #[cfg(test)]
@@ -74,6 +79,7 @@ mod standalone;
 mod state_test;
 mod stripe;
 mod totals;
+mod transaction;
 mod tree_cache;
 mod tree_count;
 mod tree_totals;
@@ -128,12 +134,12 @@ pub use version::next_versions;
 
 use crate::kv::{KvRead, WriteBatch};
 use std::borrow::Cow;
+use torchfs_protocol::meta::publish::PublishOp;
 use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
     OpReply, SnapshotOp, Timestamp,
 };
 use torchfs_protocol::security::{SecurityOp, TokenId};
-use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 use tree_cache::TreeCache;
 use tree_totals::OnExcess;
@@ -236,9 +242,12 @@ fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult
 }
 
 fn batch(tx: &mut Tx<'_>, times: EntryTimes, ops: &[MetaOp]) -> TxResult<Result<MetaResponse>> {
-    if ops.len() > BATCH_OPS_MAX {
-        let message = format!("batch of {} operations; at most {BATCH_OPS_MAX} are possible", ops.len());
-        return Ok(Err(Error::new(ErrorKind::InvalidInput, message)));
+    if let Err(error) = MetaOp::check_count(ops) {
+        return Ok(Err(error));
+    }
+    if let Some(PublishOp::Transaction { without_settings, expected }) = ops.first().and_then(MetaOp::publishing) {
+        let apply = |tx: &mut Tx<'_>| transaction::apply(tx, times, *without_settings, &ops[1..], expected);
+        return or_rollback(tx, |tx| tracked(tx, OnExcess::Refuse, apply));
     }
     if let Some(response) = or_rollback(tx, |tx| sequence::apply(tx, times, ops))?.transpose() {
         if response.is_err() {
@@ -295,6 +304,7 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         }
         MetaOp::Unlink { parent, name } => {
             let attr = dir::unlink(tx, times, (*parent, name))?;
+            failed_save::follow_names(tx, attr.ino)?;
             named(tx, *parent, attr)
         }
         MetaOp::Rmdir { parent, name } => {
@@ -356,6 +366,13 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
     scope_rules::check_extended_op(tx, op)?;
     match op {
         ExtendedOp::Added(op) => run_added(tx, times, op),
+        ExtendedOp::Publish(PublishOp::File(file)) => publish::file(tx, times, file).map(ExtendedResponse::from),
+        ExtendedOp::Publish(PublishOp::MarkFailedSave { ino, version, save }) => {
+            failed_save::mark(tx, *ino, *version, save).map(|()| OpReply::Done.into())
+        }
+        ExtendedOp::Publish(PublishOp::Transaction { .. }) => {
+            fail(ErrorKind::InvalidInput, "a transaction must be the first operation of a batch")
+        }
         ExtendedOp::Allocation(op) => allocation::run(tx, times.cluster, op).map(|()| OpReply::Done.into()),
         ExtendedOp::SetQuota { ino, quota, path } => {
             delegation::recall_in_tree(tx, *ino)?;

@@ -5,6 +5,7 @@ use super::*;
 use torchfs_protocol::meta::{
     ContentChange, ExtendedAnswer, ExtendedQuery, IfExists, NewInode, NewKind, Quota, RenameMode, TreeTotals,
 };
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
 
 const ROOT: InodeId = InodeId::ROOT;

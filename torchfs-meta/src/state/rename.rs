@@ -3,9 +3,11 @@
 use super::EntryTimes;
 use super::ancestry;
 use super::dir::{self, EntryLocation};
+use super::failed_save;
 use super::inode;
 use super::record::{EntryRecord, InodeBody};
 use super::tx::{Tx, TxResult, fail};
+use torchfs_protocol::meta::publish::is_staging_name;
 use torchfs_protocol::meta::{Attr, FileKind, OpReply, RenameMode, VersionEnd};
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -32,6 +34,13 @@ pub(super) fn rename(
     if target.is_some_and(|target| target.ino == source.ino) {
         let moved = inode::get_named(tx, source.ino)?.attr(source.ino);
         return Ok(OpReply::Renamed { moved, other: None });
+    }
+    let exchanged = target.filter(|_| mode == RenameMode::Exchange).map(|target| (target, to.1, from.1));
+    for (entry, name, new_name) in exchanged.into_iter().chain([(source, from.1, to.1)]) {
+        // What is to be removed gets a staging name first.
+        if from.0 != to.0 || !is_staging_name(new_name.as_bytes()) {
+            failed_save::require_none(tx, times.wall, entry, Some(name))?;
+        }
     }
     let moved = match target {
         Some(target) if mode == RenameMode::Exchange => exchange(tx, times, (source, from), (target, to))?,
@@ -87,7 +96,8 @@ pub(super) fn remove_target(
         (false, false) => {}
     }
     dir::remove_entry(tx, times, to, target)?;
-    inode::drop_name(tx, times, to, target.ino, VersionEnd::Replaced).map(|_| ())
+    inode::drop_name(tx, times, to, target.ino, VersionEnd::Replaced)?;
+    failed_save::follow_names(tx, target.ino)
 }
 
 fn exchange(

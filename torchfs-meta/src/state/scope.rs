@@ -9,7 +9,7 @@ use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::{charges, frozen, inode, keys, version};
 use std::collections::BTreeSet;
 use torchfs_protocol::meta::{FileKind, Name};
-use torchfs_protocol::security::{TokenDescription, TokenId};
+use torchfs_protocol::security::{TokenDescription, TokenId, TokenRecord};
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Maximum number of directories that one walk visits. Only trees of the first format level can be deeper.
@@ -28,14 +28,23 @@ pub(super) fn enter(tx: &mut Tx<'_>, token: Option<TokenId>) -> TxResult<()> {
 
 /// See [`ExtendedQuery::ScopeDirectories`](torchfs_protocol::meta::ExtendedQuery::ScopeDirectories).
 pub(super) fn readable_directories(tx: &Tx<'_>) -> TxResult<Vec<InodeId>> {
+    let mut found = Vec::new();
+    for directory in named_directories(tx)? {
+        found.extend(permits(tx, directory, Right::Read)?.then_some(directory));
+    }
+    Ok(found)
+}
+
+/// The directories in the scopes of all tokens that are not revoked.
+pub(super) fn named_directories(tx: &Tx<'_>) -> TxResult<BTreeSet<InodeId>> {
     let (prefix, mut found) = (keys::token_descriptions(), BTreeSet::new());
     for entry in tx.entries(&prefix, &keys::end_of(&prefix), 1024) {
-        let description: TokenDescription = entry.and_then(|(key, bytes)| decode(&key, &bytes))?;
-        for directory in description.scope {
-            found.extend(permits(tx, directory.ino, Right::Read)?.then_some(directory.ino));
+        let (key, bytes) = entry?;
+        if !tx.get::<TokenRecord>(&keys::token(keys::token_id(&key)?))?.is_some_and(|token| token.is_revoked()) {
+            found.extend(decode::<TokenDescription>(&key, &bytes)?.scope.iter().map(|directory| directory.ino));
         }
     }
-    Ok(found.into_iter().collect())
+    Ok(found)
 }
 
 /// Marks the directories of a scope that no longer exist.

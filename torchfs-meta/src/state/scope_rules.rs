@@ -11,6 +11,7 @@ use super::{inode, stripe, version};
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Stripe;
+use torchfs_protocol::meta::publish::{PublishOp, PublishedContent};
 use torchfs_protocol::meta::{
     AddedOp, AllocationOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind,
     IfExists, LockAction, MetaOp, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, RequestChanges, SnapshotOp,
@@ -113,6 +114,7 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
     match op {
         ExtendedOp::Added(AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. })
         | ExtendedOp::HoldAppends { directory: ino, .. }
+        | ExtendedOp::Publish(PublishOp::MarkFailedSave { ino, .. })
         | ExtendedOp::Snapshot(
             SnapshotOp::SetDigest { root: ino, .. }
             | SnapshotOp::RemoveIndex { root: ino }
@@ -124,6 +126,16 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
             require(tx, *root, Write)?;
             check_stripes(tx, content)
         }
+        ExtendedOp::Publish(PublishOp::File(file)) => {
+            require(tx, file.parent, Write)?;
+            file.receipt.iter().try_for_each(|receipt| require(tx, receipt.directory, Write))?;
+            match &file.content {
+                PublishedContent::Stored(change) => check_stripes(tx, change),
+                PublishedContent::Lazy(_) => refuse(tx, "import lazily"),
+            }
+        }
+        // Its conditions and operations are checked one by one.
+        ExtendedOp::Publish(PublishOp::Transaction { .. }) => Ok(()),
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
         ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. })
         | ExtendedOp::AbandonDelegation(_) => Ok(()),
@@ -209,6 +221,8 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
         ExtendedQuery::WriteRoom { ino, .. } => require(tx, *ino, Write),
         ExtendedQuery::SnapshotSource(ino) | ExtendedQuery::FileDirectory(ino) => require(tx, *ino, Read),
+        ExtendedQuery::FailedSave(ino) => require(tx, *ino, Read),
+        ExtendedQuery::FormatLevel => Ok(()),
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
         // They describe nodes and stripes, as the status does.

@@ -10,6 +10,7 @@ use torchfs_protocol::meta::{
     SetTime,
 };
 use torchfs_protocol::placement::FailureDomain;
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
 use torchfs_protocol::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, StripeId};
 

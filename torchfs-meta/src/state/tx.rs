@@ -114,6 +114,8 @@ pub(super) struct Tx<'a> {
     pub(super) client: Option<ClientId>,
     /// How many extent chunks the command has read so far: see [`super::extent`].
     pub(super) extent_chunks_read: usize,
+    /// The work of the command for other names and attributes of files: see [`super::name_search`].
+    pub(super) searched_entries: usize,
     /// The first inode that the command has created.
     pub(super) first_new_inode: Option<InodeId>,
     /// The reserved number that the next new name gets, in a sequence.
@@ -157,6 +159,7 @@ impl<'a> Tx<'a> {
             scope: None,
             client: None,
             extent_chunks_read: 0,
+            searched_entries: 0,
             first_new_inode: None,
             given_inode: None,
             blocking: Cell::new(None),

@@ -8,7 +8,7 @@ use super::record::{EntryRecord, VersionOwner, VersionRecord};
 use super::rename;
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::xattr::name_in;
-use super::{keys, version};
+use super::{failed_save, keys, version};
 use torchfs_protocol::meta::{
     DROPPED_AGE, FileVersion, Name, OpReply, Timestamp, VERSIONS_DROPPED_MAX, VersionListing,
 };
@@ -49,6 +49,7 @@ pub(super) fn restore(
     inode::put(tx, version, &inode)?;
     dir::add_entry(tx, times, to, entry)?;
     let moved = rename::update_moved(tx, times, version, to.0)?;
+    failed_save::follow_names(tx, version)?;
     Ok(OpReply::Renamed { moved, other: target.map(|target| target.ino) })
 }
 

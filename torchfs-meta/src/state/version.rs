@@ -56,6 +56,17 @@ pub(super) fn list(tx: &Tx<'_>, owner: &VersionOwner) -> TxResult<Vec<VersionRec
     Ok(tx.get(&keys::versions(owner.ino, owner.name.as_ref()))?.unwrap_or_default())
 }
 
+/// Gives all versions of an owner to one that has none.
+pub(super) fn move_list(tx: &mut Tx<'_>, from: &VersionOwner, to: &VersionOwner) -> TxResult<()> {
+    let versions = list(tx, from)?;
+    if versions.is_empty() {
+        return Ok(());
+    }
+    versions.iter().try_for_each(|version| tx.put(keys::orphan(version.kept_until(), version.ino), to))?;
+    put_list(tx, from, &[])?;
+    put_list(tx, to, &versions)
+}
+
 fn put_list(tx: &mut Tx<'_>, owner: &VersionOwner, versions: &[VersionRecord]) -> TxResult<()> {
     let key = keys::versions(owner.ino, owner.name.as_ref());
     if versions.is_empty() {

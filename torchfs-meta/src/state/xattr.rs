@@ -4,7 +4,8 @@ use super::record::InodeRecord;
 use super::tx::{Tx, TxResult, broken, decode, fail};
 use super::{EntryTimes, inode, keys};
 use crate::settings::FORMAT_LEVEL_XATTR_LIMIT;
-use torchfs_protocol::meta::{Attr, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
+use torchfs_protocol::meta::publish::is_content_attribute;
+use torchfs_protocol::meta::{Attr, FORMAT_LEVEL_0_5, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
 use torchfs_protocol::settings::XATTR_BYTES_MAX;
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -75,6 +76,19 @@ pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, name: &Xa
     inode.ctime = times.wall;
     inode::put(tx, ino, &inode)?;
     tx.delete(keys::xattr(ino, name));
+    Ok(())
+}
+
+/// Removes the attributes that describe the content of a file. The inode is changed but not written.
+pub(super) fn drop_content_attributes(tx: &mut Tx<'_>, ino: InodeId, inode: &mut InodeRecord) -> TxResult<()> {
+    if inode.xattr_bytes == 0 || tx.format_level()? < FORMAT_LEVEL_0_5 {
+        return Ok(());
+    }
+    for name in names(tx, ino)?.into_iter().filter(is_content_attribute) {
+        count_value(tx, ino, get(tx, ino, &name)?.len(), 0)?;
+        inode.xattr_bytes = inode.xattr_bytes.saturating_sub(list_bytes(&name));
+        tx.delete(keys::xattr(ino, &name));
+    }
     Ok(())
 }
 

@@ -6,6 +6,7 @@
 use super::added_op::AddedOp;
 use super::allocation_op::AllocationOp;
 use super::delegation::DelegationId;
+use super::publish::PublishOp;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
 use crate::ids::InodeId;
@@ -54,6 +55,7 @@ pub enum ExtendedOp {
     /// Takes the scope of a token from one of its certificates, if an unconfirmed restore has lost the token. Only the
     /// leader proposes it. Answers `Done`.
     RecoverScope(TokenId, Vec<ScopeDirectory>),
+    Publish(PublishOp),
 }
 
 impl ExtendedOp {
@@ -66,6 +68,7 @@ impl ExtendedOp {
             | ExtendedOp::CountEntries(_)
             | ExtendedOp::RecoverScope(..)
             | ExtendedOp::Snapshot(_)
+            | ExtendedOp::Publish(_)
             | ExtendedOp::Allocation(_)
             | ExtendedOp::HoldAppends { .. }
             | ExtendedOp::AbandonDelegation(_)

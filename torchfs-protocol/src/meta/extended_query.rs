@@ -4,9 +4,10 @@
 
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::feed::WatchAnswer;
-use super::format_level::FORMAT_LEVEL_0_4;
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
 use super::machines::MachineHealth;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+use super::publish::FailedSave;
 use super::query::{MetaQuery, QueryReply};
 use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};
 use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
@@ -68,7 +69,7 @@ pub enum ExtendedQuery {
     /// What the snapshots of each of these directories have, and may have. A directory that the sender may not read has
     /// no answer.
     SnapshotUsage(Vec<InodeId>),
-    /// The directories that the scope of any token names, as far as the sender may read them.
+    /// The directories that the scope of any token that is not revoked names, as far as the sender may read them.
     ScopeDirectories,
     /// The number of stripes in use that lack hashes. `None` while the leader counts them.
     UnhashedStripes,
@@ -80,6 +81,10 @@ pub enum ExtendedQuery {
     /// The directory that is charged for a file, and so has one of its names. There is no answer for a file without a
     /// name, before its names are counted, or if the sender may not read that directory.
     FileDirectory(InodeId),
+    /// The active format level.
+    FormatLevel,
+    /// The mark of a file whose last save has failed.
+    FailedSave(InodeId),
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -110,6 +115,8 @@ pub enum ExtendedAnswer {
         last: u64,
     },
     FileDirectory(Option<InodeId>),
+    FormatLevel(u32),
+    FailedSave(Option<FailedSave>),
 }
 
 impl ExtendedQuery {
@@ -133,6 +140,7 @@ impl ExtendedQuery {
             ExtendedQuery::Changes { .. } | ExtendedQuery::FileDirectory(_) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(SnapshotQuery::Details(_) | SnapshotQuery::Index(_)) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
+            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) => Some(FORMAT_LEVEL_0_5),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }

@@ -1,8 +1,8 @@
 //! [`HookedMeta`]: a store with hooks, for tests that count, delay or fail chosen requests.
 
 use super::{
-    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse,
-    MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, Heartbeat, HeartbeatReply, MembersReply,
+    MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use crate::error::Result;
 use async_trait::async_trait;
@@ -23,6 +23,12 @@ pub trait MetaHooks: Debug + Send + Sync + 'static {
     /// [`MetaStore::query`].
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.inner().query(query).await
+    }
+
+    /// Whether clients learn the format level. Otherwise they act as on a cluster below level 11.
+    #[doc(hidden)]
+    fn tells_format_level(&self) -> bool {
+        true
     }
 
     /// [`MetaStore::watch`].
@@ -51,6 +57,13 @@ impl MetaStore for HookedMeta {
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.0.query(query).await
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        match query {
+            ExtendedQuery::FormatLevel if self.0.tells_format_level() => self.0.inner().query_extended(query).await,
+            _ => ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?),
+        }
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

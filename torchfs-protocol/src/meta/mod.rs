@@ -35,6 +35,8 @@ mod op;
 mod open_files;
 mod origin;
 mod permissions;
+#[doc(hidden)]
+pub mod publish;
 mod query;
 mod quota;
 mod recall_waits;
@@ -77,7 +79,7 @@ pub use feed::ChangeObserver;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use format_level::FORMAT_LEVEL;
 #[doc(hidden)]
-pub use format_level::FORMAT_LEVEL_0_4;
+pub use format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
 };

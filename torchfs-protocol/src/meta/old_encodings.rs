@@ -80,6 +80,8 @@ impl ExtendedQuery {
             | ExtendedQuery::WriteRoom { .. }
             | ExtendedQuery::SnapshotSource(_)
             | ExtendedQuery::FileDirectory(_)
+            | ExtendedQuery::FormatLevel
+            | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -108,6 +110,8 @@ impl ExtendedAnswer {
             | ExtendedQuery::WriteRoom { .. }
             | ExtendedQuery::SnapshotSource(_)
             | ExtendedQuery::FileDirectory(_)
+            | ExtendedQuery::FormatLevel
+            | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -137,6 +141,8 @@ impl ExtendedAnswer {
             | ExtendedAnswer::WriteRoom(_)
             | ExtendedAnswer::SnapshotSource(_)
             | ExtendedAnswer::FileDirectory(_)
+            | ExtendedAnswer::FormatLevel(_)
+            | ExtendedAnswer::FailedSave(_)
             | ExtendedAnswer::SnapshotUsage(_)
             | ExtendedAnswer::ScopeDirectories(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),

@@ -8,12 +8,13 @@ use super::added_op::AddedOp;
 use super::delegation::FORMAT_LEVEL_WRITE_BACK;
 use super::extended_op::ExtendedOp;
 use super::feed::ChangedObject;
-use super::format_level::FORMAT_LEVEL_0_4;
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
 use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
 use super::origin::FORMAT_LEVEL_ORIGINS;
+use super::publish::{FilePublication, PublishOp, PublishedContent, TRANSACTION_OPS_MAX};
 use super::quota::FORMAT_LEVEL_QUOTAS;
 use super::snapshot::SnapshotOp;
 use super::types::{Attr, AttrChange, ContentChange, IfExists, NewInode};
@@ -23,6 +24,7 @@ use crate::integrity::ShardHash;
 use crate::layout::Profile;
 use crate::placement::FailureDomain;
 use crate::security::{FORMAT_LEVEL_SCOPES, Permission, SecurityOp};
+use crate::settings::BATCH_OPS_MAX;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -360,6 +362,27 @@ impl MetaOp {
         if let MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) = self { Some(op) } else { None }
     }
 
+    /// The operation of publishing that this one carries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn publishing(&self) -> Option<&PublishOp> {
+        if let Some(ExtendedOp::Publish(op)) = self.extended() { Some(op) } else { None }
+    }
+
+    /// # Errors
+    /// `InvalidInput` if a batch has too many operations.
+    #[doc(hidden)]
+    pub fn check_count(ops: &[MetaOp]) -> Result<()> {
+        let (count, limit) = match ops.first().and_then(MetaOp::publishing) {
+            Some(PublishOp::Transaction { expected, .. }) => (expected.len().max(ops.len() - 1), TRANSACTION_OPS_MAX),
+            _ => (ops.len(), BATCH_OPS_MAX),
+        };
+        if count <= limit {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::InvalidInput, format!("batch of {count} operations; at most {limit} are possible")))
+    }
+
     /// If the operation begins a snapshot, makes the token of its connection the maker.
     pub(crate) fn set_snapshot_maker(
         &mut self,
@@ -452,6 +475,10 @@ impl MetaOp {
             | MetaOp::CommitIfVersion { change, .. }
             | MetaOp::MoveExtents { change, .. } => Some(change),
             _ => match self.extended()? {
+                ExtendedOp::Publish(PublishOp::File(file)) => match &file.content {
+                    PublishedContent::Stored(change) => Some(change),
+                    PublishedContent::Lazy(_) => None,
+                },
                 ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. }) => Some(content),
                 _ => None,
             },
@@ -465,6 +492,10 @@ impl MetaOp {
             | MetaOp::CommitIfVersion { change, .. }
             | MetaOp::MoveExtents { change, .. } => Some(change),
             MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) => match &mut **op {
+                ExtendedOp::Publish(PublishOp::File(file)) => match &mut file.content {
+                    PublishedContent::Stored(change) => Some(change),
+                    PublishedContent::Lazy(_) => None,
+                },
                 ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. }) => Some(content),
                 _ => None,
             },
@@ -546,11 +577,35 @@ impl From<ExtendedOp> for MetaOp {
     }
 }
 
+#[doc(hidden)]
+impl From<PublishOp> for MetaOp {
+    fn from(op: PublishOp) -> Self {
+        ExtendedOp::Publish(op).into()
+    }
+}
+
+impl FilePublication {
+    fn is_short(&self) -> bool {
+        let values = self.attributes.iter().map(|(name, value)| name.as_bytes().len() + value.len());
+        values.sum::<usize>() <= SHORT_VALUE_BYTES_MAX
+            && match &self.content {
+                PublishedContent::Stored(change) => is_short(change),
+                PublishedContent::Lazy(object) => object.extent_count() <= SHORT_CHANGE_MAX as u64,
+            }
+    }
+}
+
 impl ExtendedOp {
     /// The rows of [`MetaOp::rules`]. `file` and `cluster` are the usual rules for changes of files and of the cluster.
     fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
         match self {
             ExtendedOp::Added(op) => op.rules(file, cluster),
+            ExtendedOp::Publish(op) => OpRules {
+                format_level: FORMAT_LEVEL_0_5,
+                is_batched: matches!(op, PublishOp::File(file) if file.is_short()),
+                adds_records: !matches!(op, PublishOp::Transaction { .. }),
+                ..file
+            },
             ExtendedOp::Allocation(op) => {
                 let usual = if op.is_public() { file } else { cluster };
                 OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: false, ..usual }
@@ -584,7 +639,7 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } | ExtendedOp::CreateToken(..) => true,
             ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => true,
-            ExtendedOp::SetSnapshotQuota { .. } => true,
+            ExtendedOp::SetSnapshotQuota { .. } | ExtendedOp::Publish(_) => true,
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
@@ -595,6 +650,7 @@ impl ExtendedOp {
     fn touches(&self) -> Vec<ChangedObject> {
         match self {
             ExtendedOp::Added(op) => op.touches(),
+            ExtendedOp::Publish(op) => op.touches(),
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
@@ -608,6 +664,7 @@ impl ExtendedOp {
     fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
         match self {
             ExtendedOp::Added(op) => op.inodes_mut(),
+            ExtendedOp::Publish(op) => op.inodes_mut(),
             ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),

@@ -5,6 +5,7 @@
 #[cfg(doc)]
 use super::AddedQuery;
 use super::machines::MachineHealth;
+use super::publish::FailedSave;
 use super::session::{expect_variant, unexpected};
 use super::{
     AddedOp, DelegationHolder, DelegationId, ExtendedAnswer, ExtendedQuery, MetaSession, OriginId, OriginObject,
@@ -193,6 +194,30 @@ impl MetaSession {
     pub async fn file_directory(&self, file: InodeId) -> Result<Option<InodeId>> {
         let answer = self.store().query_extended(ExtendedQuery::FileDirectory(file)).await?;
         expect_variant!(answer, ExtendedAnswer::FileDirectory(directory) => directory)
+    }
+
+    /// [`ExtendedQuery::FormatLevel`]. `None` below level 11.
+    ///
+    /// # Errors
+    /// The error of the query.
+    #[doc(hidden)]
+    pub async fn format_level(&self) -> Result<Option<u32>> {
+        match self.store().query_extended(ExtendedQuery::FormatLevel).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+            answer => expect_variant!(answer?, ExtendedAnswer::FormatLevel(level) => Some(level)),
+        }
+    }
+
+    /// [`ExtendedQuery::FailedSave`]. Metadata of earlier releases has no marks.
+    ///
+    /// # Errors
+    /// The error of the query.
+    #[doc(hidden)]
+    pub async fn failed_save(&self, file: InodeId) -> Result<Option<FailedSave>> {
+        match self.store().query_extended(ExtendedQuery::FailedSave(file)).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+            answer => expect_variant!(answer?, ExtendedAnswer::FailedSave(save) => save),
+        }
     }
 
     /// [`ExtendedQuery::ScopeDirectories`].

@@ -234,6 +234,7 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
+            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) => self.inner.query_extended(query).await,
             ExtendedQuery::FileDirectory(file) => {
                 let mut answer = self.inner.query_extended(ExtendedQuery::FileDirectory(file)).await?;
                 if let ExtendedAnswer::FileDirectory(Some(directory)) = &mut answer {

@@ -1,15 +1,15 @@
 //! The calls about buckets, which are the directories in the gateway's root.
 
 use super::Gateway;
-use super::upload_state::uploads_path;
 use crate::call::BucketCall;
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{BucketName, UPLOADS_NAME};
+use crate::names::BucketName;
 use crate::request::S3Request;
 use crate::response::{S3Response, document, empty, set_header, xml_time};
 use crate::xml::XmlWriter;
 use futures::TryStreamExt;
 use hyper::StatusCode;
+use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{ErrorKind, InodeId, Result};
 
@@ -80,11 +80,11 @@ impl Gateway {
     /// Unfinished uploads go with the bucket.
     pub(super) async fn delete_bucket(&self, bucket: &BucketName) -> S3Result<S3Response> {
         let ino = self.find_bucket(bucket).await?.ino;
-        let first = self.client.namespace().list(ino).with_page_entries(2).next_page().await?;
-        if first
-            .is_some_and(|page| matches!(&page.entries[..], [only] if only.name.as_bytes() == UPLOADS_NAME.as_bytes()))
-        {
-            if_present(self.client.purge(uploads_path(bucket)).await)?;
+        let first = self.client.namespace().list(ino).next_page().await?.map(|page| page.entries).unwrap_or_default();
+        if first.iter().all(|entry| is_staging_name(entry.name.as_bytes())) {
+            for entry in first {
+                if_present(self.client.purge([bucket.path().as_bytes(), b"/", entry.name.as_bytes()].concat()).await)?;
+            }
         }
         match self.client.rmdir(bucket.path()).await {
             Ok(()) => Ok(empty(StatusCode::NO_CONTENT)),

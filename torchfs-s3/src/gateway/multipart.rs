@@ -1,7 +1,7 @@
 //! The calls of multipart uploads. The completion commits the extents of the parts, and moves no data.
 
 use super::listings::{KeyEncoding, page_limit};
-use super::upload_state::{MultipartUpload, StoredPart, UploadTurn, is_id, no_such_upload, read_record, uploads_path};
+use super::upload_state::{MultipartUpload, StoredPart, is_id, no_such_upload, read_record, uploads_path};
 use super::writes::{check_room, copy_source, stored};
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
 use crate::conditions::{copied_range, etag};
@@ -16,7 +16,7 @@ use futures::future::try_join_all;
 use hyper::StatusCode;
 use std::collections::BTreeMap;
 use torchfs_core::meta::Attr;
-use torchfs_core::{Error, ErrorKind, InodeId, Upload, UploadOptions};
+use torchfs_core::{Error, ErrorKind, InodeId, PublishOptions, Upload, UploadOptions};
 use xxhash_rust::xxh3::xxh3_128;
 
 const PARTS_MAX: u64 = 10_000;
@@ -37,7 +37,10 @@ impl Gateway {
         check_room(&upload, decoder.length()).await?;
         let (payload, _reserved) = request.body.receive(decoder, &mut upload, &self.memory).await?;
         let md5 = payload.md5.clone().expect("the decoder has computed it");
-        upload.commit_at(multipart.part_path(number, &md5).as_bytes(), None).await.map_err(part_error)?;
+        upload
+            .publish(multipart.part_path(number, &md5).as_bytes(), PublishOptions::default())
+            .await
+            .map_err(part_error)?;
         stored(&format!("\"{md5}\""), payload)
     }
 
@@ -47,7 +50,10 @@ impl Gateway {
         let range = copied_range(request, file.attr().size)?;
         let tag = hash(&format!("{} {range:?}", etag(file.attr())));
         upload.share(vec![(file, range)])?;
-        let attr = upload.commit_at(multipart.part_path(number, &tag).as_bytes(), None).await.map_err(part_error)?;
+        let attr = upload
+            .publish(multipart.part_path(number, &tag).as_bytes(), PublishOptions::default())
+            .await
+            .map_err(part_error)?;
         let mut xml = XmlWriter::new("CopyPartResult");
         Ok(document(xml.field("ETag", format!("\"{tag}\"")).field("LastModified", xml_time(attr.mtime))))
     }
@@ -73,43 +79,32 @@ impl Gateway {
         }
         let chosen = chosen_parts(&self.receive_items(request, "CompleteMultipartUpload", PARTS_MAX as usize).await?)?;
         let fingerprint = hash(&format!("{:?} {chosen:?}", key.key()));
-        let join = async {
-            let turn = multipart.take_turn().await?;
-            let (directory, joined) = (turn.directory, self.join_parts(key, head, &multipart, &turn, &chosen).await);
-            if joined.is_err() {
-                multipart.return_turn(turn).await;
-            }
-            joined.map(|attr| (directory, attr))
-        };
-        let tag = match Box::pin(join).await {
-            Ok((directory, attr)) => {
-                let tag = etag(&attr);
-                if let Err(error) = if_present(multipart.finish(directory, &fingerprint, &tag).await) {
-                    tracing::warn!("the parts of {} stay until they expire: {error}", key.path().escape_debug());
-                }
-                tag
-            }
+        let (directory, tag) = match Box::pin(self.join_parts(key, head, &multipart, &chosen, &fingerprint)).await {
+            Ok((directory, attr)) => (directory, etag(&attr)),
             // Clients repeat the call, also while the first one is at work.
-            Err(error) if error.status.is_client_error() => {
-                multipart.earlier_answer(&fingerprint).await?.ok_or(error)?
-            }
+            Err(error) if error.status.is_client_error() => match multipart.open().await {
+                Ok(_) => return Err(error),
+                Err(ended) => multipart.earlier_answer(&fingerprint).await?.ok_or(ended)?,
+            },
             Err(error) => return Err(error),
         };
+        Box::pin(multipart.finish(directory)).await;
         let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
         xml.field("Location", &head.raw_path).field("Bucket", key.bucket());
         Ok(document(xml.field("Key", key.key()).field("ETag", tag)))
     }
 
-    /// Commits the object.
+    /// Publishes the object. Returns it with the directory of the upload.
     async fn join_parts(
         &self,
         key: &ObjectKey,
         request: &S3Request,
         multipart: &MultipartUpload<'_>,
-        turn: &UploadTurn,
         chosen: &[(u64, String)],
-    ) -> S3Result<Attr> {
-        let parts = multipart.parts(turn.directory).await?;
+        fingerprint: &str,
+    ) -> S3Result<(InodeId, Attr)> {
+        let (directory, headers) = multipart.open().await?;
+        let parts = multipart.parts(directory).await?;
         let parts: BTreeMap<_, _> = parts.into_iter().map(|part| ((part.number, part.etag), part.attr.ino)).collect();
         let find = |part: &(u64, String)| {
             let missing = || format!("no part {} with the ETag {} was uploaded", part.0, part.1);
@@ -133,7 +128,8 @@ impl Gateway {
             )));
         }
         write.upload.share(ranges)?;
-        self.commit(write, &turn.headers).await.map_err(|mut error| {
+        write.publication.receipt = Some((directory, fingerprint.to_owned()));
+        self.commit(write, &headers).await.map(|attr| (directory, attr)).map_err(|mut error| {
             if error.code == "QuotaExceeded" {
                 error.message +=
                     "; parts and object count together for a moment, so a multipart upload needs twice its size";
@@ -144,7 +140,6 @@ impl Gateway {
 
     pub(super) async fn abort_upload(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
         let multipart = MultipartUpload::of(&self.client, key, request)?;
-        multipart.take_turn().await?;
         multipart.abort().await?;
         Ok(empty(StatusCode::NO_CONTENT))
     }

@@ -1,41 +1,34 @@
 //! The state of multipart uploads, which lives in their bucket so that any gateway can go on with one.
 //!
 //! An upload is the directory `.torchfs-uploads/ID`, and a part a file in it whose name has its number and its ETag. So a late
-//! retry cannot replace the part that a client has chosen. A completed upload is the empty directory `ID.done`.
+//! retry cannot replace the part that a client has chosen. The object is published with a receipt in `ID`, so only one
+//! completion or abortion succeeds. A completed upload becomes the empty directory `ID.done`.
 
 use super::Gateway;
+use crate::conditions::etag_of;
 use crate::directories::ATTEMPTS_MAX;
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{BucketName, ObjectKey, UPLOADS_NAME};
+use crate::names::{BucketName, ObjectKey};
 use crate::object_headers::ObjectHeaders;
 use crate::request::{PATH_ENCODED, S3Request, percent_decoded};
 use futures::TryStreamExt;
 use percent_encoding::utf8_percent_encode;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
+use torchfs_core::meta::publish::MULTIPART_NAME;
 use torchfs_core::meta::{Attr, DirEntry, MetaOp, Timestamp, XattrMode, XattrName};
 use torchfs_core::settings::BATCH_OPS_MAX;
-use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, ReceiptState, RemotePath, Result};
 
 /// The key and the headers of an upload.
 const RECORD_ATTRIBUTE: &str = "user.s3.upload";
 
-/// The answer to its completion, for a client that repeats it.
+/// What release 0.4 has in place of a receipt.
 const ANSWER_ATTRIBUTE: &str = "user.s3.answer";
-
-/// Set while a request completes or aborts the upload, with a number. That of a dead request stays, so that its
-/// successors compete for the next one.
-const TURN_ATTRIBUTE_PREFIX: &str = "user.s3.turn.";
-
-/// After pauses of this sum, the request that has the turn counts as cancelled, or its gateway as dead. Time without an
-/// answer of metadata does not count, because that request waits for it too.
-const TURN_MAX: Duration = Duration::from_secs(20);
-const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const DONE_SUFFIX: &str = ".done";
 
-/// How long an upload stays after its last part, and the answer after the completion.
-const IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// How long a completion can be repeated.
 const ANSWER_KEPT: Duration = Duration::from_secs(3600);
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -48,14 +41,6 @@ pub(super) struct MultipartUpload<'a> {
     path: String,
 }
 
-/// The right to end an upload.
-pub(super) struct UploadTurn {
-    pub directory: InodeId,
-    /// Those of the object.
-    pub headers: ObjectHeaders,
-    attribute: XattrName,
-}
-
 /// The file of a part.
 pub(super) struct StoredPart {
     pub number: u64,
@@ -65,7 +50,7 @@ pub(super) struct StoredPart {
 }
 
 pub(super) fn uploads_path(bucket: &BucketName) -> String {
-    format!("{bucket}/{UPLOADS_NAME}")
+    format!("{bucket}/{MULTIPART_NAME}")
 }
 
 /// Whether a text has the form of an upload's id and of a part's ETag.
@@ -73,10 +58,12 @@ pub(super) fn is_id(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// The key and the headers of the upload in a directory.
+/// The key and the headers of the upload in a directory, unless it has ended.
 pub(super) async fn read_record(client: &Client, directory: InodeId) -> Result<Option<(String, ObjectHeaders)>> {
-    let record = if_present(client.namespace().xattr(directory, XattrName::new(RECORD_ATTRIBUTE)?).await)?;
-    let record = record.unwrap_or_default();
+    let record = client.namespace().xattr(directory, XattrName::new(RECORD_ATTRIBUTE)?);
+    let Some((record, ReceiptState::Open)) = if_present(tokio::try_join!(record, client.receipt(directory)))? else {
+        return Ok(None);
+    };
     let (first, headers) = ObjectHeaders::decode(&record, "");
     Ok(first.strip_prefix("1 ").and_then(|key| percent_decoded(key).ok()).map(|key| (key, headers)))
 }
@@ -121,31 +108,6 @@ impl<'a> MultipartUpload<'a> {
         Ok((directory, record.ok_or_else(no_such_upload)?.1))
     }
 
-    /// [`MultipartUpload::open`] for the one request that may end the upload. Others wait for its result.
-    pub async fn take_turn(&self) -> S3Result<UploadTurn> {
-        let mut paused = Duration::ZERO;
-        loop {
-            let (directory, headers) = self.open().await?;
-            let attribute =
-                XattrName::new(format!("{TURN_ATTRIBUTE_PREFIX}{}", paused.as_secs() / TURN_MAX.as_secs()))?;
-            let take = self.client.namespace().set_xattr(directory, attribute.clone(), Vec::new(), XattrMode::Create);
-            match if_present(take.await) {
-                Err(error) if error.kind() == ErrorKind::Exists => tokio::time::sleep(TURN_POLL_INTERVAL).await,
-                taken => {
-                    return taken?.map(|()| UploadTurn { directory, headers, attribute }).ok_or_else(no_such_upload);
-                }
-            }
-            paused += TURN_POLL_INTERVAL;
-        }
-    }
-
-    /// Call this if the upload goes on.
-    pub async fn return_turn(&self, turn: UploadTurn) {
-        if let Err(error) = if_present(self.client.namespace().remove_xattr(turn.directory, turn.attribute).await) {
-            tracing::debug!("the next completion of {} waits: {error}", self.path.escape_debug());
-        }
-    }
-
     pub fn part_path(&self, number: u64, etag: &str) -> String {
         format!("{}/{number:05}-{etag}", self.path)
     }
@@ -160,27 +122,40 @@ impl<'a> MultipartUpload<'a> {
         Ok(if_present(entries)?.ok_or_else(no_such_upload)?.into_iter().filter_map(part).collect())
     }
 
-    /// Keeps the ETag of the object for a request with the same `fingerprint`, and removes the parts.
-    pub async fn finish(&self, directory: InodeId, fingerprint: &str, etag: &str) -> Result<()> {
-        let (name, answer) = (XattrName::new(ANSWER_ATTRIBUTE)?, format!("{fingerprint} {etag}"));
-        self.client.namespace().set_xattr(directory, name, answer.into(), XattrMode::Either).await?;
-        self.client.rename(&self.path, format!("{}{DONE_SUFFIX}", self.path)).await?;
-        remove_parts(self.client, directory).await
-    }
-
-    /// The ETag that an earlier completion with this fingerprint has answered.
-    pub async fn earlier_answer(&self, fingerprint: &str) -> Result<Option<String>> {
-        let Some(done) = if_present(self.client.lstat(format!("{}{DONE_SUFFIX}", self.path)).await)? else {
-            return Ok(None);
+    /// Removes the parts of a completed upload.
+    pub async fn finish(&self, directory: InodeId) {
+        let removal = async {
+            if_present(self.client.rename(&self.path, format!("{}{DONE_SUFFIX}", self.path)).await)?;
+            if_present(remove_parts(self.client, directory).await)
         };
-        let answer = if_present(self.client.namespace().xattr(done.ino, XattrName::new(ANSWER_ATTRIBUTE)?).await)?;
-        let answer = String::from_utf8(answer.unwrap_or_default()).unwrap_or_default();
-        Ok(answer.split_once(' ').filter(|(earlier, _)| *earlier == fingerprint).map(|(_, etag)| etag.to_owned()))
+        if let Err(error) = removal.await {
+            tracing::warn!("the parts of {} stay until they expire: {error}", self.key.path().escape_debug());
+        }
     }
 
-    pub async fn abort(&self) -> Result<()> {
+    /// Its directory, and the ETag that an earlier completion with this fingerprint has made.
+    pub async fn earlier_answer(&self, fingerprint: &str) -> Result<Option<(InodeId, String)>> {
+        for suffix in ["", DONE_SUFFIX] {
+            let Some(Attr { ino, .. }) = if_present(self.client.lstat(format!("{}{suffix}", self.path)).await)? else {
+                continue;
+            };
+            if let Some(ReceiptState::Published(file, label)) = if_present(self.client.receipt(ino).await)? {
+                return Ok((label == fingerprint).then(|| (ino, etag_of(file))));
+            }
+            let answer = if_present(self.client.namespace().xattr(ino, XattrName::new(ANSWER_ATTRIBUTE)?).await)?;
+            let answer = String::from_utf8(answer.unwrap_or_default()).unwrap_or_default();
+            return Ok(answer.strip_prefix(fingerprint).map(|etag| (ino, etag.trim_start().to_owned())));
+        }
+        Ok(None)
+    }
+
+    pub async fn abort(&self) -> S3Result<()> {
+        let directory = self.open().await?.0;
+        if if_present(self.client.cancel_receipt(directory).await)? != Some(ReceiptState::Cancelled) {
+            return Err(no_such_upload());
+        }
         if_present(self.client.purge(&self.path).await)?;
-        remove_if_empty(self.client, self.key.bucket()).await
+        Ok(remove_if_empty(self.client, self.key.bucket()).await?)
     }
 }
 
@@ -228,58 +203,15 @@ impl Gateway {
     }
 
     async fn expire_uploads_in(&self, bucket: &BucketName, now: Timestamp) -> Result<()> {
+        self.client.expire_staged(&RemotePath::new(bucket.path().as_bytes()), now).await?;
         let all = uploads_path(bucket);
         let mut entries = self.client.namespace().list(self.client.lstat(&all).await?.ino).entries();
         while let Some(entry) = entries.try_next().await? {
             let name = String::from_utf8_lossy(entry.name.as_bytes());
-            let (id, kept) = name.strip_suffix(DONE_SUFFIX).map_or((&*name, IDLE_MAX), |id| (id, ANSWER_KEPT));
-            if is_id(id) && now.since(entry.attr.mtime) > kept {
+            if name.strip_suffix(DONE_SUFFIX).is_some_and(is_id) && now.since(entry.attr.mtime) > ANSWER_KEPT {
                 if_present(self.client.purge(format!("{all}/{name}")).await)?;
             }
         }
         remove_if_empty(&self.client, bucket).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use hyper::HeaderMap;
-    use std::pin::pin;
-    use std::sync::Arc;
-    use tokio::time::{advance, timeout};
-    use torchfs_core::shard::memory::MemoryStores;
-    use torchfs_meta::state::StandaloneMetaStore;
-
-    async fn with_taken_turn(test: impl AsyncFnOnce(&MultipartUpload<'_>)) {
-        let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
-        let client = Client::builder().build_with(meta, stores).await.expect("builds");
-        client.mkdir("/b").await.expect("creates");
-        let key = ObjectKey::parse(&BucketName::parse("b").expect("parses"), "k").expect("parses");
-        let headers = ObjectHeaders::of_request(&HeaderMap::new(), "k").expect("are valid");
-        let upload = MultipartUpload::create(&client, &key, &headers).await.expect("creates");
-        upload.take_turn().await.expect("is free");
-        test(&upload).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn one_request_inherits_the_turn_of_a_dead_gateway() {
-        with_taken_turn(async |upload| {
-            let wait = || timeout(TURN_MAX * 3 / 2, upload.take_turn());
-            let (one, other) = tokio::join!(wait(), wait());
-            assert_eq!([one, other].into_iter().flatten().flatten().count(), 1);
-        })
-        .await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_outage_does_not_end_a_turn() {
-        with_taken_turn(async |upload| {
-            let mut waiter = pin!(upload.take_turn());
-            assert!(timeout(TURN_MAX / 4, &mut waiter).await.is_err());
-            advance(TURN_MAX * 3).await;
-            assert!(timeout(TURN_MAX / 4, &mut waiter).await.is_err());
-        })
-        .await;
     }
 }

@@ -15,7 +15,9 @@ use crate::xml::XmlWriter;
 use hyper::StatusCode;
 use torchfs_core::content::FileContent;
 use torchfs_core::meta::Attr;
-use torchfs_core::{Error, ErrorKind, ExistingFile, FileKey, Upload, UploadOptions};
+use torchfs_core::{
+    Error, ErrorKind, ExistingFile, FileKey, LinkHandling, PublishCondition, PublishOptions, Upload, UploadOptions,
+};
 
 /// Larger bodies are compared with the quotas and the free space before they are sent.
 const ROOM_CHECK_BYTES_MIN: u64 = 8 << 20;
@@ -25,8 +27,7 @@ pub(super) struct ObjectWrite<'a> {
     pub upload: Upload,
     key: &'a ObjectKey,
     condition: WriteCondition<'a>,
-    /// The version that has met the condition.
-    replaced: Option<FileKey>,
+    pub publication: PublishOptions,
 }
 
 impl Gateway {
@@ -116,7 +117,8 @@ impl Gateway {
             return Err(S3Error::invalid("a key that ends with '/' is a directory, and cannot have content"));
         }
         self.find_bucket(key.bucket()).await?;
-        let (condition, mut options, mut replaced) = (WriteCondition::of(request)?, UploadOptions::default(), None);
+        let (condition, mut options) = (WriteCondition::of(request)?, UploadOptions::default());
+        let mut publication = PublishOptions::default();
         match condition {
             WriteCondition::Always => {}
             WriteCondition::Absent => options.existing = ExistingFile::Refuse,
@@ -125,16 +127,16 @@ impl Gateway {
                 if !has_etag(list, &attr) {
                     return Err(S3Error::precondition_failed("If-Match"));
                 }
-                replaced = Some(FileKey { ino: attr.ino, version: attr.version });
+                publication.condition = PublishCondition::Unchanged(FileKey { ino: attr.ino, version: attr.version });
             }
         }
         let upload = self.begin_upload(key, options).await.map_err(|error| write_error(condition, error))?;
-        Ok(ObjectWrite { upload, key, condition, replaced })
+        Ok(ObjectWrite { upload, key, condition, publication })
     }
 
     /// Permits missing directories, and makes none. A deletion may remove one while it is looked at.
     pub(super) async fn begin_upload(&self, key: &ObjectKey, mut options: UploadOptions) -> Result<Upload, Error> {
-        options.makes_parents = true;
+        (options.makes_parents, options.links) = (true, LinkHandling::Replace);
         for _ in 1..ATTEMPTS_MAX {
             match self.client.upload(key.path(), options).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -147,10 +149,12 @@ impl Gateway {
     pub(super) async fn commit(&self, mut write: ObjectWrite<'_>, headers: &ObjectHeaders) -> S3Result<Attr> {
         let (key, mut has_made_parents) = (write.key, false);
         let mut failure = unreachable_key(key);
+        write.publication.attributes = headers.attributes(key.key(), write.upload.size())?;
+        let may_create = !matches!(write.condition, WriteCondition::Matches(_));
         for _ in 0..ATTEMPTS_MAX {
-            let error = match write.upload.commit_at(key.path().as_bytes(), write.replaced).await {
-                Ok(attr) => return Ok(headers.store(&self.client, &attr, key.key()).await.map(|()| attr)?),
-                Err(error) if error.kind() == ErrorKind::NotFound && write.replaced.is_none() => {
+            let error = match write.upload.publish(key.path().as_bytes(), write.publication.clone()).await {
+                Ok(attr) => return Ok(attr),
+                Err(error) if error.kind() == ErrorKind::NotFound && may_create => {
                     self.find_bucket(key.bucket()).await?;
                     has_made_parents = true;
                     match make_parents(&self.client, key).await {

@@ -31,13 +31,30 @@ async fn files_are_objects_at_once_and_each_commit_has_another_etag() {
 }
 
 #[tokio::test]
+async fn a_put_changes_one_key_and_headers_stay_with_their_bytes() {
+    let rig = GatewayRig::start().await;
+    rig.request("PUT /b/k").with("content-encoding", "gzip").body("old").send().await.ok();
+    rig.files.link("/top/b/k", "/top/b/hard").await.expect("links");
+    rig.files.symlink("k", "/top/b/soft").await.expect("links");
+    rig.files.copy_file("/top/b/k", "/top/b/copy").await.expect("copies");
+    for key in ["hard", "soft", "copy", "k"] {
+        let (old, put) = (rig.send(&format!("GET /b/{key}")).await, rig.request(&format!("PUT /b/{key}")).body("new"));
+        assert_eq!([old.text(), old.header("content-encoding")], ["old", "gzip"], "{key}");
+        assert_eq!(put.clone().with("if-none-match", "*").send().await.refusal(), "412 PreconditionFailed");
+        put.with("if-match", old.header("etag")).send().await.ok();
+        let new = rig.send(&format!("GET /b/{key}")).await;
+        assert_eq!([new.text(), new.header("content-encoding")], ["new", ""], "{key}");
+    }
+}
+
+#[tokio::test]
 async fn a_small_put_is_one_change_of_metadata() {
     let mut rig = GatewayRig::start().await;
     rig.addr = rig.serve_with(rig.counted_client().await, |_| ()).await;
     rig.put("d/first", pattern(12_000, 0)).await;
     let before = rig.meta.changes.load(Ordering::Relaxed);
     for number in 0..5 {
-        let put = rig.request(&format!("PUT /b/d/{number}.jpg")).with("content-type", "image/jpeg");
+        let put = rig.request(&format!("PUT /b/d/{}.jpg", number / 2)).with("x-amz-meta-n", number);
         put.body(pattern(12_000, 1)).send().await.ok();
     }
     assert_eq!(rig.meta.changes.load(Ordering::Relaxed) - before, 5);

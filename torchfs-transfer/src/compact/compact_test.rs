@@ -1,6 +1,7 @@
 //! Compaction keeps content, and frees what it reports.
 
 use super::*;
+use crate::rig_test::overwrite;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::OpenOptions;
@@ -134,7 +135,7 @@ async fn a_file_that_changes_after_it_was_listed_does_not_prevent_the_others() {
     compactor.collect(InodeId::ROOT, RemotePath::new(b"/")).await;
     let ino = client.stat("/7").await.expect("is there").ino;
     let old = client.meta().open(ino).await.expect("opens").1.stripes.remove(0);
-    client.write_file("/7", "new").await.expect("writes");
+    overwrite(&client, "/7", "new").await;
     delete_shards(&stores, &old).await;
     let (touched, mtime) = (client.stat("/8").await.expect("is there").ino, std::time::UNIX_EPOCH.into());
     let touch = AttrChange { mtime: Some(SetTime::At(mtime)), ..AttrChange::default() };
@@ -279,7 +280,7 @@ async fn a_stripe_that_something_else_keeps_is_left_alone() {
         let compact = async |path| compact_tree(&client, path, CompactOptions::default(), &Progress::default()).await;
         assert_eq!(compact("/").await.expect("compacts").moved, 50);
         for number in 10..50 {
-            client.write_file(&format!("/d/{number}"), Bytes::new()).await.expect("empties");
+            overwrite(&client, &format!("/d/{number}"), "").await;
         }
         keep(3600).await;
         match other_user {

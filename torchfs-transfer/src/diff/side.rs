@@ -89,24 +89,17 @@ async fn send_pages(
     sender: mpsc::Sender<VecDeque<DiffEntry>>,
 ) -> Result<()> {
     let pages = if has_extents {
-        TreePages::with_extents(&namespace, root.ino, path.clone())
+        TreePages::with_extents(&namespace, &root, path.clone())
     } else {
-        TreePages::new(&namespace, root.ino, path.clone(), usize::MAX)
+        TreePages::new(&namespace, &root, path.clone(), usize::MAX)
     };
-    let (mut pages, is_frozen) = (pages.depth_first(), root.is_frozen());
-    let enters = move |_: &RemotePath, attr: &Attr| is_frozen || !attr.is_frozen();
-    while let Some(page) = pages.next_page_entering(&enters).await {
-        let TreePage { directory, listing: Listing { entries, stripes, .. }, .. } =
-            page.map_err(|(directory, error)| error.context(directory))?;
+    let mut pages = pages.depth_first();
+    while let Some(TreePage { directory, listing: Listing { entries, stripes, .. }, .. }) = pages.next_page().await? {
         let below = directory.bytes().strip_prefix(path.bytes()).unwrap_or_default();
         let below: Arc<Path> = Arc::from(Path::new(OsStr::from_bytes(below.strip_prefix(b"/").unwrap_or(below))));
         let stripes = has_extents.then(|| Arc::new(ListedStripes::new(stripes)));
-        let mut page = VecDeque::with_capacity(entries.len());
-        for entry in entries {
-            if enters(&directory, &entry.attr) {
-                page.push_back(DiffEntry { directory: Arc::clone(&below), entry, stripes: stripes.clone() });
-            }
-        }
+        let located = |entry| DiffEntry { directory: Arc::clone(&below), entry, stripes: stripes.clone() };
+        let page = entries.into_iter().map(located).collect();
         if sender.send(page).await.is_err() {
             return Ok(());
         }

@@ -169,7 +169,6 @@ impl<'a> ListingComparison<'a> {
 
 /// Whether a key or one of its directories is excluded.
 pub fn is_excluded(exclusions: &Exclusions, key: &str) -> bool {
-    !exclusions.is_empty()
-        && (key.match_indices('/').any(|(at, _)| exclusions.contains(Path::new(&key[..at]), true))
-            || (!key.ends_with('/') && exclusions.contains(Path::new(key), false)))
+    key.match_indices('/').any(|(at, _)| exclusions.contains(Path::new(&key[..at]), true))
+        || (!key.ends_with('/') && exclusions.contains(Path::new(key), false))
 }

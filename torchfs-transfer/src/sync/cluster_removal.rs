@@ -32,7 +32,7 @@ impl<'a> ClusterRemoval<'a> {
     /// Errors of the cluster.
     pub async fn remove(&mut self, parent: InodeId, path: &Path, entries: Vec<DirEntry>) -> Result<()> {
         let is_kept = &|path: &Path, attr: &Attr| {
-            attr.is_frozen() || self.exclusions.contains(path, attr.kind == FileKind::Directory)
+            attr.is_frozen() || self.exclusions.matches(path, attr.kind == FileKind::Directory)
         };
         let on_failure = &mut |path: &Path, error: Error| {
             match error.kind() {

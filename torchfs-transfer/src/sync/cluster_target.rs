@@ -127,7 +127,7 @@ impl<'a> ClusterTarget<'a> {
                     self.compare(std::mem::take(&mut entries), is_listed).await?;
                     self.end_directory(slot, is_listed).await?;
                 }
-                WalkEvent::Snapshot(name) => {
+                WalkEvent::Omitted(name) => {
                     if let Some(directory) = self.directories.last_mut() {
                         directory.unreadable.insert(name.as_bytes().to_vec());
                     }

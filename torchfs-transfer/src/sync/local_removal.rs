@@ -47,7 +47,7 @@ impl LocalRemoval {
                 stat => stat.io(what)?,
             };
             let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-            if self.exclusions.contains(path.strip_prefix(&self.root).unwrap_or(&path), is_directory) {
+            if self.exclusions.matches(path.strip_prefix(&self.root).unwrap_or(&path), is_directory) {
                 continue;
             }
             if is_directory {

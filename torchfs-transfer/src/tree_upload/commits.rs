@@ -3,8 +3,10 @@
 use super::TreeUpload;
 use crate::op_queue::{CopySource, OpKind, OpOutcome, PendingOp};
 use crate::options::ExistingPermissions;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::replace_entries;
+use torchfs_core::meta::publish::PublishOp;
 use torchfs_core::meta::{Attr, MetaOp, NewKind, OpReply};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{IfFound, Result};
@@ -18,7 +20,7 @@ impl TreeUpload<'_> {
         while let Some(batch) = self.ops.take(self.commits.len()) {
             let ops = batch.iter().map(|op| self.ops.to_meta(op)).collect();
             let namespace = self.client.namespace().clone();
-            self.commits.spawn(async move { (batch, namespace.batch(ops).await) });
+            self.commits.spawn(async move { (batch, namespace.publish_batch(ops).await) });
         }
         !self.commits.is_empty()
     }
@@ -26,7 +28,10 @@ impl TreeUpload<'_> {
     pub(super) fn process_replies(&mut self, replies: BatchReply) -> Result<()> {
         let taken = self.count_replies(replies)?;
         if !taken.is_empty() {
-            let ops = taken.iter().map(|op| (self.ops.to_meta(op), op.source)).collect();
+            let ops = taken
+                .iter()
+                .map(|op| (self.ops.to_meta(op), op.source.filter(|it| it.is_linked).map(|it| (it, op.path.clone()))))
+                .collect();
             let (namespace, permissions) = (self.client.namespace().clone(), self.existing_permissions);
             self.commits.spawn(async move {
                 let replaced = replace_except_sources(&namespace, ops, permissions).await;
@@ -86,14 +91,26 @@ impl TreeUpload<'_> {
 /// [`replace_entries`], but a copy leaves another name of its source alone. It would undo what was written since.
 async fn replace_except_sources(
     namespace: &Namespace,
-    ops: Vec<(MetaOp, Option<CopySource>)>,
+    ops: Vec<(MetaOp, Option<(CopySource, PathBuf)>)>,
     permissions: ExistingPermissions,
 ) -> Result<Vec<Result<Attr>>> {
     let (mut replacing, mut settled) = (Vec::new(), Vec::new());
     for (op, source) in ops {
-        let same = match (&op, source.filter(|source| source.is_linked)) {
-            (MetaOp::Create { parent, name, .. }, Some(source)) => {
-                namespace.lookup(*parent, name.clone()).await.if_found()?.filter(|there| there.ino == source.ino)
+        let location = match (&op, op.publishing()) {
+            (MetaOp::Create { parent, name, .. }, _) => Some((parent, name)),
+            (_, Some(PublishOp::File(file))) => Some((&file.parent, &file.name)),
+            _ => None,
+        };
+        let same = match (location, source) {
+            (Some((parent, name)), Some((source, path))) => {
+                // A publication gives all names a new inode.
+                let resolved = namespace.resolve(path.as_os_str().as_encoded_bytes()).await.if_found()?;
+                let inodes = [Some(source.ino), resolved.and_then(|it| it.attr).map(|it| it.ino)];
+                namespace
+                    .lookup(*parent, name.clone())
+                    .await
+                    .if_found()?
+                    .filter(|there| inodes.contains(&Some(there.ino)))
             }
             _ => None,
         };

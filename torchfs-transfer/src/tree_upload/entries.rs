@@ -20,7 +20,7 @@ impl TreeUpload<'_> {
     pub(super) fn add_found(&mut self, found: WalkEvent) {
         match found {
             WalkEvent::Failed(path, error) => self.report.failed.push((path, error)),
-            WalkEvent::DirectoryEnd { .. } | WalkEvent::Snapshot(_) => {}
+            WalkEvent::DirectoryEnd { .. } | WalkEvent::Omitted(_) => {}
             WalkEvent::Flush => self.flush_packers(),
             WalkEvent::Kept { slot, ino } => {
                 let failed = self.ops.resolve_slot(slot, ino);

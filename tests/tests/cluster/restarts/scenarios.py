@@ -64,7 +64,7 @@ def programs_keep_their_files_mappings_and_directories():
     assert [os.pread(file, 99, 0) for file in (read, removed)] == [b"read", b"removed"]
     assert (mapping[:], len(list(listing)), error_of(os.read, stats, 9)) == (b"mapped", 5, "ESTALE")
     os.mkdir("below", dir_fd=directory)
-    put("/moved/read", b"changed elsewhere")
+    (Mount("elsewhere") / "moved/read").write_bytes(b"changed elsewhere")
     wait_until("the open file is current", lambda: os.pread(read, 99, 0) == b"changed elsewhere")
     # The first child closes its copies of the descriptors, which must not commit.
     assert torchfs("cat", "/moved/rewritten") == torchfs("cat", "/moved/rewritten") == b"rewritten"

@@ -10,13 +10,15 @@ use serde::Serialize;
 use std::sync::Arc;
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::layout::{Profile, Stripe};
+use torchfs_core::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
 use torchfs_core::meta::{
     AddedOp, Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash,
     ExtendedAnswer, ExtendedOp, ExtendedQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest,
-    LockAction, MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewKind, NodeLoad, NodeRecord,
+    LockAction, MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewInode, NewKind, NodeLoad, NodeRecord,
     OpenFilesReport, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode,
     SnapshotAnswer, SnapshotOp, SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
 };
+use torchfs_core::namespace::as_publication;
 use torchfs_core::rpc::{
     Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peers_of, renew,
     suspect_stripes,
@@ -24,7 +26,7 @@ use torchfs_core::rpc::{
 use torchfs_core::security::{
     AuthorityPem, JoinRequest, NewToken, PendingKey, Role, SecurityOp, TokenDescription, TokenGrant, TokenId,
 };
-use torchfs_core::{Client, ClientId, ErrorKind, InodeId, MetaId, NodeId, RequestId, Result};
+use torchfs_core::{Client, ClientId, Error, ErrorKind, InodeId, MetaId, NodeId, RequestId, Result};
 use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest};
 use torchfs_tests::wait_until_ok;
 
@@ -101,6 +103,7 @@ struct Target {
     file: Attr,
     stripe: Stripe,
     locked: InodeId,
+    empty_directory: InodeId,
     link: InodeId,
     /// Deleted files.
     versions: [InodeId; 3],
@@ -114,7 +117,7 @@ struct Target {
 impl Target {
     async fn create(admin: &Client, path: &'static str, marker: &'static str, origin: OriginId) -> Result<Self> {
         let (meta, below) = (admin.meta(), |name: &str| format!("{path}/{name}"));
-        for directory in [marker, "empty", "inner"] {
+        for directory in [marker, "empty", "expected", "inner"] {
             admin.mkdir_all(below(directory)).await?;
         }
         let directory = ino(admin, path).await;
@@ -151,6 +154,7 @@ impl Target {
             file,
             stripe,
             locked,
+            empty_directory: ino(admin, &below("expected")).await,
             link,
             versions,
             origin,
@@ -316,6 +320,8 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
         ],
         ExtendedQuery::SnapshotSource(_) => [(READ, ExtendedQuery::SnapshotSource(at.snapshot_root))],
         ExtendedQuery::FileDirectory(_) => [(READ, ExtendedQuery::FileDirectory(file))],
+        ExtendedQuery::FailedSave(_) => [(READ, ExtendedQuery::FailedSave(file))],
+        ExtendedQuery::FormatLevel => [(ANYWHERE, ExtendedQuery::FormatLevel)],
         ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
         ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],
         ExtendedQuery::Quotas { .. } => [(ANYWHERE, ExtendedQuery::Quotas { after: None })],
@@ -430,11 +436,27 @@ fn new_token() -> NewToken {
 }
 
 fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
-    use ExtendedOp::{Added, Snapshot};
+    use ExtendedOp::{Added, Publish, Snapshot};
     let (parent, root, delegation) = (at.directory, at.snapshot_root, DELEGATION);
     let origin = OriginRecord::new(format!("http://{}/other/", context.node.addr), "");
     let (source, label, parent_path) = (Some(name(at.marker)), "v2".to_owned(), at.path.to_owned());
+    let publication = |op: MetaOp| Publish(PublishOp::File(as_publication(&op).expect("it makes a file")));
+    let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0, mtime: None };
+    let create = MetaOp::Create { parent, name: name("published"), inode, if_exists: IfExists::Replace, content: None };
+    let save = FailedSave::new(&Error::new(ErrorKind::Io, "lost"), Some(Default::default()));
+    let expected = vec![ExpectedDirectory { parent, name: name("expected"), ino: at.empty_directory, entries: 0 }];
     rows!(Op(ExtendedOp) {
+        Publish(PublishOp::File(_)) => [
+            (WRITE, publication(create)),
+            (NOWHERE, publication(create_lazy(parent, "imported", OriginObject::new(at.origin, "key", 5)).into())),
+        ],
+        Publish(PublishOp::MarkFailedSave { .. }) => [
+            (WRITE, Publish(PublishOp::MarkFailedSave { ino: at.file.ino, version: None, save })),
+        ],
+        Publish(PublishOp::Transaction { .. }) => [
+            (WRITE, Publish(PublishOp::Transaction { without_settings: Some(at.empty_directory), expected: Vec::new() })),
+            (WRITE, Publish(PublishOp::Transaction { without_settings: None, expected })),
+        ],
         Added(AddedOp::CreateOrigin(_)) => [(NOWHERE, Added(AddedOp::CreateOrigin(origin)))],
         Added(AddedOp::CreateLazy { .. }) => [
             (NOWHERE, Added(create_lazy(parent, "imported", OriginObject::new(at.origin, "key", 5)))),
@@ -623,11 +645,13 @@ async fn send(holder: &TokenHolder, addr: &str, request: Request, expected: &[Ou
     let (session, store) = (&holder.session, holder.session.store());
     match request {
         Request::Op(op) => {
-            let (is_sequence, mut answers) = (matches!(op.added(), Some(AddedOp::Sequence { .. })), Vec::new());
-            if !is_sequence {
+            let begins_batch = matches!(op.added(), Some(AddedOp::Sequence { .. }))
+                || matches!(op.publishing(), Some(PublishOp::Transaction { .. }));
+            let mut answers = Vec::new();
+            if !begins_batch {
                 answers.push(session.apply(op.clone()).await.map(Answer::of));
             }
-            if is_sequence || expected == NO {
+            if begins_batch || expected == NO {
                 answers.push(session.batch(vec![op]).await.and_then(|mut replies| replies.remove(0)).map(Answer::of));
             }
             answers

@@ -101,10 +101,15 @@ impl File {
                 state.commit_obstacle()
             };
             if let Some(error) = obstacle {
-                self.note_unstored(error.clone());
+                self.note_unstored(&error).await;
                 return Err(error);
             }
             if !self.open.state().is_dirty() {
+                // A periodic commit that was under way has dropped the mark of a failed write.
+                let refusal = self.open.state().refusal.clone();
+                if let Some((_, error)) = refusal {
+                    self.note_unstored(&error).await;
+                }
                 self.client.vfs().sync_inode(self.ino()).await?;
                 return Ok(self.merge_periodic_commits().await);
             }
@@ -114,8 +119,7 @@ impl File {
                 Ok(_) => self.discard_recovery_copy(is_all_new).await,
                 Err(error) => {
                     self.open.state().last_commit = LastCommit::Failed;
-                    self.note_unstored(error.clone());
-                    self.save_for_recovery(error).await;
+                    tokio::join!(self.note_unstored(error), self.save_for_recovery(error));
                     if !error.kind().is_transient() {
                         Box::pin(self.open.send_deferred(self.client.namespace())).await;
                     }
@@ -168,7 +172,6 @@ impl File {
         let merged = merge.await;
         let merged = merged.inspect_err(|error| tracing::debug!(%error, "periodic commits are not merged")).ok()?;
         self.open.state().update_latest(&Arc::new(merged.clone()));
-        self.note_refusal();
         Some(merged.attr)
     }
 
@@ -199,7 +202,6 @@ impl File {
         if let (Some(witness), Some(changes)) = (self.witness(), input.changes) {
             witness.committed(self.ino(), changes);
         }
-        self.note_refusal();
         Ok(attr)
     }
 

@@ -5,6 +5,7 @@ use super::shared::{DeferredAttrs, LastCommit, SharedFile};
 use crate::client::{File, Vfs};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
+use crate::meta::publish::{FailedSave, PublishOp};
 use crate::meta::{Attr, AttrChange, MetaOp, SetTime, Timestamp};
 use crate::namespace::Namespace;
 use std::sync::Arc;
@@ -97,23 +98,37 @@ impl SharedFile {
 }
 
 impl File {
-    /// Applies a commit, in one request with the deferred attributes.
+    /// Applies a commit, in one request with the deferred attributes, and with the mark of a failed write.
     pub(super) async fn apply_commit(&self, commit: MetaOp) -> Result<Attr> {
         let namespace = self.client.namespace();
         // While a commit runs, no further attributes are deferred.
         let turn = if self.open.deferred_change().is_some() { Some(self.open.attr_turn.lock().await) } else { None };
-        let Some(change) = self.open.deferred_change() else {
+        let (ino, change) = (self.ino(), self.open.deferred_change());
+        let failure = self.open.state().refusal.as_ref().map(|(_, error)| FailedSave::new(error, None));
+        if change.is_none() && failure.is_none() {
             drop(turn);
             return namespace.apply_for_attr(commit).await;
-        };
+        }
         // The mode comes first, so that it protects the content.
-        let replies = namespace.batch(vec![MetaOp::SetAttr { ino: self.ino(), change }, commit]).await?;
+        let mut ops: Vec<_> =
+            change.clone().map(|change| MetaOp::SetAttr { ino, change }).into_iter().chain([commit]).collect();
+        if let Some(save) = failure.clone()
+            && namespace.can_publish().await?
+        {
+            ops.push(PublishOp::MarkFailedSave { ino, version: None, save }.into());
+        }
+        let mut replies = namespace.batch(ops).await?.into_iter();
         let unexpected = || Error::new(ErrorKind::Protocol, "metadata returned no inode");
-        let mut attrs = replies.into_iter().map(|reply| reply?.attr().cloned().ok_or_else(unexpected));
-        let set = attrs.next().ok_or_else(unexpected)??;
-        let mut state = self.open.state();
-        state.apply_attr_change(&AttrChange::default(), &set);
-        state.deferred = None;
-        attrs.next().ok_or_else(unexpected)?
+        let mut next_attr = || replies.next().ok_or_else(unexpected)??.attr().cloned().ok_or_else(unexpected);
+        if change.is_some() {
+            let (set, mut state) = (next_attr()?, self.open.state());
+            state.apply_attr_change(&AttrChange::default(), &set);
+            state.deferred = None;
+        }
+        let attr = next_attr()?;
+        if let Some(save) = failure.filter(|_| !matches!(replies.next(), Some(Ok(_)))) {
+            self.remember_failure(attr.version, save);
+        }
+        Ok(attr)
     }
 }

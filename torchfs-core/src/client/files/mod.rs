@@ -42,7 +42,8 @@ use std::sync::{Arc, OnceLock};
 
 /// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
 /// version that the client knows, with its uncommitted writes. A later open or [`Client::refresh`] may find a newer
-/// version. Each read returns data of one version.
+/// version. Each read returns data of one version. A file that is [replaced](Client::write_file) keeps its
+/// content for those who have it open.
 ///
 /// Call [`File::close`] after writing. Dropping a `File` does not commit: uncommitted changes are lost with the last
 /// clone or open, and a warning is logged.
@@ -146,10 +147,13 @@ impl File {
                 self.admit(range.clone()).await?;
                 self.stage(offset, data, PreferredStorage::Disk).await
             };
-            written.await.inspect_err(|error| {
-                self.open.state().record_refusal(range, error.clone());
-                self.note_unstored(error.clone());
-            })
+            let Err(error) = written.await else { return Ok(()) };
+            let is_first = self.open.state().refusal.is_none();
+            self.open.state().record_refusal(range, error.clone());
+            if is_first {
+                self.note_unstored(&error).await;
+            }
+            Err(error)
         })
     }
 

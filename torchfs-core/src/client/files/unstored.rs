@@ -1,4 +1,5 @@
-//! [`UnstoredFiles`]: the files whose last save through this client has failed. They cannot be renamed.
+//! Marks the files whose last save has failed, so that metadata refuses to rename them. [`UnstoredFiles`] has those whose
+//! marks metadata has not taken yet.
 //!
 //! Programs save under a temporary name, and then rename the file. One that has missed the error would put an empty or
 //! partial file in the place of a good one.
@@ -7,111 +8,159 @@ use super::File;
 use crate::client::{UnsavedWrite, Vfs};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::{Attr, FileKind};
+use crate::meta::publish::{FailedSave, OLD_CONTENT_TIME, PublishOp};
+use crate::meta::{Attr, FileKind, MetaOp, Timestamp};
+use crate::settings::BATCH_OPS_MAX;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
-use tokio::time::Instant;
+use std::time::{Duration, SystemTime};
 
 /// Failures that are remembered.
 const FILES_MAX: usize = 4096;
 
-/// How long a file that has kept its old content cannot be renamed. The failed save may have reused a temporary name.
-/// After this time, a rename is no longer part of that save, and moves the old content.
-const OLD_CONTENT_TIME: Duration = Duration::from_secs(60);
+/// How long the error of a save waits for its mark.
+const MARK_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A failure counts until the file is removed or gets another version.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct UnstoredFile {
     ino: InodeId,
     version: Version,
     /// Known if this client has created the file.
     directory: Option<InodeId>,
-    error: Error,
-    /// Only if the version is the content from before the save.
-    expiry: Option<Instant>,
+    save: FailedSave,
 }
 
 /// The latest failures, oldest first.
 #[derive(Debug, Default)]
 pub(in crate::client) struct UnstoredFiles(Mutex<VecDeque<UnstoredFile>>);
 
-impl UnstoredFile {
-    fn refusal(&self) -> Error {
-        self.error.clone().context(format!("what was last written to file {} is not stored; write it again", self.ino))
+fn now() -> Timestamp {
+    SystemTime::now().into()
+}
+
+impl UnstoredFiles {
+    fn add(&self, mut file: UnstoredFile) {
+        let mut files = self.0.lock();
+        if let Some(earlier) = files.iter().rposition(|it| it.ino == file.ino).and_then(|at| files.remove(at)) {
+            file.directory = file.directory.or(earlier.directory);
+            file.save.until.take_if(|_| earlier.version == file.version && earlier.save.until.is_none());
+        }
+        if files.len() == FILES_MAX {
+            files.pop_front();
+        }
+        files.push_back(file);
     }
 }
 
 impl File {
-    /// Call this after a commit. Its version still lacks the bytes of failed writes.
-    pub(super) fn note_refusal(&self) {
-        let error = self.open.state().refusal.as_ref().map(|(_, error)| error.clone());
-        error.into_iter().for_each(|error| self.note_unstored(error));
+    /// Records that the committed version is not what the writer has saved.
+    pub(in crate::client) fn note_unstored<'a>(&'a self, error: &'a Error) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let until = self.open.state().drops_content().then(|| now().plus(OLD_CONTENT_TIME));
+            self.remember_failure(self.latest().attr.version, FailedSave::new(error, until));
+            self.client.vfs().send_marks().await;
+        })
     }
 
-    /// Records that the committed version is not what the writer has saved.
-    pub(in crate::client) fn note_unstored(&self, error: Error) {
-        let (ino, version) = (self.ino(), self.latest().attr.version);
-        let is_replaced = self.open.state().drops_content();
-        let mut files = self.client.inner.unstored.0.lock();
-        let earlier = files.iter().rposition(|file| file.ino == ino).and_then(|at| files.remove(at));
-        let is_partial = earlier.as_ref().is_some_and(|it| it.version == version && it.expiry.is_none());
-        let expiry = (is_replaced && !is_partial).then(|| Instant::now() + OLD_CONTENT_TIME);
-        let directory = self.open.name.get().map(|(directory, _)| *directory).or(earlier.and_then(|it| it.directory));
-        if files.len() == FILES_MAX {
-            files.pop_front();
-        }
-        files.push_back(UnstoredFile { ino, version, directory, error, expiry });
+    pub(super) fn remember_failure(&self, version: Version, save: FailedSave) {
+        let directory = self.open.name.get().map(|(directory, _)| *directory);
+        self.client.inner.unstored.add(UnstoredFile { ino: self.ino(), version, directory, save });
     }
 }
 
-impl Vfs<'_> {
+impl<'a> Vfs<'a> {
     /// Records the failed save of an earlier process.
     pub(in crate::client) fn note_unsaved(self, write: &UnsavedWrite) {
         let (ino, version, error) = (write.ino(), write.version(), Error::new(ErrorKind::Io, write.why()));
         let root = self.cluster_inode(InodeId::ROOT);
         let directory = write.name().map(|&(directory, _)| if directory == root { InodeId::ROOT } else { directory });
         let is_replaced = write.record.visible == 0 && version != Version::NEW;
-        let expiry = is_replaced.then(|| Instant::now() + OLD_CONTENT_TIME);
-        let mut files = self.client.inner.unstored.0.lock();
-        if files.len() < FILES_MAX {
-            files.push_back(UnstoredFile { ino, version, directory, error, expiry });
-        }
+        let save = FailedSave::new(&error, is_replaced.then(|| now().plus(OLD_CONTENT_TIME)));
+        self.client.inner.unstored.add(UnstoredFile { ino, version, directory, save });
     }
 
-    /// Whether [`Vfs::require_stored`] may fail for any inode. Call it first: it forgets failures that have expired.
+    /// Gives metadata the marks that it lacks, and forgets those that it takes.
+    pub(in crate::client) fn send_marks(self) -> BoxFuture<'a, ()> {
+        let (namespace, unstored) = (self.client.namespace(), &self.client.inner.unstored.0);
+        let send = async move {
+            if !self.has_unstored_files() || !namespace.can_publish().await? {
+                return Ok(());
+            }
+            let files: Vec<_> = unstored.lock().iter().rev().take(BATCH_OPS_MAX).cloned().collect();
+            let mark = |UnstoredFile { ino, version, save, .. }| {
+                MetaOp::from(PublishOp::MarkFailedSave { ino, version: Some(version), save })
+            };
+            let replies = namespace.batch(files.iter().cloned().map(mark).collect()).await?;
+            for (file, reply) in files.iter().zip(replies) {
+                if reply.if_found().is_ok() {
+                    unstored.lock().retain(|other| other != file);
+                }
+            }
+            Ok::<_, Error>(())
+        };
+        Box::pin(async move {
+            if let Ok(Err(error)) = tokio::time::timeout(MARK_DEADLINE, send).await {
+                tracing::debug!("other clients do not know of failed saves yet: {error}");
+            }
+        })
+    }
+
+    /// Whether [`Vfs::require_stored`] may fail for any inode.
     #[doc(hidden)]
     #[must_use]
     pub fn has_unstored_files(self) -> bool {
         let mut files = self.client.inner.unstored.0.lock();
-        files.retain(|file| file.expiry.is_none_or(|expiry| Instant::now() < expiry));
+        files.retain(|file| file.save.counts_at(now()));
         !files.is_empty()
     }
 
-    /// Checks a file or directory before it gets another name.
+    /// Checks a file or directory before it gets another name. Metadata checks the marks that it has.
     ///
     /// # Errors
-    /// The error of the last save of the file, or of one that this client has created below the directory.
+    /// The error of the last save of the file, or of one below the directory.
     #[doc(hidden)]
     pub async fn require_stored(self, moved: &Attr) -> Result<()> {
-        let is_directory = moved.kind == FileKind::Directory;
-        let is_suspect =
-            |file: &&UnstoredFile| if is_directory { file.directory.is_some() } else { file.ino == moved.ino };
+        let (namespace, is_directory) = (self.client.namespace(), moved.kind == FileKind::Directory);
+        let is_suspect = |file: &&UnstoredFile| (is_directory || file.ino == moved.ino) && file.save.counts_at(now());
         let suspects: Vec<_> = self.client.inner.unstored.0.lock().iter().filter(is_suspect).cloned().collect();
         let mut outside = BTreeSet::from([InodeId::ROOT]);
         for file in suspects {
-            if let Some(directory) = file.directory.filter(|_| is_directory)
-                && !self.is_below(directory, moved.ino, &mut outside).await?
-            {
+            if is_directory && !self.is_below(self.directory_of(&file).await?, moved.ino, &mut outside).await? {
                 continue;
             }
-            let attr = self.client.namespace().attr(file.ino).await.if_found()?;
+            let attr = namespace.attr(file.ino).await.if_found()?;
             if attr.is_some_and(|attr| attr.nlink > 0 && attr.version == file.version) {
-                return Err(file.refusal());
+                return Err(file.save.refusal(&format!("file {}", file.ino)));
             }
-            self.client.inner.unstored.0.lock().retain(|other| (other.ino, other.version) != (file.ino, file.version));
+            self.client.inner.unstored.0.lock().retain(|other| *other != file);
         }
         Ok(())
+    }
+
+    /// [`Vfs::require_stored`] for a file that is about to be copied in place of a rename. It asks metadata too.
+    ///
+    /// # Errors
+    /// The error of the last save of the file.
+    #[doc(hidden)]
+    pub fn require_unmarked(self, file: Attr) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.require_stored(&file).await?;
+            let save = self.client.namespace().failed_save(file.ino).await?.filter(|save| save.counts_at(now()));
+            save.map_or(Ok(()), |save| Err(save.refusal(&format!("file {}", file.ino))))
+        })
+    }
+
+    /// The root if it is unknown.
+    async fn directory_of(self, file: &UnstoredFile) -> Result<InodeId> {
+        if let Some(directory) = file.directory {
+            return Ok(directory);
+        }
+        match self.client.namespace().file_directory(file.ino).await {
+            Err(error) if error.kind().is_transient() => Err(error),
+            found => Ok(found.ok().flatten().unwrap_or(InodeId::ROOT)),
+        }
     }
 
     /// Whether `directory` is `top` or below it. `outside` collects directories that are not.

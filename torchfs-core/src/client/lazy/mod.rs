@@ -7,7 +7,7 @@ use crate::content::{FileContent, FileRange, ListedStripes, OriginPart};
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::meta::{ContentChange, FileKind, MetaOp};
-use crate::namespace::walk::{TreePage, TreePages};
+use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
 use futures::future::join_all;
@@ -112,7 +112,7 @@ impl Client {
         if attr.kind == FileKind::File {
             fill.add(path, &self.content().open(attr.ino).await?).await?;
         } else {
-            let mut pages = TreePages::with_extents(self.namespace(), attr.ino, path);
+            let mut pages = TreePages::with_extents(self.namespace(), TreeRoot::whole(attr.ino), path);
             while let Some(TreePage { directory, listing, .. }) = pages.next_page().await? {
                 let stripes = ListedStripes::new(listing.stripes);
                 for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File) {
@@ -151,7 +151,6 @@ impl Client {
 
     /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.
     /// The result for one that the token may not fill has new stripes, which the copy commits.
-    #[doc(hidden)]
     pub async fn stored_versions(&self, inodes: &[InodeId]) -> Vec<Result<FileContent>> {
         let pace = FillPace::for_files(inodes.len());
         let versions: Vec<_> = inodes.iter().map(|&ino| self.stored_version(ino, pace)).collect();

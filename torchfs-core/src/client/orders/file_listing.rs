@@ -79,8 +79,8 @@ impl DatasetListing {
             None => return Err(Error::new(ErrorKind::NotFound, format!("{path}: no such directory"))),
         };
         let mut builder = FileTableBuilder::new(top.ino, root.to_vec());
-        let mut pages = TreePages::with_extents(namespace, top.ino, path.clone()).unremembered();
-        while let Some(page) = builder.next_page(&mut pages, &top).await? {
+        let mut pages = TreePages::with_extents(namespace, &top, path.clone()).unremembered();
+        while let Some(page) = builder.next_page(&mut pages).await? {
             builder.add(page).context(|| &path)?;
         }
         let finish = move || {

@@ -12,7 +12,7 @@ use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
 use crate::layout::Stripe;
-use crate::meta::{Attr, FileKind, Listing};
+use crate::meta::{FileKind, Listing};
 use crate::namespace::{TreePage, TreePages};
 use crate::policy::{DataFile, FileList};
 use hashbrown::HashTable;
@@ -103,18 +103,14 @@ impl FileTableBuilder {
         self.files.len()
     }
 
-    /// The next page of the tree below `top`, without the snapshots below it. Enters the directories that the user may
-    /// list.
+    /// The next page of a tree. Enters the directories that the user may list.
     ///
     /// # Errors
     /// Errors of metadata, with the path of the directory.
-    pub async fn next_page(&self, pages: &mut TreePages, top: &Attr) -> Result<Option<TreePage>> {
-        let is_listed = |attr: &Attr| top.is_frozen() || !attr.is_frozen();
-        let enters = |attr: &Attr| is_listed(attr) && self.reader.may_read(attr) && self.reader.may_search(attr);
-        let page = pages.next_page_entering(&|_, attr| enters(attr)).await.transpose();
-        let mut page = page.map_err(|(directory, error)| error.context(directory))?;
-        page.iter_mut().for_each(|page| page.listing.entries.retain(|entry| is_listed(&entry.attr)));
-        Ok(page)
+    pub async fn next_page(&self, pages: &mut TreePages) -> Result<Option<TreePage>> {
+        let page =
+            pages.next_page_entering(&|_, attr| self.reader.may_read(attr) && self.reader.may_search(attr)).await;
+        page.transpose().map_err(|(directory, error)| error.context(directory))
     }
 
     /// # Errors

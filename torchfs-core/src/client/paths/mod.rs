@@ -4,10 +4,11 @@
 
 mod quotas;
 pub(super) mod removal;
+mod settings;
 pub(super) mod snapshot_digest;
 pub(super) mod snapshot_indexing;
 pub(super) mod snapshots;
-mod sorted_walk;
+pub(super) mod sorted_walk;
 pub(super) mod tree;
 pub(super) mod versions;
 mod whole_files;
@@ -18,9 +19,8 @@ use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{
     Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, RenameMode, Resolved,
-    XattrName,
 };
-use crate::namespace::{TreePages, shown};
+use crate::namespace::{TreePages, TreeRoot, shown};
 use crate::remote_path::RemotePath;
 use crate::settings::DIRECTORY_DEPTH_MAX;
 use futures::future::BoxFuture;
@@ -28,10 +28,6 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use removal::{Disposal, TreeRemoval, check_removable};
 use std::path::Path;
-
-/// Marks a directory that an S3 gateway has made on the way to a key.
-#[doc(hidden)]
-pub const IMPLICIT_DIRECTORY_ATTRIBUTE: &str = "user.s3.implicit";
 
 /// Further passes over a tree before [`Client::remove_all`] fails. Other clients may change entries between listing and
 /// removal.
@@ -217,7 +213,7 @@ impl Client {
                 }
                 Ok(())
             };
-            let tree = TreePages::new(self.namespace(), attr.ino, RemotePath::new(b"/"), usize::MAX);
+            let tree = TreePages::new(self.namespace(), TreeRoot::whole(attr.ino), RemotePath::new(b"/"), usize::MAX);
             let mut removal = TreeRemoval { client: self, disposal, is_kept: &|_, _| false, on_failure };
             removed += removal.remove_pages(tree).await?;
             passes += 1;
@@ -308,22 +304,8 @@ impl Client {
     /// `NotFound`, `NotDirectory`.
     pub async fn set_profile(&self, path: impl AsRef<[u8]>, profile: Profile) -> Result<()> {
         let path = path.as_ref();
-        let op = MetaOp::SetProfile { ino: self.keep_directory(path).await?.ino, profile: Some(profile) };
+        let op = MetaOp::SetProfile { ino: self.stat(path).await?.ino, profile: Some(profile) };
         self.namespace().apply_for_done(op).await.context(|| shown(path))
-    }
-
-    /// [`Client::stat`] for a directory that gets a setting, which must not go with its last key in an S3 gateway.
-    pub(crate) fn keep_directory<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Attr>> {
-        Box::pin(async move {
-            let (attr, name) = (self.stat(path).await?, XattrName::new(IMPLICIT_DIRECTORY_ATTRIBUTE)?);
-            if attr.xattr_bytes == 0 || attr.is_frozen() {
-                return Ok(attr);
-            }
-            match self.namespace().remove_xattr(attr.ino, name).await {
-                Err(error) if error.kind() != ErrorKind::NoAttribute => Err(error.context(shown(path))),
-                _ => Ok(attr),
-            }
-        })
     }
 
     pub(super) async fn existing(&self, path: &[u8]) -> Result<Attr> {
@@ -331,7 +313,7 @@ impl Client {
     }
 
     /// The directory and the last name of a path, which need not exist.
-    pub(super) async fn entry(&self, path: &[u8]) -> Result<(InodeId, Name)> {
+    pub(in crate::client) async fn entry(&self, path: &[u8]) -> Result<(InodeId, Name)> {
         parent_and_name(self.namespace().resolve_no_follow(path).await?)
     }
 

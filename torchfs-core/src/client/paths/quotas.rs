@@ -26,7 +26,7 @@ impl Client {
     /// metadata nodes are upgraded, and then `Conflict` until they have counted the existing files.
     pub async fn set_quota(&self, path: impl AsRef<[u8]>, quota: Quota) -> Result<()> {
         let path = path.as_ref();
-        let ino = self.keep_directory(path).await?.ino;
+        let ino = self.stat(path).await?.ino;
         let op = ExtendedOp::SetQuota { ino, quota, path: String::from_utf8_lossy(path).into_owned() };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
@@ -39,7 +39,7 @@ impl Client {
     /// Those of [`Client::set_quota`].
     pub async fn set_snapshot_quota(&self, path: impl AsRef<[u8]>, bytes: Option<u64>) -> Result<()> {
         let path = path.as_ref();
-        let ino = self.keep_directory(path).await?.ino;
+        let ino = self.stat(path).await?.ino;
         let op = ExtendedOp::SetSnapshotQuota { ino, bytes, path: String::from_utf8_lossy(path).into_owned() };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }

@@ -68,10 +68,11 @@ impl TreeRemoval<'_> {
         let (mut open, mut ops, mut pages, mut removed) = (Vec::new(), Vec::new(), 0, 0);
         let mut moved: Option<(InodeId, usize)> = None;
         while let Some(page) = tree.next_page_entering(&enters).await {
-            let TreePage { ino, directory, depth, listing } = page.map_err(|(path, error)| match path.file_name() {
-                Some(_) => error.context(relative(&path).display()),
-                None => error,
-            })?;
+            let TreePage { ino, directory, depth, listing, .. } =
+                page.map_err(|(path, error)| match path.file_name() {
+                    Some(_) => error.context(relative(&path).display()),
+                    None => error,
+                })?;
             moved = moved.filter(|&(top, top_depth)| ino == top || depth > top_depth);
             if moved.is_some() {
                 continue;

@@ -9,6 +9,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
 use crate::meta::{ContentHash, ExtendedOp, FROZEN_HASHES_MAX, FileKind, SnapshotOp};
+use crate::namespace::TreeRoot;
 use crate::namespace::shown;
 use crate::remote_path::RemotePath;
 use crate::text::{printable, shell_quoted_bytes};
@@ -148,7 +149,8 @@ impl DigestRun<'_> {
 
     fn hash_tree(&mut self, root: InodeId) -> BoxFuture<'_, Result<ContentHash>> {
         Box::pin(async move {
-            let (mut walk, mut hasher) = (SortedWalk::new(self.client.namespace(), root), Box::new(Hasher::new()));
+            let (mut walk, mut hasher) =
+                (SortedWalk::of_snapshot(self.client.namespace(), TreeRoot::whole(root)), Box::new(Hasher::new()));
             let mut batch = next_batch(&mut walk).await?;
             while !batch.is_empty() {
                 let (next, records) = try_join(Box::pin(next_batch(&mut walk)), Box::pin(self.records(&batch))).await?;

@@ -8,6 +8,7 @@ use crate::content::FileContent;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{ContentChange, ExtendedOp, FileKind, SnapshotOp};
+use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{ArchiveRows, IndexWriter};
 use crate::stripe::content_bytes_per_stripe;
@@ -64,7 +65,8 @@ impl IndexBuild {
     /// Adds all entries, and calls `on_file` for each that is no directory. Returns the archives.
     pub fn add_tree<'a>(&'a mut self, on_file: &'a (dyn Fn() + Sync)) -> BoxFuture<'a, Result<Vec<FoundArchive>>> {
         Box::pin(async move {
-            let (mut walk, mut archives) = (SortedWalk::new(self.client.namespace(), self.root), Vec::new());
+            let root = TreeRoot::from(&self.client.namespace().attr(self.root).await?);
+            let (mut walk, mut archives) = (SortedWalk::of_snapshot(self.client.namespace(), root), Vec::new());
             while let Some(entry) = walk.next_entry().await? {
                 let content: &FileContent = &entry.content;
                 if self.writer.add(&entry.path, content.attr().ino, content)? {

@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::FileKind;
 use crate::namespace::glob::{PatternMatches, check_matches, unless_missing};
-use crate::namespace::walk::{TreePage, TreePages};
+use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::namespace::{TreeUsage, UsageCounter, WalkEntry};
 use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
@@ -26,6 +26,7 @@ pub enum PatternScope {
 impl Client {
     /// All entries below a directory, each after its parent. Symbolic links below it are not followed, and snapshots are
     /// entered like other directories. Entries that are created or removed meanwhile may be missing or included.
+    /// [Unfinished work](crate::StagedDirectory) is left out.
     ///
     /// # Errors
     /// The stream ends after an error: `NotFound`, `NotDirectory`, or another error of metadata.
@@ -42,7 +43,8 @@ impl Client {
             })
         };
         let walk = async move {
-            let tree = TreePages::new(client.namespace(), client.stat(&root).await?.ino, root, max_depth);
+            let top = TreeRoot::from(&client.stat(&root).await?).with_snapshots();
+            let tree = TreePages::new(client.namespace(), top, root, max_depth);
             let pages = stream::try_unfold(tree, async |mut tree| {
                 Ok::<_, Error>(tree.next_page().await?.map(|page| (page, tree)))
             });

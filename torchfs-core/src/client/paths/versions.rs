@@ -4,6 +4,7 @@ use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
+use crate::meta::publish::is_staging_name;
 use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
 use crate::namespace::{TreePages, shown};
 use crate::settings::BATCH_OPS_MAX;
@@ -130,7 +131,7 @@ impl Client {
     /// `NotFound`, `NotDirectory`.
     pub async fn set_retention(&self, path: impl AsRef<[u8]>, retention: Option<Duration>) -> Result<()> {
         let path = path.as_ref();
-        let op = MetaOp::SetRetention { ino: self.keep_directory(path).await?.ino, retention };
+        let op = MetaOp::SetRetention { ino: self.stat(path).await?.ino, retention };
         self.namespace().apply_for_done(op).await.context(|| shown(path))
     }
 
@@ -333,12 +334,12 @@ impl Client {
     async fn restore_below(&self, root: &Attr, path: &[u8], undelete: &mut TreeUndelete) -> Result<()> {
         let path = RemotePath::new(path);
         self.restore_in(root, &path, undelete).await?;
-        let mut tree = TreePages::new(self.namespace(), root.ino, path, usize::MAX);
-        while let Some(page) = tree.next_page_entering(&|_, attr| !attr.is_frozen()).await {
+        let mut tree = TreePages::new(self.namespace(), root, path, usize::MAX);
+        while let Some(page) = tree.next_page_entering(&|_, _| true).await {
             let page = page.map_err(|(_, error)| error)?;
             // The walk lists these later, and so also enters the directories that come back in them.
             for entry in page.listing.entries {
-                if entry.attr.kind == FileKind::Directory && !entry.attr.is_frozen() {
+                if entry.attr.kind == FileKind::Directory {
                     self.restore_in(&entry.attr, &page.directory.join(entry.name.as_bytes()), undelete).await?;
                 }
             }
@@ -353,6 +354,7 @@ impl Client {
             let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
             let deleted = latest.filter(|version| version.end == VersionEnd::Deleted);
             let named = deleted.filter_map(|version| Some((version.name.as_ref()?, version)));
+            let named = named.filter(|(name, _)| !is_staging_name(name.as_bytes()));
             let (wanted, others): (Vec<_>, Vec<_>) = named.partition(|(_, version)| version.ended >= undelete.since);
             undelete.report.files.left += others.len() as u64;
             has_files |= wanted.iter().any(|(_, version)| version.attr.kind != FileKind::Directory);

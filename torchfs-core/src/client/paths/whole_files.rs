@@ -49,7 +49,7 @@ impl Client {
         file.read_at(0, size).await.context(|| shown(path))
     }
 
-    /// Creates a file or atomically replaces its whole content.
+    /// Creates a file or atomically replaces its whole content. Those who have the old one open keep it.
     ///
     /// # Errors
     /// `NotFound` for the parent directory, `IsDirectory`. `NoSpace` or `Unavailable` if the content cannot be stored;
@@ -88,6 +88,6 @@ impl Client {
             if_exists: IfExists::Replace,
             content: Some(content),
         };
-        self.namespace().apply_for_attr(op).await
+        self.namespace().publish(op).await
     }
 }

@@ -168,7 +168,7 @@ impl Client {
             return Err(Error::new(ErrorKind::DataLoss, format!("these writes were not saved: {}", unsaved.why())));
         }
         let Some(path) = path else {
-            let file = self.version_of(record).await?;
+            let file = require_name(self.version_of(record).await?)?;
             file.truncate(record.visible.min(file.attr().size)).await?;
             for part in &record.parts {
                 self.recover_part(unsaved, &file, part, part.start).await?;
@@ -236,7 +236,7 @@ impl Client {
             return Err(Error::new(ErrorKind::InvalidInput, "the saved write is not only an append"));
         }
         self.check_cluster(unsaved).await?;
-        let file = for_recovery(self.open_inode(record.ino).await?);
+        let file = require_name(for_recovery(self.open_inode(record.ino).await?))?;
         let end = file.attr().size;
         for part in &record.parts {
             self.recover_part(unsaved, &file, part, part.start - record.visible + end).await?;
@@ -363,4 +363,12 @@ fn in_steps(range: Range<u64>, step: u64) -> impl Iterator<Item = Range<u64>> {
     std::iter::successors(Some(range.start), move |at| Some(at + step))
         .take_while(move |at| *at < end)
         .map(move |at| at..end.min(at + step))
+}
+
+/// What is stored in a file without a name would be lost with it.
+fn require_name(file: File) -> Result<File> {
+    if file.attr().nlink > 0 {
+        return Ok(file);
+    }
+    Err(Error::new(ErrorKind::Conflict, format!("file {} was replaced or removed since the write", file.ino())))
 }

@@ -151,6 +151,7 @@ async fn a_refused_queue_stops_only_its_job_and_its_directories() {
         Box::pin(Job::new("a", None).scope(assert_job_fails(&holder, &command))).await;
 
         let client = if is_restarted { successor(&rig, cache.path()).await } else { holder };
+        Box::pin(job("a").scope(assert_job_fails(&client, &command))).await;
         Box::pin(job("b").scope(assert_stays_with_the_directory(&client, &command))).await;
         client.recover(&saved, None).await.expect("stores");
         job("a").scope(client.write_file("/wb/a/data/DONE", "")).await.expect("is settled");

@@ -17,6 +17,7 @@ mod namespace;
 mod open;
 mod paths;
 mod periodic;
+mod publishing;
 mod quotas;
 mod recover;
 mod sequential;

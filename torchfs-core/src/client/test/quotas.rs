@@ -110,7 +110,8 @@ async fn a_part_of_a_save_replaces_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_file_that_has_kept_its_old_content_can_be_renamed_later() {
-    let client = client().await;
+    let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+    let client = Client::builder().build_with(meta.clone(), stores).await.expect("builds");
     client.write_file("/old", "old").await.expect("writes");
     limit(&client, 10).await;
     for (path, head) in [("/old", "head"), ("/new", "head"), ("/new", "")] {
@@ -120,7 +121,7 @@ async fn only_a_file_that_has_kept_its_old_content_can_be_renamed_later() {
         file.close().await.ok();
         assert!(is_over_quota(client.rename(path, "/moved").await));
     }
-    tokio::time::sleep(std::time::Duration::from_secs(61)).await;
+    meta.set_time((std::time::SystemTime::now() + std::time::Duration::from_secs(61)).into());
     assert!(is_over_quota(client.rename("/new", "/moved").await));
     client.rename("/old", "/moved").await.expect("renames");
     assert_eq!(client.read_file("/moved").await.expect("reads"), "old");

@@ -37,6 +37,20 @@ fn only(dir: &Path) -> UnsavedWrite {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nothing_is_recovered_into_a_file_that_was_replaced() {
+    let (rig, dir) = (ClientRig::new().await, tempfile::tempdir().expect("directory"));
+    let client = cached(&rig, dir.path()).await;
+    client.write_file("/log", "one").await.expect("writes");
+    fail_to_write(&rig, &client, "/log", &[(3, "two".into())]).await;
+    client.write_file("/log", "another").await.expect("writes");
+    let unsaved = only(dir.path());
+    assert_eq!(client.recover(&unsaved, None).await.expect_err("is refused").kind(), ErrorKind::Conflict);
+    assert_eq!(client.recover_append(&unsaved).await.expect_err("is refused").kind(), ErrorKind::Conflict);
+    client.recover(&unsaved, Some(b"/copy")).await.expect("stores");
+    assert_eq!(client.read_file("/copy").await.expect("reads"), "onetwo");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_file_that_was_not_stored_is_recovered_by_another_process() {
     let rig = ClientRig::new().await;
     let dir = tempfile::tempdir().expect("directory");

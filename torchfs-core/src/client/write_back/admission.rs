@@ -8,6 +8,7 @@ use super::{ChangeQueue, is_recovering};
 use crate::client::{Client, Vfs};
 use crate::error::{Error, IfFound, Result};
 use crate::ids::InodeId;
+use crate::meta::publish::PublishOp;
 use crate::meta::{AddedOp, Attr, ChangedObject, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -19,7 +20,8 @@ fn may_be_marker(op: &MetaOp) -> bool {
     let is_setting = matches!(op, MetaOp::SetProfile { .. } | MetaOp::SetRetention { .. })
         || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }));
     let changes_files = matches!(op, MetaOp::DropVersions(_)) || !op.touches().is_empty();
-    changes_files && !is_setting && !matches!(op, MetaOp::MoveExtents { .. })
+    let is_failure = matches!(op.publishing(), Some(PublishOp::MarkFailedSave { .. }));
+    changes_files && !is_setting && !is_failure && !matches!(op, MetaOp::MoveExtents { .. })
 }
 
 pub(super) fn touched_inodes<'a>(ops: impl IntoIterator<Item = &'a MetaOp>) -> BTreeSet<InodeId> {

@@ -5,6 +5,7 @@ use super::admission::touched_inodes;
 use super::state::DirectRequest;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::meta::publish::PublishOp;
 use crate::meta::{AddedOp, ExtendedResponse, FileKind, MetaOp, MetaRequest, OpReply};
 
 /// Whether a request may overtake the queue: it changes no files.
@@ -57,8 +58,12 @@ impl ChangeQueue {
         drop(self.drain().await);
         // It may be the commit of an fsync(2), after which a kill loses nothing.
         self.settle_mark().await;
-        let mut exposed: Vec<InodeId> =
-            ops().filter_map(|op| if let MetaOp::Link { ino, .. } = op { Some(*ino) } else { None }).collect();
+        // No rename of a marked file is queued, because metadata would refuse it.
+        let exposes = |op: &MetaOp| match (op, op.publishing()) {
+            (MetaOp::Link { ino, .. }, _) | (_, Some(PublishOp::MarkFailedSave { ino, .. })) => Some(*ino),
+            _ => None,
+        };
+        let mut exposed: Vec<InodeId> = ops().filter_map(exposes).collect();
         guard.ends_grant = true;
         let response = self.session.send(request).await;
         let is_unknown =

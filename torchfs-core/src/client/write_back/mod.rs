@@ -370,7 +370,7 @@ impl Client {
     /// `NotFound`, `NotDirectory`. `Unsupported` until all metadata nodes are upgraded.
     pub async fn set_write_back(&self, path: impl AsRef<[u8]>, write_back: Option<bool>) -> Result<()> {
         let path = path.as_ref();
-        let op = AddedOp::SetWriteBack { ino: self.keep_directory(path).await?.ino, write_back };
+        let op = AddedOp::SetWriteBack { ino: self.stat(path).await?.ino, write_back };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
 

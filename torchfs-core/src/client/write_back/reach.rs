@@ -37,7 +37,7 @@ pub(super) struct LossReach {
     /// Nothing is known of the changes, so everything may depend on them.
     is_everywhere: bool,
     jobs: BTreeSet<u64>,
-    programs: BTreeSet<u64>,
+    pub programs: BTreeSet<u64>,
     /// Those with missing changes of their attributes, names or files. Their subdirectories are not included.
     pub directories: BTreeSet<InodeId>,
     /// The changed inodes, and the files that the client has since seen in the directories.

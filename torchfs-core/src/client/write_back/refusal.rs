@@ -247,7 +247,8 @@ impl ChangeQueue {
     async fn save_refused(&self, changes: &[QueuedChange], cause: &Error, reach: LossReach) -> Result<QueueRefusal> {
         let no_cache = || Error::new(ErrorKind::Unsupported, "this client has no cache directory");
         let recovery = self.recovery.as_ref().ok_or_else(no_cache)?;
-        let id = super::saved::save(recovery.clone(), self.staging.clone(), self.root, changes.to_vec(), cause).await?;
+        let (staging, programs) = (self.staging.clone(), reach.programs.clone());
+        let id = super::saved::save(recovery.clone(), staging, self.root, changes.to_vec(), programs, cause).await?;
         let error = error_after(cause, format!("{}: {}", not_stored(changes, cause), put_hint(recovery, &id)));
         Ok(QueueRefusal::new(error, Some(recovery.entry(&id)), reach))
     }
@@ -276,7 +277,7 @@ impl ChangeQueue {
         self.refusal_added.notify_one();
     }
 
-    /// Finds the directories of the queues that earlier processes have saved. A damaged one stops all changes.
+    /// Finds the directories and jobs of the queues that earlier processes have saved. A damaged one stops all changes.
     pub(super) async fn load_reaches(&self) {
         let unread: Vec<UnsavedWrite> = self.state.lock().refusals.iter().filter_map(|it| it.unread.clone()).collect();
         for queue in unread {
@@ -286,8 +287,9 @@ impl ChangeQueue {
             let is_unread = |it: &&mut QueueRefusal| it.unread.as_ref().is_some_and(|it| it.id() == queue.id());
             if let Some(refusal) = refusals.iter_mut().find(is_unread) {
                 refusal.unread = None;
-                if let Ok((root, changes)) = loaded {
+                if let Ok((root, changes, programs)) = loaded {
                     refusal.reach = LossReach::of_saved(&changes, root, self.root);
+                    refusal.reach.programs = programs;
                 }
             }
         }

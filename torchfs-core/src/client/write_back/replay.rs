@@ -29,7 +29,7 @@ impl Client {
         if unsaved.is_lost() {
             return Err(Error::new(ErrorKind::DataLoss, "these changes were not saved, so nothing can be stored"));
         }
-        let (root, mut changes) = saved::load(unsaved).await?;
+        let (root, mut changes, _) = saved::load(unsaved).await?;
         let (progress, mut records) = ReplayProgress::open(unsaved.path("progress")).await?;
         let target = self.mkdir_all(path.unwrap_or(b"/")).await?;
         let (below, mut omissions) = (path.map(|_| target.ino), Vec::new());

@@ -208,7 +208,7 @@ impl QueueModel {
     async fn save(&self) -> UnsavedWrite {
         let (inner, why) = (&self.client.inner, Error::new(ErrorKind::Stale, "revoked"));
         let recovery = inner.recovery.clone().expect("it has a cache");
-        saved::save(recovery, inner.writing.staging.clone(), InodeId::ROOT, self.changes.clone(), &why)
+        saved::save(recovery, inner.writing.staging.clone(), InodeId::ROOT, self.changes.clone(), [].into(), &why)
             .await
             .expect("saves");
         unsaved_writes(self.cache.path()).expect("lists").remove(0)

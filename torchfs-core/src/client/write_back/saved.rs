@@ -11,9 +11,10 @@ use crate::ids::{InodeId, Version};
 use crate::messages::counted;
 use crate::meta::{Name, WRITE_BACK_INODE};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Another format gets another variant.
+/// Another format gets another variant. The programs that have made the changes follow it; release 0.4 ignores them.
 #[derive(Serialize, Deserialize)]
 enum SavedQueue {
     First {
@@ -29,12 +30,13 @@ pub(super) async fn save(
     staging: Arc<Staging>,
     root: InodeId,
     changes: Vec<QueuedChange>,
+    programs: BTreeSet<u64>,
     why: &Error,
 ) -> Result<String> {
     let (why, (at, pid)) = (why.to_string(), crate::client::recovery::record::time_and_pid());
     blocking(move || {
         let name = Some((root, Name::new(counted_changes(changes.len()))?));
-        let bytes = postcard::to_allocvec(&SavedQueue::First { root, changes });
+        let bytes = postcard::to_allocvec(&(SavedQueue::First { root, changes }, programs));
         let bytes = bytes.map_err(|error| Error::caused(ErrorKind::Io, "encode queued changes", error))?;
         let (cluster, ino, size, parts) = (recovery.cluster, WRITE_BACK_INODE, bytes.len() as u64, Vec::new());
         let record =
@@ -44,12 +46,18 @@ pub(super) async fn save(
     .await
 }
 
-/// Returns the root and the changes.
-pub(super) async fn load(unsaved: &UnsavedWrite) -> Result<(InodeId, Vec<QueuedChange>)> {
+/// Returns the root, the changes and their programs.
+pub(super) async fn load(unsaved: &UnsavedWrite) -> Result<(InodeId, Vec<QueuedChange>, BTreeSet<u64>)> {
     let unsaved = unsaved.clone();
-    blocking(move || match postcard::from_bytes(&unsaved.read_all()?) {
-        Ok(SavedQueue::First { root, changes }) => Ok((root, changes)),
-        Err(error) => Err(Error::caused(ErrorKind::Corrupt, "decode queued changes", error)),
+    blocking(move || {
+        let (bytes, damaged) =
+            (unsaved.read_all()?, |error| Error::caused(ErrorKind::Corrupt, "decode queued changes", error));
+        let (SavedQueue::First { root, changes }, rest) = postcard::take_from_bytes(&bytes).map_err(damaged)?;
+        Ok((
+            root,
+            changes,
+            if rest.is_empty() { BTreeSet::new() } else { postcard::from_bytes(rest).map_err(damaged)? },
+        ))
     })
     .await
 }

@@ -5,11 +5,10 @@ mod copy;
 mod merge;
 
 use super::bulk::{StreamRoom, StripeSender};
-use crate::client::Client;
+use crate::client::{Client, LinkHandling, PublishOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::ids::FileKey;
-use crate::layout::Profile;
-use crate::meta::FileKind;
+use crate::layout::{Extent, Profile};
+use crate::meta::{FileKind, Resolved, XattrName};
 use crate::namespace::{refuse_frozen, shown};
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{StripeIo, content_bytes_per_stripe};
@@ -24,7 +23,7 @@ const PIECES_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExistingFile {
-    /// Replaces its content. It keeps its owner and permissions.
+    /// Replaces its content. It keeps its owner, permissions and links. Those who have it open keep the old content.
     #[default]
     Replace,
     /// Fails with `Exists`.
@@ -43,15 +42,23 @@ pub struct UploadOptions {
     pub mode: u32,
     /// Whether the commit makes missing directories. Default: no.
     pub makes_parents: bool,
+    /// Default: links are followed. An append always follows them, and so does a cluster below format level 11.
+    pub links: LinkHandling,
 }
 
 impl Default for UploadOptions {
     fn default() -> Self {
-        UploadOptions { existing: ExistingFile::Replace, mode: 0o666, makes_parents: false }
+        UploadOptions {
+            existing: ExistingFile::Replace,
+            mode: 0o666,
+            makes_parents: false,
+            links: LinkHandling::Follow,
+        }
     }
 }
 
-/// Content on its way to a file. Full stripes are sent while it is written. Dropping it discards the content.
+/// A staged file: content that has no name yet. Full stripes are sent while it is written.
+/// Dropping it discards the content.
 ///
 /// ```
 /// use torchfs_core::{Client, UploadOptions};
@@ -81,8 +88,9 @@ pub struct Upload {
     room: Option<StreamRoom>,
     /// For a copy: the ranges whose extents `sender` has, in order.
     sources: Vec<CopiedRange>,
-    /// The only version that the commit may replace.
-    replaced: Option<FileKey>,
+    /// For a copy of a whole file: the attributes of its content.
+    copied_attributes: Vec<(XattrName, Vec<u8>)>,
+    publication: PublishOptions,
     /// Why a part of the content is missing.
     failure: Option<Error>,
     /// Owns the stripe that a small upload shares with others.
@@ -99,10 +107,20 @@ impl Client {
         self.begin_upload(path, options).await.context(|| shown(path))
     }
 
+    /// The name that gets the content.
+    async fn resolve_target(&self, path: &[u8], options: UploadOptions) -> Result<Resolved> {
+        let is_replaced = options.links == LinkHandling::Replace && options.existing != ExistingFile::Append;
+        if is_replaced && self.namespace().can_publish().await? {
+            self.namespace().resolve_no_follow(path).await
+        } else {
+            self.namespace().resolve(path).await
+        }
+    }
+
     fn begin_upload<'a>(&'a self, path: &'a [u8], options: UploadOptions) -> BoxFuture<'a, Result<Upload>> {
         Box::pin(async move {
             let mut nearest = split_path(path)?.0;
-            let (mut resolved, mut is_path) = (self.namespace().resolve(path).await, true);
+            let (mut resolved, mut is_path) = (self.resolve_target(path, options).await, true);
             // New directories inherit the erasure code of the nearest one that exists.
             while options.makes_parents && resolved.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
                 (resolved, is_path) = (self.namespace().resolve(nearest).await, false);
@@ -121,6 +139,8 @@ impl Client {
             }
             let existing = resolved.attr.clone().filter(|_| is_path);
             match existing.as_ref().map(|attr| attr.kind) {
+                // The commit looks at what it leads to.
+                Some(FileKind::Symlink) => {}
                 Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),
                 Some(FileKind::Directory) => return Err(is_directory()),
                 _ => {}
@@ -168,7 +188,8 @@ impl Upload {
             sender: StripeSender::new(client, profile),
             room: None,
             sources: Vec::new(),
-            replaced: None,
+            copied_attributes: Vec::new(),
+            publication: PublishOptions::default(),
             failure: None,
             shared_stripe: None,
         }
@@ -202,17 +223,25 @@ impl Upload {
     }
 
     /// Checks that the quotas and the cluster have space for content of this length, before any of it is written.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    /// `NoSpace`.
     pub async fn check_room(&self, bytes: u64) -> Result<()> {
         let Some(room) = &self.room else { return Ok(()) };
         room.admit_whole(&self.client, bytes).await.context(|| shown(&self.path))
     }
 
     /// The number of [buffered bytes](Upload::buffered_bytes) at which they are sent.
-    #[doc(hidden)]
     #[must_use]
     pub fn stripe_bytes(&self) -> u64 {
         content_bytes_per_stripe(self.profile)
+    }
+
+    /// The size of the content so far.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        let stored = self.sender.written.extents.last().map_or(0, Extent::end).max(self.sender.sent_bytes());
+        self.sources.last().map_or(stored + self.buffered_bytes, |last| last.target().end)
     }
 
     /// Bytes that wait in memory for their stripe to fill.

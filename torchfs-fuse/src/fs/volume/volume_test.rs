@@ -108,7 +108,9 @@ async fn an_open_file_follows_a_commit_of_another_client_and_the_kernel_drops_it
     assert_eq!(volume.read(handle, 0, 100).await.expect("read"), "one");
     kernel.take_invalidated();
 
-    other.write_file("/log", "one, two").await.expect("written");
+    let writer = other.open_inode(attr.ino).await.expect("opened");
+    writer.write_at(3, ", two".into()).await.expect("written");
+    writer.close().await.expect("committed");
     volume.refresh(attr.ino).await;
     volume.kernel.pages_dropped(attr.ino).await;
     assert_eq!(volume.read(handle, 0, 100).await.expect("read"), "one, two");

@@ -2,6 +2,7 @@
 
 use super::Volume;
 use crate::fs::special::{ControlInode, FROZEN_ATTRIBUTE};
+use torchfs_core::meta::publish::is_content_attribute;
 use torchfs_core::meta::{XattrMode, XattrName};
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
 
@@ -9,6 +10,10 @@ impl Volume {
     pub async fn set_xattr(&self, ino: InodeId, name: XattrName, value: Vec<u8>, mode: XattrMode) -> Result<()> {
         ControlInode::refuse_change(ino)?;
         check_xattr_name(&name, ErrorKind::Unsupported)?;
+        if is_content_attribute(&name) {
+            // `cp -a` sets it before close(2), whose commit would drop it.
+            Box::pin(self.commit_before_naming(ino, self.handles.writable_files())).await?;
+        }
         self.client.namespace().set_xattr(ino, name, value, mode).await
     }
 

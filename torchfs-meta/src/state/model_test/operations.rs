@@ -8,6 +8,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_protocol::meta::publish::{
+    ExpectedDirectory, ExpectedEntry, FilePublication, PublicationReceipt, PublishOp, PublishedContent,
+};
 use torchfs_protocol::meta::{
     AddedOp, AttrChange, ContentChange, ExtendedOp, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner,
     MetaOp, Name, NewInode, NewKind, NodeState, OriginObject, OriginRecord, Quota, RenameMode, SetTime, Timestamp,
@@ -151,7 +154,8 @@ fn shards() -> impl Strategy<Value = Vec<ShardId>> {
 }
 
 fn attribute() -> impl Strategy<Value = XattrName> {
-    select(vec!["user.a", "user.b", "user.a/b", "."]).prop_map(|text| XattrName::new(text).expect("a name"))
+    select(vec!["user.a", "user.torchfs.content.b", "user.a/b", "."])
+        .prop_map(|text| XattrName::new(text).expect("a name"))
 }
 
 fn lock_action() -> impl Strategy<Value = LockAction> {
@@ -209,6 +213,41 @@ fn added_op() -> impl Strategy<Value = AddedOp> {
     ]
 }
 
+fn publication() -> BoxedStrategy<MetaOp> {
+    let version = (file(), 0u64..3).prop_map(|(ino, version)| ExpectedEntry::Version(ino, Version(version)));
+    let expected = prop_oneof![8 => Just(ExpectedEntry::Anything), 1 => Just(ExpectedEntry::Nothing), 1 => version];
+    let lazy = (0u64..600).prop_map(|size| PublishedContent::Lazy(OriginObject::new(origin(1).id(), "k", size)));
+    let content = prop_oneof![content().prop_map(PublishedContent::Stored), lazy];
+    let (attributes, receipt) =
+        (vec((attribute(), vec(any::<u8>(), 0..4)), 0..3), proptest::option::weighted(0.2, directory()));
+    let parts = (directory(), name(), new_inode(), content, attributes, expected, any::<bool>(), receipt);
+    let publication = parts.prop_map(|(parent, name, inode, content, attributes, expected, breaks_links, receipt)| {
+        let inode = NewInode { kind: NewKind::File, ..inode };
+        let receipt = receipt.map(|directory| PublicationReceipt { directory, label: "label".to_owned() });
+        let file = FilePublication { parent, name, inode, content, attributes, expected, breaks_links, receipt };
+        PublishOp::File(Box::new(file)).into()
+    });
+    publication.boxed()
+}
+
+pub(super) fn transaction() -> BoxedStrategy<Vec<MetaOp>> {
+    let op = (0..4, directory(), name(), directory(), name()).prop_map(|(kind, parent, name, new_parent, new_name)| {
+        match kind {
+            0 => MetaOp::Unlink { parent, name },
+            1 => MetaOp::Rmdir { parent, name },
+            _ => MetaOp::Rename { parent, name, new_parent, new_name, mode: RenameMode::Replace },
+        }
+    });
+    let expected = (directory(), name(), directory(), 0u64..3);
+    let expected = expected.prop_map(|(parent, name, ino, entries)| ExpectedDirectory { parent, name, ino, entries });
+    let parts =
+        (proptest::option::weighted(0.3, directory()), proptest::option::weighted(0.2, expected), vec(op, 0..3));
+    let batch = parts.prop_map(|(without_settings, expected, ops)| {
+        [vec![PublishOp::Transaction { without_settings, expected: Vec::from_iter(expected) }.into()], ops].concat()
+    });
+    batch.boxed()
+}
+
 pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
     let exists = select(vec![IfExists::Fail, IfExists::Keep, IfExists::Replace]);
     let create = (directory(), name(), new_inode(), exists, proptest::option::weighted(0.4, content()));
@@ -228,6 +267,7 @@ pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
             ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/a/a".to_owned() }.into()
         }),
         6 => added_op().prop_map(MetaOp::from),
+        8 => publication(),
         3 => (file(), directory(), name()).prop_map(|(ino, parent, name)| MetaOp::Link { ino, parent, name }),
         3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Unlink { parent, name }),
         3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Rmdir { parent, name }),

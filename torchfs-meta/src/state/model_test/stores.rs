@@ -1,6 +1,6 @@
 //! [`ComparedStores`]: sends each request to the state machine and to the reference model, and compares the answers.
 
-use super::operations::{origin, register, simple_op, start};
+use super::operations::{origin, register, simple_op, start, transaction};
 use crate::kv::Durability;
 use crate::kv::memory::MemoryKv;
 use crate::state::{StandaloneMetaStore, delegations, fsck};
@@ -36,6 +36,7 @@ pub(super) fn step() -> impl Strategy<Value = ModelStep> {
     prop_oneof![
         20 => simple_op().prop_map(ModelStep::single),
         2 => vec(simple_op(), 0..5).prop_map(|ops| ModelStep::Op(Box::new(MetaRequest::Batch(ops)))),
+        2 => transaction().prop_map(|ops| ModelStep::Op(Box::new(MetaRequest::Batch(ops)))),
         2 => (1usize..6).prop_map(ModelStep::Retry),
         3 => (0i64..40).prop_map(ModelStep::Wait),
     ]

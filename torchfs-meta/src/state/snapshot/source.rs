@@ -8,6 +8,7 @@ use crate::state::{inode, tree_totals, xattr};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use torchfs_protocol::layout::Extent;
+use torchfs_protocol::meta::publish::is_staging_name;
 use torchfs_protocol::meta::{Name, OriginObjectId, TreeTotals, XattrName};
 use torchfs_protocol::{ErrorKind, InodeId, Result};
 
@@ -108,9 +109,10 @@ impl SnapshotSourceWalk {
                     block.push(SnapshotSourceEntry { location, ino, inode: Some(inode) });
                 }
             } else if let Some((directory, after)) = self.directories.pop() {
-                let page = list::entries(&tx, directory, after.as_ref(), PAGE_ENTRIES)?;
+                let mut page = list::entries(&tx, directory, after.as_ref(), PAGE_ENTRIES)?;
                 let last = page.last().filter(|_| page.len() == PAGE_ENTRIES);
                 self.directories.extend(last.map(|(name, _)| (directory, Some(name.clone()))));
+                page.retain(|(name, _)| !is_staging_name(name.as_bytes()));
                 self.records = PrefetchedRecords::of(&tx, &page, ListDetail::Content)?;
                 self.page.extend(page.into_iter().map(|(name, entry)| (Some((directory, name)), entry.ino)));
             } else {

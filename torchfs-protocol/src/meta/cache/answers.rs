@@ -140,6 +140,9 @@ impl AnswerCache {
         }
         let touched: Vec<ChangedObject> = request.touches().into_iter().chain(response.touches()).collect();
         let told = CacheUpdates::by(request, response);
+        if told.has_other_names {
+            return self.forget_all();
+        }
         let pieces: Vec<_> = told.pieces.into_iter().filter(|(key, _)| self.counts(key.slot(), sent)).collect();
         let made: Vec<_> = told.made.into_iter().filter(|ino| self.counts(slot(*ino, None), sent)).collect();
         let directories: BTreeSet<InodeId> = inodes(&touched).filter(|ino| self.knows_names(*ino)).collect();

@@ -2,6 +2,7 @@
 
 use super::answer_part::{AnswerKey, AnswerPart};
 use crate::ids::InodeId;
+use crate::meta::publish::PublishOp;
 use crate::meta::{Attr, ChangedObject, FileKind, MetaOp, MetaRequest, MetaResponse, Name, OpReply};
 use rustc_hash::FxHashMap;
 
@@ -15,6 +16,8 @@ pub struct CacheUpdates {
     pub made: Vec<InodeId>,
     /// Removed directories.
     pub removed: Vec<InodeId>,
+    /// Whether names have changed that the request does not mention: the hard links of a published file.
+    pub has_other_names: bool,
 }
 
 impl CacheUpdates {
@@ -35,6 +38,14 @@ impl CacheUpdates {
                     ChangedObject::Name(parent, name) => AnswerKey::Entry(parent, name),
                 });
             }
+        }
+        if let (Some(PublishOp::File(file)), Some(attr)) = (op.publishing(), reply.attr()) {
+            self.entry(file.parent, &file.name, attr);
+            match reply {
+                OpReply::Named { folder: directory, .. } => self.attr(directory),
+                _ => self.has_other_names |= attr.nlink > 1,
+            }
+            return;
         }
         match (op, reply) {
             (

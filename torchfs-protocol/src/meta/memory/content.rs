@@ -115,6 +115,7 @@ impl NamespaceModel {
         if super::versions::bytes_in(self.inode(ino)?) == 0 {
             self.drop_version(ino);
         }
+        self.drop_content_attributes(ino)?;
         self.change_content(ino, change)?;
         self.attr(ino)
     }

@@ -11,10 +11,12 @@ mod directory_setting;
 mod names;
 mod origins;
 mod paths;
+mod publish;
 mod quotas;
 mod security;
 mod versions;
 
+use super::publish::PublishOp;
 use super::{
     AddedOp, AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, ExtendedAnswer, ExtendedOp,
     ExtendedQuery, FileKind, FileLocks, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest,
@@ -27,7 +29,7 @@ use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, Shar
 use crate::layout::{ExtentMap, Profile, Stripe};
 use crate::placement::FailureDomain;
 use crate::security::{TokenId, TokenRecord};
-use crate::settings::{BATCH_OPS_MAX, LEASE};
+use crate::settings::LEASE;
 use async_trait::async_trait;
 use delegations::ModelDelegation;
 use parking_lot::{Mutex, MutexGuard};
@@ -158,6 +160,7 @@ impl MetaStore for MemoryMeta {
             ExtendedQuery::TreeTotals(all) => self.model().exact_totals(all).map(ExtendedAnswer::TreeTotals),
             ExtendedQuery::QuotaRoom(ino) => self.model().quota_room(*ino).map(ExtendedAnswer::QuotaRoom),
             ExtendedQuery::Quotas { after } => self.model().list_quotas(*after).map(ExtendedAnswer::Quotas),
+            ExtendedQuery::FormatLevel => Ok(ExtendedAnswer::FormatLevel(super::FORMAT_LEVEL)),
             _ => ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?),
         }
     }
@@ -346,13 +349,14 @@ impl NamespaceModel {
     }
 
     fn run_request(&mut self, request: &MetaRequest) -> Result<MetaResponse> {
+        MetaOp::check_count(request.ops())?;
         match request {
             MetaRequest::Single(op) => self.run_within_quotas(op).map(MetaResponse::Single),
-            MetaRequest::Batch(ops) if ops.len() > BATCH_OPS_MAX => {
-                fail(ErrorKind::InvalidInput, format!("batch of {} operations", ops.len()))
-            }
-            MetaRequest::Batch(ops) => match ops.first().and_then(MetaOp::added) {
-                Some(AddedOp::Sequence { delegation, steps, is_last }) => {
+            MetaRequest::Batch(ops) => match ops.first().and_then(MetaOp::extended) {
+                Some(ExtendedOp::Publish(PublishOp::Transaction { without_settings, expected })) => {
+                    self.within_quotas(|model| model.run_transaction(*without_settings, &ops[1..], expected))
+                }
+                Some(ExtendedOp::Added(AddedOp::Sequence { delegation, steps, is_last })) => {
                     self.run_sequence((*delegation, *is_last), &ops[1..], steps)
                 }
                 _ => Ok(MetaResponse::Batch(ops.iter().map(|op| self.run_within_quotas(op)).collect())),
@@ -364,6 +368,7 @@ impl NamespaceModel {
         match op {
             MetaOp::NestedBatch(_) => match op.extended() {
                 Some(ExtendedOp::Added(op)) => self.run_added(op),
+                Some(ExtendedOp::Publish(op)) => self.run_publish(op),
                 Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
                 // The model counts on request.
                 Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),

@@ -53,6 +53,7 @@ impl NamespaceModel {
                 let change = ContentChange { keep_bytes: Some(0), ..content.unwrap_or(&nothing).clone() };
                 self.check_content(&change)?;
                 self.keep_replaced(ino, &change)?;
+                self.drop_content_attributes(ino)?;
                 self.take(ino, parent, new, Some(&change))?;
                 self.attr(ino)
             }

@@ -40,8 +40,13 @@ impl NamespaceModel {
         if self.quotas.is_empty() || matches!(op, MetaOp::Unlink { .. }) {
             return self.run(op);
         }
+        self.within_quotas(|model| model.run(op))
+    }
+
+    /// Undoes a change that fails, or passes a quota.
+    pub(super) fn within_quotas<T>(&mut self, change: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let before = self.clone();
-        let reply = self.run(op)?;
+        let reply = change(self).inspect_err(|_| *self = before.clone())?;
         for (quota, totals, change) in self.quota_changes(&before)? {
             if let Err(excess) = quota.check(totals, change) {
                 *self = before;

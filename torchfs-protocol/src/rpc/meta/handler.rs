@@ -170,6 +170,8 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::WriteRoom { .. }
         | ExtendedQuery::SnapshotSource(_)
         | ExtendedQuery::FileDirectory(_)
+        | ExtendedQuery::FormatLevel
+        | ExtendedQuery::FailedSave(_)
         | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::Names { .. } => 0,
     }

@@ -71,11 +71,11 @@ impl CatalogSource {
 
     async fn list_tree(&mut self, namespace: &Namespace, path: Vec<u8>) -> Result<FileTable> {
         let top = self.find_directory(namespace, &path).await.context(|| shown(&path))?;
-        let pages = TreePages::with_extents(namespace, top.ino, RemotePath::new(&path));
+        let pages = TreePages::with_extents(namespace, &top, RemotePath::new(&path));
         let mut pages = pages.with_page_entries(LIST_ENTRIES_MAX as u32);
         let mut builder = FileTableBuilder::new(top.ino, prefix_of(&path)).readable_by(self.reader.clone());
         self.named.push((path, Some((&top).into())));
-        while let Some(page) = builder.next_page(&mut pages, &top).await? {
+        while let Some(page) = builder.next_page(&mut pages).await? {
             let directories = page.listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory);
             self.below.extend(directories.map(|entry| DirectoryStamp::from(&entry.attr)));
             builder.add(page)?;

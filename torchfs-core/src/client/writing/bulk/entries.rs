@@ -2,8 +2,9 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::meta::publish::{ExpectedEntry, FilePublication, PublishOp};
 use crate::meta::{AddedOp, Attr, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, staging_name};
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -14,7 +15,7 @@ const BATCHES_AT_A_TIME: usize = 4;
 /// A name to create.
 #[derive(Clone, Debug)]
 pub struct EntryCreation {
-    /// A `Create`, `CreateLazy` or `Link`.
+    /// A `Create`, `CreateLazy` or `Link`, or the publication of a file.
     pub op: MetaOp,
     /// What has to leave the name.
     pub occupant: NameOccupant,
@@ -52,7 +53,7 @@ pub async fn create_entries(namespace: &Namespace, entries: &[EntryCreation]) ->
 }
 
 /// Repeats operations that have found their names taken, and replaces what has them. A file that keeps the permissions
-/// of a file also keeps its inode, like with cp(1). The caller bounds the operations, which may need a lookup each.
+/// of a file also keeps its hard links, like with cp(1). The caller bounds the operations, which may need a lookup each.
 ///
 /// # Errors
 /// If a whole batch fails.
@@ -75,6 +76,14 @@ async fn replacement(
     mut op: MetaOp,
     permissions: ExistingPermissions,
 ) -> Result<EntryCreation, Result<Attr>> {
+    if let (Some(PublishOp::File(file)), ExistingPermissions::Keep) = (op.publishing(), permissions)
+        && let Ok(there) = namespace.lookup(file.parent, file.name.clone()).await
+        && there.kind == FileKind::File
+    {
+        let (inode, expected) = (file.inode.clone().with_permissions_of(&there), ExpectedEntry::Anything);
+        let op = PublishOp::File(Box::new(FilePublication { inode, expected, ..*file.clone() })).into();
+        return Ok(EntryCreation { op, occupant: NameOccupant::Nothing });
+    }
     match &mut op {
         MetaOp::Create { parent, name, inode, if_exists, .. }
             if inode.kind == NewKind::File && permissions == ExistingPermissions::Keep =>
@@ -122,8 +131,7 @@ fn send<'a>(namespace: &'a Namespace, entries: &'a [EntryCreation]) -> BoxFuture
                     ops.extend([MetaOp::Rmdir { parent, name }, op]);
                 }
                 NameOccupant::FileOrLink => {
-                    let (name, mode) =
-                        (Name::new(format!(".torchfs-{:016x}", rand::random::<u64>()))?, RenameMode::Replace);
+                    let (name, mode) = (staging_name(b"entry")?, RenameMode::Replace);
                     let (parent, new_name, op) = with_name(op, Some(&name));
                     cleanup = Some(MetaOp::Unlink { parent, name: name.clone() });
                     ops.extend([op, MetaOp::Rename { parent, name, new_parent: parent, new_name, mode }]);
@@ -131,7 +139,7 @@ fn send<'a>(namespace: &'a Namespace, entries: &'a [EntryCreation]) -> BoxFuture
             }
             cleanups.push(cleanup);
         }
-        let mut replies = namespace.batch(ops).await?.into_iter();
+        let mut replies = namespace.publish_batch(ops).await?.into_iter();
         let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not answer with the new entries");
         let (mut results, mut unlinks) = (Vec::with_capacity(entries.len()), Vec::new());
         for (entry, cleanup) in entries.iter().zip(cleanups) {
@@ -156,6 +164,10 @@ fn send<'a>(namespace: &'a Namespace, entries: &'a [EntryCreation]) -> BoxFuture
 /// replaces nothing.
 fn with_name(op: &MetaOp, other: Option<&Name>) -> (InodeId, Name, MetaOp) {
     let (if_exists, chosen) = (IfExists::Fail, |name: &Name| other.unwrap_or(name).clone());
+    if let Some(PublishOp::File(file)) = op.publishing() {
+        let renamed = FilePublication { name: chosen(&file.name), expected: ExpectedEntry::Nothing, ..*file.clone() };
+        return (file.parent, file.name.clone(), PublishOp::File(Box::new(renamed)).into());
+    }
     match (op.clone(), op.added().cloned()) {
         (MetaOp::Create { parent, name, inode, content, .. }, _) => {
             (parent, name.clone(), MetaOp::Create { parent, name: chosen(&name), inode, if_exists, content })

@@ -1,12 +1,13 @@
 //! Commits uploads: small ones share stripes, and new names share requests to metadata.
 
 use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
-use crate::client::Client;
 use crate::client::writing::bulk::{EntryCreation, NameOccupant, create_entries};
 use crate::client::writing::small_writes::write_group;
+use crate::client::{Client, LinkHandling, PublishCondition, PublishOptions, ReceiptState};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::layout::Profile;
+use crate::meta::publish::{ExpectedEntry, FilePublication, PublicationReceipt, PublishOp, PublishedContent};
 use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
 use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
@@ -171,7 +172,7 @@ impl Client {
     async fn create_all(&self, entries: &[EntryCreation]) -> Vec<Result<Attr>> {
         // It may share a request with the files of other callers.
         if let [only] = entries {
-            return vec![self.namespace().apply_for_attr(only.op.clone()).await];
+            return vec![self.namespace().publish(only.op.clone()).await];
         }
         create_entries(self.namespace(), entries).await.unwrap_or_else(|error| vec![Err(error); entries.len()])
     }
@@ -207,15 +208,41 @@ impl Upload {
         self.client.clone().commit_uploads(vec![self]).await.remove(0)
     }
 
-    /// Commits under a path that need not be that of the beginning, and only over the version `replaced` if there is one.
-    /// It makes no directory and is never queued. After `NotFound`, the caller may make the directory and call it again.
+    #[doc(hidden)]
+    #[deprecated = "use `publish`"]
+    pub fn commit_at<'a>(&'a mut self, path: &'a [u8], replaced: Option<FileKey>) -> BoxFuture<'a, Result<Attr>> {
+        let condition = replaced.map_or(PublishCondition::Always, PublishCondition::Unchanged);
+        self.publish(path, PublishOptions { condition, ..PublishOptions::default() })
+    }
+
+    /// [`Upload::commit`] with a condition and attributes, under a path that need not be that of the beginning. It makes no
+    /// directory and is never queued. After a refusal, the caller may call it again.
+    ///
+    /// ```
+    /// use torchfs_core::{ErrorKind, FileKey, PublishCondition, PublishOptions, UploadOptions};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> torchfs_core::Result<()> {
+    /// # let client = torchfs_core::Client::in_memory().await?;
+    /// let seen = client.write_file("/latest", "step 1").await?;
+    /// let mut upload = client.upload("/latest", UploadOptions::default()).await?;
+    /// upload.write("step 2".into()).await?;
+    /// let mut options = PublishOptions::default();
+    /// options.condition = PublishCondition::Unchanged(FileKey { ino: seen.ino, version: seen.version });
+    /// upload.publish(b"/latest", options.clone()).await?;
+    /// assert_eq!(upload.publish(b"/latest", options).await.unwrap_err().kind(), ErrorKind::Exists);
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
-    /// As [`Upload::commit`]. With `replaced`: `Exists` if the path has another version, `NotFound` if it has no file.
-    #[doc(hidden)]
-    pub fn commit_at<'a>(&'a mut self, path: &'a [u8], replaced: Option<FileKey>) -> BoxFuture<'a, Result<Attr>> {
+    /// As [`Upload::commit`]. `Exists` if the condition does not hold or the receipt is not open, but `NotFound` if the
+    /// expected file is gone. `InvalidInput` for an [append](ExistingFile::Append).
+    pub fn publish<'a>(&'a mut self, path: &'a [u8], options: PublishOptions) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
-            (self.path, self.replaced) = (path.to_vec(), replaced);
+            if self.options.existing == ExistingFile::Append {
+                return Err(Error::new(ErrorKind::InvalidInput, "an append is committed, not published"));
+            }
+            (self.path, self.publication) = (path.to_vec(), options);
             self.check()?;
             if self.is_small() && self.buffered_bytes > 0 {
                 let (inner, content) = (&self.client.inner, self.joined_buffer());
@@ -255,9 +282,6 @@ impl Upload {
 
     pub(super) fn change_existing(&self) -> BoxFuture<'_, Result<Attr>> {
         Box::pin(async move {
-            if let Some(replaced) = self.replaced {
-                return replace_version(self, replaced).await;
-            }
             let changed = commit_at_path(self).await?;
             Ok(self.merge_appends(changed).await)
         })
@@ -274,9 +298,41 @@ impl Upload {
     }
 
     fn creation(&self, parent: InodeId, name: Name) -> EntryCreation {
-        let content = Some(self.change(0));
-        let op = MetaOp::Create { parent, name, inode: self.new_inode(), if_exists: IfExists::Fail, content };
+        let op = self.operation((parent, name), self.new_inode(), ExpectedEntry::Nothing);
         EntryCreation { op, occupant: NameOccupant::Nothing }
+    }
+
+    /// The operation that gives a name this content.
+    fn operation(&self, (parent, name): (InodeId, Name), inode: NewInode, expected: ExpectedEntry) -> MetaOp {
+        let PublishOptions { attributes, receipt, .. } = self.publication.clone();
+        let attributes = [self.copied_attributes.clone(), attributes].concat();
+        if expected == ExpectedEntry::Nothing && attributes.is_empty() && receipt.is_none() {
+            return MetaOp::Create { parent, name, inode, if_exists: IfExists::Fail, content: Some(self.change(0)) };
+        }
+        let (content, breaks_links) =
+            (PublishedContent::Stored(self.change(0)), self.options.links == LinkHandling::Replace);
+        let receipt = receipt.map(|(directory, label)| PublicationReceipt { directory, label });
+        let file = FilePublication { parent, name, inode, content, attributes, expected, breaks_links, receipt };
+        PublishOp::File(Box::new(file)).into()
+    }
+
+    /// Checks the condition. Returns what metadata must find in place of `found`.
+    async fn expectation(&self, found: Option<&Attr>) -> Result<ExpectedEntry> {
+        let expected = match self.publication.condition {
+            PublishCondition::Unchanged(FileKey { ino, version }) => ExpectedEntry::Version(ino, version),
+            PublishCondition::Always if found.is_some() && self.options.existing != ExistingFile::Refuse => {
+                ExpectedEntry::Anything
+            }
+            _ => ExpectedEntry::Nothing,
+        };
+        match found {
+            // The condition is about the file that a reader of the path gets.
+            Some(link) if link.kind == FileKind::Symlink && expected != ExpectedEntry::Anything => {
+                expected.check(self.client.namespace().resolve(&self.path).await?.attr.as_ref())?;
+                Ok(ExpectedEntry::Version(link.ino, link.version))
+            }
+            _ => expected.check(found).map(|()| expected),
+        }
     }
 }
 
@@ -288,46 +344,34 @@ impl Upload {
 async fn commit_at_path(upload: &Upload) -> Result<Attr> {
     let (namespace, inode, existing) = (upload.client.namespace(), upload.new_inode(), upload.options.existing);
     for _ in 0..COMMIT_ATTEMPTS {
-        let resolved = namespace.resolve(&upload.path).await?;
-        let (parent, name) = (resolved.parent, resolved.name.ok_or_else(is_directory)?);
-        let change = |start| upload.change(start);
-        let create = |inode, if_exists| MetaOp::Create { parent, name, inode, if_exists, content: Some(change(0)) };
-        let op = match &resolved.attr {
-            None => create(inode.clone(), IfExists::Fail),
-            Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
-            Some(attr) if attr.kind != FileKind::File || existing == ExistingFile::Refuse => return Err(name_taken()),
+        let resolved = upload.client.resolve_target(&upload.path, upload.options).await?;
+        let (location, found) = ((resolved.parent, resolved.name.ok_or_else(is_directory)?), resolved.attr.as_ref());
+        match found.map(|attr| attr.kind) {
+            None | Some(FileKind::File | FileKind::Symlink) => {}
+            Some(FileKind::Directory) => return Err(is_directory()),
+            Some(_) => return Err(name_taken()),
+        }
+        let expected = upload.expectation(found).await?;
+        let op = match found.filter(|attr| attr.kind == FileKind::File) {
             Some(attr) if existing == ExistingFile::Append => {
-                MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change: change(attr.size) }
+                MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change: upload.change(attr.size) }
             }
-            Some(attr) => create(inode.clone().with_permissions_of(attr), IfExists::Replace),
+            Some(attr) => upload.operation(location, inode.clone().with_permissions_of(attr), expected),
+            None => upload.operation(location, inode.clone(), expected),
         };
         let is_conditional = matches!(op, MetaOp::CommitIfVersion { .. });
-        match namespace.apply_for_attr(op).await {
+        match namespace.publish(op).await {
             // For the others, `Stale` says that the stripes are gone.
             Err(error) if error.kind() == ErrorKind::Stale && is_conditional => {}
-            Err(error) if error.kind() == ErrorKind::Exists => {}
+            Err(error) if error.kind() == ErrorKind::Exists => {
+                if let Some((directory, _)) = upload.publication.receipt
+                    && upload.client.receipt(directory).await? != ReceiptState::Open
+                {
+                    return Err(Error::new(ErrorKind::Exists, "this publication has happened before, or is cancelled"));
+                }
+            }
             changed => return changed,
         }
     }
     Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
-}
-
-/// Replaces the content of one version. Metadata compares the version, so of several such commits only one succeeds.
-async fn replace_version(upload: &Upload, FileKey { ino, version }: FileKey) -> Result<Attr> {
-    let namespace = upload.client.namespace();
-    let changed = || Error::new(ErrorKind::Exists, "the file has another version now");
-    let removed = || Error::new(ErrorKind::NotFound, "no such file");
-    if namespace.resolve(&upload.path).await?.attr.ok_or_else(removed)?.ino != ino {
-        return Err(changed());
-    }
-    let change = ContentChange { keep_bytes: Some(0), ..upload.change(0) };
-    match namespace.apply_for_attr(MetaOp::CommitIfVersion { ino, version, change }).await {
-        Ok(attr) if attr.nlink == 0 => Err(removed()),
-        // `Stale` also says that stripes are gone.
-        Err(error) if error.kind() == ErrorKind::Stale => {
-            namespace.forget(ino);
-            Err(if namespace.attr(ino).await?.version == version { error } else { changed() })
-        }
-        committed => committed,
-    }
 }

@@ -11,6 +11,7 @@ use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::StripeId;
 use crate::layout::Extent;
+use crate::meta::publish::is_content_attribute;
 use crate::meta::{Attr, FileKind};
 use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
@@ -70,7 +71,6 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::copy_file`].
-    #[doc(hidden)]
     pub async fn upload_copy(&self, from: &[u8], to: &[u8], options: UploadOptions) -> Result<Upload> {
         self.begin_copy(from, to, options, None, FillPace::AtOnce).await
     }
@@ -79,7 +79,6 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::copy_file`].
-    #[doc(hidden)]
     pub async fn upload_copy_with_mode(
         &self,
         from: &[u8],
@@ -92,7 +91,6 @@ impl Client {
 
     /// Commits an [`upload_copy`](Client::upload_copy) for each pair of source and target, in batches. Each succeeds or
     /// fails by itself.
-    #[doc(hidden)]
     pub async fn copy_files(&self, paths: &[(Vec<u8>, Vec<u8>)], options: UploadOptions) -> Vec<Result<Attr>> {
         let (pace, mut results) = (FillPace::for_files(paths.len()), Vec::with_capacity(paths.len()));
         for batch in paths.chunks(BATCH_OPS_MAX) {
@@ -124,6 +122,15 @@ impl Client {
         // A wrong target fails before anything is fetched from an origin.
         let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?;
         let source = Box::pin(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
+        if source.attr().xattr_bytes > 0 {
+            for name in self.namespace().xattrs(attr.ino).await?.into_iter().filter(is_content_attribute) {
+                match self.namespace().xattr(attr.ino, name.clone()).await {
+                    // The source was written in place meanwhile.
+                    Err(error) if error.kind() == ErrorKind::NoAttribute => {}
+                    value => upload.copied_attributes.push((name, value?)),
+                }
+            }
+        }
         let whole = 0..source.attr().size;
         upload.share(vec![(source, whole)]).context(|| shown(from))?;
         Ok(upload)
@@ -136,7 +143,6 @@ impl Upload {
     ///
     /// # Errors
     /// `InvalidInput` for a range that is not inside its file, `Unsupported` for bytes that are only at an origin.
-    #[doc(hidden)]
     pub fn share(&mut self, ranges: Vec<(FileContent, Range<u64>)>) -> Result<()> {
         let at_origin = || Error::new(ErrorKind::Unsupported, "bytes that are only at their origin cannot be shared");
         let (mut extents, mut stripes, mut sources) = (Vec::new(), BTreeMap::new(), Vec::<CopiedRange>::new());

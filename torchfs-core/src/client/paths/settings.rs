@@ -1,0 +1,73 @@
+//! What a directory has of its own, and would lose with its inode.
+
+use crate::client::Client;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::MetaOp;
+use crate::meta::publish::PublishOp;
+use crate::namespace::shown;
+use futures::future::{BoxFuture, try_join_all};
+
+/// Directories that are queried at a time.
+const DIRECTORIES_AT_A_TIME: usize = 128;
+
+impl Client {
+    /// [`Client::rmdir`], unless the directory has a policy or a quota of its own, or is in the scope of a token by name.
+    ///
+    /// # Errors
+    /// As [`Client::rmdir`], with `NotEmpty` for such a directory.
+    pub async fn rmdir_if_unconfigured(&self, path: impl AsRef<[u8]>) -> Result<()> {
+        let (path, namespace) = (path.as_ref(), self.namespace());
+        let ino = self.lstat(path).await?.ino;
+        let rmdir = async {
+            let (parent, name) = self.entry(path).await?;
+            if namespace.can_publish().await? {
+                let begin = PublishOp::Transaction { without_settings: Some(ino), expected: Vec::new() };
+                namespace.batch(vec![begin.into(), MetaOp::Rmdir { parent, name }]).await.map(drop)
+            } else if self.own_settings(&[ino]).await?[0].is_empty() && !self.scope_roots().await?.contains(&ino) {
+                namespace.rmdir(parent, name).await
+            } else {
+                Err(Error::new(ErrorKind::NotEmpty, "the directory has a policy, a quota or a scope"))
+            }
+        };
+        Box::pin(rmdir).await.context(|| shown(path))
+    }
+
+    /// The names of the settings that each directory has itself, and does not inherit.
+    #[doc(hidden)]
+    pub fn own_settings<'a>(&'a self, directories: &'a [InodeId]) -> BoxFuture<'a, Result<Vec<Vec<&'static str>>>> {
+        Box::pin(async move {
+            let namespace = self.namespace();
+            let quotas = &match namespace.quotas().await {
+                // Such a cluster has none.
+                Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) => Vec::new(),
+                quotas => quotas?,
+            };
+            let settings = |ino: InodeId| async move {
+                let own = [
+                    ("quota", quotas.iter().any(|quota| quota.ino == ino)),
+                    ("ec", namespace.profile(ino).await?.1),
+                    ("keep-deleted", namespace.retention(ino).await?.1),
+                    ("write-back", namespace.write_back_setting(ino).await?.is_own),
+                ];
+                Ok::<Vec<_>, Error>(own.into_iter().filter_map(|(name, is_own)| is_own.then_some(name)).collect())
+            };
+            let mut found = Vec::new();
+            for some in directories.chunks(DIRECTORIES_AT_A_TIME) {
+                found.extend(try_join_all(some.iter().copied().map(settings)).await?);
+            }
+            Ok(found)
+        })
+    }
+
+    /// The directories that the scopes of tokens name.
+    pub(in crate::client) async fn scope_roots(&self) -> Result<Vec<InodeId>> {
+        match self.namespace().scope_directories().await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                let tokens = self.namespace().token_descriptions().await?;
+                Ok(tokens.into_values().flat_map(|token| token.scope).map(|directory| directory.ino).collect())
+            }
+            all => all,
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Removes unfinished work. A tree gets a new staging name first, so that nobody reads or publishes a part of it.
+
+use crate::RemotePath;
+use crate::client::Client;
+use crate::error::{Context, ErrorKind, IfFound, Result};
+use crate::meta::publish::{MULTIPART_NAME, is_staging_name};
+use crate::meta::{Attr, FileKind, Name, RenameMode, Timestamp};
+use crate::namespace::{TreePages, TreeRoot, staging_name};
+use futures::TryStreamExt;
+use futures::future::BoxFuture;
+use std::time::Duration;
+
+/// After this time without a change, staged work counts as that of a killed process.
+const IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The same for a multipart upload, which any process may continue.
+const MULTIPART_IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+impl Client {
+    /// Removes the [unfinished work](crate::StagedDirectory) in a directory that has expired by `now`. Staging a
+    /// directory there does that too, and so does compaction.
+    ///
+    /// # Errors
+    /// `NotFound`, `PermissionDenied`, or other errors of metadata.
+    pub fn expire_staged<'a>(&'a self, directory: &'a RemotePath, now: Timestamp) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let is_multipart = directory.file_name().is_some_and(|name| name == MULTIPART_NAME);
+            let idle_since = now.minus(if is_multipart { MULTIPART_IDLE_MAX } else { IDLE_MAX });
+            // All staging names lie between `.c` and `.u`.
+            let pages = self.namespace().list(self.stat(directory).await?.ino).after(Some(Name::new(".c")?));
+            let mut entries = pages.with_page_entries(64).entries();
+            while let Some(entry) = entries.try_next().await?
+                && (is_multipart || entry.name.as_bytes() < &b".u"[..])
+            {
+                let (name, path) = (entry.name.as_bytes(), directory.join(entry.name.as_bytes()));
+                if name == MULTIPART_NAME.as_bytes() && entry.attr.kind == FileKind::Directory {
+                    self.expire_staged(&path, now).await.if_found()?;
+                } else if (is_multipart || is_staging_name(name))
+                    && self.is_idle(&entry.attr, idle_since).await.if_found()? == Some(true)
+                {
+                    self.discard_staged(&path).await?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// [`Client::remove_all`], but the whole tree leaves its name at once. What an interruption leaves of it is
+    /// [unfinished work](crate::StagedDirectory).
+    ///
+    /// # Errors
+    /// As [`Client::remove_all`].
+    pub fn unpublish<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move { self.remove_all(self.hide(path).await.context(|| path)?).await })
+    }
+
+    /// Removes a staging name and its tree for good, if it exists.
+    pub(super) async fn discard_staged(&self, path: &RemotePath) -> Result<()> {
+        let Some(hidden) = self.hide(path).await.if_found()? else { return Ok(()) };
+        self.purge_staged(&hidden).await
+    }
+
+    pub(super) fn purge_staged<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.purge(path).await.if_found()?;
+            match async { self.drop_versions(self.versions(path).await?).await }.await {
+                // Lower format levels keep no versions.
+                Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NotFound) => Ok(()),
+                dropped => dropped.map(drop),
+            }
+        })
+    }
+
+    async fn hide(&self, path: &RemotePath) -> Result<RemotePath> {
+        let (parent, name) = self.entry(path.bytes()).await?;
+        let hidden = staging_name(name.as_bytes())?;
+        self.namespace().rename((parent, name), (parent, hidden.clone()), RenameMode::NoReplace).await?;
+        Ok(path.parent().join(hidden.as_bytes()))
+    }
+
+    /// Below the top, programs may have set the times of their source, so the ctime counts there.
+    async fn is_idle(&self, top: &Attr, since: Timestamp) -> Result<bool> {
+        if top.mtime >= since || top.is_frozen() {
+            return Ok(false);
+        }
+        let depth = if top.kind == FileKind::Directory { usize::MAX } else { 0 };
+        let mut pages = TreePages::new(self.namespace(), TreeRoot::whole(top.ino), RemotePath::new(b"/"), depth);
+        while let Some(page) = pages.next_page().await? {
+            if page.listing.entries.iter().any(|it| it.attr.kind == FileKind::Directory && it.attr.ctime >= since) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
