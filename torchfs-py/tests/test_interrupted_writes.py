@@ -160,10 +160,15 @@ def test_commit_stores_during_an_exception(fs, path):
     assert fs.read_text(path) == NEW
 
 
-def test_an_exit_inside_with_warns(fs, path):
-    with pytest.warns(RuntimeWarning, match="SystemExit"), pytest.raises(SystemExit), fs.open(path, "w") as file:
+@pytest.mark.parametrize("code", [None, 0, 3])
+def test_an_exit_inside_with_warns_and_is_no_success(code, fs, path):
+    with pytest.warns(RuntimeWarning, match="SystemExit"), pytest.raises(SystemExit) as plain, fs.open(path, "w") as file:
         write(file)
-        sys.exit(0)
+        sys.exit(code)
+    with pytest.raises(SystemExit) as in_transaction, fs.transaction:
+        fs.write_text(path, NEW)
+        sys.exit(code)
+    assert all(each.value.code == code if code else "is not stored" in each.value.code for each in (plain, in_transaction))
     assert is_untouched(fs, path)
 
 

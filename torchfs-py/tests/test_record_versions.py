@@ -13,7 +13,7 @@ import fsspec
 import numpy
 import pytest
 from torch.utils.data import DataLoader
-from urls import counted, run_python
+from urls import counted, pretend_release, run_python
 
 import torchfs
 from torchfs._datasets import record_files
@@ -226,17 +226,10 @@ def test_an_index_without_versions_takes_them_with_a_warning(file):
 
 
 def test_an_agent_that_knows_no_versions_is_checked_by_handles(agent, url, monkeypatch):
-    read_entries = agent.read_entries
-
-    def as_earlier_agent(header, payload, paths):
-        if "versions" in header:
-            raise OSError(errno.EINVAL, "the header is no request: unknown field `versions`, expected one of `op`")
-        return read_entries(header, payload, paths)
-
     write(url, shard(0))
     index = torchfs.tar_records(url)
     expected = samples(index)
-    monkeypatch.setattr(agent, "read_entries", as_earlier_agent)
+    pretend_release(monkeypatch, "0.1.0")
     with pytest.warns(RuntimeWarning, match="older than this package"):
         assert samples(index) == expected
         write(url, shard(100))

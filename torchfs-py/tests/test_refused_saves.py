@@ -6,12 +6,15 @@ The callbacks of trainers find a refusal at the start.
 import copy
 import errno
 import json
+import multiprocessing
 import os
+import random
 import shutil
+import signal
 import subprocess
 import time
 import warnings
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Callable, NamedTuple
@@ -373,6 +376,81 @@ def test_a_save_is_whole_or_fails_and_keeps_the_old_one(name, admin, old_saves, 
     assert not failed if name == "none" else len(failed) > len(errors) / 2
 
 
+def test_a_refused_save_is_renamed_neither_by_another_mount_nor_after_an_upgrade(admin, old_saves, tmp_path):
+    admin.run("put", "-r", old_saves, "/renamed")
+    cells = [(way, f"/renamed/by-rename/{way.name}") for way in WAYS]
+    with client(admin, "renamed") as point, admin.mount() as other, quota(admin, "renamed"):
+        targets = [(way, f"{point}{cell}/partial-{way.name}") for way, cell in cells]
+        run_jobs([(partial(error_of, way.in_place, target, tmp_path / way.name), 1) for way, target in targets])
+        # Some libraries remove the file that they could not write.
+        left = [path.removeprefix(point) for way, path in targets if way.name in ("torch.pt", "numpy.npy", "shell.txt", "dcp")]
+        admin.run("mount", "--upgrade", point)
+        for path in left:
+            for mount in (other, point):
+                with pytest.raises(OSError, match="quota"):
+                    shutil.move(mount + path, f"{mount}/elsewhere/{os.path.basename(mount)}-{os.path.basename(path)}")
+            with pytest.raises(AssertionError, match=f"{os.path.basename(path)}.* is not stored"):
+                admin.run("mv", os.path.dirname(path), "/renamed/moved")
+
+
+def killed_when(has_begun, save):
+    process = multiprocessing.get_context("fork").Process(target=lambda: (os.setpgid(0, 0), torch.set_num_threads(1), save()))
+    process.start()
+    os.setpgid(process.pid, process.pid)
+    deadline = time.monotonic() + 120
+    while process.is_alive():
+        if has_begun() or time.monotonic() > deadline:
+            os.killpg(process.pid, signal.SIGKILL)
+        time.sleep(0.001)
+    assert time.monotonic() < deadline and process.exitcode in (0, -signal.SIGKILL)
+
+
+def test_our_own_saves_survive_a_kill(admin, old_saves, tmp_path):
+    """Each is killed as soon as the mount shows a change."""
+
+    def sizes(directory):
+        with suppress(FileNotFoundError):
+            return {path: path.stat().st_size for path in directory.rglob("*") if path.is_file()}
+
+    admin.run("put", "-r", old_saves, "/killed")
+    with client(admin, "killed") as point:
+        for way in WAYS:
+            for route in ("by-url", "in-place") if "lightning" in way.name else ("by-url",):
+                cell = f"/killed/{route}/{way.name}"
+                target, before = f"{'torchfs://' if route == 'by-url' else point}{cell}/{way.name}", sizes(Path(point + cell))
+                save = partial(error_of, way.saves()[route], target, tmp_path / route / way.name)
+                killed_when(lambda cell=cell, before=before: sizes(Path(point + cell)) != before, save)
+    versions = stored_versions(admin, "killed", tmp_path / "after")
+    assert not {cell: version for cell, version in versions.items() if version not in (OLD, NEW)}
+
+
+def test_a_reader_with_a_scope_gets_one_model_through_uploads_and_kills(admin, tmp_path):
+    """The writer may only write the model's directory."""
+    url, names, rng = "torchfs:///models/m", ("w", "sub/w"), random.Random(1)
+    admin.run("mkdir", "-p", "/models/m/sub")
+    admin.run("chown", "1000:1000", "/models/m")
+    admin.run("quota", "set", "/models/m", "--bytes", "1M", tries=60, reason="counting")
+    (tmp_path / "sub").mkdir()
+    with client(admin, "reader", "--read", "/models/m") as point, client(admin, "writer", "--write", "/models/m"):
+        model, shown, seconds = Path(point, "models/m"), None, 0
+        for number in map(str, range(20)):
+            for name in names:
+                (tmp_path / name).write_text(number)
+                (tmp_path / name).chmod(0o600)
+            is_killed, began = int(number) % 3 == 2, time.monotonic()
+            end = began + (rng.uniform(0, seconds) if is_killed else 1000)
+            killed_when(lambda end=end: time.monotonic() > end, partial(torchfs.upload, tmp_path, url))
+            seconds = time.monotonic() - began
+            # The agent may still be publishing.
+            found = [(model / name).read_text() for name in (*names, names[0])]
+            assert found == sorted(found, key=int) and set(found) <= ({shown, number} if is_killed else {number})
+            shown = number
+        assert (model.stat().st_uid, (model / "w").stat().st_mode & 0o777) == (1000, 0o600)
+        assert "/models/m" in admin.run("quota", "ls")
+        admin.run("undelete", "/models/m/sub/w")
+        assert (model / "sub/w").read_text() == "18"
+
+
 # The start of a training
 
 LIGHTNINGS = {lightning.pytorch: torchfs.lightning, pytorch_lightning: torchfs.pytorch_lightning}
@@ -427,7 +505,7 @@ def test_callbacks_find_a_refusal_before_the_first_step(admin, tmp_path):
 
     with client(admin, "start", "--write", "/start/free", "--write", "/start/full", "--read", "/start") as point:
         check(point, {"free": None, "full": errno.EDQUOT, "foreign": errno.EACCES, "free@v1": errno.EROFS})
-        assert not list(Path(point, "start").rglob(".checkpoint-*"))
+        assert not list(Path(point, "start").rglob(".torchfs-upload-*"))
 
 
 def test_a_read_only_token_stops_all_ranks_unless_nothing_is_saved(admin, tmp_path):

@@ -17,7 +17,7 @@ from PIL import Image
 from programs import page_code, run_ranks
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import ConcatDataset, DataLoader, Subset
-from urls import new_directory, sent_requests
+from urls import new_directory, pretend_release, sent_requests
 
 import torchfs
 from torchfs import ResumableSampler, resumable
@@ -89,13 +89,10 @@ def test_a_snapshot_has_a_message_and_a_protection(source, monkeypatch):
         torchfs.snapshot(f"{source}@v2", message="late")
 
     def answers_of_release_0_3(agent, header, **_):
-        if header["op"] == "protect_snapshot":
-            raise OSError(errno.EOPNOTSUPP, "the agent does not know this `op`")
-        if "message" in header:
-            raise OSError(errno.EINVAL, "unknown field `message`, expected one of `op`")
         return [{"snapshot": {"id": "c-1", "path": "/d@v4", "created_ns": 0, "files": 0, "bytes": 0, "digest": None}}]
 
     monkeypatch.setattr(type(made._agent), "answers", answers_of_release_0_3)
+    pretend_release(monkeypatch, "0.3.0")
     plain = torchfs.snapshot(source, "v4")
     for call in (lambda: torchfs.snapshot(source, "v5", message="m"), plain.protect, lambda: plain.protected):
         with pytest.raises(OSError, match="too old for the messages.*torchfs agent stop"):

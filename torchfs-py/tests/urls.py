@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import torchfs
+from torchfs._client.agent import Agent
+from torchfs._client.capabilities import capabilities_of
 from torchfs._client.connection import Connection
 
 TESTS = Path(__file__).parent
@@ -37,6 +39,11 @@ def orders_named(label):
     return [each for each in torchfs.find_mount("torchfs:///").announced()["epochs"] if str(each["name"]).startswith(f"{label} ")]
 
 
+def pretend_release(monkeypatch, version):
+    """The package uses only the capabilities of an agent with this version."""
+    monkeypatch.setattr(Agent, "can", lambda _, capability: capability in capabilities_of({"version": version}))
+
+
 def sent_requests(monkeypatch, *, as_to_earlier_agent=False):
     """Returns a list that gets the header of each request from now on, with the first line of a text of `announce`.
 
@@ -49,15 +56,15 @@ def sent_requests(monkeypatch, *, as_to_earlier_agent=False):
         sent.append({**header, **json.loads(first_line.strip() or "{}")})
         if as_to_earlier_agent:
             header = {key.replace("continues", "unknown"): value for key, value in header.items()}
-            if header.pop("skip_snapshots", False):
-                # The error about this name begins like that about the right one.
-                header["skip_snapshots`"] = True
+            assert "skip_snapshots" not in header
             if header["op"] in LATER_REQUESTS or "snapshot" in header["op"]:
                 header["op"] = "unknown"
             elif header["op"] == "announce":
                 payload = [first_line.replace(b'"continues"', b'"unknown"'), *payload[1:]]
         send(connection, header, payload, seconds)
 
+    if as_to_earlier_agent:
+        monkeypatch.setattr(Agent, "can", lambda _, capability: capability == "versions")
     monkeypatch.setattr(Connection, "send", noting)
     return sent
 

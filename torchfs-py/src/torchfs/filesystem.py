@@ -25,7 +25,9 @@ from fsspec.core import get_compression
 
 from torchfs._client import handles
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, agent_for, contents
+from torchfs._client.earlier_agents import tree_entries
 from torchfs._client.handles import OpenFile, PendingCopy, Upload
+from torchfs._client.staging_names import is_staging_name
 from torchfs._client.urls import path_of, url_of
 from torchfs._url_files import transfers
 from torchfs._url_files.file_objects import (
@@ -155,7 +157,7 @@ class TorchFileSystem(AbstractFileSystem):
 
     def ls(self, path: str, detail: bool = True, *, _reach: _Reach = _ALL, **_: Any) -> list[Any]:
         try:
-            found = sorted(self._entries(path_of(path), 1, _reach), key=lambda each: each["name"])
+            found = sorted(self._entries(path_of(path), 1, _reach, with_staged=_reach == _ALL), key=lambda each: each["name"])
         except NotADirectoryError:
             found = [self.info(path)]
         return found if detail else [each["name"] for each in found]
@@ -206,9 +208,11 @@ class TorchFileSystem(AbstractFileSystem):
                 raise
             return None
 
-    def _entries(self, directory: str, depth: int | None, reach: _Reach) -> Iterator[Details]:
+    def _entries(self, directory: str, depth: int | None, reach: _Reach, *, with_staged: bool = False) -> Iterator[Details]:
         """A link that is not followed, leads nowhere, or to a directory above itself, has the type "link"."""
-        entries = self._agent.entries(directory, depth, skip_snapshots=depth != 1)
+        entries = self._agent.entries(directory) if depth == 1 else tree_entries(self._agent, directory, depth)
+        if depth == 1 and not with_staged:
+            entries = [entry for entry in entries if not is_staging_name(entry.path)]
         may_have_snapshots = reach != _ALL and any(entry.version == FROZEN_VERSION for entry in entries)
         has_snapshots = may_have_snapshots and self._agent.stat(directory)["version"] != FROZEN_VERSION
         for entry in entries:

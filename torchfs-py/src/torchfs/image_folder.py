@@ -22,7 +22,8 @@ from torchvision.datasets import folder
 from torchfs._client.agent import Agent, agent_for, contents
 from torchfs._client.frozen import reading
 from torchfs._client.listing import Listing
-from torchfs._client.tree_walk import UPLOAD_PREFIX, TreeWalk
+from torchfs._client.staging_names import is_staging_name
+from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.file_formats import is_of_macos
@@ -125,7 +126,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
             found = sorted(entry.path[:-1] for entry in walk.top_directories())
         if self._has_mixin("find_classes", directory):
             named = super().find_classes(directory)[0]
-            found = [name for name in named if f"{name}/" not in walk.snapshots and not name.startswith(UPLOAD_PREFIX)]
+            found = [name for name in named if f"{name}/" not in walk.snapshots and not is_staging_name(name)]
         classes = [name for name in found if not (self._skips_macos and is_of_macos(f"{name}/"))]
         if not classes:
             reason = ", and snapshots are left out" if walk.snapshots else ""

@@ -40,12 +40,15 @@ _HEADER_CHARACTERS_MAX = 300_000
 _IDLE_CONNECTIONS_MAX = 32
 
 # The agent is silent until these are done, which takes longer for larger files and trees.
-_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "copy_files", "create_copy", "list_files", "remove", "seal", "sync"})
+_LONG_OPERATIONS = frozenset({
+    "abort_directory", "commit", "control", "copy", "copy_files", "create_copy", "list_files", "publish_directory", "remove",
+    "seal", "stage_directory", "sync", "unpublish",
+})
 _LONG_FACTOR = 12
 
 _CHANGES = frozenset({
     "commit", "copy", "copy_files", "create_snapshot", "mkdir", "put", "remove", "remove_snapshot", "rename", "restore_snapshot",
-    "rmdir", "touch",
+    "rmdir", "touch", "stage_directory", "mkdir_staged", "publish_directory", "unpublish",
 })
 
 
@@ -80,6 +83,14 @@ class Agent:
 
     def __repr__(self) -> str:
         return f"Agent({self.meta!r})"
+
+    def can(self, capability: str) -> bool:
+        """Whether the running agent has announced it."""
+        while (connection := self._pop(self._idle)) and connection.has_ended():
+            pass
+        connection = connection or self.connect()
+        self._idle.append(connection)
+        return capability in connection.capabilities
 
     def read(
         self,
@@ -128,13 +139,6 @@ class Agent:
 
         header = {"op": "list", "path": path, "depth": depth, **({"skip_snapshots": True} if skip_snapshots else {})}
         (found, answer), _ = self._exchange(header, (), receive, path, repeatable=True)
-        if "unknown field `skip_snapshots`" in answer.get("error", {}).get("message", ""):
-            # An agent of an earlier release.
-            found = self.entries(path, depth)
-            if self.stat(path)["version"] == FROZEN_VERSION:
-                return found
-            frozen = {each.path for each in found if each.version == FROZEN_VERSION and each.type == "directory"}
-            return [each for each in found if each.path.rpartition("/")[0] not in frozen]
         _check(answer, path)
         return found
 

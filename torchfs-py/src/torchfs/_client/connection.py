@@ -18,6 +18,7 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
+from torchfs._client.capabilities import capabilities_of
 from torchfs._client.job import process
 from torchfs._client.urls import url_of
 
@@ -131,6 +132,7 @@ class Connection:
             raise _lost(delivered=False) from None
         if "error" in answer:
             raise OSError(answer["error"]["errno"], answer["error"]["message"])
+        self.capabilities = capabilities_of(answer)
         self.agent_pid: int = answer.get("pid", 0)
         self.cluster: str = answer.get("cluster", "")
         # Agents of earlier releases have only their process id.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -49,7 +48,7 @@ class FrozenDirectory:
 
     @staticmethod
     def open(agent: Agent, path: str) -> FrozenDirectory | None:
-        """None for live data, and for a path that leads to no directory. The error is EOPNOTSUPP if the agent is too old."""
+        """None for live data, and for a path that leads to no directory. The agent needs "indexes"."""
         try:
             answer = agent.answers({"op": "open_frozen", "path": path}, path=path, repeatable=True)[-1]
         except OSError as error:
@@ -132,7 +131,3 @@ class IndexedListing:
                     result.filename = f"{url_of(path).rstrip('/')}/{self.names([some[at]])[0]}"
             results += found
         return results
-
-
-def is_too_old(error: OSError) -> bool:
-    return error.errno == errno.EOPNOTSUPP and str(error.strerror).endswith("does not know this `op`")

@@ -10,18 +10,15 @@ from datetime import datetime, timezone
 from typing import NamedTuple
 
 from torchfs._client.agent import Agent, agent_for, errors_of, header_parts
+from torchfs._client.capabilities import too_old
 from torchfs._client.connection import Header
 from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import PREFIX, is_url, path_of, url_of
 from torchfs.mount import PathLike
 from torchfs.notices import warn
 
-# The end of the error with which an agent of an earlier release answers.
-_UNKNOWN_REQUEST = "does not know this `op`"
-_UNKNOWN_FIELDS = ("unknown field `message`", "unknown field `protect`", "unknown field `index`")
-_TOO_OLD = (
-    "the running agent is too old for {}: install the same release of the program and the package, and run `torchfs agent stop`"
-)
+# The fields and requests that need the capability "snapshot_details".
+_DETAILS = {"message", "protect", "protect_snapshot", "unprotect_snapshot"}
 
 
 class Difference(NamedTuple):
@@ -77,7 +74,7 @@ class Snapshot:
         # An agent of release 0.3 does not tell them, and an object that was pickled then lacks the attribute.
         details: Header | None = getattr(self, "_details", None)
         if details is None:
-            raise OSError(errno.EOPNOTSUPP, _TOO_OLD.format("the messages, tokens and protection of snapshots"), self.url)
+            raise too_old("for the messages, tokens and protection of snapshots", self.url)
         return details
 
     def __repr__(self) -> str:
@@ -240,15 +237,12 @@ def _locate(place: PathLike, meta: str | None) -> tuple[Agent, str]:
 
 
 def _answers(agent: Agent, header: Header, path: str | None, *, repeatable: bool) -> list[Header]:
-    try:
-        return agent.answers(header, path=path, repeatable=repeatable)
-    except OSError as error:
-        text = str(error.strerror)
-        is_unknown = error.errno == errno.EOPNOTSUPP and text.endswith(_UNKNOWN_REQUEST)
-        if not is_unknown and not (error.errno == errno.EINVAL and any(field in text for field in _UNKNOWN_FIELDS)):
-            raise
-        is_basic = is_unknown and header["op"] not in ("protect_snapshot", "unprotect_snapshot")
-        what = "snapshots" if is_basic else "the messages and protection of snapshots"
-        if header["op"] == "index_snapshot" or "unknown field `index`" in text:
-            what = "the indexes of snapshots"
-        raise OSError(errno.EOPNOTSUPP, _TOO_OLD.format(what), error.filename) from None
+    named = {header["op"], *header}
+    for capability, what, is_needed in (
+        ("snapshots", "snapshots", True),
+        ("indexes", "the indexes of snapshots", named & {"index", "index_snapshot"}),
+        ("snapshot_details", "the messages and protection of snapshots", named & _DETAILS),
+    ):
+        if is_needed and not agent.can(capability):
+            raise too_old(f"for {what}", path and url_of(path))
+    return agent.answers(header, path=path, repeatable=repeatable)

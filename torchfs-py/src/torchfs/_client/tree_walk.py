@@ -17,18 +17,17 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
+from torchfs._client.earlier_agents import may_have_unfinished
 from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
-from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup, is_too_old
+from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup
 from torchfs._client.listing import Listing
 from torchfs._client.snapshots import Snapshot, snapshots_of
+from torchfs._client.staging_names import is_staging_name
 from torchfs._client.urls import PREFIX, is_url, path_of
 from torchfs.notices import warn
 
 # The directories of one request.
 _DIRECTORIES_AT_ONCE = 128
-
-# `upload` has the new directory under such a name until the exchange, and the old one after it.
-UPLOAD_PREFIX = ".torchfs-upload-"
 
 # A dataset with fewer files gets their names at once. Its cache then knows whole epochs.
 _INDEXED_FILES_MIN = 100_000
@@ -78,12 +77,9 @@ class TreeWalk:
         self._links: list[str] = []
 
     def _bind(self) -> SnapshotRoot | None:
-        try:
-            self._frozen = FrozenDirectory.open(self._agent, path_of(self.root))
-        except OSError as error:
-            if not is_too_old(error):
-                raise
+        if not self._agent.can("indexes"):
             return SnapshotRoot.find(self._agent, self.root)
+        self._frozen = FrozenDirectory.open(self._agent, path_of(self.root))
         return SnapshotRoot(self._agent, self.root, self._frozen.inode) if self._frozen else None
 
     def is_bound(self) -> bool:
@@ -117,7 +113,7 @@ class TreeWalk:
             warn(f"each of {_machines():,} machines lists the {len(found):,} files of {self.root}. Spare them that with {remedy}")
         # An agent that counts no special files is of an earlier release, and also lists snapshots.
         has_snapshots = found.special_files is None and self.snapshot is None and b"@" in found.text
-        differs = self._follows_links and (found.links or found.special_files or UPLOAD_PREFIX.encode() in found.text)
+        differs = (self._follows_links and (found.links or found.special_files)) or may_have_unfinished(self._agent, found)
         return None if has_snapshots or differs else found
 
     def files(self) -> Iterator[TreeEntry]:
@@ -167,9 +163,8 @@ class TreeWalk:
         for parent, listed in scan(iter(directories)):
             found = []
             for entry, is_link, is_usable in listed:
-                if selects and not selects(entry.path[len(parent.path) :].rstrip("/")):
-                    continue
-                if entry.identity and self._follows_links and entry.path.startswith(UPLOAD_PREFIX, len(parent.path)):
+                name = entry.path[len(parent.path) :].rstrip("/")
+                if is_staging_name(name) or (selects and not selects(name)):
                     continue
                 if not self._follows_links and (is_link or not is_usable):
                     continue

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 from torchfs._client.agent import Agent
-from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup, is_too_old
+from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._datasets.record_files import WILDCARD, is_match
 from torchfs.mount import PathLike
@@ -29,16 +29,11 @@ class IndexedArchives:
     @staticmethod
     def find(agent: Agent, given: Sequence[PathLike], of: str, suffixes: tuple[str, ...] | None) -> IndexedArchives | None:
         """None leaves all to a scan, which also explains whatever is wrong."""
-        if not given or not all(map(is_url, given)):
+        if not given or not all(map(is_url, given)) or not agent.can("indexes"):
             return None
         paths = [path_of(url_of(each)).rstrip("/").split("/") for each in given]
         top = os.path.commonprefix([_directory_of(names) for names in paths])
-        try:
-            directory = FrozenDirectory.open(agent, "/".join(top) or "/")
-        except OSError as error:
-            if not is_too_old(error):
-                raise
-            return None
+        directory = FrozenDirectory.open(agent, "/".join(top) or "/")
         if directory is None or (found := directory.select(of, suffixes)) is None:
             return None
         listing, groups = found

@@ -199,6 +199,9 @@ def _read_range(descriptor: int, offset: int, length: int) -> bytes:
 def _read_remote(
     agent: Agent, paths: Sequence[str], versions: Sequence[IndexedFile], offsets: Sequence[int], lengths: Sequence[int]
 ) -> list[Content]:
+    if not agent.can("versions"):
+        warn("the running agent is older than this package, so records are read slowly: end it with `torchfs agent stop`")
+        return _read_by_handles(agent, paths, versions, offsets, lengths)
     results: list[Content] = []
     for start in range(0, len(paths), _READS_MAX):
         part = slice(start, start + _READS_MAX)
@@ -207,13 +210,7 @@ def _read_remote(
             return _read_by_handles(agent, paths, versions, offsets, lengths)
         header = {"op": "read", "count": len(some), "ranges": True, "versions": True}
         columns = [range_columns(offsets[part], lengths[part]), b"".join(keys), path_column(some)]
-        try:
-            results += agent.read_entries(header, columns, some)
-        except OSError as error:
-            if error.errno != errno.EINVAL or "unknown field `versions`" not in str(error):
-                raise
-            warn("the running agent is older than this package, so records are read slowly: end it with `torchfs agent stop`")
-            return _read_by_handles(agent, paths, versions, offsets, lengths)
+        results += agent.read_entries(header, columns, some)
     return results
 
 

@@ -12,7 +12,8 @@ from types import ModuleType
 from typing import Any
 
 from torchfs._client.urls import PREFIX, url_of
-from torchfs._frameworks.write_checks import path_on_mount, write_durably
+from torchfs._frameworks.mount_saves import save_atomically
+from torchfs._frameworks.write_checks import path_on_mount
 
 
 def install() -> None:
@@ -63,11 +64,11 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
 
         from torchfs.filesystem import TorchFileSystem
 
-        # A checkpoint that cannot be pickled must not empty the old file.
+        # A checkpoint that cannot be pickled must store nothing.
         content = io.BytesIO()
         torch.save(checkpoint, content)
         if path is not None:
-            return write_durably(path, content.getbuffer())
+            return save_atomically(path, content.getbuffer())
         fs = TorchFileSystem()
         with fs.transaction, fs.open(filepath, "wb") as file:
             file.write(content.getbuffer())

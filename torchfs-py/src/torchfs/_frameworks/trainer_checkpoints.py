@@ -8,7 +8,6 @@ import os
 import posixpath
 import re
 import tempfile
-import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,13 +15,17 @@ from typing import Any
 
 from transformers import TrainerCallback
 
+from torchfs._client.staged import StagedDirectory, unpublish
+from torchfs._client.staging_names import staging_prefix
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
-from torchfs._frameworks.write_checks import HIDDEN_PREFIX, check_writable
+from torchfs._frameworks.write_checks import check_writable
 
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
 # Each stored checkpoint has this file, with a number above those of all earlier saves. Times would not survive a copy.
 _SEQUENCE = ".sequence"
+# What a killed job has left, also one of an earlier release.
+_UNFINISHED = staging_prefix("checkpoint"), ".checkpoint-"
 
 
 class CheckpointCallback(TrainerCallback):
@@ -54,7 +57,7 @@ class CheckpointCallback(TrainerCallback):
         if args.process_index == 0:
             # What a killed job has left may fill the quota. If it cannot be removed, the check tells why.
             with suppress(OSError):
-                self._remove_hidden()
+                self._fs.rm([f"{self.url}/{name}" for name in self._names() if name.startswith(_UNFINISHED)], recursive=True)
         _gather(None)
         with _failing_together():
             if args.local_process_index == 0:
@@ -63,25 +66,30 @@ class CheckpointCallback(TrainerCallback):
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         local = Path(args.output_dir, f"checkpoint-{state.global_step}")
         # This also waits until all ranks have written their files.
-        partial = _gather(self._hidden_path())[0]
+        _gather(None)
         names = _gather(_files_below(local))
         if not any(names):
             raise FileNotFoundError(errno.ENOENT, "torchfs: the trainer has saved no checkpoint", str(local))
         # Ranks may or may not share a disk. Each file is stored by the first rank that has it.
         own = sorted(names[args.process_index].difference(*names[: args.process_index]))
+        with _failing_together():
+            target = path_of(self._path(state.global_step))
+            staged = StagedDirectory.begin(self._fs._agent, target) if args.process_index == 0 else None
+        partial = _gather(staged and staged.path)[0]
         try:
             with _failing_together():
                 if own:
                     self._fs.put([str(local / name) for name in own], [f"{partial}/{name}" for name in own])
                     self._fs.sync()
             with _failing_together():
-                if args.process_index == 0:
-                    self._publish(partial, state.global_step)
+                if staged:
+                    self._fs.pipe_file(f"{partial}/{_SEQUENCE}", b"%d\n" % (max(self._saves().values(), default=0) + 1))
+                    staged.publish(may_take_two_steps=True)
+                    self._fs.sync()
                     self._remove_outdated(state, args.save_total_limit)
         except OSError:
-            if args.process_index == 0:
-                with suppress(OSError):
-                    self._fs.rm(partial, recursive=True)
+            if staged:
+                staged.abort()
             raise
 
     def download(self, args: Any, step: int | None = None) -> str | None:
@@ -108,9 +116,6 @@ class CheckpointCallback(TrainerCallback):
     def _path(self, step: int) -> str:
         return posixpath.join(self.url, f"checkpoint-{step}")
 
-    def _hidden_path(self) -> str:
-        return posixpath.join(self.url, HIDDEN_PREFIX + uuid.uuid4().hex)
-
     def _names(self) -> list[str]:
         return [posixpath.basename(path) for path in self._fs.ls(self.url, detail=False)] if self._fs.exists(self.url) else []
 
@@ -121,44 +126,19 @@ class CheckpointCallback(TrainerCallback):
         numbers = map(_sequence_number, paths, self._fs.cat_ranges(paths, None, None))
         return {step: number for number, step in sorted(zip(numbers, steps))}
 
-    def _publish(self, partial: str, step: int) -> None:
-        saves = self._saves()
-        self._fs.pipe_file(f"{partial}/{_SEQUENCE}", b"%d\n" % (max(saves.values(), default=0) + 1))
-        if step in saves:
-            self._replace(partial, self._path(step))
-        else:
-            self._fs.mv(partial, self._path(step))
-        self._fs.sync()
-
-    def _replace(self, new: str, old: str) -> None:
-        """The old checkpoint gets a hidden name."""
-        try:
-            self._fs._agent.exchange(path_of(new), path_of(old))
-        except OSError as error:
-            # An agent of an earlier release knows no exchange, and needs two steps.
-            if "unknown field `exchange`" not in str(error):
-                raise
-            self._fs.mv(old, self._hidden_path())
-            self._fs.mv(new, old)
-
     def _remove_outdated(self, state: Any, limit: int | None) -> None:
         """The new checkpoint and the best one always stay."""
         steps, kept = self._saves(), {state.global_step, _best_step(vars(state))}
         surplus = max(len(steps) - limit, 0) if limit and limit > 0 else 0
         outdated = [self._path(step) for step in steps if step not in kept][:surplus]
         for path in outdated:
-            # An interrupted removal must not leave half a checkpoint.
-            self._fs.mv(path, self._hidden_path())
-        self._remove_hidden()
-
-    def _remove_hidden(self) -> None:
-        self._fs.rm([posixpath.join(self.url, name) for name in self._names() if name.startswith(HIDDEN_PREFIX)], recursive=True)
+            unpublish(self._fs._agent, path_of(path))
 
     def _fetch(self, step: int, output_dir: str) -> None:
         """Replaces single files, because other machines may be doing the same on a shared disk."""
         target = Path(output_dir, f"checkpoint-{step}")
         os.makedirs(output_dir, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=HIDDEN_PREFIX, dir=output_dir) as temporary:
+        with tempfile.TemporaryDirectory(prefix=staging_prefix("checkpoint"), dir=output_dir) as temporary:
             self._fs.get(self._path(step) + "/", temporary, recursive=True)
             names = _files_below(Path(temporary)) - {_SEQUENCE}
             for name in names:

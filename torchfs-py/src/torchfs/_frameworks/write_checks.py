@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import os
 import posixpath
-import uuid
 from contextlib import suppress
 from typing import Any
 
 from torchfs._client.mount_table import MountTable
+from torchfs._client.staging_names import staging_name
 from torchfs._client.urls import PREFIX
-
-# Checkpoints on their way in or out, and the file of `check_writable`.
-HIDDEN_PREFIX = ".checkpoint-"
+from torchfs._frameworks.mount_saves import write_durably
 
 
 def check_writable(directory: Any, *, meta: str | None = None) -> None:
     """Raises OSError if a URL or a directory on a mount takes no file. Creates the directory. Other paths are not touched."""
-    directory, name = os.fspath(directory), HIDDEN_PREFIX + uuid.uuid4().hex
+    directory, name = os.fspath(directory), staging_name("checkpoint")
     try:
         if directory.startswith(PREFIX):
             _try_url(posixpath.join(directory, name), meta)
@@ -46,17 +44,10 @@ def _try_url(url: str, meta: str | None) -> None:
 def _try_mount(path: str) -> None:
     os.makedirs(os.path.dirname(path), exist_ok=True)
     try:
-        write_durably(path, b"\0")
+        with open(path, "wb") as file:
+            write_durably(file, b"\0")
     except OSError:
         with suppress(OSError):
             os.unlink(path)
         raise
     os.unlink(path)
-
-
-def write_durably(path: str, content: bytes | memoryview) -> None:
-    """In a directory with write-back, only fsync(2) tells of a refusal."""
-    with open(path, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())

@@ -17,7 +17,7 @@ from torchfs._client import handles
 from torchfs._client.connection import Header
 from torchfs._client.handles import OpenFile, Upload
 from torchfs._client.urls import url_of
-from torchfs._url_files.unwinding import handled_exceptions, is_unwinding
+from torchfs._url_files.unwinding import fail_clean_exit, handled_exceptions, is_unwinding
 
 # The agent reads ahead, so a block only has to outweigh a request on the socket.
 _READ_BLOCK_BYTES = 128 << 10
@@ -170,6 +170,7 @@ class WritableFile(io.BufferedIOBase):
             self.discard()
             # These two end without a message.
             if isinstance(cause := sys.exc_info()[1], (GeneratorExit, SystemExit)):
+                self._fail_clean_exit(cause)
                 self._warn(f"was closed by {type(cause).__name__}")
         elif self.autocommit:
             self._commit(gather=self.mode == "ab")
@@ -186,6 +187,11 @@ class WritableFile(io.BufferedIOBase):
         self._buffer, self._earlier_exceptions = bytearray(), []
         super().close()
         self.upload.abort()
+
+    def _fail_clean_exit(self, cause: object) -> None:
+        """Call it if `cause` discards the file. That of a forked child belongs to its parent."""
+        if self._process == os.getpid():
+            fail_clean_exit(cause, url_of(self.path))
 
     def _commit(self, *, gather: bool) -> None:
         if not self.closed:
@@ -292,8 +298,11 @@ class BatchTransaction(Transaction):
         self._levels.append(len(self.files))
         slot.is_active = True
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, kind: object, cause: object = None, *_: object) -> None:
         first = self._levels.pop()
+        for file in self.files[first:]:
+            if file.pending or not file.closed:
+                file._fail_clean_exit(cause)
         if not self._levels:
             self.complete(commit=kind is None)
         elif kind is not None:

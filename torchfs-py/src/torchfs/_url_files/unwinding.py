@@ -37,6 +37,12 @@ def is_unwinding(earlier: list[BaseException]) -> bool:
     return frame is not None and _passes_exception_on(frame)
 
 
+def fail_clean_exit(cause: object, url: str) -> None:
+    """If `cause` would end the program with code 0, makes it print an error and end with 1."""
+    if isinstance(cause, SystemExit) and cause.code in (None, 0):
+        cause.code = f"torchfs: error: {url} is not stored, because the program has exited inside its `with`: exit after that"
+
+
 def _passes_exception_on(frame: FrameType) -> bool:
     """Whether the handler that runs in `frame` is the exit of a `with`, or ends with a raise on all paths."""
     code = list(dis.get_instructions(frame.f_code))

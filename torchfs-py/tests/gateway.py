@@ -1,0 +1,53 @@
+"""A real S3 gateway for the root of a cluster, and requests whose bodies a test can send in parts."""
+
+import hashlib
+import hmac
+import http.client
+import subprocess
+import time
+from contextlib import contextmanager, suppress
+from functools import reduce
+
+from cluster import BINARY, free_ports
+
+SECRET = "s" * 40
+
+
+class Gateway:
+    def __init__(self, port):
+        self.host = f"127.0.0.1:{port}"
+
+    def __call__(self, method, target, body=b"", headers=None):
+        """Returns the answer. The query of `target` is sorted, and needs no escapes. `body` may be a generator."""
+        now, (path, _, query) = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), target.partition("?")
+        signed = {"host": self.host, "x-amz-content-sha256": "UNSIGNED-PAYLOAD", "x-amz-date": now, **(headers or {})}
+        names, scope = ";".join(sorted(signed)), f"{now[:8]}/us-east-1/s3/aws4_request"
+        lines = [method, path, query, *(f"{name}:{signed[name]}" for name in sorted(signed)), "", names, "UNSIGNED-PAYLOAD"]
+        text = "\n".join(["AWS4-HMAC-SHA256", now, scope, hashlib.sha256("\n".join(lines).encode()).hexdigest()])
+        key = f"AWS4{SECRET}".encode()
+        signature = reduce(lambda key, part: hmac.digest(key, part.encode(), "sha256"), [*scope.split("/"), text], key).hex()
+        signed["authorization"] = f"AWS4-HMAC-SHA256 Credential=test/{scope}, SignedHeaders={names}, Signature={signature}"
+        connection = http.client.HTTPConnection(self.host, timeout=120)
+        connection.request(method, target, body, {**signed, "connection": "close"})
+        if (answer := connection.getresponse()).status >= 300:
+            raise OSError(answer.read().decode())
+        return answer
+
+
+@contextmanager
+def gateway(cluster):
+    keys, s3 = cluster.folder / "s3-keys", Gateway(free_ports(1))
+    keys.touch(0o600)
+    keys.write_text(f"test {SECRET}\n")
+    with subprocess.Popen([BINARY, "s3", "/", "--keys", keys, "--listen", s3.host], env=cluster.environment) as process:
+        try:
+            deadline = time.monotonic() + 60
+            while True:
+                with suppress(ConnectionError):
+                    s3("GET", "/").read()
+                    break
+                assert process.poll() is None and time.monotonic() < deadline
+                time.sleep(0.1)
+            yield s3
+        finally:
+            process.kill()
