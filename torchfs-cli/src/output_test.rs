@@ -184,7 +184,7 @@ fn stat_json_says_where_the_content_is() {
         extents: vec![Extent { offset: 0, len: 5, stripe: StripeId(9), stripe_offset: 0 }],
         stripes: vec![Stripe { id: StripeId(9), shape, nodes, hashes: Vec::new() }],
     };
-    let stat = stat_json(entry(b"/a/b", &attr(), None), None, Some(&content));
+    let stat = stat_json(entry(b"/a/b", &attr(), None), None, Some(&content), None);
     let mut expected = entry_json();
     expected["extents"] = json!([{ "offset": 0, "len": 5, "stripe": "0000000000000009", "stripe_offset": 0 }]);
     (expected["origin_bytes"], expected["origin_url"]) = (json!(0), json!(null));

@@ -198,3 +198,13 @@ def test_readers_get_one_version_and_no_unfinished_work(end, site, tmp_path):
     if end == "is killed":
         mount_saves.save_atomically(site.point + paths["lightning"], NEW)
         assert os.listdir(f"{site.point}{top}/lightning") == ["w"]
+
+
+def test_an_open_on_a_mount_finds_what_was_published_a_moment_before(site):
+    path = f"{new_directory(site.fs)}/w"
+    for number in range(200):
+        site.fs.pipe(path, content := b"%d" % number)
+        assert Path(site.point + path).read_bytes() == content
+    with open(site.point + path, "rb") as file:
+        site.fs.pipe(path, b"next")
+        assert Path(f"/proc/self/fd/{file.fileno()}").read_bytes() == content

@@ -391,6 +391,9 @@ def test_a_refused_save_is_renamed_neither_by_another_mount_nor_after_an_upgrade
                     shutil.move(mount + path, f"{mount}/elsewhere/{os.path.basename(mount)}-{os.path.basename(path)}")
             with pytest.raises(AssertionError, match=f"{os.path.basename(path)}.* is not stored"):
                 admin.run("mv", os.path.dirname(path), "/renamed/moved")
+        assert "quota" in json.loads(admin.run("stat", "--json", left[0]))[0]["failed_save"]
+        subprocess.run(["truncate", "-s", "+0", other + left[0]], check=True)
+        os.rename(point + left[0], f"{point}/renamed/accepted")
 
 
 def killed_when(has_begun, save):
@@ -449,6 +452,12 @@ def test_a_reader_with_a_scope_gets_one_model_through_uploads_and_kills(admin, t
         assert "/models/m" in admin.run("quota", "ls")
         admin.run("undelete", "/models/m/sub/w")
         assert (model / "sub/w").read_text() == "18"
+        admin.run("token", "create", "client", "--name", "part", "--read", "/models/m/sub")
+        shutil.rmtree(tmp_path / "sub")
+        with pytest.raises(OSError, match="scope of a token on /models/m/sub would be lost"):
+            torchfs.upload(tmp_path, url)
+        admin.run("token", "revoke", "part")
+        torchfs.upload(tmp_path, url)
 
 
 # The start of a training

@@ -10,6 +10,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::time::SystemTime;
 use torchfs_core::Client;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{Attr, FileKind};
@@ -23,6 +24,8 @@ struct FileInfo {
     target: Option<Vec<u8>>,
     content: Option<StoredContent>,
     policy: Option<(Profile, bool)>,
+    /// Why its last save has failed.
+    failed_save: Option<String>,
 }
 
 pub async fn run(global: &GlobalArgs, args: StatArgs) -> CommandResult {
@@ -47,7 +50,7 @@ pub async fn run(global: &GlobalArgs, args: StatArgs) -> CommandResult {
 
 async fn find(client: &Client, path: &RemotePath) -> CommandResult<FileInfo> {
     let attr = client.lstat(path.bytes()).await?;
-    let mut info = FileInfo { attr, target: None, content: None, policy: None };
+    let mut info = FileInfo { attr, target: None, content: None, policy: None, failed_save: None };
     match info.attr.kind {
         FileKind::File => {
             let file = client.content().open(info.attr.ino).await?;
@@ -58,6 +61,8 @@ async fn find(client: &Client, path: &RemotePath) -> CommandResult<FileInfo> {
             let (origin_bytes, origin_url) = (file.origin_bytes(), client.content().origin_url(&file).await?);
             info.content = Some(StoredContent { extents, stripes, origin_bytes, origin_url });
             info.attr = file.attr().clone();
+            let save = client.namespace().failed_save(info.attr.ino).await?;
+            info.failed_save = save.filter(|save| save.counts_at(SystemTime::now().into())).map(|save| save.message);
         }
         FileKind::Directory => info.policy = Some(client.namespace().profile(info.attr.ino).await?),
         FileKind::Symlink => info.target = Some(client.namespace().read_link(info.attr.ino).await?),
@@ -68,7 +73,7 @@ async fn find(client: &Client, path: &RemotePath) -> CommandResult<FileInfo> {
 
 fn json_entry(path: &RemotePath, info: &FileInfo) -> impl Serialize + use<> {
     let entry = json::entry(path.bytes(), &info.attr, info.target.as_deref());
-    json::stat(entry, info.policy.map(|(profile, _)| profile), info.content.as_ref())
+    json::stat(entry, info.policy.map(|(profile, _)| profile), info.content.as_ref(), info.failed_save.clone())
 }
 
 fn write_text(out: &mut impl Write, path: &RemotePath, info: &FileInfo) -> io::Result<()> {
@@ -86,6 +91,9 @@ fn write_text(out: &mut impl Write, path: &RemotePath, info: &FileInfo) -> io::R
     line("inode", format!("{}, version {}", attr.ino, attr.version))?;
     line("modified", time_text(attr.mtime))?;
     line("changed", time_text(attr.ctime))?;
+    if let Some(cause) = &info.failed_save {
+        line("last save", format!("failed: {}", output::printable(cause.as_bytes())))?;
+    }
     if let Some((profile, own)) = info.policy {
         line("policy", format!("{profile} ({})", if own { "set here" } else { "inherited" }))?;
     }

@@ -154,6 +154,7 @@ pub fn stat<E: Serialize>(
     entry: E,
     policy: Option<Profile>,
     content: Option<&StoredContent>,
+    failed_save: Option<String>,
 ) -> impl Serialize + use<E> {
     let extent = |&Extent { offset, len, stripe, stripe_offset }: &Extent| {
         object! { offset: offset, len: len, stripe: stripe.to_string(), stripe_offset: stripe_offset }
@@ -183,6 +184,9 @@ pub fn stat<E: Serialize>(
             origin_bytes: content.origin_bytes,
             origin_url: content.origin_url.clone(),
         }),
+        /// Only for a file whose last save failed: the reason.
+        #[serde(flatten)]
+        mark: failed_save.map(|reason| object! { failed_save: reason }),
     }
 }
 

@@ -10,6 +10,7 @@ pub mod inode_files;
 mod listing;
 mod locks;
 mod refused_renames;
+mod repeated_opens;
 mod request;
 mod takeover;
 mod xattrs;
@@ -32,6 +33,7 @@ use crate::kept::KeptMount;
 use inode_files::InodeFiles;
 use parking_lot::Mutex;
 use refused_renames::RefusedRenames;
+use repeated_opens::RepeatedOpens;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -129,6 +131,7 @@ pub struct Volume {
     /// The last known attributes of the root.
     root: Mutex<Option<Attr>>,
     refused_renames: RefusedRenames,
+    repeated_opens: RepeatedOpens,
     schedule: ScheduleFile,
     control: ControlFile,
     /// The files that are read without an open, on a read-only mount.
@@ -168,6 +171,7 @@ impl Volume {
             followed_token: tokio::sync::Mutex::default(),
             root: Mutex::default(),
             refused_renames: RefusedRenames::default(),
+            repeated_opens: RepeatedOpens::default(),
             schedule,
             control,
             files: InodeFiles::default(),
@@ -466,7 +470,13 @@ impl Volume {
         request: OpenRequest,
     ) -> Result<(Attr, OpenReply)> {
         ControlInode::refuse_name_change(parent, &name)?;
-        let file = self.client.vfs().create_inode(parent, name.clone(), inode, IfExists::Fail).await?;
+        self.repeated_opens.take(request.caller);
+        let created = self.client.vfs().create_inode(parent, name.clone(), inode, IfExists::Fail).await;
+        if created.as_ref().is_err_and(|error| error.kind() == ErrorKind::Exists) {
+            // Without O_EXCL, the kernel gets ESTALE.
+            self.repeated_opens.add(request.caller);
+        }
+        let file = created?;
         let attr = self.send_entry(parent, &name, file.attr()).await;
         // The new file is empty, and truncating it would change the times that the kernel gets.
         Ok((attr, self.opened(file, OpenRequest { truncate: false, ..request }).await?))
@@ -487,7 +497,11 @@ impl Volume {
     }
 
     pub async fn open(&self, ino: InodeId, request: OpenRequest) -> Result<OpenReply> {
+        let is_repeated = self.repeated_opens.take(request.caller);
         let file = self.client.open_inode(ino).await?;
+        if file.attr().nlink == 0 && !is_repeated && self.repeated_opens.add(request.caller) {
+            return Err(Error::new(ErrorKind::Stale, "the file was replaced or removed"));
+        }
         if request.access == AccessMode::Write || request.truncate {
             refuse_frozen(&file.attr())?;
         }

@@ -1,11 +1,13 @@
 //! [`StagedDirectory`]: a tree that is written under a staging name, and then takes the place of another in one step.
 
-use super::plan::{KeptDirectories, ListedTrees, NamedDirectory, ReplacementPlan, inheritance, rename};
+use super::plan::{
+    CHANGED_NAMES_MAX, KeptDirectories, ListedTrees, NamedDirectory, ReplacementPlan, inheritance, rename,
+};
 use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::{PublishOp, TRANSACTION_OPS_MAX, is_staging_name};
+use crate::meta::publish::{PublishOp, is_staging_name};
 use crate::meta::{Attr, FileKind, MetaOp, RenameMode};
 use crate::namespace::{TreePages, TreeRoot, refuse_frozen, shown, staging_name};
 use crate::settings::BATCH_OPS_MAX;
@@ -223,8 +225,8 @@ impl StagedDirectory {
     /// Gives the target exactly the staged entries, in one durable change. Missing parents are made.
     ///
     /// Directories that stay keep their inodes, and so their scopes, quotas and policies. Replaced and removed files become
-    /// earlier versions at their paths, and pass their owners on. If about 4,000 or more names change, whole subdirectories
-    /// are exchanged instead, or else the target itself.
+    /// earlier versions at their paths, and pass their owners on. If more than 4,095 names change, the largest subdirectories
+    /// are exchanged whole, or else the target itself.
     ///
     /// # Errors
     /// Those of [`Client::stage_directory`]. `NotEmpty` if a setting or scope would be lost, `NoSpace` at a quota, and
@@ -295,11 +297,11 @@ impl StagedDirectory {
             self.refuse_losses(&trees, &plan, "the cluster's format level is below 11").await?;
             return self.send(plan).await;
         }
-        for kept in [KeptDirectories::All, KeptDirectories::Top, KeptDirectories::None] {
+        for kept in KeptDirectories::CHOICES {
             let Some(plan) = ReplacementPlan::new(&trees, (&staging, &new), &old, kept)? else { continue };
-            let reason = match kept {
-                KeptDirectories::All => "the new content lacks that directory".to_owned(),
-                _ => format!("one step changes at most {TRANSACTION_OPS_MAX} names"),
+            let reason = match plan.displaced {
+                0 => "the new content lacks that directory".to_owned(),
+                _ => format!("one step changes at most {CHANGED_NAMES_MAX} names"),
             };
             self.refuse_losses(&trees, &plan, &reason).await?;
             match self.send(plan).await {
@@ -311,7 +313,7 @@ impl StagedDirectory {
         Err(Error::new(ErrorKind::TooLarge, "the directory has too many others above it"))
     }
 
-    /// Fails if a directory with a setting would lose its inode, or if that of a scope would be exchanged.
+    /// Fails if a directory with a setting or a scope would lose its inode.
     async fn refuse_losses(&self, trees: &ListedTrees, plan: &ReplacementPlan, reason: &str) -> Result<()> {
         let mut lost: Vec<_> = plan.dropped.iter().flat_map(|top| trees.directories(top)).collect();
         let below_target = self.target.bytes().len();
@@ -320,7 +322,7 @@ impl StagedDirectory {
             return Ok(());
         }
         let inodes: Vec<InodeId> = lost.iter().map(|directory| directory.ino).collect();
-        let scopes = if plan.displaced > 0 { self.client.scope_roots().await? } else { Vec::new() };
+        let scopes = self.client.scope_roots().await?;
         // Another writer may be replacing them. That one has checked them.
         let settings = self.client.own_settings(&inodes).await.if_found()?.unwrap_or_default();
         for (NamedDirectory { ino, path, .. }, settings) in lost.iter().zip(settings) {

@@ -5,8 +5,12 @@ use crate::error::Result;
 use crate::ids::InodeId;
 use crate::meta::publish::{ExpectedDirectory, TRANSACTION_OPS_MAX, is_staging_name};
 use crate::meta::{Attr, AttrChange, FileKind, MetaOp, Name, RenameMode};
+use crate::settings::NAME_BYTES_MAX;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
+
+/// The most names that a plan changes in its target. One further operation ends the staged directory.
+pub(super) const CHANGED_NAMES_MAX: usize = TRANSACTION_OPS_MAX - 1;
 
 /// The entries of each directory of the old and the new tree.
 #[derive(Debug, Default)]
@@ -21,12 +25,29 @@ pub(super) struct NamedDirectory {
     pub path: RemotePath,
 }
 
-/// Which directories of the old tree keep their inodes, if the new tree has their names. Fewer take fewer operations.
+/// Which directories of the old tree are changed entry by entry, and so keep their inodes. Fewer take fewer operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeptDirectories {
-    All,
-    Top,
+    /// The top one, and those with fewer entries than this.
+    Below(u64),
     None,
+}
+
+impl KeptDirectories {
+    /// In the order in which they are tried.
+    pub const CHOICES: [Self; 7] = [
+        Self::Below(u64::MAX),
+        Self::Below(2048),
+        Self::Below(256),
+        Self::Below(32),
+        Self::Below(4),
+        Self::Below(0),
+        Self::None,
+    ];
+
+    fn has(self, attr: &Attr) -> bool {
+        is_directory(attr) && matches!(self, KeptDirectories::Below(entries) if attr.size < entries)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +56,7 @@ pub(super) struct ReplacementPlan {
     pub expected: Vec<ExpectedDirectory>,
     /// The old trees that lose their inodes.
     pub dropped: Vec<NamedDirectory>,
-    /// How many of them move whole into the staging directory, with numbers as their names.
+    /// How many of them move whole into the staging directory, with numbers before their names.
     pub displaced: u64,
 }
 
@@ -105,7 +126,7 @@ impl ReplacementPlan {
         kept: KeptDirectories,
     ) -> Result<Option<Self>> {
         let mut plan = ReplacementPlan::default();
-        let fits = |plan: &Self| plan.ops.len().max(plan.expected.len()) < TRANSACTION_OPS_MAX;
+        let fits = |plan: &Self| plan.ops.len().max(plan.expected.len()) <= TRANSACTION_OPS_MAX;
         let (mut pairs, mut moved) = (Vec::new(), NamedDirectory { name: Name::new("published")?, ..new.clone() });
         let entries = if kept == KeptDirectories::None {
             plan.displace(trees, old.clone(), staging)?;
@@ -133,17 +154,14 @@ impl ReplacementPlan {
         pairs: &mut Vec<(InodeId, NamedDirectory)>,
     ) -> Result<u64> {
         let (sources, targets) = (trees.entries(new), trees.entries(old.ino));
-        let is_merged =
-            |one: &Attr, other: &Attr| is_directory(one) && is_directory(other) && kept == KeptDirectories::All;
+        let is_merged = |one: &Attr, other: &Attr| kept.has(one) && kept.has(other);
         let (mut entries, mut left) = (sources.len() as u64, 0);
         for (name, target) in targets {
             match sources.get(name) {
                 // Another writer may be at work there.
                 None if is_staging_name(name.as_bytes()) => entries += 1,
                 Some(source) if is_merged(source, target) => pairs.push((source.ino, old.child(name, target.ino))),
-                _ if is_directory(target) && kept == KeptDirectories::All => {
-                    self.remove(trees, old.child(name, target.ino))
-                }
+                _ if kept.has(target) => self.remove(trees, old.child(name, target.ino)),
                 _ if is_directory(target) => self.displace(trees, old.child(name, target.ino), staging)?,
                 Some(source) if !is_directory(source) => {}
                 _ => self.ops.push(MetaOp::Unlink { parent: old.ino, name: name.clone() }),
@@ -173,7 +191,9 @@ impl ReplacementPlan {
     }
 
     fn displace(&mut self, trees: &ListedTrees, old: NamedDirectory, staging: &NamedDirectory) -> Result<()> {
-        let moved = staging.child(&Name::new(self.displaced.to_string())?, old.ino);
+        let mut name = [format!("{}-", self.displaced).as_bytes(), old.name.as_bytes()].concat();
+        name.truncate(NAME_BYTES_MAX);
+        let moved = staging.child(&Name::new(name)?, old.ino);
         self.ops.push(rename((old.parent, &old.name), (moved.parent, &moved.name), RenameMode::NoReplace));
         self.expected.push(moved.with_entries(trees.entries(old.ino).len() as u64));
         self.dropped.push(old);

@@ -187,7 +187,7 @@ impl Client {
         let mut replaced = Vec::new();
         match source {
             Some(source) if source.ino() == file.ino() => file.truncate(record.visible).await?,
-            None if file.ino() == record.ino && !untouched.is_empty() => {
+            _ if !untouched.is_empty() && self.is_successor(&file, path, record.ino).await? => {
                 let message = "the original file has a newer version now: give another path";
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
@@ -301,6 +301,18 @@ impl Client {
             // The original is deleted, and its permissions with it.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(NewInode { mode: 0o600, ..inode }),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Whether `file`, which is at `path`, is the file `original` or has replaced it with content of its own.
+    async fn is_successor(&self, file: &File, path: &[u8], original: InodeId) -> Result<bool> {
+        if file.ino() == original || file.attr().size == 0 {
+            return Ok(file.ino() == original);
+        }
+        match self.versions(path).await {
+            // Metadata that keeps no versions replaces content within the file.
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(false),
+            versions => Ok(versions?.iter().any(|version| version.attr.ino == original)),
         }
     }
 

@@ -193,6 +193,14 @@ pub(super) async fn open_or_create(client: &Client, path: impl AsRef<[u8]>) -> F
     OpenOptions::new().write(true).create(true).open(client, path).await.expect("opened")
 }
 
+/// Replaces the content within the file, as a program on a mount does.
+pub(super) async fn overwrite(client: &Client, path: &str, content: impl Into<Bytes>) {
+    let file = open_or_create(client, path).await;
+    file.truncate(0).await.expect("emptied");
+    file.write_at(0, content.into()).await.expect("written");
+    file.commit().await.expect("committed");
+}
+
 /// Stores small files in shared stripes, as `torchfs put -r` does. Each has an absolute path.
 pub(super) async fn write_packed(client: &Client, files: impl IntoIterator<Item = (String, Bytes)>) {
     let mut packer = StripePacker::new(Profile::DEFAULT);

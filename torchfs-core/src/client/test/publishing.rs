@@ -163,19 +163,20 @@ async fn beyond_one_transaction_directories_are_exchanged_unless_a_setting_would
         [("", TRANSACTION_OPS_MAX - 3, true), ("sub/", TRANSACTION_OPS_MAX, true), ("", TRANSACTION_OPS_MAX, false)]
     {
         let (client, _) = clients().await;
-        stage(&client, &[format!("{below}old")], "").await.publish().await.expect("publishes");
-        let ino = client.stat("/top/m").await.expect("finds").ino;
+        stage(&client, &[&format!("{below}old"), "small/f"], "").await.publish().await.expect("publishes");
+        let ino = client.stat("/top/m/small").await.expect("finds").ino;
         let staged = stage(&client, &Vec::from_iter((0..files).map(|number| format!("{below}{number}"))), "").await;
+        staged.mkdir(b"small").await.expect("creates");
         let directory = format!("/top/m/{below}");
         if files == TRANSACTION_OPS_MAX {
             client.set_retention(&directory, Some(Duration::ZERO)).await.expect("sets");
             let refusal = staged.publish().await.expect_err("is refused").to_string();
-            assert!(refusal.contains("`keep-deleted`") && refusal.contains("4096"), "{refusal}");
+            assert!(refusal.contains("`keep-deleted`") && refusal.contains("4095"), "{refusal}");
             client.set_retention(&directory, None).await.expect("sets");
         }
         staged.publish().await.expect("publishes");
-        assert_eq!(client.stat("/top/m").await.expect("finds").ino == ino, is_kept);
-        assert_eq!(client.list(&directory).await.expect("lists").len(), files);
+        assert_eq!(client.stat("/top/m/small").await.expect("finds").ino == ino, is_kept);
+        assert_eq!(client.list(&directory).await.expect("lists").len(), files + usize::from(below.is_empty()));
         assert_eq!(client.list("/top").await.expect("lists").len(), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of saving and recovering writes that could not be committed.
 
-use super::{ClientRig, open_or_create, pattern};
+use super::{ClientRig, open_or_create, overwrite, pattern};
 use crate::cache::Cache;
 use crate::client::recovery::record::RangeLocation;
 use crate::client::{Client, UnsavedWrite, damaged_records, unsaved_writes};
@@ -44,7 +44,9 @@ async fn nothing_is_recovered_into_a_file_that_was_replaced() {
     fail_to_write(&rig, &client, "/log", &[(3, "two".into())]).await;
     client.write_file("/log", "another").await.expect("writes");
     let unsaved = only(dir.path());
-    assert_eq!(client.recover(&unsaved, None).await.expect_err("is refused").kind(), ErrorKind::Conflict);
+    for path in [None, Some(&b"/log"[..])] {
+        assert_eq!(client.recover(&unsaved, path).await.expect_err("is refused").kind(), ErrorKind::Conflict);
+    }
     assert_eq!(client.recover_append(&unsaved).await.expect_err("is refused").kind(), ErrorKind::Conflict);
     client.recover(&unsaved, Some(b"/copy")).await.expect("stores");
     assert_eq!(client.read_file("/copy").await.expect("reads"), "onetwo");
@@ -114,7 +116,7 @@ async fn a_write_is_only_recovered_over_the_version_it_was_based_on() {
     client.recover(&unsaved, Some(b"/copy")).await.expect("stored");
     assert!(client.read_file("/copy").await.expect("read") == expected);
     assert!(client.read_file("/f").await.expect("read") == base);
-    client.write_file("/f", "other").await.expect("replaced");
+    overwrite(&client, "/f", "other").await;
     for path in [None, Some(&b"/f"[..])] {
         let error = client.recover(&unsaved, path).await.expect_err("another version");
         assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
@@ -328,9 +330,9 @@ async fn deleting_a_file_removes_its_saved_writes() {
     let count = || unsaved_writes(dir.path()).expect("lists").len();
     // Removing the last name of a file deletes its saved write, even through a client that was started later.
     fail_to_write(&rig, &client, "/one", &[(0, pattern(1, 1000))]).await;
-    fail_to_write(&rig, &client, "/two", &[(0, pattern(2, 1000))]).await;
-    let two = client.stat("/two").await.expect("there").ino;
+    let two = open_or_create(&client, "/two").await.ino();
     client.meta().link(two, InodeId::ROOT, Name::new("other").expect("a name")).await.expect("linked");
+    fail_to_write(&rig, &client, "/two", &[(0, pattern(2, 1000))]).await;
     client.unlink("/one").await.expect("deleted");
     client.unlink("/two").await.expect("removed");
     assert_eq!(count(), 1);

@@ -1,6 +1,6 @@
 //! Tests of file versions and failures as seen by a reader.
 
-use super::{ClientRig, open_or_create, pattern};
+use super::{ClientRig, open_or_create, overwrite, pattern};
 use crate::error::ErrorKind;
 use crate::shard::fault::Fault;
 
@@ -14,12 +14,12 @@ async fn open_files_read_the_newest_known_version() {
     one.write_file("/a", old.clone()).await.expect("written");
     let open = one.open("/a").await.expect("opened");
     assert_eq!(open.read_at(0, 10).await.expect("read"), old[..10]);
-    two.write_file("/a", new.clone()).await.expect("replaced");
+    overwrite(&two, "/a", new.clone()).await;
     assert!(open.read_at(0, 10 * MIB).await.expect("read") == old, "it has not heard of the new version");
     let again = one.open("/a").await.expect("opened again");
     assert!(again.read_at(0, 10 * MIB).await.expect("read") == new);
     assert!(open.read_at(0, 10 * MIB).await.expect("read") == new && open.attr() == again.attr());
-    two.write_file("/a", "short").await.expect("replaced");
+    overwrite(&two, "/a", "short").await;
     assert_eq!(one.refresh(open.ino()).await.expect("asks"), Some(open.attr()));
     assert_eq!((open.read_at(0, 10).await.expect("read"), open.attr().size), ("short".into(), 5));
 }
@@ -31,7 +31,7 @@ async fn uncommitted_writes_cover_later_versions() {
     one.write_file("/a", "0123456789").await.expect("written");
     let (reader, writer) = (one.open("/a").await.expect("opened"), open_or_create(&one, "/a").await);
     writer.write_at(2, "ab".into()).await.expect("written");
-    two.write_file("/a", "9876543210+").await.expect("replaced");
+    overwrite(&two, "/a", "9876543210+").await;
     one.refresh(writer.ino()).await.expect("asks");
     assert_eq!(reader.read_at(0, 20).await.expect("read"), "98ab543210+");
     writer.commit().await.expect("committed");

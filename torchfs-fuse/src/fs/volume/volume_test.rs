@@ -148,3 +148,17 @@ async fn the_root_is_not_invalidated_before_the_kernel_has_its_attributes() {
     assert_eq!(volume.attr(InodeId::ROOT).await.expect("attributes").1, volume.kernel.ttl);
     assert_eq!(volume.kernel.inodes(), [InodeId::ROOT]);
 }
+
+#[tokio::test]
+async fn the_open_of_a_replaced_file_is_sent_back_once_and_its_readers_go_on() {
+    let (volume, _, other) = mount().await;
+    let ino = other.write_file("/model", "old").await.expect("written").ino;
+    let open =
+        async |thread| volume.open(ino, OpenRequest { caller: Caller(thread), ..open_request(AccessMode::Read) }).await;
+    let handle = open(0).await.expect("opened").handle;
+    other.write_file("/model", "new").await.expect("written");
+    for (thread, is_sent_back) in [(1, true), (2, true), (1, false), (1, true), (0, true), (0, false), (0, false)] {
+        assert_eq!(open(thread).await.err().map(|error| error.kind()), is_sent_back.then_some(ErrorKind::Stale));
+    }
+    assert_eq!(volume.read(handle, 0, 100).await.expect("read"), "old");
+}

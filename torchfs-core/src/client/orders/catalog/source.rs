@@ -170,7 +170,8 @@ impl CatalogSource {
             asked.push(async move { Ok(stamp == (&namespace.attr(stamp.ino).await?).into()) }.boxed());
         }
         for &DataFile { key, .. } in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
-            asked.push(async move { Ok(key.version == namespace.attr(key.ino).await?.version) }.boxed());
+            let is_same = move |attr: Attr| attr.version == key.version && attr.nlink > 0;
+            asked.push(async move { namespace.attr(key.ino).await.map(is_same) }.boxed());
         }
         let mut answers = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
         while let Some(is_same) = answers.next().await {
