@@ -556,8 +556,8 @@ pub enum RecoverAction {
     },
     /// Store unsaved writes in TorchFS, then delete them here
     Put {
-        /// Append to the file, even if it has a newer version
-        #[arg(long, conflicts_with = "path")]
+        /// Append to the file, even if it has a newer version, or to PATH
+        #[arg(long)]
         append: bool,
         #[arg(value_name = "ID")]
         id: String,

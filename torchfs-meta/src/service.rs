@@ -427,6 +427,7 @@ impl MetadataServer {
             | ExtendedQuery::FileDirectory(_)
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
+            | ExtendedQuery::Successor(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions

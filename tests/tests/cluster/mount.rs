@@ -544,15 +544,13 @@ fn an_open_right_after_another_client_s_commit_sees_all_of_it() {
 #[ignore = "long tier"]
 fn a_new_version_is_pure_for_readers_of_the_old_one() {
     let Some((cluster, mount)) = small_mounted_or_skip() else { return };
-    let source = cluster.dir().join("source");
-    let put = |byte: u8| {
-        write_file(&source, &vec![byte; 8 << 20]);
-        cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/mix"]).ok();
-    };
-    put(b'a');
+    let writer = Mount::start(&cluster, "writer");
+    let overwrite = |byte: u8| write_file(&writer.join("mix"), &vec![byte; 8 << 20]);
+    overwrite(b'a');
     let old = fs::File::open(mount.join("mix")).expect("opens");
     old.read_exact_at(&mut [0; 10], 0).expect("reads");
-    put(b'b');
+    overwrite(b'b');
+    writer.unmount();
     let new = fs::File::open(mount.join("mix")).expect("opens");
     let pure = |file: &fs::File| {
         let mut bytes = vec![0; 8 << 20];

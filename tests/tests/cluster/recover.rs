@@ -47,7 +47,8 @@ fn what_close_could_not_store_is_told_by_umount_and_stored_by_recover() {
     let text = run(cluster.command(["umount"]).arg(mount.path())).failed_with(exit::FAILED);
     assert!(text.contains("3 files could not be stored"), "{text}");
     assert!(text.contains(&format!("torchfs recover --cache-dir {}", cache.display())), "{text}");
-    assert!(mount.has_ended());
+    // A test that starts in a mount namespace of its own holds a copy of the mount for a moment.
+    torchfs_tests::wait_until("the mount has ended", || mount.has_ended());
 
     cluster.start_all();
     cluster.wait_for_stores("up", 6);
@@ -70,7 +71,7 @@ fn what_close_could_not_store_is_told_by_umount_and_stored_by_recover() {
     fs::copy(&record, cache.join("recover/0000000a.record")).expect("copies");
     fs::write(cache.join("recover/0000000b.record"), "damaged").expect("writes");
     let stored = recover(&cluster, &cache, &["put", "0000000a", "/own"]).failed_with(exit::DATA_LOST);
-    assert!(stored.contains("bytes 0 to 99999 are those of a version that is gone"), "{stored}");
+    assert!(cluster.torchfs(["cat", "/own"]).stdout.starts_with(&old), "the replaced version is still kept");
     assert!(stored.contains("it stays set aside"), "its bytes are in no file: {stored}");
     recover(&cluster, &cache, &["put", "--append", &ids[2]]).ok();
     assert!(cluster.torchfs(["cat", "/appended"]).stdout == [&old[..], b"by another", &new].concat());

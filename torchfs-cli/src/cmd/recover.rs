@@ -52,7 +52,7 @@ pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
             }
             listed
         }
-        RecoverAction::Put { append: true, id, .. } => append(global, one(&found, &id)?).await,
+        RecoverAction::Put { append: true, id, path } => append(global, one(&found, &id)?, path.as_deref()).await,
         RecoverAction::Put { id, path, .. } => put(global, one(&found, &id)?, path.as_deref()).await,
         RecoverAction::Drop { ids } => drop_all(&found, &ids),
     }
@@ -234,14 +234,23 @@ async fn put(global: &GlobalArgs, aside: &UnsavedWrite, path: Option<&OsStr>) ->
     Err(CommandError::new(Exit::DataLoss, message).context(shown).hint(hint))
 }
 
-async fn append(global: &GlobalArgs, aside: &UnsavedWrite) -> CommandResult {
+async fn append(global: &GlobalArgs, aside: &UnsavedWrite, path: Option<&OsStr>) -> CommandResult {
     if aside.is_queue() {
         let failure = CommandError::new(Exit::Usage, "these are changes of several files, and cannot be appended");
         return Err(failure.context(aside.id()).hint(format!("`torchfs recover put {}` repeats them", aside.id())));
     }
-    let client = connect(global).await?;
-    let stored = client.recover_append(aside).await;
-    stored.map_err(|error| not_stored(error, aside, None).context(file(aside)))?;
+    if let Some(path) = path {
+        let (client, path) = find_path(global, path).await?;
+        let stored = client.recover_append_to(aside, path.bytes()).await;
+        stored.map_err(|error| not_stored(error, aside, Some(&path)).context(aside.id()))?;
+    } else if let Err(error) = connect(global).await?.recover_append(aside).await {
+        let failure = match error.kind() {
+            ErrorKind::Conflict | ErrorKind::NotFound => CommandError::from(error)
+                .hint(format!("`torchfs recover put --append {} /PATH` appends to another file", aside.id())),
+            _ => not_stored(error, aside, None),
+        };
+        return Err(failure.context(file(aside)));
+    }
     Ok(aside.remove()?)
 }
 

@@ -104,6 +104,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
             ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::write_room(tx, *ino)?, ..WriteRoom::default() })
         }
         ExtendedQuery::FormatLevel => ExtendedAnswer::FormatLevel(tx.format_level()?),
+        ExtendedQuery::Successor(ino) => ExtendedAnswer::Successor(super::publish::successor(tx, *ino)?),
         ExtendedQuery::FailedSave(ino) => ExtendedAnswer::FailedSave(super::failed_save::find(tx, *ino)?),
         ExtendedQuery::FileDirectory(ino) => ExtendedAnswer::FileDirectory(quota::charged_directory(tx, *ino)?),
         ExtendedQuery::SnapshotSource(ino) => ExtendedAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),

@@ -221,7 +221,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
         ExtendedQuery::WriteRoom { ino, .. } => require(tx, *ino, Write),
         ExtendedQuery::SnapshotSource(ino) | ExtendedQuery::FileDirectory(ino) => require(tx, *ino, Read),
-        ExtendedQuery::FailedSave(ino) => require(tx, *ino, Read),
+        ExtendedQuery::FailedSave(ino) | ExtendedQuery::Successor(ino) => require(tx, *ino, Read),
         ExtendedQuery::FormatLevel => Ok(()),
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),

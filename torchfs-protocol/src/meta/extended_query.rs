@@ -85,6 +85,8 @@ pub enum ExtendedQuery {
     FormatLevel,
     /// The mark of a file whose last save has failed.
     FailedSave(InodeId),
+    /// The file that has this inode as an earlier content. There is no answer once that content is no longer kept.
+    Successor(InodeId),
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -117,6 +119,7 @@ pub enum ExtendedAnswer {
     FileDirectory(Option<InodeId>),
     FormatLevel(u32),
     FailedSave(Option<FailedSave>),
+    Successor(Option<InodeId>),
 }
 
 impl ExtendedQuery {
@@ -140,7 +143,9 @@ impl ExtendedQuery {
             ExtendedQuery::Changes { .. } | ExtendedQuery::FileDirectory(_) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(SnapshotQuery::Details(_) | SnapshotQuery::Index(_)) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
-            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) => Some(FORMAT_LEVEL_0_5),
+            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
+                Some(FORMAT_LEVEL_0_5)
+            }
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }

@@ -82,6 +82,7 @@ impl ExtendedQuery {
             | ExtendedQuery::FileDirectory(_)
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
+            | ExtendedQuery::Successor(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -112,6 +113,7 @@ impl ExtendedAnswer {
             | ExtendedQuery::FileDirectory(_)
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
+            | ExtendedQuery::Successor(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -143,6 +145,7 @@ impl ExtendedAnswer {
             | ExtendedAnswer::FileDirectory(_)
             | ExtendedAnswer::FormatLevel(_)
             | ExtendedAnswer::FailedSave(_)
+            | ExtendedAnswer::Successor(_)
             | ExtendedAnswer::SnapshotUsage(_)
             | ExtendedAnswer::ScopeDirectories(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),

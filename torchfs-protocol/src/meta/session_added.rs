@@ -220,6 +220,18 @@ impl MetaSession {
         }
     }
 
+    /// [`ExtendedQuery::Successor`]. Metadata of earlier releases publishes no new inodes.
+    ///
+    /// # Errors
+    /// The error of the query.
+    #[doc(hidden)]
+    pub async fn successor(&self, file: InodeId) -> Result<Option<InodeId>> {
+        match self.store().query_extended(ExtendedQuery::Successor(file)).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+            answer => expect_variant!(answer?, ExtendedAnswer::Successor(file) => file),
+        }
+    }
+
     /// [`ExtendedQuery::ScopeDirectories`].
     ///
     /// # Errors

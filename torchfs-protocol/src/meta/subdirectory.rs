@@ -234,7 +234,9 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
-            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) => self.inner.query_extended(query).await,
+            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
+                self.inner.query_extended(query).await
+            }
             ExtendedQuery::FileDirectory(file) => {
                 let mut answer = self.inner.query_extended(ExtendedQuery::FileDirectory(file)).await?;
                 if let ExtendedAnswer::FileDirectory(Some(directory)) = &mut answer {

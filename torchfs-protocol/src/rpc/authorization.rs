@@ -205,7 +205,9 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::Snapshots(_) | ExtendedQuery::SnapshotSource(_) => Permission::ReadFiles,
         ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Permission::ReadFiles,
         ExtendedQuery::Changes { .. } | ExtendedQuery::FileDirectory(_) => Permission::ReadFiles,
-        ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) => Permission::ReadFiles,
+        ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
+            Permission::ReadFiles
+        }
         ExtendedQuery::WriteRoom { .. } => Permission::ChangeFiles,
         ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
             Permission::ReadCluster

@@ -106,7 +106,7 @@ async fn files_leave_stripes_whose_other_files_were_deleted() {
     let full = client.status().await.expect("answers").stored_bytes;
     for number in (0..200).filter(|number| number % 5 != 0) {
         // A file without a name uses its stripe until it is collected; an empty one does not, without versions.
-        client.write_file(&format!("/{number}"), Bytes::new()).await.expect("empties");
+        overwrite(&client, &format!("/{number}"), "").await;
     }
     assert_eq!(client.status().await.expect("answers").stored_bytes, full, "each stripe has some files left");
     let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("compacts");

@@ -159,7 +159,12 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     assert_eq!(fixture.ok(["fsck", "--read-data", "/"]), "3 files checked, all of them whole\n");
     let keep_nothing = ["policy", "set", "/", "--keep-deleted", "0"];
     wait_until("the format level is reached", || fixture.run(keep_nothing).code == Some(0));
-    put(&fixture, "/file");
+    fixture.runtime.block_on(async {
+        let client = fixture.cluster.client().await.expect("connects");
+        let file = client.create("/file").await.expect("opens");
+        file.write_at(0, vec![7; 300_000].into()).await.expect("writes");
+        file.commit().await.expect("overwrites in place");
+    });
     let replaced = fixture.ok(["fsck"]);
     assert!(replaced.matches(": 1 shard unused").count() == 3, "the old version of /file: {replaced}");
 

@@ -157,11 +157,12 @@ def a_read_only_mount_shows_changes_and_takes_orders():
     changed, removed = (open_file(mount / name, os.O_RDONLY) for name in ("changed", "removed"))
     assert os.pread(changed, 9, 0) == b"old"
     torchfs("rm", "/removed")
+    elsewhere = Mount("elsewhere") / "changed"
     with stopped(mount.keeper.pid):
         mount.kill_server()
-        put("/changed", b"meanwhile")
+        elsewhere.write_bytes(b"meanwhile")
     wait_until("the change shows", lambda: os.pread(changed, 9, 0) == b"meanwhile")
-    put("/changed", b"later")
+    elsewhere.write_bytes(b"later")
     wait_until("the next change shows", lambda: os.pread(changed, 9, 0) == b"later")
     assert os.pread(removed, 9, 0) == b"old"
     (mount / ".torchfs/schedule").write_text("changed\n")
@@ -291,6 +292,8 @@ def recover_shows_the_present_paths_of_lost_files():
         os.write(file, b"x" * 5 * MIB)
     mount.kill_server()
     assert [error_of(os.close, file) for file in files] == ["EIO"] * 3
+    torchfs("mv", "/run/a", "/run/b", code=1)
+    put("/run/a/model", b"saved again")
     torchfs("mv", "/run/a", "/run/b")
     torchfs("rm", "/run/removed")
     listed = torchfs("recover", "--cache-dir", mount.cache).decode()

@@ -321,6 +321,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
         ExtendedQuery::SnapshotSource(_) => [(READ, ExtendedQuery::SnapshotSource(at.snapshot_root))],
         ExtendedQuery::FileDirectory(_) => [(READ, ExtendedQuery::FileDirectory(file))],
         ExtendedQuery::FailedSave(_) => [(READ, ExtendedQuery::FailedSave(file))],
+        ExtendedQuery::Successor(_) => [(READ, ExtendedQuery::Successor(file))],
         ExtendedQuery::FormatLevel => [(ANYWHERE, ExtendedQuery::FormatLevel)],
         ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
         ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],

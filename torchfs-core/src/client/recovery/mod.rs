@@ -225,18 +225,40 @@ impl Client {
         Ok(Recovered { attr: file.commit().await?, replaced, lost })
     }
 
-    /// Appends a saved append to the current end of the file, whatever its version.
+    /// Appends a saved append to the current end of the file, whatever its version. If another file was published in its
+    /// place, that one is found for as long as it keeps the original as an earlier version.
     ///
     /// # Errors
     /// `InvalidInput` if the write is not an [append](UnsavedWrite::is_append); otherwise as [`Client::recover`] without a
     /// path.
     pub async fn recover_append(&self, unsaved: &UnsavedWrite) -> Result<Attr> {
+        self.append_unsaved(unsaved, None).await
+    }
+
+    /// Appends a saved append to the existing file at `path`.
+    ///
+    /// # Errors
+    /// As [`Client::recover_append`].
+    pub async fn recover_append_to(&self, unsaved: &UnsavedWrite, path: impl AsRef<[u8]>) -> Result<Attr> {
+        self.append_unsaved(unsaved, Some(path.as_ref())).await
+    }
+
+    /// The file of an unsaved write, or the one that was published in its place.
+    async fn present_inode(&self, unsaved: &UnsavedWrite) -> Result<InodeId> {
+        Ok(self.namespace().successor(unsaved.ino()).await?.unwrap_or(unsaved.ino()))
+    }
+
+    async fn append_unsaved(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Attr> {
         let record = &unsaved.record;
         if !unsaved.is_append() {
             return Err(Error::new(ErrorKind::InvalidInput, "the saved write is not only an append"));
         }
         self.check_cluster(unsaved).await?;
-        let file = require_name(for_recovery(self.open_inode(record.ino).await?))?;
+        let ino = match path {
+            Some(path) => self.stat(path).await?.ino,
+            None => self.present_inode(unsaved).await?,
+        };
+        let file = require_name(for_recovery(self.open_inode(ino).await?))?;
         let end = file.attr().size;
         for part in &record.parts {
             self.recover_part(unsaved, &file, part, part.start - record.visible + end).await?;
@@ -266,8 +288,9 @@ impl Client {
     #[doc(hidden)]
     pub async fn unsaved_path(&self, unsaved: &UnsavedWrite) -> Result<Option<Vec<u8>>> {
         self.check_cluster(unsaved).await?;
-        let Some(directory) = self.namespace().file_directory(unsaved.ino()).await? else { return Ok(None) };
-        self.path_of(unsaved.ino(), Some(directory)).await.if_found()
+        let ino = self.present_inode(unsaved).await?;
+        let Some(directory) = self.namespace().file_directory(ino).await? else { return Ok(None) };
+        self.path_of(ino, Some(directory)).await.if_found()
     }
 
     /// Only a directory knows its parent, so a file needs `known_parent`.
@@ -382,5 +405,5 @@ fn require_name(file: File) -> Result<File> {
     if file.attr().nlink > 0 {
         return Ok(file);
     }
-    Err(Error::new(ErrorKind::Conflict, format!("file {} was replaced or removed since the write", file.ino())))
+    Err(Error::new(ErrorKind::Conflict, format!("file {} was removed, or replaced by a newer version", file.ino())))
 }

@@ -27,7 +27,7 @@ async fn stage(client: &Client, files: &[impl AsRef<str>], content: &'static str
     let files =
         files.iter().map(|file| (staged.path().join(file.as_ref().as_bytes()).bytes().to_vec(), content.into()));
     let options = UploadOptions { makes_parents: true, ..UploadOptions::default() };
-    client.write_files(files.collect(), options).await.into_iter().for_each(|written| drop(written.expect("writes")));
+    client.write_files(files.collect(), options).await.into_iter().for_each(|written| _ = written.expect("writes"));
     staged
 }
 

@@ -37,7 +37,7 @@ fn only(dir: &Path) -> UnsavedWrite {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_recovered_into_a_file_that_was_replaced() {
+async fn recovery_does_not_overwrite_the_successor_of_its_file() {
     let (rig, dir) = (ClientRig::new().await, tempfile::tempdir().expect("directory"));
     let client = cached(&rig, dir.path()).await;
     client.write_file("/log", "one").await.expect("writes");
@@ -47,7 +47,8 @@ async fn nothing_is_recovered_into_a_file_that_was_replaced() {
     for path in [None, Some(&b"/log"[..])] {
         assert_eq!(client.recover(&unsaved, path).await.expect_err("is refused").kind(), ErrorKind::Conflict);
     }
-    assert_eq!(client.recover_append(&unsaved).await.expect_err("is refused").kind(), ErrorKind::Conflict);
+    client.recover_append_to(&unsaved, "/log").await.expect("appends");
+    assert_eq!(client.read_file("/log").await.expect("reads"), "anothertwo");
     client.recover(&unsaved, Some(b"/copy")).await.expect("stores");
     assert_eq!(client.read_file("/copy").await.expect("reads"), "onetwo");
 }

@@ -172,6 +172,7 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::FileDirectory(_)
         | ExtendedQuery::FormatLevel
         | ExtendedQuery::FailedSave(_)
+        | ExtendedQuery::Successor(_)
         | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::Names { .. } => 0,
     }
