@@ -135,8 +135,12 @@ async fn assert_whole(cluster: &mut Cluster, expected: &str, cache: &str, unsave
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
 async fn everything_an_earlier_release_stored_is_there() {
-    assert_whole(&mut cluster(FIXTURE), include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache", "unsaved (")
-        .await;
+    let mut cluster = cluster(FIXTURE);
+    // A storage node that starts before the cluster has its authority registers without a certificate.
+    wait_until("the storage nodes have certificates", || {
+        (0..4).all(|store| cluster.store_dir(store).join("credentials.pem").exists())
+    });
+    assert_whole(&mut cluster, include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache", "unsaved (").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

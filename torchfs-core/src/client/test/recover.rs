@@ -117,7 +117,7 @@ async fn a_write_is_only_recovered_over_the_version_it_was_based_on() {
     client.recover(&unsaved, Some(b"/copy")).await.expect("stored");
     assert!(client.read_file("/copy").await.expect("read") == expected);
     assert!(client.read_file("/f").await.expect("read") == base);
-    overwrite(&client, "/f", "other").await;
+    overwrite(&rig.client().await, "/f", "other").await;
     for path in [None, Some(&b"/f"[..])] {
         let error = client.recover(&unsaved, path).await.expect_err("another version");
         assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
