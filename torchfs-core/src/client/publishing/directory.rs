@@ -299,8 +299,8 @@ impl StagedDirectory {
         }
         for kept in KeptDirectories::CHOICES {
             let Some(plan) = ReplacementPlan::new(&trees, (&staging, &new), &old, kept)? else { continue };
-            let reason = match plan.displaced {
-                0 => "the new content lacks that directory".to_owned(),
+            let reason = match kept {
+                KeptDirectories::Below(u64::MAX) => "the new content lacks that directory".to_owned(),
                 _ => format!("one step changes at most {CHANGED_NAMES_MAX} names"),
             };
             self.refuse_losses(&trees, &plan, &reason).await?;
