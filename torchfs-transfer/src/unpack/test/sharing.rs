@@ -1,6 +1,7 @@
 //! Members that share the stripes of their archive.
 
 use super::UnpackRig;
+use crate::rig_test::overwrite;
 use crate::unpack::group::MemberSender;
 use crate::unpack::reader;
 use crate::{CompactOptions, Progress, UnpackOptions, compact_if_due, compact_tree};
@@ -51,7 +52,7 @@ async fn compaction_moves_members_only_when_their_archive_is_gone() {
         .unwrap();
     for number in 0..40 {
         // Without retention, this releases the stripe at once.
-        client.write_file(format!("/{number}.tar"), "").await.unwrap();
+        overwrite(client, &format!("/{number}.tar"), "").await;
     }
     rig.assert_equal("/t/7", "expected").await;
     assert_eq!(compact().await.moved, 2000);
