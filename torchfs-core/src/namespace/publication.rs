@@ -14,7 +14,7 @@ use crate::meta::{
 };
 use futures::future::BoxFuture;
 
-/// A staging name has so many characters of its target's name, for people who find it.
+/// A staging name has this many characters of its target's name, so listings show its purpose.
 const LABEL_CHARS_MAX: usize = 40;
 
 /// A new name for unfinished work.

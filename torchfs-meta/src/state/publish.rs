@@ -1,5 +1,5 @@
 //! Publishes a file. A new inode takes the names, the extended attributes and the earlier versions of the old one, which
-//! becomes an earlier version itself. So whoever has that one open keeps its content.
+//! becomes an earlier version itself. So its open handles keep their content.
 
 use super::inode::{self, CountChange};
 use super::name_search::{self, SEARCHED_ENTRIES_MAX};
@@ -74,7 +74,7 @@ fn replaced_names(tx: &mut Tx<'_>, file: &FilePublication, old: &Attr) -> TxResu
     } else if old.kind != FileKind::Directory && file.breaks_links && (!is_file || old.nlink > 1) {
         Ok(own)
     } else if !is_file || lock::is_held_exclusively(tx, old.ino)? {
-        // The lock must go on excluding those who open the name later.
+        // The lock must go on excluding programs that open the name later.
         Ok(Vec::new())
     } else if old.nlink == 1 {
         Ok(own)

@@ -43,7 +43,7 @@ use std::sync::{Arc, OnceLock};
 /// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
 /// version that the client knows, with its uncommitted writes. A later open or [`Client::refresh`] may find a newer
 /// version. Each read returns data of one version. A file that is [replaced](Client::write_file) keeps its
-/// content for those who have it open.
+/// content for its open handles.
 ///
 /// Call [`File::close`] after writing. Dropping a `File` does not commit: uncommitted changes are lost with the last
 /// clone or open, and a warning is logged.

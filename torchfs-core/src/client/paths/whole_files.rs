@@ -49,7 +49,7 @@ impl Client {
         file.read_at(0, size).await.context(|| shown(path))
     }
 
-    /// Creates a file or atomically replaces its whole content. Those who have the old one open keep it.
+    /// Creates a file or atomically replaces its whole content. Open handles keep the old content.
     ///
     /// # Errors
     /// `NotFound` for the parent directory, `IsDirectory`. `NoSpace` or `Unavailable` if the content cannot be stored;

@@ -1,4 +1,4 @@
-//! Removes unfinished work. A tree gets a new staging name first, so that nobody reads or publishes a part of it.
+//! Removes unfinished work. A tree gets a new staging name first, so that no client reads or publishes a part of it.
 
 use crate::RemotePath;
 use crate::client::Client;

@@ -23,7 +23,7 @@ const PIECES_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExistingFile {
-    /// Replaces its content. It keeps its owner, permissions and links. Those who have it open keep the old content.
+    /// Replaces its content. It keeps its owner, permissions and links. Open handles keep the old content.
     #[default]
     Replace,
     /// Fails with `Exists`.
