@@ -1,4 +1,4 @@
-"""A real S3 gateway for the root of a cluster, and requests whose bodies a test can send in parts."""
+"""A real S3 gateway for the root of a cluster, MinIO with the same key, and requests whose bodies a test can send in parts."""
 
 import hashlib
 import hmac
@@ -18,7 +18,13 @@ class Gateway:
         self.host = f"127.0.0.1:{port}"
 
     def __call__(self, method, target, body=b"", headers=None):
-        """Returns the answer. The query of `target` is sorted, and needs no escapes. `body` may be a generator."""
+        """Like `send`, but raises an answer that is no success."""
+        if (answer := self.send(method, target, body, headers)).status >= 300:
+            raise OSError(answer.read().decode())
+        return answer
+
+    def send(self, method, target, body=b"", headers=None):
+        """Returns the answer. `target` is already escaped, and its query is sorted. `body` may be a generator."""
         now, (path, _, query) = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), target.partition("?")
         signed = {"host": self.host, "x-amz-content-sha256": "UNSIGNED-PAYLOAD", "x-amz-date": now, **(headers or {})}
         names, scope = ";".join(sorted(signed)), f"{now[:8]}/us-east-1/s3/aws4_request"
@@ -29,9 +35,7 @@ class Gateway:
         signed["authorization"] = f"AWS4-HMAC-SHA256 Credential=test/{scope}, SignedHeaders={names}, Signature={signature}"
         connection = http.client.HTTPConnection(self.host, timeout=120)
         connection.request(method, target, body, {**signed, "connection": "close"})
-        if (answer := connection.getresponse()).status >= 300:
-            raise OSError(answer.read().decode())
-        return answer
+        return connection.getresponse()
 
 
 @contextmanager
@@ -39,15 +43,31 @@ def gateway(cluster):
     keys, s3 = cluster.folder / "s3-keys", Gateway(free_ports(1))
     keys.touch(0o600)
     keys.write_text(f"test {SECRET}\n")
-    with subprocess.Popen([BINARY, "s3", "/", "--keys", keys, "--listen", s3.host], env=cluster.environment) as process:
+    with serving(s3, [BINARY, "s3", "/", "--keys", keys, "--listen", s3.host], cluster.environment):
+        yield s3
+
+
+@contextmanager
+def minio(program, directory):
+    s3 = Gateway(free_ports(1))
+    environment = {"HOME": str(directory), "MINIO_ROOT_USER": "test", "MINIO_ROOT_PASSWORD": SECRET}
+    # MINIO_CI_CD allows a drive on the root disk.
+    environment.update(MINIO_CI_CD="1", MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_CALLHOME_ENABLE="off")
+    with serving(s3, [program, "server", "--quiet", "--address", s3.host, directory / "drive"], environment):
+        yield s3
+
+
+@contextmanager
+def serving(s3, command, environment):
+    with subprocess.Popen(command, env=environment) as process:
         try:
             deadline = time.monotonic() + 60
             while True:
-                with suppress(ConnectionError):
-                    s3("GET", "/").read()
-                    break
+                with suppress(ConnectionError), s3.send("GET", "/") as answer:
+                    if answer.status == 200:
+                        break
                 assert process.poll() is None and time.monotonic() < deadline
                 time.sleep(0.1)
-            yield s3
+            yield
         finally:
             process.kill()
