@@ -6,7 +6,7 @@ use super::paths::{RemotePaths, check_distinct_names};
 use super::put::report_tree;
 use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
-use super::{LinkHandling, needs_recursive, sources_and_target, versions};
+use super::{ArgumentLinks, needs_recursive, sources_and_target, versions};
 use crate::args::{GetArgs, GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::printable;
@@ -87,7 +87,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
     let (preserve_permissions, devices) = (args.preserve_permissions, args.devices);
     let options =
         TreeOptions { preserve_permissions, devices, progress: state.progress.clone(), ..TreeOptions::default() };
-    let links = LinkHandling::for_recursive(args.recursive);
+    let links = ArgumentLinks::for_recursive(args.recursive);
     let bar = ProgressDisplay::start("get", options.progress.clone(), global);
     let (mut shown, mut trees) = (PathBuf::from(target), Vec::new());
     for (number, source) in sources.iter().enumerate() {
@@ -127,7 +127,7 @@ async fn one(
     client: &Client,
     source: &RemotePath,
     target: &GetTarget,
-    links: LinkHandling,
+    links: ArgumentLinks,
     options: &TreeOptions,
     trees: &mut Vec<RemotePath>,
 ) -> CommandResult {
@@ -142,8 +142,8 @@ async fn one(
         return Ok(());
     }
     let content = match links {
-        LinkHandling::Copy => source.clone(),
-        LinkHandling::Follow => followed_file(client, source).await?,
+        ArgumentLinks::Copy => source.clone(),
+        ArgumentLinks::Follow => followed_file(client, source).await?,
     };
     let report = get_tree(client, content.bytes(), &target, options.clone()).await?;
     if !global.quiet {

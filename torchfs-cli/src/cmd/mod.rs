@@ -434,17 +434,17 @@ fn sources_and_target<T: Clone>(paths: &[T]) -> CommandResult<(&[T], T)> {
 
 /// How put and get treat a source that is a symbolic link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LinkHandling {
+enum ArgumentLinks {
     /// Copy the file that the link leads to.
     Follow,
     /// Copy the link itself, and directories with all their content.
     Copy,
 }
 
-impl LinkHandling {
+impl ArgumentLinks {
     /// As cp(1) with and without `-r`.
     fn for_recursive(recursive: bool) -> Self {
-        if recursive { LinkHandling::Copy } else { LinkHandling::Follow }
+        if recursive { ArgumentLinks::Copy } else { ArgumentLinks::Follow }
     }
 }
 

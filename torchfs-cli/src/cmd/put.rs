@@ -5,7 +5,7 @@ use super::objects::{
 };
 use super::paths::{check_distinct_names, find_path};
 use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint, warn_of_dangling};
-use super::{CLEANUP_DEADLINE, LinkHandling, TargetPath, check_stdin, needs_recursive, sources_and_target};
+use super::{ArgumentLinks, CLEANUP_DEADLINE, TargetPath, check_stdin, needs_recursive, sources_and_target};
 use crate::args::{GlobalArgs, PutArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{count_text, printable, shell_quoted};
@@ -108,7 +108,7 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
         Some(url) => url.name().map(OsStr::new),
         None => Path::new(source).file_name().filter(|_| !Path::new(source).is_dir()),
     }))?;
-    let links = LinkHandling::for_recursive(args.recursive);
+    let links = ArgumentLinks::for_recursive(args.recursive);
     let (access, is_quiet, is_dereferenced) = (args.bucket.access(), global.quiet, args.dereference);
     let copy = PutCommand { client, target, links, options, state, access, is_quiet, is_dereferenced };
     let bar = ProgressDisplay::start("put", copy.options.progress.clone(), global);
@@ -144,7 +144,7 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
 struct PutCommand<'a> {
     client: Client,
     target: TargetPath,
-    links: LinkHandling,
+    links: ArgumentLinks,
     options: TreeOptions,
     state: &'a PutState,
     access: Access,
@@ -206,7 +206,7 @@ impl PutCommand<'_> {
         let (client, options) = (&self.client, self.options.clone());
         let copied = match object {
             Some(object) => put_object(client, &source, object, target.bytes(), options).await,
-            None if self.links == LinkHandling::Copy => {
+            None if self.links == ArgumentLinks::Copy => {
                 *self.state.current_prefix.lock() = Some((url.clone(), target.clone(), left));
                 put_objects(client, &source, target.bytes(), options).await
             }
@@ -284,10 +284,10 @@ enum SourceKind {
     Stream,
 }
 
-fn local_source(source: &OsStr, links: LinkHandling) -> CommandResult<LocalSource> {
+fn local_source(source: &OsStr, links: ArgumentLinks) -> CommandResult<LocalSource> {
     let named = PathBuf::from(source);
     let is_link = std::fs::symlink_metadata(&named).io(|| "on this machine")?.is_symlink();
-    if links == LinkHandling::Copy {
+    if links == ArgumentLinks::Copy {
         // As in POSIX, `link/` and `link/.` mean the directory.
         let is_behind_link = !is_link && named.components().as_path().is_symlink();
         let content = if is_behind_link { named.canonicalize().io(|| "on this machine")? } else { named.clone() };
