@@ -428,6 +428,7 @@ impl MetadataServer {
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
+            | ExtendedQuery::Xattrs { .. }
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions

@@ -1,49 +1,31 @@
 //! Copies extended attributes `user.*` of files and directories. Attributes of other namespaces are specific to one
 //! machine and are not copied.
 
-use futures::{StreamExt, TryStreamExt};
 use rustix::io::Errno;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::path::Path;
+use torchfs_core::meta::publish::is_digest_attribute;
 use torchfs_core::meta::{Attr, FileKind, XattrName};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Error, ErrorKind, InodeId, IoContext, Result};
 
-/// Inodes whose attributes are requested at a time, per page of a listing. This overlaps round trips.
-const INODES_AT_ONCE: usize = 16;
+const USER_PREFIX: &str = "user.";
 
 /// Names and values of extended attributes.
 pub type Xattrs = Vec<(XattrName, Vec<u8>)>;
 
 fn is_users(name: &[u8]) -> bool {
-    name.starts_with(b"user.")
+    name.starts_with(USER_PREFIX.as_bytes())
 }
 
 /// Fetches the attributes of all inodes that have any. Attributes that are removed in the meantime are skipped.
 pub async fn fetch(namespace: &Namespace, inodes: impl Iterator<Item = &Attr>) -> Result<HashMap<InodeId, Xattrs>> {
     // The operating system allows `user.*` attributes only on files and directories.
     let can_have = |attr: &&Attr| matches!(attr.kind, FileKind::File | FileKind::Directory);
-    let having: BTreeSet<InodeId> =
-        inodes.filter(can_have).filter(|attr| attr.xattr_bytes > 0).map(|attr| attr.ino).collect();
-    let fetches = having.into_iter().map(|ino| async move { Ok((ino, fetch_of(namespace, ino).await?)) });
-    futures::stream::iter(fetches).buffer_unordered(INODES_AT_ONCE).try_collect().await
-}
-
-async fn fetch_of(namespace: &Namespace, ino: InodeId) -> Result<Xattrs> {
-    let names = match namespace.xattrs(ino).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        names => names?,
-    };
-    let mut xattrs = Vec::new();
-    for name in names.into_iter().filter(|name| is_users(name.as_bytes())) {
-        match namespace.xattr(ino, name.clone()).await {
-            Ok(value) => xattrs.push((name, value)),
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(xattrs)
+    let reading = namespace.xattrs_of_all(inodes.filter(can_have), USER_PREFIX);
+    let listed = |all: Xattrs| all.into_iter().filter(|(name, _)| !is_digest_attribute(name)).collect();
+    Ok(reading.await?.into_iter().map(|(ino, (_, all))| (ino, listed(all))).collect())
 }
 
 /// Sets attributes of an open local file or directory.

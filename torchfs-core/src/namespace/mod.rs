@@ -14,6 +14,7 @@ mod publication;
 mod usage;
 pub(crate) mod walk;
 mod watch;
+mod xattrs;
 
 pub(crate) use changes::ChangeAcceptor;
 #[doc(hidden)]

@@ -86,7 +86,7 @@ fn publishes(op: &MetaOp) -> bool {
 #[doc(hidden)]
 impl Namespace {
     /// Whether the cluster has [`PublishOp`].
-    pub(crate) fn can_publish(&self) -> BoxFuture<'_, Result<bool>> {
+    pub fn can_publish(&self) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
             if self.publishes.get().is_none() && self.format_level().await? >= Some(FORMAT_LEVEL_0_5) {
                 self.publishes.get_or_init(|| ());

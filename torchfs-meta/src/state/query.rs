@@ -105,6 +105,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         }
         ExtendedQuery::FormatLevel => ExtendedAnswer::FormatLevel(tx.format_level()?),
         ExtendedQuery::Successor(ino) => ExtendedAnswer::Successor(super::publish::successor(tx, *ino)?),
+        ExtendedQuery::Xattrs { inodes, prefix } => ExtendedAnswer::Xattrs(xattr::of_inodes(tx, inodes, prefix)?),
         ExtendedQuery::FailedSave(ino) => ExtendedAnswer::FailedSave(super::failed_save::find(tx, *ino)?),
         ExtendedQuery::FileDirectory(ino) => ExtendedAnswer::FileDirectory(quota::charged_directory(tx, *ino)?),
         ExtendedQuery::SnapshotSource(ino) => ExtendedAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),
@@ -163,7 +164,7 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         MetaQuery::Xattrs(ino) => {
             inode::get(tx, *ino)?;
             let is_readable = scope::permits(tx, *ino, Right::Read)?;
-            Ok(QueryReply::Names(if is_readable { xattr::names(tx, *ino)? } else { Vec::new() }))
+            Ok(QueryReply::Names(if is_readable { xattr::listed_names(tx, *ino)? } else { Vec::new() }))
         }
         MetaQuery::Profile(ino) => profile(tx, *ino),
         MetaQuery::Lock { ino, lock } => lock::conflict(tx, *ino, lock).map(QueryReply::Lock),

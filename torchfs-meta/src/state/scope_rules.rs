@@ -232,6 +232,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         | ExtendedQuery::WriteBack(_)
         | ExtendedQuery::Changes { .. }
         | ExtendedQuery::Holders
+        | ExtendedQuery::Xattrs { .. }
         | ExtendedQuery::TreeTotals(_)
         | ExtendedQuery::Quotas { .. }
         | ExtendedQuery::SnapshotUsage(_)

@@ -21,8 +21,9 @@ pub(super) fn apply(
     without_settings.map_or(Ok(()), |ino| refuse_settings(tx, ino))?;
     let mut replies = vec![Ok(OpReply::Done)];
     for op in ops {
-        if !matches!(op, MetaOp::Rename { .. } | MetaOp::Unlink { .. } | MetaOp::Rmdir { .. }) {
-            return fail(ErrorKind::InvalidInput, "a transaction can only move and remove names");
+        if !matches!(op, MetaOp::Rename { .. } | MetaOp::Unlink { .. } | MetaOp::Rmdir { .. } | MetaOp::SetXattr { .. })
+        {
+            return fail(ErrorKind::InvalidInput, "a transaction can only move and remove names, and set attributes");
         }
         let reply = run(tx, times, op)?;
         let removed = match (op, &reply) {

@@ -1,16 +1,22 @@
 //! Extended attributes, with the rules of setxattr(2).
 
 use super::record::InodeRecord;
+use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail};
-use super::{EntryTimes, inode, keys};
+use super::{EntryTimes, inode, keys, scope};
 use crate::settings::FORMAT_LEVEL_XATTR_LIMIT;
-use torchfs_protocol::meta::publish::is_content_attribute;
-use torchfs_protocol::meta::{Attr, FORMAT_LEVEL_0_5, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
+use torchfs_protocol::meta::publish::{is_content_attribute, is_digest_attribute};
+use torchfs_protocol::meta::{
+    Attr, FORMAT_LEVEL_0_5, InodeXattrs, TOTALS_MAX, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName,
+};
 use torchfs_protocol::settings::XATTR_BYTES_MAX;
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Number of values that one scan reads. Each has up to 64 KiB.
 const SCAN_VALUES: usize = 16;
+
+/// An answer about many inodes ends with the one that passes this size.
+const ANSWER_BYTES: usize = 512 << 10;
 
 pub(super) fn set(
     tx: &mut Tx<'_>,
@@ -129,6 +135,40 @@ pub(super) fn get(tx: &Tx<'_>, ino: InodeId, name: &XattrName) -> TxResult<Vec<u
 pub(super) fn names(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<XattrName>> {
     let prefix = keys::xattrs(ino);
     each(tx, ino, |key, _| name_in(key, &prefix))
+}
+
+/// The names that listxattr(2) gets.
+pub(super) fn listed_names(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<XattrName>> {
+    Ok(names(tx, ino)?.into_iter().filter(|name| !is_digest_attribute(name)).collect())
+}
+
+/// See [`ExtendedQuery::Xattrs`](torchfs_protocol::meta::ExtendedQuery::Xattrs).
+pub(super) fn of_inodes(tx: &Tx<'_>, inodes: &[InodeId], prefix: &str) -> TxResult<Vec<Option<InodeXattrs>>> {
+    let (mut answers, mut bytes, whole_name) = (Vec::new(), 0, XattrName::new(prefix)?);
+    for &ino in inodes.iter().take(TOTALS_MAX) {
+        let inode = if scope::permits(tx, ino, Right::Read)? { inode::find(tx, ino)? } else { None };
+        let Some(inode) = inode else {
+            answers.push(None);
+            continue;
+        };
+        let mut found = Vec::new();
+        if inode.xattr_bytes == list_bytes(&whole_name) {
+            // No longer name fits, and a lookup costs less than a scan.
+            found.extend(find(tx, ino, &whole_name)?.map(|value| (whole_name.clone(), value)));
+        } else if inode.xattr_bytes > list_bytes(&whole_name) {
+            let from = keys::xattr(ino, &whole_name);
+            for entry in tx.entries(&from, &keys::end_of(&from), SCAN_VALUES) {
+                let (key, record) = entry?;
+                found.push((name_in(&key, &keys::xattrs(ino))?, decode(&key, &record)?));
+            }
+        }
+        bytes += found.iter().map(|(name, value)| name.as_bytes().len() + value.len()).sum::<usize>();
+        answers.push(Some((inode.version, found)));
+        if bytes > ANSWER_BYTES {
+            break;
+        }
+    }
+    Ok(answers)
 }
 
 /// All attributes with their values.

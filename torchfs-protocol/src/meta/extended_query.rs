@@ -6,12 +6,13 @@ use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::feed::WatchAnswer;
 use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
 use super::machines::MachineHealth;
+use super::name::XattrName;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::publish::FailedSave;
 use super::query::{MetaQuery, QueryReply};
 use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};
 use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
-use crate::ids::{ClientId, InodeId};
+use crate::ids::{ClientId, InodeId, Version};
 use crate::layout::Profile;
 use crate::security::{FORMAT_LEVEL_SCOPES, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,10 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of ids in [`ExtendedQuery::OriginObjects`].
 #[doc(hidden)]
 pub const ORIGIN_OBJECTS_MAX: usize = 128;
+
+/// The version of an inode, and names and values of its extended attributes.
+#[doc(hidden)]
+pub type InodeXattrs = (Version, Vec<(XattrName, Vec<u8>)>);
 
 /// A query of the extended service. It is answered with the [`ExtendedAnswer`] of the same name.
 #[doc(hidden)]
@@ -87,6 +92,12 @@ pub enum ExtendedQuery {
     FailedSave(InodeId),
     /// The file that has this inode as an earlier content. There is no answer once that content is no longer kept.
     Successor(InodeId),
+    /// The extended attributes whose names have a prefix, of as many of the first inodes as fit an answer. An inode that
+    /// is gone, or that the sender may not read, has no answer.
+    Xattrs {
+        inodes: Vec<InodeId>,
+        prefix: String,
+    },
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -120,6 +131,7 @@ pub enum ExtendedAnswer {
     FormatLevel(u32),
     FailedSave(Option<FailedSave>),
     Successor(Option<InodeId>),
+    Xattrs(Vec<Option<InodeXattrs>>),
 }
 
 impl ExtendedQuery {
@@ -146,6 +158,7 @@ impl ExtendedQuery {
             ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }
+            ExtendedQuery::Xattrs { .. } => Some(FORMAT_LEVEL_0_5),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }

@@ -61,7 +61,9 @@ impl MetaStore for HookedMeta {
 
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
         match query {
-            ExtendedQuery::FormatLevel if self.0.tells_format_level() => self.0.inner().query_extended(query).await,
+            ExtendedQuery::FormatLevel | ExtendedQuery::Xattrs { .. } if self.0.tells_format_level() => {
+                self.0.inner().query_extended(query).await
+            }
             _ => ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?),
         }
     }

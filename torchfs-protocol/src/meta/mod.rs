@@ -69,7 +69,7 @@ pub use delegation::{
 #[doc(hidden)]
 pub use extended_op::ExtendedOp;
 #[doc(hidden)]
-pub use extended_query::{ExtendedAnswer, ExtendedQuery, ORIGIN_OBJECTS_MAX};
+pub use extended_query::{ExtendedAnswer, ExtendedQuery, InodeXattrs, ORIGIN_OBJECTS_MAX};
 pub(crate) use extended_request::ExtendedRequest;
 pub(crate) use extended_response::DetailedError;
 #[doc(hidden)]

@@ -83,6 +83,7 @@ impl ExtendedQuery {
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
+            | ExtendedQuery::Xattrs { .. }
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -114,6 +115,7 @@ impl ExtendedAnswer {
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
+            | ExtendedQuery::Xattrs { .. }
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -146,6 +148,7 @@ impl ExtendedAnswer {
             | ExtendedAnswer::FormatLevel(_)
             | ExtendedAnswer::FailedSave(_)
             | ExtendedAnswer::Successor(_)
+            | ExtendedAnswer::Xattrs(_)
             | ExtendedAnswer::SnapshotUsage(_)
             | ExtendedAnswer::ScopeDirectories(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),

@@ -23,6 +23,10 @@ pub const MULTIPART_NAME: &str = ".torchfs-uploads";
 /// The beginning of the extended attributes that describe the content of a file.
 pub const CONTENT_ATTRIBUTE_PREFIX: &str = "user.torchfs.content.";
 
+/// The beginning of the content attributes that hold digests. The names of a file's attributes leave them out, so no
+/// program takes one along to a copy that it may change.
+pub const DIGEST_ATTRIBUTE_PREFIX: &str = "user.torchfs.content.digest.";
+
 /// The extended attribute that holds a [`PublicationReceipt`].
 pub const RECEIPT_ATTRIBUTE: &str = "user.torchfs.published";
 
@@ -47,6 +51,12 @@ pub fn is_staging_name(name: &[u8]) -> bool {
 #[must_use]
 pub fn is_content_attribute(name: &XattrName) -> bool {
     name.as_bytes().starts_with(CONTENT_ATTRIBUTE_PREFIX.as_bytes()) || name.as_bytes() == b"user.s3"
+}
+
+/// See [`DIGEST_ATTRIBUTE_PREFIX`].
+#[must_use]
+pub fn is_digest_attribute(name: &XattrName) -> bool {
+    name.as_bytes().starts_with(DIGEST_ATTRIBUTE_PREFIX.as_bytes())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -244,6 +244,10 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
+            ExtendedQuery::Xattrs { mut inodes, prefix } => {
+                inodes.iter_mut().for_each(|ino| self.to_inner(ino));
+                self.inner.query_extended(ExtendedQuery::Xattrs { inodes, prefix }).await
+            }
             ExtendedQuery::TreeTotals(mut directories) => {
                 directories.iter_mut().for_each(|ino| self.to_inner(ino));
                 self.inner.query_extended(ExtendedQuery::TreeTotals(directories)).await

@@ -208,6 +208,7 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
             Permission::ReadFiles
         }
+        ExtendedQuery::Xattrs { .. } => Permission::ReadFiles,
         ExtendedQuery::WriteRoom { .. } => Permission::ChangeFiles,
         ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
             Permission::ReadCluster

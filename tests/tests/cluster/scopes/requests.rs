@@ -322,6 +322,9 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
         ExtendedQuery::FileDirectory(_) => [(READ, ExtendedQuery::FileDirectory(file))],
         ExtendedQuery::FailedSave(_) => [(READ, ExtendedQuery::FailedSave(file))],
         ExtendedQuery::Successor(_) => [(READ, ExtendedQuery::Successor(file))],
+        ExtendedQuery::Xattrs { .. } => [
+            (FILTERED, ExtendedQuery::Xattrs { inodes: vec![file], prefix: "user.".to_owned() }),
+        ],
         ExtendedQuery::FormatLevel => [(ANYWHERE, ExtendedQuery::FormatLevel)],
         ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
         ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],
@@ -607,6 +610,7 @@ impl Answer {
             ExtendedAnswer::Holders(holders) => holders.is_empty(),
             ExtendedAnswer::TreeTotals(totals) => totals.iter().all(Option::is_none),
             ExtendedAnswer::SnapshotUsage(usage) => usage.iter().all(Option::is_none),
+            ExtendedAnswer::Xattrs(inodes) => inodes.iter().all(Option::is_none),
             ExtendedAnswer::Quotas(quotas) => quotas.is_empty(),
             ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) => found.is_empty(),
             ExtendedAnswer::Snapshots(SnapshotAnswer::Hashes(hashes)) => hashes.iter().all(Option::is_none),

@@ -17,13 +17,20 @@ impl Client {
     /// # Errors
     /// As [`Client::rmdir`], with `NotEmpty` for such a directory.
     pub async fn rmdir_if_unconfigured(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        let (path, namespace) = (path.as_ref(), self.namespace());
-        let ino = self.lstat(path).await?.ino;
+        self.rmdir_if_unconfigured_after(path.as_ref(), None).await
+    }
+
+    /// [`Client::rmdir_if_unconfigured`], if another operation succeeds in the same change. Below format level 11, that
+    /// one is left out.
+    #[doc(hidden)]
+    pub async fn rmdir_if_unconfigured_after(&self, path: &[u8], condition: Option<MetaOp>) -> Result<()> {
+        let (ino, namespace) = (self.lstat(path).await?.ino, self.namespace());
         let rmdir = async {
             let (parent, name) = self.entry(path).await?;
             if namespace.can_publish().await? {
                 let begin = PublishOp::Transaction { without_settings: Some(ino), expected: Vec::new() };
-                namespace.batch(vec![begin.into(), MetaOp::Rmdir { parent, name }]).await.map(drop)
+                let ops = [Some(begin.into()), condition, Some(MetaOp::Rmdir { parent, name })];
+                namespace.batch(ops.into_iter().flatten().collect()).await.map(drop)
             } else if self.own_settings(&[ino]).await?[0].is_empty() && !self.scope_roots().await?.contains(&ino) {
                 namespace.rmdir(parent, name).await
             } else {

@@ -571,7 +571,10 @@ impl NamespaceModel {
                 Some(value) => Ok(QueryReply::Bytes(value.clone())),
                 None => fail(ErrorKind::NoAttribute, format!("there is no attribute '{name}'")),
             },
-            MetaQuery::Xattrs(ino) => Ok(QueryReply::Names(self.inode(*ino)?.xattrs.keys().cloned().collect())),
+            MetaQuery::Xattrs(ino) => {
+                let listed = self.inode(*ino)?.xattrs.keys().filter(|name| !super::publish::is_digest_attribute(name));
+                Ok(QueryReply::Names(listed.cloned().collect()))
+            }
             MetaQuery::Profile(ino) => self.profile(*ino).map(|(profile, own)| QueryReply::Profile(profile, own)),
             MetaQuery::FsStat => Ok(QueryReply::FsStat(self.fs_stat())),
             MetaQuery::Map => Ok(QueryReply::Map(self.map())),

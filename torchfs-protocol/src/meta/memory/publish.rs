@@ -42,8 +42,14 @@ impl NamespaceModel {
         }
         let mut replies = vec![Ok(OpReply::Done)];
         for op in ops {
-            if !matches!(op, MetaOp::Rename { .. } | MetaOp::Unlink { .. } | MetaOp::Rmdir { .. }) {
-                return fail(ErrorKind::InvalidInput, "a transaction can only move and remove names");
+            if !matches!(
+                op,
+                MetaOp::Rename { .. } | MetaOp::Unlink { .. } | MetaOp::Rmdir { .. } | MetaOp::SetXattr { .. }
+            ) {
+                return fail(
+                    ErrorKind::InvalidInput,
+                    "a transaction can only move and remove names, and set attributes",
+                );
             }
             replies.push(Ok(self.run(op)?));
         }
