@@ -28,6 +28,7 @@ GATEWAY = "127.0.0.1:9001"
 SERVERS = {"TorchFS": GATEWAY, "MinIO": ADDRESS}
 SMALL_OBJECTS, SMALL_BYTES, LARGE_BYTES = scaled(2000), 12_000, scaled(256 * MB)
 LISTED_KEYS, LISTED_DIRECTORIES = scaled(100_000), scaled(100)
+PUT_KEYS = scaled(5000)
 CONNECTIONS = 16
 # Rounds of each case, unless --runs says otherwise.
 ROUNDS = 3
@@ -108,15 +109,15 @@ def put_and_get(address: str, objects: int, content: bytes, connections: int) ->
     return figures
 
 
-def list_keys(address: str) -> Figures:
+def list_keys(address: str, bucket: str = "/listed", count: int = LISTED_KEYS) -> Figures:
     connection, token, keys, began = Connection(address), "", 0, time.monotonic()
     while True:
-        connection.send(connection.head("GET", "/listed", query=f"{token}list-type=2"))
+        connection.send(connection.head("GET", bucket, query=f"{token}list-type=2"))
         keys += connection.body.count(b"<Key>")
         if not (found := re.search(rb"<NextContinuationToken>([^<]+)<", connection.body)):
             break
         token = f"continuation-token={quote(bytes(found[1]), safe='')}&"
-    expect(keys == LISTED_KEYS, f"{address} lists {keys} keys")
+    expect(keys == count, f"{address} lists {keys} keys")
     return {"list": time.monotonic() - began}
 
 
@@ -180,6 +181,12 @@ def main() -> None:
     large = compare(case, partial(put_and_get, objects=1, content=os.urandom(LARGE_BYTES), connections=1))
     for name in ("put", "get"):
         print_rates(f"{name.upper()} {case}, MB/s", LARGE_BYTES / MB, *large, name)
+    # Each of these keys has an MD5, which a listing must read.
+    for address in SERVERS.values():
+        transfer(address, "PUT", ["/put"], b"", 1)
+        transfer(address, "PUT", [f"/put/{number % 10}/{number}" for number in range(PUT_KEYS)], b"x", CONNECTIONS)
+    runs = compare("listing of puts", partial(list_keys, bucket="/put", count=PUT_KEYS))
+    print_rates(f"listing of {PUT_KEYS:,} keys from puts, keys/s", PUT_KEYS, *runs, "list")
     fill_listed_buckets()
     print_rates(f"listing of {LISTED_KEYS:,} keys, keys/s", LISTED_KEYS, *compare("listing", list_keys), "list")
     print(f"\nThe large GET has {with_spread([run['cat'] / run['get'] for run in large[0]])} times the speed of `torchfs cat`.")

@@ -146,6 +146,8 @@ s3:
   # A Secret of the type kubernetes.io/tls. Without it, `insecure` must be true.
   tlsSecret: ""
   insecure: false
+  # Host names of the gateway. Clients may then also use BUCKET.NAME.
+  domains: []
   memory: 1Gi
   resources:
     requests: {cpu: 100m, memory: 1280Mi}

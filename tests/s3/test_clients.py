@@ -73,6 +73,9 @@ def test_rclone(bucket, tree, monkeypatch, endpoint):
     output("rclone", "sync", remote, "copy")
     assert tree_in("copy") == TREE
     assert os.stat("copy/a.b").st_mtime == 1e9
+    Path("tree/a.b").write_bytes(bytes(255 - byte for byte in TREE["a.b"]))
+    output("rclone", "sync", "--checksum", "tree", remote)
+    output("rclone", "check", "--download", "tree", remote)
 
 
 def test_s5cmd(s3, bucket, tree, endpoint):

@@ -37,7 +37,7 @@ def test_256_slow_uploads_stay_within_the_budget(start_gateway, bucket, s3):
 
     with ThreadPoolExecutor(UPLOADS) as threads:
         statuses = list(threads.map(upload, urls))
-    peak_mib = int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) >> 10
+    peak_mib = peak_of(process)
     print(f"{statuses.count(200)} uploads passed, with a peak of {peak_mib} MiB")
     assert set(statuses) <= {200, 503} and peak_mib <= BUDGET_MIB
     stored = s3.list_objects_v2(Bucket=bucket)["Contents"]
@@ -45,3 +45,23 @@ def test_256_slow_uploads_stay_within_the_budget(start_gateway, bucket, s3):
     assert s3.get_object(Bucket=bucket, Key=stored[-1]["Key"])["Body"].read() == PIECE * PIECES
     process.terminate()
     assert process.wait(60) == 0
+
+
+@pytest.mark.parametrize("endpoint", ["http"], indirect=True)
+def test_200_bulk_deletions_stay_within_the_budget(start_gateway, bucket, s3):
+    process, endpoint = start_gateway("--memory", f"{BUDGET_MIB}M")
+    signer = boto3.client("s3", endpoint_url=endpoint, config=s3.meta.config)
+    objects = {"Objects": [{"Key": f"tmp/{n:060}"} for n in range(1000)]}
+    requests = []
+    signer.meta.events.register("before-send.s3.DeleteObjects", lambda request, **_: requests.append(request))
+    signer.delete_objects(Bucket=bucket, Delete=objects)
+    connections = [http.client.HTTPConnection(urlsplit(endpoint).netloc, timeout=300) for _ in range(200)]
+    for connection in connections:
+        connection.request("POST", f"/{bucket}?delete", requests[0].body, dict(requests[0].headers))
+    statuses = {connection.getresponse().status for connection in connections}
+    assert statuses - {503} == {200} and peak_of(process) <= BUDGET_MIB
+    process.terminate()
+
+
+def peak_of(process):
+    return int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) >> 10

@@ -97,7 +97,8 @@ class Comparison:
 
     def list_in_pages(self, query, size):
         # MinIO: its pages can be short, repeat a prefix, or end at a marker. So its whole listing is cut into pages here.
-        names, query = listed_names(self.call("GET", "", query)), {**query, "max-keys": size}
+        # MinIO: a listed key lacks the algorithm and type of its checksum.
+        names, query = listed_names(self.call("GET", "", query, ignore=["/Checksum"])), {**query, "max-keys": size}
         for start in range(0, len(names), size):
             page = self.send(0, "GET", "", query)
             ours = listed_names(page), page.get("IsTruncated") == "true"

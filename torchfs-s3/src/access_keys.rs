@@ -2,7 +2,7 @@
 
 use rand::Rng;
 use rand::distr::{Alphanumeric, SampleString};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, private_dir, text_file};
 
 const SECRET_CHARS_MIN: usize = 16;
+const LOGGED_FAULTS_MAX: usize = 10;
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The access keys of a gateway. Each line of their file has an id, a secret and optionally `read-only`, separated by
-/// spaces. Lines that begin with `#` are comments.
+/// spaces. A comment begins with `#`, and has its own line or follows a key.
 #[derive(Clone)]
 pub struct AccessKeys {
     first_id: String,
@@ -43,15 +44,30 @@ impl AccessKeys {
         Ok(AccessKeys { file: Some(path.to_owned()), ..keys.context(|| path.display().to_string())? })
     }
 
-    /// Reads the file of a running gateway. It may have no key, so that the last one can be revoked.
-    pub(crate) fn reload(path: &Path) -> Result<AccessKeys> {
-        let missing = || Error::new(ErrorKind::NotFound, format!("{} is missing", path.display()));
-        let text = text_file::decode_lossy(private_dir::read_bounded(path, FILE_BYTES_MAX)?.ok_or_else(missing)?);
-        let keys = AccessKeys::parse(&text).context(|| path.display().to_string())?;
-        if keys.keys.is_empty() {
-            tracing::warn!("{} has no key, so all requests are refused", path.display());
+    /// Reads the file of a running gateway. Only its valid lines count, so no fault keeps a removed key at work.
+    pub(crate) fn reload(path: &Path) -> AccessKeys {
+        let bytes = private_dir::read_bounded(path, FILE_BYTES_MAX).inspect_err(|error| tracing::error!("{error}"));
+        let (keys, faults) =
+            AccessKeys::parse_lines(&text_file::decode_lossy(bytes.ok().flatten().unwrap_or_default()));
+        for fault in faults.iter().take(LOGGED_FAULTS_MAX) {
+            tracing::error!("{}: {fault}; the key of this line is refused", path.display());
         }
-        Ok(keys)
+        if keys.keys.is_empty() {
+            tracing::warn!("{} is missing or has no key, so all requests are refused", path.display());
+        }
+        keys
+    }
+
+    /// The secret that a running gateway with this file accepts for an id.
+    ///
+    /// # Errors
+    /// `NotFound` without the file, or without a valid line for the id.
+    #[doc(hidden)]
+    pub fn read_secret(path: &Path, id: &str) -> Result<String> {
+        let missing = |what: &str| Error::new(ErrorKind::NotFound, format!("{} {what}", path.display()));
+        let bytes = private_dir::read_bounded(path, FILE_BYTES_MAX)?.ok_or_else(|| missing("is missing"))?;
+        let key = AccessKeys::parse_lines(&text_file::decode_lossy(bytes)).0.keys.remove(id);
+        key.map(|key| key.secret).ok_or_else(|| missing(&format!("has no valid line for the id {id}")))
     }
 
     /// The id of the first key in the file.
@@ -61,28 +77,33 @@ impl AccessKeys {
     }
 
     pub(crate) fn parse(text: &str) -> Result<AccessKeys> {
-        let (mut first_id, mut keys) = (None, BTreeMap::new());
-        for (number, line) in (1..).zip(text.lines()) {
-            let wrong = |message: &str| Err(Error::new(ErrorKind::InvalidInput, format!("line {number}: {message}")));
-            let (id, secret, is_read_only) = match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-                [] => continue,
-                [first, ..] if first.starts_with('#') => continue,
-                [id, secret] => (id, secret, false),
-                [id, secret, "read-only"] => (id, secret, true),
-                _ => return wrong("expected an id, a secret and optionally `read-only`"),
-            };
-            if !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
-                return wrong("an id may have only letters, digits, '-', '_' and '.'");
+        let (keys, faults) = AccessKeys::parse_lines(text);
+        faults.into_iter().next().map_or(Ok(keys), |fault| Err(Error::new(ErrorKind::InvalidInput, fault)))
+    }
+
+    /// The keys of the valid lines, and the faults of the others. An id with several lines has no key.
+    fn parse_lines(text: &str) -> (AccessKeys, Vec<String>) {
+        let (mut first_id, mut keys, mut faults) = (None, BTreeMap::new(), Vec::new());
+        let (text, mut ids) = (text.replace("\r\n", "\n"), BTreeSet::new());
+        for (number, line) in (1..).zip(text.split(['\n', '\r'])) {
+            // Joined files have a byte order mark in their middle. A secret may begin with `#`.
+            let words = line.trim_start_matches('\u{feff}').split_whitespace().enumerate();
+            let words = words.take_while(|(index, word)| *index == 1 || !word.starts_with('#'));
+            let words: Vec<_> = words.map(|(_, word)| word).collect();
+            let Some(&id) = words.first() else { continue };
+            let key = if ids.insert(id) { parse_key(&words) } else { Err("an earlier line has the same id".into()) };
+            match key {
+                Ok(key) => {
+                    keys.insert(id.to_owned(), key);
+                    first_id.get_or_insert_with(|| id.to_owned());
+                }
+                Err(fault) => {
+                    keys.remove(id);
+                    faults.push(format!("line {number}: {fault}"));
+                }
             }
-            if secret.chars().count() < SECRET_CHARS_MIN {
-                return wrong(&format!("a secret needs at least {SECRET_CHARS_MIN} characters"));
-            }
-            if keys.insert(id.to_owned(), AccessKey { secret: secret.to_owned(), is_read_only }).is_some() {
-                return wrong("an earlier line has the same id");
-            }
-            first_id.get_or_insert_with(|| id.to_owned());
         }
-        Ok(AccessKeys { first_id: first_id.unwrap_or_default(), keys, file: None })
+        (AccessKeys { first_id: first_id.unwrap_or_default(), keys, file: None }, faults)
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<&AccessKey> {
@@ -94,6 +115,21 @@ impl fmt::Debug for AccessKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.keys.keys()).finish()
     }
+}
+
+fn parse_key(words: &[&str]) -> Result<AccessKey, String> {
+    let (id, secret, is_read_only) = match *words {
+        [id, secret] => (id, secret, false),
+        [id, secret, flag] if flag.eq_ignore_ascii_case("read-only") => (id, secret, true),
+        _ => return Err("expected an id, a secret and optionally `read-only`".into()),
+    };
+    if !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        return Err("an id may have only letters, digits, '-', '_' and '.'".into());
+    }
+    if secret.chars().count() < SECRET_CHARS_MIN {
+        return Err(format!("a secret needs at least {SECRET_CHARS_MIN} characters"));
+    }
+    Ok(AccessKey { secret: secret.to_owned(), is_read_only })
 }
 
 fn create(path: &Path) -> io::Result<String> {
@@ -120,6 +156,32 @@ mod tests {
         assert_eq!(secret(&first), secret(&second));
         assert_eq!(path.metadata().expect("exists").permissions().mode() & 0o777, 0o600);
         assert!(!format!("{first:?}").contains(&secret(&first)));
+    }
+
+    #[test]
+    fn a_file_works_as_editors_save_it() {
+        let text = "# team\na #123456789abcdef  # ci\n\nb\t0123456789abcdef\u{a0}read-only #x\n";
+        let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let others = [text.replace('\n', "\r\n"), text.replace('\n', "\r"), format!("\u{feff}{}", text[7..].trim())];
+        for bytes in others.map(String::into_bytes).into_iter().chain([utf16]) {
+            let file = tempfile::NamedTempFile::new().expect("creates");
+            std::fs::write(&file, bytes).expect("writes");
+            let keys = AccessKeys::load_or_create(file.path()).expect("loads");
+            assert_eq!(["a", "b"].map(|id| keys.get(id).expect("has it").is_read_only), [false, true]);
+            assert_eq!(AccessKeys::read_secret(file.path(), "a").expect("reads"), "#123456789abcdef");
+        }
+    }
+
+    #[test]
+    fn a_changed_file_gives_only_the_keys_of_its_valid_lines() {
+        let file = tempfile::NamedTempFile::new().expect("creates");
+        let text = "typo S readonly\ngood S\nshort x\ntwice S\ntwice S read-only\n".replace('S', "0123456789abcdef");
+        std::fs::write(&file, &text).expect("writes");
+        assert_eq!(format!("{:?}", AccessKeys::reload(file.path())), r#"{"good"}"#);
+        std::fs::write(&file, text + &" ".repeat(FILE_BYTES_MAX as usize)).expect("writes");
+        for path in [file.path(), &file.path().with_extension("missing")] {
+            assert!(AccessKeys::reload(path).keys.is_empty());
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! hyper sends `100 Continue` at the first read, so whatever is refused before it costs the client no upload.
 
 use crate::error::{S3Error, S3Result};
-use crate::memory::BodyMemory;
+use crate::memory::{BodyMemory, BodyReservation, MemoryPurpose};
 use crate::payload::{PayloadDecoder, VerifiedPayload};
 use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
@@ -18,13 +18,11 @@ const BLOCK_BYTES: u64 = 256 << 10;
 /// The block that arrives, and the one before it with and without its framing.
 const BLOCKS_BYTES: u64 = 3 * BLOCK_BYTES;
 
-/// An upload that gets no memory for whole stripes sends stripes of this size.
+/// An upload that gets no memory for whole stripes sends stripes of at least this size.
 const STRIPE_BYTES_MIN: u64 = 1 << 20;
 
 /// Smaller blocks are hashed faster than a thread wakes.
 const INLINE_BYTES_MAX: usize = 32 << 10;
-
-const XML_BYTES_MAX: u64 = 4 << 20;
 
 /// Deadline for the next bytes.
 const PROGRESS_DEADLINE: Duration = Duration::from_secs(60);
@@ -58,37 +56,41 @@ impl RequestBody {
         mut decoder: PayloadDecoder,
         upload: &mut Upload,
         memory: &BodyMemory,
-    ) -> S3Result<(VerifiedPayload, impl Send + use<>)> {
+    ) -> S3Result<(VerifiedPayload, BodyReservation)> {
         let length = decoder.length();
-        let mut reserved = memory.for_upload(length.saturating_mul(2).min(STRIPE_BYTES_MIN + BLOCKS_BYTES)).await?;
+        let needed = length.saturating_mul(2).min(STRIPE_BYTES_MIN + BLOCKS_BYTES);
+        let mut reserved = memory.reserve(MemoryPurpose::Upload(length), needed).await?;
         loop {
             let content;
             (decoder, content) = self.next_content(decoder).await?;
             let Some(content) = content else { return Ok((decoder.finish()?, reserved)) };
             metrics::S3_RECEIVED_BYTES.increment(content.len() as u64);
             upload.write(content).await?;
-            if upload.buffered_bytes() >= STRIPE_BYTES_MIN
-                && length > STRIPE_BYTES_MIN
-                && !reserved.try_grow_to(length.min(upload.stripe_bytes()) + BLOCKS_BYTES)
-            {
-                upload.flush().await?;
+            if upload.buffered_bytes() >= STRIPE_BYTES_MIN && length > STRIPE_BYTES_MIN {
+                reserved.grow_towards(length.min(upload.stripe_bytes()) + BLOCKS_BYTES);
+                if upload.buffered_bytes() + BLOCKS_BYTES >= reserved.bytes() && upload.size() < length {
+                    upload.flush().await?;
+                }
             }
         }
     }
 
-    /// Returns the whole content, which is XML or empty.
-    pub async fn receive_document(&mut self, mut decoder: PayloadDecoder, memory: &BodyMemory) -> S3Result<Vec<u8>> {
-        if decoder.length() > XML_BYTES_MAX {
-            let message = format!("the body of this call has at most {XML_BYTES_MAX} bytes");
-            return Err(S3Error::bad_request("MaxMessageLengthExceeded", message));
-        }
-        let _reserved = memory.for_upload(decoder.length() + decoder.length().min(BLOCKS_BYTES)).await?;
-        let mut document = Vec::with_capacity(decoder.length() as usize);
+    /// Returns the whole content. The caller has reserved its memory.
+    pub async fn receive_whole(&mut self, mut decoder: PayloadDecoder) -> S3Result<(Vec<u8>, VerifiedPayload)> {
+        let mut whole = Vec::with_capacity(decoder.length() as usize);
         loop {
             let content;
             (decoder, content) = self.next_content(decoder).await?;
-            let Some(content) = content else { return decoder.finish().map(|_| document) };
-            document.extend_from_slice(&content);
+            let Some(content) = content else { return Ok((whole, decoder.finish()?)) };
+            whole.extend_from_slice(&content);
+        }
+    }
+
+    /// Whether it has no bytes. Only a body without a length is read for that.
+    pub async fn is_empty(&mut self) -> S3Result<bool> {
+        match self.length() {
+            Some(length) => Ok(length == 0),
+            None => Ok(!self.next_frame().await? || self.rest.is_empty()),
         }
     }
 
@@ -127,21 +129,26 @@ impl RequestBody {
     async fn next_block(&mut self, content_bytes: u64) -> S3Result<Bytes> {
         let left = self.length().map_or(content_bytes, |left| left.saturating_add(self.rest.len() as u64));
         let mut block = Vec::with_capacity(left.min(BLOCK_BYTES) as usize);
-        self.is_held_back &= self.incoming.is_end_stream();
         loop {
             let taken = self.rest.len().min(BLOCK_BYTES as usize - block.len());
             block.extend_from_slice(&self.rest[..taken]);
             self.rest.advance(taken);
-            if block.len() == BLOCK_BYTES as usize {
+            if block.len() == BLOCK_BYTES as usize || !self.next_frame().await? {
                 return Ok(block.into());
             }
-            self.rest = Bytes::new();
-            let silent = |_| S3Error::bad_request("RequestTimeout", "the client has stopped sending the body");
-            let Some(frame) = timeout(PROGRESS_DEADLINE, self.incoming.frame()).await.map_err(silent)? else {
-                return Ok(block.into());
-            };
-            let cut = |error| S3Error::bad_request("IncompleteBody", format!("the body is incomplete: {error}"));
-            self.rest = frame.map_err(cut)?.into_data().unwrap_or_default();
         }
+    }
+
+    /// Replaces `rest`. Returns whether the body has gone on.
+    async fn next_frame(&mut self) -> S3Result<bool> {
+        self.is_held_back &= self.incoming.is_end_stream();
+        self.rest = Bytes::new();
+        let silent = |_| S3Error::bad_request("RequestTimeout", "the client has stopped sending the body");
+        let Some(frame) = timeout(PROGRESS_DEADLINE, self.incoming.frame()).await.map_err(silent)? else {
+            return Ok(false);
+        };
+        let cut = |error| S3Error::bad_request("IncompleteBody", format!("the body is incomplete: {error}"));
+        self.rest = frame.map_err(cut)?.into_data().unwrap_or_default();
+        Ok(true)
     }
 }

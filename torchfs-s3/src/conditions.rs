@@ -1,43 +1,31 @@
-//! ETags, the conditions of reads and writes, and ranges.
+//! The conditions of reads and writes, and ranges.
 
 use crate::error::{S3Error, S3Result};
+use crate::object::ObjectVersion;
 use crate::request::S3Request;
 use chrono::DateTime;
 use hyper::StatusCode;
 use std::ops::Range;
-use torchfs_core::FileKey;
-use torchfs_core::meta::Attr;
-use xxhash_rust::xxh3::xxh3_128;
 
-/// The ETag of a file's version, with its quotes. The suffix tells clients that it is no MD5.
-pub fn etag(attr: &Attr) -> String {
-    etag_of(FileKey { ino: attr.ino, version: attr.version })
-}
-
-pub fn etag_of(file: FileKey) -> String {
-    let version = u128::from(file.ino.0) << 64 | u128::from(file.version.0);
-    format!("\"{:032x}-1\"", xxh3_128(&version.to_le_bytes()))
-}
-
-/// Whether a list of ETags has that of a file.
-pub fn has_etag(list: &str, attr: &Attr) -> bool {
-    let own = etag(attr);
+/// Whether a list of ETags has that of an object.
+pub fn has_etag(list: &str, object: &ObjectVersion) -> bool {
+    let own = object.etag();
     list.split(',').map(str::trim).any(|tag| tag == "*" || tag.trim_matches('"') == own.trim_matches('"'))
 }
 
 /// Checks the conditions of a read, whose headers begin with `prefix`. Fails with 304 or 412.
-pub fn check_read(request: &S3Request, prefix: &str, attr: &Attr) -> S3Result<()> {
+pub fn check_read(request: &S3Request, prefix: &str, object: &ObjectVersion) -> S3Result<()> {
     let header = |name: &str| request.header(&format!("{prefix}{name}"));
-    let is_newer = |date: Option<&str>| seconds(date?).map(|seconds| attr.mtime.seconds > seconds);
+    let is_newer = |date: Option<&str>| seconds(date?).map(|seconds| object.attr.mtime.seconds > seconds);
     match header("if-match")? {
-        Some(list) if !has_etag(list, attr) => return Err(S3Error::precondition_failed("If-Match")),
+        Some(list) if !has_etag(list, object) => return Err(S3Error::precondition_failed("If-Match")),
         None if is_newer(header("if-unmodified-since")?) == Some(true) => {
             return Err(S3Error::precondition_failed("If-Unmodified-Since"));
         }
         _ => {}
     }
     let is_known = match header("if-none-match")? {
-        Some(list) => has_etag(list, attr),
+        Some(list) => has_etag(list, object),
         None => is_newer(header("if-modified-since")?) == Some(false),
     };
     match (is_known, prefix) {
@@ -71,19 +59,20 @@ impl<'a> WriteCondition<'a> {
 }
 
 /// The range that a read asks for. HTTP lets a server ignore one that it cannot parse, and S3 also ignores several.
-pub fn requested_range(request: &S3Request, attr: &Attr) -> S3Result<Option<Range<u64>>> {
-    let is_same = |validator: &str| has_etag(validator, attr) || seconds(validator) == Some(attr.mtime.seconds);
+pub fn requested_range(request: &S3Request, object: &ObjectVersion) -> S3Result<Option<Range<u64>>> {
+    let is_same =
+        |validator: &str| has_etag(validator, object) || seconds(validator) == Some(object.attr.mtime.seconds);
     if !request.header("if-range")?.is_none_or(is_same) {
         return Ok(None);
     }
     let range = match request.header("range")?.and_then(range_bounds) {
-        Some((None, Some(suffix))) => attr.size.saturating_sub(suffix)..attr.size,
-        Some((Some(first), None)) => first..attr.size,
-        Some((Some(first), Some(last))) if first <= last => first..last.saturating_add(1).min(attr.size),
+        Some((None, Some(suffix))) => object.attr.size.saturating_sub(suffix)..object.attr.size,
+        Some((Some(first), None)) => first..object.attr.size,
+        Some((Some(first), Some(last))) if first <= last => first..last.saturating_add(1).min(object.attr.size),
         _ => return Ok(None),
     };
     if range.is_empty() {
-        let message = format!("the range is outside of the object's {} bytes", attr.size);
+        let message = format!("the range is outside of the object's {} bytes", object.attr.size);
         return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
     Ok(Some(range))
@@ -94,7 +83,10 @@ pub fn copied_range(request: &S3Request, size: u64) -> S3Result<Range<u64>> {
     match request.header("x-amz-copy-source-range")?.map(range_bounds) {
         None => Ok(0..size),
         Some(Some((Some(first), Some(last)))) if first <= last && last < size => Ok(first..last + 1),
-        _ => Err(S3Error::invalid(format!("x-amz-copy-source-range must be bytes=FIRST-LAST, within {size} bytes"))),
+        Some(Some((Some(first), Some(last)))) if first <= last => {
+            Err(S3Error::bad_request("InvalidRange", format!("the range is outside of the source's {size} bytes")))
+        }
+        _ => Err(S3Error::invalid("x-amz-copy-source-range must be bytes=FIRST-LAST")),
     }
 }
 

@@ -1,82 +1,185 @@
-//! The directories on the way to keys. One that a put has made is *implicit*, and goes with its last key, as a prefix does in
-//! S3. All others stay, because a program may work in them. So does one that has got a setting, mode, owner or attribute since.
+//! The directories on the way to keys. Their attributes say whether they are keys themselves:
+//!
+//! - A *marker* was put as a key that ends with `/`. It has digests, and is a key until that is deleted.
+//! - An *implicit* one was made by a put on its way. It goes with its last key, as a prefix does in S3, unless it has got a
+//!   setting, mode, owner or attribute since.
+//! - All others stay, because a program may work in them. They are keys while they are empty, unless deletions of keys have
+//!   *emptied* them.
 
+use crate::digests::{DIGESTS_ATTRIBUTE, ObjectAttribute, ObjectDigests};
 use crate::error::{S3Error, S3Result, if_present};
-use crate::names::ObjectKey;
-use torchfs_core::meta::{Attr, FileKind, XattrMode, XattrName};
-use torchfs_core::{Client, Error, ErrorKind, Result};
+use crate::names::{ObjectKey, is_key_name};
+use crate::object::read_attribute;
+use crate::object_headers::HEADERS_ATTRIBUTE;
+use futures::future::BoxFuture;
+use std::collections::HashSet;
+use torchfs_core::meta::{Attr, FileKind, MetaOp, XattrMode, XattrName};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
 const IMPLICIT_ATTRIBUTE: &str = "user.s3.implicit";
+const EMPTIED_ATTRIBUTE: &str = "user.s3.emptied";
 
-/// How often a write makes its directories while deletions remove them.
+/// How often a call begins again while other clients change its file or remove its directories.
 pub const ATTEMPTS_MAX: usize = 16;
+
+/// After a deletion, a directory with more entries counts as one that still has keys.
+const PROBED_ENTRIES_MAX: u32 = 64;
+
+type UnlistedEntry = (RemotePath, FileKind);
 
 /// Makes the missing directories above a key. `NotFound` says that one was removed meanwhile, or the bucket.
 pub async fn make_parents(client: &Client, key: &ObjectKey) -> Result<()> {
     for path in key.parents() {
         match client.mkdir(path).await {
             Err(error) if error.kind() == ErrorKind::Exists => {}
-            made => mark_implicit(client, &made?).await?,
+            made => _ = client.namespace().apply(implicit_mark(&made?, XattrMode::Either)?).await?,
         }
     }
     Ok(())
 }
 
-/// Removes the implicit directories above a key that are empty.
-pub async fn prune_parents(client: &Client, key: &ObjectKey) -> Result<()> {
-    for path in key.parents().into_iter().rev() {
-        let Some(attr) = if_present(client.lstat(path).await)? else { continue };
-        if attr.kind != FileKind::Directory || attr.size > 0 || !is_implicit(client, &attr).await? {
-            break;
+/// Removes those at the end of nested directories that are implicit and empty. Returns the others.
+pub async fn prune<'a>(client: &Client, mut paths: Vec<&'a str>) -> Result<Vec<&'a str>> {
+    while let Some(path) = paths.last() {
+        if let Some(attr) = if_present(client.lstat(path).await)? {
+            if attr.kind != FileKind::Directory || attr.size > 0 || !is_implicit(client, &attr).await? {
+                break;
+            }
+            // A put of its key removes the mark.
+            let is_still_implicit = implicit_mark(&attr, XattrMode::Replace)?;
+            match client.rmdir_if_unconfigured_after(path.as_bytes(), Some(is_still_implicit)).await {
+                Err(error) if is_kept(&error) || error.kind() == ErrorKind::NoAttribute => break,
+                removed => drop(if_present(removed)?),
+            }
         }
-        match if_present(client.rmdir_if_unconfigured(path).await) {
-            // A token may have the right to write in a directory, and not above it.
-            Err(error) if matches!(error.kind(), ErrorKind::NotEmpty | ErrorKind::PermissionDenied) => break,
-            removed => drop(removed?),
-        }
+        paths.pop();
     }
-    Ok(())
+    Ok(paths)
 }
 
-/// Puts a key that ends with `/`: its directory exists afterwards, and is not implicit.
-pub async fn put_directory(client: &Client, key: &ObjectKey) -> S3Result<Attr> {
+/// Follows the deletion of a key in the last of nested directories. If that has no key left, listings no longer show it.
+pub fn clear_prefix<'a>(client: &'a Client, paths: Vec<&'a str>) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        for (height, path) in prune(client, paths).await?.into_iter().rev().enumerate() {
+            let Some(attr) = if_present(client.stat(path).await)? else { break };
+            let has_keys = async || {
+                Ok::<_, Error>(
+                    attr.size > PROBED_ENTRIES_MAX.into() || keyless_tree(client, path, &attr).await?.is_none(),
+                )
+            };
+            if attr.kind != FileKind::Directory
+                || read_attribute(client, &attr, DIGESTS_ATTRIBUTE).await?.is_some()
+                || (height == 0 && has_keys().await?)
+            {
+                break;
+            }
+            if read_attribute(client, &attr, EMPTIED_ATTRIBUTE).await?.is_none() {
+                let name = XattrName::new(EMPTIED_ATTRIBUTE)?;
+                match if_present(client.namespace().set_xattr(attr.ino, name, b"1".into(), XattrMode::Either).await) {
+                    Err(error) if is_kept(&error) => break,
+                    marked => drop(marked?),
+                }
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Those of the directories that may have lost all their keys.
+pub async fn find_emptied(client: &Client, directories: Vec<&Attr>) -> Result<HashSet<InodeId>> {
+    let marks = client.namespace().xattrs_of_all(directories, EMPTIED_ATTRIBUTE).await?;
+    Ok(marks.into_iter().filter(|(_, (_, marks))| !marks.is_empty()).map(|(ino, _)| ino).collect())
+}
+
+/// Whether a directory that is no marker is only a prefix. One without marks may be a marker of release 0.4.
+pub async fn is_only_prefix(client: &Client, attr: &Attr) -> Result<bool> {
+    Ok(read_attribute(client, attr, EMPTIED_ATTRIBUTE).await?.is_some()
+        || (attr.size > 0 && read_attribute(client, attr, IMPLICIT_ATTRIBUTE).await?.is_some()))
+}
+
+/// The entries below a directory, each after its parent. `None` if a listing would show one of them.
+pub fn keyless_tree<'a>(
+    client: &'a Client,
+    path: &'a str,
+    top: &'a Attr,
+) -> BoxFuture<'a, Result<Option<Vec<UnlistedEntry>>>> {
+    Box::pin(async move {
+        let mut found = Vec::new();
+        let mut unread = Vec::from_iter((top.size > 0).then(|| (RemotePath::new(path.as_bytes()), top.ino)));
+        while let Some((above, ino)) = unread.pop() {
+            let mut pages = client.namespace().list(ino).with_page_entries(PROBED_ENTRIES_MAX);
+            while let Some(page) = if_present(pages.next_page().await)?.flatten() {
+                let mut directories = Vec::new();
+                for entry in &page.entries {
+                    let (path, attr) = (above.join(entry.name.as_bytes()), &entry.attr);
+                    found.push((path.clone(), attr.kind));
+                    match attr.kind {
+                        _ if !std::str::from_utf8(entry.name.as_bytes()).is_ok_and(is_key_name) => {}
+                        FileKind::File => return Ok(None),
+                        FileKind::Symlink if linked_file(client, path.bytes()).await?.is_some() => return Ok(None),
+                        FileKind::Directory => {
+                            directories.push(attr);
+                            unread.extend((attr.size > 0).then_some((path, attr.ino)));
+                        }
+                        _ => {}
+                    }
+                }
+                if find_emptied(client, directories.clone()).await?.len() < directories.len()
+                    || !ObjectDigests::read_all(client, directories).await?.is_empty()
+                {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(found))
+    })
+}
+
+/// The file that a link leads to, if the gateway may read it.
+pub async fn linked_file(client: &Client, path: &[u8]) -> Result<Option<Attr>> {
+    match if_present(client.stat(path).await) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
+        target => Ok(target?.filter(|target| target.kind == FileKind::File)),
+    }
+}
+
+/// Puts a key that ends with `/`: its directory exists afterwards, and is a marker with these attributes.
+pub async fn put_directory(client: &Client, key: &ObjectKey, attributes: &[ObjectAttribute]) -> S3Result<Attr> {
     let attempt = async || {
         make_parents(client, key).await?;
-        match client.mkdir(key.path()).await {
-            Err(error) if error.kind() == ErrorKind::Exists => {}
-            made => return made,
-        }
-        let attr = client.stat(key.path()).await?;
-        if attr.kind != FileKind::Directory {
+        let Attr { ino, kind, .. } = match client.mkdir(key.path()).await {
+            Err(error) if error.kind() == ErrorKind::Exists => client.stat(key.path()).await?,
+            made => made?,
+        };
+        if kind != FileKind::Directory {
             return Err(Error::new(ErrorKind::NotDirectory, format!("{} is not a directory", key.path())));
         }
-        if attr.xattr_bytes > 0 {
-            if_present(client.namespace().remove_xattr(attr.ino, XattrName::new(IMPLICIT_ATTRIBUTE)?).await)?;
-        }
-        Ok(attr)
+        let set = |(name, value)| MetaOp::SetXattr { ino, name, value, mode: XattrMode::Either };
+        let marks = attributes.iter().cloned().map(set).collect();
+        replace_marks(client, ino, marks).await?;
+        // A deletion may have removed it before it got the marks.
+        Ok(Some(client.stat(key.path()).await?).filter(|now| now.ino == ino))
     };
     for _ in 0..ATTEMPTS_MAX {
         match Box::pin(attempt()).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            made => return Ok(made?),
+            Ok(Some(attr)) => return Ok(attr),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
         }
     }
     Err(unreachable_key(key))
 }
 
-/// Deletes a key that ends with `/`. A directory with entries becomes implicit.
-pub async fn delete_directory(client: &Client, key: &ObjectKey) -> Result<()> {
-    let Some(attr) = if_present(client.lstat(key.path()).await)? else { return Ok(()) };
-    if attr.kind != FileKind::Directory {
-        return Ok(());
-    }
-    if attr.size > 0 {
-        // First, because its last key may be deleted at the same time.
-        if_present(mark_implicit(client, &attr).await)?;
-    }
-    match if_present(client.rmdir(key.path()).await) {
-        Err(error) if error.kind() == ErrorKind::NotEmpty => Ok(()),
-        removed => removed.map(drop),
+/// Deletes a key that ends with `/`, and returns whether it had a directory. One with entries becomes implicit.
+pub async fn delete_directory(client: &Client, key: &ObjectKey) -> Result<bool> {
+    let Some(attr) = if_present(client.stat(key.path()).await)?.filter(|attr| attr.kind == FileKind::Directory) else {
+        return Ok(false);
+    };
+    // First, because its last key may be deleted at the same time.
+    replace_marks(client, attr.ino, vec![implicit_mark(&attr, XattrMode::Either)?]).await?;
+    match if_present(client.rmdir_if_unconfigured(key.path()).await) {
+        Err(error) if !is_kept(&error) => Err(error),
+        _ => Ok(true),
     }
 }
 
@@ -87,20 +190,36 @@ pub fn unreachable_key(key: &ObjectKey) -> S3Error {
     Error::new(ErrorKind::NotDirectory, message).into()
 }
 
-/// The value of the mark.
+/// A token may have the right to write in a directory, and not above it.
+fn is_kept(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotEmpty | ErrorKind::PermissionDenied)
+}
+
+/// One change. The mark of an emptied directory stays, because listings check that one.
+async fn replace_marks(client: &Client, ino: InodeId, marks: Vec<MetaOp>) -> Result<()> {
+    let mut ops = Vec::new();
+    for name in [IMPLICIT_ATTRIBUTE, DIGESTS_ATTRIBUTE, HEADERS_ATTRIBUTE] {
+        ops.push(MetaOp::RemoveXattr { ino, name: XattrName::new(name)? });
+    }
+    ops.extend(marks);
+    client.namespace().batch(ops).await?.into_iter().try_for_each(|reply| if_present(reply).map(drop))
+}
+
+/// The value of the implicit mark.
 fn permissions(attr: &Attr) -> Vec<u8> {
     format!("1 {:o} {} {}", attr.mode, attr.uid, attr.gid).into()
 }
 
-async fn mark_implicit(client: &Client, attr: &Attr) -> Result<()> {
-    let name = XattrName::new(IMPLICIT_ATTRIBUTE)?;
-    client.namespace().set_xattr(attr.ino, name, permissions(attr), XattrMode::Either).await
+fn implicit_mark(attr: &Attr, mode: XattrMode) -> Result<MetaOp> {
+    Ok(MetaOp::SetXattr { ino: attr.ino, name: XattrName::new(IMPLICIT_ATTRIBUTE)?, value: permissions(attr), mode })
 }
 
 async fn is_implicit(client: &Client, attr: &Attr) -> Result<bool> {
-    if attr.xattr_bytes as usize != IMPLICIT_ATTRIBUTE.len() + 1 {
-        return Ok(false);
-    }
-    let mark = if_present(client.namespace().xattr(attr.ino, XattrName::new(IMPLICIT_ATTRIBUTE)?).await)?;
-    Ok(mark.is_some_and(|mark| mark == permissions(attr)))
+    let has_only_marks = match (attr.xattr_bytes as usize).checked_sub(IMPLICIT_ATTRIBUTE.len() + 1) {
+        Some(rest) if rest == EMPTIED_ATTRIBUTE.len() + 1 => {
+            read_attribute(client, attr, EMPTIED_ATTRIBUTE).await?.is_some()
+        }
+        rest => rest == Some(0),
+    };
+    Ok(has_only_marks && read_attribute(client, attr, IMPLICIT_ATTRIBUTE).await? == Some(permissions(attr)))
 }

@@ -1,12 +1,17 @@
 //! Lists the keys of a bucket: prefixes, delimiters and links on top of a [`SortedWalk`].
+//!
+//! A link to a directory is entered only if the prefix names it. Otherwise, tools that delete what they list would reach
+//! through each link below their prefix.
 
+use crate::digests::{DIGESTS_ATTRIBUTE, ObjectDigests};
+use crate::directories::{find_emptied, keyless_tree, linked_file};
 use crate::error::if_present;
 use crate::names::{BucketName, is_key_name};
-use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures::future::try_join_all;
 use torchfs_core::client::{SortedStep, SortedWalk};
-use torchfs_core::meta::{Attr, FileKind, Name};
+use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::namespace::TreeRoot;
-use torchfs_core::{Client, ErrorKind, InodeId, Result};
+use torchfs_core::{Client, Result};
 
 /// No UTF-8 has this byte. So a text with it at the end sorts after all keys that begin with the text.
 const AFTER_ALL: u8 = 0xff;
@@ -27,16 +32,17 @@ pub struct KeyQuery<'a> {
     pub limit: usize,
 }
 
-/// A key with its file or empty directory, or a common prefix.
+/// A key with its file or directory, or a common prefix.
 #[derive(Debug)]
 pub struct ListedKey {
     pub key: String,
     /// `None` for a common prefix.
     pub attr: Option<Attr>,
+    pub digests: Option<ObjectDigests>,
 }
 
 impl KeyQuery<'_> {
-    fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
+    pub fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
         let at = key.strip_prefix(self.prefix)?.find(self.delimiter).filter(|_| !self.delimiter.is_empty())?;
         Some(&key[..self.prefix.len() + at + self.delimiter.len()])
     }
@@ -47,16 +53,29 @@ impl KeyQuery<'_> {
     }
 }
 
-/// Returns the first keys and common prefixes of a query. `root` is the directory of the bucket.
-pub async fn list_keys(
-    client: &Client,
-    bucket: &BucketName,
-    root: InodeId,
-    query: KeyQuery<'_>,
-) -> Result<Vec<ListedKey>> {
-    let (directory, name_prefix) = query.prefix.split_at(query.prefix.rfind('/').map_or(0, |slash| slash + 1));
+/// Returns the first keys and common prefixes of a query.
+pub async fn list_keys(client: &Client, bucket: &BucketName, query: KeyQuery<'_>) -> Result<Vec<ListedKey>> {
+    let mut found = Box::pin(list_below(client, bucket, query, query.prefix)).await?;
+    // The prefix may name a link or a snapshot without its `/`.
+    if query.prefix.split('/').all(is_key_name)
+        && let Some(named) = if_present(client.lstat(format!("{bucket}/{}", query.prefix)).await)?
+        && (named.kind == FileKind::Symlink || named.is_frozen())
+    {
+        let limit = if query.delimiter == "/" { 1 } else { query.limit };
+        let inner = format!("{}/", query.prefix);
+        found.extend(Box::pin(list_below(client, bucket, KeyQuery { limit, ..query }, &inner)).await?);
+        found.sort_by(|one, other| one.key.cmp(&other.key));
+        found.dedup_by(|one, other| one.key == other.key);
+        found.truncate(query.limit);
+    }
+    Ok(found)
+}
+
+/// The answer to a query, as far as its keys begin with `prefix`.
+async fn list_below(client: &Client, bucket: &BucketName, query: KeyQuery<'_>, prefix: &str) -> Result<Vec<ListedKey>> {
+    let (directory, name_prefix) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
     let (mut found, mut bound) = (Vec::new(), query.bound_after(query.after));
-    let Some(top) = find_directory(client, root, directory).await? else { return Ok(found) };
+    let Some(top) = find_directory(client, bucket, directory).await? else { return Ok(found) };
     // With this delimiter no directory is entered, and a snapshot is a common prefix.
     let enters = query.delimiter != "/";
     let tree = if enters { TreeRoot::from(&top) } else { TreeRoot::from(&top).with_snapshots() };
@@ -66,7 +85,7 @@ pub async fn list_keys(
     };
     let (mut walk, mut skipped) = (start(&bound), 0);
     let mut keys =
-        Vec::from_iter((top.size == 0 && name_prefix.is_empty()).then(|| (directory.to_owned(), top.clone())));
+        Vec::from_iter((may_be_key(&top) && name_prefix.is_empty()).then(|| (directory.to_owned(), top.clone())));
     while found.len() < query.limit && (walk.is_some() || !keys.is_empty()) {
         let wanted = query.limit - found.len();
         while let Some(running) = walk.as_mut().filter(|_| keys.len() < wanted) {
@@ -77,17 +96,32 @@ pub async fn list_keys(
             }
         }
         follow_links(client, bucket, &mut keys).await?;
-        for (key, attr) in keys.drain(..).filter(|(_, attr)| matches!(attr.kind, FileKind::File | FileKind::Directory))
-        {
+        keys.retain(|(_, attr)| matches!(attr.kind, FileKind::File | FileKind::Directory));
+        let inodes: Vec<_> = keys.iter().map(|(_, attr)| attr).collect();
+        let directories = inodes.iter().copied().filter(|attr| attr.kind == FileKind::Directory).collect();
+        let (digests, emptied) =
+            tokio::try_join!(ObjectDigests::read_all(client, inodes), find_emptied(client, directories))?;
+        for (key, attr) in keys.drain(..) {
             if key.as_bytes() <= &bound[..] {
-                skipped += 1;
+                // Each new walk passes the directories above its start again.
+                skipped += usize::from(!bound.starts_with(key.as_bytes()));
                 continue;
             }
-            (bound, skipped) = (query.bound_after(&key), 0);
-            found.push(match query.common_prefix(&key) {
-                Some(prefix) => ListedKey { key: prefix.to_owned(), attr: None },
-                None => ListedKey { key, attr: Some(attr) },
-            });
+            let (digests, is_emptied) = (digests.get(&attr.ino).cloned(), emptied.contains(&attr.ino));
+            let is_shown = if attr.kind == FileKind::File || digests.is_some() {
+                true
+            } else if enters || key == directory {
+                attr.size == 0 && !is_emptied
+            } else {
+                !is_emptied || keyless_tree(client, &format!("{bucket}/{key}"), &attr).await?.is_none()
+            };
+            if is_shown {
+                (bound, skipped) = (query.bound_after(&key), 0);
+                found.push(match query.common_prefix(&key) {
+                    Some(prefix) => ListedKey { key: prefix.to_owned(), attr: None, digests: None },
+                    None => ListedKey { key, attr: Some(attr), digests },
+                });
+            }
         }
         if skipped >= SKIPPED_KEYS_MAX && walk.is_some() {
             (walk, skipped) = (start(&bound), 0);
@@ -96,7 +130,7 @@ pub async fn list_keys(
     Ok(found)
 }
 
-/// The next path with a prefix that is no directory, or an empty one, or one that is not entered.
+/// The next path with a prefix that is no directory, or one that may be a key, or one that is not entered.
 async fn next_key(walk: &mut SortedWalk, prefix: &[u8], enters: bool) -> Result<Option<(String, Attr)>> {
     while let Some(step) = walk.next_step().await? {
         let (path, attr) = match step {
@@ -109,49 +143,41 @@ async fn next_key(walk: &mut SortedWalk, prefix: &[u8], enters: bool) -> Result<
                 break;
             }
         } else if let Ok(path) = String::from_utf8(path) {
-            if attr.kind != FileKind::Directory || attr.size == 0 || !enters {
+            let is_entered = attr.kind == FileKind::Directory && attr.size > 0 && enters;
+            if is_entered {
+                walk.enter(path.clone().into(), &attr).await?;
+            }
+            if !is_entered || may_be_key(&attr) {
                 return Ok(Some((path, attr)));
             }
-            walk.enter(path.into(), &attr).await?;
         }
     }
     Ok(None)
 }
 
-/// The directory of a prefix that is empty or ends with `/`. It follows no link.
-async fn find_directory(client: &Client, root: InodeId, prefix: &str) -> Result<Option<Attr>> {
-    let mut found = if_present(client.namespace().attr(root).await)?;
-    for name in prefix.split_terminator('/') {
-        let Some(above) = found else { break };
-        found = subdirectory(client, above.ino, name).await?;
-    }
-    Ok(found)
+fn may_be_key(directory: &Attr) -> bool {
+    directory.size == 0 || directory.xattr_bytes as usize > DIGESTS_ATTRIBUTE.len()
 }
 
-async fn subdirectory(client: &Client, parent: InodeId, name: &str) -> Result<Option<Attr>> {
-    if !is_key_name(name) {
+/// The directory of a prefix that is empty or ends with `/`. It follows links, as a read does.
+async fn find_directory(client: &Client, bucket: &BucketName, prefix: &str) -> Result<Option<Attr>> {
+    if !prefix.split_terminator('/').all(is_key_name) {
         return Ok(None);
     }
-    let found = if_present(client.namespace().lookup(parent, Name::new(name)?).await)?;
-    Ok(found.filter(|attr| attr.kind == FileKind::Directory))
+    Ok(if_present(client.stat(format!("{bucket}/{prefix}")).await)?.filter(|attr| attr.kind == FileKind::Directory))
 }
 
 /// Gives the links that lead to files the attributes of those.
 async fn follow_links(client: &Client, bucket: &BucketName, keys: &mut [(String, Attr)]) -> Result<()> {
-    let mut links = Vec::new();
-    for (key, attr) in keys.iter_mut().filter(|(_, attr)| attr.kind == FileKind::Symlink) {
-        let path = format!("{bucket}/{key}");
-        let follow = async move {
-            match if_present(client.stat(path).await) {
-                Ok(Some(target)) if target.kind == FileKind::File => *attr = target,
-                Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error),
-                _ => {}
-            }
-            Ok(())
-        };
-        links.push(follow.boxed());
+    let mut links: Vec<_> = keys.iter_mut().filter(|(_, attr)| attr.kind == FileKind::Symlink).collect();
+    for group in links.chunks_mut(REQUESTS_AT_A_TIME) {
+        let paths: Vec<_> = group.iter().map(|(key, _)| format!("{bucket}/{key}")).collect();
+        let lookups: Vec<_> = paths.iter().map(|path| linked_file(client, path.as_bytes())).collect();
+        for (link, target) in group.iter_mut().zip(try_join_all(lookups).await?) {
+            target.into_iter().for_each(|file| link.1 = file);
+        }
     }
-    stream::iter(links).buffer_unordered(REQUESTS_AT_A_TIME).try_collect().await
+    Ok(())
 }
 
 /// A bound that all names with a prefix exceed, and no other name before them.

@@ -12,20 +12,24 @@
 //! # }
 //! ```
 //!
-//! A request passes `server` (connections), `request` (decoding), `signature` (who sends it), `call` (what it asks for), and
-//! a module of `gateway`. Its content passes `body`, `payload` and `chunked`.
+//! A request passes `server` (connections), `request` (decoding), `signature` (who sends it), `hosts` and `call`
+//! (what it asks for), and a module of `gateway`. Its content passes `body`, `payload` and `chunked`.
 
 mod access_keys;
 mod body;
 mod call;
+mod checksum;
 mod chunked;
 mod conditions;
+mod digests;
 mod directories;
 mod error;
 mod gateway;
+mod hosts;
 mod key_walk;
 mod memory;
 mod names;
+mod object;
 mod object_headers;
 mod payload;
 mod reload;

@@ -95,6 +95,11 @@ impl ObjectKey {
         self.path().match_indices('/').skip(1).map(|(at, _)| &self.whole[..at]).collect()
     }
 
+    /// Its [parents](ObjectKey::parents), and its own path if it names a directory.
+    pub fn directories(&self) -> Vec<&str> {
+        self.parents().into_iter().chain(self.is_directory().then(|| self.path())).collect()
+    }
+
     pub fn missing(&self) -> S3Error {
         S3Error::not_found("NoSuchKey", format!("there is no object {}", self.whole))
     }

@@ -3,13 +3,13 @@
 //! It is published with the content, and the next commit drops it. An object that has only the type
 //! of its extension needs no attribute. docs/s3.md has the format.
 
-use crate::error::{S3Error, S3Result, if_present};
+use crate::error::{S3Error, S3Result};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
+use torchfs_core::Result;
 use torchfs_core::meta::{Attr, XattrName};
-use torchfs_core::{Client, Result};
 
-const ATTRIBUTE: &str = "user.s3";
+pub const HEADERS_ATTRIBUTE: &str = "user.s3";
 
 /// Maximum size of all names and values. S3 has the same.
 const BYTES_MAX: usize = 8 << 10;
@@ -43,14 +43,6 @@ impl ObjectHeaders {
         Ok(ObjectHeaders::with_type(kept, key))
     }
 
-    /// Reads the attribute of a file, for [`ObjectHeaders::of_version`].
-    pub async fn read_attribute(client: &Client, attr: &Attr) -> Result<Vec<u8>> {
-        if attr.xattr_bytes == 0 {
-            return Ok(Vec::new());
-        }
-        Ok(if_present(client.namespace().xattr(attr.ino, XattrName::new(ATTRIBUTE)?).await)?.unwrap_or_default())
-    }
-
     /// Those in an attribute if it describes this version, and otherwise the type of the key's extension.
     pub fn of_version(attribute: &[u8], attr: &Attr, key: &str) -> Self {
         let (first, headers) = ObjectHeaders::decode(attribute, key);
@@ -72,7 +64,7 @@ impl ObjectHeaders {
         if *self == ObjectHeaders::with_type(HeaderMap::new(), key) {
             return Ok(Vec::new());
         }
-        Ok(vec![(XattrName::new(ATTRIBUTE)?, self.encode(&format!("2 {size}")))])
+        Ok(vec![(XattrName::new(HEADERS_ATTRIBUTE)?, self.encode(&format!("2 {size}")))])
     }
 
     /// A first line, and a line for each header.

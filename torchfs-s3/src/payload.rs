@@ -1,19 +1,19 @@
 //! [`PayloadDecoder`]: turns the body of a request into its content, and verifies each length, hash and checksum that the
 //! request names. It does no I/O.
 
+use crate::checksum::{ChecksumAlgorithm, ContentHasher, ObjectChecksum};
 use crate::chunked::ChunkDecoder;
+use crate::digests::ObjectDigests;
 use crate::error::{S3Error, S3Result};
 use crate::request::{S3Request, number};
 use crate::signature::{SignatureChain, UNSIGNED_PAYLOAD, hex};
-use aws_lc_rs::digest;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use crc_fast::CrcAlgorithm;
 use hyper::StatusCode;
-use md5::{Digest, Md5};
 
 const CONTENT_SHA256: &str = "x-amz-content-sha256";
+pub const DECODED_LENGTH: &str = "x-amz-decoded-content-length";
 const CONTENT_MD5: &str = "content-md5";
 
 pub struct PayloadDecoder {
@@ -25,23 +25,24 @@ pub struct PayloadDecoder {
     /// The name of a header or trailer, and its value.
     claims: Vec<(String, String)>,
     /// One for each algorithm.
-    hashers: Vec<(&'static str, ContentHasher)>,
+    hashers: Vec<(ChecksumAlgorithm, ContentHasher)>,
+    /// The checksum that is wanted even if the request has none.
+    wanted: Option<ChecksumAlgorithm>,
 }
 
 /// What is known of a content that has passed all checks.
 #[derive(Debug)]
 pub struct VerifiedPayload {
-    /// In hexadecimal, if it was computed.
-    pub md5: Option<String>,
-    /// The headers `x-amz-checksum-*`, which the answer repeats.
-    pub checksums: Vec<(String, String)>,
+    /// In hexadecimal. Empty without [`PayloadDecoder::for_storing`].
+    md5: String,
+    /// The answer repeats them, and the first one is stored.
+    pub checksums: Vec<ObjectChecksum>,
 }
 
-enum ContentHasher {
-    /// With the number of its bytes.
-    Crc(Box<crc_fast::Digest>, usize),
-    Sha(Box<digest::Context>),
-    Md5(Box<Md5>),
+impl VerifiedPayload {
+    pub fn digests(&self) -> ObjectDigests {
+        ObjectDigests { tag: self.md5.clone(), checksum: self.checksums.first().cloned() }
+    }
 }
 
 impl PayloadDecoder {
@@ -65,7 +66,7 @@ impl PayloadDecoder {
         if chunks.is_none() && (is_framed || trailer.is_some()) {
             return Err(S3Error::invalid(format!("chunks and trailers need a {CONTENT_SHA256} of STREAMING-...")));
         }
-        let length_header = if chunks.is_some() { "x-amz-decoded-content-length" } else { "content-length" };
+        let length_header = if chunks.is_some() { DECODED_LENGTH } else { "content-length" };
         let declared = request.header(length_header)?.map(|text| number(length_header, text)).transpose()?;
         let length = if chunks.is_some() { declared } else { body_bytes }.ok_or_else(|| {
             S3Error::new(StatusCode::LENGTH_REQUIRED, "MissingContentLength", format!("{length_header} is missing"))
@@ -73,15 +74,29 @@ impl PayloadDecoder {
         for name in request.headers.keys().map(|name| name.as_str()).filter(|name| is_checksum(name)) {
             claims.extend(request.header(name)?.map(|value| (name.to_owned(), value.to_owned())));
         }
-        let names: Vec<String> = claims.iter().map(|(name, _)| name).chain(&trailer).cloned().collect();
-        let mut decoder = PayloadDecoder { chunks, length, decoded_bytes: 0, trailer, claims, hashers: Vec::new() };
-        names.iter().try_for_each(|name| decoder.compute(name))?;
-        Ok(decoder)
+        if request.header(CONTENT_MD5)?.is_some_and(|md5| !STANDARD.decode(md5).is_ok_and(|md5| md5.len() == 16)) {
+            return Err(S3Error::bad_request("InvalidDigest", "Content-MD5 must be 16 bytes in Base64"));
+        }
+        let names = claims.iter().map(|(name, _)| name).chain(&trailer);
+        let algorithms = names.map(|name| algorithm(name)).collect::<S3Result<Vec<_>>>()?;
+        let decoder =
+            PayloadDecoder { chunks, length, decoded_bytes: 0, trailer, claims, hashers: Vec::new(), wanted: None };
+        Ok(algorithms.into_iter().fold(decoder, PayloadDecoder::computing))
     }
 
-    /// Also computes the MD5.
-    pub fn with_md5(mut self) -> S3Result<Self> {
-        self.compute(CONTENT_MD5).map(|()| self)
+    /// Also computes the MD5, and a checksum that the request need not have.
+    pub fn for_storing(self, wanted: Option<ChecksumAlgorithm>) -> Self {
+        wanted.into_iter().chain([ChecksumAlgorithm::Md5]).fold(PayloadDecoder { wanted, ..self }, Self::computing)
+    }
+
+    /// Takes out the checksum in the headers of a completion, which is that of the object and not of the body.
+    pub fn take_checksum(&mut self) -> S3Result<Option<ObjectChecksum>> {
+        let mut taken = self.claims.extract_if(.., |(name, _)| ChecksumAlgorithm::of_header(name).is_some());
+        match (taken.next(), taken.next()) {
+            (None, _) => Ok(None),
+            (Some((name, value)), None) => Ok(Some(ObjectChecksum { algorithm: algorithm(&name)?, value })),
+            _ => Err(S3Error::bad_request("InvalidRequest", "an object can have only one checksum")),
+        }
     }
 
     /// The length of the content.
@@ -126,10 +141,11 @@ impl PayloadDecoder {
         self.claims.extend(trailer);
         let digests: Vec<_> =
             self.hashers.into_iter().map(|(algorithm, hasher)| (algorithm, hasher.finish())).collect();
-        let digest_for = |name: &str| digests.iter().find(|(it, _)| Some(*it) == algorithm(name)).map(|(_, it)| it);
+        let digest_for = |algorithm| digests.iter().find(|(it, _)| *it == algorithm).map(|(_, it)| it);
         for (name, claimed) in &self.claims {
             let is_hex = name == CONTENT_SHA256;
-            let computed = digest_for(name).map(|digest| if is_hex { hex(digest) } else { STANDARD.encode(digest) });
+            let computed =
+                digest_for(algorithm(name)?).map(|digest| if is_hex { hex(digest) } else { STANDARD.encode(digest) });
             if computed.as_ref() != Some(claimed) {
                 let message = format!("{name} is {claimed}, and the content has {}", computed.unwrap_or_default());
                 return Err(S3Error::bad_request(
@@ -138,17 +154,20 @@ impl PayloadDecoder {
                 ));
             }
         }
-        self.claims.retain(|(name, _)| name.starts_with("x-amz-checksum-"));
-        Ok(VerifiedPayload { md5: digest_for(CONTENT_MD5).map(|digest| hex(digest)), checksums: self.claims })
+        let claimed = self.claims.iter().filter_map(|(name, _)| ChecksumAlgorithm::of_header(name)?.ok());
+        let checksum = |algorithm| Some(ObjectChecksum::new(algorithm, digest_for(algorithm)?));
+        let checksums = self.wanted.into_iter().chain(claimed).filter_map(checksum).collect();
+        Ok(VerifiedPayload {
+            md5: digest_for(ChecksumAlgorithm::Md5).map(|md5| hex(md5)).unwrap_or_default(),
+            checksums,
+        })
     }
 
-    /// Computes what the header or trailer with this name has.
-    fn compute(&mut self, name: &str) -> S3Result<()> {
-        let wanted = algorithm(name).ok_or_else(|| S3Error::unsupported(format!("the checksum {name}")))?;
+    fn computing(mut self, wanted: ChecksumAlgorithm) -> Self {
         if self.hashers.iter().all(|(algorithm, _)| *algorithm != wanted) {
-            self.hashers.push((wanted, ContentHasher::new(wanted)));
+            self.hashers.push((wanted, wanted.hasher()));
         }
-        Ok(())
+        self
     }
 
     fn wrong_length(&self) -> S3Error {
@@ -156,50 +175,16 @@ impl PayloadDecoder {
     }
 }
 
-/// Whether a header has a checksum, and no setting for checksums.
-pub fn is_checksum(name: &str) -> bool {
-    let rest = name.strip_prefix("x-amz-checksum-");
-    name == CONTENT_MD5 || rest.is_some_and(|rest| !matches!(rest, "algorithm" | "type" | "mode"))
+fn is_checksum(header: &str) -> bool {
+    header == CONTENT_MD5 || ChecksumAlgorithm::of_header(header).is_some()
 }
 
-fn algorithm(header: &str) -> Option<&'static str> {
-    let name = match header {
-        CONTENT_MD5 => "md5",
-        CONTENT_SHA256 => "sha256",
-        _ => header.strip_prefix("x-amz-checksum-")?,
-    };
-    ["crc32", "crc32c", "crc64nvme", "sha1", "sha256", "sha512", "md5"].into_iter().find(|known| *known == name)
-}
-
-impl ContentHasher {
-    /// Takes a result of [`algorithm`].
-    fn new(algorithm: &str) -> Self {
-        let crc = |algorithm, bytes| ContentHasher::Crc(Box::new(crc_fast::Digest::new(algorithm)), bytes);
-        let sha = |algorithm| ContentHasher::Sha(Box::new(digest::Context::new(algorithm)));
-        match algorithm {
-            "crc32" => crc(CrcAlgorithm::Crc32IsoHdlc, 4),
-            "crc32c" => crc(CrcAlgorithm::Crc32Iscsi, 4),
-            "crc64nvme" => crc(CrcAlgorithm::Crc64Nvme, 8),
-            "sha1" => sha(&digest::SHA1_FOR_LEGACY_USE_ONLY),
-            "sha256" => sha(&digest::SHA256),
-            "sha512" => sha(&digest::SHA512),
-            _ => ContentHasher::Md5(Box::default()),
-        }
-    }
-
-    fn update(&mut self, bytes: &[u8]) {
-        match self {
-            ContentHasher::Crc(crc, _) => crc_fast::Digest::update(crc, bytes),
-            ContentHasher::Sha(context) => context.update(bytes),
-            ContentHasher::Md5(md5) => Digest::update(&mut **md5, bytes),
-        }
-    }
-
-    fn finish(self) -> Vec<u8> {
-        match self {
-            ContentHasher::Crc(crc, bytes) => crc_fast::Digest::finalize(&crc).to_be_bytes()[8 - bytes..].to_vec(),
-            ContentHasher::Sha(context) => context.finish().as_ref().to_vec(),
-            ContentHasher::Md5(md5) => Digest::finalize(*md5).to_vec(),
+fn algorithm(header: &str) -> S3Result<ChecksumAlgorithm> {
+    match header {
+        CONTENT_MD5 => Ok(ChecksumAlgorithm::Md5),
+        CONTENT_SHA256 => Ok(ChecksumAlgorithm::Sha256),
+        _ => {
+            ChecksumAlgorithm::of_header(header).ok_or_else(|| S3Error::unsupported(format!("the trailer {header}")))?
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`follow_files`]: keeps a setting of a running gateway equal to its files. A faulty file leaves the setting as it is.
+//! [`follow_files`]: keeps a setting of a running gateway equal to its files. A load that fails leaves it as it is.
 
 use crate::access_keys::FILE_BYTES_MAX;
 use std::convert::Infallible;

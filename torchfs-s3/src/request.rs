@@ -1,5 +1,6 @@
 //! [`S3Request`]: the head of a request, with its path and query decoded once.
 
+use crate::checksum::{ALGORITHM_HEADER, ChecksumAlgorithm, ObjectChecksum};
 use crate::error::{S3Error, S3Result};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Uri};
@@ -41,6 +42,13 @@ impl S3Request {
 
     /// Removes the signature from the query. Presigned URLs also have `x-amz-` headers there, which become headers again.
     pub fn move_query_to_headers(&mut self) -> S3Result<()> {
+        // The SDK for JavaScript signs each URL for a put with the checksum of no bytes, because it has no content yet.
+        if self.query.contains_key("x-amz-sdk-checksum-algorithm") {
+            self.query.retain(|name, value| match ChecksumAlgorithm::of_header(name) {
+                Some(Ok(algorithm)) => ObjectChecksum::new(algorithm, &algorithm.digest(&[])).value != *value,
+                _ => true,
+            });
+        }
         for (name, value) in std::mem::take(&mut self.query) {
             if !name.to_ascii_lowercase().starts_with("x-amz-") {
                 self.query.insert(name, value);
@@ -60,6 +68,11 @@ impl S3Request {
     /// A parameter that must be a whole number.
     pub fn number(&self, name: &str) -> S3Result<Option<u64>> {
         self.parameter(name).map(|text| number(name, text)).transpose()
+    }
+
+    /// The checksum that a copy or a multipart upload asks for.
+    pub fn checksum_algorithm(&self) -> S3Result<Option<ChecksumAlgorithm>> {
+        self.header(ALGORITHM_HEADER)?.filter(|name| !name.is_empty()).map(ChecksumAlgorithm::parse).transpose()
     }
 
     /// A header as text. One that is not UTF-8 is an error, because ignoring a condition would change the call.

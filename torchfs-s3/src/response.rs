@@ -23,15 +23,20 @@ pub fn empty(status: StatusCode) -> S3Response {
 }
 
 pub fn document(xml: &mut XmlWriter) -> S3Response {
-    let mut response = Response::new(Full::from(xml.finish()).map_err(|never| match never {}).boxed_unsync());
+    with_xml(xml.finish().into())
+}
+
+pub fn with_xml(text: Bytes) -> S3Response {
+    let mut response = Response::new(Full::from(text).map_err(|never| match never {}).boxed_unsync());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     response
 }
 
-pub fn refusal(error: &S3Error) -> S3Response {
+pub fn refusal(error: &S3Error, request_id: &str) -> S3Response {
     // Messages quote requests, and XML parsers refuse control characters.
     let message = error.message.replace(char::is_control, "\u{fffd}");
-    let mut response = document(XmlWriter::new("Error").field("Code", error.code).field("Message", message));
+    let mut xml = XmlWriter::new("Error");
+    let mut response = document(xml.field("Code", error.code).field("Message", message).field("RequestId", request_id));
     *response.status_mut() = error.status;
     response
 }

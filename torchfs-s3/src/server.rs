@@ -2,6 +2,7 @@
 
 use crate::access_keys::AccessKeys;
 use crate::gateway::Gateway;
+use crate::hosts::{HostNames, host_name};
 use crate::reload::follow_files;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -32,6 +33,9 @@ const CONNECTIONS_MAX: usize = 1024;
 const BUFFER_BYTES_TIGHT: usize = 32 << 10;
 const BUFFER_BYTES: usize = 256 << 10;
 
+/// More than fit the stored headers of an object.
+const HEADERS_MAX: usize = 768;
+
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Deadline for the head of the next request.
@@ -49,12 +53,13 @@ const STOP_DEADLINE: Duration = Duration::from_secs(20);
 /// Pause after a failed accept(2), and between two requests that a connection end.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The keys of a gateway, and its certificate.
+/// The keys of a gateway, its certificate and its names.
 #[derive(Clone)]
 pub struct GatewaySettings {
     keys: AccessKeys,
     tls: Option<TlsAcceptor>,
     tls_files: Option<[PathBuf; 2]>,
+    domains: Vec<String>,
     pub(crate) memory_deadline: Duration,
     pub(crate) connections_max: usize,
 }
@@ -64,7 +69,29 @@ impl GatewaySettings {
     #[must_use]
     pub fn new(keys: AccessKeys) -> Self {
         let connections_max = CONNECTIONS_MAX.min(descriptors::limit() / 2);
-        GatewaySettings { keys, tls: None, tls_files: None, memory_deadline: MEMORY_DEADLINE, connections_max }
+        GatewaySettings {
+            keys,
+            tls: None,
+            tls_files: None,
+            domains: Vec::new(),
+            memory_deadline: MEMORY_DEADLINE,
+            connections_max,
+        }
+    }
+
+    /// Adds a host name of the gateway, such as `s3.example.com`. Requests to `BUCKET.s3.example.com` are then about that
+    /// bucket. A scheme and a port around the name are ignored.
+    ///
+    /// # Errors
+    /// `InvalidInput` if it is no host name.
+    pub fn with_domain(mut self, domain: &str) -> Result<Self> {
+        let authority = domain.split_once("://").map_or(domain, |(_, rest)| rest).trim().trim_end_matches('/');
+        let name = host_name(authority.trim_start_matches(['*', '.']));
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+            return Err(Error::new(ErrorKind::InvalidInput, format!("'{domain}' is no host name like s3.example.com")));
+        }
+        self.domains.push(name);
+        Ok(self)
     }
 
     /// Serves HTTPS, with a chain of certificates and its private key from PEM files. New connections follow later
@@ -131,14 +158,14 @@ fn serve_until(
     stop: BoxFuture<'_, ()>,
 ) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let GatewaySettings { keys, tls, tls_files, memory_deadline, connections_max } = settings;
+        let GatewaySettings { keys, tls, tls_files, domains, memory_deadline, connections_max } = settings;
         let keys_file = keys.file.clone().map(|file| [file]);
         let ((new_keys, keys), (new_tls, tls)) = (watch::channel(keys), watch::channel(tls));
-        let follow_keys = follow_files("access keys", keys_file, |[file]| AccessKeys::reload(file), new_keys);
+        let follow_keys = follow_files("access keys", keys_file, |[file]| Ok(AccessKeys::reload(file)), new_keys);
         let follow_tls = follow_files("certificate", tls_files, |[chain, key]| load_tls(chain, key).map(Some), new_tls);
         let buffer_bytes = if client.memory().for_gateway().is_tight() { BUFFER_BYTES_TIGHT } else { BUFFER_BYTES };
         client.namespace().cache_metadata().await;
-        let gateway = Gateway::new(client, keys, memory_deadline);
+        let gateway = Gateway::new(client, keys, HostNames::new(domains), memory_deadline);
         let server = Arc::new(GatewayServer { gateway, tls, buffer_bytes, closing: Notify::new() });
         let mut connections = JoinSet::new();
         tokio::select! {
@@ -209,6 +236,7 @@ impl GatewayServer {
         let service = service_fn(|request| self.gateway.answer(request).map(Ok::<_, Infallible>));
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE_DEADLINE).max_buf_size(self.buffer_bytes);
+        builder.max_headers(HEADERS_MAX);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let ended = tokio::select! {
             ended = &mut connection => ended,

@@ -1,4 +1,4 @@
-//! The XML of S3: [`XmlWriter`] for answers, and a reader for the two lists that clients send.
+//! The XML of S3: [`XmlWriter`] for answers, and readers for what clients send.
 
 use crate::error::{S3Error, S3Result};
 use quick_xml::Reader;
@@ -8,6 +8,9 @@ use std::fmt::{Display, Write};
 
 /// A checksum of each kind, and the fields that name a part.
 const FIELDS_MAX: usize = 16;
+
+/// The id and the name of the owner of all buckets and objects.
+pub const OWNER: &str = "torchfs";
 
 /// Writes one document.
 pub struct XmlWriter {
@@ -42,6 +45,13 @@ impl XmlWriter {
         self.open(name);
         write!(EscapedText(&mut self.text), "{value}").expect("a string takes any text");
         self.close()
+    }
+
+    /// An element that names the owner. Attributes may follow the name in `tag`.
+    pub fn owner(&mut self, tag: &'static str) -> &mut Self {
+        self.text.extend(["<", tag, ">"]);
+        self.open.extend(tag.split(' ').next());
+        self.field("ID", OWNER).field("DisplayName", OWNER).close()
     }
 
     pub fn optional(&mut self, name: &'static str, value: Option<impl Display>) -> &mut Self {
@@ -134,6 +144,28 @@ pub fn read_items(document: &[u8], root: &str, items_max: usize) -> S3Result<Vec
             (2, Some(item)) => item.text.push_str(&text),
             (3, Some(item)) => item.fields.last_mut().into_iter().for_each(|(_, field)| field.push_str(&text)),
             _ => {}
+        }
+    }
+}
+
+/// The texts of a document of any depth, each with the name of the element before it.
+pub fn read_fields(document: &[u8], root: &str) -> S3Result<Vec<(String, String)>> {
+    let mut reader = Reader::from_str(std::str::from_utf8(document).map_err(malformed)?);
+    reader.config_mut().expand_empty_elements = true;
+    reader.config_mut().trim_text(true);
+    let (mut fields, mut name, mut depth) = (Vec::new(), String::new(), 0);
+    loop {
+        match reader.read_event().map_err(malformed)? {
+            Event::Start(start) if depth > 0 || start.local_name().as_ref() == root.as_bytes() => {
+                (name, depth) = (String::from_utf8_lossy(start.local_name().as_ref()).into_owned(), depth + 1);
+            }
+            Event::End(_) if depth == 1 => return Ok(fields),
+            Event::End(_) => depth -= 1,
+            Event::Decl(_) | Event::Comment(_) => {}
+            text @ (Event::Text(_) | Event::CData(_) | Event::GeneralRef(_)) if depth > 0 => {
+                fields.push((std::mem::take(&mut name), String::from_utf8_lossy(&text).into_owned()));
+            }
+            _ => return Err(malformed(format!("{root} is missing or incomplete"))),
         }
     }
 }

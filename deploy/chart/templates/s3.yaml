@@ -63,6 +63,9 @@ spec:
             - --listen=[::]:9000
             - --metrics=[::]:9100
             - --memory={{ .Values.s3.memory }}
+            {{- range .Values.s3.domains }}
+            - {{ printf "--domain=%s" . | quote }}
+            {{- end }}
             {{- if .Values.s3.tlsSecret }}
             - --tls-cert=/secrets/tls/tls.crt
             - --tls-key=/secrets/tls/tls.key

@@ -243,7 +243,7 @@ fn a_running_gateway_follows_its_keys_and_its_certificate() {
     };
     let [first, second] = ["first.pem", "second.pem"].map(|name| cluster.dir().join(name));
     renew(&first);
-    write_file(&keys, b"old 0123456789abcdef\n");
+    write_file(&keys, "\u{feff}old 0123456789abcdef\r\n".as_bytes());
     let mut command = cluster.command(["s3", "/top", "--tls-cert", text(&certificate), "--tls-key", text(&key)]);
     let gateway = GatewayProcess::start(&cluster, command.stderr(fs::File::create(&log).expect("creates")));
     let status = |id: &str, trusted: &Path| {
@@ -251,6 +251,7 @@ fn a_running_gateway_follows_its_keys_and_its_certificate() {
         curl.args(["--user", &format!("{id}:0123456789abcdef"), "-o", "/dev/null", "--cacert", text(trusted)]);
         String::from_utf8(run(&mut curl).stdout).expect("is text")
     };
+    assert_eq!(gateway.variable("AWS_SECRET_ACCESS_KEY"), "0123456789abcdef");
     assert_eq!([status("old", &first), status("new", &first)], ["200", "403"]);
 
     renew(&second);
@@ -258,14 +259,15 @@ fn a_running_gateway_follows_its_keys_and_its_certificate() {
     wait_until("both have changed", || status("new", &second) == "200");
     assert_eq!([status("old", &second), status("new", &first)], ["403", "000"]);
 
-    write_file(&keys, b"new short\n");
+    write_file(&keys, b"other short\nnext 0123456789abcdef # replaces new\n");
     fs::remove_file(&key).expect("removes");
     let is_logged = |cause: &str| fs::read_to_string(&log).expect("reads").contains(cause);
     wait_until("both faults are logged", || is_logged("line 1: a secret needs") && is_logged("key.pem"));
-    assert_eq!(status("new", &second), "200");
+    wait_until("the valid line counts", || status("next", &second) == "200");
+    assert_eq!(status("new", &second), "403");
 
-    write_file(&keys, b"# new 0123456789abcdef\n");
-    wait_until("the last key is revoked", || status("new", &second) == "403");
+    write_file(&keys, b"# next 0123456789abcdef\n");
+    wait_until("the last key is revoked", || status("next", &second) == "403");
 }
 
 #[test]

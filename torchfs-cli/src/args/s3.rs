@@ -37,6 +37,12 @@ pub struct S3Args {
     /// Serve plain HTTP beyond loopback. Others on the network can read the objects that pass, and repeat requests
     #[arg(long, conflicts_with = "tls_cert")]
     pub insecure: bool,
+    /// A host name of the gateway, like s3.example.com. Clients may then also use BUCKET.s3.example.com. Can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub domain: Vec<String>,
+    /// Only print the secret that --keys has for this id
+    #[arg(long, value_name = "ID")]
+    pub print_secret: Option<String>,
     /// Keep objects that were read in this directory [default: no cache]
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! `torchfs s3`: serves the subdirectories of a directory to S3 clients (docs/s3.md). It prints no secret.
+//! `torchfs s3`: serves the subdirectories of a directory to S3 clients (docs/s3.md). A server prints no secret.
 
 use super::listen::listen;
 use super::paths::RemotePaths;
@@ -26,6 +26,10 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const READY_DEADLINE: Duration = Duration::from_secs(5);
 
 pub async fn run(global: &GlobalArgs, args: S3Args, stop: &mut StopSignals) -> CommandResult {
+    if let Some(id) = &args.print_secret {
+        announce!("{}", AccessKeys::read_secret(&args.keys, id)?);
+        return Ok(());
+    }
     args.group.check()?;
     let listener = listen("--listen", &args.listen).await?;
     let addr = listener.local_addr().io(|| format!("listen on {}", args.listen))?;
@@ -39,6 +43,9 @@ pub async fn run(global: &GlobalArgs, args: S3Args, stop: &mut StopSignals) -> C
     let Some(client) = stop.before(Box::pin(connect(global, &args))).await.transpose()? else { return Ok(()) };
     let keys = AccessKeys::load_or_create(&args.keys)?;
     let mut settings = GatewaySettings::new(keys.clone());
+    for domain in &args.domain {
+        settings = settings.with_domain(domain).context(|| "--domain")?;
+    }
     if let (Some(certificates), Some(key)) = (&args.tls_cert, &args.tls_key) {
         settings = settings.with_tls(certificates, key)?;
     }
@@ -106,11 +113,13 @@ fn print_variables(global: &GlobalArgs, args: &S3Args, addr: SocketAddr, id: &st
         _ => PeerInfo::new(peer_kind()).host,
     };
     let file = std::path::absolute(&args.keys).io(|| args.keys.display().to_string())?;
+    let program = std::env::current_exe().io(|| "find this program")?;
     remark!(global, "serving {}; for `aws s3 ls` and other clients, set:", args.directory.display());
     announce!(
         "export AWS_ENDPOINT_URL={scheme}://{host}:{}\nexport AWS_DEFAULT_REGION=us-east-1\nexport AWS_ACCESS_KEY_ID={id}\n\
-         export AWS_SECRET_ACCESS_KEY=\"$(awk '$1 == \"{id}\" {{print $2}}' {})\"",
+         export AWS_SECRET_ACCESS_KEY=\"$({} s3 / --keys {} --print-secret={id})\"",
         addr.port(),
+        shell_quoted(program.as_os_str().as_bytes()),
         shell_quoted(file.as_os_str().as_bytes()),
     );
     Ok(())

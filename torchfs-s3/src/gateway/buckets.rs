@@ -1,17 +1,20 @@
 //! The calls about buckets, which are the directories in the gateway's root.
 
-use super::Gateway;
-use crate::call::BucketCall;
+use super::{ENTRY_MEMORY_BYTES, Gateway, SignedRequest};
+use crate::call::key_taken_for_bucket;
+use crate::directories::keyless_tree;
 use crate::error::{S3Error, S3Result, if_present};
+use crate::memory::MemoryPurpose;
 use crate::names::BucketName;
 use crate::request::S3Request;
-use crate::response::{S3Response, document, empty, set_header, xml_time};
+use crate::response::{S3Response, empty, set_header, xml_time};
 use crate::xml::XmlWriter;
 use futures::TryStreamExt;
 use hyper::StatusCode;
+use std::os::unix::ffi::OsStrExt;
 use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, FileKind};
-use torchfs_core::{ErrorKind, InodeId, Result};
+use torchfs_core::{Error, ErrorKind, InodeId, RemotePath, Result};
 
 /// Buckets in one answer. S3 has the same limit.
 const BUCKETS_MAX: u64 = 10_000;
@@ -20,16 +23,19 @@ impl Gateway {
     pub(super) async fn list_buckets(&self, request: &S3Request) -> S3Result<S3Response> {
         let limit = request.number("max-buckets")?.unwrap_or(BUCKETS_MAX).clamp(1, BUCKETS_MAX) as usize;
         let [prefix, after] = ["prefix", "continuation-token"].map(|name| request.parameter(name).unwrap_or_default());
+        let _reserved =
+            self.reserve_listing(self.client.namespace().attr(InodeId::ROOT).await?.size as usize, 0).await?;
         let mut buckets = self.buckets().await?;
         buckets.retain(|(bucket, _)| bucket.path().starts_with(prefix) && bucket.path() > after);
         let mut xml = XmlWriter::new("ListAllMyBucketsResult");
-        xml.open("Owner").field("ID", "torchfs").field("DisplayName", "torchfs").close().open("Buckets");
+        xml.owner("Owner").open("Buckets");
         for (bucket, attr) in buckets.iter().take(limit) {
             // Reads do not change the time of access, so it is that of the creation.
             xml.open("Bucket").field("Name", bucket).field("CreationDate", xml_time(attr.atime)).close();
         }
         let token = (buckets.len() > limit).then(|| &buckets[limit - 1].0);
-        Ok(document(xml.close().optional("ContinuationToken", token).optional("Prefix", request.parameter("prefix"))))
+        xml.close().optional("ContinuationToken", token).optional("Prefix", request.parameter("prefix"));
+        self.long_document(&mut xml).await
     }
 
     /// The directories and links to directories that have the name of a bucket.
@@ -49,20 +55,17 @@ impl Gateway {
         Ok(buckets)
     }
 
-    pub(super) async fn describe_bucket(&self, call: BucketCall, bucket: &BucketName) -> S3Result<S3Response> {
-        self.find_bucket(bucket).await?;
-        // Empty documents mean us-east-1, and that versioning was never turned on.
-        let mut response = match call {
-            BucketCall::GetBucketLocation => document(&mut XmlWriter::new("LocationConstraint")),
-            BucketCall::GetBucketVersioning => document(&mut XmlWriter::new("VersioningConfiguration")),
-            _ => empty(StatusCode::OK),
-        };
-        set_header(&mut response, "x-amz-bucket-region", "us-east-1")?;
-        Ok(response)
-    }
-
     /// Its body can only name a region, and any passes.
-    pub(super) async fn create_bucket(&self, bucket: &BucketName) -> S3Result<S3Response> {
+    pub(super) async fn create_bucket(&self, bucket: &BucketName, request: SignedRequest<'_>) -> S3Result<S3Response> {
+        let fields = match self.receive_fields(request, "CreateBucketConfiguration").await {
+            Err(error) if matches!(error.code, "MalformedXML" | "MaxMessageLengthExceeded") => {
+                return Err(S3Error { code: "MalformedXML", ..key_taken_for_bucket(bucket) });
+            }
+            fields => fields?,
+        };
+        if let Some((name, _)) = fields.iter().find(|(name, _)| name != "LocationConstraint") {
+            return Err(S3Error::unsupported(format!("{name} in CreateBucketConfiguration")));
+        }
         match self.client.mkdir(bucket.path()).await {
             Err(error) if error.kind() == ErrorKind::Exists => {
                 let is_bucket = self.find_bucket(bucket).await.is_ok();
@@ -77,16 +80,17 @@ impl Gateway {
         }
     }
 
-    /// Unfinished uploads go with the bucket.
     pub(super) async fn delete_bucket(&self, bucket: &BucketName) -> S3Result<S3Response> {
-        let ino = self.find_bucket(bucket).await?.ino;
-        let first = self.client.namespace().list(ino).next_page().await?.map(|page| page.entries).unwrap_or_default();
-        if first.iter().all(|entry| is_staging_name(entry.name.as_bytes())) {
-            for entry in first {
-                if_present(self.client.purge([bucket.path().as_bytes(), b"/", entry.name.as_bytes()].concat()).await)?;
+        let attr = self.find_bucket(bucket).await?;
+        let _reserved = self.memory.reserve(MemoryPurpose::Change, attr.size * ENTRY_MEMORY_BYTES).await?;
+        let removal = async {
+            // A bucket may be a link, which rmdir refuses.
+            if self.client.lstat(bucket.path()).await?.ino == attr.ino {
+                self.remove_remains(bucket, &attr).await?;
             }
-        }
-        match self.client.rmdir(bucket.path()).await {
+            self.client.rmdir(bucket.path()).await
+        };
+        match removal.await {
             Ok(()) => Ok(empty(StatusCode::NO_CONTENT)),
             Err(error) if error.kind() == ErrorKind::NotEmpty => {
                 Err(S3Error::new(StatusCode::CONFLICT, "BucketNotEmpty", error.to_string()))
@@ -94,5 +98,31 @@ impl Gateway {
             Err(error) if error.kind() == ErrorKind::NotFound => Err(bucket.missing()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// In a bucket without keys, removes unfinished uploads, emptied directories, and links that lead to no data.
+    async fn remove_remains(&self, bucket: &BucketName, attr: &Attr) -> Result<()> {
+        let remains = keyless_tree(&self.client, bucket.path(), attr).await?.unwrap_or_default();
+        let is_staged = |path: &RemotePath| path.file_name().is_some_and(|name| is_staging_name(name.as_bytes()));
+        for (path, kind) in remains.iter().filter(|(path, kind)| *kind != FileKind::Directory && !is_staged(path)) {
+            let has_data = match if_present(self.client.stat(path).await)? {
+                Some(target) if *kind == FileKind::Symlink && target.kind == FileKind::Directory => {
+                    keyless_tree(&self.client, &String::from_utf8_lossy(path.bytes()), &target).await?.is_none()
+                }
+                target => target.is_some(),
+            };
+            if has_data {
+                let message = format!("{path} is a link or special file that listings do not show; use `torchfs rm`");
+                return Err(Error::new(ErrorKind::NotEmpty, message));
+            }
+        }
+        for (path, kind) in remains.iter().rev() {
+            if_present(match kind {
+                _ if is_staged(path) => self.client.purge(path).await.map(drop),
+                FileKind::Directory => self.client.rmdir_if_unconfigured(path).await,
+                _ => self.client.unlink(path).await.map(drop),
+            })?;
+        }
+        Ok(())
     }
 }

@@ -1,17 +1,25 @@
 //! DeleteObject and DeleteObjects. Deleting a missing key succeeds, and `torchfs undelete` restores a deleted one.
 
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
-use crate::directories::{delete_directory, prune_parents};
+use crate::directories::{clear_prefix, delete_directory, prune};
 use crate::error::{S3Error, S3Result, if_present};
 use crate::names::{BucketName, ObjectKey};
 use crate::request::S3Request;
-use crate::response::{S3Response, document, empty};
+use crate::response::{S3Response, empty};
 use crate::xml::{XmlItem, XmlWriter, malformed};
-use futures::{FutureExt, StreamExt, stream};
+use futures::FutureExt;
+use futures::future::join_all;
 use hyper::StatusCode;
+use std::collections::BTreeSet;
 use torchfs_core::ErrorKind;
 
 const KEYS_MAX: usize = 1000;
+
+/// The memory of one deletion at work, for each byte of the shortest XML that asks for it.
+const WORK_BYTES_FACTOR: u64 = 128;
+
+/// The memory of the deletions that one call has at work, and of its list of keys.
+const WORK_BYTES_MAX: u64 = 768 << 10;
 
 impl Gateway {
     pub(super) async fn delete_object(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
@@ -20,48 +28,69 @@ impl Gateway {
             return Err(S3Error::unsupported("conditional deletes"));
         }
         self.find_bucket(key.bucket()).await?;
-        self.delete(key).await.map(|()| empty(StatusCode::NO_CONTENT))
+        if self.delete(key).await? {
+            clear_prefix(&self.client, key.directories()).await?;
+        } else {
+            // An earlier attempt may have ended between both steps.
+            prune(&self.client, key.parents()).await?;
+        }
+        Ok(empty(StatusCode::NO_CONTENT))
     }
 
     pub(super) async fn delete_objects(&self, bucket: &BucketName, request: SignedRequest<'_>) -> S3Result<S3Response> {
         self.find_bucket(bucket).await?;
-        let items = self.receive_items(request, "Delete", KEYS_MAX + 1).await?;
+        let decoder = request.decoder()?;
+        let work_bytes = decoder.length().saturating_mul(WORK_BYTES_FACTOR).min(WORK_BYTES_MAX);
+        let (mut items, _reserved) =
+            self.receive_items(request.body, decoder, ("Delete", KEYS_MAX + 1), work_bytes).await?;
         let is_quiet = items.iter().any(|item| item.name == "Quiet" && item.text.trim().eq_ignore_ascii_case("true"));
-        let mut deletions = Vec::new();
-        for item in items.iter().filter(|item| item.name == "Object") {
-            let text = item.field("Key")?;
-            let delete = async move { self.delete(&key_of(bucket, item)?).await };
-            deletions.push(delete.map(move |outcome| (text, outcome)).boxed());
-        }
-        if !(1..=KEYS_MAX).contains(&deletions.len()) {
+        items.retain(|item| item.name == "Object");
+        items.iter().try_for_each(|item| item.field("Key").map(drop))?;
+        if !(1..=KEYS_MAX).contains(&items.len()) {
             return Err(malformed(format!("Delete must have 1 to {KEYS_MAX} objects")));
         }
-        let (mut outcomes, mut xml) =
-            (stream::iter(deletions).buffered(REQUESTS_AT_A_TIME), XmlWriter::new("DeleteResult"));
-        while let Some((key, outcome)) = outcomes.next().await {
-            match outcome {
-                Ok(()) if is_quiet => continue,
-                Ok(()) => xml.open("Deleted").field("Key", key),
-                Err(error) => {
-                    xml.open("Error").field("Key", key).field("Code", error.code).field("Message", error.message)
+        let mut xml = XmlWriter::new("DeleteResult");
+        for group in items.chunks(REQUESTS_AT_A_TIME) {
+            let keys: Vec<_> = group.iter().map(|item| key_of(bucket, item)).collect();
+            for (item, outcome) in group.iter().zip(self.delete_all(&keys).await?) {
+                let (key, version) = (item.field("Key")?, item.field("VersionId").ok().filter(|it| !it.is_empty()));
+                match outcome {
+                    Ok(_) if is_quiet => continue,
+                    Ok(_) => xml.open("Deleted").field("Key", key).optional("VersionId", version),
+                    Err(error) => {
+                        xml.open("Error").field("Key", key).field("Code", error.code).field("Message", error.message)
+                    }
                 }
+                .close();
             }
-            .close();
         }
-        Ok(document(&mut xml))
+        self.long_document(&mut xml).await
     }
 
-    async fn delete(&self, key: &ObjectKey) -> S3Result<()> {
-        if key.is_directory() {
-            delete_directory(&self.client, key).await?;
-        } else {
-            match if_present(self.client.unlink(key.path()).await) {
-                // The key of a directory ends with `/`, so this one does not exist.
-                Err(error) if error.kind() == ErrorKind::IsDirectory => return Ok(()),
-                removed => drop(removed?),
-            }
+    /// Looks at each directory once, after the deletions in it.
+    async fn delete_all(&self, keys: &[S3Result<ObjectKey>]) -> S3Result<Vec<S3Result<bool>>> {
+        let mut deletions = Vec::new();
+        for key in keys {
+            deletions.push(async move { self.delete(key.as_ref().map_err(S3Error::clone)?).await }.boxed());
         }
-        Ok(prune_parents(&self.client, key).await?)
+        let outcomes = join_all(deletions).await;
+        let deleted = keys.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Ok(true));
+        let prefixes: BTreeSet<_> = deleted.flat_map(|(key, _)| key).map(ObjectKey::directories).collect();
+        let clearing: Vec<_> = prefixes.into_iter().map(|paths| clear_prefix(&self.client, paths)).collect();
+        join_all(clearing).await.into_iter().collect::<Result<(), _>>()?;
+        Ok(outcomes)
+    }
+
+    /// Returns whether the key has existed.
+    async fn delete(&self, key: &ObjectKey) -> S3Result<bool> {
+        if key.is_directory() {
+            return Ok(Box::pin(delete_directory(&self.client, key)).await?);
+        }
+        match if_present(self.client.unlink(key.path()).await) {
+            // The key of a directory ends with `/`, so this one does not exist.
+            Err(error) if error.kind() == ErrorKind::IsDirectory => Ok(false),
+            removed => Ok(removed?.is_some()),
+        }
     }
 }
 

@@ -2,12 +2,12 @@
 
 use super::Gateway;
 use crate::call::BucketCall;
-use crate::conditions::etag;
+use crate::digests::etag;
 use crate::error::{S3Error, S3Result};
-use crate::key_walk::{KeyQuery, list_keys};
+use crate::key_walk::{KeyQuery, ListedKey, list_keys};
 use crate::names::BucketName;
 use crate::request::{PATH_ENCODED, S3Request};
-use crate::response::{S3Response, document, xml_time};
+use crate::response::{S3Response, xml_time};
 use crate::xml::XmlWriter;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,9 +18,6 @@ use torchfs_core::meta::FileKind;
 
 /// Entries in a page of any listing.
 pub(super) const PAGE_ENTRIES_MAX: u64 = 1000;
-
-/// The memory of a key with an ordinary length, as an entry and in XML.
-const KEY_MEMORY_BYTES: u64 = 1024;
 
 /// Writing a larger page takes too long for a thread of the runtime.
 const INLINE_KEYS_MAX: usize = 200;
@@ -77,9 +74,9 @@ impl Gateway {
             }
         };
         let query = KeyQuery { prefix: text("prefix"), delimiter: text("delimiter"), after: &after, limit: limit + 1 };
-        let root = self.find_bucket(bucket).await?.ino;
-        let _reserved = self.memory.for_download(limit as u64 * KEY_MEMORY_BYTES).await?;
-        let mut keys = list_keys(&self.client, bucket, root, query).await?;
+        self.find_bucket(bucket).await?;
+        let _reserved = self.reserve_listing(limit, query.prefix.len().max(after.len())).await?;
+        let mut keys = list_keys(&self.client, bucket, query).await?;
         let is_truncated = keys.len() > limit && limit > 0;
         keys.truncate(limit);
         let next = keys.last().filter(|_| is_truncated).map(|last| last.key.as_str());
@@ -106,21 +103,31 @@ impl Gateway {
                 .optional("NextContinuationToken", next.map(|key| URL_SAFE_NO_PAD.encode(key))),
         };
         let is_small = keys.len() <= INLINE_KEYS_MAX;
-        let mut write = move || {
-            for (key, attr) in keys.iter().filter_map(|listed| Some((&listed.key, listed.attr.as_ref()?))) {
+        let has_owner = call != BucketCall::ListObjectsV2 || text("fetch-owner").eq_ignore_ascii_case("true");
+        let write = move || {
+            for ListedKey { key, attr, digests } in &keys {
+                let Some(attr) = attr else { continue };
                 xml.open(if has_versions { "Version" } else { "Contents" }).field("Key", encoding.encode(key));
                 if has_versions {
                     xml.field("VersionId", "null").field("IsLatest", true);
                 }
-                xml.field("LastModified", xml_time(attr.mtime)).field("ETag", etag(attr));
+                xml.field("LastModified", xml_time(attr.mtime)).field("ETag", etag(attr, digests.as_ref()));
+                if let Some(checksum) = digests.as_ref().and_then(|digests| digests.checksum.as_ref()) {
+                    xml.field("ChecksumAlgorithm", checksum.algorithm.name())
+                        .field("ChecksumType", checksum.kind().name());
+                }
+                if has_owner {
+                    xml.owner("Owner");
+                }
                 xml.field("Size", if attr.kind == FileKind::File { attr.size } else { 0 });
                 xml.field("StorageClass", "STANDARD").close();
             }
             for prefix in keys.iter().filter(|listed| listed.attr.is_none()) {
                 xml.open("CommonPrefixes").field("Prefix", encoding.encode(&prefix.key)).close();
             }
-            Ok(document(&mut xml))
+            Ok(xml)
         };
-        Ok(if is_small { write() } else { blocking(write).await }?)
+        let mut xml = if is_small { write() } else { blocking(write).await }?;
+        self.long_document(&mut xml).await
     }
 }

@@ -2,74 +2,139 @@
 //!
 //! Nothing is changed before the whole content has passed its checks, and the answer follows the durable commit.
 
-use super::{Gateway, SignedRequest};
-use crate::conditions::{WriteCondition, check_read, etag, has_etag};
-use crate::directories::{ATTEMPTS_MAX, make_parents, prune_parents, put_directory, unreachable_key};
+use super::{ENTRY_MEMORY_BYTES, Gateway, SignedRequest, keeps_changing};
+use crate::checksum::{ChecksumAlgorithm, ChecksumType, TYPE_HEADER};
+use crate::conditions::{WriteCondition, check_read, has_etag};
+use crate::digests::{ObjectDigests, ObjectPart, PARTS_MAX, part_attributes};
+use crate::directories::{ATTEMPTS_MAX, make_parents, prune, put_directory, unreachable_key};
 use crate::error::{S3Error, S3Result, if_present};
+use crate::memory::{BodyReservation, MemoryPurpose};
 use crate::names::ObjectKey;
+use crate::object::ObjectVersion;
 use crate::object_headers::ObjectHeaders;
 use crate::payload::VerifiedPayload;
 use crate::request::S3Request;
 use crate::response::{S3Response, document, empty, set_header, xml_time};
+use crate::signature::hex;
 use crate::xml::XmlWriter;
 use hyper::StatusCode;
+use std::ops::Range;
 use torchfs_core::content::FileContent;
 use torchfs_core::meta::Attr;
 use torchfs_core::{
-    Error, ErrorKind, ExistingFile, FileKey, LinkHandling, PublishCondition, PublishOptions, Upload, UploadOptions,
+    Error, ErrorKind, ExistingFile, FileKey, InodeId, LinkHandling, PublishCondition, PublishOptions, Upload,
+    UploadOptions,
 };
 
 /// Larger bodies are compared with the quotas and the free space before they are sent.
 const ROOM_CHECK_BYTES_MIN: u64 = 8 << 20;
+
+/// A copy takes the memory of one entry for so much content.
+const EXTENT_BYTES: u64 = 4 << 20;
 
 /// The next version of an object.
 pub(super) struct ObjectWrite<'a> {
     pub upload: Upload,
     key: &'a ObjectKey,
     condition: WriteCondition<'a>,
-    pub publication: PublishOptions,
+    publication: PublishOptions,
+    /// Below format level 11, digests would outlast a commit of a mount.
+    can_store_digests: bool,
+    digests: Option<ObjectDigests>,
+}
+
+/// The version that a copy reads.
+pub(super) struct CopiedObject {
+    pub object: ObjectVersion,
+    pub file: FileContent,
+    _reserved: BodyReservation,
+}
+
+impl ObjectWrite<'_> {
+    pub fn describe(&mut self, digests: ObjectDigests, parts: &[ObjectPart]) -> S3Result<()> {
+        if self.can_store_digests {
+            self.publication.attributes = part_attributes(parts)?;
+            self.publication.attributes.push(digests.attribute()?);
+            self.digests = Some(digests);
+        }
+        Ok(())
+    }
+
+    /// Lets the commit leave a receipt in a directory, with a fingerprint and the digests so far.
+    pub fn record_in(&mut self, directory: InodeId, fingerprint: &str) {
+        let digests = self.digests.as_ref().map(ObjectDigests::encode).unwrap_or_default();
+        self.publication.receipt = Some((directory, format!("{fingerprint} {digests}")));
+    }
 }
 
 impl Gateway {
     pub(super) async fn put_object(&self, key: &ObjectKey, request: SignedRequest<'_>) -> S3Result<S3Response> {
-        let (headers, decoder) = (ObjectHeaders::of_request(&request.head.headers, key.key())?, request.decoder()?);
-        if key.is_directory() {
-            if decoder.length() > 0 {
-                return Err(S3Error::invalid("a key that ends with '/' is a directory, and cannot have content"));
-            }
-            request.body.receive_document(decoder, &self.memory).await?;
-            let mut response = empty(StatusCode::OK);
-            let attr = self.write_directory(key, request.head).await?;
-            return set_header(&mut response, "etag", etag(&attr)).map(|()| response);
+        let headers = ObjectHeaders::of_request(&request.head.headers, key.key())?;
+        let decoder = request.decoder()?.for_storing(None);
+        let (payload, digests) = if key.is_directory() && decoder.length() == 0 {
+            let payload = request.body.receive_whole(decoder).await?.1;
+            let digests = payload.digests();
+            Box::pin(self.write_directory(key, request.head, &headers, &digests)).await?;
+            (payload, digests)
+        } else {
+            let mut write = self.begin_write(key, request.head).await?;
+            check_room(&write.upload, decoder.length()).await?;
+            let (payload, _reserved) = request.body.receive(decoder, &mut write.upload, &self.memory).await?;
+            write.describe(payload.digests(), &[])?;
+            (payload, self.commit(write, &headers).await?.1)
+        };
+        let mut response = stored(&digests, &payload)?;
+        if !payload.checksums.is_empty() {
+            set_header(&mut response, TYPE_HEADER, ChecksumType::FullObject.name())?;
         }
-        let mut write = self.begin_write(key, request.head).await?;
-        check_room(&write.upload, decoder.length()).await?;
-        let (payload, _reserved) = request.body.receive(decoder, &mut write.upload, &self.memory).await?;
-        stored(&etag(&self.commit(write, &headers).await?), payload)
+        Ok(response)
     }
 
     pub(super) async fn copy_object(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
-        let source = copy_source(request)?;
-        let attr = if source.is_directory() && key.is_directory() {
-            self.find_object(&source).await?;
-            self.write_directory(key, request).await?
+        let (source, algorithm) = (copy_source(request)?, request.checksum_algorithm()?);
+        let new_headers = match request.header("x-amz-metadata-directive")? {
+            Some("REPLACE") => Some(ObjectHeaders::of_request(&request.headers, key.key())?),
+            None | Some("COPY") => None,
+            Some(_) => return Err(S3Error::invalid("x-amz-metadata-directive must be COPY or REPLACE")),
+        };
+        let (attr, digests) = if source.is_directory() && key.is_directory() {
+            let object = self.find_object(&source).await?;
+            check_read(request, "x-amz-copy-source-", &object)?;
+            let of_nothing = || ObjectDigests { tag: hex(&ChecksumAlgorithm::Md5.digest(&[])), checksum: None };
+            let (headers, digests) = (new_headers.unwrap_or(object.headers), object.digests.unwrap_or_else(of_nothing));
+            (self.write_directory(key, request, &headers, &digests).await?, digests)
         } else {
             let mut write = self.begin_write(key, request).await?;
-            let file = self.open_source(&source, key, request).await?;
-            let headers = match request.header("x-amz-metadata-directive")? {
-                Some("REPLACE") => ObjectHeaders::of_request(&request.headers, key.key())?,
-                None | Some("COPY") => {
-                    let attribute = ObjectHeaders::read_attribute(&self.client, file.attr()).await?;
-                    ObjectHeaders::of_version(&attribute, file.attr(), source.key())
-                }
-                Some(_) => return Err(S3Error::invalid("x-amz-metadata-directive must be COPY or REPLACE")),
-            };
-            let whole = 0..file.attr().size;
-            write.upload.share(vec![(file, whole)])?;
-            self.commit(write, &headers).await?
+            let copied = self.open_source(&source, key, request).await?;
+            let (object, whole) = (&copied.object, 0..copied.object.attr.size);
+            let digests = self.digests_of_copy(&source, object, whole.clone(), algorithm).await?;
+            if let Some(digests) = digests.or_else(|| object.digests.clone()) {
+                let parts = digests.read_parts(&self.client, &object.attr, 0..PARTS_MAX).await?;
+                write.describe(digests, &parts)?;
+            }
+            write.upload.share(vec![(copied.file, whole)])?;
+            self.commit(write, new_headers.as_ref().unwrap_or(&object.headers)).await?
         };
         let mut xml = XmlWriter::new("CopyObjectResult");
-        Ok(document(xml.field("ETag", etag(&attr)).field("LastModified", xml_time(attr.mtime))))
+        xml.field("ETag", digests.etag()).field("LastModified", xml_time(attr.mtime));
+        Ok(document(xml.checksum_with_type(digests.checksum.as_ref())))
+    }
+
+    /// The MD5 and the checksum of a copied range, if they are stored. It is read only for a checksum that is wanted.
+    pub(super) async fn digests_of_copy(
+        &self,
+        source: &ObjectKey,
+        object: &ObjectVersion,
+        range: Range<u64>,
+        wanted: Option<ChecksumAlgorithm>,
+    ) -> S3Result<Option<ObjectDigests>> {
+        let stored = object.digests.clone().filter(|it| range == (0..object.attr.size) && it.parts_count().is_none());
+        match wanted {
+            Some(algorithm) if stored.as_ref().and_then(|it| Some(it.checksum.as_ref()?.algorithm)) != wanted => {
+                self.compute_digests(source.path(), &object.attr, range, algorithm).await.map(Some)
+            }
+            _ => Ok(stored),
+        }
     }
 
     /// The present version of a copy's source, if it meets the conditions. A lazy file is filled.
@@ -78,11 +143,11 @@ impl Gateway {
         source: &ObjectKey,
         target: &ObjectKey,
         request: &S3Request,
-    ) -> S3Result<FileContent> {
+    ) -> S3Result<CopiedObject> {
         if source.is_directory() {
             return Err(S3Error::invalid("a key that ends with '/' can be copied only to such a key"));
         }
-        let ino = self.find_object(source).await?.ino;
+        let first = self.find_object(source).await?;
         // A move is a copy and a deletion, which would remove the only name of the content.
         let entry = async |key: &ObjectKey| {
             let resolved = if_present(self.client.namespace().resolve(key.path().as_bytes()).await)?;
@@ -91,19 +156,39 @@ impl Gateway {
         if source.path() != target.path() && entry(source).await? == entry(target).await? {
             return Err(S3Error::invalid("both keys lead to one file, through a symbolic link"));
         }
-        let file = Box::pin(self.client.stored_versions(&[ino])).await.remove(0)?;
-        check_read(request, "x-amz-copy-source-", file.attr())?;
-        Ok(file)
+        let parts = first.digests.as_ref().and_then(ObjectDigests::parts_count).unwrap_or(0);
+        let entries = (first.attr.size / EXTENT_BYTES).max(parts as u64);
+        let _reserved = self.memory.reserve(MemoryPurpose::Change, entries * ENTRY_MEMORY_BYTES).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let ino = self.find_inode(source).await?.ino;
+            let Some(file) = if_present(Box::pin(self.client.stored_versions(&[ino])).await.remove(0))? else {
+                continue;
+            };
+            if let Some(object) = ObjectVersion::read(&self.client, file.attr(), source.key()).await? {
+                check_read(request, "x-amz-copy-source-", &object)?;
+                return Ok(CopiedObject { object, file, _reserved });
+            }
+        }
+        Err(keeps_changing(source.path()))
     }
 
-    async fn write_directory(&self, key: &ObjectKey, request: &S3Request) -> S3Result<Attr> {
+    async fn write_directory(
+        &self,
+        key: &ObjectKey,
+        request: &S3Request,
+        headers: &ObjectHeaders,
+        digests: &ObjectDigests,
+    ) -> S3Result<Attr> {
         self.find_bucket(key.bucket()).await?;
+        let attributes = [headers.attributes(key.key(), 0)?, vec![digests.attribute()?]].concat();
         match WriteCondition::of(request)? {
-            WriteCondition::Matches(_) => Err(S3Error::unsupported("If-Match on a key that ends with '/'")),
+            WriteCondition::Matches(list) if !has_etag(list, &self.find_object(key).await?) => {
+                Err(S3Error::precondition_failed("If-Match"))
+            }
             WriteCondition::Absent if self.find_object(key).await.is_ok() => {
                 Err(S3Error::precondition_failed("If-None-Match"))
             }
-            _ => put_directory(&self.client, key).await,
+            _ => put_directory(&self.client, key, &attributes).await,
         }
     }
 
@@ -123,15 +208,17 @@ impl Gateway {
             WriteCondition::Always => {}
             WriteCondition::Absent => options.existing = ExistingFile::Refuse,
             WriteCondition::Matches(list) => {
-                let attr = self.find_object(key).await?;
-                if !has_etag(list, &attr) {
+                let object = self.find_object(key).await?;
+                if !has_etag(list, &object) {
                     return Err(S3Error::precondition_failed("If-Match"));
                 }
-                publication.condition = PublishCondition::Unchanged(FileKey { ino: attr.ino, version: attr.version });
+                let Attr { ino, version, .. } = object.attr;
+                publication.condition = PublishCondition::Unchanged(FileKey { ino, version });
             }
         }
         let upload = self.begin_upload(key, options).await.map_err(|error| write_error(condition, error))?;
-        Ok(ObjectWrite { upload, key, condition, publication })
+        let can_store_digests = self.client.namespace().can_publish().await?;
+        Ok(ObjectWrite { upload, key, condition, publication, can_store_digests, digests: None })
     }
 
     /// Permits missing directories, and makes none. A deletion may remove one while it is looked at.
@@ -146,14 +233,22 @@ impl Gateway {
         self.client.upload(key.path(), options).await
     }
 
-    pub(super) async fn commit(&self, mut write: ObjectWrite<'_>, headers: &ObjectHeaders) -> S3Result<Attr> {
+    /// Returns the file, and what a read of it will tell.
+    pub(super) async fn commit(
+        &self,
+        mut write: ObjectWrite<'_>,
+        headers: &ObjectHeaders,
+    ) -> S3Result<(Attr, ObjectDigests)> {
         let (key, mut has_made_parents) = (write.key, false);
         let mut failure = unreachable_key(key);
-        write.publication.attributes = headers.attributes(key.key(), write.upload.size())?;
+        write.publication.attributes.extend(headers.attributes(key.key(), write.upload.size())?);
         let may_create = !matches!(write.condition, WriteCondition::Matches(_));
         for _ in 0..ATTEMPTS_MAX {
             let error = match write.upload.publish(key.path().as_bytes(), write.publication.clone()).await {
-                Ok(attr) => return Ok(attr),
+                Ok(attr) => {
+                    let file = FileKey { ino: attr.ino, version: attr.version };
+                    return Ok((attr, write.digests.unwrap_or_else(|| ObjectDigests::of_version(file))));
+                }
                 Err(error) if error.kind() == ErrorKind::NotFound && may_create => {
                     self.find_bucket(key.bucket()).await?;
                     has_made_parents = true;
@@ -167,7 +262,7 @@ impl Gateway {
             failure = write_error(write.condition, error);
             break;
         }
-        if has_made_parents && let Err(error) = prune_parents(&self.client, key).await {
+        if has_made_parents && let Err(error) = prune(&self.client, key.parents()).await {
             tracing::debug!("the directories of a failed write stay: {error}");
         }
         Err(failure)
@@ -191,9 +286,9 @@ pub(super) async fn check_room(upload: &Upload, bytes: u64) -> S3Result<()> {
 }
 
 /// The answer to a put of an object or a part.
-pub(super) fn stored(etag: &str, payload: VerifiedPayload) -> S3Result<S3Response> {
+pub(super) fn stored(digests: &ObjectDigests, payload: &VerifiedPayload) -> S3Result<S3Response> {
     let mut response = empty(StatusCode::OK);
-    set_header(&mut response, "etag", etag)?;
-    payload.checksums.iter().try_for_each(|(name, value)| set_header(&mut response, name, value))?;
+    set_header(&mut response, "etag", digests.etag())?;
+    payload.checksums.iter().try_for_each(|checksum| checksum.set_header(&mut response))?;
     Ok(response)
 }

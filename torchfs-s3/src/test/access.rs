@@ -79,14 +79,13 @@ async fn other_calls_are_refused_by_name_and_change_nothing() {
     let rig = GatewayRig::start().await;
     let etag = rig.put("k", "old").await;
     for (line, header, name) in [
-        ("PUT /b/k?acl", "te", "?acl"),
-        ("PUT /b/k?tagging", "te", "?tagging"),
+        ("PUT /b/k?acl", "x-amz-grant-read", "x-amz-grant-read"),
+        ("PUT /b/k?retention", "te", "?retention"),
         ("PUT /b/k?partNumber=1", "te", "?partNumber"),
-        ("DELETE /b/k?tagging", "te", "?tagging"),
         ("DELETE /b/k?versionId=3", "te", "versions"),
-        ("DELETE /b?policy", "te", "?policy"),
+        ("PUT /b?policy", "te", "?policy"),
         ("PUT /b?versioning", "te", "?versioning"),
-        ("GET /b?acl", "te", "?acl"),
+        ("DELETE /b?acl", "te", "?acl"),
         ("POST /b/k?restore", "te", "?restore"),
         ("DELETE /b/k", "if-match", "conditional deletes"),
         ("PUT /b/k", "if-none-match", "If-None-Match"),
@@ -94,7 +93,7 @@ async fn other_calls_are_refused_by_name_and_change_nothing() {
         ("PUT /b/k", "x-amz-server-side-encryption", "x-amz-server-side-encryption"),
         ("PUT /b/k", "x-amz-acl", "x-amz-acl"),
     ] {
-        let answer = rig.request(line).with(header, 3).body("new").send().await;
+        let answer = rig.request(line).with(header, 3).send().await;
         assert!(answer.status == 501 && answer.field("Message").contains(name), "{line}: {}", answer.text());
     }
     assert_eq!(rig.send("HEAD /b/k").await.header("etag"), etag);

@@ -3,12 +3,14 @@
 use super::*;
 use crate::call::S3Call;
 use crate::conditions::{WriteCondition, check_read, copied_range, requested_range};
+use crate::digests::ObjectDigests;
 use crate::error::S3Result;
 use crate::names::ObjectKey;
+use crate::object::ObjectVersion;
 use crate::object_headers::ObjectHeaders;
 use crate::payload::PayloadDecoder;
 use crate::signature::authenticate;
-use crate::xml::read_items;
+use crate::xml::{read_fields, read_items};
 use bytes::Bytes;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{InodeId, Version};
@@ -71,15 +73,16 @@ fn caller_chain(request: &S3Request, keys: &AccessKeys) -> Option<SignatureChain
 #[test]
 fn no_bytes_of_a_request_break_a_parser_or_pass_as_another_request() {
     let (keys, corpus) = (AccessKeys::parse(CORPUS_KEYS).expect("parses"), Corpus::read("s3_request"));
+    let object = ObjectVersion { attr: file(), headers: ObjectHeaders(HeaderMap::new()), digests: None };
     corpus.fuzz_checksummed(|bytes| {
         let (mut request, body) = split(bytes)?;
         let chain = caller_chain(&request, &keys);
         // A client with a key can sign any head, so the other parsers get each one.
         request.move_query_to_headers().ok()?;
-        drop((check_read(&request, "", &file()), check_read(&request, "x-amz-copy-source-", &file())));
+        drop((check_read(&request, "", &object), check_read(&request, "x-amz-copy-source-", &object)));
         drop((WriteCondition::of(&request), ObjectHeaders::of_request(&request.headers, "k")));
         for range in
-            [requested_range(&request, &file()).ok().flatten(), copied_range(&request, 100).ok()].iter().flatten()
+            [requested_range(&request, &object).ok().flatten(), copied_range(&request, 100).ok()].iter().flatten()
         {
             assert!(range.start < range.end && range.end <= 100);
         }
@@ -101,6 +104,7 @@ fn no_bytes_of_xml_break_its_reader() {
     Corpus::read("s3_xml").fuzz(|bytes| {
         for root in ["Delete", "CompleteMultipartUpload"] {
             assert!(read_items(bytes, root, 3).map_or(true, |items| items.len() <= 3));
+            assert!(read_fields(bytes, root).map_or(true, |fields| fields.len() <= bytes.len()));
         }
     });
 }
@@ -116,10 +120,23 @@ fn no_bytes_of_an_attribute_give_other_headers() {
 }
 
 #[test]
+fn no_bytes_of_digests_give_a_broken_header_or_a_part_beyond_the_file() {
+    let (stored, page) = (b"1 25f9e794323b453885f5181f1b624d0b-2 CRC32 y/Q5Jg==", b"1 0\n60 AAAAAA==\n40 AAAAAQ==\n");
+    let digests = ObjectDigests::decode(stored).expect("decodes");
+    assert_eq!(digests.decode_page(page, 100).expect("decodes")[1].range, 60..100);
+    Corpus::of("s3_digests", [stored.to_vec(), page.to_vec()]).fuzz(|bytes| {
+        assert!(
+            ObjectDigests::decode(bytes).is_none_or(|it| it.encode().parse::<hyper::header::HeaderValue>().is_ok())
+        );
+        assert!(digests.decode_page(bytes, 100).into_iter().flatten().all(|part| part.range.end <= 100));
+    });
+}
+
+#[test]
 fn no_bytes_of_a_file_of_keys_break_its_parser() {
     Corpus::of("s3_keys", [KEYS.into()]).fuzz(|bytes| {
         if let Ok(keys) = AccessKeys::parse(&String::from_utf8_lossy(bytes)) {
-            assert!(keys.get(keys.first_id()).is_some_and(|key| key.secret.len() >= 16));
+            assert!(keys.first_id().is_empty() || keys.get(keys.first_id()).is_some_and(|key| key.secret.len() >= 16));
         }
     });
 }

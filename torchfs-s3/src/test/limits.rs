@@ -80,3 +80,41 @@ async fn a_connection_ends_after_an_answer_in_place_of_100_continue() {
     let put = rig.request("PUT /b/empty").with("expect", "100-continue").with("connection", "keep-alive");
     assert_eq!(put.send().await.ok().header("connection"), "close");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_only_behind_those_of_its_own_kind_and_size() {
+    use crate::memory::{BodyMemory, MemoryPurpose::*};
+    let (memory, mut held) = (BodyMemory::new(36 << 20, DEADLINE), Vec::new());
+    let transfers = [1 << 30, 1 << 20, 100_000].into_iter().flat_map(|length| [Upload(length), Download(length)]);
+    for purpose in transfers.chain([Document, Change, Listing]) {
+        let before = held.len();
+        while let Ok(mut reserved) = memory.reserve(purpose, 200_000).await {
+            reserved.grow_towards(32 << 20);
+            held.push(reserved);
+        }
+        assert!(held.len() > before, "{purpose:?}");
+    }
+    assert!(held.iter().map(|reserved| reserved.bytes()).sum::<u64>() <= 36 << 20);
+    memory.reserve(Download(12_000), 12_000).await.expect("needs no reservation");
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn short_requests_pass_while_slow_downloads_hold_all_they_can() {
+    let mut rig = GatewayRig::start().await;
+    rig.files.write_file("/top/b/shard", pattern(40 << 20, 0)).await.expect("writes");
+    let tight = Client::builder().memory(MemoryBudget::new(MemoryBudget::BYTES_MIN).expect("is enough"));
+    rig.addr = rig.add_gateway(tight, |settings| settings.memory_deadline = Duration::from_millis(200)).await;
+    let (mut streams, mut start) = (Vec::new(), [0; 12]);
+    while !start.ends_with(b"503") {
+        assert!(streams.len() < 30);
+        let mut stream = rig.request("GET /b/shard").signed().0.begin().await;
+        stream.read_exact(&mut start).await.expect("receives");
+        streams.push(stream);
+    }
+    for bytes in [1, 110_000, 1 << 20] {
+        rig.put("sample", pattern(bytes, 1)).await;
+        assert!(rig.send("GET /b/sample").await.ok().body == pattern(bytes, 1));
+    }
+    assert_eq!(rig.send("GET /b").await.texts_after("<Key>"), ["sample", "shard"]);
+}

@@ -17,8 +17,8 @@ async fn write_empty(files: &Client, keys: impl Iterator<Item = String>) {
 }
 
 async fn page(client: &Client, query: KeyQuery<'_>) -> Vec<String> {
-    let (bucket, root) = (BucketName::parse("b").expect("is valid"), client.stat("b").await.expect("exists").ino);
-    let keys = list_keys(client, &bucket, root, query).await.expect("lists");
+    let bucket = BucketName::parse("b").expect("is valid");
+    let keys = list_keys(client, &bucket, query).await.expect("lists");
     keys.into_iter().map(|listed| if listed.attr.is_some() { listed.key } else { listed.key + "*" }).collect()
 }
 
@@ -49,7 +49,7 @@ async fn each_prefix_delimiter_start_and_page_size_equals_a_sorted_model() {
         let bucket = BucketName::parse("b").expect("is valid");
         for _ in 0..20 << (seed % 3 * 2) {
             let key = text(&mut rng, 7);
-            let is_below = |low: &str, high: &str| low.starts_with(&format!("{}/", high.trim_end_matches('/')));
+            let is_below = |low: &str, high: &str| low.starts_with(&format!("{high}/"));
             let is_free = keys.iter().all(|other| !is_below(&key, other) && !is_below(other, &key));
             if is_free && crate::names::ObjectKey::parse(&bucket, &key).is_ok() {
                 keys.insert(key);
@@ -57,7 +57,11 @@ async fn each_prefix_delimiter_start_and_page_size_equals_a_sorted_model() {
         }
         write_empty(&rig.files, keys.iter().filter(|key| !key.ends_with('/')).cloned()).await;
         for directory in keys.iter().filter(|key| key.ends_with('/')) {
-            rig.files.mkdir_all(format!("/top/b/{directory}")).await.expect("creates");
+            if keys.iter().filter(|key| key.starts_with(directory)).count() == 1 && rng.random() {
+                rig.files.mkdir_all(format!("/top/b/{directory}")).await.expect("creates");
+            } else {
+                rig.put(&directory.replace('é', "%C3%A9"), "").await;
+            }
         }
         let (client, all) = (rig.client(Client::builder()).await, keys.iter().cloned().collect::<Vec<_>>());
         for _ in 0..250 {

@@ -3,10 +3,13 @@
 
 mod access;
 mod decoders;
+mod digests;
 mod limits;
 mod listings;
 mod multipart;
 mod objects;
+mod prefixes;
+mod requests;
 
 use crate::request::S3Request;
 use crate::signature::{SignatureChain, canonical_request, sha256_hex};
@@ -198,8 +201,9 @@ impl TestRequest {
 
     fn presigned(mut self, seconds: u64) -> TestRequest {
         let (time, scope) = self.context();
+        self.line += if self.line.contains('?') { "&" } else { "?" };
         self.line += &format!(
-            "?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={}/{scope}&X-Amz-Date={time}&X-Amz-Expires={seconds}\
+            "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={}/{scope}&X-Amz-Date={time}&X-Amz-Expires={seconds}\
              &X-Amz-SignedHeaders=host",
             self.id
         );
@@ -211,7 +215,10 @@ impl TestRequest {
     }
 
     fn head(&self) -> String {
-        let complete = self.clone().with_default("content-length", self.body.len()).with_default("connection", "close");
+        let mut complete = self.clone().with_default("connection", "close");
+        if self.headers.iter().all(|(name, _)| name != "transfer-encoding") {
+            complete = complete.with_default("content-length", self.body.len());
+        }
         let headers: String = complete.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         format!("{} HTTP/1.1\r\n{headers}\r\n", self.line)
     }

@@ -3,10 +3,10 @@
 use super::*;
 use crate::gateway::Gateway;
 use std::collections::BTreeSet;
-use torchfs_core::meta::Quota;
+use torchfs_core::meta::{AttrChange, Quota, SetTime};
 use torchfs_core::{StripeId, UploadOptions};
 
-fn completion(parts: &[(u32, &str)]) -> String {
+pub fn completion(parts: &[(u32, &str)]) -> String {
     let part =
         |(number, etag): &(u32, &str)| format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", parts.iter().map(part).collect::<String>())
@@ -14,12 +14,12 @@ fn completion(parts: &[(u32, &str)]) -> String {
 
 impl GatewayRig {
     /// Returns the target of its further requests.
-    async fn create_upload(&self, key: &str) -> String {
+    pub async fn create_upload(&self, key: &str) -> String {
         let answer = self.request(&format!("POST /b/{key}?uploads")).with("x-amz-meta-a", 1).send().await.ok();
         format!("/b/{key}?uploadId={}", answer.field("UploadId"))
     }
 
-    async fn put_part(&self, upload: &str, number: u32, content: &[u8]) -> String {
+    pub async fn put_part(&self, upload: &str, number: u32, content: &[u8]) -> String {
         self.request(&format!("PUT {upload}&partNumber={number}")).body(content).send().await.ok().header("etag")
     }
 
@@ -108,7 +108,7 @@ async fn nothing_is_left_after_an_abort_or_the_expiry() {
     let next = format!("GET /b?uploads&key-marker=k&upload-id-marker={}", page.field("NextUploadIdMarker"));
     assert_eq!([page.texts_after("<Key>"), rig.send(&next).await.texts_after("<Key>")].concat(), ["j", "k", "k"]);
     let (_, keys) = tokio::sync::watch::channel(AccessKeys::parse(KEYS).expect("parses"));
-    let gateway = Gateway::new(rig.client(Client::builder()).await, keys, DEADLINE);
+    let gateway = Gateway::new(rig.client(Client::builder()).await, keys, crate::hosts::HostNames::default(), DEADLINE);
     let after_days = |days: u64| now().plus(Duration::from_secs(days * 24 * 3600));
     gateway.expire_uploads(after_days(6)).await.expect("expires");
     assert_eq!(rig.names("/top/b/.torchfs-uploads").await.len(), 3);
@@ -177,8 +177,7 @@ async fn a_completion_that_is_repeated_after_a_crash_undoes_no_later_put() {
         let complete =
             rig.request(&format!("POST {upload}")).body(completion(&[(1, &rig.put_part(&upload, 1, b"old").await)]));
         // The gateway cannot clean up, as if it had died after the commit.
-        let id = upload.split_once('=').expect("has an id").1;
-        rig.files.mkdir_all(format!("/top/b/.torchfs-uploads/{id}.done/obstacle")).await.expect("creates");
+        rig.files.write_file("/top/b/.torchfs-uploads/answers", "obstacle").await.expect("writes");
         let etag = complete.clone().send().await.ok().field("ETag");
         assert_eq!(rig.send("HEAD /b/k").await.header("x-amz-meta-a"), "1");
         rig.request("PUT /b/k").with("if-match", &etag).body("new").send().await.ok();
@@ -187,4 +186,42 @@ async fn a_completion_that_is_repeated_after_a_crash_undoes_no_later_put() {
         let read = rig.send("GET /b/k").await;
         assert_eq!([read.text(), read.header("x-amz-meta-a")], ["new", ""]);
     }
+}
+
+#[tokio::test]
+async fn completed_uploads_fill_no_quota_and_can_be_repeated() {
+    let rig = GatewayRig::start().await;
+    rig.files.set_quota("/top/b", Quota::new(None, Some(7))).await.expect("sets");
+    let mut completions = Vec::new();
+    for save in 0..12 {
+        let upload = rig.create_upload("k").await;
+        let body = completion(&[(1, &rig.put_part(&upload, 1, &[b'a' + save]).await)]);
+        let complete = rig.request(&format!("POST {upload}")).body(body);
+        completions.push((complete.clone().send().await.ok().field("ETag"), complete));
+        if save == 5 {
+            let old = AttrChange { mtime: Some(SetTime::At(Timestamp::default())), ..AttrChange::default() };
+            rig.files.set_attr("/top/b/.torchfs-uploads/answers", old).await.expect("sets");
+        }
+    }
+    assert_eq!(rig.names("/top/b/.torchfs-uploads").await.len(), 2);
+    for (etag, complete) in completions {
+        assert_eq!(complete.send().await.ok().field("ETag"), etag);
+    }
+    assert_eq!(rig.get("k").await, "l");
+}
+
+#[tokio::test]
+async fn uploads_are_listed_by_their_common_prefixes() {
+    let rig = GatewayRig::start().await;
+    for key in ["a/1", "a/2", "b", "c/d/1"] {
+        rig.create_upload(key).await;
+    }
+    let (mut found, mut marker) = (Vec::new(), String::new());
+    for is_last in [false, false, true] {
+        let page = rig.send(&format!("GET /b?uploads&delimiter=/&max-uploads=1&key-marker={marker}")).await.ok();
+        found.extend([page.texts_after("<Key>"), page.texts_after("<CommonPrefixes><Prefix>")].concat());
+        marker = page.field("NextKeyMarker");
+        assert_eq!(marker.is_empty(), is_last);
+    }
+    assert_eq!(found, ["a/", "b", "c/"]);
 }

@@ -182,6 +182,7 @@ async fn a_failed_upload_leaves_the_old_object_and_no_directory() {
         let put = rig.request(&format!("PUT /b/{key}")).body("new content");
         for (name, value, refusal) in [
             ("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg==", "400 BadDigest"),
+            ("content-md5", "AAAA", "400 InvalidDigest"),
             ("x-amz-checksum-crc64nvme", "AAAAAAAAAAA=", "400 BadDigest"),
             ("x-amz-checksum-unknown", "AAAA", "501 NotImplemented"),
             ("x-amz-content-sha256", &sha256_hex(b"other"), "400 XAmzContentSHA256Mismatch"),
@@ -231,7 +232,8 @@ async fn only_directories_that_puts_have_made_go_with_their_last_key() {
     for key in ["own", "own/made/k", "made/deep/k", "marked/k", "unmarked/", "unmarked/k", "missing/k", "file/"] {
         assert_eq!(rig.send(&format!("DELETE /b/{key}")).await.status, 204, "{key}");
     }
-    assert_eq!(rig.send("GET /b").await.texts_after("<Key>"), ["file", "marked/", "own/"]);
+    assert_eq!(rig.send("GET /b").await.texts_after("<Key>"), ["file", "marked/"]);
+    assert_eq!(rig.names("/top/b").await, ["file", "marked", "own"]);
 
     rig.put("%20a%26b%20", "").await;
     let keys =
