@@ -247,7 +247,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Connects.
+    /// Connects. The client prefetches with tasks on the present runtime, so that must run as long as it is used.
     ///
     /// # Errors
     /// - `PermissionDenied` without credentials for the cluster
@@ -402,7 +402,7 @@ impl ClientBuilder {
                 queue: OnceLock::new(),
                 witness: OnceLock::new(),
                 reporter: OpenFileReporter::start(client.clone(), interval),
-                _retries: repeat(client.clone(), RETRY_INTERVAL, retry),
+                retries: repeat(client.clone(), RETRY_INTERVAL, retry),
                 connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
             });
             let client = Client::of(inner);

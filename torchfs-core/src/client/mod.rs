@@ -158,8 +158,8 @@ struct Inner {
     requests: Arc<RequestCounters>,
     patience: Patience,
     reporter: OpenFileReporter,
-    /// Probes the local disk while it is set aside.
-    _retries: tokio_util::task::AbortOnDropHandle<()>,
+    /// Probes the local disk while it is set aside. Before the client, it ends only with its runtime.
+    retries: tokio_util::task::AbortOnDropHandle<()>,
     witness: OnceLock<&'static dyn CommitWitness>,
     /// The write-back queue, once it is allowed. Dropping the guard commits it.
     queue: OnceLock<(Arc<ChangeQueue>, DropGuard)>,

@@ -107,6 +107,8 @@ impl BatchReader {
     }
 
     /// Returns the next parts, or `None` at the end. Each entry that was opened has one or more parts, in order.
+    ///
+    /// It is safe to cancel: the next call returns the same parts.
     pub async fn next_parts(&mut self) -> Option<Vec<BatchPart>> {
         let group_bytes = GROUP_BYTES_MAX.min(self.window_bytes);
         // Reading further ahead helps only while the first group waits.
@@ -117,11 +119,12 @@ impl BatchReader {
             let group = self.start_group(group_bytes);
             self.groups.push_back(group);
         }
-        let (group, began) = (self.groups.pop_front()?, Instant::now());
-        let mut fetched = match group.task {
+        let began = Instant::now();
+        let mut fetched = match &mut self.groups.front_mut()?.task {
             Some(task) => waiting_for(WaitCause::Storage, task).await.unwrap_or_default().into_iter(),
             None => Vec::new().into_iter(),
         };
+        let group = self.groups.pop_front()?;
         if let Some(cache) = self.client.inner.cache.as_ref().filter(|_| group.is_uncached) {
             cache.ranges_awaited(began.elapsed());
         }

@@ -1,8 +1,8 @@
 //! [`FileReader`] and [`FileWriter`]: open files with the I/O traits of tokio.
 
-use crate::client::writing::staging::PreferredStorage;
 use crate::client::{File, OpenMode};
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::Version;
 use bytes::{Buf, Bytes, BytesMut};
 use std::io::{self, SeekFrom};
 use std::pin::Pin;
@@ -13,9 +13,13 @@ use tokio_util::sync::ReusableBoxFuture;
 /// Bytes that are read or written at a time, however small the caller's buffers are.
 const BUFFER_BYTES: usize = 1024 * 1024;
 
+/// Bytes that are read at least after a seek.
+const SEEK_BYTES_MIN: usize = 4096;
+
 type Operation<T> = ReusableBoxFuture<'static, Result<T>>;
 
-/// Reads a file from its beginning. Buffered, so small reads are fast.
+/// Reads a file from its beginning. Buffered, so small reads are fast. After a seek, it fetches what is asked, and
+/// then more with each read in sequence. A cancelled read loses no bytes.
 #[derive(Debug)]
 pub struct FileReader {
     file: File,
@@ -23,6 +27,10 @@ pub struct FileReader {
     position: u64,
     buffer: Bytes,
     read: Option<Operation<Bytes>>,
+    /// The least length of the next read.
+    read_bytes: usize,
+    /// What the file had when the buffer was requested.
+    seen: (Version, u64),
 }
 
 /// Writes to a file. `flush` shows the written bytes to other clones of the [`File`]; `shutdown` flushes and
@@ -59,7 +67,14 @@ impl File {
     /// ```
     #[must_use]
     pub fn reader(&self) -> FileReader {
-        FileReader { file: self.clone(), position: 0, buffer: Bytes::new(), read: None }
+        FileReader {
+            file: self.clone(),
+            position: 0,
+            buffer: Bytes::new(),
+            read: None,
+            read_bytes: BUFFER_BYTES,
+            seen: self.revision(),
+        }
     }
 
     /// A writer that begins at offset 0, or at the end of the file if it was opened with
@@ -81,6 +96,12 @@ impl File {
         FileWriter { file: self.clone(), position, buffer: BytesMut::new(), write: None, commit: None }
     }
 
+    /// Changes whenever the content does.
+    fn revision(&self) -> (Version, u64) {
+        let state = self.open.state();
+        (state.latest.attr.version, state.changes)
+    }
+
     /// The offset to which a seek from `position` leads.
     fn seek_target(&self, position: u64, to: SeekFrom) -> Result<u64> {
         let (base, distance) = match to {
@@ -93,14 +114,15 @@ impl File {
     }
 }
 
-impl AsyncBufRead for FileReader {
-    fn poll_fill_buf(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
-        let FileReader { file, position, buffer, read } = self.get_mut();
+impl FileReader {
+    fn poll_fill(&mut self, context: &mut Context<'_>, wanted: usize) -> Poll<io::Result<&[u8]>> {
+        let FileReader { file, position, buffer, read, read_bytes, seen } = self;
         if buffer.is_empty() {
             let read_next = || {
                 let (file, offset) = (file.clone(), *position);
-                // The next read begins at a multiple of the length, as do the units of caches and readahead.
-                let len = BUFFER_BYTES - offset as usize % BUFFER_BYTES;
+                // No read passes a multiple of the buffer's length, which the units of caches and readahead are.
+                let len = wanted.max(*read_bytes).min(BUFFER_BYTES - offset as usize % BUFFER_BYTES);
+                (*read_bytes, *seen) = ((2 * len).max(*read_bytes), file.revision());
                 Operation::new(async move { file.read_at(offset, len).await })
             };
             let done = ready!(read.get_or_insert_with(read_next).poll(context));
@@ -108,6 +130,12 @@ impl AsyncBufRead for FileReader {
             *buffer = done?;
         }
         Poll::Ready(Ok(buffer))
+    }
+}
+
+impl AsyncBufRead for FileReader {
+    fn poll_fill_buf(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
+        self.get_mut().poll_fill(context, 0)
     }
 
     fn consume(mut self: Pin<&mut Self>, bytes: usize) {
@@ -118,7 +146,7 @@ impl AsyncBufRead for FileReader {
 
 impl AsyncRead for FileReader {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let available = ready!(self.as_mut().poll_fill_buf(context))?;
+        let available = ready!(self.poll_fill(context, out.remaining()))?;
         let len = available.len().min(out.remaining());
         out.put_slice(&available[..len]);
         self.consume(len);
@@ -128,8 +156,12 @@ impl AsyncRead for FileReader {
 
 impl AsyncSeek for FileReader {
     fn start_seek(mut self: Pin<&mut Self>, to: SeekFrom) -> io::Result<()> {
-        self.position = self.file.seek_target(self.position, to)?;
-        (self.buffer, self.read) = (Bytes::new(), None);
+        let (target, is_current) = (self.file.seek_target(self.position, to)?, self.seen == self.file.revision());
+        match target.checked_sub(self.position).filter(|skipped| is_current && *skipped <= self.buffer.len() as u64) {
+            Some(skipped) => self.buffer.advance(skipped as usize),
+            None => (self.buffer, self.read, self.read_bytes) = (Bytes::new(), None, SEEK_BYTES_MIN),
+        }
+        self.position = target;
         Ok(())
     }
 
@@ -155,9 +187,7 @@ impl FileWriter {
             let staged = data.clone();
             let done = Operation::new(async move {
                 // Without these bytes, a later commit would store a file with a gap.
-                file.stage(offset, staged, PreferredStorage::Disk)
-                    .await
-                    .inspect_err(|error| file.write_lost(error.clone()))
+                file.write_at(offset, staged).await.inspect_err(|error| file.write_lost(error.clone()))
             });
             self.write = Some(RunningWrite { offset, data, done });
         }

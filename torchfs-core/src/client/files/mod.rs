@@ -37,7 +37,7 @@ use crate::waits::note_read;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use shared::{OpenLock, SharedFile};
+use shared::{OpenLock, OpenWriter, SharedFile};
 use std::sync::{Arc, OnceLock};
 
 /// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
@@ -46,7 +46,7 @@ use std::sync::{Arc, OnceLock};
 /// content for its open handles.
 ///
 /// Call [`File::close`] after writing. Dropping a `File` does not commit: uncommitted changes are lost with the last
-/// clone or open, and a warning is logged.
+/// clone or open that may write, and a warning is logged.
 #[derive(Clone, Debug)]
 pub struct File {
     pub(super) client: Client,
@@ -76,6 +76,8 @@ pub(super) struct ReaderState {
     pub uncached: Mutex<Option<(ContentId, Arc<UncachedFile>)>>,
     /// The cache entry of the version that was read last.
     cache_entry: Mutex<Option<(FileKey, Option<Arc<CachedFile>>)>>,
+    /// It is dropped before the lock, so that the next holder finds no abandoned writes.
+    _writer: Option<OpenWriter>,
     pub lock: OnceLock<Arc<OpenLock>>,
     /// The last token that was permitted to read the file.
     token: Mutex<Option<TokenId>>,
@@ -83,7 +85,9 @@ pub(super) struct ReaderState {
 
 impl File {
     pub(super) fn new(client: Client, open: Arc<SharedFile>, mode: OpenMode) -> Self {
-        let reader = Arc::new(ReaderState { token: client.namespace().token().into(), ..ReaderState::default() });
+        let _writer = (mode != OpenMode::Read).then(|| OpenWriter::new(open.clone()));
+        let reader =
+            Arc::new(ReaderState { token: client.namespace().token().into(), _writer, ..ReaderState::default() });
         File { client, open, reader, mode }
     }
 
@@ -129,6 +133,8 @@ impl File {
 
     /// Writes at `offset`. Full stripes of sequential data are encoded and sent in the background. If that fails, the
     /// next [`File::commit`] sends them again and reports any failure.
+    ///
+    /// A cancelled write may have written a beginning of the bytes. Repeat it, or drop the file without a commit.
     ///
     /// # Errors
     /// `FileTooLarge`, `NotPermitted` if the file was opened for reading. `PermissionDenied` if the token may not write it.
@@ -259,7 +265,7 @@ impl File {
     }
 
     /// Makes all writes durable in the cluster and visible to other clients, as one new version. Does nothing without
-    /// changes.
+    /// changes. After a cancellation, the cluster has all of them or none, and the commit can be repeated.
     ///
     /// # Errors
     /// If any data could not be stored. Other clients then still see the old version. The staged bytes are kept, so a
@@ -273,7 +279,7 @@ impl File {
     ///
     /// # Errors
     /// See [`File::commit`], which leaves the file open for another attempt. After a failed `close`, the writes are lost
-    /// unless there is another clone or open.
+    /// unless there is another clone or open that may write.
     pub async fn close(self) -> Result<Attr> {
         let committed = if self.mode == OpenMode::Read { Ok(None) } else { self.commit_or_queue().await };
         let committed = committed.map(|attr| attr.unwrap_or_else(|| self.attr()));

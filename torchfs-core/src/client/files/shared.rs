@@ -17,6 +17,8 @@ use rangemap::RangeSet;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 use tokio::sync::Semaphore;
@@ -41,6 +43,8 @@ pub(in crate::client) struct SharedFile {
     pub attr_turn: tokio::sync::Mutex<()>,
     pub uploads: UploadLimit,
     state: Mutex<OpenFileState>,
+    /// The number of [`OpenWriter`]s.
+    writers: AtomicUsize,
     /// Set when an open requests a lock. After a lost lock, commits fail for as long as this file exists.
     locks: OnceLock<Arc<LockTable>>,
 }
@@ -65,6 +69,35 @@ impl OpenLock {
 impl Drop for OpenLock {
     fn drop(&mut self) {
         self.table.drop_owner(self.file.ino, self.range);
+    }
+}
+
+/// An open that may write. In a file that was opened for writing by path, uncommitted changes end with the last one.
+/// Readers would otherwise keep an abandoned save visible, and the next writer would commit it.
+#[derive(Debug)]
+pub(in crate::client) struct OpenWriter(Arc<SharedFile>);
+
+impl OpenWriter {
+    pub fn new(file: Arc<SharedFile>) -> Self {
+        file.writers.fetch_add(1, SeqCst);
+        OpenWriter(file)
+    }
+}
+
+impl Drop for OpenWriter {
+    fn drop(&mut self) {
+        let file = &self.0;
+        if file.writers.fetch_sub(1, SeqCst) > 1 || file.path.get().is_none() {
+            return;
+        }
+        // A reader may have begun to commit them.
+        let Ok(_turn) = file.commit_turn.try_acquire() else { return };
+        let mut state = file.state();
+        if file.writers.load(SeqCst) == 0 && state.is_dirty() {
+            let abandoned = state.take_changes();
+            drop(state);
+            file.warn_of_loss(&abandoned);
+        }
     }
 }
 
@@ -224,38 +257,23 @@ impl SharedFile {
             name: OnceLock::new(),
             path: OnceLock::new(),
             locks: OnceLock::new(),
+            writers: AtomicUsize::new(0),
             commit_turn: Semaphore::new(1),
             attr_turn: tokio::sync::Mutex::default(),
             uploads: UploadLimit::new(FILE_UPLOADS_MIN),
-            state: Mutex::new(OpenFileState {
-                overlay: Overlay::default(),
-                change: SizeChange::default(),
-                committing: None,
-                deferred: None,
-                latest: base,
-                tasks: JoinSet::new(),
-                background_uploads: BackgroundUploads::Enabled,
-                changes: 0,
-                reported_changes: 0,
-                last_commit: LastCommit::default(),
-                recovery_copy: None,
-                lost: None,
-                refusal: None,
-                credit: None,
-                is_over_quota: false,
-                borrowed: BTreeMap::new(),
-                last_written: 0,
-                sequential: SequentialWrites::default(),
-                last_upload: 0,
-                commit_upload: 0,
-                tail: None,
-                memory_bytes: 0,
-            }),
+            state: Mutex::new(OpenFileState::new(base)),
         }
     }
 
     pub fn state(&self) -> MutexGuard<'_, OpenFileState> {
         self.state.lock()
+    }
+
+    fn warn_of_loss(&self, state: &OpenFileState) {
+        if state.is_dirty() && state.changes > state.reported_changes {
+            let file = self.path.get().cloned().unwrap_or_else(|| format!("inode {}", self.ino));
+            tracing::warn!("uncommitted writes to {file} are lost: call `File::close` before dropping the file");
+        }
     }
 
     /// The erasure code of this file's new stripes.
@@ -273,15 +291,46 @@ impl Drop for SharedFile {
         if let Some(locks) = self.locks.get() {
             locks.close_file(self.ino);
         }
-        let state = self.state.get_mut();
-        if state.is_dirty() && state.changes > state.reported_changes {
-            let file = self.path.get().cloned().unwrap_or_else(|| format!("inode {}", self.ino));
-            tracing::warn!("uncommitted writes to {file} are lost: call `File::close` before dropping the file");
-        }
+        self.warn_of_loss(&self.state());
     }
 }
 
 impl OpenFileState {
+    fn new(base: Arc<FileContent>) -> Self {
+        OpenFileState {
+            overlay: Overlay::default(),
+            change: SizeChange::default(),
+            committing: None,
+            deferred: None,
+            latest: base,
+            tasks: JoinSet::new(),
+            background_uploads: BackgroundUploads::Enabled,
+            changes: 0,
+            reported_changes: 0,
+            last_commit: LastCommit::default(),
+            recovery_copy: None,
+            lost: None,
+            refusal: None,
+            credit: None,
+            is_over_quota: false,
+            borrowed: BTreeMap::new(),
+            last_written: 0,
+            sequential: SequentialWrites::default(),
+            last_upload: 0,
+            commit_upload: 0,
+            tail: None,
+            memory_bytes: 0,
+        }
+    }
+
+    /// Takes out all uncommitted changes of the content. Dropping the result ends their uploads.
+    fn take_changes(&mut self) -> OpenFileState {
+        let (changes, last_upload) = (self.changes + 1, self.last_upload);
+        let clean = OpenFileState::new(self.latest.clone());
+        let clean = OpenFileState { deferred: self.deferred.take(), changes, last_upload, ..clean };
+        std::mem::replace(self, clean)
+    }
+
     /// Records a write that has failed.
     pub fn record_refusal(&mut self, range: Range<u64>, error: Error) {
         let mut ranges = self.refusal.take().map(|(ranges, _)| ranges).unwrap_or_default();

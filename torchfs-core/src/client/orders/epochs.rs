@@ -349,13 +349,23 @@ impl Client {
     /// requests.
     ///
     /// # Errors
-    /// - `Unsupported` without a cache
+    /// - `Unsupported` without a cache, or after the end of the runtime on which the client has connected
     /// - `InvalidInput` for an empty order or an epoch of 2^63 or more
     /// - `NotFound` if no entry leads to a file
     /// - `TooLarge` for more than [`ENTRIES_MAX`] entries or files
     /// - other errors of metadata
     pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
         self.announce_in(order, None).await
+    }
+
+    pub(super) fn begin_announcement(&self) -> Result<()> {
+        if self.inner.retries.is_finished() {
+            let message = "nothing can be prefetched, because the runtime on which this client has connected has ended; \
+                           keep that runtime as long as the client";
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        note_announced();
+        Ok(())
     }
 
     /// With a table, the indices of the order are positions in it, and metadata gets no request.
@@ -368,7 +378,7 @@ impl Client {
             let without =
                 || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
             let cache = self.inner.cache.clone().ok_or_else(without)?;
-            note_announced();
+            self.begin_announcement()?;
             order.check()?;
             let (catalogs, namespace) = (&self.inner.orders.catalogs, self.namespace());
             let (order, catalog) = if let Some(table) = table {

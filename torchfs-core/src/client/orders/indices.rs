@@ -11,7 +11,6 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::shown;
 use crate::policy::OrderName;
-use crate::waits::note_announced;
 use std::sync::Arc;
 
 /// An order waits in memory if at most this part of its entries does not suit that.
@@ -84,7 +83,7 @@ impl Client {
 
     /// As [`Client::announce`].
     pub async fn announce_indices(&self, order: IndexOrder) -> Result<AnnouncedOrder> {
-        note_announced();
+        self.begin_announcement()?;
         let (order, (announced, listed, unsuited)) = blocking(move || order.resolve().map(|it| (order, it))).await?;
         let IndexOrder { name, epoch, listing, indices, workers, batch_size, continues } = order;
         // The epochs of a name stay together.

@@ -23,7 +23,6 @@ use crate::namespace::shown;
 use crate::policy::prefetch::PREDICTED_EPOCHS;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
-use crate::waits::note_announced;
 use fetch::RecordFetcher;
 use futures::{FutureExt, StreamExt, stream};
 use part::RecordKey;
@@ -99,7 +98,7 @@ impl Client {
     /// - `TooLarge` if the client would have more than 67,108,864 records, 1,048,576 files or 1,024 epochs
     /// - other errors of metadata
     pub async fn announce_records(&self, order: RecordOrder) -> Result<AnnouncedOrder> {
-        note_announced();
+        self.begin_announcement()?;
         if order.paths.len() > FILES_MAX {
             return Err(too_many(FILES_MAX as u64, "files"));
         }

@@ -43,10 +43,10 @@ impl Client {
     pub async fn read_file(&self, path: impl AsRef<[u8]>) -> Result<Bytes> {
         let path = path.as_ref();
         let file = self.open(path).await?;
-        let size = usize::try_from(file.attr().size);
-        let size =
-            size.map_err(|_| Error::new(ErrorKind::TooLarge, format!("{}: too large for memory", shown(path))))?;
-        file.read_at(0, size).await.context(|| shown(path))
+        usize::try_from(file.attr().size)
+            .map_err(|_| Error::new(ErrorKind::TooLarge, format!("{}: too large for memory", shown(path))))?;
+        // The read may move to a newer version, which can be longer.
+        file.read_at(0, usize::MAX).await.context(|| shown(path))
     }
 
     /// Creates a file or atomically replaces its whole content. Open handles keep the old content.

@@ -1,7 +1,8 @@
 //! Tests of files as readers and writers of tokio.
 
 use super::{ClientRig, pattern};
-use crate::client::OpenOptions;
+use crate::cache::Cache;
+use crate::client::{Client, OpenOptions};
 use crate::error::ErrorKind;
 use std::io::{self, SeekFrom};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
@@ -79,4 +80,34 @@ async fn a_failed_shutdown_reports_the_error_and_can_be_repeated() {
     assert_eq!(writer.shutdown().await.expect_err("full").kind(), io::ErrorKind::StorageFull);
     writer.shutdown().await.expect("committed");
     assert_eq!(client.read_file("/a").await.expect("read"), "text");
+}
+
+#[tokio::test]
+async fn a_reader_that_seeks_receives_little_more_than_it_reads() {
+    let (rig, data) = (ClientRig::new().await, pattern(1, 9 * MIB));
+    rig.client().await.write_file("/a", data.clone()).await.expect("written");
+    let mut chunk = vec![0; 16 << 10];
+    for (count, step) in [(8, MIB), (64, chunk.len())] {
+        let cache = tempfile::tempdir().expect("created");
+        let client = rig.client_with(Client::builder().cache(Cache::builder(cache.path()))).await;
+        let mut reader = client.open("/a").await.expect("opened").reader();
+        for offset in (0..count).map(|number| 4 + number * step) {
+            reader.seek(SeekFrom::Start(offset as u64)).await.expect("moved");
+            reader.read_exact(&mut chunk).await.expect("read");
+            assert!(chunk == data[offset..][..chunk.len()]);
+        }
+        let factor = client.cache_stats().expect("has a cache").storage_bytes as usize / (count * chunk.len());
+        assert!((1..8).contains(&factor), "{factor} bytes for each with steps of {step}");
+    }
+}
+
+#[tokio::test]
+async fn a_reader_sees_earlier_writes_after_any_seek() {
+    let file = ClientRig::new().await.client().await.create("/a").await.expect("created");
+    file.write_at(0, "abcd".into()).await.expect("written");
+    let mut reader = file.reader();
+    assert_eq!(reader.read_u8().await.expect("read"), b'a');
+    file.write_at(2, "X".into()).await.expect("written");
+    reader.seek(SeekFrom::Start(2)).await.expect("moved");
+    assert_eq!(reader.read_u8().await.expect("read"), b'X');
 }

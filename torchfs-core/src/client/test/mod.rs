@@ -4,6 +4,7 @@ mod async_io;
 mod batch;
 mod cache_group;
 mod cached;
+mod cancellation;
 mod content;
 mod copy;
 mod indices;

@@ -6,6 +6,7 @@ use crate::meta::Quota;
 use crate::shard::memory::MemoryStores;
 use bytes::Bytes;
 use std::sync::Arc;
+use tokio::io::AsyncWriteExt;
 use torchfs_meta::state::StandaloneMetaStore;
 
 /// The hooks of a rig pass no query for totals or room on.
@@ -125,4 +126,16 @@ async fn only_a_file_that_has_kept_its_old_content_can_be_renamed_later() {
     assert!(is_over_quota(client.rename("/new", "/moved").await));
     client.rename("/old", "/moved").await.expect("renames");
     assert_eq!(client.read_file("/moved").await.expect("reads"), "old");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_learns_of_a_quota_before_its_commit() {
+    let client = client().await;
+    limit(&client, 100).await;
+    client.write_file("/f", "old").await.expect("writes");
+    let mut writer = client.create("/f").await.expect("opens").writer();
+    writer.write_all(&vec![1; 3 << 20]).await.expect_err("exceeds the quota");
+    writer.shutdown().await.expect_err("lacks bytes");
+    drop(writer);
+    assert_eq!(client.read_file("/f").await.expect("reads"), "old");
 }
