@@ -86,6 +86,29 @@ fn what_close_could_not_store_is_told_by_umount_and_stored_by_recover() {
 }
 
 #[test]
+#[ignore = "long tier"]
+fn an_append_to_content_that_is_gone_goes_to_a_file_that_the_user_names() {
+    let Some((mut cluster, mut mount)) = soft_mounted_or_skip() else { return };
+    let (cache, names) = (cluster.dir().join("mnt-cache"), ["one", "two"]);
+    names.iter().for_each(|name| fs::write(mount.join(name), "old").expect("writes"));
+    (0..5).for_each(|store| cluster.kill_store(store));
+    for name in names {
+        let append = format!("printf new | cat >> {}", mount.join(name).display());
+        assert_ne!(run(Command::new("bash").args(["-c", &append])).code, Some(0));
+    }
+    mount.kill();
+    cluster.start_all();
+    cluster.wait_for_stores("up", 6);
+    let (ids, other) = (listed(&cluster, &cache), Mount::start(&cluster, "other"));
+    ["one", "two", "log"].iter().for_each(|name| fs::write(other.join(name), "other ").expect("writes"));
+    let stored = recover(&cluster, &cache, &["put", &ids[0], "/own"]);
+    assert!(stored.stderr.contains("a version that is gone"), "{}", stored.stderr);
+    recover(&cluster, &cache, &["put", "--append", &ids[1], "/log"]).ok();
+    assert_eq!(cluster.torchfs(["cat", "/own", "/log"]).stdout, b"\0\0\0newother new");
+    other.unmount();
+}
+
+#[test]
 fn it_outlives_a_killed_mount_and_a_mount_without_failures_ends_well() {
     let Some((mut cluster, mut mount)) = soft_mounted_or_skip() else { return };
     let cache = cluster.dir().join("mnt-cache");
