@@ -66,8 +66,9 @@ impl AccessKeys {
     pub fn read_secret(path: &Path, id: &str) -> Result<String> {
         let missing = |what: &str| Error::new(ErrorKind::NotFound, format!("{} {what}", path.display()));
         let bytes = private_dir::read_bounded(path, FILE_BYTES_MAX)?.ok_or_else(|| missing("is missing"))?;
-        let key = AccessKeys::parse_lines(&text_file::decode_lossy(bytes)).0.keys.remove(id);
-        key.map(|key| key.secret).ok_or_else(|| missing(&format!("has no valid line for the id {id}")))
+        let (mut keys, faults) = AccessKeys::parse_lines(&text_file::decode_lossy(bytes));
+        let cause = faults.first().map(|fault| format!("; {fault}")).unwrap_or_default();
+        keys.keys.remove(id).map(|key| key.secret).ok_or_else(|| missing(&format!("has no key {id}{cause}")))
     }
 
     /// The id of the first key in the file.

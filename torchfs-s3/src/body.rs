@@ -11,12 +11,16 @@ use hyper::body::{Body, Incoming};
 use std::time::Duration;
 use tokio::time::timeout;
 use torchfs_core::blocking::blocking;
+use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::{Upload, metrics};
 
 const BLOCK_BYTES: u64 = 256 << 10;
 
+/// For large bodies, if memory is free. Such a block becomes a shard without a copy, and threads hand over less often.
+const LARGE_BLOCK_BYTES: u64 = SHARD_BYTES_MAX as u64;
+
 /// The block that arrives, and the one before it with and without its framing.
-const BLOCKS_BYTES: u64 = 3 * BLOCK_BYTES;
+const BLOCKS_HELD: u64 = 3;
 
 /// An upload that gets no memory for whole stripes sends stripes of at least this size.
 const STRIPE_BYTES_MIN: u64 = 1 << 20;
@@ -38,11 +42,18 @@ pub struct RequestBody {
     rest: Bytes,
     /// The block that was received during the work on the previous one.
     ahead: Option<Bytes>,
+    block_bytes: u64,
 }
 
 impl RequestBody {
     pub fn new(incoming: Incoming, headers: &hyper::HeaderMap) -> Self {
-        RequestBody { incoming, is_held_back: headers.contains_key("expect"), rest: Bytes::new(), ahead: None }
+        RequestBody {
+            incoming,
+            is_held_back: headers.contains_key("expect"),
+            rest: Bytes::new(),
+            ahead: None,
+            block_bytes: BLOCK_BYTES,
+        }
     }
 
     /// The number of bytes that have not arrived yet, if HTTP has told it.
@@ -58,8 +69,14 @@ impl RequestBody {
         memory: &BodyMemory,
     ) -> S3Result<(VerifiedPayload, BodyReservation)> {
         let length = decoder.length();
-        let needed = length.saturating_mul(2).min(STRIPE_BYTES_MIN + BLOCKS_BYTES);
+        let needed = length.saturating_mul(2).min(STRIPE_BYTES_MIN + BLOCKS_HELD * BLOCK_BYTES);
         let mut reserved = memory.reserve(MemoryPurpose::Upload(length), needed).await?;
+        if length >= upload.stripe_bytes()
+            && reserved.try_grow_to(upload.stripe_bytes() + BLOCKS_HELD * LARGE_BLOCK_BYTES)
+        {
+            self.block_bytes = LARGE_BLOCK_BYTES;
+        }
+        let blocks_bytes = BLOCKS_HELD * self.block_bytes;
         loop {
             let content;
             (decoder, content) = self.next_content(decoder).await?;
@@ -67,8 +84,8 @@ impl RequestBody {
             metrics::S3_RECEIVED_BYTES.increment(content.len() as u64);
             upload.write(content).await?;
             if upload.buffered_bytes() >= STRIPE_BYTES_MIN && length > STRIPE_BYTES_MIN {
-                reserved.grow_towards(length.min(upload.stripe_bytes()) + BLOCKS_BYTES);
-                if upload.buffered_bytes() + BLOCKS_BYTES >= reserved.bytes() && upload.size() < length {
+                reserved.grow_towards(length.min(upload.stripe_bytes()) + blocks_bytes);
+                if upload.buffered_bytes() + blocks_bytes >= reserved.bytes() && upload.size() < length {
                     upload.flush().await?;
                 }
             }
@@ -128,12 +145,12 @@ impl RequestBody {
     /// Returns an empty block at the end. It copies, because each tiny piece of a slow client holds a buffer of hyper.
     async fn next_block(&mut self, content_bytes: u64) -> S3Result<Bytes> {
         let left = self.length().map_or(content_bytes, |left| left.saturating_add(self.rest.len() as u64));
-        let mut block = Vec::with_capacity(left.min(BLOCK_BYTES) as usize);
+        let mut block = Vec::with_capacity(left.min(self.block_bytes) as usize);
         loop {
-            let taken = self.rest.len().min(BLOCK_BYTES as usize - block.len());
+            let taken = self.rest.len().min(self.block_bytes as usize - block.len());
             block.extend_from_slice(&self.rest[..taken]);
             self.rest.advance(taken);
-            if block.len() == BLOCK_BYTES as usize || !self.next_frame().await? {
+            if block.len() == self.block_bytes as usize || !self.next_frame().await? {
                 return Ok(block.into());
             }
         }

@@ -30,6 +30,8 @@ pub enum BucketCall {
     ListObjectVersions,
     ListMultipartUploads,
     DeleteObjects,
+    /// Of a key that ends with `//`, which no object has. rclone sends it for the marker of a purged prefix.
+    DeleteObject,
 }
 
 /// The names are those of S3, and the labels of metrics.
@@ -56,6 +58,9 @@ pub enum ObjectCall {
 
 /// A method, the parameters of which one selects the call, the call, and its further parameters. The first match counts.
 type Route<C> = (&'static str, Option<&'static str>, C, &'static str);
+
+const HOST_HINT: &str =
+    "a bucket in the host name needs --domain at the gateway, or else let the client use path-style addressing";
 
 /// Settings that no bucket has.
 const ABSENT_SETTINGS: &str = "policy tagging cors lifecycle website publicAccessBlock encryption replication";
@@ -125,7 +130,9 @@ impl S3Call {
         }
         let path = request.path.strip_prefix('/').unwrap_or(&request.path);
         if path.is_empty() {
-            route(request, &[("GET", None, (), "prefix max-buckets continuation-token bucket-region")])?;
+            route(request, &[("GET", None, (), "prefix max-buckets continuation-token bucket-region")]).map_err(
+                |error| S3Error { message: format!("{} without a bucket; {HOST_HINT}", error.message), ..error },
+            )?;
             return Ok(S3Call::ListBuckets);
         }
         let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
@@ -139,6 +146,9 @@ impl S3Call {
         let call = match (route(request, &OBJECT_ROUTES)?, request.headers.contains_key("x-amz-copy-source")) {
             (ObjectCall::PutObject, true) => ObjectCall::CopyObject,
             (ObjectCall::UploadPart, true) => ObjectCall::UploadPartCopy,
+            (ObjectCall::DeleteObject, _) if key.ends_with("//") => {
+                return Ok(S3Call::OnBucket(BucketCall::DeleteObject, bucket));
+            }
             (call, _) => call,
         };
         Ok(S3Call::OnObject(call, ObjectKey::parse(&bucket, key)?))
@@ -168,10 +178,7 @@ impl S3Call {
 
 /// The error for a call about an object whose path has only one name.
 pub fn key_taken_for_bucket(name: &BucketName) -> S3Error {
-    let message = format!(
-        "this is no request about the bucket {name}, and its path has no key; a bucket in the host name needs --domain at \
-         the gateway, or else let the client use path-style addressing"
-    );
+    let message = format!("this is no request about the bucket {name}, and its path has no key; {HOST_HINT}");
     S3Error::bad_request("InvalidRequest", message)
 }
 

@@ -117,6 +117,7 @@ pub fn keyless_tree<'a>(
                         _ if !std::str::from_utf8(entry.name.as_bytes()).is_ok_and(is_key_name) => {}
                         FileKind::File => return Ok(None),
                         FileKind::Symlink if linked_file(client, path.bytes()).await?.is_some() => return Ok(None),
+                        FileKind::Directory if attr.is_frozen() && !top.is_frozen() => return Ok(None),
                         FileKind::Directory => {
                             directories.push(attr);
                             unread.extend((attr.size > 0).then_some((path, attr.ino)));

@@ -21,15 +21,15 @@ use crate::names::{BucketName, ObjectKey};
 use crate::object::ObjectVersion;
 use crate::payload::{DECODED_LENGTH, PayloadDecoder};
 use crate::request::S3Request;
-use crate::response::{S3Response, refusal, with_xml};
+use crate::response::{S3Response, empty, refusal, with_xml};
 use crate::signature::{SignatureChain, authenticate};
 use crate::xml::{XmlItem, XmlWriter, read_fields, read_items};
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Method, Request};
+use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
@@ -125,40 +125,46 @@ impl Gateway {
     }
 
     fn dispatch<'a>(&'a self, call: &'a S3Call, request: SignedRequest<'a>) -> BoxFuture<'a, S3Result<S3Response>> {
-        use {BucketCall::*, ObjectCall::*};
         let head = request.head;
         match call {
             S3Call::ListBuckets => self.list_buckets(head).boxed(),
-            S3Call::OnBucket(call, bucket) => match call {
-                HeadBucket
-                | GetBucketLocation
-                | GetBucketVersioning
-                | GetBucketAcl
-                | PutBucketAcl
-                | GetBucketConfiguration
-                | DeleteBucketConfiguration => self.fixed_setting(bucket, None, request).boxed(),
-                CreateBucket => self.create_bucket(bucket, request).boxed(),
-                DeleteBucket => self.delete_bucket(bucket).boxed(),
-                ListObjects | ListObjectsV2 | ListObjectVersions => self.list_objects(*call, bucket, head).boxed(),
-                ListMultipartUploads => self.list_uploads(bucket, head).boxed(),
-                DeleteObjects => self.delete_objects(bucket, request).boxed(),
-            },
-            S3Call::OnObject(call, key) => match call {
-                GetObject | HeadObject => self.get_object(key, head).boxed(),
-                GetObjectAttributes => self.get_attributes(key, head).boxed(),
-                GetObjectAcl | PutObjectAcl | GetObjectTagging | PutObjectTagging | DeleteObjectTagging => {
-                    self.fixed_setting(key.bucket(), Some(key), request).boxed()
+            S3Call::OnBucket(call, bucket) => {
+                use BucketCall::*;
+                match call {
+                    HeadBucket
+                    | GetBucketLocation
+                    | GetBucketVersioning
+                    | GetBucketAcl
+                    | PutBucketAcl
+                    | GetBucketConfiguration
+                    | DeleteBucketConfiguration => self.fixed_setting(bucket, None, request).boxed(),
+                    CreateBucket => self.create_bucket(bucket, request).boxed(),
+                    DeleteBucket => self.delete_bucket(bucket).boxed(),
+                    ListObjects | ListObjectsV2 | ListObjectVersions => self.list_objects(*call, bucket, head).boxed(),
+                    ListMultipartUploads => self.list_uploads(bucket, head).boxed(),
+                    DeleteObject => self.find_bucket(bucket).map_ok(|_| empty(StatusCode::NO_CONTENT)).boxed(),
+                    DeleteObjects => self.delete_objects(bucket, request).boxed(),
                 }
-                PutObject => self.put_object(key, request).boxed(),
-                CopyObject => self.copy_object(key, head).boxed(),
-                DeleteObject => self.delete_object(key, head).boxed(),
-                CreateMultipartUpload => self.create_upload(key, head).boxed(),
-                UploadPart => self.upload_part(key, request).boxed(),
-                UploadPartCopy => self.copy_part(key, head).boxed(),
-                CompleteMultipartUpload => self.complete_upload(key, request).boxed(),
-                AbortMultipartUpload => self.abort_upload(key, head).boxed(),
-                ListParts => self.list_parts(key, head).boxed(),
-            },
+            }
+            S3Call::OnObject(call, key) => {
+                use ObjectCall::*;
+                match call {
+                    GetObject | HeadObject => self.get_object(key, head).boxed(),
+                    GetObjectAttributes => self.get_attributes(key, head).boxed(),
+                    GetObjectAcl | PutObjectAcl | GetObjectTagging | PutObjectTagging | DeleteObjectTagging => {
+                        self.fixed_setting(key.bucket(), Some(key), request).boxed()
+                    }
+                    PutObject => self.put_object(key, request).boxed(),
+                    CopyObject => self.copy_object(key, head).boxed(),
+                    DeleteObject => self.delete_object(key, head).boxed(),
+                    CreateMultipartUpload => self.create_upload(key, head).boxed(),
+                    UploadPart => self.upload_part(key, request).boxed(),
+                    UploadPartCopy => self.copy_part(key, head).boxed(),
+                    CompleteMultipartUpload => self.complete_upload(key, request).boxed(),
+                    AbortMultipartUpload => self.abort_upload(key, head).boxed(),
+                    ListParts => self.list_parts(key, head).boxed(),
+                }
+            }
         }
     }
 

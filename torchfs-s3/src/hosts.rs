@@ -1,4 +1,6 @@
-//! [`HostNames`]: whether a request has its bucket in the host name or in the path. In doubt, it is refused.
+//! [`HostNames`]: whether a request has its bucket in the host name or in the path.
+//!
+//! A name that begins with an existing bucket is refused in doubt. Any other unknown name counts as the gateway's own.
 
 use crate::error::{S3Error, S3Result, if_present};
 use crate::names::BucketName;
@@ -18,8 +20,9 @@ const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);
 const VERDICT_KEPT: Duration = Duration::from_secs(300);
 const VERDICTS_MAX: usize = 256;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct HostNames {
+    scheme: &'static str,
     /// The names of the gateway, in lower case.
     domains: Vec<String>,
     /// Names that DNS has shown to be those of the gateway itself, with the time.
@@ -27,8 +30,14 @@ pub struct HostNames {
 }
 
 impl HostNames {
-    pub fn new(domains: Vec<String>) -> Self {
-        HostNames { domains, ..HostNames::default() }
+    pub fn new(scheme: &'static str, domains: Vec<String>) -> Self {
+        HostNames { scheme, domains, own_names: watch::Sender::default() }
+    }
+
+    /// The URL of a request's object, as its client reaches it.
+    pub fn url(&self, request: &S3Request) -> S3Result<String> {
+        let scheme = request.header("x-forwarded-proto")?.filter(|scheme| *scheme == "https").unwrap_or(self.scheme);
+        Ok(format!("{scheme}://{}{}", request.header("host")?.unwrap_or_default(), request.raw_path))
     }
 
     /// Moves a bucket from the host name to the beginning of the path.

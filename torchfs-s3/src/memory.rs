@@ -121,15 +121,19 @@ impl BodyReservation {
 
     /// Grows to a size, or to the largest of its halves that needs no waiting.
     pub fn grow_towards(&mut self, mut bytes: u64) {
-        while bytes > self.bytes {
-            match self.spare.clone().try_acquire_many_owned(units(bytes - self.bytes)) {
-                Ok(more) => {
-                    self.permits.push(more);
-                    self.bytes = bytes;
-                }
-                Err(_) => bytes /= 2,
-            }
+        while !self.try_grow_to(bytes) {
+            bytes /= 2;
         }
+    }
+
+    /// Grows to a size if that needs no waiting. Returns whether it has that size now.
+    pub fn try_grow_to(&mut self, bytes: u64) -> bool {
+        if bytes > self.bytes {
+            let Ok(more) = self.spare.clone().try_acquire_many_owned(units(bytes - self.bytes)) else { return false };
+            self.permits.push(more);
+            self.bytes = bytes;
+        }
+        true
     }
 
     /// The same bytes, which hold this reservation until they are sent.

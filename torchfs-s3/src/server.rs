@@ -165,7 +165,8 @@ fn serve_until(
         let follow_tls = follow_files("certificate", tls_files, |[chain, key]| load_tls(chain, key).map(Some), new_tls);
         let buffer_bytes = if client.memory().for_gateway().is_tight() { BUFFER_BYTES_TIGHT } else { BUFFER_BYTES };
         client.namespace().cache_metadata().await;
-        let gateway = Gateway::new(client, keys, HostNames::new(domains), memory_deadline);
+        let scheme = if tls.borrow().is_some() { "https" } else { "http" };
+        let gateway = Gateway::new(client, keys, HostNames::new(scheme, domains), memory_deadline);
         let server = Arc::new(GatewayServer { gateway, tls, buffer_bytes, closing: Notify::new() });
         let mut connections = JoinSet::new();
         tokio::select! {

@@ -20,7 +20,7 @@ impl GatewayProcess {
     pub fn start(cluster: &Cluster, command: &mut Command) -> Self {
         let command = command.arg("--keys").arg(cluster.dir().join("s3 keys")).args(["--listen", "127.0.0.1:0"]);
         let mut process = command.arg("--quiet").stdout(Stdio::piped()).spawn().expect("starts");
-        let lines = BufReader::new(process.stdout.take().expect("is piped")).lines().take(4);
+        let lines = BufReader::new(process.stdout.take().expect("is piped")).lines().take(5);
         let script = lines.map(|line| line.expect("reads") + "\n").collect::<String>() + "env | grep ^AWS_";
         let mut gateway = GatewayProcess { process, variables: Vec::new() };
         let set = run(Command::new("sh").args(["-c", &script]).env_clear().env("PATH", "/usr/bin:/bin")).ok();

@@ -27,7 +27,7 @@ const READY_DEADLINE: Duration = Duration::from_secs(5);
 
 pub async fn run(global: &GlobalArgs, args: S3Args, stop: &mut StopSignals) -> CommandResult {
     if let Some(id) = &args.print_secret {
-        announce!("{}", AccessKeys::read_secret(&args.keys, id)?);
+        print_result!("{}", AccessKeys::read_secret(&args.keys, id)?).io(|| "print the secret")?;
         return Ok(());
     }
     args.group.check()?;
@@ -104,7 +104,7 @@ fn peer_kind() -> PeerKind {
     PeerKind::Program("torchfs s3".to_owned())
 }
 
-/// Prints commands for a shell. The last one reads the secret from its file.
+/// Prints commands for a shell. One of them reads the secret from its file.
 fn print_variables(global: &GlobalArgs, args: &S3Args, addr: SocketAddr, id: &str) -> CommandResult {
     let scheme = if args.tls_cert.is_some() { "https" } else { "http" };
     // A certificate is for the name, and not for its address.
@@ -117,7 +117,7 @@ fn print_variables(global: &GlobalArgs, args: &S3Args, addr: SocketAddr, id: &st
     remark!(global, "serving {}; for `aws s3 ls` and other clients, set:", args.directory.display());
     announce!(
         "export AWS_ENDPOINT_URL={scheme}://{host}:{}\nexport AWS_DEFAULT_REGION=us-east-1\nexport AWS_ACCESS_KEY_ID={id}\n\
-         export AWS_SECRET_ACCESS_KEY=\"$({} s3 / --keys {} --print-secret={id})\"",
+         export AWS_SECRET_ACCESS_KEY=\"$({} s3 / --keys {} --print-secret={id})\"\nexport AWS_REGION=us-east-1",
         addr.port(),
         shell_quoted(program.as_os_str().as_bytes()),
         shell_quoted(file.as_os_str().as_bytes()),

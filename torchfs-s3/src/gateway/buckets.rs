@@ -102,7 +102,8 @@ impl Gateway {
 
     /// In a bucket without keys, removes unfinished uploads, emptied directories, and links that lead to no data.
     async fn remove_remains(&self, bucket: &BucketName, attr: &Attr) -> Result<()> {
-        let remains = keyless_tree(&self.client, bucket.path(), attr).await?.unwrap_or_default();
+        let has_keys = || Error::new(ErrorKind::NotEmpty, format!("the bucket {bucket} has keys or snapshots"));
+        let remains = keyless_tree(&self.client, bucket.path(), attr).await?.ok_or_else(has_keys)?;
         let is_staged = |path: &RemotePath| path.file_name().is_some_and(|name| is_staging_name(name.as_bytes()));
         for (path, kind) in remains.iter().filter(|(path, kind)| *kind != FileKind::Directory && !is_staged(path)) {
             let has_data = match if_present(self.client.stat(path).await)? {

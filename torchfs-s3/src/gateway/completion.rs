@@ -49,7 +49,7 @@ impl Gateway {
             Box::pin(multipart.finish(directory, &fingerprint, &digests)).await;
         }
         let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
-        xml.field("Location", &head.raw_path).field("Bucket", key.bucket()).field("Key", key.key());
+        xml.field("Location", self.hosts.url(head)?).field("Bucket", key.bucket()).field("Key", key.key());
         Ok(document(xml.field("ETag", digests.etag()).checksum_with_type(digests.checksum.as_ref())))
     }
 

@@ -126,7 +126,8 @@ async fn a_checksum_that_only_the_completion_names_is_verified() {
     let complete = rig.request(&format!("POST {upload}")).with("x-amz-checksum-type", "FULL_OBJECT");
     let complete = complete.body(multipart::completion(&[(1, &etags[0]), (2, &etags[1])]));
     assert_eq!(complete.clone().with("x-amz-checksum-crc32", "AAAAAA==").send().await.refusal(), "400 BadDigest");
-    complete.with("x-amz-checksum-crc32", CRC32).send().await.ok();
+    let done = complete.with("x-amz-checksum-crc32", CRC32).send().await.ok();
+    assert_eq!(done.field("Location"), format!("http://{}/b/k", rig.addr));
 }
 
 #[tokio::test]

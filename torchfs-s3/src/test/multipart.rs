@@ -108,7 +108,12 @@ async fn nothing_is_left_after_an_abort_or_the_expiry() {
     let next = format!("GET /b?uploads&key-marker=k&upload-id-marker={}", page.field("NextUploadIdMarker"));
     assert_eq!([page.texts_after("<Key>"), rig.send(&next).await.texts_after("<Key>")].concat(), ["j", "k", "k"]);
     let (_, keys) = tokio::sync::watch::channel(AccessKeys::parse(KEYS).expect("parses"));
-    let gateway = Gateway::new(rig.client(Client::builder()).await, keys, crate::hosts::HostNames::default(), DEADLINE);
+    let gateway = Gateway::new(
+        rig.client(Client::builder()).await,
+        keys,
+        crate::hosts::HostNames::new("http", Vec::new()),
+        DEADLINE,
+    );
     let after_days = |days: u64| now().plus(Duration::from_secs(days * 24 * 3600));
     gateway.expire_uploads(after_days(6)).await.expect("expires");
     assert_eq!(rig.names("/top/b/.torchfs-uploads").await.len(), 3);

@@ -18,6 +18,7 @@ async fn a_marker_is_a_key_until_it_is_deleted() {
     rig.put("d/k", "").await;
     assert_eq!(rig.send("HEAD /b/d/").await.status, 404);
     rig.request("PUT /b/d/").with("if-none-match", "*").with("x-amz-meta-mode", 493).send().await.ok();
+    assert_eq!(rig.send("DELETE /b/d//").await.status, 204);
     let head = rig.send("HEAD /b/d/").await;
     assert_eq!([head.header("etag"), head.header("x-amz-meta-mode")], ["\"d41d8cd98f00b204e9800998ecf8427e\"", "493"]);
     for query in ["", "prefix=d/", "prefix=d/&delimiter=/"] {

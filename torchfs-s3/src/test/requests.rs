@@ -16,6 +16,7 @@ async fn a_bucket_in_the_host_name_is_served_or_refused() {
         let answer = to_host(rig.request(line), "b.localhost:9000").send().await;
         assert!(answer.status == 400 && answer.text().contains("--domain localhost"), "{line}: {}", answer.text());
     }
+    assert!(to_host(rig.request("PUT /"), "new.localhost").send().await.text().contains("--domain"));
     to_host(rig.request("GET /c/k"), "s3.localhost").send().await.ok();
 
     let name = |settings: &mut GatewaySettings| {
