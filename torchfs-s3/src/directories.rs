@@ -13,10 +13,10 @@ use crate::object::read_attribute;
 use crate::object_headers::HEADERS_ATTRIBUTE;
 use futures::future::BoxFuture;
 use std::collections::HashSet;
+use torchfs_core::client::IMPLICIT_DIRECTORY_ATTRIBUTE as IMPLICIT_ATTRIBUTE;
 use torchfs_core::meta::{Attr, FileKind, MetaOp, XattrMode, XattrName};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
-const IMPLICIT_ATTRIBUTE: &str = "user.s3.implicit";
 const EMPTIED_ATTRIBUTE: &str = "user.s3.emptied";
 
 /// How often a call begins again while other clients change its file or remove its directories.

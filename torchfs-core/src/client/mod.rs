@@ -117,6 +117,10 @@ use tokio_util::sync::DropGuard;
 use write_back::ChangeQueue;
 use writing::Writing;
 
+/// The extended attribute of a directory that an S3 put has made on its way. Release 0.4 exports it here.
+#[doc(hidden)]
+pub const IMPLICIT_DIRECTORY_ATTRIBUTE: &str = "user.s3.implicit";
+
 /// A connection to a cluster. Cheap to clone; clones share connections and cache.
 #[derive(Clone, Debug)]
 pub struct Client {
