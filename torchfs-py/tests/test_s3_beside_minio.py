@@ -1,6 +1,6 @@
 """The gateway and MinIO get the same random calls, and must give the same answers. TORCHFS_S3_SEEDS is the number of seeds.
 
-A comment that begins with "Gateway:" or "MinIO:" marks a tolerated or avoided difference, and names who departs from Amazon S3.
+A comment that begins with "Gateway:" or "MinIO:" marks a tolerated or avoided difference. That server departs from Amazon S3.
 """
 
 import hashlib

@@ -12,8 +12,8 @@
 //! # }
 //! ```
 //!
-//! A request passes `server` (connections), `request` (decoding), `signature` (who sends it), `hosts` and `call`
-//! (what it asks for), and a module of `gateway`. Its content passes `body`, `payload` and `chunked`.
+//! A request passes `server` (connections), `request` (decoding), `signature` (authentication), `hosts` and `call`
+//! (routing), and a module of `gateway`. Its content passes `body`, `payload` and `chunked`.
 
 mod access_keys;
 mod body;

@@ -1,4 +1,4 @@
-//! Transactions: batches that move and remove names, all or none. They publish directories.
+//! Transactions: batches that move and remove names and set attributes, all or none. They publish directories.
 
 use super::directory_setting::{RETENTION, WRITE_BACK};
 use super::record::InodeBody;
