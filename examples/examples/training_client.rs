@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     client.purge(&root).await?;
     // Other clients need not wait for the end of the lease.
-    client.namespace().leave().await;
+    client.shutdown().await?;
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use serde_json::json;
 use std::io;
 use std::sync::Arc;
 use torchfs_core::client::{DatasetView, FrozenDirectory};
+use torchfs_core::data::SampleSet;
 use torchfs_core::snapshot_index::{RowGroup, Selection};
 use torchfs_core::{Client, InodeId};
 
@@ -17,15 +18,14 @@ pub async fn bound_directory(client: &Client, path: &[u8], bound: u64) -> Reques
     found.ok_or_else(|| RequestError::new(Errno::STALE, "the snapshot was removed"))
 }
 
-/// The view that `bound` and `select` name.
-pub async fn bound_view(
+/// The dataset that `bound` and `select` name.
+pub async fn bound_dataset(
     client: &Client,
     path: &[u8],
     bound: Option<u64>,
     select: Selection,
-) -> RequestResult<Arc<DatasetView>> {
-    let view = bound_directory(client, path, required(bound, "bound")?).await?.view(select).await?;
-    view.ok_or_else(|| RequestError::new(Errno::STALE, "the snapshot has no index any more, so make the dataset again"))
+) -> RequestResult<SampleSet> {
+    Ok(SampleSet::of_index(client, bound_directory(client, path, required(bound, "bound")?).await?, select).await?)
 }
 
 /// A payload of `count` positions.
@@ -76,8 +76,8 @@ pub async fn send_rows(
     let find = async {
         let (path, positions) = (required_path(request.path, "path")?, positions(payload, request.count)?);
         check_entries(positions.len())?;
-        let view = bound_view(client, &path, request.bound, required(request.select, "select")?).await?;
-        RequestResult::Ok(view.rows(client, &positions).await?)
+        let data = bound_dataset(client, &path, request.bound, required(request.select, "select")?).await?;
+        RequestResult::Ok(data.describe_rows(&positions).await?)
     };
     let rows = match find.await {
         Ok(rows) => rows,

@@ -2,7 +2,7 @@
 
 use crate::answer::{RequestError, RequestResult, done};
 use crate::frame::FrameStream;
-use crate::indexes::{bound_view, positions};
+use crate::indexes::{bound_dataset, positions};
 use crate::names::listing_at;
 use crate::request::{AgentRequest, FilesField, required, required_path, split_paths, take_column};
 use crate::state::{AgentPeer, AgentState};
@@ -11,8 +11,8 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::client::IndexOrder;
 use torchfs_core::control::{ControlAnswer, MountReport, OrderTerms};
+use torchfs_core::data::{OrderPlace, SampleSet};
 use torchfs_core::{AnnouncedOrder, Error, ErrorKind, PathList, RecordOrder, RecordRange, UserCredentials};
 
 /// All peers are the agent's own user. Like the commands, they may read all that their credentials allow.
@@ -38,8 +38,8 @@ pub async fn announce_indices(peer: &AgentPeer, request: AgentRequest, payload: 
     if request.world_size.is_some() {
         return Err(RequestError::invalid("expected `count` indices as the payload, all of one rank"));
     }
-    let (listing, indices) = if let Some(select) = request.select {
-        bound_view(&peer.client, &path, request.bound, select).await?.part(&peer.client, indices).await?
+    let data = if let Some(select) = request.select {
+        bound_dataset(&peer.client, &path, request.bound, select).await?
     } else {
         let digest = required(request.digest, "digest")?;
         let listing = listing_at(&peer.client, &path, request.bound).await?;
@@ -47,10 +47,13 @@ pub async fn announce_indices(peer: &AgentPeer, request: AgentRequest, payload: 
             let message = format!("{}: it has other files since it was listed", String::from_utf8_lossy(&path));
             return Err(RequestError::new(Errno::STALE, message));
         }
-        (listing, indices)
+        SampleSet::of_listing(&peer.client, listing)
     };
-    let order = IndexOrder { name, epoch, listing, indices, workers, batch_size, continues };
-    Ok(announced_header(peer.agent.schedule.announce_indices(&peer.client, &peer.orders, order, terms).await?))
+    let announce =
+        data.announce_rows(OrderPlace { name: name.clone(), epoch, workers, batch_size, continues }, indices);
+    let announce =
+        peer.agent.schedule.announce_without_text(&peer.client, &peer.orders, (name, continues), terms, announce);
+    Ok(announced_header(announce.await?))
 }
 
 fn terms_of(request: &AgentRequest) -> OrderTerms {

@@ -3,7 +3,7 @@
 use crate::answer::{EntryErrors, RequestError, RequestResult, attributes};
 use crate::frame::{FrameStream, header_pieces};
 use crate::handles::AgentHandle;
-use crate::indexes::{bound_directory, bound_view, positions};
+use crate::indexes::{bound_dataset, bound_directory, positions};
 use crate::request::{AgentRequest, check_entries, required, required_path, split_paths, take_column};
 use crate::state::{AgentPeer, AgentState, OWN_BYTES};
 use bytes::Bytes;
@@ -78,8 +78,8 @@ async fn open_bound(peer: &AgentPeer, request: AgentRequest, payload: &[u8]) -> 
         (&peer.client, required_path(request.directory, "directory")?, required(request.count, "count")?);
     peer.agent.counters.opens.fetch_add(count as u64, Relaxed);
     if let Some(select) = request.select {
-        let view = bound_view(client, &path, request.bound, select).await?;
-        return Ok(view.open_batch(client, &positions(payload, request.count)?).await?);
+        let data = bound_dataset(client, &path, request.bound, select).await?;
+        return Ok(data.open_rows(&positions(payload, request.count)?).await?);
     }
     let paths = split_paths(payload, count)?.map(|path| &path[..path.len().min(PATH_BYTES_MAX + 1)]).collect();
     Ok(bound_directory(client, &path, required(request.bound, "bound")?).await?.open_batch(client, paths).await?)

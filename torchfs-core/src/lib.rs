@@ -1,71 +1,59 @@
-//! TorchFS as a library: everything except the servers.
+//! TorchFS as a library: datasets whose next samples are local before they are asked for, and files.
+//!
+//! # An epoch
+//!
+//! ```no_run
+//! use torchfs_core::Client;
+//! use torchfs_core::data::{Sampler, Source};
+//! # fn train(_: &[torchfs_core::data::Sample]) {}
+//! # async fn example(rank: usize, world_size: usize, mut saved: Option<torchfs_core::data::SamplerState>) -> torchfs_core::Result<()> {
+//!
+//! let client = Client::builder().default_cache().connect().await?; // The cluster that the commands use.
+//! let data = client.dataset(Source::files("/photos@v3").suffixes([".jpg"])).await?;
+//! let mut sampler = Sampler::shuffled(&data, 42).rank(rank, world_size)?;
+//! if let Some(state) = saved {
+//!     sampler.resume(state)?; // With any number of ranks.
+//! }
+//! let mut batches = data.batches(&sampler, 256);
+//! while let Some(batch) = batches.try_next().await? {
+//!     train(&batch);
+//!     saved = Some(batch.state()); // serde writes it into a checkpoint.
+//! }
+//! client.shutdown().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`data`] has the sources and samplers, and [`sync`] the same without `async`. Prefetching needs a free thread of the
+//! runtime, so use a multi-threaded one.
 //!
 //! # Files
 //!
-//! [`Client`] accesses the files of a cluster by path, like `std::fs`:
-//!
-//! ```no_run
-//! # async fn example() -> torchfs_core::Result<()> {
-//! // The cluster that the commands use. `Client::connect(["meta1:7100", "meta2:7100"])` names one.
-//! let client = torchfs_core::Client::connect_default().await?;
-//! println!("{} bytes are stored", client.fs_stat().await?.used_bytes);
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! Tests can use `Client::in_memory` instead, which needs no cluster. The examples below do so. It requires the feature
-//! `test-util`.
-//!
-//! ```
-//! # use torchfs_core::{Client, OpenOptions, Result};
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<()> {
-//! let client = Client::in_memory().await?;
-//! client.mkdir_all("/data/train").await?;
-//!
-//! // A whole file.
-//! client.write_file("/data/train/labels", "cat dog cat").await?;
-//! assert_eq!(client.read_file("/data/train/labels").await?, "cat dog cat");
-//!
-//! // Parts of a file.
-//! let file = OpenOptions::new().write(true).open(&client, "/data/train/labels").await?;
-//! file.write_at(4, "cow".into()).await?;
-//! assert_eq!(file.read_at(0, 7).await?, "cat cow");
-//! file.close().await?; // Durable, and visible to other clients, only now.
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! [`File::reader`] and [`File::writer`] have the I/O traits of tokio:
+//! [`Client`] accesses files by path, like `std::fs`. [`Client::object_store`] gives them to DataFusion, parquet or Lance.
+//! `Client::in_memory` needs no cluster, and requires the feature `test-util`.
 //!
 //! ```
 //! use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
+//! # use torchfs_core::{Client, OpenOptions};
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let client = torchfs_core::Client::in_memory().await?;
-//! let mut writer = client.create("/log").await?.writer();
-//! tokio::io::copy(&mut &b"epoch 1\nepoch 2\n"[..], &mut writer).await?;
-//! writer.shutdown().await?; // Commits, like `File::close`.
+//! let client = Client::in_memory().await?;
+//! client.mkdir_all("/run").await?;
 //!
-//! let mut lines = client.open("/log").await?.reader().lines();
+//! // A whole file, and parts of it.
+//! client.write_file("/run/labels", "cat dog cat").await?;
+//! let file = OpenOptions::new().write(true).open(&client, "/run/labels").await?;
+//! file.write_at(4, "cow".into()).await?;
+//! file.close().await?; // Durable, and visible to other clients, only now.
+//! assert_eq!(client.read_file("/run/labels").await?, "cat cow cat");
+//!
+//! // Streams. An upload replaces its file in one step, or not at all.
+//! let mut writer = client.upload("/run/log", Default::default()).await?.writer();
+//! writer.write_all(b"epoch 1\nepoch 2\n").await?;
+//! writer.shutdown().await?;
+//! let mut lines = client.open("/run/log").await?.reader().lines();
 //! assert_eq!(lines.next_line().await?.as_deref(), Some("epoch 1"));
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! # Directories
-//!
-//! [`Client::list`] returns all entries at once, [`Client::read_dir`] a stream for directories of any size:
-//!
-//! ```
-//! use futures::TryStreamExt;
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> torchfs_core::Result<()> {
-//! # let client = torchfs_core::Client::in_memory().await?;
-//! client.write_file("/a.png", "pixels").await?;
-//! client.write_file("/b.png", "more pixels").await?;
-//! let bytes = client.read_dir("/").try_fold(0, async |sum, entry| Ok(sum + entry.attr.size)).await?;
-//! assert_eq!(bytes, 17);
+//! assert_eq!(client.list("/run").await?.len(), 2);
 //! # Ok(())
 //! # }
 //! ```
@@ -91,103 +79,119 @@
 //! # }
 //! ```
 //!
-//! # Parts
+//! # Policies
 //!
-//! The parts of the client are useful by themselves:
+//! Four decisions are behind traits. The module of each has `conformance::run`, which tests an implementation.
 //!
-//! - [`cache`]: whole files on the local disk, over any store.
-//! - [`policy`]: which files a cache holds, fetches and evicts.
-//! - [`erasure`] codes and [`placement`] policies.
-//! - [`meta::MetaStore`] and [`shard::ShardStore`], the interfaces to metadata and storage, with implementations in
-//!   memory.
+//! | trait | takes effect with |
+//! |---|---|
+//! | [`PrefetchPolicy`](policy::prefetch::PrefetchPolicy) | [`CacheBuilder::prefetch_with`](cache::CacheBuilder::prefetch_with) |
+//! | [`EvictionPolicy`](policy::eviction::EvictionPolicy) | [`CacheBuilder::eviction_with`](cache::CacheBuilder::eviction_with) |
+//! | [`ErasureCode`](erasure::ErasureCode) | [`ClientBuilder::erasure`] |
+//! | [`PlacementPolicy`](placement::PlacementPolicy) | `torchfs_local::Builder::placement`, `torchfs_meta::MetaNode::start_with_placement` |
 //!
 //! # Features
 //!
 //! | feature | contains |
 //! |---|---|
-//! | `client` (default) | access to a cluster, and all below |
+//! | `client` (default) | `object-store`, and the libraries that read lazily imported files from buckets |
+//! | `object-store` | `cluster`, and [`ClusterStore`] |
+//! | `cluster` | access to a cluster, with `cache` and `erasure` |
 //! | `cache` | the cache and its policies, over any store |
 //! | `erasure` | the erasure codes, without a runtime |
 //! | `test-util` | stores in memory, injected faults, and a conformance suite for each trait |
-//!
-//! # Path of a read
-//!
-//! A read passes through these modules:
-//! 1. [`client`] asks the [`namespace`] once for the extents of the file.
-//! 2. [`content`] locates a byte range, and [`layout`] converts it into ranges of shards.
-//! 3. [`stripe`] fetches them over [`rpc`] from several [`shard`] stores, and restores missing ones with [`erasure`].
-//! 4. [`checksum`] and [`integrity`] verify every byte.
-//! 5. [`cache`] stores the result.
 
 #![cfg_attr(
     not(feature = "client"),
     allow(dead_code, unused_imports, reason = "the client uses crate-private parts of the other modules")
 )]
 
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub mod admin;
 #[cfg(feature = "cache")]
 pub mod cache;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 mod cache_group;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub mod client;
-#[cfg(feature = "client")]
+#[cfg(feature = "object-store")]
+mod cluster_store;
+#[cfg(feature = "cluster")]
 pub mod config;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub mod content;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
+#[doc(hidden)]
 pub mod control;
+#[cfg(feature = "cluster")]
+pub mod data;
 #[cfg(feature = "erasure")]
 pub mod erasure;
-#[cfg(feature = "client")]
+#[cfg(feature = "object-store")]
+#[doc(hidden)]
+pub mod keys;
+#[cfg(feature = "cluster")]
 mod memory;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub mod messages;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub mod namespace;
 #[cfg(feature = "cache")]
 pub mod policy;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 mod progress;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 mod recent_map;
 mod remote_path;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub mod snapshot_index;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
+#[doc(hidden)]
 pub mod stripe;
+#[cfg(feature = "cluster")]
+pub mod sync;
 #[cfg(feature = "cache")]
 pub mod traffic;
 
-#[cfg(feature = "client")]
+#[cfg(feature = "cache")]
+#[doc(no_inline)]
+pub use bytes::Bytes;
+#[cfg(feature = "cluster")]
 pub use cache_group::{CacheGroupOptions, CacheGroupStats};
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
     File, FileReader, FileSnapshot, FileWriter, LinkHandling, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin,
     PublishCondition, PublishOptions, ReceiptState, RecordOrder, RecordRange, SnapshotDigest, SnapshotOptions,
-    StagedDirectory, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
+    StagedDirectory, Upload, UploadOptions, UploadWriter, WarmOrder, Warming, WriteBackStats,
 };
-#[cfg(feature = "client")]
+#[cfg(feature = "object-store")]
+pub use cluster_store::ClusterStore;
+#[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub use memory::MemoryUse;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub use memory::{MemoryBudget, MemoryStats};
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub use progress::Progress;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 pub use remote_path::RemotePath;
+#[cfg(feature = "client")]
+#[doc(no_inline)]
+pub use torchfs_objects::Access;
 #[doc(hidden)]
 pub use torchfs_protocol::IfFound;
 #[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::direct_io;
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub use torchfs_protocol::group;
+#[cfg(feature = "cluster")]
+#[doc(no_inline)]
+pub use torchfs_protocol::meta::{Attr, FileKind, LockMode};
 #[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::process_limit;
@@ -200,11 +204,17 @@ pub use torchfs_protocol::{
     ClientId, ClusterId, Context, Error, ErrorKind, FileKey, InodeId, IoContext, MapVersion, MetaId, NodeId, NodeUuid,
     RequestId, Result, ShardId, StripeId, UserCredentials, Version,
 };
-#[cfg(feature = "client")]
-pub use torchfs_protocol::{backoff, meta, observe, patience, rpc, security, shard};
+#[cfg(feature = "cluster")]
+#[doc(hidden)]
+pub use torchfs_protocol::{backoff, observe, patience, rpc};
 #[cfg(feature = "cache")]
+#[doc(hidden)]
 pub use torchfs_protocol::{blocking, descriptors, disk_monitor, latency, lock_file, metrics, private_dir, waits};
-pub use torchfs_protocol::{checksum, integrity, layout, placement, settings, text};
+#[doc(hidden)]
+pub use torchfs_protocol::{checksum, integrity, text};
+pub use torchfs_protocol::{layout, placement, settings};
+#[cfg(feature = "cluster")]
+pub use torchfs_protocol::{meta, security, shard};
 
 // Names of an earlier release.
 #[cfg(feature = "cache")]
@@ -214,6 +224,6 @@ mod deprecated;
 pub use deprecated::prefetch;
 
 // Modules whose items are at the top of this crate, or are not part of its interface.
-#[cfg(feature = "client")]
+#[cfg(feature = "cluster")]
 use torchfs_protocol::gather;
 use torchfs_protocol::{credentials, error, ids};

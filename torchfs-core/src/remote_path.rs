@@ -13,6 +13,12 @@ pub struct RemotePath {
     has_trailing_slash: bool,
 }
 
+/// The path of a URL like `torchfs:///data`, and any other path as it is. No normalised path has the two slashes.
+pub(crate) fn without_scheme(path: &[u8]) -> &[u8] {
+    let path_of_url = path.strip_prefix(b"torchfs:/").filter(|rest| rest.starts_with(b"/"));
+    path_of_url.map_or(path, |rest| &rest[usize::from(rest.starts_with(b"//"))..])
+}
+
 impl RemotePath {
     /// Parses a path. Remembers a `/` at the end, which marks a directory.
     ///
@@ -26,9 +32,10 @@ impl RemotePath {
         Ok(RemotePath::new(text.as_bytes()))
     }
 
-    /// Like [`RemotePath::parse`], for the paths that a client accepts: with or without a leading `/`.
+    /// Like [`RemotePath::parse`], for the paths that a client accepts: also URLs, and those without a leading `/`.
     #[doc(hidden)]
     pub fn new(bytes: &[u8]) -> RemotePath {
+        let bytes = without_scheme(bytes);
         let begin = bytes.iter().position(|&byte| byte != b'/').unwrap_or(0);
         let end = bytes.iter().rposition(|&byte| byte != b'/').map_or(0, |at| at + 1);
         RemotePath { path: [b"/", &bytes[begin..end]].concat(), has_trailing_slash: bytes.len() > end }

@@ -1,5 +1,6 @@
 """The order of a large dataset is computed, and is announced in growing parts. Nothing is held or asked for each sample."""
 
+import json
 import re
 from itertools import islice
 from pathlib import Path
@@ -46,6 +47,13 @@ def test_the_permutation_is_that_of_saved_states():
         assert list(permutation.samples(range(length - 2, length + 1))) == expected
         # Python's numbers do not overflow.
         assert permutation._permuted(length - 1) == int(permutation._permuted(torch.tensor(length - 1)))
+
+
+def test_the_permutation_is_that_of_the_rust_library():
+    vectors = json.loads((Path(__file__).parents[2] / "torchfs-core/src/data/permutation_vectors.json").read_text())
+    assert len(vectors) > 20
+    for length, seed, epoch, place, sample in vectors:
+        assert list(KeyedPermutation(length, seed, epoch).samples(range(place, place + 1))) == [sample]
 
 
 def independence(first, second, length):

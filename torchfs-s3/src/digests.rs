@@ -4,27 +4,21 @@
 
 use crate::checksum::{ChecksumAlgorithm, ObjectChecksum};
 use crate::error::if_present;
-use std::collections::HashMap;
 use std::ops::Range;
+pub use torchfs_core::keys::digests::{DIGESTS_ATTRIBUTE, PARTS_MAX, is_id};
+use torchfs_core::keys::digests::{ObjectAttribute, StoredDigests, parts_count, version_tag};
 use torchfs_core::meta::{Attr, XattrName};
-use torchfs_core::{Client, Error, ErrorKind, FileKey, InodeId, Result};
-use xxhash_rust::xxh3::xxh3_128;
-
-pub const DIGESTS_ATTRIBUTE: &str = "user.torchfs.content.digest.s3";
+use torchfs_core::{Client, Error, ErrorKind, FileKey, Result};
 
 /// The number of a page follows.
 const PARTS_ATTRIBUTE: &str = "user.torchfs.content.digest.parts.";
 
-pub const PARTS_MAX: usize = 10_000;
-
 /// With SHA-512, they nearly fill an attribute.
 const PAGE_PARTS: usize = 500;
 
-pub type ObjectAttribute = (XattrName, Vec<u8>);
-
+/// [`StoredDigests`] with a known algorithm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectDigests {
-    /// Without quotes: an MD5, or that of the parts' MD5s with `-` and their number.
     pub tag: String,
     pub checksum: Option<ObjectChecksum>,
 }
@@ -36,22 +30,18 @@ pub struct ObjectPart {
     pub checksum: Option<ObjectChecksum>,
 }
 
-/// The ETag of a file, with its quotes.
-pub fn etag(attr: &Attr, digests: Option<&ObjectDigests>) -> String {
-    let of_version = || ObjectDigests::of_version(FileKey { ino: attr.ino, version: attr.version }).etag();
-    digests.map_or_else(of_version, ObjectDigests::etag)
-}
-
-/// Whether a text has the form of an MD5 and of an upload's id.
-pub fn is_id(text: &str) -> bool {
-    text.len() == 32 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+impl From<StoredDigests> for ObjectDigests {
+    fn from(StoredDigests { tag, checksum }: StoredDigests) -> Self {
+        let checksum =
+            checksum.and_then(|(name, value)| decode_checksum(ChecksumAlgorithm::parse(&name).ok()?, &value));
+        ObjectDigests { tag, checksum }
+    }
 }
 
 impl ObjectDigests {
-    /// For a file without stored ones. The suffix tells clients that this is no MD5.
+    /// For a file without stored ones.
     pub fn of_version(file: FileKey) -> Self {
-        let version = u128::from(file.ino.0) << 64 | u128::from(file.version.0);
-        ObjectDigests { tag: format!("{:032x}-1", xxh3_128(&version.to_le_bytes())), checksum: None }
+        ObjectDigests { tag: version_tag(file), checksum: None }
     }
 
     pub fn etag(&self) -> String {
@@ -60,7 +50,7 @@ impl ObjectDigests {
 
     /// `None` unless a multipart upload has made the object.
     pub fn parts_count(&self) -> Option<usize> {
-        self.tag.split_once('-')?.1.parse().ok().filter(|count| (1..=PARTS_MAX).contains(count))
+        parts_count(&self.tag)
     }
 
     pub fn encode(&self) -> String {
@@ -70,30 +60,12 @@ impl ObjectDigests {
         }
     }
 
-    /// Any user of a mount can write an attribute, so it accepts only what fits a header.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(value).ok().filter(|text| text.len() < 256)?;
-        let mut words = text.strip_prefix("1 ")?.split(' ');
-        let mut digests = ObjectDigests { tag: words.next()?.to_owned(), checksum: None };
-        if let Some(algorithm) = words.next() {
-            digests.checksum = Some(decode_checksum(ChecksumAlgorithm::parse(algorithm).ok()?, words.next()?)?);
-        }
-        let md5 = digests.tag.split_once('-').filter(|_| digests.parts_count().is_some());
-        is_id(md5.map_or(&digests.tag, |(md5, _)| md5)).then_some(digests)
+        StoredDigests::decode(value).map(Into::into)
     }
 
     pub fn attribute(&self) -> Result<ObjectAttribute> {
         Ok((XattrName::new(DIGESTS_ATTRIBUTE)?, self.encode().into()))
-    }
-
-    /// Those of the inodes that have them, and still have the given version.
-    pub async fn read_all(client: &Client, inodes: Vec<&Attr>) -> Result<HashMap<InodeId, Self>> {
-        let stored = client.namespace().xattrs_of_all(inodes.clone(), DIGESTS_ATTRIBUTE).await?;
-        let decode = |attr: &Attr| {
-            let (_, attributes) = stored.get(&attr.ino).filter(|(version, _)| *version == attr.version)?;
-            Some((attr.ino, ObjectDigests::decode(&attributes.first()?.1)?))
-        };
-        Ok(inodes.into_iter().filter_map(decode).collect())
     }
 
     /// The parts with these indices, as far as the object has them.

@@ -1,6 +1,7 @@
 //! [`S3Error`]: a refusal as S3 reports it. SDKs repeat requests after 5xx, so only what may pass later has such a status.
 
 use hyper::StatusCode;
+pub use torchfs_core::keys::if_present;
 use torchfs_core::{Error, ErrorKind};
 
 pub type S3Result<T> = Result<T, S3Error>;
@@ -63,16 +64,5 @@ impl From<Error> for S3Error {
             _ => (StatusCode::INTERNAL_SERVER_ERROR, "InternalError"),
         };
         S3Error::new(status, code, error.to_string())
-    }
-}
-
-/// Turns the errors that say that a path leads nowhere into `None`.
-pub fn if_present<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
-    use ErrorKind::*;
-    match result {
-        Err(error) if matches!(error.kind(), NotFound | NotDirectory | SymlinkLoop | NameTooLong | NoAttribute) => {
-            Ok(None)
-        }
-        result => result.map(Some),
     }
 }

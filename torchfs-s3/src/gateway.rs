@@ -13,7 +13,6 @@ mod writes;
 use crate::access_keys::AccessKeys;
 use crate::body::RequestBody;
 use crate::call::{BucketCall, ObjectCall, S3Call};
-use crate::directories::{ATTEMPTS_MAX, is_only_prefix};
 use crate::error::{S3Error, S3Result, if_present};
 use crate::hosts::HostNames;
 use crate::memory::{BodyMemory, BodyReservation, MemoryPurpose};
@@ -34,6 +33,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
 use torchfs_core::blocking::blocking;
+use torchfs_core::keys::ATTEMPTS_MAX;
+use torchfs_core::keys::directories::is_only_prefix;
 use torchfs_core::meta::{Attr, FileKind, Timestamp};
 use torchfs_core::{Client, Error, ErrorKind, MemoryUse, metrics};
 

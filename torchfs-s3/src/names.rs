@@ -3,7 +3,7 @@
 use crate::error::{S3Error, S3Result};
 use crate::request::percent_decoded;
 use std::fmt;
-use torchfs_core::meta::publish::is_staging_name;
+use torchfs_core::keys::{is_key_name, parents};
 use torchfs_core::settings::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 
 /// The name of a directory below the gateway's root.
@@ -92,7 +92,7 @@ impl ObjectKey {
 
     /// The paths of the directories between the bucket and this key, outermost first.
     pub fn parents(&self) -> Vec<&str> {
-        self.path().match_indices('/').skip(1).map(|(at, _)| &self.whole[..at]).collect()
+        parents(self.path())
     }
 
     /// Its [parents](ObjectKey::parents), and its own path if it names a directory.
@@ -103,12 +103,4 @@ impl ObjectKey {
     pub fn missing(&self) -> S3Error {
         S3Error::not_found("NoSuchKey", format!("there is no object {}", self.whole))
     }
-}
-
-/// Whether a key may have this text between two `/`.
-pub fn is_key_name(name: &str) -> bool {
-    !matches!(name, "" | "." | "..")
-        && !is_staging_name(name.as_bytes())
-        && name.len() <= NAME_BYTES_MAX
-        && !name.contains('\0')
 }

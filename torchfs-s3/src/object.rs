@@ -1,14 +1,13 @@
-//! [`ObjectVersion`]: one version of a file or directory, with the headers and digests of that version.
+//! [`ObjectVersion`]: a [`StoredObject`] whose checksum is decoded.
 
-use crate::digests::{DIGESTS_ATTRIBUTE, ObjectDigests, etag};
-use crate::error::if_present;
-use crate::object_headers::{HEADERS_ATTRIBUTE, ObjectHeaders};
-use futures::future::BoxFuture;
-use torchfs_core::meta::{Attr, FileKind, XattrName};
+use crate::digests::ObjectDigests;
+use torchfs_core::keys::digests::etag;
+use torchfs_core::keys::headers::ObjectHeaders;
+use torchfs_core::keys::object::StoredObject;
+use torchfs_core::meta::Attr;
 use torchfs_core::{Client, Result};
 
 pub struct ObjectVersion {
-    /// A directory has the size zero here.
     pub attr: Attr,
     pub headers: ObjectHeaders,
     pub digests: Option<ObjectDigests>,
@@ -16,43 +15,17 @@ pub struct ObjectVersion {
 
 impl ObjectVersion {
     /// `None` if the inode no longer has this version.
-    pub fn read<'a>(client: &'a Client, attr: &'a Attr, key: &'a str) -> BoxFuture<'a, Result<Option<Self>>> {
-        Box::pin(async move {
-            let read = |name| read_attribute(client, attr, name);
-            let (digests, headers) = if attr.xattr_bytes as usize == DIGESTS_ATTRIBUTE.len() + 1 {
-                match read(DIGESTS_ATTRIBUTE).await? {
-                    None => (None, read(HEADERS_ATTRIBUTE).await?),
-                    only => (only, None),
-                }
-            } else {
-                tokio::try_join!(read(DIGESTS_ATTRIBUTE), read(HEADERS_ATTRIBUTE))?
-            };
-            let is_file = attr.kind == FileKind::File;
-            if is_file
-                && attr.xattr_bytes > 0
-                && if_present(client.namespace().attr(attr.ino).await)?.is_none_or(|now| now.version != attr.version)
-            {
-                return Ok(None);
-            }
-            let attr = Attr { size: if is_file { attr.size } else { 0 }, ..attr.clone() };
-            let headers = ObjectHeaders::of_version(&headers.unwrap_or_default(), &attr, key);
-            Ok(Some(ObjectVersion { attr, headers, digests: digests.as_deref().and_then(ObjectDigests::decode) }))
-        })
+    pub async fn read(client: &Client, attr: &Attr, key: &str) -> Result<Option<Self>> {
+        let decode =
+            |StoredObject { attr, headers, digests }| ObjectVersion { attr, headers, digests: digests.map(Into::into) };
+        Ok(StoredObject::read(client, attr, key).await?.map(decode))
     }
 
     pub fn etag(&self) -> String {
-        etag(&self.attr, self.digests.as_ref())
+        etag(&self.attr, self.digests.as_ref().map(|digests| &digests.tag[..]))
     }
 
     pub fn is_version_of(&self, attr: &Attr) -> bool {
         (self.attr.ino, self.attr.version) == (attr.ino, attr.version)
     }
-}
-
-/// Asks metadata only if the names of the inode's attributes are long enough to include this one.
-pub async fn read_attribute(client: &Client, attr: &Attr, name: &str) -> Result<Option<Vec<u8>>> {
-    if attr.xattr_bytes as usize <= name.len() {
-        return Ok(None);
-    }
-    if_present(client.namespace().xattr(attr.ino, XattrName::new(name)?).await)
 }

@@ -6,6 +6,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str};
 use std::collections::BTreeMap;
+use torchfs_core::keys::headers::ObjectHeaders;
 
 /// What SigV4 encodes in a query.
 pub const QUERY_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -73,6 +74,12 @@ impl S3Request {
     /// The checksum that a copy or a multipart upload asks for.
     pub fn checksum_algorithm(&self) -> S3Result<Option<ChecksumAlgorithm>> {
         self.header(ALGORITHM_HEADER)?.filter(|name| !name.is_empty()).map(ChecksumAlgorithm::parse).transpose()
+    }
+
+    /// What it stores with the object of a key.
+    pub fn object_headers(&self, key: &str) -> S3Result<ObjectHeaders> {
+        ObjectHeaders::of_request(&self.headers, key)
+            .map_err(|error| S3Error::bad_request("MetadataTooLarge", error.to_string()))
     }
 
     /// A header as text. One that is not UTF-8 is an error, because ignoring a condition would change the call.

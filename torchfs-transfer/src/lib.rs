@@ -35,6 +35,8 @@ mod get;
 mod import;
 mod import_check;
 mod index;
+#[cfg(test)]
+mod index_test;
 mod links;
 mod local_file;
 mod local_tree;

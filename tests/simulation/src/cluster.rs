@@ -326,7 +326,12 @@ pub async fn connect_with_patience(limit: Duration) -> Client {
 /// # Errors
 /// If the credentials are revoked.
 pub async fn connect_as(keyring: Keyring, patience: Duration) -> Result<Client> {
-    let builder = Client::builder().metadata_addrs(meta_addrs()).keyring(keyring).encryption(Encryption::Never);
+    // The events of a seed must not depend on the machine's limits.
+    let builder = Client::builder()
+        .memory(Default::default())
+        .metadata_addrs(meta_addrs())
+        .keyring(keyring)
+        .encryption(Encryption::Never);
     builder.patience(patience).owner(0, 0).report_interval(REPORT_INTERVAL).connect().await
 }
 

@@ -78,9 +78,28 @@ async fn a_program_without_a_mount_has_a_lease_and_a_lock_that_outlasts_the_expi
     cluster.shutdown().await.expect("shuts down");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn the_epoch_of_the_readme_runs_on_the_default_cluster_and_keeps_its_cache() {
+    let (_, code) = include_str!("../../../examples/examples/epoch.rs").split_once("\n\n").expect("has a comment");
+    assert!(include_str!("../../../README.md").contains(&format!("```rust\n{code}```")));
+    let (mut command, cache) = (Command::new(example("epoch")), tempfile::tempdir().expect("creates"));
+    let cluster = LocalCluster::builder().metas(1).start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    client.mkdir("/samples").await.expect("creates");
+    let files = (0..40).map(|number| (format!("/samples/{number}").into(), "content".into())).collect();
+    assert!(client.write_files(files, Default::default()).await.iter().all(Result::is_ok));
+    command.env("TORCHFS_META", cluster.meta_addrs().join(",")).env("TORCHFS_CACHE_DIR", cache.path());
+    command.env("TORCHFS_CREDENTIALS", cluster.keyring().directory());
+    assert_eq!(run(&mut command).ok(), "32 files\n8 files\n");
+    (1..=cluster.store_addrs().len()).for_each(|number| cluster.stop_store(number).expect("stops"));
+    assert_eq!(run(&mut command).ok(), "32 files\n8 files\n");
+}
+
 #[test]
 #[ignore = "long tier"]
 fn the_other_examples_run() {
+    run(&mut Command::new(example("policies"))).ok();
     run(&mut Command::new(example("embed"))).ok();
     run(&mut Command::new(example("erasure_only"))).ok();
 }

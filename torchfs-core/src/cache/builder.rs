@@ -5,11 +5,11 @@ use super::{Cache, CacheLock, DiskHealth};
 use crate::error::{Error, Result};
 use crate::ids::ClusterId;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
-use crate::policy::prefetch::Prefetch;
+use crate::policy::prefetch::{Prefetch, PrefetchFactory, PrefetchPolicy};
 use std::path::{Path, PathBuf};
 
 /// Default limit of a cache: 10 GiB.
-const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
+pub(crate) const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 
 /// Settings of a cache. Only the directory is required.
 #[derive(Debug)]
@@ -18,6 +18,9 @@ pub struct CacheBuilder {
     pub(crate) max_bytes: u64,
     pub(super) eviction: Box<dyn EvictionPolicy>,
     pub(super) prefetch: Prefetch,
+    pub(super) own_prefetch: Option<PrefetchFactory>,
+    /// Whether the program has chosen an eviction policy.
+    pub(super) has_own_eviction: bool,
     pub(super) source_id: u128,
     pub(crate) read_buffer_bytes: Option<u64>,
     pub(super) lock: Option<CacheLock>,
@@ -33,6 +36,8 @@ impl CacheBuilder {
             max_bytes: CACHE_BYTES_DEFAULT,
             eviction,
             prefetch,
+            own_prefetch: None,
+            has_own_eviction: false,
             source_id: 0,
             read_buffer_bytes: None,
             lock: None,
@@ -59,14 +64,33 @@ impl CacheBuilder {
     #[must_use]
     pub fn eviction(mut self, policy: impl Into<Box<dyn EvictionPolicy>>) -> Self {
         self.eviction = policy.into();
+        self.has_own_eviction = self.eviction.name() != EvictionKind::default().name();
+        self
+    }
+
+    /// Sets an eviction policy of your own. It decides for all files, also for the small ones of datasets, which otherwise
+    /// take a faster way through memory. A prefetch still evicts no file that is read before its own.
+    #[must_use]
+    pub fn eviction_with(mut self, policy: impl EvictionPolicy + 'static) -> Self {
+        (self.eviction, self.has_own_eviction) = (Box::new(policy), true);
         self
     }
 
     /// Sets which files a [`Prefetcher`](super::Prefetcher) fetches before they are opened. Default:
-    /// [`Prefetch::Auto`].
+    /// [`Prefetch::Auto`]. With [`Prefetch::None`], a client prefetches no announced ranges either.
     #[must_use]
     pub fn prefetch(mut self, prefetch: Prefetch) -> Self {
-        self.prefetch = prefetch;
+        (self.prefetch, self.own_prefetch) = (prefetch, None);
+        self
+    }
+
+    /// Sets a prefetch policy of your own. `make` is called for each [named order](crate::policy::OrderName), and once for
+    /// all other reads. It chooses among whole files, also those of datasets. Announced ranges, such as the members of
+    /// archives, are fetched in their order. Statistics call the policy `auto`.
+    #[must_use]
+    pub fn prefetch_with<P: PrefetchPolicy + 'static>(mut self, make: impl Fn() -> P + Send + 'static) -> Self {
+        (self.prefetch, self.own_prefetch) =
+            (Prefetch::Auto, Some(PrefetchFactory(Box::new(move || Box::new(make())))));
         self
     }
 

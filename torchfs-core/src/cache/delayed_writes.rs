@@ -101,7 +101,6 @@ impl Cache {
     }
 
     /// Writes all content that is in memory, and returns when all that readers have is on the disk, or is not kept.
-    #[cfg(test)]
     pub(crate) async fn settle(&self) {
         while self.shared.delayed_writes.oldest().is_some() {
             self.write_oldest().await;

@@ -83,6 +83,7 @@ mod writers;
 #[doc(hidden)]
 pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
+pub(crate) use builder::CACHE_BYTES_DEFAULT;
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
 pub(crate) use checksums::{CheckedSpan, ReadCheck};
@@ -233,6 +234,7 @@ struct Shared {
     peers: PeerCaches,
     limit_bytes: u64,
     policies: (&'static str, Prefetch),
+    has_own_policy: bool,
     index: SerialMutex<Index>,
     counters: Counters,
     /// Bounds the bytes that readers have received and that are not on the disk yet.
@@ -341,6 +343,8 @@ impl Cache {
             prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
         };
+        let has_own_policy = settings.has_own_eviction || settings.own_prefetch.is_some() || prefetch == Prefetch::None;
+        settings.own_prefetch.into_iter().for_each(|factory| index.residency.use_prefetch(factory));
         let segments = Segments::of(&records);
         records.into_iter().for_each(|record| index.add_found(record));
         let buffers = ReadBuffers::new(read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
@@ -352,6 +356,7 @@ impl Cache {
             pins,
             limit_bytes,
             policies,
+            has_own_policy,
             index: SerialMutex::new(index),
             counters: Counters::default(),
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
@@ -378,6 +383,11 @@ impl Cache {
     #[must_use]
     pub fn policies(&self) -> (&'static str, Prefetch) {
         self.shared.policies
+    }
+
+    /// Whether it has a policy that [passing files](Cache::pass_files) would overrule.
+    pub(crate) fn has_own_policy(&self) -> bool {
+        self.shared.has_own_policy
     }
 
     /// Returns the whole content of a file of `len` bytes, and counts as an open. What is not in the cache is fetched

@@ -11,17 +11,22 @@ use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner, MarkMirror};
 use crate::blocking::{blocking, spawn_blocking};
-use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
+use crate::cache::{CACHE_BYTES_DEFAULT, Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
 use crate::cache_group::{CacheGroup, CacheGroupOptions, remove_group_shards};
-use crate::content::{FillPolicy, OriginParts, RangeReader};
+use crate::config::addrs::metadata_addrs;
+use crate::config::cache_dir::cache_dir;
+use crate::content::{Access, FillPolicy, OriginParts, RangeReader};
+use crate::erasure::{ChosenCodes, ErasureCode};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::group::GroupLink;
 use crate::ids::{ClusterId, InodeId};
+use crate::layout::Profile;
 use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::{ClientIdentity, MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
+use crate::remote_path::without_scheme;
 use crate::rpc::{ClientCredentials, PeerKind, StorePool, connect_group, limit_receive_buffers};
 use crate::security::{Encryption, Keyring};
 use crate::serial::SerialMutex;
@@ -33,7 +38,6 @@ use futures::future::BoxFuture;
 use std::path::Path;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
-use torchfs_objects::Access;
 
 /// Default umask: only the owner may write.
 const UMASK_DEFAULT: u32 = 0o022;
@@ -41,17 +45,19 @@ const UMASK_DEFAULT: u32 = 0o022;
 /// Time between two looks whether a disk that is set aside is due for a probe, or a failed save lacks its mark.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Settings of a connection. Only the metadata addresses are required.
+/// Settings of a connection. Each has a default.
 #[derive(Debug, Default)]
 pub struct ClientBuilder {
-    metas: Vec<String>,
+    metas: Option<Vec<String>>,
     directory: Option<Vec<u8>>,
     root: Option<InodeId>,
     identity: Option<ClientIdentity>,
     cache: Option<CacheBuilder>,
     group: Option<CacheGroupOptions>,
     group_link: Option<Arc<dyn GroupLink>>,
-    memory: MemoryBudget,
+    has_default_cache: bool,
+    codes: ChosenCodes,
+    memory: Option<MemoryBudget>,
     read_buffer_bytes: Option<u64>,
     owner: Option<(u32, u32)>,
     report_interval: Option<Duration>,
@@ -68,17 +74,18 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Addresses of metadata nodes, `host:port`. One reachable node is enough.
+    /// Addresses of metadata nodes, `host:port`. One reachable node is enough. Default: those of the cluster that the
+    /// commands of this user reach.
     #[must_use]
     pub fn metadata_addrs<S: Into<String>>(mut self, addrs: impl IntoIterator<Item = S>) -> Self {
-        self.metas.extend(addrs.into_iter().map(Into::into));
+        self.metas.get_or_insert_default().extend(addrs.into_iter().map(Into::into));
         self
     }
 
     /// Uses this directory as the root: paths begin there, and nothing outside it can be reached.
     #[must_use]
     pub fn directory(mut self, path: impl Into<Vec<u8>>) -> Self {
-        self.directory = Some(path.into());
+        self.directory = Some(without_scheme(&path.into()).to_vec());
         self
     }
 
@@ -113,6 +120,23 @@ impl ClientBuilder {
         self
     }
 
+    /// A [cache](ClientBuilder::cache) of 10 GiB that the programs of this user share for this cluster. It is below
+    /// `$TORCHFS_CACHE_DIR`, or else below [`cache_root`](crate::config::cache_root).
+    #[must_use]
+    pub fn default_cache(mut self) -> Self {
+        (self.cache, self.has_default_cache) = (None, true);
+        self
+    }
+
+    /// Encodes and restores stripes with another implementation of the stored codecs, such as one for special hardware.
+    /// `make` is called once for each profile, and may return [ours](crate::erasure::code). If the code gives other bytes
+    /// than ours in a trial, all writes and restores of that profile fail: storage nodes repair with ours.
+    #[must_use]
+    pub fn erasure(mut self, make: impl Fn(Profile) -> Result<Arc<dyn ErasureCode>> + Send + Sync + 'static) -> Self {
+        self.codes = ChosenCodes::new(make);
+        self
+    }
+
     /// Reads from the caches of the other clients in a group before it reads from storage. With a
     /// [cache](ClientBuilder::cache), this client gives a part of that to the group, and opens a port.
     ///
@@ -133,10 +157,11 @@ impl ClientBuilder {
     }
 
     /// Makes all buffers and caches in memory fit into one budget. Writers then wait sooner, and readers fetch less
-    /// ahead. Default: none, so each has its largest size.
+    /// ahead. What a budget has beyond 5 GiB holds further samples of datasets, so that neighbours are fetched together.
+    /// Default: a quarter of the limit of the process's cgroup. Without a limit, each buffer has its largest size.
     #[must_use]
     pub fn memory(mut self, budget: MemoryBudget) -> Self {
-        self.memory = budget;
+        self.memory = Some(budget);
         self
     }
 
@@ -241,6 +266,7 @@ impl ClientBuilder {
 
     /// Sets the credentials for the origins of lazily imported files. The endpoint, region and account are those of
     /// the import. Default: the environment variables and profiles of this process, but not the role of its instance.
+    #[cfg(feature = "client")]
     #[must_use]
     pub fn origin_access(mut self, access: Access) -> Self {
         self.origin_access = access;
@@ -263,10 +289,12 @@ impl ClientBuilder {
         Box::pin(async move {
             // Wrong options fail before the cluster is awaited.
             self.owner_bytes()?;
+            let metas = self.metas.take().map_or_else(|| metadata_addrs(&[]), Ok)?;
+            self.memory.get_or_insert_with(MemoryBudget::of_cgroup);
             let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
             let logged = Once::new();
             let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
-            let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
+            let credentials = ClientCredentials::new(metas.clone(), keyring, self.encryption);
             let patience = &self.patience;
             let connect = || async {
                 let connected = credentials.connect(introduction.clone()).await;
@@ -280,7 +308,7 @@ impl ClientBuilder {
                 Some(takeover) => Ok(takeover.connect(&credentials, introduction.clone()).await),
                 None => patience.repeat(WaitCause::Metadata, connect).await,
             };
-            let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
+            let meta = meta.context(|| format!("connect to {}", metas.join(", ")))?;
             if logged.is_completed() {
                 tracing::warn!("the cluster answers now");
             }
@@ -306,12 +334,13 @@ impl ClientBuilder {
 
     /// The part of the cache that the group gets.
     fn owner_bytes(&self) -> Result<u64> {
-        let cache_bytes = self.cache.as_ref().map(|cache| cache.max_bytes);
+        let cache_bytes =
+            self.cache.as_ref().map(|cache| cache.max_bytes).or(self.has_default_cache.then_some(CACHE_BYTES_DEFAULT));
         self.group.as_ref().map_or(Ok(0), |group| group.owner_bytes(cache_bytes))
     }
 
     fn build(
-        self,
+        mut self,
         meta: Arc<dyn MetaStore>,
         stores: Arc<dyn ShardStores>,
         connection: Option<ClusterConnection>,
@@ -334,12 +363,17 @@ impl ClientBuilder {
             let identity = self.identity.unwrap_or_else(ClientIdentity::random);
             let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE), identity);
             let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
-            let memory = if owner_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
+            if self.has_default_cache && self.cache.is_none() {
+                let name = format!("/library/{}", namespace.cluster_id().await?);
+                self.cache = Some(Cache::builder(cache_dir(name.as_ref())?));
+            }
+            let memory = self.memory.unwrap_or_default();
+            let memory = if owner_bytes > 0 { memory.for_cache_node() } else { memory };
             namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
             limit_receive_buffers(memory.share_bytes(MemoryUse::ReceiveBuffers) as usize);
             let chosen = self.read_buffer_bytes.or(self.cache.as_ref().and_then(|cache| cache.read_buffer_bytes));
             let read_buffer_bytes = chosen.unwrap_or(memory.share_bytes(MemoryUse::ReadBuffers));
-            let stripes = StripeIo::within(memory, namespace.session().clone(), stores);
+            let stripes = StripeIo::within(memory, self.codes, namespace.session().clone(), stores);
             let catalogs = Arc::<Catalogs>::default();
             let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
             let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy, memory);

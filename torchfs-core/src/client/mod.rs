@@ -87,7 +87,7 @@ pub use write_back::{Job, QueueMarkGuard};
 #[doc(hidden)]
 pub use writing::bulk;
 pub use writing::retention::StripeRetention;
-pub use writing::upload::{ExistingFile, Upload, UploadOptions};
+pub use writing::upload::{ExistingFile, Upload, UploadOptions, UploadWriter};
 
 use crate::cache::{Cache, ReadBuffers};
 use crate::cache_group::CacheGroup;
@@ -121,7 +121,38 @@ use writing::Writing;
 #[doc(hidden)]
 pub const IMPLICIT_DIRECTORY_ATTRIBUTE: &str = "user.s3.implicit";
 
+/// How long [`Client::shutdown`] waits for each step that only saves later work.
+const CLEANUP_DEADLINE: Duration = Duration::from_secs(5);
+
 /// A connection to a cluster. Cheap to clone; clones share connections and cache.
+///
+/// | task | begin with |
+/// |---|---|
+/// | connect and end | [`builder`](Client::builder), [`connect_default`](Client::connect_default), [`shutdown`](Client::shutdown) |
+/// | train | [`dataset`](Client::dataset), [`epochs`](Client::epochs) |
+/// | read | [`read_file`](Client::read_file), [`open`](Client::open), [`open_snapshot`](Client::open_snapshot), [`read_batch`](Client::read_batch) |
+/// | write | [`write_file`](Client::write_file), [`upload`](Client::upload), [`write_files`](Client::write_files), [`stage_directory`](Client::stage_directory) |
+/// | find | [`stat`](Client::stat), [`read_dir`](Client::read_dir), [`walk`](Client::walk), [`glob`](Client::glob) |
+/// | keep versions | [`create_snapshot`](Client::create_snapshot), [`versions`](Client::versions) |
+///
+/// # Cancellation
+///
+/// Any future of this crate may be dropped, as by `select!` or a timeout. The client stays usable. A change that was sent
+/// may still take effect a moment later.
+///
+/// | cancelled call | what it leaves |
+/// |---|---|
+/// | a connect, a query or a read | nothing. A stream, a reader or a batch returns the same items at its next call |
+/// | one change: `write_file`, `copy_file`, `rename`, `mkdir`, `unlink`, a setting, each `commit`, `close` and `publish` | the whole change or none |
+/// | several: `mkdir_all`, `remove_all`, `write_files`, `copy_files`, fills, restores, recoveries, those of [`admin`](crate::admin) | some of them, each whole. Repeat the call |
+/// | `create`, and other opens that create | perhaps a new, empty file. `upload` leaves nothing |
+/// | [`File::write_at`] | perhaps a beginning of the bytes, uncommitted |
+/// | [`Upload::write`] | an upload that refuses its commit |
+/// | a call of [`FileWriter`] or [`UploadWriter`] | all bytes that earlier calls have accepted |
+/// | [`File::lock`] | perhaps the lock, until the file is unlocked or dropped |
+/// | `create_snapshot` | a build that goes on, unless [cancelled](Client::cancel_snapshot) |
+/// | `announce`, `warm`, `pin` | perhaps the order or the pin |
+/// | `sync`, `shutdown` | queued changes, which are committed while the runtime lasts |
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -180,7 +211,7 @@ pub enum Outage {
     StorageNodes(Duration),
 }
 
-/// Paths are byte strings from the root, with or without a leading `/`. Symbolic links on the way are followed.
+/// Paths are byte strings from the root, with or without a leading `/` or `torchfs://`. Symbolic links on the way are followed.
 impl Client {
     /// Returns the settings of a new connection.
     #[must_use]
@@ -194,6 +225,26 @@ impl Client {
     /// See [`ClientBuilder::connect`].
     pub async fn connect<S: Into<String>>(metas: impl IntoIterator<Item = S>) -> Result<Client> {
         Client::builder().metadata_addrs(metas).connect().await
+    }
+
+    /// Ends the work of this client and its clones; call it before the process ends. It commits [queued](Client::sync)
+    /// changes, frees the space of unfinished writes, completes the cache on the disk, and returns the
+    /// [lease](Namespace::leave). Close files and commit uploads before.
+    ///
+    /// # Errors
+    /// As [`Client::sync`].
+    pub fn shutdown(self) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            self.forget_announced();
+            let synced = self.sync().await;
+            self.release_uncommitted(CLEANUP_DEADLINE).await;
+            // What misses its deadline is fetched again, or expires.
+            if let Some(cache) = &self.inner.cache {
+                tokio::time::timeout(CLEANUP_DEADLINE, cache.settle()).await.ok();
+            }
+            tokio::time::timeout(CLEANUP_DEADLINE, self.namespace().leave()).await.ok();
+            synced
+        })
     }
 
     /// Names, attributes and changes by inode.

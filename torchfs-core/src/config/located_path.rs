@@ -1,6 +1,6 @@
 //! [`locate`]: which file of which cluster a path of a user means.
 
-use super::clusters::metadata_addrs;
+use super::addrs::metadata_addrs;
 use super::local_path::path_without_links;
 use super::mount_table::{MountedDirectory, mount_of};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};

@@ -18,7 +18,8 @@
 //! # }
 //! ```
 
-mod cache_dir;
+pub(crate) mod addrs;
+pub(crate) mod cache_dir;
 mod clusters;
 #[doc(hidden)]
 pub mod local_path;
@@ -28,8 +29,9 @@ pub mod mount_table;
 mod unsaved_writes;
 
 pub use crate::security::Keyring;
+pub use addrs::{metadata_addrs, named_addrs};
 pub use cache_dir::{cache_dir, cache_root};
-pub use clusters::{answers, known_cluster, make_default, metadata_addrs, named_addrs};
+pub use clusters::{answers, known_cluster, make_default};
 pub use located_path::{LocatedPath, locate, url_path};
 #[doc(inline)]
 pub use mount_table::{MountedDirectory, mount_of, mounted_directories};

@@ -19,6 +19,7 @@
 mod file_content;
 mod indexed;
 mod location;
+#[cfg_attr(not(feature = "client"), path = "no_origins.rs")]
 mod origin_objects;
 mod origin_parts;
 mod reader;
@@ -30,6 +31,8 @@ pub use location::FileRange;
 #[doc(hidden)]
 pub use location::ORIGIN_PART_BYTES;
 pub(crate) use location::{Location, OriginPart};
+pub(crate) use origin_objects::Access;
+#[cfg(feature = "client")]
 pub use origin_objects::origin_record;
 pub use origin_parts::OriginStats;
 pub(crate) use origin_parts::{CopiedPart, FetchedParts, FillMessage, FillPolicy, OriginParts, UnstoredPart};

@@ -15,7 +15,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use torchfs_objects::{Access, LazySource, ObjectInfo, ObjectSource, ObjectUrl};
+pub(crate) use torchfs_objects::Access;
+use torchfs_objects::{LazySource, ObjectInfo, ObjectSource, ObjectUrl};
 
 /// The record with which all clients reach the objects of a source. It has nothing about credentials, except that none
 /// are needed.

@@ -5,7 +5,7 @@
 
 use super::file_content::FileContent;
 use super::location::{FileRange, OriginPart};
-use super::origin_objects::OriginObjects;
+use super::origin_objects::{Access, OriginObjects};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -24,7 +24,6 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use torchfs_objects::Access;
 
 /// A part counts as at least this much, which limits the number of pending parts.
 const PART_BYTES_MIN: u64 = 16 << 10;

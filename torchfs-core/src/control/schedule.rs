@@ -188,6 +188,7 @@ impl ScheduleFile {
 
     /// As [`ScheduleFile::announce_records`], for the files of a listing.
     #[doc(hidden)]
+    #[deprecated = "use `announce_without_text`"]
     pub async fn announce_indices(
         &self,
         client: &Client,
@@ -199,7 +200,9 @@ impl ScheduleFile {
         self.announce_without_text(client, open, name, terms, client.announce_indices(order)).await
     }
 
-    async fn announce_without_text(
+    /// Makes the orders of a name, which `announce` adds to, those of an input.
+    #[doc(hidden)]
+    pub async fn announce_without_text(
         &self,
         client: &Client,
         open: &OrderInput,

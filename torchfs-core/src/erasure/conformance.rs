@@ -4,7 +4,16 @@ use super::ErasureCode;
 use crate::error::ErrorKind;
 use crate::settings::BLOCK_BYTES;
 
-/// Runs all checks.
+/// Runs the [`suite`], and checks that the code gives the bytes of its profile's stored codec, as a client requires.
+///
+/// # Panics
+/// If the code does not conform.
+pub fn run(code: &dyn ErasureCode) {
+    suite(code);
+    super::chosen::check_interchangeable(code, code.profile()).expect("the code is interchangeable");
+}
+
+/// Checks the contract.
 ///
 /// # Panics
 /// If the code does not conform.

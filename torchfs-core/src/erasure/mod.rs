@@ -4,6 +4,7 @@
 //! parity is computed. Short or empty data shards count as padded with zeros.
 
 mod check;
+mod chosen;
 #[cfg(any(test, feature = "test-util"))]
 pub mod conformance;
 mod gf8;
@@ -11,6 +12,7 @@ mod gf8;
 mod naive;
 mod novelpoly;
 
+pub(crate) use chosen::ChosenCodes;
 pub use gf8::Gf8;
 #[cfg(any(test, feature = "test-util"))]
 pub use naive::Naive;
@@ -31,6 +33,8 @@ use std::sync::{Arc, OnceLock};
 /// - Independent in blocks of 64 KiB: bytes `a..b` of every parity shard depend only on bytes `a..b` of the data
 ///   shards, when `a` and `b` are multiples of 64 KiB or `b` is the end. So a range of a lost shard is restored from
 ///   the same range of k others.
+///
+/// `ClientBuilder::erasure` takes an implementation, and `conformance::run` tests it.
 pub trait ErasureCode: Debug + Send + Sync {
     /// The profile of the code.
     fn profile(&self) -> Profile;

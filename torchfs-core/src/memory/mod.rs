@@ -165,6 +165,16 @@ impl MemoryBudget {
         MemoryBudget::within(ProcessLimit::read(Path::new("/")))
     }
 
+    /// As [`MemoryBudget::of_process`] in a cgroup with a limit, and otherwise none.
+    pub(crate) fn of_cgroup() -> Self {
+        MemoryBudget::within(ProcessLimit::read(Path::new("/")).filter(|limit| limit.source == "cgroup"))
+    }
+
+    /// The memory for samples beyond the read buffers. An agent has the most other uses, so its share fits any budget.
+    pub(crate) fn sample_bytes(self) -> u64 {
+        if self.bytes.is_some() { self.for_agent() } else { self }.share_bytes(MemoryUse::AgentSamples)
+    }
+
     fn within(limit: Option<ProcessLimit>) -> Self {
         let bytes = limit.map(|limit| (limit.bytes / LIMIT_PART / MIB * MIB).max(Self::BYTES_MIN));
         MemoryBudget { bytes, limit, ..MemoryBudget::default() }

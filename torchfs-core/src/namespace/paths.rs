@@ -5,6 +5,7 @@ use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, FileKind, MetaSession, Name, Resolved};
+use crate::remote_path::without_scheme;
 use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use futures::future::BoxFuture;
 use std::borrow::Cow;
@@ -19,6 +20,7 @@ enum TrailingLink {
 impl Namespace {
     /// Resolves a path from the root, and follows a link at its end. Only the last name may be missing.
     pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
+        let path = without_scheme(path);
         match self.has_cached_names(path) {
             true => resolve_names(self, path, TrailingLink::Follow, &UserCredentials::ROOT).await,
             false => self.session().resolve(path).await,
@@ -27,6 +29,7 @@ impl Namespace {
 
     /// Like [`Namespace::resolve`], but returns a link at the end itself.
     pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
+        let path = without_scheme(path);
         match self.has_cached_names(path) {
             true => resolve_names(self, path, TrailingLink::Return, &UserCredentials::ROOT).await,
             false => self.session().resolve_no_follow(path).await,
@@ -138,6 +141,7 @@ fn is_idle(component: &[u8]) -> bool {
 
 /// Normalises a path: removes leading, trailing and repeated `/`, and `.` components.
 pub(crate) fn plain(path: &[u8]) -> Cow<'_, [u8]> {
+    let path = without_scheme(path);
     let start = path.iter().position(|&byte| byte != b'/').unwrap_or(path.len());
     let end = path.iter().rposition(|&byte| byte != b'/').map_or(start, |last| last + 1);
     let inner = &path[start..end];
@@ -151,7 +155,7 @@ pub(crate) fn plain(path: &[u8]) -> Cow<'_, [u8]> {
 /// A path as text for messages. Paths longer than any valid one are truncated.
 pub(crate) fn shown(path: &[u8]) -> String {
     const SHOWN_MAX: usize = 4096;
-    let path = path.strip_prefix(b"./").unwrap_or(path);
+    let path = path.strip_prefix(b"./").unwrap_or(without_scheme(path));
     let text = String::from_utf8_lossy(&path[..path.len().min(SHOWN_MAX)]);
     let (begin, end) = (if text.starts_with('/') { "" } else { "/" }, if path.len() > SHOWN_MAX { "…" } else { "" });
     format!("{begin}{text}{end}")

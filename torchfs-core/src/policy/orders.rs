@@ -7,7 +7,7 @@
 use super::OrderName;
 use super::eviction::{EvictionPolicy, NextUse, select_victims};
 use super::planner::{AffectedFiles, CANDIDATES_MAX, PrefetchPlanner};
-use super::prefetch::{CacheView, FetchCandidate, Prefetch, Urgency};
+use super::prefetch::{CacheView, FetchCandidate, Prefetch, PrefetchFactory, Urgency};
 use super::timeline::{DataFile, FileLookup, PreparedSchedule, Timeline};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
@@ -29,7 +29,7 @@ const STAYING_CANDIDATES_MAX: usize = 64;
 pub struct OrderSet {
     orders: Vec<FollowedOrder>,
     /// The policy of named orders.
-    prefetch: Prefetch,
+    prefetch: PrefetchFactory,
     /// Opens so far.
     clock: u64,
     /// The cache's limit and how far it prefetches, as last seen.
@@ -87,7 +87,14 @@ impl OrderSet {
     pub fn new(prefetch: Prefetch, limit_bytes: u64) -> OrderSet {
         let orders = vec![FollowedOrder::new(None, PrefetchPlanner::new(prefetch))];
         let prefetch = if prefetch == Prefetch::None { Prefetch::None } else { Prefetch::Schedule };
+        let prefetch = PrefetchFactory(Box::new(move || prefetch.policy()));
         OrderSet { orders, prefetch, clock: 0, limit_bytes, ahead_bytes_max: 0 }
+    }
+
+    /// Gives each order a policy of the program. None may be announced yet.
+    pub fn use_prefetch(&mut self, factory: PrefetchFactory) {
+        self.orders[0].planner = PrefetchPlanner::with_timeline(factory.0(), Timeline::default());
+        self.prefetch = factory;
     }
 
     /// The name and the timeline of an order.
@@ -122,7 +129,7 @@ impl OrderSet {
             let message = format!("{NAMES_MAX} named orders are announced, which is the maximum: withdraw some");
             return Err(Error::new(ErrorKind::TooLarge, message));
         } else {
-            let mut planner = PrefetchPlanner::with_timeline(self.prefetch, Timeline::lasting());
+            let mut planner = PrefetchPlanner::with_timeline(self.prefetch.0(), Timeline::lasting());
             planner.announce(schedule)?;
             self.orders.push(FollowedOrder::new(name.cloned(), planner));
         }

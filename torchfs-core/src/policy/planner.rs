@@ -44,13 +44,13 @@ impl PrefetchPlanner {
     /// A planner without orders.
     #[must_use]
     pub fn new(prefetch: Prefetch) -> PrefetchPlanner {
-        PrefetchPlanner::with_timeline(prefetch, Timeline::default())
+        PrefetchPlanner::with_timeline(prefetch.policy(), Timeline::default())
     }
 
     /// A planner for the orders of a timeline.
     #[must_use]
-    pub fn with_timeline(prefetch: Prefetch, timeline: Timeline) -> PrefetchPlanner {
-        PrefetchPlanner { timeline, policy: prefetch.policy() }
+    pub fn with_timeline(policy: Box<dyn PrefetchPolicy>, timeline: Timeline) -> PrefetchPlanner {
+        PrefetchPlanner { timeline, policy }
     }
 
     /// Adds the order of an epoch. The next use of any file may change.
@@ -88,7 +88,9 @@ impl PrefetchPlanner {
     /// [`PrefetchPlanner::started`]. If there is no space, it asks again after the next open.
     #[must_use]
     pub fn next(&mut self, view: &CacheView<'_>) -> Option<FetchCandidate> {
-        self.policy.next(&self.timeline, view)
+        // A policy of a program may break its contract.
+        let is_allowed = |it: &FetchCandidate| (1..=view.limit_bytes).contains(&it.bytes) && !(view.is_held)(it.key);
+        self.policy.next(&self.timeline, view).filter(is_allowed)
     }
 
     /// Learns that a file is being fetched, and is in the cache from now on.

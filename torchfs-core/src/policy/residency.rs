@@ -3,7 +3,7 @@
 use super::eviction::{CacheEvent, EvictionPolicy, NextUse, select_victims};
 use super::orders::{OrderIndex, OrderSet};
 use super::planner::{AffectedFiles, CANDIDATES_MAX};
-use super::prefetch::{CacheView, FetchCandidate, Prefetch, Urgency};
+use super::prefetch::{CacheView, FetchCandidate, Prefetch, PrefetchFactory, Urgency};
 use super::timeline::{PreparedSchedule, Timeline};
 use super::{DataFile, OrderName, PinSet};
 use crate::error::Result;
@@ -135,6 +135,11 @@ impl<C> ResidencyEngine<C> {
     pub fn new(limit_bytes: u64, eviction: Box<dyn EvictionPolicy>, prefetch: Prefetch, pins: PinSet) -> Self {
         let (orders, files, usage) = (OrderSet::new(prefetch, limit_bytes), BTreeMap::new(), Usage::default());
         ResidencyEngine { files, eviction, orders, renewed: None, pins, usage, limit_bytes }
+    }
+
+    /// As [`OrderSet::use_prefetch`].
+    pub(crate) fn use_prefetch(&mut self, factory: PrefetchFactory) {
+        self.orders.use_prefetch(factory);
     }
 
     /// A file in the cache.

@@ -1,7 +1,7 @@
 //! [`encode_stripe`]: makes the shards of a stripe from its content.
 
 use crate::checksum::block_checksums;
-use crate::erasure;
+use crate::erasure::ChosenCodes;
 use crate::error::Result;
 use crate::integrity::ShardHash;
 use crate::layout::StripeShape;
@@ -18,13 +18,13 @@ pub(super) struct EncodedShard {
 }
 
 /// Splits content into shards, and computes parity, checksums and hashes.
-pub(super) fn encode_stripe(shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<EncodedShard>> {
+pub(super) fn encode_stripe(codes: &ChosenCodes, shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<EncodedShard>> {
     let data: Vec<Bytes> =
         (0..usize::from(shape.profile.data)).map(|index| gather(pieces, shape.data_range(index))).collect();
     let mut parity = vec![vec![0; shape.shard_bytes as usize]; usize::from(shape.profile.parity)];
     let inputs: Vec<&[u8]> = data.iter().map(Bytes::as_ref).collect();
     let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
-    erasure::code(shape.profile)?.encode(&inputs, &mut outputs)?;
+    codes.get(shape.profile)?.encode(&inputs, &mut outputs)?;
     let all = data.into_iter().chain(parity.into_iter().map(Bytes::from)).enumerate();
     let stored = all.filter(|(_, data)| !data.is_empty());
     let encoded = |(index, data): (usize, Bytes)| {

@@ -58,6 +58,7 @@ pub(crate) use fetch::check_range;
 pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
 
 use crate::blocking::spawn_blocking;
+use crate::erasure::ChosenCodes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe};
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -98,6 +99,7 @@ pub struct StripeIo {
 
 #[derive(Debug)]
 struct StripeIoState {
+    codes: ChosenCodes,
     meta: MetaSession,
     stores: Arc<dyn ShardStores>,
     read_window_bytes_max: u64,
@@ -131,11 +133,16 @@ impl StripeIo {
     /// Creates the reader and writer. `meta` allocates stripes and receives damage reports.
     #[must_use]
     pub fn new(meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
-        StripeIo::within(MemoryBudget::default(), meta, stores)
+        StripeIo::within(MemoryBudget::default(), ChosenCodes::default(), meta, stores)
     }
 
     /// As [`StripeIo::new`], with windows that fit into a budget.
-    pub(crate) fn within(memory: MemoryBudget, meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
+    pub(crate) fn within(
+        memory: MemoryBudget,
+        codes: ChosenCodes,
+        meta: MetaSession,
+        stores: Arc<dyn ShardStores>,
+    ) -> Self {
         let relocated = Arc::<RelocatedStripes>::default();
         let reporter = Some(DamageReporter::new(meta.clone(), relocated.clone()));
         // Two requests fit into the smallest window, so that one is on the link while the node works on the other.
@@ -147,6 +154,7 @@ impl StripeIo {
         let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
         let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
         let shared = StripeIoState {
+            codes,
             lookups: StripeLookups::new(&meta),
             releases: ReleaseQueue::new(meta.clone(), stores.clone()),
             meta,
@@ -170,6 +178,7 @@ impl StripeIo {
     pub(crate) fn for_foreign_records(&self) -> StripeIo {
         let own = &*self.shared;
         let shared = StripeIoState {
+            codes: own.codes.clone(),
             meta: own.meta.clone(),
             stores: own.stores.clone(),
             read_window_bytes_max: own.read_window_bytes_max,

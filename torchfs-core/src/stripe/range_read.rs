@@ -18,7 +18,6 @@ use super::block_read::BlockRead;
 use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
-use crate::erasure;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
@@ -420,9 +419,10 @@ impl<'a> StripeRangeRead<'a> {
             self.wanted.iter().filter(|piece| self.is_missing(piece)).map(|piece| piece.index.into()).collect();
         let shards: Vec<Option<Bytes>> = (0..self.shards.len()).map(|index| self.good(index, &range)).collect();
         let (profile, wanted, len) = (self.shape.profile, lost.clone(), range.len());
+        let codes = self.shared.codes.clone();
         let restored = offload(len * (shards.len() + lost.len()), move || {
             let slices: Vec<Option<&[u8]>> = shards.iter().map(|shard| shard.as_deref()).collect();
-            erasure::code(profile)?.reconstruct(&slices, len, &wanted)
+            codes.get(profile)?.reconstruct(&slices, len, &wanted)
         });
         for (index, bytes) in lost.into_iter().zip(restored.await??) {
             self.shards[index].held.push(VerifiedRange { start: range.start, bytes: bytes.into() });

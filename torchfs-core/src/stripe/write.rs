@@ -124,7 +124,8 @@ impl StripeIo {
             }
             let _under_way = self.shared.writes.under_way.token();
             let began = Instant::now();
-            let coding = offload(given, move || encode_stripe(shape, &pieces));
+            let codes = self.shared.codes.clone();
+            let coding = offload(given, move || encode_stripe(&codes, shape, &pieces));
             let (mut spread, shards) = tokio::join!(self.spread(shape), coding);
             let (shards, mut pauses) = (shards??, Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX));
             let mut full_attempts = 0;

@@ -2,7 +2,6 @@
 
 use super::{ENTRY_MEMORY_BYTES, Gateway, SignedRequest};
 use crate::call::key_taken_for_bucket;
-use crate::directories::keyless_tree;
 use crate::error::{S3Error, S3Result, if_present};
 use crate::memory::MemoryPurpose;
 use crate::names::BucketName;
@@ -12,6 +11,7 @@ use crate::xml::XmlWriter;
 use futures::TryStreamExt;
 use hyper::StatusCode;
 use std::os::unix::ffi::OsStrExt;
+use torchfs_core::keys::directories::keyless_tree;
 use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Error, ErrorKind, InodeId, RemotePath, Result};

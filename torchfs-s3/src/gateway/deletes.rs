@@ -1,8 +1,7 @@
 //! DeleteObject and DeleteObjects. Deleting a missing key succeeds, and `torchfs undelete` restores a deleted one.
 
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
-use crate::directories::{clear_prefix, delete_directory, prune};
-use crate::error::{S3Error, S3Result, if_present};
+use crate::error::{S3Error, S3Result};
 use crate::names::{BucketName, ObjectKey};
 use crate::request::S3Request;
 use crate::response::{S3Response, empty};
@@ -11,7 +10,8 @@ use futures::FutureExt;
 use futures::future::join_all;
 use hyper::StatusCode;
 use std::collections::BTreeSet;
-use torchfs_core::ErrorKind;
+use torchfs_core::keys::directories::{clear_prefix, delete_directory, prune};
+use torchfs_core::keys::writes::delete_file;
 
 const KEYS_MAX: usize = 1000;
 
@@ -84,13 +84,9 @@ impl Gateway {
     /// Returns whether the key has existed.
     async fn delete(&self, key: &ObjectKey) -> S3Result<bool> {
         if key.is_directory() {
-            return Ok(Box::pin(delete_directory(&self.client, key)).await?);
+            return Ok(Box::pin(delete_directory(&self.client, key.path())).await?);
         }
-        match if_present(self.client.unlink(key.path()).await) {
-            // The key of a directory ends with `/`, so this one does not exist.
-            Err(error) if error.kind() == ErrorKind::IsDirectory => Ok(false),
-            removed => Ok(removed?.is_some()),
-        }
+        Ok(delete_file(&self.client, key.path()).await?)
     }
 }
 

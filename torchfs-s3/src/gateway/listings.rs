@@ -2,9 +2,8 @@
 
 use super::Gateway;
 use crate::call::BucketCall;
-use crate::digests::etag;
+use crate::digests::ObjectDigests;
 use crate::error::{S3Error, S3Result};
-use crate::key_walk::{KeyQuery, ListedKey, list_keys};
 use crate::names::BucketName;
 use crate::request::{PATH_ENCODED, S3Request};
 use crate::response::{S3Response, xml_time};
@@ -14,6 +13,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::utf8_percent_encode;
 use std::borrow::Cow;
 use torchfs_core::blocking::blocking;
+use torchfs_core::keys::digests::etag;
+use torchfs_core::keys::walk::{KeyQuery, ListedKey, list_keys};
 use torchfs_core::meta::FileKind;
 
 /// Entries in a page of any listing.
@@ -76,7 +77,7 @@ impl Gateway {
         let query = KeyQuery { prefix: text("prefix"), delimiter: text("delimiter"), after: &after, limit: limit + 1 };
         self.find_bucket(bucket).await?;
         let _reserved = self.reserve_listing(limit, query.prefix.len().max(after.len())).await?;
-        let mut keys = list_keys(&self.client, bucket, query).await?;
+        let mut keys = list_keys(&self.client, bucket.path(), query).await?;
         let is_truncated = keys.len() > limit && limit > 0;
         keys.truncate(limit);
         let next = keys.last().filter(|_| is_truncated).map(|last| last.key.as_str());
@@ -107,11 +108,13 @@ impl Gateway {
         let write = move || {
             for ListedKey { key, attr, digests } in &keys {
                 let Some(attr) = attr else { continue };
+                let digests = digests.clone().map(ObjectDigests::from);
                 xml.open(if has_versions { "Version" } else { "Contents" }).field("Key", encoding.encode(key));
                 if has_versions {
                     xml.field("VersionId", "null").field("IsLatest", true);
                 }
-                xml.field("LastModified", xml_time(attr.mtime)).field("ETag", etag(attr, digests.as_ref()));
+                xml.field("LastModified", xml_time(attr.mtime))
+                    .field("ETag", etag(attr, digests.as_ref().map(|it| &it.tag[..])));
                 if let Some(checksum) = digests.as_ref().and_then(|digests| digests.checksum.as_ref()) {
                     xml.field("ChecksumAlgorithm", checksum.algorithm.name())
                         .field("ChecksumType", checksum.kind().name());

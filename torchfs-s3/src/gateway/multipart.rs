@@ -9,20 +9,20 @@ use crate::checksum::{ALGORITHM_HEADER, ChecksumAlgorithm, ChecksumType, TYPE_HE
 use crate::conditions::copied_range;
 use crate::digests::{ObjectDigests, is_id};
 use crate::error::{S3Result, if_present};
-use crate::key_walk::KeyQuery;
 use crate::names::{BucketName, ObjectKey};
-use crate::object_headers::ObjectHeaders;
 use crate::request::S3Request;
 use crate::response::{S3Response, document, empty, set_header, xml_time};
 use crate::xml::XmlWriter;
 use futures::future::try_join_all;
 use hyper::StatusCode;
 use std::collections::BTreeMap;
+use torchfs_core::keys::walk::KeyQuery;
+use torchfs_core::keys::writes::begin_upload;
 use torchfs_core::{Upload, UploadOptions};
 
 impl Gateway {
     pub(super) async fn create_upload(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
-        let headers = ObjectHeaders::of_request(&request.headers, key.key())?;
+        let headers = request.object_headers(key.key())?;
         let kind = request.header(TYPE_HEADER)?.filter(|kind| !kind.is_empty());
         let scheme =
             request.checksum_algorithm()?.map(|it| it.type_of_upload(kind).map(|kind| (it, kind))).transpose()?;
@@ -75,7 +75,7 @@ impl Gateway {
     ) -> S3Result<(MultipartUpload<'a>, Option<ChecksumAlgorithm>, Upload)> {
         let multipart = MultipartUpload::of(&self.client, key, request)?;
         let algorithm = multipart.open().await?.1.scheme.map(|(algorithm, _)| algorithm);
-        Ok((multipart, algorithm, self.begin_upload(key, UploadOptions::default()).await?))
+        Ok((multipart, algorithm, begin_upload(&self.client, key.path(), UploadOptions::default()).await?))
     }
 
     pub(super) async fn abort_upload(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {

@@ -8,16 +8,17 @@
 use super::{Gateway, REQUESTS_AT_A_TIME};
 use crate::checksum::{ChecksumAlgorithm, ChecksumType, ObjectChecksum};
 use crate::digests::{ObjectDigests, PARTS_MAX, is_id};
-use crate::directories::ATTEMPTS_MAX;
 use crate::error::{S3Error, S3Result, if_present};
 use crate::names::{BucketName, ObjectKey};
-use crate::object::read_attribute;
-use crate::object_headers::ObjectHeaders;
 use crate::request::{PATH_ENCODED, S3Request, percent_decoded};
 use futures::TryStreamExt;
 use percent_encoding::utf8_percent_encode;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
+use torchfs_core::keys::ATTEMPTS_MAX;
+use torchfs_core::keys::digests::StoredDigests;
+use torchfs_core::keys::headers::ObjectHeaders;
+use torchfs_core::keys::object::read_attribute;
 use torchfs_core::meta::publish::MULTIPART_NAME;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, MetaOp, Name, Timestamp, XattrMode, XattrName};
 use torchfs_core::settings::{BATCH_OPS_MAX, XATTR_BYTES_MAX};
@@ -171,8 +172,10 @@ impl<'a> MultipartUpload<'a> {
             }
         }
         let files = parts.iter().map(|part| &part.attr).collect();
-        let mut digests = ObjectDigests::read_all(self.client, files).await?;
-        parts.iter_mut().for_each(|part| part.checksum = digests.remove(&part.attr.ino).and_then(|it| it.checksum));
+        let mut digests = StoredDigests::read_all(self.client, files).await?;
+        parts.iter_mut().for_each(|part| {
+            part.checksum = digests.remove(&part.attr.ino).map(ObjectDigests::from).and_then(|it| it.checksum)
+        });
         Ok(parts)
     }
 

@@ -6,12 +6,10 @@ use super::{ENTRY_MEMORY_BYTES, Gateway, SignedRequest, keeps_changing};
 use crate::checksum::{ChecksumAlgorithm, ChecksumType, TYPE_HEADER};
 use crate::conditions::{WriteCondition, check_read, has_etag};
 use crate::digests::{ObjectDigests, ObjectPart, PARTS_MAX, part_attributes};
-use crate::directories::{ATTEMPTS_MAX, make_parents, prune, put_directory, unreachable_key};
 use crate::error::{S3Error, S3Result, if_present};
 use crate::memory::{BodyReservation, MemoryPurpose};
 use crate::names::ObjectKey;
 use crate::object::ObjectVersion;
-use crate::object_headers::ObjectHeaders;
 use crate::payload::VerifiedPayload;
 use crate::request::S3Request;
 use crate::response::{S3Response, document, empty, set_header, xml_time};
@@ -20,10 +18,13 @@ use crate::xml::XmlWriter;
 use hyper::StatusCode;
 use std::ops::Range;
 use torchfs_core::content::FileContent;
+use torchfs_core::keys::ATTEMPTS_MAX;
+use torchfs_core::keys::directories::put_directory;
+use torchfs_core::keys::headers::ObjectHeaders;
+use torchfs_core::keys::writes::{begin_upload, publish, refuse_same_file};
 use torchfs_core::meta::Attr;
 use torchfs_core::{
-    Error, ErrorKind, ExistingFile, FileKey, InodeId, LinkHandling, PublishCondition, PublishOptions, Upload,
-    UploadOptions,
+    Error, ErrorKind, ExistingFile, FileKey, InodeId, PublishCondition, PublishOptions, Upload, UploadOptions,
 };
 
 /// Larger bodies are compared with the quotas and the free space before they are sent.
@@ -69,7 +70,7 @@ impl ObjectWrite<'_> {
 
 impl Gateway {
     pub(super) async fn put_object(&self, key: &ObjectKey, request: SignedRequest<'_>) -> S3Result<S3Response> {
-        let headers = ObjectHeaders::of_request(&request.head.headers, key.key())?;
+        let headers = request.head.object_headers(key.key())?;
         let decoder = request.decoder()?.for_storing(None);
         let (payload, digests) = if key.is_directory() && decoder.length() == 0 {
             let payload = request.body.receive_whole(decoder).await?.1;
@@ -93,7 +94,7 @@ impl Gateway {
     pub(super) async fn copy_object(&self, key: &ObjectKey, request: &S3Request) -> S3Result<S3Response> {
         let (source, algorithm) = (copy_source(request)?, request.checksum_algorithm()?);
         let new_headers = match request.header("x-amz-metadata-directive")? {
-            Some("REPLACE") => Some(ObjectHeaders::of_request(&request.headers, key.key())?),
+            Some("REPLACE") => Some(request.object_headers(key.key())?),
             None | Some("COPY") => None,
             Some(_) => return Err(S3Error::invalid("x-amz-metadata-directive must be COPY or REPLACE")),
         };
@@ -148,14 +149,7 @@ impl Gateway {
             return Err(S3Error::invalid("a key that ends with '/' can be copied only to such a key"));
         }
         let first = self.find_object(source).await?;
-        // A move is a copy and a deletion, which would remove the only name of the content.
-        let entry = async |key: &ObjectKey| {
-            let resolved = if_present(self.client.namespace().resolve(key.path().as_bytes()).await)?;
-            S3Result::Ok(resolved.map(|resolved| (resolved.parent, resolved.name)))
-        };
-        if source.path() != target.path() && entry(source).await? == entry(target).await? {
-            return Err(S3Error::invalid("both keys lead to one file, through a symbolic link"));
-        }
+        refuse_same_file(&self.client, source.path(), target.path()).await?;
         let parts = first.digests.as_ref().and_then(ObjectDigests::parts_count).unwrap_or(0);
         let entries = (first.attr.size / EXTENT_BYTES).max(parts as u64);
         let _reserved = self.memory.reserve(MemoryPurpose::Change, entries * ENTRY_MEMORY_BYTES).await?;
@@ -188,7 +182,7 @@ impl Gateway {
             WriteCondition::Absent if self.find_object(key).await.is_ok() => {
                 Err(S3Error::precondition_failed("If-None-Match"))
             }
-            _ => put_directory(&self.client, key, &attributes).await,
+            _ => Ok(put_directory(&self.client, key.path(), &attributes).await?),
         }
     }
 
@@ -216,21 +210,10 @@ impl Gateway {
                 publication.condition = PublishCondition::Unchanged(FileKey { ino, version });
             }
         }
-        let upload = self.begin_upload(key, options).await.map_err(|error| write_error(condition, error))?;
+        let upload =
+            begin_upload(&self.client, key.path(), options).await.map_err(|error| write_error(condition, error))?;
         let can_store_digests = self.client.namespace().can_publish().await?;
         Ok(ObjectWrite { upload, key, condition, publication, can_store_digests, digests: None })
-    }
-
-    /// Permits missing directories, and makes none. A deletion may remove one while it is looked at.
-    pub(super) async fn begin_upload(&self, key: &ObjectKey, mut options: UploadOptions) -> Result<Upload, Error> {
-        (options.makes_parents, options.links) = (true, LinkHandling::Replace);
-        for _ in 1..ATTEMPTS_MAX {
-            match self.client.upload(key.path(), options).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                begun => return begun,
-            }
-        }
-        self.client.upload(key.path(), options).await
     }
 
     /// Returns the file, and what a read of it will tell.
@@ -239,33 +222,15 @@ impl Gateway {
         mut write: ObjectWrite<'_>,
         headers: &ObjectHeaders,
     ) -> S3Result<(Attr, ObjectDigests)> {
-        let (key, mut has_made_parents) = (write.key, false);
-        let mut failure = unreachable_key(key);
+        let key = write.key;
         write.publication.attributes.extend(headers.attributes(key.key(), write.upload.size())?);
-        let may_create = !matches!(write.condition, WriteCondition::Matches(_));
-        for _ in 0..ATTEMPTS_MAX {
-            let error = match write.upload.publish(key.path().as_bytes(), write.publication.clone()).await {
-                Ok(attr) => {
-                    let file = FileKey { ino: attr.ino, version: attr.version };
-                    return Ok((attr, write.digests.unwrap_or_else(|| ObjectDigests::of_version(file))));
-                }
-                Err(error) if error.kind() == ErrorKind::NotFound && may_create => {
-                    self.find_bucket(key.bucket()).await?;
-                    has_made_parents = true;
-                    match make_parents(&self.client, key).await {
-                        Err(error) if error.kind() != ErrorKind::NotFound => error,
-                        _ => continue,
-                    }
-                }
-                Err(error) => error,
-            };
-            failure = write_error(write.condition, error);
-            break;
+        let published = publish(&self.client, &mut write.upload, key.path(), write.publication).await;
+        if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotDirectory) {
+            self.find_bucket(key.bucket()).await?;
         }
-        if has_made_parents && let Err(error) = prune(&self.client, key.parents()).await {
-            tracing::debug!("the directories of a failed write stay: {error}");
-        }
-        Err(failure)
+        let attr = published.map_err(|error| write_error(write.condition, error))?;
+        let file = FileKey { ino: attr.ino, version: attr.version };
+        Ok((attr, write.digests.unwrap_or_else(|| ObjectDigests::of_version(file))))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Listings against a sorted model, and their cost.
 
 use super::*;
-use crate::key_walk::{KeyQuery, list_keys};
 use crate::names::BucketName;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 use torchfs_core::UploadOptions;
+use torchfs_core::keys::walk::{KeyQuery, list_keys};
 
 async fn write_empty(files: &Client, keys: impl Iterator<Item = String>) {
     let mut options = UploadOptions::default();
@@ -18,7 +18,7 @@ async fn write_empty(files: &Client, keys: impl Iterator<Item = String>) {
 
 async fn page(client: &Client, query: KeyQuery<'_>) -> Vec<String> {
     let bucket = BucketName::parse("b").expect("is valid");
-    let keys = list_keys(client, &bucket, query).await.expect("lists");
+    let keys = list_keys(client, bucket.path(), query).await.expect("lists");
     keys.into_iter().map(|listed| if listed.attr.is_some() { listed.key } else { listed.key + "*" }).collect()
 }
 

@@ -10,7 +10,8 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use torchfs_core::content::FileContent;
-use torchfs_core::snapshot_index::{ArchiveMember, ArchiveRows, is_of_macos};
+use torchfs_core::data::webdataset_field;
+use torchfs_core::snapshot_index::{ArchiveMember, ArchiveRows};
 use torchfs_core::text::printable;
 use torchfs_core::{Client, ErrorKind, Progress, Result};
 
@@ -85,12 +86,7 @@ fn members(all: Vec<TarExtent>) -> Result<Vec<ArchiveMember>, String> {
 
 /// `None` if webdataset skips the member.
 fn key_and_field(member: &TarExtent) -> Option<KeyAndField<'_>> {
-    let name = &member.name[..];
-    let start = name.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
-    let dot = start + name[start..].iter().position(|&byte| byte == b'.').filter(|&dot| dot > 0)?;
-    let top = name.split(|&byte| byte == b'/').next()?;
-    let is_metadata = (top.starts_with(b"__") && top.ends_with(b"__")) || is_of_macos(name);
-    (matches!(member.kind, MemberKind::File { .. }) && !is_metadata).then(|| (&name[..dot], &name[dot + 1..]))
+    webdataset_field(&member.name).filter(|_| matches!(member.kind, MemberKind::File { .. }))
 }
 
 fn samples(all: &[TarExtent]) -> Option<Vec<ArchiveMember>> {

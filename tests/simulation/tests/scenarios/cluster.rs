@@ -186,7 +186,7 @@ impl TestCluster {
     }
 
     pub fn client_builder(&self) -> ClientBuilder {
-        Client::builder().metadata_addrs(self.addrs()).keyring(self.keyring()).unlisted()
+        Client::builder().memory(Default::default()).metadata_addrs(self.addrs()).keyring(self.keyring()).unlisted()
     }
 
     /// Connects a client for files.

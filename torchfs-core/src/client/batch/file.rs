@@ -3,6 +3,7 @@
 use crate::cache::ByteSource;
 use crate::content::{FileContent, FileRange, Location, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
+use crate::gather::Batcher;
 use crate::ids::FileKey;
 use crate::layout::Stripe;
 use crate::meta::{Attr, FileKind};
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::OnceCell;
 
 /// Concurrent metadata requests of one batch or order.
@@ -47,6 +49,28 @@ impl ByteSource for PlacedFile {
 
     fn readahead_bytes(&self) -> Option<u64> {
         Some(self.reader.window_bytes())
+    }
+}
+
+/// Joins the concurrent fetches of a cache into [`fetch_ranges`].
+pub type SharedFetches = Batcher<(Arc<BatchFile>, Range<u64>), Bytes>;
+
+pub fn shared_fetches(reader: RangeReader) -> Arc<SharedFetches> {
+    // Reads have their own deadlines.
+    Arc::new(Batcher::new(Duration::MAX, move |ranges: Vec<_>| {
+        let reader = reader.clone();
+        async move { fetch_ranges(&reader, &ranges).await }
+    }))
+}
+
+/// A small file as a source for the cache, which shares requests with the others of its batch.
+#[derive(Debug)]
+pub struct SharingFile(pub Arc<BatchFile>, pub Arc<SharedFetches>);
+
+#[async_trait]
+impl ByteSource for SharingFile {
+    async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
+        self.1.ask((self.0.clone(), range)).await
     }
 }
 
@@ -116,6 +140,11 @@ impl BatchFile {
             Some(_) => Arc::new(PlacedFile { file: self.clone(), reader: reader.clone() }),
             None => Arc::new(StoredVersion { file: self.content(reader).await?.clone(), reader: reader.clone() }),
         })
+    }
+
+    /// Whether it is known that no byte is only at an origin.
+    pub fn is_stored(&self) -> bool {
+        self.place.is_some() || self.content.get().is_some_and(|content| content.origin_bytes() == 0)
     }
 
     /// The path for messages.

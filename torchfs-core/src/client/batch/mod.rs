@@ -9,21 +9,24 @@ mod resolver;
 
 pub use reader::{BatchPart, BatchReader};
 
+use super::files::bound::BoundVersion;
 use super::orders::records::ExpectedRead;
-use super::{Client, File};
+use super::{Client, File, FileReader};
 use crate::cache::CachedFile;
+use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::meta::Attr;
 use crate::namespace::shown;
 use crate::policy::DataFile;
+use crate::remote_path::without_scheme;
 use crate::waits::note_read;
 use bytes::Bytes;
 use file::{BatchFile, LOOKUPS_AT_A_TIME};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use reader::{EntrySource, LocatedEntry};
-use resolver::BatchResolver;
+use resolver::{BatchContent, BatchResolver};
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -47,7 +50,7 @@ impl<'a> BatchEntry<'a> {
     /// Up to `len` bytes at `offset`. A negative offset counts from the end. The range is cut at the end of the file.
     #[must_use]
     pub fn range(path: &'a (impl AsRef<[u8]> + ?Sized), offset: i64, len: u64) -> Self {
-        BatchEntry { path: path.as_ref(), offset, len, expected: None }
+        BatchEntry { path: without_scheme(path.as_ref()), offset, len, expected: None }
     }
 
     /// Fails the entry with `Stale` unless its path names this version of a file, which has `size` bytes. An index of
@@ -107,7 +110,9 @@ impl Client {
             let numbers: Vec<usize> = entries.iter().map(|entry| number_of(entry.path)).collect();
             let mut expected = vec![None; paths.len()];
             entries.iter().zip(&numbers).for_each(|(entry, &number)| expected[number] = entry.expected);
-            let files = self.find_sources(&paths, &expected).await;
+            let is_whole = |entry: &BatchEntry<'_>| (entry.offset, entry.len) == (0, u64::MAX);
+            let whole = if entries.iter().all(is_whole) { BatchContent::WholeFiles } else { BatchContent::Ranges };
+            let files = self.find_sources(&paths, &expected, whole).await;
             let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
                 let file = files[number].clone()?;
                 if entry.expected.is_some_and(|expected| expected != file.file) {
@@ -154,7 +159,12 @@ impl Client {
     }
 
     /// Resolves paths from the listings of datasets, and the others from metadata. A path may have an expected version.
-    async fn find_sources(&self, paths: &[&[u8]], expected: &[Option<DataFile>]) -> Vec<Result<Arc<BatchFile>>> {
+    async fn find_sources(
+        &self,
+        paths: &[&[u8]],
+        expected: &[Option<DataFile>],
+        content: BatchContent,
+    ) -> Vec<Result<Arc<BatchFile>>> {
         let orders = &self.inner.orders;
         let listing = async {
             let mut found = orders.listings.resolve(self.namespace(), paths).await?;
@@ -166,15 +176,19 @@ impl Client {
         };
         let others: Vec<&[u8]> =
             paths.iter().zip(&listed).filter(|(_, it)| it.is_none()).map(|(path, _)| *path).collect();
-        let mut others = self.look_up_sources(&others).await.into_iter();
+        let mut others = self.look_up_sources(&others, content).await.into_iter();
         listed.into_iter().filter_map(|file| file.map(|file| Ok(Arc::new(file))).or_else(|| others.next())).collect()
     }
 
-    fn look_up_sources<'a>(&'a self, paths: &'a [&[u8]]) -> BoxFuture<'a, Vec<Result<Arc<BatchFile>>>> {
+    fn look_up_sources<'a>(
+        &'a self,
+        paths: &'a [&[u8]],
+        content: BatchContent,
+    ) -> BoxFuture<'a, Vec<Result<Arc<BatchFile>>>> {
         Box::pin(async move {
             // While metadata does not answer, each path would wait for its own deadline.
             let outage = OnceLock::<Error>::new();
-            let resolver = BatchResolver::new(self.namespace(), paths);
+            let resolver = BatchResolver::new(self.namespace(), paths, content);
             let find = |path| {
                 let (outage, resolver) = (&outage, &resolver);
                 async move {
@@ -194,6 +208,9 @@ impl Client {
     }
 
     async fn find_source(&self, resolver: &BatchResolver<'_>, path: &[u8]) -> Result<Arc<BatchFile>> {
+        if let Some(content) = resolver.listed(path).await? {
+            return Ok(Arc::new(BatchFile::with_content(path.into(), content)));
+        }
         let found = BatchFile::found(path, resolver.resolve(path).await?)?;
         // The extents of a large file are long, and an order of records has them already.
         match self.inner.orders.records.source(found.file) {
@@ -210,8 +227,8 @@ impl Client {
         let path = path.as_ref();
         let open = self.open(path).await?;
         let content = open.latest();
-        let (attr, cached) = (content.attr.clone(), open.cache_entry(&content));
-        Ok(FileSnapshot { attr, cached, file: Arc::new(BatchFile::with_content(path.into(), content)), open })
+        let file = Arc::new(BatchFile::with_content(path.into(), content.clone()));
+        Ok(FileSnapshot { cached: open.cache_entry(&content), content, file, open })
     }
 }
 
@@ -219,7 +236,7 @@ impl Client {
 /// minutes. Then reads may fail with `Stale`.
 #[derive(Clone, Debug)]
 pub struct FileSnapshot {
-    attr: Attr,
+    content: Arc<FileContent>,
     file: Arc<BatchFile>,
     cached: Option<Arc<CachedFile>>,
     /// Keeps a removed file in the cluster.
@@ -230,7 +247,32 @@ impl FileSnapshot {
     /// The attributes of this version.
     #[must_use]
     pub fn attr(&self) -> &Attr {
-        &self.attr
+        &self.content.attr
+    }
+
+    /// A reader of this version, which begins at offset 0.
+    #[must_use]
+    pub fn reader(&self) -> FileReader {
+        self.open.reader_of(Some(BoundVersion::fixed(self.content.clone())))
+    }
+
+    /// Reads ranges together, and fetches only their own bytes. Each is cut at the end of the file.
+    ///
+    /// # Errors
+    /// As [`File::read_at`].
+    pub fn read_ranges(&self, ranges: &[Range<u64>]) -> BoxFuture<'_, Result<Vec<Bytes>>> {
+        let batch = self.open_ranges(ranges);
+        Box::pin(async move {
+            self.check_access().await?;
+            batch.read_to_end().await.into_iter().collect()
+        })
+    }
+
+    pub(crate) fn open_ranges(&self, ranges: &[Range<u64>]) -> BatchReader {
+        note_read();
+        let size = self.attr().size;
+        let cut = |range: &Range<u64>| range.start.min(range.end).min(size)..range.end.min(size);
+        self.open.client.open_ranges(&self.file, ranges.iter().map(cut))
     }
 
     /// [`File::check_access`]. A caller that outlasts a token calls it before each batch.
@@ -247,7 +289,7 @@ impl FileSnapshot {
         let cached = self.cached.clone().filter(|_| ranges.len() == 1);
         let locate = |&(offset, len): &(i64, u64)| {
             let source = cached.clone().map_or(EntrySource::Range, EntrySource::Cache);
-            Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr.size, offset, len), source })
+            Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr().size, offset, len), source })
         };
         BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect())
     }

@@ -4,7 +4,7 @@
 
 use crate::cache::CachedFile;
 use crate::client::Client;
-use crate::client::batch::file::{BatchFile, fetch_ranges};
+use crate::client::batch::file::{BatchFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
 use crate::client::orders::records::PrefetchedRecord;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -22,6 +22,9 @@ const GROUP_BYTES_MAX: u64 = 4 << 20;
 
 /// Most entries of a group.
 const GROUP_ENTRIES_MAX: usize = 512;
+
+/// Up to this size, files on their way into the cache share requests.
+const SHARING_BYTES_MAX: u64 = 256 << 10;
 
 /// The smallest window.
 const WINDOW_BYTES_MIN: u64 = 64 << 10;
@@ -225,16 +228,32 @@ impl LocatedEntry {
     }
 
     /// Reads through the cache, or waits for the record. `None` leaves the entry to storage.
-    async fn read_prefetched(&self, client: &Client) -> Option<Result<Bytes>> {
+    async fn read_prefetched(&self, client: &Client, shared: Option<&Arc<SharedFetches>>) -> Option<Result<Bytes>> {
         match &self.source {
-            EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached)).await),
+            EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached, shared)).await),
             EntrySource::Record(record) => record.bytes().await.map(Ok),
             _ => None,
         }
     }
 
-    async fn read_cached(&self, client: &Client, cached: &CachedFile) -> Result<Bytes> {
-        cached.read(&self.file.source(client.content()).await?, self.range.clone()).await
+    /// Bytes of an origin take long, and would delay the others.
+    fn shares_fetch(&self) -> bool {
+        matches!(self.source, EntrySource::Cache(_))
+            && self.file.file.bytes <= SHARING_BYTES_MAX
+            && self.file.is_stored()
+    }
+
+    async fn read_cached(
+        &self,
+        client: &Client,
+        cached: &CachedFile,
+        shared: Option<&Arc<SharedFetches>>,
+    ) -> Result<Bytes> {
+        let source = match shared.filter(|_| self.shares_fetch()) {
+            Some(shared) => Arc::new(SharingFile(self.file.clone(), shared.clone())),
+            None => self.file.source(client.content()).await?,
+        };
+        cached.read(&source, self.range.clone()).await
     }
 
     /// Repeats a failed read: compaction may have moved the bytes, or the storage nodes may come back.
@@ -255,7 +274,7 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
     if entries.iter().all(LocatedEntry::is_record) {
         let mut records = Vec::with_capacity(entries.len());
         for entry in &entries {
-            records.extend(entry.read_prefetched(&client).await);
+            records.extend(entry.read_prefetched(&client, None).await);
         }
         if records.len() == entries.len() {
             return records;
@@ -263,7 +282,9 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
     }
     let is_direct = |entry: &&LocatedEntry| matches!(entry.source, EntrySource::Storage);
     let direct: Vec<&LocatedEntry> = entries.iter().filter(is_direct).collect();
-    let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&client)));
+    let shared =
+        entries.iter().filter(|entry| entry.shares_fetch()).nth(1).map(|_| shared_fetches(client.content().clone()));
+    let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&client, shared.as_ref())));
     let (prefetched, direct) = tokio::join!(prefetched, fetch_uncached(&client, &direct));
     let mut direct = direct.into_iter();
     let mut finishing = Vec::with_capacity(entries.len());

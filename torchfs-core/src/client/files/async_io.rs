@@ -1,11 +1,13 @@
 //! [`FileReader`] and [`FileWriter`]: open files with the I/O traits of tokio.
 
+use super::bound::BoundVersion;
 use crate::client::{File, OpenMode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Version;
 use bytes::{Buf, Bytes, BytesMut};
 use std::io::{self, SeekFrom};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 use tokio_util::sync::ReusableBoxFuture;
@@ -20,9 +22,14 @@ type Operation<T> = ReusableBoxFuture<'static, Result<T>>;
 
 /// Reads a file from its beginning. Buffered, so small reads are fast. After a seek, it fetches what is asked, and
 /// then more with each read in sequence. A cancelled read loses no bytes.
+///
+/// If the file is open for reading only, the reader keeps the content that it began with, and follows only appends. Ten
+/// minutes after that content was overwritten, reads may fail with `Stale`. It sees all changes if the file has been
+/// [locked](File::lock), or if this client had uncommitted ones when the reader was made.
 #[derive(Debug)]
 pub struct FileReader {
     file: File,
+    bound: Option<Arc<BoundVersion>>,
     /// Offset of the first byte in the buffer.
     position: u64,
     buffer: Bytes,
@@ -67,8 +74,13 @@ impl File {
     /// ```
     #[must_use]
     pub fn reader(&self) -> FileReader {
+        self.reader_of(BoundVersion::following(self).filter(|_| self.mode == OpenMode::Read))
+    }
+
+    pub(in crate::client) fn reader_of(&self, bound: Option<BoundVersion>) -> FileReader {
         FileReader {
             file: self.clone(),
+            bound: bound.map(Arc::new),
             position: 0,
             buffer: Bytes::new(),
             read: None,
@@ -101,35 +113,61 @@ impl File {
         let state = self.open.state();
         (state.latest.attr.version, state.changes)
     }
+}
 
-    /// The offset to which a seek from `position` leads.
-    fn seek_target(&self, position: u64, to: SeekFrom) -> Result<u64> {
-        let (base, distance) = match to {
-            SeekFrom::Start(offset) => return Ok(offset),
-            SeekFrom::Current(distance) => (position, distance),
-            SeekFrom::End(distance) => (self.attr().size, distance),
-        };
-        let outside = || Error::new(ErrorKind::InvalidInput, format!("no offset is {distance} bytes from {base}"));
-        base.checked_add_signed(distance).ok_or_else(outside)
-    }
+/// The offset to which a seek from `position` leads.
+fn seek_target(position: u64, size: u64, to: SeekFrom) -> Result<u64> {
+    let (base, distance) = match to {
+        SeekFrom::Start(offset) => return Ok(offset),
+        SeekFrom::Current(distance) => (position, distance),
+        SeekFrom::End(distance) => (size, distance),
+    };
+    let outside = || Error::new(ErrorKind::InvalidInput, format!("no offset is {distance} bytes from {base}"));
+    base.checked_add_signed(distance).ok_or_else(outside)
 }
 
 impl FileReader {
+    pub(crate) fn buffered(&self) -> &[u8] {
+        &self.buffer
+    }
+
+    pub(crate) fn seek_now(&mut self, to: SeekFrom) -> Result<u64> {
+        let size = self.bound().map_or_else(|| self.file.attr().size, |bound| bound.size(&self.file));
+        let (target, is_current) = (seek_target(self.position, size, to)?, self.seen == self.file.revision());
+        match target.checked_sub(self.position).filter(|skipped| is_current && *skipped <= self.buffer.len() as u64) {
+            Some(skipped) => self.buffer.advance(skipped as usize),
+            None => (self.buffer, self.read, self.read_bytes) = (Bytes::new(), None, SEEK_BYTES_MIN),
+        }
+        self.position = target;
+        Ok(target)
+    }
+
+    /// The holder of a lock reads what the previous one wrote.
+    fn bound(&self) -> Option<&Arc<BoundVersion>> {
+        self.bound.as_ref().filter(|_| self.file.reader.lock.get().is_none())
+    }
+
     fn poll_fill(&mut self, context: &mut Context<'_>, wanted: usize) -> Poll<io::Result<&[u8]>> {
-        let FileReader { file, position, buffer, read, read_bytes, seen } = self;
-        if buffer.is_empty() {
+        if self.buffer.is_empty() {
+            let bound = self.bound().cloned();
+            let FileReader { file, position, buffer, read, read_bytes, seen, .. } = self;
             let read_next = || {
                 let (file, offset) = (file.clone(), *position);
                 // No read passes a multiple of the buffer's length, which the units of caches and readahead are.
                 let len = wanted.max(*read_bytes).min(BUFFER_BYTES - offset as usize % BUFFER_BYTES);
                 (*read_bytes, *seen) = ((2 * len).max(*read_bytes), file.revision());
-                Operation::new(async move { file.read_at(offset, len).await })
+                Operation::new(async move {
+                    match bound {
+                        Some(bound) => bound.read_at(&file, offset, len).await,
+                        None => file.read_at(offset, len).await,
+                    }
+                })
             };
             let done = ready!(read.get_or_insert_with(read_next).poll(context));
             *read = None;
             *buffer = done?;
         }
-        Poll::Ready(Ok(buffer))
+        Poll::Ready(Ok(&self.buffer))
     }
 }
 
@@ -156,13 +194,7 @@ impl AsyncRead for FileReader {
 
 impl AsyncSeek for FileReader {
     fn start_seek(mut self: Pin<&mut Self>, to: SeekFrom) -> io::Result<()> {
-        let (target, is_current) = (self.file.seek_target(self.position, to)?, self.seen == self.file.revision());
-        match target.checked_sub(self.position).filter(|skipped| is_current && *skipped <= self.buffer.len() as u64) {
-            Some(skipped) => self.buffer.advance(skipped as usize),
-            None => (self.buffer, self.read, self.read_bytes) = (Bytes::new(), None, SEEK_BYTES_MIN),
-        }
-        self.position = target;
-        Ok(())
+        Ok(self.seek_now(to).map(drop)?)
     }
 
     fn poll_complete(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<u64>> {
@@ -171,8 +203,17 @@ impl AsyncSeek for FileReader {
 }
 
 impl FileWriter {
+    /// Takes as many bytes as the buffer has room for.
+    pub(crate) fn fill(&mut self, data: &[u8]) -> Result<usize> {
+        let data = &data[..data.len().min(BUFFER_BYTES - self.buffer.len())];
+        let begin = self.position + self.buffer.len() as u64;
+        self.file.check_change(begin.checked_add(data.len() as u64))?;
+        self.buffer.extend_from_slice(data);
+        Ok(data.len())
+    }
+
     /// Stages the buffer and waits until nothing is left to stage.
-    fn poll_stage(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+    pub(crate) fn poll_stage(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
         loop {
             if let Some(write) = &mut self.write {
                 let done = ready!(write.done.poll(context));
@@ -210,11 +251,7 @@ impl AsyncWrite for FileWriter {
         if self.buffer.len() >= BUFFER_BYTES {
             ready!(self.poll_stage(context))?;
         }
-        let data = &data[..data.len().min(BUFFER_BYTES - self.buffer.len())];
-        let begin = self.position + self.buffer.len() as u64;
-        self.file.check_change(begin.checked_add(data.len() as u64))?;
-        self.buffer.extend_from_slice(data);
-        Poll::Ready(Ok(data.len()))
+        Poll::Ready(Ok(self.fill(data)?))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -237,7 +274,7 @@ impl AsyncWrite for FileWriter {
 impl AsyncSeek for FileWriter {
     fn start_seek(mut self: Pin<&mut Self>, to: SeekFrom) -> io::Result<()> {
         self.stage_now()?;
-        self.position = self.file.seek_target(self.position, to)?;
+        self.position = seek_target(self.position, self.file.attr().size, to)?;
         Ok(())
     }
 

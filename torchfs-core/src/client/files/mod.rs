@@ -5,6 +5,7 @@
 
 mod access;
 pub(super) mod async_io;
+pub(super) mod bound;
 pub(super) mod commit;
 pub(super) mod copy;
 pub(super) mod credit;

@@ -69,6 +69,29 @@ impl File {
         })
     }
 
+    /// Reads a range of one committed version, wherever its bytes have moved.
+    pub(super) async fn read_version(&self, version: &Arc<FileContent>, range: Range<u64>) -> Result<Bytes> {
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        note_read();
+        self.check_access().await?;
+        let part = &ReadPart::Committed(range);
+        let located = || Some(self.latest()).filter(|latest| latest.key() == version.key());
+        let attempt = || async move {
+            loop {
+                let base = located().unwrap_or_else(|| version.clone());
+                let read = self.read_part(&base, part).await;
+                if read.is_ok() || !self.is_outdated(&base).await || located().is_none() {
+                    return read;
+                }
+            }
+        };
+        let bytes = self.client.inner.patience.repeat(WaitCause::Storage, attempt).await?;
+        self.client.stripes().note_used(bytes.len() as u64);
+        Ok(bytes)
+    }
+
     /// Reads written bytes from where they are staged, committed ones from the cache or from storage.
     async fn read_part(&self, base: &Arc<FileContent>, part: &ReadPart) -> Result<Bytes> {
         match part {

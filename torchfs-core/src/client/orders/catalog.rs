@@ -32,7 +32,7 @@ const UNREADABLE: u32 = u32::MAX;
 /// A table of files, and its dataset.
 #[derive(Debug)]
 pub(in crate::client) struct Catalog {
-    table: Arc<FileTable>,
+    pub(super) table: Arc<FileTable>,
     /// `None` for the table of a [`DatasetListing`](super::file_listing::DatasetListing), which knows its own changes.
     source: Option<CatalogSource>,
     /// Another token may see other files in the same directories.

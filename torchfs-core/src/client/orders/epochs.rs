@@ -3,6 +3,7 @@
 //! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
 
 use super::catalog::{Catalog, Named, Scope};
+use super::file_listing::DatasetListing;
 use super::file_table::FileTable;
 use crate::blocking::blocking;
 use crate::cache::Cache;
@@ -16,6 +17,7 @@ use crate::waits::note_announced;
 use futures::future::BoxFuture;
 use rustc_hash::FxHashSet;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The order in which the files of an epoch will be read.
@@ -39,7 +41,7 @@ pub struct EpochOrder {
     world_size: u32,
     workers: usize,
     batch_size: usize,
-    reader: UserCredentials,
+    reader: Option<UserCredentials>,
     continues: bool,
 }
 
@@ -80,6 +82,18 @@ impl PathList {
     pub fn get(&self, at: usize) -> Option<&[u8]> {
         let start = if at == 0 { 0 } else { *self.ends.get(at - 1)? };
         Some(&self.bytes[start..*self.ends.get(at)?])
+    }
+
+    /// The [`plain`] directories of the paths at these indices.
+    pub(crate) fn directories(&self, indices: impl Iterator<Item = usize>) -> BTreeSet<Vec<u8>> {
+        // A hash set is fast here, because most directories are already in it.
+        let mut directories = FxHashSet::default();
+        for directory in indices.filter_map(|at| directory_of(self.get(at)?)) {
+            if !directories.contains(&*directory) {
+                directories.insert(directory.into_owned());
+            }
+        }
+        directories.into_iter().collect()
     }
 }
 
@@ -146,7 +160,8 @@ impl EpochOrder {
     ///
     /// The list contains all regular files below the directory, at any depth, sorted by the bytes of their relative
     /// paths (like `LC_ALL=C sort`, or Python's `sorted` for byte strings). The first file has index 0. Links to files
-    /// and other entries are not counted. A file with several names is counted once per name.
+    /// and other entries are not counted. A file with several names is counted once per name. Snapshots below a live
+    /// directory are left out, unlike in a [walk](Client::walk). [`Client::indexed_files`] returns the list.
     #[must_use]
     pub fn indices(epoch: u64, directory: impl Into<Vec<u8>>, indices: Vec<u32>) -> EpochOrder {
         EpochOrder::of(epoch, OrderEntries::Indices { directory: directory.into(), indices })
@@ -161,7 +176,7 @@ impl EpochOrder {
             world_size: 1,
             workers: 1,
             batch_size: 1,
-            reader: UserCredentials::ROOT,
+            reader: None,
             continues: false,
         }
     }
@@ -205,7 +220,7 @@ impl EpochOrder {
     /// Sets the user who announces the order. Entries that this user may not read count as missing.
     #[must_use]
     pub fn readable_by(mut self, reader: UserCredentials) -> EpochOrder {
-        self.reader = reader;
+        self.reader = Some(reader);
         self
     }
 
@@ -249,16 +264,7 @@ impl EpochOrder {
     pub(super) fn scope(&self) -> Scope {
         match &self.entries {
             OrderEntries::Indices { directory, .. } => Scope::Tree(plain(directory).into_owned()),
-            OrderEntries::Paths(paths) => {
-                // A hash set is fast here, because most directories are already in it.
-                let mut directories = FxHashSet::default();
-                for directory in self.share().filter_map(|at| directory_of(paths.get(at)?)) {
-                    if !directories.contains(&*directory) {
-                        directories.insert(directory.into_owned());
-                    }
-                }
-                Scope::Folders(directories.into_iter().collect())
-            }
+            OrderEntries::Paths(paths) => Scope::Folders(paths.directories(self.share())),
         }
     }
 
@@ -346,7 +352,8 @@ impl Client {
     /// Entries without a file are skipped and counted in the result. Directories are listed once, and again after
     /// changes in them. Files that change after the listing are still read in their current version. From its
     /// first order on, the client [caches metadata](crate::namespace::Namespace::cache_metadata), so that opens need no
-    /// requests.
+    /// requests. Indices into a snapshot use its index in place of a listing: [`Client::read_file`] and batches then need no
+    /// request, but the first [`Client::open`] of each file does.
     ///
     /// # Errors
     /// - `Unsupported` without a cache, or after the end of the runtime on which the client has connected
@@ -356,6 +363,30 @@ impl Client {
     /// - other errors of metadata
     pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
         self.announce_in(order, None).await
+    }
+
+    /// The paths that [`EpochOrder::indices`] numbers below a directory. A [dataset](Client::dataset) needs no such list.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`, or other errors of metadata.
+    pub fn indexed_files(&self, directory: impl AsRef<[u8]>) -> BoxFuture<'_, Result<PathList>> {
+        let directory = directory.as_ref().to_vec();
+        Box::pin(async move {
+            let listing = self.list_files(&directory).await?;
+            let path = move |listing: &DatasetListing, at| [b"/", listing.root(), &listing.get(at).1.concat()].concat();
+            blocking(move || Ok((0..listing.count()).map(|at| path(&listing, at)).collect())).await
+        })
+    }
+
+    /// The files of an order from the index of their snapshot. An index knows no permissions, so it serves no named user.
+    async fn table_from_index(&self, order: &EpochOrder) -> Result<Option<Arc<FileTable>>> {
+        if let (OrderEntries::Indices { directory, .. }, None) = (&order.entries, &order.reader)
+            && let Some(frozen) = self.open_frozen(directory, None).await?
+            && matches!(frozen.summary(), Some(Ok(_)))
+        {
+            return Ok(Some(frozen.listing(self).await?.table));
+        }
+        Ok(None)
     }
 
     pub(super) fn begin_announcement(&self) -> Result<()> {
@@ -381,14 +412,16 @@ impl Client {
             self.begin_announcement()?;
             order.check()?;
             let (catalogs, namespace) = (&self.inner.orders.catalogs, self.namespace());
+            if table.is_none() && self.inner.orders.caches_metadata {
+                namespace.cache_metadata().await;
+            }
+            let table = if table.is_some() { table } else { self.table_from_index(&order).await? };
             let (order, catalog) = if let Some(table) = table {
                 (order, catalogs.of_table(namespace, table).await?)
             } else {
-                if self.inner.orders.caches_metadata {
-                    namespace.cache_metadata().await;
-                }
                 let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
-                let catalog = catalogs.get(namespace, scope, &order.reader).await?;
+                let catalog =
+                    catalogs.get(namespace, scope, &order.reader.clone().unwrap_or(UserCredentials::ROOT)).await?;
                 (order, catalog)
             };
             let client = self.clone();

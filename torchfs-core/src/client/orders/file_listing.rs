@@ -11,7 +11,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{ChangeObserver, ChangedObject, FileKind};
 use crate::namespace::{Namespace, TreePages, plain, shown};
-use crate::policy::ENTRIES_MAX;
+use crate::policy::{DataFile, ENTRIES_MAX};
 use crate::remote_path::RemotePath;
 use crate::settings::LEASE;
 use parking_lot::Mutex;
@@ -92,10 +92,10 @@ impl DatasetListing {
         blocking(finish).await
     }
 
-    /// For files of a snapshot.
-    pub(super) fn of_frozen(table: FileTable) -> DatasetListing {
+    /// A listing that learns of no changes, as for files of a snapshot.
+    pub(super) fn of_frozen(table: impl Into<Arc<FileTable>>) -> DatasetListing {
         let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
-        DatasetListing { table: Arc::new(table), changes, began: Instant::now() }
+        DatasetListing { table: table.into(), changes, began: Instant::now() }
     }
 
     /// The number of files.
@@ -109,6 +109,24 @@ impl DatasetListing {
     pub fn get(&self, position: usize) -> (u64, [&[u8]; 2]) {
         let number = self.table.sorted()[position];
         (self.table.file(number).bytes, self.table.path(number))
+    }
+
+    /// The path of its directory as a prefix.
+    pub(crate) fn root(&self) -> &[u8] {
+        self.table.root()
+    }
+
+    pub(crate) fn file(&self, position: u32) -> DataFile {
+        self.table.file(self.table.sorted()[position as usize])
+    }
+
+    /// The position of a relative path.
+    pub(crate) fn position_of(&self, path: &[u8]) -> Option<u32> {
+        let compare = |&number: &u32| {
+            let [directory, name] = self.table.path(number);
+            path.strip_prefix(directory).map_or_else(|| directory.cmp(path), |rest| name.cmp(rest))
+        };
+        self.table.sorted().binary_search_by(compare).ok().map(|at| at as u32)
     }
 
     /// A text that is equal for listings with equal paths.

@@ -175,6 +175,16 @@ impl FrozenDirectory {
         Ok(())
     }
 
+    /// What [`Client::open_frozen`] does for a bound reader, for one that keeps the directory.
+    pub(crate) async fn confirm(&self, client: &Client) -> Result<()> {
+        let is_broken = self.found.lock().as_ref().is_some_and(FoundIndex::is_broken);
+        if is_broken {
+            *self.checked.lock() = None;
+        }
+        self.check(client).await?;
+        if is_broken { Box::pin(self.find_index(client, Instant::now())).await } else { Ok(()) }
+    }
+
     /// Fails with `Stale` if its path has stopped leading to it.
     async fn check(&self, client: &Client) -> Result<()> {
         let (now, path) = (Instant::now(), plain(&self.root));
@@ -295,6 +305,12 @@ impl FrozenDirectories {
     /// The index with this inode, if another directory of its snapshot has it.
     fn open_index(&self, ino: InodeId) -> Option<Arc<OpenIndex>> {
         self.kept.lock().iter().filter_map(|it| it.index()).find(|index| index.ino() == ino && !index.is_broken())
+    }
+
+    /// Whether a listing has a file at this path.
+    pub fn has_file(&self, path: &[u8]) -> bool {
+        let find = |it: &Arc<FrozenDirectory>| it.listing.get()?.table.find_path(it.relative(path)?);
+        self.kept.lock().iter().find_map(find).is_some()
     }
 
     /// Makes the next bound reader of each directory ask metadata.

@@ -3,14 +3,17 @@
 //! Small files that are read once wait in memory, like records. All other orders go to the timelines of the cache, which
 //! know the next use of each file (docs/decisions/0090-passing-files.md).
 
+use super::catalog::Scope;
 use super::epochs::{AnnouncedOrder, EpochOrder};
 use super::file_listing::DatasetListing;
 use super::records::{ListedOrder, OrderPart, PartEntries};
 use crate::blocking::blocking;
-use crate::client::Client;
+use crate::client::{BatchReader, Client};
+use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::shown;
 use crate::policy::OrderName;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// An order waits in memory if at most this part of its entries does not suit that.
@@ -81,6 +84,21 @@ impl Client {
         self.inner.orders.listings.get(self.namespace(), path).await
     }
 
+    /// The files in these directories, by their paths from the root. Links to files count as files.
+    pub(crate) async fn list_directories(&self, paths: BTreeSet<Vec<u8>>) -> Result<DatasetListing> {
+        if self.inner.orders.caches_metadata {
+            self.namespace().cache_metadata().await;
+        }
+        let catalogs = &self.inner.orders.catalogs;
+        let catalog = catalogs.get(self.namespace(), Scope::Folders(paths), &UserCredentials::ROOT).await?;
+        Ok(DatasetListing::of_frozen(catalog.table.clone()))
+    }
+
+    /// Opens the files at these positions, in the versions that were listed.
+    pub(crate) fn open_listed(&self, DatasetListing { table, .. }: &DatasetListing, positions: &[u32]) -> BatchReader {
+        self.open_whole(positions.iter().map(|&at| Ok(table.batch_file(table.sorted()[at as usize]))))
+    }
+
     /// As [`Client::announce`].
     pub async fn announce_indices(&self, order: IndexOrder) -> Result<AnnouncedOrder> {
         self.begin_announcement()?;
@@ -88,10 +106,10 @@ impl Client {
         let IndexOrder { name, epoch, listing, indices, workers, batch_size, continues } = order;
         // The epochs of a name stay together.
         let is_in_memory = self.inner.orders.records.has(&name)
-            || listing.table.is_part()
             || self.inner.cache.as_ref().is_none_or(|cache| {
                 let is_planned = cache.named_progress().iter().any(|(other, _)| *other == name);
-                !is_planned && unsuited <= announced.entries / UNSUITED_PART
+                let is_suited = !is_planned && unsuited <= announced.entries / UNSUITED_PART;
+                !cache.has_own_policy() && (is_suited || listing.table.is_part())
             });
         if !is_in_memory {
             let order = EpochOrder::indices(epoch, listing.table.root(), indices).with_name(name);

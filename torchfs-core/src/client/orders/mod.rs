@@ -19,7 +19,7 @@ pub(super) mod warm;
 
 use crate::cache::{Cache, Prefetcher, ReadBuffers};
 use crate::content::RangeReader;
-use crate::memory::{MemoryBudget, MemoryUse};
+use crate::memory::MemoryBudget;
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
 use file_listing::DatasetListings;
@@ -53,7 +53,7 @@ impl Orders {
         caches_metadata: bool,
     ) -> Self {
         let source = Arc::new(ClusterSource::new(content.clone(), catalogs.clone()));
-        let further_bytes = memory.share_bytes(MemoryUse::AgentSamples);
+        let further_bytes = memory.sample_bytes();
         Orders {
             catalogs,
             listings: DatasetListings::default(),

@@ -20,7 +20,7 @@ use crate::content::RangeReader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::namespace::shown;
-use crate::policy::prefetch::PREDICTED_EPOCHS;
+use crate::policy::prefetch::{PREDICTED_EPOCHS, Prefetch};
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
 use fetch::RecordFetcher;
@@ -72,7 +72,8 @@ pub(in crate::client) enum ExpectedRead {
 impl Client {
     /// Announces the byte ranges that a reader will read in an epoch. [`Client::read_batch`] then finds them in memory.
     /// Only these bytes are fetched, shortly before their turn and within the [read
-    /// buffers](crate::client::ClientBuilder::read_buffer_bytes). It needs no cache.
+    /// buffers](crate::client::ClientBuilder::read_buffer_bytes) and the surplus of a large [budget](crate::client::ClientBuilder::memory).
+    /// It needs no cache.
     ///
     /// Names and epochs follow the rules of [`Client::announce`]. Records that are empty or in no regular file are skipped
     /// and counted in the result.
@@ -282,8 +283,9 @@ impl RecordOrders {
     }
 
     fn prefetch_in(&self, RecordPlanners { planners, files }: &mut RecordPlanners) {
+        let is_off = self.fetcher.cache.as_ref().is_some_and(|cache| cache.policies().1 == Prefetch::None);
         // Outside of a runtime, the next read starts them.
-        if planners.is_empty() || tokio::runtime::Handle::try_current().is_err() {
+        if is_off || planners.is_empty() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
         let share_bytes = (self.fetcher.bytes_max / planners.len() as u64).min(SHARE_BYTES_MAX);

@@ -1,6 +1,4 @@
 //! Operations on paths. Every error message begins with the path: `/a/b: no such file`.
-//!
-//! Paths are byte strings from the root, with or without a leading `/`. Symbolic links on the way are followed.
 
 mod quotas;
 pub(super) mod removal;
@@ -21,7 +19,7 @@ use crate::meta::{
     Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, RenameMode, Resolved,
 };
 use crate::namespace::{TreePages, TreeRoot, shown};
-use crate::remote_path::RemotePath;
+use crate::remote_path::{RemotePath, without_scheme};
 use crate::settings::DIRECTORY_DEPTH_MAX;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
@@ -107,7 +105,7 @@ impl Client {
     /// `NotDirectory` if a parent is not a directory, `Exists` if the path itself is something else. `NameTooLong`,
     /// before anything is created, if a name is too long or the path too deep.
     pub async fn mkdir_all(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = path.as_ref();
+        let path = without_scheme(path.as_ref());
         match self.existing(path).await {
             Ok(attr) if attr.kind == FileKind::Directory => return Ok(attr),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.context(shown(path))),
@@ -129,10 +127,13 @@ impl Client {
     /// # Errors
     /// The errors of rename(2).
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
-        let (from, to) = (from.as_ref(), to.as_ref());
+        self.rename_as(from.as_ref(), to.as_ref(), RenameMode::Replace).await
+    }
+
+    pub(crate) async fn rename_as(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
         let source = self.entry(from).await.context(|| shown(from))?;
         let target = self.entry(to).await.context(|| shown(to))?;
-        let renamed = self.vfs().rename(source, target, RenameMode::Replace).await;
+        let renamed = self.vfs().rename(source, target, mode).await;
         renamed.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
     }
 

@@ -26,7 +26,8 @@ pub enum PatternScope {
 impl Client {
     /// All entries below a directory, each after its parent. Symbolic links below it are not followed, and snapshots are
     /// entered like other directories. Entries that are created or removed meanwhile may be missing or included.
-    /// [Unfinished work](crate::StagedDirectory) is left out.
+    /// [Unfinished work](crate::StagedDirectory) is left out. For the samples below a directory, use [`Client::dataset`]: a
+    /// walk has them again in each snapshot.
     ///
     /// # Errors
     /// The stream ends after an error: `NotFound`, `NotDirectory`, or another error of metadata.

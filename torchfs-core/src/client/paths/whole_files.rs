@@ -2,10 +2,11 @@
 
 use crate::client::writing::bulk::WrittenContent;
 use crate::client::writing::upload::is_directory;
-use crate::client::{Client, File, OpenMode, OpenOptions};
+use crate::client::{BatchEntry, Client, File, OpenMode, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 use crate::namespace::{refuse_frozen, shown};
+use crate::remote_path::without_scheme;
 use bytes::Bytes;
 
 impl Client {
@@ -41,7 +42,10 @@ impl Client {
     /// # Errors
     /// See [`Client::open`] and [`File::read_at`].
     pub async fn read_file(&self, path: impl AsRef<[u8]>) -> Result<Bytes> {
-        let path = path.as_ref();
+        let path = without_scheme(path.as_ref());
+        if self.inner.orders.frozen.has_file(path) {
+            return self.read_batch(&[BatchEntry::file(path)]).await.remove(0);
+        }
         let file = self.open(path).await?;
         usize::try_from(file.attr().size)
             .map_err(|_| Error::new(ErrorKind::TooLarge, format!("{}: too large for memory", shown(path))))?;

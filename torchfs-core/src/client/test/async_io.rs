@@ -1,6 +1,6 @@
 //! Tests of files as readers and writers of tokio.
 
-use super::{ClientRig, pattern};
+use super::{ClientRig, overwrite, pattern};
 use crate::cache::Cache;
 use crate::client::{Client, OpenOptions};
 use crate::error::ErrorKind;
@@ -110,4 +110,40 @@ async fn a_reader_sees_earlier_writes_after_any_seek() {
     file.write_at(2, "X".into()).await.expect("written");
     reader.seek(SeekFrom::Start(2)).await.expect("moved");
     assert_eq!(reader.read_u8().await.expect("read"), b'X');
+}
+
+#[tokio::test]
+async fn a_reader_keeps_its_content_when_the_file_is_overwritten_in_place() {
+    let (rig, old) = (ClientRig::new().await, pattern(1, MIB + 100));
+    let client = rig.client().await;
+    for (writer, len) in [(client.clone(), 10), (rig.client().await, MIB + 200)] {
+        client.write_file("/a", old.clone()).await.expect("written");
+        let (mut reader, mut read) = (client.open("/a").await.expect("opened").reader(), vec![0; 8]);
+        reader.read_exact(&mut read).await.expect("read");
+        overwrite(&writer, "/a", pattern(2, len)).await;
+        client.open("/a").await.expect("opened");
+        reader.read_to_end(&mut read).await.expect("read");
+        assert!(read == old);
+        assert_eq!(reader.seek(SeekFrom::End(0)).await.expect("moved"), old.len() as u64);
+    }
+}
+
+#[tokio::test]
+async fn a_reader_follows_appends_also_if_earlier_bytes_have_moved() {
+    let rig = ClientRig::new().await;
+    let client = rig.client().await;
+    client.write_file("/log", "1").await.expect("written");
+    let mut reader = client.open("/log").await.expect("opened").reader();
+    let mut rest = async || {
+        let mut text = String::new();
+        reader.read_to_string(&mut text).await.map(|_| text).expect("read")
+    };
+    assert_eq!(rest().await, "1");
+    let log = OpenOptions::new().append(true).open(&client, "/log").await.expect("opened");
+    log.write_at(1, "2".into()).await.expect("written");
+    assert_eq!(rest().await, "2");
+    log.close().await.expect("committed");
+    overwrite(&rig.client().await, "/log", "123").await;
+    client.open("/log").await.expect("opened");
+    assert_eq!(rest().await, "3");
 }

@@ -7,6 +7,7 @@ mod cached;
 mod cancellation;
 mod content;
 mod copy;
+mod datasets;
 mod indices;
 mod integrity;
 mod large;
@@ -15,7 +16,9 @@ mod losses;
 mod model;
 mod moved_shards;
 mod namespace;
+mod object_store;
 mod open;
+mod own_policies;
 mod paths;
 mod periodic;
 mod publishing;
@@ -24,6 +27,7 @@ mod recover;
 mod sequential;
 mod short_storage;
 mod snapshots;
+mod sync;
 mod uncommitted;
 mod versions;
 mod write_back;
@@ -69,12 +73,24 @@ pub(super) struct FaultyMeta {
     delegation: Mutex<Option<DelegationId>>,
     /// Error kinds of the next commits, in reverse order.
     pub commit_faults: Mutex<Vec<ErrorKind>>,
+    /// The time that each request and each answer is under way.
+    pub latency: Mutex<Option<Duration>>,
     /// Number of changes and queries so far.
     changes: AtomicUsize,
     questions: AtomicUsize,
     watches: Mutex<Vec<LeaseRequest>>,
     /// Answers to watches are held back while this is locked for writing.
     pub watch_stall: tokio::sync::RwLock<()>,
+}
+
+impl FaultyMeta {
+    async fn delayed<T>(&self, request: impl Future<Output = T>) -> T {
+        let Some(latency) = *self.latency.lock() else { return request.await };
+        tokio::time::sleep(latency).await;
+        let answer = request.await;
+        tokio::time::sleep(latency).await;
+        answer
+    }
 }
 
 #[async_trait]
@@ -93,12 +109,12 @@ impl MetaHooks for FaultyMeta {
             *self.delegation.lock() = Some(*delegation);
         }
         self.changes.fetch_add(1, Ordering::Relaxed);
-        self.inner.apply(command).await
+        self.delayed(self.inner.apply(command)).await
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.questions.fetch_add(1, Ordering::Relaxed);
-        self.inner.query(query).await
+        self.delayed(self.inner.query(query)).await
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
@@ -126,6 +142,7 @@ impl ClientRig {
             inner: StandaloneMetaStore::with_nodes(6),
             delegation: Mutex::default(),
             commit_faults: Mutex::default(),
+            latency: Mutex::default(),
             changes: AtomicUsize::new(0),
             questions: AtomicUsize::new(0),
             watches: Mutex::default(),

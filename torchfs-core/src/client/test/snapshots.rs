@@ -16,14 +16,14 @@ use std::time::SystemTime;
 use torchfs_meta::state::StandaloneMetaStore;
 
 /// A cluster in memory. The hooks of a `ClientRig` pass no request for snapshots on.
-struct SnapshotRig {
+pub(super) struct SnapshotRig {
     meta: Arc<StandaloneMetaStore>,
     stores: Arc<MemoryStores>,
     nodes: Vec<Arc<MemoryStore>>,
 }
 
 impl SnapshotRig {
-    async fn client(&self, builder: ClientBuilder) -> Client {
+    pub async fn client(&self, builder: ClientBuilder) -> Client {
         builder.build_with(self.meta.clone(), self.stores.clone()).await.expect("builds")
     }
 
@@ -33,7 +33,7 @@ impl SnapshotRig {
 }
 
 /// A cluster with `/a/data/labels` and `/a/data/train/0`.
-async fn start() -> (SnapshotRig, Client) {
+pub(super) async fn start() -> (SnapshotRig, Client) {
     let nodes: Vec<_> = (0..6).map(|_| Arc::new(MemoryStore::default())).collect();
     let stores = Arc::new(MemoryStores::default());
     for (number, node) in (1..).zip(&nodes) {
@@ -298,4 +298,29 @@ async fn verification_finds_a_wrong_stored_hash() {
     let op = ExtendedOp::Snapshot(SnapshotOp::SetHashes(vec![(ino, [7; 32])]));
     client.meta().apply_for_done(op.into()).await.expect("stores");
     assert_fails(digest_with(&client, "/a/data@v1", options).await, ErrorKind::Corrupt, "labels: has the hash");
+}
+
+#[tokio::test]
+async fn a_url_means_its_path_in_each_call() {
+    for scheme in ["torchfs:///", "torchfs://"] {
+        let ((rig, client), url) = (start().await, |path: &str| format!("{scheme}{path}"));
+        client.mkdir_all(url("runs/x")).await.expect("creates");
+        client.write_file(url("runs/f"), "1").await.expect("writes");
+        client.copy_file(url("runs/f"), url("top")).await.expect("copies");
+        client.rename(url("top"), url("runs/g")).await.expect("renames");
+        let options = crate::UploadOptions { makes_parents: true, ..Default::default() };
+        client.upload(url("new/y/z"), options).await.expect("begins").commit().await.expect("commits");
+        client.stage_directory(url("staged")).await.expect("stages").publish().await.expect("publishes");
+        assert_eq!(client.create_snapshot(url("runs"), "v1").await.expect("freezes").path, b"/runs@v1");
+        assert_eq!(client.glob(url("runs@v1/g*")).await.expect("finds")[0].bytes(), b"/runs@v1/g");
+        client.remove_snapshot(url("runs@v1")).await.expect("removes");
+        client.remove_all(url("a")).await.expect("removes");
+        assert_eq!(client.open(url("none")).await.expect_err("is missing").to_string(), "/none: no such file");
+        assert_eq!(
+            rig.client(Client::builder().directory(url("runs"))).await.read_file("f").await.expect("reads"),
+            "1"
+        );
+        let names: Vec<_> = client.list(url("")).await.expect("lists").iter().map(|it| it.name.to_string()).collect();
+        assert_eq!(names, ["new", "runs", "staged"]);
+    }
 }

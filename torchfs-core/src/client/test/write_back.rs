@@ -156,3 +156,12 @@ async fn a_refused_queue_stops_all_changes_until_it_is_recovered() {
     holder.recover(&saved[0], None).await.expect("stores");
     assert_eq!(other.read_file("/wb/data").await.expect("reads"), pattern(2, 3000));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_commits_the_queue_and_returns_the_lease() {
+    let (rig, holder, _) = start(Client::builder()).await;
+    let file = holder.write_file("/wb/f", "queued").await.expect("writes");
+    assert!(stored(&rig, &file).await.is_none());
+    holder.clone().shutdown().await.expect("commits");
+    assert!(stored(&rig, &file).await.is_some_and(|attr| attr.size == 6) && !holder.namespace().has_lease());
+}

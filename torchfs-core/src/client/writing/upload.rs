@@ -3,6 +3,9 @@
 mod commit;
 mod copy;
 mod merge;
+mod writer;
+
+pub use writer::UploadWriter;
 
 use super::bulk::{StreamRoom, StripeSender};
 use crate::client::{Client, LinkHandling, PublishOptions};
@@ -10,6 +13,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::{Extent, Profile};
 use crate::meta::{FileKind, Resolved, XattrName};
 use crate::namespace::{refuse_frozen, shown};
+use crate::remote_path::without_scheme;
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{StripeIo, content_bytes_per_stripe};
 use bytes::Bytes;
@@ -167,6 +171,7 @@ pub(in crate::client) fn is_directory() -> Error {
 
 /// The directory and the name of a file.
 fn split_path(path: &[u8]) -> Result<(&[u8], &[u8])> {
+    let path = without_scheme(path);
     let start = path.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
     match &path[start..] {
         b"" | b"." | b".." => Err(is_directory()),

@@ -51,6 +51,8 @@ pub enum NextUse {
 /// # Contract for implementors
 /// Pure: decisions depend on the events only. The candidates are the files that were added and not removed since, each
 /// once. Choosing one does not remove it: [`CacheEvent::Removed`] follows.
+///
+/// [`CacheBuilder::eviction_with`](crate::cache::CacheBuilder::eviction_with) takes an implementation, and `conformance::run` tests it.
 pub trait EvictionPolicy: Debug + Send {
     /// Its name in settings and statistics.
     fn name(&self) -> &'static str;

@@ -1,5 +1,7 @@
 //! Prefetch policies: which files are fetched before they are opened. See [`PrefetchPolicy`].
 
+#[cfg(any(test, feature = "test-util"))]
+pub mod conformance;
 mod history;
 mod scheduled;
 mod sequential;
@@ -94,7 +96,9 @@ impl Debug for CacheView<'_> {
 /// # Contract for implementors
 /// Pure: decisions depend on the events, the timeline and the view. A chosen file is not cached, not empty and not
 /// larger than the cache. Asking changes no decision: the same file is chosen until [`PrefetchEvent::Started`], or
-/// until another event.
+/// until another event. A file whose fetch has [failed](PrefetchEvent::Failed) is not chosen next.
+///
+/// [`CacheBuilder::prefetch_with`](crate::cache::CacheBuilder::prefetch_with) takes an implementation, and `conformance::run` tests it.
 pub trait PrefetchPolicy: Debug + Send {
     /// Records an event, which the timeline knows already. A policy that predicts orders announces them there.
     fn note(&mut self, event: PrefetchEvent<'_>, timeline: &mut Timeline);
@@ -105,6 +109,15 @@ pub trait PrefetchPolicy: Debug + Send {
     /// Whether the policy expects a file to be read soon, although the timeline does not. Such files are not evicted
     /// for prefetched ones.
     fn expects(&self, key: FileKey) -> bool;
+}
+
+/// Makes the policy of each order.
+pub(crate) struct PrefetchFactory(pub Box<dyn Fn() -> Box<dyn PrefetchPolicy> + Send>);
+
+impl Debug for PrefetchFactory {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("PrefetchFactory").finish_non_exhaustive()
+    }
 }
 
 /// Prefetches nothing.

@@ -103,7 +103,11 @@ impl PrefetchPolicy for Sequential {
                 self.requested.insert(wanted.key, wanted.bytes);
                 self.requested_bytes += wanted.bytes;
             }
-            PrefetchEvent::Failed(key) => self.forget(key),
+            PrefetchEvent::Failed(key) => {
+                self.forget(key);
+                let place = self.places.get(&key).copied();
+                self.readers.iter_mut().filter(|it| Some(it.requested_to) == place).for_each(|it| it.requested_to += 1);
+            }
             PrefetchEvent::Removed(key) => self.lose(key),
         }
     }

@@ -7,9 +7,9 @@ use crate::policy::OrderName;
 /// A byte range of one of the files of a [`RecordOrder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordRange {
-    pub(super) offset: u64,
-    pub(super) file: u32,
-    pub(super) len: u32,
+    pub(crate) offset: u64,
+    pub(crate) file: u32,
+    pub(crate) len: u32,
 }
 
 impl RecordRange {

@@ -6,21 +6,17 @@
 //! - All others stay, because a program may work in them. They are keys while they are empty, unless deletions of keys have
 //!   *emptied* them.
 
-use crate::digests::{DIGESTS_ATTRIBUTE, ObjectAttribute, ObjectDigests};
-use crate::error::{S3Error, S3Result, if_present};
-use crate::names::{ObjectKey, is_key_name};
-use crate::object::read_attribute;
-use crate::object_headers::HEADERS_ATTRIBUTE;
+use super::digests::{DIGESTS_ATTRIBUTE, ObjectAttribute, StoredDigests};
+use super::headers::HEADERS_ATTRIBUTE;
+use super::object::read_attribute;
+use super::{ATTEMPTS_MAX, if_present, is_key_name, parents};
+use crate::client::IMPLICIT_DIRECTORY_ATTRIBUTE as IMPLICIT_ATTRIBUTE;
+use crate::meta::{Attr, FileKind, MetaOp, XattrMode, XattrName};
+use crate::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
-use torchfs_core::client::IMPLICIT_DIRECTORY_ATTRIBUTE as IMPLICIT_ATTRIBUTE;
-use torchfs_core::meta::{Attr, FileKind, MetaOp, XattrMode, XattrName};
-use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
 const EMPTIED_ATTRIBUTE: &str = "user.s3.emptied";
-
-/// How often a call begins again while other clients change its file or remove its directories.
-pub const ATTEMPTS_MAX: usize = 16;
 
 /// After a deletion, a directory with more entries counts as one that still has keys.
 const PROBED_ENTRIES_MAX: u32 = 64;
@@ -28,9 +24,9 @@ const PROBED_ENTRIES_MAX: u32 = 64;
 type UnlistedEntry = (RemotePath, FileKind);
 
 /// Makes the missing directories above a key. `NotFound` says that one was removed meanwhile, or the bucket.
-pub async fn make_parents(client: &Client, key: &ObjectKey) -> Result<()> {
-    for path in key.parents() {
-        match client.mkdir(path).await {
+pub async fn make_parents(client: &Client, path: &str) -> Result<()> {
+    for directory in parents(path) {
+        match client.mkdir(directory).await {
             Err(error) if error.kind() == ErrorKind::Exists => {}
             made => _ = client.namespace().apply(implicit_mark(&made?, XattrMode::Either)?).await?,
         }
@@ -126,7 +122,7 @@ pub fn keyless_tree<'a>(
                     }
                 }
                 if find_emptied(client, directories.clone()).await?.len() < directories.len()
-                    || !ObjectDigests::read_all(client, directories).await?.is_empty()
+                    || !StoredDigests::read_all(client, directories).await?.is_empty()
                 {
                     return Ok(None);
                 }
@@ -145,50 +141,49 @@ pub async fn linked_file(client: &Client, path: &[u8]) -> Result<Option<Attr>> {
 }
 
 /// Puts a key that ends with `/`: its directory exists afterwards, and is a marker with these attributes.
-pub async fn put_directory(client: &Client, key: &ObjectKey, attributes: &[ObjectAttribute]) -> S3Result<Attr> {
+pub async fn put_directory(client: &Client, path: &str, attributes: &[ObjectAttribute]) -> Result<Attr> {
     let attempt = async || {
-        make_parents(client, key).await?;
-        let Attr { ino, kind, .. } = match client.mkdir(key.path()).await {
-            Err(error) if error.kind() == ErrorKind::Exists => client.stat(key.path()).await?,
+        make_parents(client, path).await?;
+        let Attr { ino, kind, .. } = match client.mkdir(path).await {
+            Err(error) if error.kind() == ErrorKind::Exists => client.stat(path).await?,
             made => made?,
         };
         if kind != FileKind::Directory {
-            return Err(Error::new(ErrorKind::NotDirectory, format!("{} is not a directory", key.path())));
+            return Err(Error::new(ErrorKind::NotDirectory, format!("{path} is not a directory")));
         }
         let set = |(name, value)| MetaOp::SetXattr { ino, name, value, mode: XattrMode::Either };
         let marks = attributes.iter().cloned().map(set).collect();
         replace_marks(client, ino, marks).await?;
         // A deletion may have removed it before it got the marks.
-        Ok(Some(client.stat(key.path()).await?).filter(|now| now.ino == ino))
+        Ok(Some(client.stat(path).await?).filter(|now| now.ino == ino))
     };
     for _ in 0..ATTEMPTS_MAX {
         match Box::pin(attempt()).await {
             Ok(Some(attr)) => return Ok(attr),
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
     }
-    Err(unreachable_key(key))
+    Err(unreachable_key(path))
 }
 
 /// Deletes a key that ends with `/`, and returns whether it had a directory. One with entries becomes implicit.
-pub async fn delete_directory(client: &Client, key: &ObjectKey) -> Result<bool> {
-    let Some(attr) = if_present(client.stat(key.path()).await)?.filter(|attr| attr.kind == FileKind::Directory) else {
+pub async fn delete_directory(client: &Client, path: &str) -> Result<bool> {
+    let Some(attr) = if_present(client.stat(path).await)?.filter(|attr| attr.kind == FileKind::Directory) else {
         return Ok(false);
     };
     // First, because its last key may be deleted at the same time.
     replace_marks(client, attr.ino, vec![implicit_mark(&attr, XattrMode::Either)?]).await?;
-    match if_present(client.rmdir_if_unconfigured(key.path()).await) {
+    match if_present(client.rmdir_if_unconfigured(path).await) {
         Err(error) if !is_kept(&error) => Err(error),
         _ => Ok(true),
     }
 }
 
 /// The error after [`ATTEMPTS_MAX`].
-pub fn unreachable_key(key: &ObjectKey) -> S3Error {
-    let message =
-        format!("{}: a link on the way leads nowhere, or other clients keep removing a directory", key.path());
-    Error::new(ErrorKind::NotDirectory, message).into()
+pub(super) fn unreachable_key(path: &str) -> Error {
+    let message = format!("{path}: a link on the way leads nowhere, or other clients keep removing a directory");
+    Error::new(ErrorKind::NotDirectory, message)
 }
 
 /// A token may have the right to write in a directory, and not above it.

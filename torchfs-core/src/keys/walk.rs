@@ -3,15 +3,14 @@
 //! A link to a directory is entered only if the prefix names it. Otherwise, tools that delete what they list would reach
 //! through each link below their prefix.
 
-use crate::digests::{DIGESTS_ATTRIBUTE, ObjectDigests};
-use crate::directories::{find_emptied, keyless_tree, linked_file};
-use crate::error::if_present;
-use crate::names::{BucketName, is_key_name};
-use futures::future::try_join_all;
-use torchfs_core::client::{SortedStep, SortedWalk};
-use torchfs_core::meta::{Attr, FileKind};
-use torchfs_core::namespace::TreeRoot;
-use torchfs_core::{Client, Result};
+use super::digests::{DIGESTS_ATTRIBUTE, StoredDigests};
+use super::directories::{find_emptied, keyless_tree, linked_file};
+use super::{if_present, is_key_name};
+use crate::client::{SortedStep, SortedWalk};
+use crate::meta::{Attr, FileKind};
+use crate::namespace::TreeRoot;
+use crate::{Client, Result};
+use futures::future::{BoxFuture, try_join_all};
 
 /// No UTF-8 has this byte. So a text with it at the end sorts after all keys that begin with the text.
 const AFTER_ALL: u8 = 0xff;
@@ -38,7 +37,7 @@ pub struct ListedKey {
     pub key: String,
     /// `None` for a common prefix.
     pub attr: Option<Attr>,
-    pub digests: Option<ObjectDigests>,
+    pub digests: Option<StoredDigests>,
 }
 
 impl KeyQuery<'_> {
@@ -54,25 +53,31 @@ impl KeyQuery<'_> {
 }
 
 /// Returns the first keys and common prefixes of a query.
-pub async fn list_keys(client: &Client, bucket: &BucketName, query: KeyQuery<'_>) -> Result<Vec<ListedKey>> {
-    let mut found = Box::pin(list_below(client, bucket, query, query.prefix)).await?;
-    // The prefix may name a link or a snapshot without its `/`.
-    if query.prefix.split('/').all(is_key_name)
-        && let Some(named) = if_present(client.lstat(format!("{bucket}/{}", query.prefix)).await)?
-        && (named.kind == FileKind::Symlink || named.is_frozen())
-    {
-        let limit = if query.delimiter == "/" { 1 } else { query.limit };
-        let inner = format!("{}/", query.prefix);
-        found.extend(Box::pin(list_below(client, bucket, KeyQuery { limit, ..query }, &inner)).await?);
-        found.sort_by(|one, other| one.key.cmp(&other.key));
-        found.dedup_by(|one, other| one.key == other.key);
-        found.truncate(query.limit);
-    }
-    Ok(found)
+pub fn list_keys<'a>(
+    client: &'a Client,
+    bucket: &'a str,
+    query: KeyQuery<'a>,
+) -> BoxFuture<'a, Result<Vec<ListedKey>>> {
+    Box::pin(async move {
+        let mut found = Box::pin(list_below(client, bucket, query, query.prefix)).await?;
+        // The prefix may name a link or a snapshot without its `/`.
+        if query.prefix.split('/').all(is_key_name)
+            && let Some(named) = if_present(client.lstat(format!("{bucket}/{}", query.prefix)).await)?
+            && (named.kind == FileKind::Symlink || named.is_frozen())
+        {
+            let limit = if query.delimiter == "/" { 1 } else { query.limit };
+            let inner = format!("{}/", query.prefix);
+            found.extend(Box::pin(list_below(client, bucket, KeyQuery { limit, ..query }, &inner)).await?);
+            found.sort_by(|one, other| one.key.cmp(&other.key));
+            found.dedup_by(|one, other| one.key == other.key);
+            found.truncate(query.limit);
+        }
+        Ok(found)
+    })
 }
 
 /// The answer to a query, as far as its keys begin with `prefix`.
-async fn list_below(client: &Client, bucket: &BucketName, query: KeyQuery<'_>, prefix: &str) -> Result<Vec<ListedKey>> {
+async fn list_below(client: &Client, bucket: &str, query: KeyQuery<'_>, prefix: &str) -> Result<Vec<ListedKey>> {
     let (directory, name_prefix) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
     let (mut found, mut bound) = (Vec::new(), query.bound_after(query.after));
     let Some(top) = find_directory(client, bucket, directory).await? else { return Ok(found) };
@@ -100,7 +105,7 @@ async fn list_below(client: &Client, bucket: &BucketName, query: KeyQuery<'_>, p
         let inodes: Vec<_> = keys.iter().map(|(_, attr)| attr).collect();
         let directories = inodes.iter().copied().filter(|attr| attr.kind == FileKind::Directory).collect();
         let (digests, emptied) =
-            tokio::try_join!(ObjectDigests::read_all(client, inodes), find_emptied(client, directories))?;
+            tokio::try_join!(StoredDigests::read_all(client, inodes), find_emptied(client, directories))?;
         for (key, attr) in keys.drain(..) {
             if key.as_bytes() <= &bound[..] {
                 // Each new walk passes the directories above its start again.
@@ -160,7 +165,7 @@ fn may_be_key(directory: &Attr) -> bool {
 }
 
 /// The directory of a prefix that is empty or ends with `/`. It follows links, as a read does.
-async fn find_directory(client: &Client, bucket: &BucketName, prefix: &str) -> Result<Option<Attr>> {
+async fn find_directory(client: &Client, bucket: &str, prefix: &str) -> Result<Option<Attr>> {
     if !prefix.split_terminator('/').all(is_key_name) {
         return Ok(None);
     }
@@ -168,7 +173,7 @@ async fn find_directory(client: &Client, bucket: &BucketName, prefix: &str) -> R
 }
 
 /// Gives the links that lead to files the attributes of those.
-async fn follow_links(client: &Client, bucket: &BucketName, keys: &mut [(String, Attr)]) -> Result<()> {
+async fn follow_links(client: &Client, bucket: &str, keys: &mut [(String, Attr)]) -> Result<()> {
     let mut links: Vec<_> = keys.iter_mut().filter(|(_, attr)| attr.kind == FileKind::Symlink).collect();
     for group in links.chunks_mut(REQUESTS_AT_A_TIME) {
         let paths: Vec<_> = group.iter().map(|(key, _)| format!("{bucket}/{key}")).collect();

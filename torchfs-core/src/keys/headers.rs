@@ -3,13 +3,14 @@
 //! It is published with the content, and the next commit drops it. An object that has only the type
 //! of its extension needs no attribute. docs/s3.md has the format.
 
-use crate::error::{S3Error, S3Result};
-use hyper::HeaderMap;
-use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
-use torchfs_core::Result;
-use torchfs_core::meta::{Attr, XattrName};
+use crate::meta::{Attr, XattrName};
+use crate::{Error, ErrorKind, Result};
+use http::HeaderMap;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
 
 pub const HEADERS_ATTRIBUTE: &str = "user.s3";
+
+pub const METADATA_PREFIX: &str = "x-amz-meta-";
 
 /// Maximum size of all names and values. S3 has the same.
 const BYTES_MAX: usize = 8 << 10;
@@ -24,7 +25,7 @@ pub struct ObjectHeaders(pub HeaderMap);
 
 impl ObjectHeaders {
     /// Takes those of a request that writes `key`.
-    pub fn of_request(headers: &HeaderMap, key: &str) -> S3Result<Self> {
+    pub fn of_request(headers: &HeaderMap, key: &str) -> Result<Self> {
         let mut kept = HeaderMap::new();
         for (name, value) in headers.iter().filter(|(name, _)| is_stored(name)) {
             if name == CONTENT_ENCODING {
@@ -38,7 +39,7 @@ impl ObjectHeaders {
             }
         }
         if kept.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>() > BYTES_MAX {
-            return Err(S3Error::bad_request("MetadataTooLarge", format!("metadata has at most {BYTES_MAX} bytes")));
+            return Err(Error::new(ErrorKind::TooLarge, format!("metadata has at most {BYTES_MAX} bytes")));
         }
         Ok(ObjectHeaders::with_type(kept, key))
     }
@@ -95,7 +96,7 @@ impl ObjectHeaders {
 }
 
 fn is_stored(name: &HeaderName) -> bool {
-    STANDARD_NAMES.contains(&name.as_str()) || name.as_str().starts_with("x-amz-meta-")
+    STANDARD_NAMES.contains(&name.as_str()) || name.as_str().starts_with(METADATA_PREFIX)
 }
 
 fn type_by_extension(key: &str) -> &'static str {

@@ -1,0 +1,60 @@
+//! Datasets, samplers and prefetched batches.
+//!
+//! A [`Source`] says what the samples are, and [`Client::dataset`](crate::Client::dataset) numbers them as a [`SampleSet`].
+//! A [`Sampler`] orders them. [`SampleSet::batches`] announces that order, so each batch is local before its turn.
+//!
+//! ```
+//! use torchfs_core::data::{Sampler, Source};
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> torchfs_core::Result<()> {
+//! # let client = torchfs_core::Client::in_memory().await?;
+//! # for class in ["cat", "dog"] {
+//! #     client.mkdir_all(format!("/photos/{class}")).await?;
+//! #     for number in 0..10 {
+//! #         client.write_file(format!("/photos/{class}/{number}.jpg"), class).await?;
+//! #     }
+//! # }
+//! let data = client.dataset(Source::classes("/photos").suffixes([".jpg"])).await?;
+//! assert_eq!(data.len(), 20);
+//! assert_eq!(data.classes(), ["cat", "dog"]);
+//!
+//! // The first of two ranks takes one step, and saves its state.
+//! let sampler = Sampler::shuffled(&data, 42).rank(0, 2)?;
+//! let batch = data.batches(&sampler, 4).try_next().await?.expect("there are samples");
+//! let saved = batch.state();
+//!
+//! // One rank goes on with what neither of them has read.
+//! let mut sampler = Sampler::shuffled(&data, 42);
+//! sampler.resume(saved)?;
+//! assert_eq!(sampler.indices().len(), 12);
+//! # Ok(())
+//! # }
+//! ```
+
+mod batches;
+mod files;
+mod links;
+mod open;
+mod permutation;
+mod ranges;
+mod rows;
+mod sample;
+mod sample_set;
+mod sampler;
+mod source;
+
+pub use batches::{Batch, Batches};
+#[doc(hidden)]
+pub use rows::OrderPlace;
+pub use sample::Sample;
+#[doc(hidden)]
+pub use sample::webdataset_field;
+pub use sample_set::SampleSet;
+pub use sampler::{Remainder, SampleOrder, Sampler, SamplerState};
+pub use source::Source;
+
+use crate::error::{Error, ErrorKind};
+
+fn invalid(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, message.into())
+}

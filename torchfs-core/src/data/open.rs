@@ -1,0 +1,289 @@
+//! [`Client::dataset`]: finds the samples of a [`Source`]. They are the same with an index and with a listing.
+
+use super::files::{ListedRows, ListedScope};
+use super::invalid;
+use super::links::LinkedTree;
+use super::ranges::RangeFiles;
+use super::rows::{IndexedRows, SampleRows};
+use super::sample_set::{SampleSet, SampleTable};
+use super::source::{Source, SourceRows};
+use crate::blocking::blocking;
+use crate::client::{Client, FrozenDirectory, PathList};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::FileKey;
+use crate::meta::publish::is_staging_name;
+use crate::meta::{FROZEN_VERSION, FileKind};
+use crate::namespace::{TreeRoot, plain, shown};
+use crate::policy::DataFile;
+use crate::remote_path::RemotePath;
+use crate::snapshot_index::{RowGroup, Selection, SelectionKind, is_of_macos};
+use crate::text::{printable, shell_quoted};
+use futures::future::BoxFuture;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A dataset with fewer files gets their names at once. Its cache then knows whole epochs.
+const INDEXED_FILES_MIN: u32 = if cfg!(test) { 100 } else { 100_000 };
+
+/// So does one of larger files, up to a number: they are prefetched to the disk, which needs a whole listing.
+const INDEXED_MEAN_BYTES_MAX: u64 = 1 << 20;
+const LISTED_FILES_MAX: u32 = 1 << 22;
+
+/// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
+const PROBED_ROWS: usize = 64;
+
+/// Rows that are hashed between two turns of other tasks.
+const HASHED_AT_A_TIME: usize = 1024;
+
+impl Client {
+    /// Finds the samples of a dataset: see [`data`](crate::data). It lists a directory once, or uses the index of its
+    /// snapshot. For live data, the client [caches metadata](crate::namespace::Namespace::cache_metadata) from now on.
+    ///
+    /// # Errors
+    /// - `NotFound` for a missing path, or a directory without samples
+    /// - `Unsupported` for archives without an index
+    /// - `InvalidInput` for a range that is not inside its file, a sample without parts, or suffixes that do not apply
+    /// - other errors of metadata
+    pub fn dataset(&self, source: Source) -> BoxFuture<'_, Result<SampleSet>> {
+        Box::pin(async move {
+            use SelectionKind::{Classes, Files, Members, Samples};
+            let Source { rows, suffixes, ends } = source;
+            if suffixes.is_some() && !matches!(rows, SourceRows::Below(_, Files | Classes | Members)) {
+                return Err(invalid("suffixes apply only to files, classes and tar members"));
+            }
+            let all = ends.as_deref().unwrap_or_default();
+            if let Some(index) = [0].iter().chain(all).zip(all).position(|(start, end)| start == end) {
+                return Err(invalid(format!("sample {index} has no parts")));
+            }
+            let table = match rows {
+                SourceRows::Below(path, of) => {
+                    let (path, selection) = (RemotePath::new(&plain(path.bytes())), Selection { of, suffixes });
+                    match of {
+                        Files | Classes => open_tree(self, path, selection).await?,
+                        Members | Samples => open_archives(self, path, selection).await?,
+                    }
+                }
+                SourceRows::Paths(paths) => open_paths(self, paths).await?,
+                SourceRows::Ranges(paths, ranges) => {
+                    let files = RangeFiles::find(self, &paths).await?;
+                    let check = move || {
+                        ranges.iter().try_for_each(|range| files.check(range))?;
+                        Ok(SampleTable::new(ranges.len(), SampleRows::Ranges(files, ranges)))
+                    };
+                    blocking(check).await?
+                }
+            };
+            if u32::try_from(table.used.end).is_err() {
+                return Err(Error::new(
+                    ErrorKind::TooLarge,
+                    format!("a dataset has at most {} files or ranges", u32::MAX),
+                ));
+            }
+            let mut data = SampleSet::new(self, SampleTable { ends, ..table });
+            data.fingerprint = fingerprint(&data).await?;
+            Ok(data)
+        })
+    }
+}
+
+/// Saved states have it, so it must not change. A file may get other content, but a range may not move.
+async fn fingerprint(data: &SampleSet) -> Result<[u8; 32]> {
+    let (table, mut hasher) = (&*data.table, blake3::Hasher::new());
+    let step = if table.frozen.is_some() { table.used.len().div_ceil(PROBED_ROWS).max(1) } else { 1 };
+    let mut rows = (table.used.start as u32..table.used.end as u32).step_by(step);
+    while rows.len() > 0 {
+        let (some, mut text) = (Vec::from_iter(rows.by_ref().take(HASHED_AT_A_TIME)), Vec::new());
+        for row in data.describe_rows(&some).await? {
+            [&row.name[..], b"\0", &row.offset.to_le_bytes()].iter().for_each(|part| text.extend_from_slice(part));
+        }
+        hasher.update(&text);
+        tokio::task::yield_now().await;
+    }
+    Ok(hasher.finalize().into())
+}
+
+async fn open_tree(client: &Client, root: RemotePath, selection: Selection) -> Result<SampleTable> {
+    let frozen = client.open_frozen(root.bytes(), None).await?;
+    if let Some(directory) = &frozen
+        && let Some(table) = open_indexed(directory, &selection).await?
+    {
+        return Ok(SampleTable { frozen, ..table });
+    }
+    let mut rows = match &frozen {
+        Some(directory) => ListedRows::new(directory.listing(client).await?, ListedScope::Frozen),
+        None => ListedRows::new(client.list_files(root.bytes()).await?, ListedScope::Tree),
+    };
+    let (mut classes, mut skipped) = (Vec::new(), Vec::new());
+    if rows.listing.links() + rows.listing.special_files() > 0 {
+        let (tree, name_start) = (LinkedTree::walk(client, &root).await?, rows.name_start);
+        let names = tree.directories.iter().filter_map(|path| path.get(name_start - 1..));
+        classes = names.filter(|name| !name.is_empty() && !name.contains(&b'/')).map(<[u8]>::to_vec).collect();
+        rows = list_directories(client, tree.directories).await?;
+        (rows.name_start, skipped) = (name_start, tree.skipped);
+    } else if selection.of == SelectionKind::Classes {
+        let (top, mut entries) = (TreeRoot::from(&client.stat(&root).await?), client.list(&root).await?);
+        entries.retain(|entry| entry.attr.kind == FileKind::Directory && top.includes(entry));
+        classes = entries.into_iter().map(|entry| entry.name.into()).collect();
+    }
+    if let Some(first) = skipped.first() {
+        tracing::warn!("special files and links that dangle or loop are left out ({}, such as {first})", skipped.len());
+    }
+    let table = blocking(move || select(rows, &selection, classes).map_err(|error| error.context(root))).await?;
+    Ok(SampleTable { skipped, frozen, ..table })
+}
+
+/// `None` unless the files are so many that they should stay in the index.
+async fn open_indexed(directory: &Arc<FrozenDirectory>, selection: &Selection) -> Result<Option<SampleTable>> {
+    let is_plain = matches!(directory.summary(), Some(Ok(summary)) if summary.links + summary.special_files == 0);
+    let Some(view) = directory.view(selection.clone()).await?.filter(|_| is_plain) else { return Ok(None) };
+    let ((count, bytes), mut groups) = (view.totals(), view.groups().to_vec());
+    if count < INDEXED_FILES_MIN || (bytes > u64::from(count) * INDEXED_MEAN_BYTES_MAX && count <= LISTED_FILES_MAX) {
+        return Ok(None);
+    }
+    groups.retain(|group| is_class(&group.name, selection));
+    let classes = groups.iter().map(|group| String::from_utf8_lossy(&group.name).into()).collect();
+    let rows = SampleRows::Indexed(IndexedRows { directory: directory.clone(), selection: selection.clone() });
+    Ok(Some(SampleTable { classes, class_ends: ends_of(&groups), ..SampleTable::new(count as usize, rows) }))
+}
+
+fn is_class(name: &[u8], selection: &Selection) -> bool {
+    selection.of == SelectionKind::Classes && (selection.suffixes.is_none() || !is_of_macos(&[name, b"/"].concat()))
+}
+
+fn ends_of(groups: &[RowGroup]) -> Vec<usize> {
+    let add = |end: &mut usize, group: &RowGroup| {
+        *end += group.rows.unwrap_or(0) as usize;
+        Some(*end)
+    };
+    groups.iter().scan(0, add).collect()
+}
+
+/// Chooses and sorts the files of a listing. `classes` are the sorted names of its subdirectories.
+fn select(mut rows: ListedRows, selection: &Selection, mut classes: Vec<Vec<u8>>) -> Result<SampleTable> {
+    classes.retain(|name| is_class(name, selection));
+    let (has_classes, skipped) =
+        (selection.of == SelectionKind::Classes, rows.name_start - 1 - rows.listing.root().len());
+    let is_chosen = |path: &[u8]| {
+        let has_suffix = |suffixes: &Vec<String>| {
+            let text = String::from_utf8_lossy(path).to_lowercase();
+            suffixes.iter().any(|suffix| text.ends_with(suffix)) && !is_of_macos(path)
+        };
+        !path.split(|&byte| byte == b'/').any(is_staging_name) && selection.suffixes.as_ref().is_none_or(has_suffix)
+    };
+    let mut positions: Vec<u32> = (0..rows.len() as u32)
+        .filter(|&row| is_chosen(&rows.describe(row).name))
+        .map(|row| rows.position(row))
+        .collect();
+    // The class of a file, and its directory.
+    let key = |at: &u32| {
+        let directory = rows.listing.get(*at as usize).1[0][skipped..].strip_suffix(b"/")?;
+        let top = directory.split(|&byte| byte == b'/').next()?;
+        Some((classes.binary_search_by(|class| class[..].cmp(top)).ok()?, directory))
+    };
+    let chosen = positions.len();
+    if has_classes {
+        positions.retain(|at| key(at).is_some());
+        positions.sort_by_key(key);
+    }
+    if positions.is_empty() {
+        return Err(no_samples(&match &selection.suffixes {
+            _ if chosen > 0 => "a class is a subdirectory, and the files are in none".to_owned(),
+            Some(suffixes) if rows.len() > 0 => {
+                format!("no name ends with one of {suffixes:?}; the first is '{}'", printable(&rows.describe(0).name))
+            }
+            _ => "it has no files, and snapshots below it do not count".to_owned(),
+        }));
+    }
+    let end_of = |class| positions.partition_point(|at| key(at).is_some_and(|(own, _)| own <= class));
+    let class_ends = (0..classes.len()).map(end_of).collect();
+    let classes = classes.iter().map(|name| String::from_utf8_lossy(name).into()).collect();
+    rows.positions = Some(positions);
+    Ok(SampleTable { classes, class_ends, ..SampleTable::new(rows.len(), SampleRows::Listed(rows)) })
+}
+
+fn no_samples(reason: &str) -> Error {
+    Error::new(ErrorKind::NotFound, format!("there are no samples: {reason}"))
+}
+
+async fn list_directories(client: &Client, paths: BTreeSet<Vec<u8>>) -> Result<ListedRows> {
+    let listing = client.list_directories(paths.clone()).await?;
+    blocking(move || {
+        // An earlier listing of more directories may have served.
+        let is_inside = |&at: &u32| paths.contains(&*plain(listing.get(at as usize).1[0]));
+        let positions = Some((0..listing.count() as u32).filter(is_inside).collect());
+        let mut rows = ListedRows::new(listing, ListedScope::Directories(paths));
+        rows.positions = positions;
+        Ok(rows)
+    })
+    .await
+}
+
+async fn open_paths(client: &Client, paths: PathList) -> Result<SampleTable> {
+    let (directories, paths) = blocking(move || Ok((paths.directories(0..paths.len()), paths))).await?;
+    let mut rows = list_directories(client, directories).await?;
+    let listing = rows.listing.clone();
+    let find = move || {
+        let position = |path: &[u8]| listing.position_of(&plain(path)).ok_or_else(|| path.to_vec());
+        Ok((0..paths.len()).filter_map(|at| paths.get(at)).map(position).collect::<Result<Vec<u32>, _>>())
+    };
+    match blocking(find).await? {
+        Ok(positions) => (rows.positions, rows.name_start) = (Some(positions), 0),
+        Err(path) => {
+            client.stat(&path).await?;
+            return Err(invalid(format!("{}: not a regular file", shown(&path))));
+        }
+    }
+    Ok(SampleTable::new(rows.len(), SampleRows::Listed(rows)))
+}
+
+async fn open_archives(client: &Client, path: RemotePath, mut selection: Selection) -> Result<SampleTable> {
+    let root = if client.stat(&path).await?.kind == FileKind::Directory { path.clone() } else { path.parent() };
+    let unsupported = |reason: String| Err(Error::new(ErrorKind::Unsupported, format!("{path}: {reason}")));
+    let Some(directory) = client.open_frozen(root.bytes(), None).await? else {
+        let command = format!("torchfs snapshot {} v1 --index", shell_quoted(root.to_string()));
+        return unsupported(format!(
+            "archives are read by the index of a snapshot: run `{command}`, and read {root}@v1"
+        ));
+    };
+    let Some(summary) = directory.summary().transpose()? else {
+        let snapshot = client.snapshot_info(&root).await?.map_or_else(|| root.to_string(), |info| shown(&info.path));
+        return unsupported(format!(
+            "its snapshot has no index: run `torchfs snapshot index {}`",
+            shell_quoted(snapshot)
+        ));
+    };
+    if summary.links > 0 && root == path {
+        return unsupported("it has symbolic links, which an index does not follow: replace them by copies".to_owned());
+    }
+    // An index knows only extensions.
+    selection
+        .suffixes
+        .iter_mut()
+        .flatten()
+        .filter(|it| !it.is_empty() && !it.contains('.'))
+        .for_each(|it| it.insert(0, '.'));
+    let Some(view) = directory.view(selection.clone()).await? else {
+        let reason =
+            if summary.has_uploads { "it has unfinished uploads" } else { "a suffix must be one extension, like .jpg" };
+        return unsupported(format!("the index cannot tell its members: {reason}"));
+    };
+    let (groups, ends) = (view.groups(), ends_of(view.groups()));
+    let archive = |it: &RowGroup| {
+        (root.join(&it.name), DataFile { key: FileKey { ino: it.ino, version: FROZEN_VERSION }, bytes: it.size })
+    };
+    let files = RangeFiles(groups.iter().map(archive).collect());
+    let chosen: Vec<usize> = (0..groups.len()).filter(|&at| root == path || files.0[at].0 == path).collect();
+    if let Some(&at) = chosen.iter().find(|&&at| groups[at].rows.is_none()) {
+        let reason = "which is damaged, is no plain tar file, or has sparse or repeated members";
+        return unsupported(format!("the index lacks the members of {}, {reason}", files.0[at].0));
+    }
+    let (Some(&first), Some(&last)) = (chosen.first(), chosen.last()) else {
+        return Err(no_samples("an archive is an uncompressed file whose name ends with .tar").context(&path));
+    };
+    let used = first.checked_sub(1).map_or(0, |before| ends[before])..ends[last];
+    if used.is_empty() {
+        return Err(no_samples("no member of its archives has a fitting name").context(&path));
+    }
+    let rows = SampleRows::Archived(IndexedRows { directory: directory.clone(), selection }, files, ends);
+    Ok(SampleTable { used, frozen: Some(directory), ..SampleTable::new(0, rows) })
+}

@@ -1,0 +1,276 @@
+//! [`Sampler`]: the order of one rank. All ranks take their samples in turn from one permutation, so those that are
+//! consumed are its beginning, and any number of ranks can share the rest.
+
+use super::invalid;
+use super::permutation::KeyedPermutation;
+use super::sample_set::SampleSet;
+use crate::error::Result;
+use crate::policy::prefetch::PREDICTED_EPOCHS;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::Range;
+
+/// The order in which one rank reads a dataset. It is computed, so it takes no memory and begins anywhere at once.
+///
+/// Reading does not change it: call [`Sampler::set_epoch`] for each epoch, or cover several with [`Sampler::epochs`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Sampler {
+    start: SamplerState,
+    rank: usize,
+    world_size: usize,
+    remainder: Remainder,
+    /// The epoch behind its last one. `None` ends with the present epoch.
+    end_epoch: Option<u64>,
+}
+
+/// What happens to the last samples of an epoch if the ranks cannot share them equally.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Remainder {
+    /// The first samples are repeated, so that all ranks get equally many.
+    #[default]
+    Pad,
+    /// They are left out.
+    Drop,
+    /// Each sample is read exactly once, and some ranks get one less.
+    Uneven,
+}
+
+/// A position in the order of a job, for its checkpoint. It is equal on all ranks after equally many batches of one size.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SamplerState {
+    order: OrderKind,
+    seed: u64,
+    epoch: u64,
+    consumed: usize,
+    samples: usize,
+    fingerprint: String,
+    snapshot: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum OrderKind {
+    Sequential,
+    Shuffled,
+    Indices,
+}
+
+impl SamplerState {
+    fn new(data: &SampleSet, order: OrderKind, seed: u64) -> Self {
+        let fingerprint = blake3::Hash::from(data.fingerprint).to_hex()[..16].to_owned();
+        SamplerState {
+            order,
+            seed,
+            epoch: 0,
+            consumed: 0,
+            samples: data.len(),
+            fingerprint,
+            snapshot: data.snapshot_id(),
+        }
+    }
+
+    /// The epoch, counted from 0.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// The samples of that epoch that all ranks have got together.
+    #[must_use]
+    pub fn consumed(&self) -> usize {
+        self.consumed
+    }
+}
+
+impl Sampler {
+    /// A full shuffle, which is another one in each epoch. All ranks need the same seed.
+    pub fn shuffled(data: &impl AsRef<SampleSet>, seed: u64) -> Sampler {
+        Sampler::at(SamplerState::new(data.as_ref(), OrderKind::Shuffled, seed))
+    }
+
+    /// The order of the indices.
+    pub fn sequential(data: &impl AsRef<SampleSet>) -> Sampler {
+        Sampler::at(SamplerState::new(data.as_ref(), OrderKind::Sequential, 0))
+    }
+
+    fn at(start: SamplerState) -> Sampler {
+        Sampler { start, rank: 0, world_size: 1, remainder: Remainder::default(), end_epoch: None }
+    }
+
+    /// Keeps the share of one of several ranks.
+    ///
+    /// # Errors
+    /// `InvalidInput` if `rank` is not below `world_size`.
+    pub fn rank(self, rank: usize, world_size: usize) -> Result<Sampler> {
+        if rank >= world_size || u32::try_from(world_size).is_err() {
+            return Err(invalid(format!(
+                "rank {rank} of {world_size}: ranks are counted from 0, and are fewer than 2^32"
+            )));
+        }
+        Ok(Sampler { rank, world_size, ..self })
+    }
+
+    /// Default: [`Remainder::Pad`].
+    pub fn remainder(self, remainder: Remainder) -> Sampler {
+        Sampler { remainder, ..self }
+    }
+
+    /// Goes on until the job has had so many epochs, counted from 0 also after a resume. The beginning of each is then
+    /// prefetched during the end of the one before. Default: only the present epoch.
+    pub fn epochs(self, count: u64) -> Sampler {
+        Sampler { end_epoch: Some(count), ..self }
+    }
+
+    /// As [`Sampler::epochs`], without an end.
+    pub fn endless(self) -> Sampler {
+        self.epochs(u64::MAX)
+    }
+
+    /// The epoch in which it begins.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.start.epoch
+    }
+
+    /// Selects the epoch. A resumed position stays if it is in this epoch.
+    pub fn set_epoch(&mut self, epoch: u64) {
+        if epoch != self.start.epoch {
+            (self.start.epoch, self.start.consumed) = (epoch, 0);
+        }
+    }
+
+    /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
+    /// batches may have changed.
+    ///
+    /// # Errors
+    /// `InvalidInput` for the state of other samples, of another snapshot, or of another kind of order.
+    pub fn resume(&mut self, state: SamplerState) -> Result<()> {
+        let own = &self.start;
+        let source =
+            |it: &SamplerState| it.snapshot.as_ref().map_or("live data".into(), |id| format!("the snapshot {id}"));
+        let reason = if state.order != own.order {
+            format!("its order is {:?}, and that of the sampler is {:?}", state.order, own.order).to_lowercase()
+        } else if state.snapshot != own.snapshot {
+            format!("it is of {}, and the dataset is of {}", source(&state), source(own))
+        } else if state.samples != own.samples {
+            format!("it is of {} samples, and the dataset has {}", state.samples, own.samples)
+        } else if state.fingerprint != own.fingerprint {
+            "the dataset has other samples now, or has them in another order".to_owned()
+        } else if state.consumed > own.samples {
+            format!("it has consumed {} of {} samples", state.consumed, own.samples)
+        } else {
+            self.start = state;
+            return Ok(());
+        };
+        Err(invalid(format!("the state does not fit this sampler: {reason}; set_epoch begins a new epoch without it")))
+    }
+
+    /// The indices that this rank has left of the present epoch.
+    #[must_use]
+    pub fn indices(&self) -> impl ExactSizeIterator<Item = usize> + Send + use<> {
+        self.indices_in(0..usize::MAX)
+    }
+
+    fn indices_in(&self, part: Range<usize>) -> impl ExactSizeIterator<Item = usize> + Send + use<> {
+        let Sampler { start: SamplerState { order, seed, epoch, consumed, samples, .. }, rank, world_size, .. } = *self;
+        let count = match self.remainder {
+            Remainder::Pad => (samples - consumed).div_ceil(world_size),
+            Remainder::Drop => (samples - consumed) / world_size,
+            Remainder::Uneven => (samples - consumed).saturating_sub(rank).div_ceil(world_size),
+        };
+        let shuffle = (order == OrderKind::Shuffled).then(|| KeyedPermutation::new(samples as u64, seed, epoch));
+        (part.start..part.end.min(count)).map(move |turn| {
+            let place = (consumed + turn * world_size + rank) % samples;
+            shuffle.as_ref().map_or(place, |shuffle| shuffle.at(place as u64) as usize)
+        })
+    }
+
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.start.consumed > 0
+    }
+
+    /// These positions of each of its epochs.
+    pub(crate) fn part(&self, part: Range<usize>) -> SampleOrder {
+        SampleOrder(OrderSource::Sampler(self.clone(), part))
+    }
+}
+
+/// What [`SampleSet::batches`] takes: a `&Sampler`, or any iterator of indices, also one without an end.
+///
+/// An iterator counts as epoch 0. It runs on another thread, up to about 100,000 indices ahead of the batches, so it must
+/// not wait for them. To resume it, skip the [consumed](SamplerState::consumed) indices yourself.
+pub struct SampleOrder(OrderSource);
+
+pub(super) type IndexIterator = Box<dyn Iterator<Item = usize> + Send>;
+
+enum OrderSource {
+    Sampler(Sampler, Range<usize>),
+    Indices(IndexIterator),
+}
+
+/// The beginning of what a reader has of one epoch.
+#[derive(Debug)]
+pub(super) struct EpochStart {
+    pub state: SamplerState,
+    /// `None` for an iterator.
+    pub world_size: Option<usize>,
+}
+
+impl EpochStart {
+    /// The state after so many samples, in batches of a size. The last batch may be longer on another rank.
+    pub fn state_after(&self, samples: usize, batch_size: usize) -> SamplerState {
+        let of_all =
+            |ranks| samples.next_multiple_of(batch_size).saturating_mul(ranks).saturating_add(self.state.consumed);
+        let consumed = self.world_size.map_or(samples, |ranks| of_all(ranks).min(self.state.samples));
+        SamplerState { consumed, ..self.state.clone() }
+    }
+}
+
+impl SampleOrder {
+    pub(super) fn into_epochs(
+        self,
+        data: &SampleSet,
+    ) -> Result<Box<dyn Iterator<Item = (EpochStart, IndexIterator)> + Send>> {
+        let (mut sampler, part) = match self.0 {
+            OrderSource::Sampler(sampler, part) => (sampler, part),
+            OrderSource::Indices(indices) => {
+                let start = EpochStart { state: SamplerState::new(data, OrderKind::Indices, 0), world_size: None };
+                return Ok(Box::new(std::iter::once((start, indices))));
+            }
+        };
+        let SamplerState { samples, epoch: first, .. } = sampler.start;
+        if samples != data.len() {
+            return Err(invalid(format!("the sampler is for {samples} samples, and the dataset has {}", data.len())));
+        }
+        if first >= PREDICTED_EPOCHS {
+            return Err(invalid(format!("epoch {first}: the highest number is {}", PREDICTED_EPOCHS - 1)));
+        }
+        Ok(Box::new((first..sampler.end_epoch.unwrap_or(first + 1)).map_while(move |epoch| {
+            sampler.set_epoch(epoch);
+            let start = EpochStart { state: sampler.start.clone(), world_size: Some(sampler.world_size) };
+            let indices = sampler.indices_in(part.clone());
+            // If this rank has nothing of a whole epoch, it has nothing of any.
+            (indices.len() > 0 || sampler.is_resumed()).then(|| (start, Box::new(indices) as IndexIterator))
+        })))
+    }
+}
+
+impl From<&Sampler> for SampleOrder {
+    fn from(sampler: &Sampler) -> Self {
+        sampler.part(0..usize::MAX)
+    }
+}
+
+impl<I: IntoIterator<Item = usize, IntoIter: Send + 'static>> From<I> for SampleOrder {
+    fn from(indices: I) -> Self {
+        SampleOrder(OrderSource::Indices(Box::new(indices.into_iter().fuse())))
+    }
+}
+
+impl fmt::Debug for SampleOrder {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("SampleOrder").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,98 @@
+//! [`Source`]: what the samples of a dataset are.
+
+use crate::client::{PathList, RecordRange};
+use crate::remote_path::RemotePath;
+use crate::snapshot_index::SelectionKind;
+
+/// What the samples of a dataset are, for [`Client::dataset`](crate::Client::dataset). A path may be in a snapshot, like
+/// `/photos@v3/train`.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Source {
+    pub(super) rows: SourceRows,
+    pub(super) suffixes: Option<Vec<String>>,
+    /// The row behind the last one of each sample. `None` if each has one.
+    pub(super) ends: Option<Vec<usize>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum SourceRows {
+    Below(RemotePath, SelectionKind),
+    Paths(PathList),
+    Ranges(PathList, Vec<RecordRange>),
+}
+
+impl Source {
+    /// The files below a directory, sorted by the bytes of their paths. Symbolic links are followed. Snapshots below a live
+    /// directory and unfinished uploads are left out, and so are the entries in [`SampleSet::skipped`](super::SampleSet::skipped).
+    pub fn files(directory: impl AsRef<[u8]>) -> Source {
+        Source::below(directory.as_ref(), SelectionKind::Files)
+    }
+
+    /// As [`Source::files`], where each subdirectory is a [class](super::Sample::class). Samples and classes have the order
+    /// of torchvision's `ImageFolder`. Files beside the subdirectories are no samples.
+    pub fn classes(directory: impl AsRef<[u8]>) -> Source {
+        Source::below(directory.as_ref(), SelectionKind::Classes)
+    }
+
+    /// The files in an uncompressed `.tar` archive, or in all below a directory. They must be in a snapshot with an index.
+    pub fn tar_members(path: impl AsRef<[u8]>) -> Source {
+        Source::below(path.as_ref(), SelectionKind::Members)
+    }
+
+    /// As [`Source::tar_members`], but neighbours like `7.jpg` and `7.cls` are the [fields](super::Sample::field) of one sample.
+    pub fn webdataset(path: impl AsRef<[u8]>) -> Source {
+        Source::below(path.as_ref(), SelectionKind::Samples)
+    }
+
+    /// These files, in this order. Each of their directories is listed.
+    pub fn paths(paths: impl IntoIterator<Item: AsRef<[u8]>>) -> Source {
+        Source::of(SourceRows::Paths(paths.into_iter().collect()))
+    }
+
+    /// As [`Source::paths`], where a sample has one or more files as its [parts](super::Sample::parts), such as an image and its mask.
+    pub fn path_groups(samples: impl IntoIterator<Item: IntoIterator<Item: AsRef<[u8]>>>) -> Source {
+        let (mut paths, mut ends) = (PathList::default(), Vec::new());
+        for sample in samples {
+            sample.into_iter().for_each(|path| paths.push(path));
+            ends.push(paths.len());
+        }
+        Source { ends: Some(ends), ..Source::of(SourceRows::Paths(paths)) }
+    }
+
+    /// Byte ranges of these files. They belong to the versions that the files have when the dataset is made: after a change,
+    /// reads fail with `Stale`.
+    pub fn ranges(
+        paths: impl IntoIterator<Item: AsRef<[u8]>>,
+        ranges: impl IntoIterator<Item = RecordRange>,
+    ) -> Source {
+        Source::of(SourceRows::Ranges(paths.into_iter().collect(), ranges.into_iter().collect()))
+    }
+
+    /// As [`Source::ranges`], where a sample has one or more ranges as its [parts](super::Sample::parts).
+    pub fn range_groups(
+        paths: impl IntoIterator<Item: AsRef<[u8]>>,
+        samples: impl IntoIterator<Item: IntoIterator<Item = RecordRange>>,
+    ) -> Source {
+        let (mut ranges, mut ends) = (Vec::new(), Vec::new());
+        for sample in samples {
+            ranges.extend(sample);
+            ends.push(ranges.len());
+        }
+        Source { ends: Some(ends), ..Source::ranges(paths, ranges) }
+    }
+
+    /// Keeps the files or members whose names end with one of these, in upper or lower case. It also drops what macOS adds,
+    /// such as `._cat.jpg`. It applies to `files`, `classes` and `tar_members`.
+    pub fn suffixes(self, suffixes: impl IntoIterator<Item: AsRef<str>>) -> Source {
+        Source { suffixes: Some(suffixes.into_iter().map(|suffix| suffix.as_ref().to_lowercase()).collect()), ..self }
+    }
+
+    fn below(path: &[u8], of: SelectionKind) -> Source {
+        Source::of(SourceRows::Below(RemotePath::new(path), of))
+    }
+
+    fn of(rows: SourceRows) -> Source {
+        Source { rows, suffixes: None, ends: None }
+    }
+}

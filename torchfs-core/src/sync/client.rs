@@ -1,0 +1,145 @@
+//! [`Client`]: each method waits for the one of the asynchronous client that has its name.
+
+use super::data::SampleSet;
+use super::files::{FileReader, FileWriter, Upload};
+use super::host::{Iter, RuntimeHost};
+use crate::client::{self, ClientBuilder, OpenOptions, UploadOptions};
+use crate::data::Source;
+use crate::error::Result;
+use crate::meta::{Attr, DirEntry};
+use crate::namespace::WalkEntry;
+use crate::remote_path::RemotePath;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// A connection to a cluster whose calls block. Cheap to clone. Its methods have the rules and the errors of the
+/// [asynchronous client](crate::Client), and [`Client::block_on`] reaches the others of that.
+///
+/// It [shuts down](Client::shutdown) when its last clone, dataset, file and iterator are dropped.
+#[derive(Clone, Debug)]
+pub struct Client(Arc<RuntimeHost>);
+
+impl ClientBuilder {
+    /// Connects a [synchronous client](Client).
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::connect`].
+    pub fn connect_sync(self) -> Result<Client> {
+        RuntimeHost::start(self.connect()).map(Client)
+    }
+}
+
+impl Client {
+    /// Returns the settings of a new connection, for [`ClientBuilder::connect_sync`].
+    #[must_use]
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
+
+    /// Connects to the cluster that the commands of this user reach, without a cache.
+    pub fn connect_default() -> Result<Client> {
+        Client::builder().connect_sync()
+    }
+
+    /// A client of a new, empty cluster inside this process. Requires the feature `test-util`.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn in_memory() -> Result<Client> {
+        RuntimeHost::start(client::Client::in_memory()).map(Client)
+    }
+
+    /// The client below this one, for its statistics and for [`Client::block_on`].
+    #[must_use]
+    pub fn as_async(&self) -> &client::Client {
+        self.0.client()
+    }
+
+    /// Waits for any call, such as `client.block_on(client.as_async().create_snapshot("/data", "v1"))`.
+    pub fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        self.0.block_on(future)
+    }
+
+    /// Finds the samples of a dataset.
+    pub fn dataset(&self, source: Source) -> Result<SampleSet> {
+        Ok(SampleSet { data: self.block_on(self.as_async().dataset(source))?, host: self.0.clone() })
+    }
+
+    /// Reads a whole file.
+    pub fn read_file(&self, path: impl AsRef<[u8]>) -> Result<Bytes> {
+        self.block_on(self.as_async().read_file(path.as_ref()))
+    }
+
+    /// Creates a file or atomically replaces its whole content.
+    pub fn write_file(&self, path: impl AsRef<[u8]>, data: impl Into<Bytes>) -> Result<Attr> {
+        self.block_on(self.as_async().write_file(path.as_ref(), data.into()))
+    }
+
+    /// Opens the present version of a file for reading.
+    pub fn open(&self, path: impl AsRef<[u8]>) -> Result<FileReader> {
+        Ok(FileReader::new(&self.0, self.block_on(self.as_async().open_snapshot(path.as_ref()))?))
+    }
+
+    /// Begins new content for a file, which appears at its commit. Use it for checkpoints.
+    pub fn upload(&self, path: impl AsRef<[u8]>) -> Result<Upload> {
+        self.upload_with(path, UploadOptions::default())
+    }
+
+    /// As [`Client::upload`], with options: to append, to refuse an existing file, or to make directories.
+    pub fn upload_with(&self, path: impl AsRef<[u8]>, options: UploadOptions) -> Result<Upload> {
+        Ok(Upload::new(&self.0, self.block_on(self.as_async().upload(path.as_ref(), options))?))
+    }
+
+    /// Creates or truncates a file, for a writer that seeks. A new file exists from now on, and is empty until it is closed.
+    pub fn create(&self, path: impl AsRef<[u8]>) -> Result<FileWriter> {
+        self.open_writer(path, OpenOptions::new().create(true).truncate(true))
+    }
+
+    /// As [`Client::create`], with other options.
+    pub fn open_writer(&self, path: impl AsRef<[u8]>, options: OpenOptions) -> Result<FileWriter> {
+        Ok(FileWriter::new(&self.0, self.block_on(options.write(true).open(self.as_async(), path.as_ref()))?))
+    }
+
+    /// The attributes of a path. Symbolic links are followed.
+    pub fn stat(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
+        self.block_on(self.as_async().stat(path.as_ref()))
+    }
+
+    /// The entries of a directory, sorted by name.
+    pub fn read_dir(&self, path: impl AsRef<[u8]>) -> Iter<DirEntry> {
+        Iter(self.0.hosted(self.as_async().read_dir(path)))
+    }
+
+    /// All entries below a directory, also those of snapshots.
+    pub fn walk(&self, path: impl AsRef<[u8]>) -> Iter<WalkEntry> {
+        Iter(self.0.hosted(self.as_async().walk(path)))
+    }
+
+    /// The paths that match a pattern, sorted.
+    pub fn glob(&self, pattern: impl AsRef<[u8]>) -> Result<Vec<RemotePath>> {
+        self.block_on(self.as_async().glob(pattern.as_ref()))
+    }
+
+    /// Creates a directory and its missing parents.
+    pub fn mkdir_all(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
+        self.block_on(self.as_async().mkdir_all(path.as_ref()))
+    }
+
+    /// Renames an entry and replaces an existing target.
+    pub fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
+        self.block_on(self.as_async().rename(from.as_ref(), to.as_ref()))
+    }
+
+    /// Removes an entry that is not a directory.
+    pub fn unlink(&self, path: impl AsRef<[u8]>) -> Result<()> {
+        self.block_on(self.as_async().unlink(path.as_ref()))
+    }
+
+    /// Removes a path and everything below it. Returns the number of removed names.
+    pub fn remove_all(&self, path: impl AsRef<[u8]>) -> Result<u64> {
+        self.block_on(self.as_async().remove_all(path.as_ref()))
+    }
+
+    /// [Ends the work](crate::Client::shutdown) of all clones. Unlike a drop, it reports queued changes that were refused.
+    pub fn shutdown(self) -> Result<()> {
+        self.block_on(self.as_async().clone().shutdown())
+    }
+}

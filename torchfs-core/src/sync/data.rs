@@ -1,0 +1,51 @@
+//! [`SampleSet`]: a dataset whose reads block.
+
+use super::host::{Iter, RuntimeHost};
+use crate::data::{self, Batch, Sample, SampleOrder};
+use crate::error::Result;
+use futures::StreamExt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// A [dataset](data::SampleSet) whose reads block, with the same errors. Cheap to clone, and any thread may read it.
+#[derive(Clone, Debug)]
+pub struct SampleSet {
+    pub(super) data: data::SampleSet,
+    pub(super) host: Arc<RuntimeHost>,
+}
+
+impl SampleSet {
+    /// Reads the samples of a [`Sampler`](data::Sampler), or of any iterator of indices, and prefetches the next ones.
+    pub fn batches(&self, order: impl Into<SampleOrder>, batch_size: usize) -> Iter<Batch> {
+        Iter(self.host.hosted(self.data.batches(order, batch_size).boxed()))
+    }
+
+    /// Reads one sample.
+    pub fn get(&self, index: usize) -> Result<Sample> {
+        self.host.block_on(self.data.get(index))
+    }
+
+    /// Reads samples together, without prefetching.
+    pub fn get_many(&self, indices: &[usize]) -> Result<Vec<Sample>> {
+        self.host.block_on(self.data.get_many(indices))
+    }
+
+    /// The dataset of some samples, which get new indices in this order.
+    pub fn subset(&self, indices: impl IntoIterator<Item = usize>) -> Result<SampleSet> {
+        Ok(SampleSet { data: self.data.subset(indices)?, host: self.host.clone() })
+    }
+}
+
+impl Deref for SampleSet {
+    type Target = data::SampleSet;
+
+    fn deref(&self) -> &data::SampleSet {
+        &self.data
+    }
+}
+
+impl AsRef<data::SampleSet> for SampleSet {
+    fn as_ref(&self) -> &data::SampleSet {
+        &self.data
+    }
+}

@@ -1,0 +1,115 @@
+//! [`RuntimeHost`]: the runtime of a synchronous client. It lasts as long as anything that the client has returned.
+
+use crate::client::Client;
+use crate::error::{IoContext, Result};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Each rank on a machine has a client, and the training needs the cores.
+const THREADS_MAX: usize = 8;
+
+/// The wait for work on the local disk at the end.
+const END_DEADLINE: Duration = Duration::from_secs(2);
+
+pub(super) struct RuntimeHost {
+    handle: Handle,
+    /// `None` while it is dropped.
+    parts: Option<(Client, Runtime)>,
+}
+
+/// tokio does not let a thread of one runtime wait for another.
+fn outside_runtimes<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    if Handle::try_current().is_err() {
+        return work();
+    }
+    std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+impl RuntimeHost {
+    pub fn start(connect: impl Future<Output = Result<Client>> + Send) -> Result<Arc<RuntimeHost>> {
+        outside_runtimes(|| {
+            let threads = std::thread::available_parallelism().map_or(0, usize::from).clamp(2, THREADS_MAX);
+            let runtime =
+                Builder::new_multi_thread().worker_threads(threads).thread_name("torchfs").enable_all().build();
+            let runtime = runtime.io(|| "start the threads of the client")?;
+            let client = runtime.block_on(connect)?;
+            Ok(Arc::new(RuntimeHost { handle: runtime.handle().clone(), parts: Some((client, runtime)) }))
+        })
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.parts.as_ref().expect("is not dropped").0
+    }
+
+    pub fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        outside_runtimes(|| self.handle.block_on(future))
+    }
+
+    pub fn hosted<T>(self: &Arc<Self>, value: T) -> HostedValue<T> {
+        HostedValue { value: Some(value), host: self.clone() }
+    }
+}
+
+impl Drop for RuntimeHost {
+    fn drop(&mut self) {
+        let Some((client, runtime)) = self.parts.take() else { return };
+        outside_runtimes(move || {
+            if let Err(error) = runtime.block_on(client.shutdown()) {
+                tracing::error!("a dropped client has not stored its changes: {error}");
+            }
+            runtime.shutdown_timeout(END_DEADLINE);
+        });
+    }
+}
+
+impl fmt::Debug for RuntimeHost {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("RuntimeHost").finish_non_exhaustive()
+    }
+}
+
+/// A value that is dropped within its runtime, because that may start tasks.
+pub(super) struct HostedValue<T> {
+    value: Option<T>,
+    host: Arc<RuntimeHost>,
+}
+
+impl<T> HostedValue<T> {
+    pub fn get(&mut self) -> &mut T {
+        self.value.as_mut().expect("is not dropped")
+    }
+
+    pub fn run<'a, F: Future<Output: Send> + Send>(&'a mut self, call: impl FnOnce(&'a mut T) -> F) -> F::Output {
+        self.host.block_on(call(self.value.as_mut().expect("is not dropped")))
+    }
+}
+
+impl<T> Drop for HostedValue<T> {
+    fn drop(&mut self) {
+        let _entered = self.host.handle.enter();
+        self.value = None;
+    }
+}
+
+impl<T> fmt::Debug for HostedValue<T> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("..")
+    }
+}
+
+/// A stream as an iterator: batches, or the entries of directories.
+#[derive(Debug)]
+#[must_use]
+pub struct Iter<T>(pub(super) HostedValue<BoxStream<'static, Result<T>>>);
+
+impl<T: Send> Iterator for Iter<T> {
+    type Item = Result<T>;
+
+    fn next(&mut self) -> Option<Result<T>> {
+        self.0.run(StreamExt::next)
+    }
+}
