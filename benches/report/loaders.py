@@ -7,6 +7,7 @@ import contextlib
 import os
 import shutil
 import statistics
+import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -71,12 +72,38 @@ def announced_tars(root: str, samples: Samples) -> Any:
     return torchfs.announce(DataLoader(dataset, shuffle=True, **LOADER_OPTIONS))
 
 
+class RustLoader:
+    """The program of benches/loader. Like an agent, it starts before the job. Its only batch has the sum of an epoch."""
+
+    sampler = None
+
+    @contextlib.contextmanager
+    def running(self, cluster: Any, samples: Samples) -> Iterator[FrontEnd]:
+        with tempfile.TemporaryDirectory(prefix="cache-") as cache:
+            directory, pipe = f"/{samples.sample_bytes}/files", subprocess.PIPE
+            command = [os.environ["RUST_LOADER"], directory, cache, str(samples.cache_bytes), str(jobs.BATCH)]
+            with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=cluster.environment) as process:
+                assert process.stdin and process.stdout
+                self.requests, self.answers = process.stdin, process.stdout
+                try:
+                    expect(self.answers.readline() == "ready\n", "the Rust loader failed with the error above")
+                    yield FrontEnd("", process.pid)
+                finally:
+                    process.kill()
+
+    def __iter__(self) -> Iterator[list[int]]:
+        print(file=self.requests, flush=True)
+        yield [int(self.answers.readline())]
+
+
 class Comparison:
     """All servers run from the start to the end. Each run has a new job, and a new agent, mount or cache."""
 
     def __init__(self, flags: argparse.Namespace) -> None:
+        self.rust = RustLoader()
         known = {
             "torchfs": System("torchfs", "files", jobs.announced_files),
+            "rust": System("torchfs", "files", lambda *_: self.rust),
             "window": System("torchfs", "files", partial(windowed_files, flags)),
             "tls": System("tls", "files", partial(windowed_files, flags)),
             "tar": System("torchfs", "tars", announced_tars),
@@ -118,6 +145,9 @@ class Comparison:
         elif isinstance(servers, peers.MinIO):
             with tempfile.TemporaryDirectory(prefix="cache-") as cache:
                 yield FrontEnd(cache)
+        elif name == "rust":
+            with self.rust.running(servers.cluster, samples) as program:
+                yield program
         elif name == "mount":
             with jobs.mount(servers.cluster, samples.cache_bytes) as mount:
                 yield mount

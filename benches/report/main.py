@@ -18,7 +18,7 @@ from pathlib import Path
 
 import machine
 from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-found,unused-ignore]
-from options import add_flags
+from options import DEFAULT_SYSTEMS, add_flags, parse_flags
 
 HERE = Path(__file__).resolve().parent
 # The rows of the section `mounts` that the project's README repeats, beside the worst one.
@@ -75,6 +75,7 @@ def arguments() -> argparse.Namespace:
         "  BASELINE=old/target/release/torchfs BASELINE_PACKAGE=old/torchfs-py/src benches/run loaders scale\n\n"
         "environment:\n"
         "  TORCHFS           the program to measure; default: cargo builds it\n"
+        "  RUST_LOADER       the program of benches/loader; default: cargo builds it\n"
         "  BASELINE          another torchfs, for `loaders`, `scattered`, `scale`, `metadata`, `mounts` and `writes`\n"
         "  BASELINE_PACKAGE  the directory that contains its Python package, for the first four of these\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
@@ -119,6 +120,14 @@ def torchfs_program() -> str:
     if subprocess.run(["cargo", "build", "--release", "-p", "torchfs-cli"], cwd=REPOSITORY, check=False).returncode:
         sys.exit("cargo could not build torchfs")
     return str(REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "release/torchfs")
+
+
+def rust_loader() -> str:
+    if given := os.environ.get("RUST_LOADER"):
+        return os.path.abspath(given)
+    # Together, both have the same features of all libraries.
+    subprocess.run(["cargo", "build", "--release", "-p", "torchfs-cli", "-p", "torchfs-bench-loader"], cwd=REPOSITORY, check=True)
+    return str(REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "release/torchfs-bench-loader")
 
 
 def index_generator() -> str:
@@ -174,6 +183,8 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         if name == "loaders":
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
+            if "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):
+                variables.append(f"RUST_LOADER={rust_loader()}")
         if name == "index":
             variables.append(f"INDEX_GENERATOR={index_generator()}")
         return ["env", *variables, python, *program]

@@ -9,6 +9,7 @@ MIB = 1 << 20
 # The names for --systems, and the titles of their rows.
 SYSTEMS = {
     "torchfs": "TorchFS, full shuffle",
+    "rust": "TorchFS, full shuffle, Rust",
     "window": "TorchFS, window",
     "tls": "TorchFS, window, with TLS",
     "tar": "TorchFS, tar records",
@@ -20,7 +21,7 @@ SYSTEMS = {
     "s3torchconnector": "s3torchconnector",
     "local": "local disk",
 }
-DEFAULT_SYSTEMS = ["torchfs", "window", "tls", "tar", "litdata", "webdataset", "local"]
+DEFAULT_SYSTEMS = ["torchfs", "rust", "window", "tls", "tar", "litdata", "webdataset", "local"]
 # The default window has an eighth of the samples, and a window needs 64.
 SAMPLES_MIN = 640
 
