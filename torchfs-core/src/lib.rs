@@ -195,6 +195,7 @@ pub use torchfs_protocol::meta::{Attr, FileKind, LockMode};
 #[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::process_limit;
+#[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::serial;
 #[doc(hidden)]

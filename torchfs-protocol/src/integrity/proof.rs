@@ -3,11 +3,13 @@
 //! The hash of the shard follows from the chunks and their proof. The reader knows the length of the shard and the range,
 //! and so the shape of the tree: a node chooses nothing but the values.
 
-use super::{HASH_BYTES, ShardHash, altered, chaining_value, subtree};
+use super::{ShardHash, altered, chaining_value};
 use crate::error::Result;
-use crate::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES};
+use crate::settings::HASH_CHUNK_BYTES;
 use blake3::hazmat::{ChainingValue, Mode, left_subtree_len, merge_subtrees_non_root, merge_subtrees_root};
 use std::ops::Range;
+#[cfg(any(test, feature = "network"))]
+use {super::HASH_BYTES, super::subtree, crate::settings::BLOCK_BYTES};
 
 impl ShardHash {
     /// Verifies whole chunks of a shard of `shard_bytes` bytes. They begin at `offset`.
