@@ -7,7 +7,7 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 
 /// A path in TorchFS. It begins with `/` and may contain any other bytes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RemotePath {
     path: Vec<u8>,
     has_trailing_slash: bool,
@@ -88,6 +88,13 @@ impl RemotePath {
 impl fmt::Display for RemotePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&printable(&self.path))
+    }
+}
+
+impl fmt::Debug for RemotePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let slash = if self.has_trailing_slash && self.path != b"/" { "/" } else { "" };
+        write!(f, "\"{self}{slash}\"")
     }
 }
 

@@ -68,6 +68,13 @@ impl ReadPriority {
         }
     }
 
+    /// Whether the reads began before a reader needed them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_prefetch(&self) -> bool {
+        self.is_raised.is_some()
+    }
+
     /// Whether a reader waits.
     #[must_use]
     pub fn is_waited_for(&self) -> bool {

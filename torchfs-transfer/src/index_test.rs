@@ -26,6 +26,10 @@ async fn members_and_the_samples_of_webdataset_are_read_from_all_archives_or_fro
     client.write_file("/d/good/b.tar", archive(&[])).await.unwrap();
     client.write_file("/d/good/c.tar", archive(&["x/2.cls", "x/2.jpg"])).await.unwrap();
     client.write_file("/d/cut.tar", archive(&["3.jpg"])[..1600].to_vec()).await.unwrap();
+    client.mkdir("/d/mixed").await.unwrap();
+    for path in ["/d/good/a.tar.gz", "/d/good/sizes.json.gz", "/d/mixed/a.tar", "/d/mixed/b.TGZ"] {
+        client.write_file(path, archive(&["4.jpg"])).await.unwrap();
+    }
     client.create_snapshot("/d", "v1").await.unwrap();
     index_snapshot(&client, "/d@v1", Default::default()).await.unwrap();
     let read = async |source| -> Vec<Sample> {
@@ -43,4 +47,6 @@ async fn members_and_the_samples_of_webdataset_are_read_from_all_archives_or_fro
     assert_eq!(samples[1].field("jpg").unwrap(), long);
     let error = client.dataset(Source::webdataset("/d@v1")).await.unwrap_err();
     assert!(error.to_string().contains("/d@v1/cut.tar"), "{error}");
+    let error = client.dataset(Source::webdataset("/d@v1/mixed")).await.unwrap_err();
+    assert!(error.to_string().contains("b.TGZ is compressed"), "{error}");
 }

@@ -9,7 +9,7 @@ use super::readahead::{FetchRequest, Fetcher, PieceOrigin, ReadBuffers, ReadPiec
 use super::stream::RUN_BYTES_MAX;
 use super::{ByteSource, CHUNK_BYTES, Cache, READAHEAD_BYTES_DEFAULT, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::{Error, ErrorKind, Result};
-use crate::waits::{WaitCause, waiting_for};
+use crate::waits::{ReadPriority, WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::VecDeque;
@@ -70,11 +70,16 @@ impl Reading<'_> {
             for part in cut(range, PART_BYTES) {
                 has_waited |= self.read_part(part, &mut out).await?;
             }
-            if let Some(shared) = self.shared {
+            if let Some(shared) = self.counting() {
                 if has_waited { &shared.counters.misses } else { &shared.counters.hits }.add(1);
             }
             Ok(if out.len() == 1 { out.swap_remove(0) } else { out.concat().into() })
         })
+    }
+
+    /// A prefetch may wait for another one. The reader that needs its bytes counts its own wait.
+    fn counting(&self) -> Option<&Arc<Shared>> {
+        self.shared.filter(|_| !ReadPriority::current().is_prefetch())
     }
 
     /// Returns whether it waited for storage.
@@ -132,7 +137,7 @@ impl Reading<'_> {
             }
         };
         let fetched = waiting_for(WaitCause::Storage, wait).await;
-        if let Some(shared) = self.shared {
+        if let Some(shared) = self.counting() {
             shared.index().epochs.stalled(began.elapsed());
         }
         fetched

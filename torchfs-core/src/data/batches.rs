@@ -5,7 +5,7 @@ use super::rows::{OrderPlace, SampleRows};
 use super::sample::Sample;
 use super::sample_set::SampleSet;
 use super::sampler::{EpochStart, SampleOrder, SamplerState};
-use crate::blocking::{blocking, spawn_blocking};
+use crate::blocking::spawn_blocking;
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
 use futures::future::BoxFuture;
@@ -142,10 +142,11 @@ async fn announce_parts(
                 let indices: Vec<usize> = unread.by_ref().take(count).collect();
                 // The batch of a wrong index reports it.
                 let rows: Vec<u32> = indices.iter().flat_map(|&index| of_part.rows_of(index)).flatten().collect();
-                Ok((indices, rows, unread.peek().is_some().then_some(unread)))
+                (indices, rows, unread.peek().is_some().then_some(unread))
             };
             let (indices, rows);
-            (indices, rows, rest) = blocking(take).await?;
+            let failed = |error| Error::caused(ErrorKind::Cancelled, "take the next indices of the order", error);
+            (indices, rows, rest) = spawn_blocking(take).await.map_err(failed)?;
             if !rows.is_empty() {
                 let batch_size = batch_size.min(indices.len()) * rows.len().div_ceil(indices.len());
                 let place =

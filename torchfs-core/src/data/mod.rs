@@ -43,6 +43,8 @@ mod sample_set;
 mod sampler;
 mod source;
 
+#[doc(no_inline)]
+pub use crate::client::RecordRange;
 pub use batches::{Batch, Batches};
 #[doc(hidden)]
 pub use rows::OrderPlace;

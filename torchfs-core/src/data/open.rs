@@ -29,11 +29,14 @@ const INDEXED_FILES_MIN: u32 = if cfg!(test) { 100 } else { 100_000 };
 const INDEXED_MEAN_BYTES_MAX: u64 = 1 << 20;
 const LISTED_FILES_MAX: u32 = 1 << 22;
 
+/// The ends of the names of compressed tar archives.
+const COMPRESSED_SUFFIXES: [&str; 6] = [".tgz", ".tar.gz", ".tar.zst", ".tar.xz", ".tar.bz2", ".tar.lz4"];
+
 /// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
 const PROBED_ROWS: usize = 64;
 
-/// Rows that are hashed between two turns of other tasks.
-const HASHED_AT_A_TIME: usize = 1024;
+/// Rows that are examined between two turns of other tasks.
+const ROWS_AT_A_TIME: usize = 1024;
 
 impl Client {
     /// Finds the samples of a dataset: see [`data`](crate::data). It lists a directory once, or uses the index of its
@@ -92,7 +95,7 @@ async fn fingerprint(data: &SampleSet) -> Result<[u8; 32]> {
     let step = if table.frozen.is_some() { table.used.len().div_ceil(PROBED_ROWS).max(1) } else { 1 };
     let mut rows = (table.used.start as u32..table.used.end as u32).step_by(step);
     while rows.len() > 0 {
-        let (some, mut text) = (Vec::from_iter(rows.by_ref().take(HASHED_AT_A_TIME)), Vec::new());
+        let (some, mut text) = (Vec::from_iter(rows.by_ref().take(ROWS_AT_A_TIME)), Vec::new());
         for row in data.describe_rows(&some).await? {
             [&row.name[..], b"\0", &row.offset.to_le_bytes()].iter().for_each(|part| text.extend_from_slice(part));
         }
@@ -240,9 +243,10 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
     let root = if client.stat(&path).await?.kind == FileKind::Directory { path.clone() } else { path.parent() };
     let unsupported = |reason: String| Err(Error::new(ErrorKind::Unsupported, format!("{path}: {reason}")));
     let Some(directory) = client.open_frozen(root.bytes(), None).await? else {
-        let command = format!("torchfs snapshot {} v1 --index", shell_quoted(root.to_string()));
+        let command = format!("torchfs snapshot {} LABEL --index", shell_quoted(root.to_string()));
+        let frozen = format!("{root}@LABEL{}", printable(&path.bytes()[root.bytes().len()..]));
         return unsupported(format!(
-            "archives are read by the index of a snapshot: run `{command}`, and read {root}@v1"
+            "archives are read by the index of a snapshot: run `{command}`, and read {frozen}"
         ));
     };
     let Some(summary) = directory.summary().transpose()? else {
@@ -274,8 +278,15 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
     let files = RangeFiles(groups.iter().map(archive).collect());
     let chosen: Vec<usize> = (0..groups.len()).filter(|&at| root == path || files.0[at].0 == path).collect();
     if let Some(&at) = chosen.iter().find(|&&at| groups[at].rows.is_none()) {
-        let reason = "which is damaged, is no plain tar file, or has sparse or repeated members";
+        let reason = "which is damaged, is no plain tar file, or has sparse or repeated members; \
+                      write it again, or make files of its members with `torchfs unpack`";
         return unsupported(format!("the index lacks the members of {}, {reason}", files.0[at].0));
+    }
+    if root == path
+        && let Some(name) = compressed_archive(client, &directory, groups).await?
+    {
+        let reason = "is compressed, so its samples would be missing; decompress it, and make a new snapshot";
+        return unsupported(format!("{} {reason}", printable(&name)));
     }
     let (Some(&first), Some(&last)) = (chosen.first(), chosen.last()) else {
         return Err(no_samples("an archive is an uncompressed file whose name ends with .tar").context(&path));
@@ -286,4 +297,33 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
     }
     let rows = SampleRows::Archived(IndexedRows { directory: directory.clone(), selection }, files, ends);
     Ok(SampleTable { used, frozen: Some(directory), ..SampleTable::new(0, rows) })
+}
+
+/// The first one below a directory that has no decompressed copy beside it. `archives` are sorted by name.
+async fn compressed_archive(
+    client: &Client,
+    directory: &Arc<FrozenDirectory>,
+    archives: &[RowGroup],
+) -> Result<Option<Vec<u8>>> {
+    let suffixes = Some(COMPRESSED_SUFFIXES.map(|suffix| suffix.trim_start_matches(".tar").to_owned()).into());
+    let view = match directory.view(Selection { of: SelectionKind::Files, suffixes }).await? {
+        Some(view) => view,
+        None => {
+            let selection = Selection { of: SelectionKind::Files, suffixes: None };
+            IndexedRows { directory: directory.clone(), selection }.view().await?
+        }
+    };
+    let lacks_copy = |name: &Vec<u8>| {
+        let suffix = COMPRESSED_SUFFIXES.iter().find(|suffix| name.to_ascii_lowercase().ends_with(suffix.as_bytes()));
+        let copy = suffix.map(|suffix| [&name[..name.len() - suffix.len()], b".tar"].concat());
+        copy.is_some_and(|copy| archives.binary_search_by(|archive| archive.name.cmp(&copy)).is_err())
+    };
+    let mut positions = 0..view.totals().0;
+    while !positions.is_empty() {
+        let rows = view.rows(client, &Vec::from_iter(positions.by_ref().take(ROWS_AT_A_TIME))).await?;
+        if let Some(name) = rows.into_iter().map(|row| row.name).find(lacks_copy) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 /// A dataset: samples with the indices from 0 on. [`Client::dataset`] makes it. Cheap to clone.
 ///
-/// It keeps the samples that it began with. Of a live file, it reads the present content. If its snapshot is removed or
-/// replaced, reads fail with `Stale`. All its reads are safe to cancel.
+/// It keeps the samples that it began with. Of a live file, it reads the present content. It never reads another
+/// snapshot: within ten seconds after its own is removed or replaced, reads fail with `Stale`.
 #[derive(Clone)]
 pub struct SampleSet {
     pub(super) client: Client,

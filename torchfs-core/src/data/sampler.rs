@@ -142,7 +142,7 @@ impl Sampler {
     }
 
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
-    /// batches may have changed.
+    /// batches may have changed. Behind the last batch of an epoch, it is still in that epoch, with no samples left.
     ///
     /// # Errors
     /// `InvalidInput` for the state of other samples, of another snapshot, or of another kind of order.
@@ -200,7 +200,8 @@ impl Sampler {
 /// What [`SampleSet::batches`] takes: a `&Sampler`, or any iterator of indices, also one without an end.
 ///
 /// An iterator counts as epoch 0. It runs on another thread, up to about 100,000 indices ahead of the batches, so it must
-/// not wait for them. To resume it, skip the [consumed](SamplerState::consumed) indices yourself.
+/// not wait for them. The first batch waits for 8,192 of them.
+/// To resume it, skip the [consumed](SamplerState::consumed) indices yourself.
 pub struct SampleOrder(OrderSource);
 
 pub(super) type IndexIterator = Box<dyn Iterator<Item = usize> + Send>;

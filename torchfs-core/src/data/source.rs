@@ -83,7 +83,7 @@ impl Source {
     }
 
     /// Keeps the files or members whose names end with one of these, in upper or lower case. It also drops what macOS adds,
-    /// such as `._cat.jpg`. It applies to `files`, `classes` and `tar_members`.
+    /// such as `._cat.jpg` and the class `__MACOSX`. It applies to `files`, `classes` and `tar_members`.
     pub fn suffixes(self, suffixes: impl IntoIterator<Item: AsRef<str>>) -> Source {
         Source { suffixes: Some(suffixes.into_iter().map(|suffix| suffix.as_ref().to_lowercase()).collect()), ..self }
     }

@@ -48,7 +48,7 @@ fn main() -> Result<()> {
             );
         }
     }
-    for epoch in client.as_async().epochs().unwrap_or_default() {
+    for epoch in client.as_async().epochs().unwrap_or_default().iter().filter(|row| row.epoch.is_some()) {
         println!("{} of {} samples were local before their turn", epoch.hits, epoch.opens);
     }
 

@@ -4,6 +4,7 @@ use super::snapshots::start;
 use super::{ClientRig, pattern};
 use crate::cache::Cache;
 use crate::data::{Batch, Remainder, Sample, SampleOrder, SampleSet, Sampler, Source};
+use crate::shard::fault::Fault;
 use crate::{BatchEntry, Client, EpochOrder, ErrorKind, RecordRange, RemotePath, UploadOptions};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::time::Duration;
@@ -126,7 +127,7 @@ async fn a_wrong_source_is_refused_with_its_cause() {
         (Source::files("/empty"), "/empty: there are no samples: it has no files"),
         (Source::files("/d").suffixes(["*.png"]), "the first is 'a.png'"),
         (Source::classes("/d"), "a class is a subdirectory"),
-        (Source::tar_members("/d/b.tar"), "torchfs snapshot /d v1 --index"),
+        (Source::tar_members("/d/b.tar"), "snapshot /d LABEL --index`, and read /d@LABEL/b.tar"),
         (Source::webdataset("/d@v1"), "torchfs snapshot index /d@v1"),
         (Source::webdataset("/d@v1").suffixes([".jpg"]), "suffixes apply only"),
         (Source::paths(["/d/a.png", "/d/c"]), "/d/c: no such file"),
@@ -225,6 +226,19 @@ async fn each_source_is_prefetched_and_its_order_ends_with_its_batches() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_prefetch_that_waits_for_another_one_is_no_stall_of_the_reader() {
+    let (rig, dir) = (ClientRig::new().await, tempfile::tempdir().unwrap());
+    write_named(&rig.client().await, numbered(50)).await;
+    rig.set_faults(0, Some(Fault::Delay(Duration::from_millis(5))));
+    let client = rig.client_with(Client::builder().cache(Cache::builder(dir.path()))).await;
+    let data = client.dataset(Source::files("/d")).await.unwrap();
+    read(&data, &Sampler::shuffled(&data, 1).epochs(2), 50).await;
+    let (stalls, stats) =
+        (client.epochs().unwrap().iter().map(|it| it.stalls).sum::<u64>(), client.cache_stats().unwrap());
+    assert!(stalls <= 2 && stats.hits + stats.misses == 100, "{stalls} {stats:?}");
+}
+
 #[tokio::test]
 async fn an_endless_iterator_loses_no_batch_if_each_wait_is_cancelled() {
     let client = start().await.1;
@@ -308,7 +322,7 @@ async fn an_order_on_an_index_and_its_reads_need_no_request_for_each_directory_o
 async fn the_small_files_of_an_unannounced_batch_share_their_requests() {
     let (rig, dir) = (ClientRig::new().await, tempfile::tempdir().unwrap());
     write_named(&rig.client().await, numbered(200)).await;
-    rig.set_faults(0, Some(crate::shard::fault::Fault::Delay(Duration::from_millis(1))));
+    rig.set_faults(0, Some(Fault::Delay(Duration::from_millis(1))));
     let client = rig.client_with(Client::builder().cache(Cache::builder(dir.path()))).await;
     let paths: Vec<_> = numbered(200).iter().step_by(2).map(|name| format!("/d/{name}")).collect();
     _ = (rig.requests(), rig.take_meta_requests());
