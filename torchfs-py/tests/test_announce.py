@@ -9,6 +9,7 @@ from pathlib import Path
 import lightning.pytorch as lightning
 import pytest
 import torch
+from accelerate.data_loader import prepare_data_loader
 from conftest import RecordedMount, make_files
 from lightning import Fabric
 from programs import run_ranks
@@ -191,6 +192,45 @@ def test_lightning_announces_tests_and_predictions_and_withdraws_them(data, told
     (texts,) = run_ranks(program)
     assert [(name, len(files)) for name, _, begins, files in texts if begins] == [("test 0", 8), ("test 1", 6), ("predict", 60)]
     assert sorted(name for name, epoch, _, _ in texts if epoch is None) == ["predict", "test 0", "test 1"]
+
+
+def test_lightning_announces_only_the_batches_of_its_sanity_check(data, told):
+    class Trained(lightning.LightningModule):
+        def training_step(self, _):
+            pass
+
+        validation_step = training_step
+
+        def configure_optimizers(self):
+            pass
+
+    def program():
+        hook = torchfs.lightning.AnnounceCallback()
+        trainer = lightning.Trainer(accelerator="cpu", callbacks=hook, logger=False, enable_checkpointing=False, max_epochs=1)
+        trainer.fit(Trained(), DataLoader(data, 4), DataLoader(data, 4))
+        return told()
+
+    (texts,) = run_ranks(program)
+    assert [len(files) for name, _, begins, files in texts if begins and name == "validation"] == [8, 60]
+
+
+@pytest.mark.parametrize("kind", [DistributedSampler, torchfs.ResumableSampler])
+@pytest.mark.parametrize("split_batches", [False, True])
+def test_a_loader_that_is_divided_among_ranks_twice_is_refused(kind, split_batches, data, told):
+    def loader(replicas):
+        return DataLoader(data, 2, sampler=kind(data, num_replicas=replicas, rank=0))
+
+    def prepared(loader):
+        return prepare_data_loader(loader, num_processes=2, process_index=0, split_batches=split_batches)
+
+    def program():
+        with pytest.raises(ValueError, match="among 2 ranks twice"):
+            announce(prepared(loader(2)))
+        with pytest.raises(ValueError, match="among 2 ranks twice"):
+            read(prepared(announce(loader(2))))
+        return [len(read(announce(each))) for each in (loader(2), prepared(loader(1)))]
+
+    assert list(run_ranks(program)) == [[30, 30]]
 
 
 def test_trainer_announces_an_evaluation_without_training_and_withdraws_it(data, told, tmp_path):

@@ -4,10 +4,11 @@ import copy
 import sys
 from array import array
 from functools import lru_cache
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
+from typing import Any, Callable, Dict, Iterator, List, Optional
 
 from torch.utils.data import BatchSampler, DataLoader, Sampler
 
+from torchfs._datasets.sample_paths import Paths
 from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.loaders import Request, install, register
 from torchfs.mount import Mount, PathLike
@@ -50,7 +51,7 @@ class ScheduledSampler(StandIn, Sampler):
         sampler: Any,
         dataset: Any = None,
         *,
-        paths: Optional[Iterable[PathLike]] = None,
+        paths: Optional[Paths] = None,
         mount: Optional[PathLike] = None,
         epoch: Optional[int] = None,
         num_workers: Optional[int] = None,

@@ -96,7 +96,7 @@ def _role_of(reference: weakref.ref[Any], loader: Any) -> Role | None:
     epoch = trainer.current_epoch
     limit: Any = combined.limits[place] if combined.limits else math.inf
     # A shorter loader starts again when it ends, and the longest one decides when all stop.
-    if trainer.sanity_checking or limit == math.inf or (trainer.training and len(loaders) > 1):
+    if limit == math.inf or (trainer.training and len(loaders) > 1):
         return Role(label, epoch)
     done = 0
     if trainer.training and loop.restarting and loop.epoch_progress.current.started > epoch:

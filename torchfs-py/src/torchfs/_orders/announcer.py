@@ -220,7 +220,7 @@ class Announcer:
         if reading.workers is not None:
             hints["workers"] = max(reading.workers, 1) * len(orders)
         if batch_size is not None:
-            hints["batch_size"] = batch_size
+            hints["batch_size"] = batch_size * reading.files.files_per_sample
         return Order(lines, indices, hints)
 
 

@@ -7,7 +7,7 @@ frameworks build and start loaders where no callback can reach them. The loaders
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Callable, TypeVar
@@ -17,11 +17,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from torchfs._datasets.bound_loaders import bind_loaders
 from torchfs._datasets.identity_map import IdentityMap
+from torchfs._datasets.sample_paths import Paths
 from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.named_plan import with_rank
 from torchfs._orders.samples import SampleFiles, whole
 from torchfs._orders.shards import ShardHook, announce_shards, is_stream
-from torchfs._samplers.ranks import ranks_clash
+from torchfs._samplers.ranks import ranks_clash, refuse_divided_twice
 from torchfs._samplers.rehearsal import layers_of
 from torchfs._samplers.standin import StandIn, own_attributes
 from torchfs.mount import PathLike
@@ -36,21 +37,22 @@ def announce(
     *,
     name: str | None = None,
     epoch: int | None = None,
-    paths: Iterable[PathLike] | None = None,
+    paths: Paths | None = None,
     mount: PathLike | None = None,
 ) -> _Loader:
     """Makes `loader` announce the order of each epoch to the mount of its files, and returns it. Its samples do not change.
 
     This extends to all loaders of the same dataset, such as those that Accelerate or Fabric make from `loader`.
 
-    loader: a DataLoader, also a stateful or prepared one, or a WebLoader.
+    loader: a DataLoader, also a stateful or prepared one, a WebLoader, or a wrapper with the attribute `loader`.
     name: how `torchfs stats --epochs` calls the order. By default, the directory of the files.
     epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
-    paths: the path of each sample, if the dataset does not tell them.
+    paths: the file or files of each sample, if the dataset does not tell them: a list, a column or a function of the index.
     mount: a path on the mount. By default, it is found from the dataset.
 
-    Raises TypeError or ValueError for invalid arguments. If an order cannot be announced, there is a warning, and training
-    continues. Iteration raises RuntimeError if announcing would change the samples.
+    Raises TypeError or ValueError for invalid arguments, and for a loader that is divided among ranks twice. If an order cannot
+    be announced, there is a warning, and training continues.
+    Iteration raises RuntimeError if announcing would change the samples.
     """
     epoch = whole("epoch", epoch, 0)
     if name is not None and not (isinstance(name, str) and name):
@@ -71,6 +73,7 @@ def announce(
         return loader
     if inner is None:
         raise TypeError(f"announce takes a DataLoader, not a {type(loader).__name__}")
+    refuse_divided_twice(inner.sampler if inner.batch_sampler is None else inner.batch_sampler)
     files = SampleFiles(inner.dataset, paths, mount)
     if files.lines and hasattr(inner.dataset, "__len__") and len(inner.dataset) != len(files.lines):
         files.refuse(f"the dataset has {len(inner.dataset)} samples and {len(files.lines)} paths, so no order is announced")
@@ -133,9 +136,9 @@ def register(dataset: Any, request: Request) -> None:
 
 
 def torch_loader(loader: Any) -> Any | None:
-    """The DataLoader that does the work for a loader of Accelerate, Fabric, XLA or webdataset."""
+    """The DataLoader that does the work for a loader of Accelerate, Fabric, XLA, timm or webdataset."""
     attributes = getattr(loader, "__dict__", {})
-    for name in ("base_dataloader", "_dataloader", "_loader"):
+    for name in ("base_dataloader", "_dataloader", "_loader", "loader"):
         if name in attributes and (inner := torch_loader(attributes[name])) is not None:
             return inner
     if isinstance(attributes.get("pipeline"), list) and attributes["pipeline"]:
@@ -175,6 +178,7 @@ class _IndexSampler(StandIn):
         self._iterators += 1
         found = None
         if loader is not None and not isinstance(loader.dataset, IterableDataset):
+            refuse_divided_twice(self._stands_for)
             found = quietly(_prepare, loader, self._stands_for)
         elif loader is not None and self._iterators != 2:
             # A loader with workers asks twice for its first epoch.

@@ -1,17 +1,20 @@
-"""`SampleFiles`: the file of each sample of a dataset, and the mount that holds them."""
+"""`SampleFiles`: the files of each sample of a dataset, and the mount that holds them."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from itertools import chain, islice
 from operator import index
 from typing import Any
 
+from torchfs._client.agent import Agent
 from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.urls import is_url
 from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.file_orders import FileLines, file_lines
 from torchfs._datasets.record_orders import RecordLines, record_indexes
+from torchfs._datasets.sample_paths import Paths, sample_paths
 from torchfs._orders.orders import follows_names
 from torchfs._samplers.indexed import is_indexed
 from torchfs.agent_mount import AgentMount
@@ -29,7 +32,7 @@ _PART_TEXT_BYTES = 96 << 20
 
 
 class SampleFiles:
-    """`lines` has the line of each sample in an order. It is empty, after a warning, if no order can be announced.
+    """`lines` has the text of each sample in an order, a line for each file. It is empty, after a warning, if there is no order.
 
     Raises TypeError if the dataset does not tell its paths.
     """
@@ -38,21 +41,27 @@ class SampleFiles:
     snapshot_roots: Sequence[SnapshotRoot] = ()
     # Whether some samples are read by the index of a snapshot.
     is_indexed = False
+    # The mean, rounded up.
+    files_per_sample = 1
 
-    def __init__(self, dataset: Any, paths: Iterable[PathLike] | None = None, mount: PathLike | None = None) -> None:
-        if isinstance(paths, (str, bytes)):
+    def __init__(self, dataset: Any, paths: Paths | None = None, mount: PathLike | None = None) -> None:
+        if isinstance(paths, (str, bytes, os.PathLike)):
             raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
         if dataset is None and paths is None:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
-        samples = dataset if paths is None else list(paths)
+        rows = None if paths is None and record_indexes(dataset) else sample_paths(dataset, paths)
+        samples = dataset if rows is None else list(chain.from_iterable(rows))
         self.lines: Any = []
         self.snapshot_roots = snapshot_roots(samples)
         self.is_indexed = is_indexed(samples)
         if record_indexes(samples):
             self._find_records(samples)
             return
-        self.mount = _mount(mount, samples)
+        self.mount = _mount(mount, samples, agent_of(dataset) if paths is None else None)
         self.lines = (file_lines(samples, self.mount) or name_files(samples, self.mount)) if self.mount else []
+        if rows and self.lines:
+            self.files_per_sample, each = -(-len(self.lines) // len(rows)), iter(self.lines)
+            self.lines = ["\n".join(filter(None, islice(each, len(row)))) or None for row in rows]
         # Whether the mount follows an order for each loader.
         self.named: bool = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
         if self.mount and not self.lines:
@@ -73,7 +82,7 @@ class SampleFiles:
         lines = self.lines
         paths = lines.files if isinstance(lines, RecordLines) else lines.extremes() if isinstance(lines, FileLines) else lines
         plain = [line for line in paths if line and line[0] != '"'] or [""]
-        return os.path.dirname(os.path.commonprefix(plain)) or "loader"
+        return os.path.dirname(os.path.commonprefix(plain).partition("\n")[0]) or "loader"
 
     @property
     def first_part_samples(self) -> int:
@@ -132,13 +141,12 @@ def whole(name: str, number: Any, least: int) -> int | None:
     return checked
 
 
-def _mount(given: PathLike | None, samples: Any) -> Mount | None:
+def _mount(given: PathLike | None, samples: Any, agent: Agent | None) -> Mount | None:
     path = first_path(samples) if given is None else given
     if path is None:
         warn("the dataset is empty, so no order is announced")
         return None
-    agent = agent_of(samples) if is_url(path) else None
-    found = find_mount(path) if agent is None else AgentMount(agent)
+    found = AgentMount(agent) if agent is not None and is_url(path) else find_mount(path)
     if found is None:
         warn(f"{os.fspath(path)} is {'no' if given is not None else 'not on a'} TorchFS mount, so no order is announced")
     return given if found and isinstance(given, Mount) else found

@@ -1,4 +1,4 @@
-"""One order for all ranks of a machine, for `gather=` and for mounts that follow only one sequence of epochs."""
+"""How ranks share an order. Those of a machine have one for `gather=`, and on mounts that follow only one sequence of epochs."""
 
 from __future__ import annotations
 
@@ -6,8 +6,25 @@ import os
 from array import array
 from typing import Any
 
-from torchfs._samplers.rehearsal import Draw
+from torchfs._samplers.rehearsal import Draw, layers_of
 from torchfs.prediction import innermost, of_ranks_after
+
+# The samplers with which Accelerate and Lightning divide another one, and their attribute for the number of ranks.
+_DIVIDERS = {"BatchSamplerShard": "num_processes", "DistributedSamplerWrapper": "num_replicas"}
+
+
+def refuse_divided_twice(sampler: Any) -> None:
+    """Raises ValueError if a framework divides what is already one rank's share. Another number of shares may be folds."""
+    ranks, divider = 1, ""
+    for layer in layers_of(sampler):
+        name = type(layer).__name__
+        if ranks > 1 and getattr(layer, "num_replicas", None) == ranks:
+            raise ValueError(
+                f"the loader is divided among {ranks} ranks twice, by {name} and by {divider}, so an epoch would have "
+                f"1/{ranks} of the samples: keep it out of Accelerate's prepare, or give Lightning use_distributed_sampler=False"
+            )
+        if name in _DIVIDERS:
+            ranks, divider = getattr(layer, _DIVIDERS[name], 1), name
 
 
 def read_here(sampler: Any, own: array[int]) -> list[array[int]] | None:
