@@ -93,6 +93,9 @@ class Run:
 
     def sampler(self):
         kind, count = self.setting.sampler.split()[0], len(self.data)
+        if kind == "distributed" and self.setting.framework == "accelerate":
+            # `prepare` divides it among the ranks.
+            return DistributedSampler(self.data, 1, 0, seed=3)
         if kind == "distributed":
             return DistributedSampler(self.data, self.setting.ranks, self.rank, seed=3)
         if kind == "weighted":
