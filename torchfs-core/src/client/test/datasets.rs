@@ -281,7 +281,8 @@ async fn an_order_keeps_up_with_its_reader_when_all_files_are_replaced() {
     let mut batches = data.batches(&Sampler::shuffled(&data, 1).endless(), 10);
     for epoch in 0..5 {
         batches.try_next().await.unwrap();
-        assert_eq!(client.announced_named()[0].1.epoch, epoch);
+        // An epoch that was announced after the last replacement is read whole, and has gone too.
+        assert_eq!(client.announced_named().iter().map(|it| it.1.epoch).find(|&left| left < epoch), None);
         write_named(&client, numbered(10)).await;
     }
 }
