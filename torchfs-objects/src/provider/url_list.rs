@@ -1,9 +1,10 @@
 //! [`UrlList`]: a text file of URLs, and the names of their files. A bad line spoils no other. A list of failed URLs says
 //! how the whole list named them, so that a second run fills the same places.
 
-use super::url_table::TableLayout;
+use super::url_table::{TableLayout, lines_of_row};
 use crate::object_url::{ObjectUrl, UrlRoot, encode_path};
 use percent_encoding::percent_decode_str;
+use std::borrow::Cow;
 use std::collections::HashMap;
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{Error, ErrorKind, Result};
@@ -42,11 +43,14 @@ impl UrlList {
     /// `file_name` is that of the list.
     pub(super) fn parse(text: &str, file_name: &str) -> Result<Self> {
         let has_content = |line: &str| line.contains(|c: char| !c.is_whitespace() && !",;\"".contains(c));
-        let rows: Vec<&str> = lines(text).filter(|line| has_content(line) && !line.starts_with('#')).collect();
+        let all = rows_of(text);
+        let lines = all.iter().map(|(row, number)| (&**row, number));
+        let rows: Vec<&str> =
+            lines.clone().map(|(row, _)| row).filter(|line| has_content(line) && !line.starts_with('#')).collect();
         let layout = TableLayout::of(&rows, file_name.to_ascii_lowercase().ends_with(".csv"));
         let mut is_header_due = layout.has_header();
         let (mut list, mut naming) = (UrlList::default(), None);
-        for (line, number) in lines(text).zip(1..) {
+        for (line, number) in lines {
             if let Some(stated) = line.strip_prefix(PARTIAL_LIST_MARK) {
                 if naming.replace(stated).is_some_and(|earlier| earlier != stated) {
                     return Err(invalid(format!("line {number} begins a part of another list; copy each by itself")));
@@ -139,9 +143,16 @@ impl UrlList {
     }
 }
 
-/// Also ends a line at the separators of Unicode.
-fn lines(text: &str) -> impl Iterator<Item = &str> {
-    text.split(['\n', '\u{85}', '\u{2028}', '\u{2029}']).map(str::trim)
+/// The rows, each with the number of its first line. Outside of JSON, a line also ends at the separators of Unicode.
+fn rows_of(text: &str) -> Vec<(Cow<'_, str>, usize)> {
+    let ends = |line: &str| if line.starts_with("{\"") { &[][..] } else { &['\u{85}', '\u{2028}', '\u{2029}'] };
+    let lines: Vec<&str> = text.split('\n').flat_map(|line| line.split(ends(line))).map(str::trim).collect();
+    let (mut rows, mut at) = (Vec::with_capacity(lines.len()), 0);
+    while let count @ 1.. = lines_of_row(&lines[at..]) {
+        rows.push((if count == 1 { lines[at].into() } else { lines[at..at + count].join(" ").into() }, at + 1));
+        at += count;
+    }
+    rows
 }
 
 /// Returns a URL with its whole path as key, or what is wrong with its line.
@@ -197,7 +208,15 @@ mod tests {
 
     #[test]
     fn a_table_gives_its_urls_and_a_url_keeps_its_commas() {
-        let cases: [(&str, &str, &[&str]); 17] = [
+        let cases: [(&str, &str, &[&str]); 21] = [
+            ("l.csv", "url,text\nU/a,\"a \"\"cat\"\"\n\nU/x\"\nU/b,dog", &["a", "b"]),
+            ("l.csv", "\"a\r\ncat\",U/a\r\ndog,U/b", &["a", "b"]),
+            ("l.csv", "U/a,\"cat\nU/b,\"dog\nU/c,cow", &["a", "b", "c"]),
+            (
+                "l",
+                "{\"URL\": \"U/a\", \"t\": \"U/x\u{2028}\"}\n{\"i\":\"U/b\"}\n{}",
+                &["a", "b", "line 3 has no field with a URL"],
+            ),
             ("l.tsv", "a \"cat #1\tU/a\n#sun\tU/b\t3\n# old\tU/c\nU/d\tfrom U/x", &["a", "b", "d"]),
             ("l.tsv", "caption\timage_url\nU/x, a cat\tU/a", &["a"]),
             ("l.csv", "U/a,cat\nU/b?w=1,\"a, \"\"dog\"\"\"\n\"U/c,d\",e", &["a", "b?w=1", "c,d"]),

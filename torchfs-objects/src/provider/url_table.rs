@@ -1,9 +1,11 @@
-//! [`TableLayout`]: finds the URL in a line of a list, which may be a row of a TSV or CSV file. A URL may contain commas
+//! [`TableLayout`]: finds the URL in a line of a list, which may be a row of a TSV, CSV or JSONL file. A URL may contain commas
 //! and semicolons, so these end it only if the line, the header or the name of the list shows a table.
 
 use super::error_page::NamedFormat;
 
 const SEPARATORS: [char; 2] = [',', ';'];
+
+const ROW_LINES_MAX: usize = 100;
 
 /// What all lines of a list have in common.
 #[derive(Debug, Default)]
@@ -21,7 +23,7 @@ impl TableLayout {
         let separator = first.find('\t').or_else(|| first.find(SEPARATORS)).and_then(|at| first[at..].chars().next());
         let header = cells(&first.to_lowercase(), separator);
         let mut layout = TableLayout::default();
-        if !first.contains(['/', '.']) && header.iter().any(|name| names_url(name)) {
+        if !first.contains(['/', '.', '{']) && header.iter().any(|name| names_url(name)) {
             (layout.separator, layout.header) = (separator, header);
         } else if let Some(separator) = evident_separator(first).or(separator).filter(|_| is_csv) {
             let is_cut_url = |row: &str| is_url(row) && is_of_data(row) && !is_of_data(&cells(row, Some(separator))[0]);
@@ -46,6 +48,11 @@ impl TableLayout {
 
     /// Returns the text that should be the URL of a row, or what is wrong with the row.
     pub(super) fn url_in(&self, row: &str) -> Result<String, &'static str> {
+        if row.starts_with('{')
+            && let Ok(fields) = serde_json::from_str(row)
+        {
+            return url_among(&fields);
+        }
         let mut cells = self.cells(row);
         if self.has_header() && self.separator.is_some_and(|it| it != '\t') && cells.len() > self.header.len() {
             return Err("has more columns than the header; put quotes around each value that contains the separator");
@@ -74,6 +81,31 @@ impl TableLayout {
     fn has_caption_first(&self, row: &str) -> bool {
         !is_url(row.trim_start_matches('#')) && self.cells(row).iter().any(|cell| is_url(cell))
     }
+}
+
+/// The only URL of a JSON object, or the only one with a name like `url`.
+fn url_among(fields: &serde_json::Map<String, serde_json::Value>) -> Result<String, &'static str> {
+    let urls = fields.iter().filter_map(|(name, value)| Some((name, value.as_str().filter(|it| is_url(it))?)));
+    let (named, others): (Vec<_>, Vec<_>) = urls.partition(|(name, _)| names_url(&name.to_lowercase()));
+    match (&named[..], &others[..]) {
+        ([(_, url)], _) | ([], [(_, url)]) => Ok(url.trim().to_owned()),
+        ([], []) => Err("has no field with a URL"),
+        _ => Err("has several URLs; give each a line"),
+    }
+}
+
+/// How many of these lines belong to the first row. A quoted value of CSV may span several. A quote that is not closed as CSV
+/// does it spoils no other line.
+pub(super) fn lines_of_row(lines: &[&str]) -> usize {
+    let is_odd = |line: &&str| line.matches('"').count() % 2 == 1;
+    let is_edge = |letter: Option<char>| letter.is_none_or(|letter| SEPARATORS.contains(&letter));
+    let opens = |line: &str| line.replace("\"\"", "").rsplit_once('"').is_some_and(|it| is_edge(it.0.chars().last()));
+    let closes = |line: &str| line.replace("\"\"", "").split_once('"').is_some_and(|it| is_edge(it.1.chars().next()));
+    let [first, rest @ ..] = lines else { return 0 };
+    if !is_odd(first) || first.starts_with(['#', '{']) || first.contains('\t') || !opens(first) {
+        return 1;
+    }
+    rest.iter().take(ROW_LINES_MAX).position(is_odd).filter(|&at| closes(rest[at])).map_or(1, |at| at + 2)
 }
 
 /// The separator of a row that cannot be a single URL.
