@@ -93,8 +93,12 @@ impl From<HealthFindings> for HealthReport {
             }
             (Verdict::Unavailable | Verdict::DataLoss, _) => format!("UNREADABLE: {}", unreadable(&findings)),
         };
-        let repairs = findings.repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores));
-        let repairs = repairs.chain(no_spare_line(&findings)).collect();
+        let (no_spare, mut repair) = (no_spare_line(&findings), findings.repair.clone());
+        if let Some(repair) = repair.as_mut().filter(|_| no_spare.is_some()) {
+            repair.silent_nodes.retain(|(_, seconds)| *seconds == 0);
+        }
+        let repairs = repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores));
+        let repairs = repairs.chain(no_spare).collect();
         HealthReport { verdict, headline, reasons, warnings, repairs, findings }
     }
 }
@@ -144,6 +148,9 @@ fn tolerance(findings: &HealthFindings, more: &str) -> String {
         format!("{count} {more}{kind} node failure{plural}")
     };
     let (storage, meta) = (health.storage.failures_tolerated, health.meta_failures_tolerated());
+    if (storage, meta) == (0, 0) && !machines::down(findings).is_empty() {
+        return "tolerates no further failure of a node or a machine".to_owned();
+    }
     let machines = machines::tolerance_text(findings, more);
     format!("tolerates {} and {}{machines}", failures(storage, "storage"), failures(meta, "metadata"))
 }
@@ -191,7 +198,8 @@ fn down_nodes(findings: &HealthFindings) -> Vec<String> {
     let name = |store: &StoreStatus| format!("{} ({})", store.record.id, printable(store.record.addr.as_bytes()));
     let down = findings.status.stores.iter().filter(is_down).map(name);
     let reasons = findings.reasons_down.iter().map(|(id, reason)| format!("storage node {id}: {reason}"));
-    node_reason("storage", down.collect(), "down").into_iter().chain(reasons).collect()
+    let machines = node_reason("machine", machines::down(findings), "down");
+    machines.into_iter().chain(node_reason("storage node", down.collect(), "down")).chain(reasons).collect()
 }
 
 fn other_reasons(findings: &HealthFindings) -> Vec<String> {
@@ -200,7 +208,7 @@ fn other_reasons(findings: &HealthFindings) -> Vec<String> {
     for state in ["down", "joining", "learner"] {
         let metas = status.metas.iter().filter(|meta| meta.state == state);
         reasons.extend(node_reason(
-            "metadata",
+            "metadata node",
             metas.map(|meta| format!("{} ({})", meta.id, meta.addr)).collect(),
             state,
         ));
@@ -258,9 +266,9 @@ fn node_reason(kind: &str, mut nodes: Vec<String>, state: &str) -> Option<String
     let names = nodes.join(", ");
     match count {
         0 => None,
-        1 => Some(format!("{kind} node {names} is {state}")),
-        2..=NODES_NAMED_MAX => Some(format!("{kind} nodes {names} are {state}")),
-        _ => Some(format!("{count} {kind} nodes are {state}, among them {names}")),
+        1 => Some(format!("{kind} {names} is {state}")),
+        2..=NODES_NAMED_MAX => Some(format!("{kind}s {names} are {state}")),
+        _ => Some(format!("{count} {kind}s are {state}, among them {names}")),
     }
 }
 
@@ -279,12 +287,15 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
     Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
 }
 
-/// Corrects the promise of a repair before it begins. From then on, metadata counts the shards that have no place.
+/// Replaces the promise of a repair before it begins. From then on, metadata counts the shards that have no place.
 fn no_spare_line(findings: &HealthFindings) -> Option<String> {
     let is_due = findings.repair.as_ref()?.silent_nodes.iter().any(|(_, seconds)| *seconds > 0);
     let (profile, up) = (findings.profile, nodes_up(&findings.status));
     (is_due && findings.status.degraded_stripes > 0 && up < profile.shards()).then(|| {
-        format!("stripes of {profile} need {} running storage nodes for that, and there are {up}", profile.shards())
+        format!(
+            "not possible yet: stripes of {profile} need {} running storage nodes, and there are {up}",
+            profile.shards()
+        )
     })
 }
 
@@ -490,14 +501,14 @@ mod tests {
 
     #[test]
     fn no_repair_is_promised_without_a_spare_node() {
-        let last_line = |nodes: usize| {
+        let text = |nodes: usize| {
             let mut health = cluster(&[vec![NodeState::Down], vec![NodeState::Up; nodes]].concat(), &["leader"]);
             health.status.degraded_stripes = 1;
             let repair = Some(RepairStatus { silent_nodes: vec![(NodeId(1), 540)], ..RepairStatus::default() });
-            HealthReport::from(HealthFindings { repair, ..findings(&health) }).repairs.pop().expect("has one")
+            HealthReport::from(HealthFindings { repair, ..findings(&health) }).repairs.concat()
         };
-        assert_eq!(last_line(5), "stripes of 4+2 need 6 running storage nodes for that, and there are 5");
-        assert!(last_line(6).ends_with("if it does not return"));
+        assert_eq!(text(5), "not possible yet: stripes of 4+2 need 6 running storage nodes, and there are 5");
+        assert!(text(6).ends_with("if it does not return"));
     }
 
     #[test]
@@ -556,6 +567,15 @@ mod tests {
         let three_down = assess(&[Down, Down, Down, Up, Up, Up], 40);
         assert_eq!(three_down.verdict, Verdict::Unavailable);
         assert!(three_down.headline.starts_with("UNREADABLE: perhaps"), "{three_down:?}");
+    }
+
+    #[test]
+    fn a_machine_is_down_if_all_its_nodes_are() {
+        for (state, first) in [("down", "machine s1 is down"), ("follower", "storage node 1 (s1:1) is down")] {
+            let mut health = cluster(&[NodeState::Down, NodeState::Up], &[state, "leader", "follower"]);
+            (health.status.degraded_stripes, health.status.metas[0].addr) = (1, "s1:2".to_owned());
+            assert_eq!(assess(&health).reasons[0], first);
+        }
     }
 
     #[test]

@@ -4,6 +4,24 @@ use super::findings::HealthFindings;
 use crate::messages::counted;
 use crate::meta::{MachineHealth, NodeLoad, NodeState};
 use crate::settings::SHARD_BYTES_MAX;
+use crate::text::printable;
+
+/// Of several machines, those with several nodes of which none answers. A single one may only have lost its process.
+pub(super) fn down(findings: &HealthFindings) -> Vec<String> {
+    let (stores, metas) = (&findings.status.stores, &findings.status.metas);
+    let is_silent = |node| {
+        stores.iter().any(|store| store.record.id == node && store.record.state == NodeState::Down)
+            && findings.reasons_down.iter().all(|(other, _)| *other != node)
+    };
+    let all = findings.machines.iter().filter(|found| found.machines.len() > 1).flat_map(|found| &found.machines);
+    let down = all.filter(|it| {
+        let mut own = metas.iter().filter(|meta| meta.addr.rsplit_once(':').is_some_and(|(host, _)| host == it.name));
+        it.nodes.len() + own.clone().count() > 1
+            && own.all(|meta| meta.state == "down")
+            && it.nodes.iter().copied().all(is_silent)
+    });
+    down.map(|it| printable(it.name.as_bytes())).collect()
+}
 
 /// The end of the headline. `more` is a word before the noun.
 pub(super) fn tolerance_text(findings: &HealthFindings, more: &str) -> String {
