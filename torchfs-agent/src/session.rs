@@ -15,7 +15,7 @@ use std::time::Instant;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::BatchReader;
-use torchfs_core::cache::AnsweredRequest;
+use torchfs_core::cache::{AnsweredRequest, called_by};
 use torchfs_core::client::Job;
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::waits::measured;
@@ -86,7 +86,8 @@ impl AgentSession {
             agent.counters.requests.fetch_add(1, Relaxed);
             agent.counters.in_flight.fetch_add(1, Relaxed);
             let began = Instant::now();
-            let (answered, waits) = measured(self.job.scope(Box::pin(self.answer(request, payload)))).await;
+            let answer = called_by(self.process, self.job.scope(Box::pin(self.answer(request, payload))));
+            let (answered, waits) = measured(answer).await;
             agent.counters.in_flight.fetch_sub(1, Relaxed);
             answered?;
             let answered = AnsweredRequest { thread: self.process, began, ended: Instant::now(), waits };

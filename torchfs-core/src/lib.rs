@@ -141,7 +141,7 @@ pub mod namespace;
 pub mod policy;
 #[cfg(feature = "cluster")]
 mod progress;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "cache")]
 mod recent_map;
 mod remote_path;
 #[cfg(feature = "cluster")]

@@ -13,8 +13,9 @@ use std::io::Read;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use torchfs_core::cache::Cache;
 use torchfs_core::meta::{Attr, FileKind, XattrName};
-use torchfs_core::{Client, InodeId};
+use torchfs_core::{Client, EpochOrder, InodeId};
 use torchfs_tests::{Cluster, ClusterOptions, Mount, binary, exit, fuse_or_skip, run, wait_until};
 
 /// A cluster of the first format level.
@@ -259,6 +260,23 @@ fn the_segment_that_an_agent_of_0_4_cached_has_its_files() {
         let cluster = cluster(RELEASE_0_4.archive);
         let listing: Vec<_> = RELEASE_0_4.listing.lines().filter(|line| line.starts_with("/indexed/")).collect();
         assert_read_from_cache(&Mount::start(&cluster, "segment"), &listing.join("\n"), 3);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn an_index_of_0_4_has_no_attributes_and_still_serves_orders() {
+    let (cluster, cache) = (cluster(RELEASE_0_4.archive), tempfile::tempdir().expect("a directory"));
+    let client = cluster.client_builder().cache(Cache::builder(cache.path())).connect().await.expect("connects");
+    let frozen = client.open_frozen(b"/indexed@v1", None).await.expect("opens").expect("a snapshot");
+    assert!(matches!(frozen.summary(), Some(Ok(_))));
+    let paths: Vec<String> = (0..3).map(|number| format!("/indexed@v1/{number}")).collect();
+    for order in [EpochOrder::indices(0, "/indexed@v1", vec![0, 1, 2]), EpochOrder::paths(1, paths.clone())] {
+        assert_eq!(client.announce(order).await.expect("announces").entries, 3);
+        for path in &paths {
+            let live = client.read_file(path.replace("@v1", "")).await.expect("reads");
+            assert_eq!(client.read_file(path).await.expect("reads"), live);
+        }
     }
 }
 

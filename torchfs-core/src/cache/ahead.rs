@@ -7,7 +7,7 @@
 use super::chunks::cut;
 use super::entry::{CacheEntry, EntryHold};
 use super::fetched_part::FetchedPart;
-use super::readers::processor_wait;
+use super::readers::ScheduledTime;
 use super::{
     AnsweredRequest, Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
     Shared,
@@ -202,6 +202,7 @@ impl Cache {
     /// Records that the reader of a name begins an epoch. What it has left of earlier epochs is removed.
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
         self.shared.index().residency.begin_epoch(name, epoch);
+        self.note_owner(name, epoch);
         let is_left = |earlier: &EpochProgress| earlier.epoch < epoch && earlier.read < earlier.entries;
         if self.named_progress().iter().any(|(other, earlier)| other == name && is_left(earlier)) {
             self.change_orders(|index| index.residency.forget_named(name, |earlier| earlier < epoch));
@@ -292,7 +293,7 @@ impl Cache {
             return index.epochs.request_answered(request, None);
         }
         drop(index);
-        let wait = processor_wait(request.thread);
+        let wait = ScheduledTime::of(request.thread);
         self.shared.index().epochs.request_answered(request, Some(wait));
     }
 

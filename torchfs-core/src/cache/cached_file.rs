@@ -38,6 +38,11 @@ impl CachedFile {
         CachedFile { announced, ..self }
     }
 
+    /// For a reader of single ranges.
+    pub(super) fn without_readahead(self) -> Self {
+        CachedFile { readahead: Readahead::off(self.hold.shared.buffers.clone()).into(), ..self }
+    }
+
     /// Whether an announced order contained the file when it was [opened](super::Cache::opened).
     #[must_use]
     pub fn is_announced(&self) -> bool {

@@ -5,7 +5,8 @@
 
 use super::Cache;
 use super::epoch_detector::{EpochDetector, EpochSign};
-use super::readers::{AnsweredRequest, Bottleneck, ReaderTime, Readers};
+use super::readers::{AnsweredRequest, Bottleneck, ReaderTime, Readers, ScheduledTime, ThreadTime};
+use super::unnamed::{BegunEpoch, EpochReads, OrderOwners, UnnamedExamples};
 use crate::ids::InodeId;
 use crate::latency::Latency;
 use crate::metrics::CACHE_PREFETCHES_LATE;
@@ -37,6 +38,32 @@ pub struct EpochRow {
     /// Bytes of files fetched from a cache group. [`EpochStats::storage_bytes`] does not include them.
     #[serde(default)]
     pub group_bytes: u64,
+    /// Reads that its job has made since it [began](Cache::begin_epoch), and that no order names. They are not prefetched.
+    #[serde(default)]
+    pub unnamed: u64,
+    /// Microseconds that its readers waited for a processor. [`EpochStats::reader_time`] does not include them.
+    #[serde(default)]
+    pub processor_us: u64,
+}
+
+impl EpochRow {
+    /// Whether the machine has too few processors for the readers. That overrules [`EpochStats::bottleneck`].
+    #[must_use]
+    pub fn lacks_processors(&self) -> bool {
+        ThreadTime { time: self.stats.reader_time, processor_us: self.processor_us }.lacks_processors()
+    }
+
+    /// Adds the counts of another reader of the same epoch.
+    #[doc(hidden)]
+    pub fn add(&mut self, other: &EpochRow) {
+        self.stats.add(&other.stats, Duration::ZERO);
+        self.stats.entries += other.stats.entries;
+        self.stats.stalls += other.stats.stalls;
+        self.group_bytes += other.group_bytes;
+        self.unnamed += other.unnamed;
+        self.processor_us += other.processor_us;
+        add_traffic(&mut self.traffic, other.traffic);
+    }
 }
 
 /// The name of an epoch's order, and its number. Files outside of announced orders have neither.
@@ -102,9 +129,12 @@ pub(super) struct Epochs {
     counted_traffic: TrafficStats,
     /// How many epochs have started.
     begun: u64,
+    /// The sequence number of the latest one with an order.
+    announced: u64,
     /// The sequence number of the epoch from which a file was last opened.
     read: u64,
     pub readers: Readers,
+    pub owners: OrderOwners,
     detector: EpochDetector,
     /// How many epochs without an announced order have started.
     unannounced: u64,
@@ -120,6 +150,9 @@ struct EpochRecord {
     /// The part of them that came from a cache group.
     group_bytes: u64,
     traffic: Option<TrafficStats>,
+    processor_us: u64,
+    unnamed: u64,
+    examples: UnnamedExamples,
     /// Its order was withdrawn. A new order with the same number is another epoch.
     is_forgotten: bool,
     /// It has no announced order, and may still belong to the one before.
@@ -150,7 +183,8 @@ impl EpochRecord {
             bottleneck: stats.reader_time.bottleneck(),
             ..stats
         };
-        EpochRow { name: self.name.clone(), stats, traffic, group_bytes }
+        let processor_us = self.processor_us + later.map_or(0, |later| later.processor_us);
+        EpochRow { name: self.name.clone(), stats, traffic, group_bytes, unnamed: self.unnamed, processor_us }
     }
 }
 
@@ -217,6 +251,31 @@ impl Epochs {
         self.read = current.sequence;
     }
 
+    /// Counts an unnamed read. Its bytes and its time count for that epoch too.
+    pub fn unnamed_read(&mut self, BegunEpoch { name, epoch, .. }: &BegunEpoch) -> &mut UnnamedExamples {
+        self.read = self.of((Some(name), Some(*epoch)), 0).sequence;
+        let record = self.of((Some(name), Some(*epoch)), 0);
+        record.unnamed += 1;
+        &mut record.examples
+    }
+
+    pub fn has_ended(&self, begun: &BegunEpoch) -> bool {
+        let stats = self.find((Some(&begun.name), Some(begun.epoch))).map(|at| &self.all[at].stats);
+        stats.is_some_and(|stats| (1..=stats.opens).contains(&stats.entries))
+    }
+
+    pub fn reads(&self, epoch: EpochId<'_>) -> EpochReads {
+        let Some(EpochRecord { stats, unnamed, examples, .. }) = self.find(epoch).map(|at| &self.all[at]) else {
+            return EpochReads::default();
+        };
+        let unnamed_examples = examples.are_many(*unnamed, stats.opens).then(|| examples.clone());
+        EpochReads { opens: stats.opens, misses: stats.misses, unnamed: *unnamed, unnamed_examples }
+    }
+
+    fn find(&self, epoch: EpochId<'_>) -> Option<usize> {
+        self.all.iter().rposition(|known| (known.name.as_ref(), known.stats.epoch) == epoch && !known.is_forgotten)
+    }
+
     /// Begins an epoch without an announced order when its files are opened again.
     fn detect(&mut self, file: InodeId) {
         match self.detector.opened(file) {
@@ -244,6 +303,7 @@ impl Epochs {
         earlier.stats.add(&later.stats, later.began.duration_since(earlier.began));
         earlier.stalls.merge(&later.stalls);
         earlier.group_bytes += later.group_bytes;
+        earlier.processor_us += later.processor_us;
         add_traffic(&mut earlier.traffic, later.traffic);
     }
 
@@ -253,13 +313,14 @@ impl Epochs {
     }
 
     /// The mount answered a request of a program.
-    pub fn request_answered(&mut self, request: &AnsweredRequest, processor_wait: Option<Duration>) {
+    pub fn request_answered(&mut self, request: &AnsweredRequest, scheduled: Option<ScheduledTime>) {
         let read = self.all.iter_mut().rfind(|epoch| epoch.sequence == self.read);
         // Readers of named orders alternate all the time. They are between two epochs only when one begins.
         let is_named = read.as_ref().is_some_and(|epoch| epoch.name.is_some());
-        let time = self.readers.answered(request, processor_wait, if is_named { self.begun } else { self.read });
+        let time = self.readers.answered(request, scheduled, if is_named { self.announced } else { self.read });
         if let (Some(time), Some(epoch)) = (time, read) {
-            epoch.stats.reader_time += time;
+            epoch.stats.reader_time += time.time;
+            epoch.processor_us += time.processor_us;
         }
     }
 
@@ -315,6 +376,7 @@ impl Epochs {
         let forgotten =
             |epoch: &&mut EpochRecord| epoch.name.as_ref() == name && epoch.stats.epoch.is_some_and(&is_forgotten);
         self.all.iter_mut().filter(forgotten).for_each(|epoch| epoch.is_forgotten = true);
+        self.owners.begun.retain(|begun| Some(&begun.name) != name || !is_forgotten(begun.epoch));
     }
 
     /// All recorded epochs, the latest last.
@@ -330,11 +392,7 @@ impl Epochs {
     /// The epoch with this number. A new one becomes the latest. The last files of one epoch may be opened after the
     /// first files of the next.
     fn of(&mut self, epoch: EpochId<'_>, entries: u64) -> &mut EpochRecord {
-        match self
-            .all
-            .iter()
-            .rposition(|known| (known.name.as_ref(), known.stats.epoch) == epoch && !known.is_forgotten)
-        {
+        match self.find(epoch) {
             Some(at) => &mut self.all[at],
             None => self.begin(epoch, entries),
         }
@@ -351,6 +409,7 @@ impl Epochs {
         self.unannounced += u64::from(epoch.is_none());
         let storage_bytes = std::mem::take(&mut self.early_bytes);
         let group_bytes = std::mem::take(&mut self.early_group_bytes);
+        self.announced = if epoch.is_some() { self.begun } else { self.announced };
         self.begun += 1;
         self.all.push_back(EpochRecord {
             sequence: self.begun - 1,
@@ -358,6 +417,9 @@ impl Epochs {
             stats: EpochStats { epoch, unannounced, entries, storage_bytes, ..EpochStats::default() },
             group_bytes,
             traffic: None,
+            processor_us: 0,
+            unnamed: 0,
+            examples: UnnamedExamples::default(),
             is_forgotten: false,
             is_doubtful: false,
             began: Instant::now(),

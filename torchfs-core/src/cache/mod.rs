@@ -77,6 +77,7 @@ mod reading;
 mod room;
 mod segments;
 mod stream;
+mod unnamed;
 mod warm;
 mod writers;
 
@@ -105,6 +106,9 @@ pub use readahead::READ_BUFFER_BYTES_DEFAULT;
 pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
 pub(crate) use reading::UncachedFile;
+#[doc(hidden)]
+pub use unnamed::called_by;
+pub(crate) use unnamed::{EpochReads, with_caller};
 pub use warm::{CacheCoverage, Warming};
 
 use crate::error::Result;

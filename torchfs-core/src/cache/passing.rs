@@ -19,13 +19,13 @@ use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 
-/// The search for a file to evict ends after this many in a row that must stay.
-const STAYING_FILES_MAX: usize = 16;
+/// The search for a file to evict ends after this many in a row that must stay, and one more for four files of the group.
+const STAYING_FILES_MIN: usize = 16;
 
 /// What a place in the cache is worth to a file. A file replaces only files that are worth less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FileWorth {
-    /// It is in no dataset that is being read.
+    /// It is in no dataset that is being read, or in a part of one that the readers leave out.
     Foreign,
     /// It is in such a dataset, but no order names it again.
     Idle,
@@ -72,11 +72,12 @@ impl Drop for KeptFile {
 }
 
 impl Cache {
-    /// Returns the content of files, or `None` for those that could not be read. `worth` judges the files in the cache.
+    /// Returns the content of files, or `None` for those that could not be read. `worth` judges the files in the cache,
+    /// each with the tick of its last use.
     pub(crate) async fn pass_files(
         &self,
         files: Vec<(DataFile, FileWorth)>,
-        worth: impl Fn(FileKey) -> FileWorth + Send + 'static,
+        worth: impl Fn(FileKey, u64) -> FileWorth + Send + 'static,
         source: &dyn PassingSource,
     ) -> Vec<Option<Bytes>> {
         let (shared, mut contents) = (self.shared.clone(), vec![None; files.len()]);
@@ -192,7 +193,7 @@ impl Shared {
     fn choose_sources(
         self: &Arc<Self>,
         files: &[(DataFile, FileWorth)],
-        worth: &dyn Fn(FileKey) -> FileWorth,
+        worth: &dyn Fn(FileKey, u64) -> FileWorth,
     ) -> FileSources {
         let (mut sources, mut evicted) = (FileSources::default(), Vec::new());
         let mut index = self.index();
@@ -213,7 +214,7 @@ impl Shared {
             if own <= refused || file.bytes > self.limit_bytes || index.entry(file.key).is_some() {
                 continue;
             }
-            if !index.evict_lesser(file.bytes, own, worth, &mut evicted) {
+            if !index.evict_lesser(file.bytes, own, worth, STAYING_FILES_MIN + files.len() / 4, &mut evicted) {
                 refused = own;
                 continue;
             }
@@ -250,15 +251,17 @@ impl Index {
         &mut self,
         bytes: u64,
         own: FileWorth,
-        worth: &dyn Fn(FileKey) -> FileWorth,
+        worth: &dyn Fn(FileKey, u64) -> FileWorth,
+        staying_max: usize,
         evicted: &mut Vec<Arc<CacheEntry>>,
     ) -> bool {
         let mut staying = 0;
         while self.residency.usage().bytes + bytes > self.residency.limit_bytes() {
-            let Some(victim) = self.residency.next_victim().filter(|_| staying < STAYING_FILES_MAX) else {
+            let Some(victim) = self.residency.next_victim().filter(|_| staying < staying_max) else {
                 return false;
             };
-            if self.residency.next_use(victim) == NextUse::Unknown && worth(victim) < own {
+            let used = self.residency.get(victim).map_or(0, |it| it.content.state().chunks.last_use());
+            if self.residency.next_use(victim) == NextUse::Unknown && worth(victim, used) < own {
                 let removed = self.residency.remove(victim);
                 evicted.extend(self.evicted(removed));
                 staying = 0;

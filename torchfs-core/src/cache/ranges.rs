@@ -1,13 +1,16 @@
-//! What reads of exact byte ranges need from the cache. They use cached bytes, but add none.
+//! What reads of exact byte ranges need from the cache.
 
 use super::budget::{BufferUse, MemoryPermit};
 use super::chunks::{PAGE_BYTES, widen};
 use super::epochs::Availability;
 use super::readahead::ReadBuffers;
-use super::{Cache, CachedFile};
+use super::{ByteSource, Cache, CachedFile};
+use crate::error::Result;
 use crate::ids::InodeId;
 use crate::policy::{DataFile, OrderName};
+use bytes::Bytes;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Prefetched records take at most this part of the read buffers.
@@ -50,7 +53,26 @@ impl Cache {
 
     /// Opens a file if the cache [has this range](Cache::has_range) of it. This does not count as an open.
     pub(crate) fn open_range(&self, file: DataFile, range: &Range<u64>) -> Option<CachedFile> {
-        self.has_range(file, range).then(|| self.open_file(file.key, file.bytes)).flatten()
+        self.has_range(file, range).then(|| self.open_file(file.key, file.bytes))?.map(CachedFile::without_readahead)
+    }
+
+    /// The space that it has for files that are not pinned.
+    pub(crate) fn unpinned_bytes(&self) -> u64 {
+        let limit = if self.disk_health().is_set_aside() { 0 } else { self.shared.limit_bytes };
+        limit.saturating_sub(self.shared.index().residency.pins_bytes())
+    }
+
+    /// Reads a range, and keeps its pages. This does not count as an open.
+    pub(crate) async fn keep_range(
+        &self,
+        file: DataFile,
+        range: Range<u64>,
+        from: Arc<dyn ByteSource>,
+    ) -> Result<Bytes> {
+        match self.open_file(file.key, file.bytes) {
+            Some(cached) => cached.without_readahead().read(&from, range).await,
+            None => from.fetch(range).await,
+        }
     }
 
     /// Counts each read like an opened file of its epoch.

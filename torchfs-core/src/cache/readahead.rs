@@ -11,7 +11,7 @@ use crate::waits::ReadPriority;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -37,6 +37,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct ReadBuffers {
     pub(super) budget: BufferBudget,
     ticks: AtomicU64,
+    /// Whether the last reader that began at the start of a large file went on elsewhere, as for a clip of a recording.
+    expects_headers: AtomicBool,
     /// Each stream that needs a share of the budget has a clone.
     shares: Arc<()>,
     /// The files that have had buffers, and when they were last swept.
@@ -109,6 +111,7 @@ pub(super) struct BufferReservation {
 #[derive(Debug)]
 pub(super) struct Readahead {
     all: Arc<ReadBuffers>,
+    is_off: bool,
     state: Mutex<ReadaheadState>,
 }
 
@@ -141,11 +144,17 @@ struct ReadBuffer {
 impl ReadBuffers {
     pub fn new(limit_bytes: u64) -> Arc<Self> {
         let (budget, files) = (BufferBudget::new(limit_bytes), Mutex::new((Vec::new(), Instant::now())));
-        Arc::new(ReadBuffers { budget, ticks: AtomicU64::new(1), shares: Arc::default(), files })
+        Arc::new(ReadBuffers {
+            budget,
+            ticks: AtomicU64::new(1),
+            expects_headers: false.into(),
+            shares: Arc::default(),
+            files,
+        })
     }
 
     /// A number that is higher than all earlier ones. It orders reads.
-    pub(super) fn tick(&self) -> u64 {
+    pub fn tick(&self) -> u64 {
         self.ticks.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -183,14 +192,22 @@ impl ReadBuffers {
 
 impl Readahead {
     pub fn new(all: Arc<ReadBuffers>) -> Arc<Self> {
-        Arc::new(Readahead { all, state: Mutex::default() })
+        Arc::new(Readahead { all, is_off: false, state: Mutex::default() })
+    }
+
+    /// One that fetches only what is read.
+    pub fn off(all: Arc<ReadBuffers>) -> Arc<Self> {
+        Arc::new(Readahead { all, is_off: true, state: Mutex::default() })
     }
 
     /// Begins a read: finds its bytes, and starts the fetches for it and ahead of it. Also returns its stream.
     pub fn begin(self: &Arc<Self>, fetcher: &impl Fetcher, range: Range<u64>) -> (u64, Vec<ReadPiece>) {
         let mut state = self.state.lock();
         let now = self.all.tick();
-        let at = state.follow(&range, now);
+        if self.is_off {
+            return (now, state.locate(fetcher, range, now, now));
+        }
+        let at = state.follow(&range, now, &self.all.expects_headers);
         let (stream, since) = (state.streams[at].began, state.streams[at].since(now));
         state.drop_failed(&range);
         let len = fetcher.file_bytes();
@@ -279,12 +296,18 @@ impl TrackedStream {
 
 impl ReadaheadState {
     /// Adds a read to its stream, or to a new one. Returns the index of the stream.
-    fn follow(&mut self, read: &Range<u64>, now: u64) -> usize {
+    fn follow(&mut self, read: &Range<u64>, now: u64, expects_headers: &AtomicBool) -> usize {
         let fits = self.streams.iter().enumerate().filter_map(|(at, stream)| Some((stream.reads.fit(read)?, at)));
         if let Some((_, at)) = fits.max() {
             self.streams[at].reads.advance(read);
             self.streams[at].last_read = Instant::now();
+            if self.streams[at].reads.is_scan() {
+                expects_headers.store(false, Ordering::Relaxed);
+            }
             return at;
+        }
+        if matches!(&self.streams[..], [only] if only.reads.is_header()) {
+            expects_headers.store(true, Ordering::Relaxed);
         }
         if self.streams.len() == STREAMS_MAX {
             // Random readers of the same file do not displace a sequential one.
@@ -292,7 +315,8 @@ impl ReadaheadState {
             self.streams.swap_remove((0..STREAMS_MAX).min_by_key(worth).unwrap_or(0));
             self.drop_orphans();
         }
-        let (reads, last_read) = (ReadStream::new(read), Instant::now());
+        let (mut reads, last_read) = (ReadStream::new(read), Instant::now());
+        reads.may_be_header = expects_headers.load(Ordering::Relaxed);
         self.streams.push(TrackedStream { began: now, reads, last_read, share: None });
         self.streams.len() - 1
     }

@@ -13,6 +13,12 @@ use std::time::{Duration, Instant};
 /// kernel's work.
 const SWITCH: Duration = Duration::from_micros(100);
 
+/// The mount's thread waits for a processor before it sees a request, about as long as the reader does, and at most this long.
+const UNSEEN_WAIT_MAX: Duration = Duration::from_millis(4);
+
+/// Readers lack processors if they wait for one for this part (1/4) of their time.
+const PROCESSOR_PART: u64 = 4;
+
 /// Most threads that are tracked.
 const THREADS_MAX: usize = 1024;
 
@@ -94,6 +100,22 @@ impl ReaderTime {
     }
 }
 
+/// A [`ReaderTime`], and the microseconds that the readers waited for a processor besides.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ThreadTime {
+    pub time: ReaderTime,
+    pub processor_us: u64,
+}
+
+impl ThreadTime {
+    /// Whether readers waited for a processor for long, and longer than for the cluster.
+    pub fn lacks_processors(&self) -> bool {
+        let ThreadTime { time, processor_us } = *self;
+        processor_us * PROCESSOR_PART >= time.total_us() + processor_us
+            && processor_us > time.storage_us + time.metadata_us
+    }
+}
+
 impl AddAssign for ReaderTime {
     fn add_assign(&mut self, other: ReaderTime) {
         self.compute_us += other.compute_us;
@@ -109,47 +131,59 @@ pub(super) struct Readers {
     threads: HashMap<u32, ReaderThread>,
 }
 
-/// How long a thread has waited for a processor since it started. Zero if the kernel does not tell.
-pub(super) fn processor_wait(thread: u32) -> Duration {
-    let text = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).unwrap_or_default();
-    let nanos = text.split_whitespace().nth(1).and_then(|nanos| nanos.parse().ok());
-    Duration::from_nanos(nanos.unwrap_or(0))
+/// How long a thread has run since it started, and how long it has waited for a processor.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ScheduledTime {
+    running: Duration,
+    runnable: Duration,
+}
+
+impl ScheduledTime {
+    /// Zero if the kernel does not tell.
+    pub fn of(thread: u32) -> ScheduledTime {
+        let text = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).unwrap_or_default();
+        let field = |at| Duration::from_nanos(text.split(' ').nth(at).and_then(|it| it.parse().ok()).unwrap_or(0));
+        ScheduledTime { running: field(0), runnable: field(1) }
+    }
 }
 
 #[derive(Debug)]
 struct ReaderThread {
     /// When its last request was answered.
     answered: Instant,
-    /// How long it had waited for a processor when that was last checked.
-    processor_wait: Duration,
+    /// Its times when they were last checked.
+    scheduled: Option<ScheduledTime>,
     /// The epoch that it last read from.
     epoch: Option<u64>,
     /// Counts for the epoch that it reads from next: a name is looked up before its file is opened.
-    pending: ReaderTime,
+    pending: ThreadTime,
 }
 
 impl Readers {
-    /// Whether a request needs the [`processor_wait`] of its thread. That takes too long for a caller with a lock.
+    /// Whether a request needs the [`ScheduledTime`] of its thread. That takes too long for a caller with a lock.
     pub fn needs_wait(&self, request: &AnsweredRequest) -> bool {
         // The time of a thread that has never read is not counted.
-        self.threads.get(&request.thread).is_some_and(|thread| {
-            request.began > thread.answered + SWITCH && (thread.epoch.is_some() || request.waits.has_read)
-        })
+        let reader = self.threads.get(&request.thread).filter(|thread| thread.epoch.is_some());
+        reader.map_or(request.waits.has_read, |thread| request.began > thread.answered + SWITCH)
     }
 
     /// Records a request. If the thread read from a file, returns the time that counts for `epoch`, the current one.
-    pub fn answered(&mut self, request: &AnsweredRequest, wait: Option<Duration>, epoch: u64) -> Option<ReaderTime> {
+    pub fn answered(
+        &mut self,
+        request: &AnsweredRequest,
+        wait: Option<ScheduledTime>,
+        epoch: u64,
+    ) -> Option<ThreadTime> {
         if self.threads.len() >= THREADS_MAX && !self.threads.contains_key(&request.thread) {
             self.forget_idle(request.ended);
         }
-        let (answered, processor_wait, pending) = (request.began, Duration::ZERO, ReaderTime::default());
-        let new = || ReaderThread { answered, processor_wait, epoch: None, pending };
+        let new =
+            || ReaderThread { answered: request.began, scheduled: None, epoch: None, pending: ThreadTime::default() };
         let thread = self.threads.entry(request.thread).or_insert_with(new);
-        let time = thread.time_of(request, wait);
-        thread.pending += time;
+        thread.add(request, wait);
         thread.answered = thread.answered.max(request.ended);
         if request.waits.has_announced {
-            thread.pending = ReaderTime::default();
+            thread.pending = ThreadTime::default();
         }
         if !request.waits.has_read {
             return None;
@@ -157,7 +191,7 @@ impl Readers {
         let mut time = std::mem::take(&mut thread.pending);
         if thread.epoch.replace(epoch) != Some(epoch) {
             // Work between two epochs belongs to neither.
-            time.compute_us = 0;
+            (time.time.compute_us, time.processor_us) = (0, 0);
         }
         Some(time)
     }
@@ -171,25 +205,24 @@ impl Readers {
 }
 
 impl ReaderThread {
-    /// The time that a request adds. If requests overlap, as the kernel's readahead does, each moment counts once.
-    fn time_of(&mut self, request: &AnsweredRequest, processor_wait: Option<Duration>) -> ReaderTime {
+    /// Adds the time up to the answer of a request. If requests overlap, as the kernel's readahead does, each moment counts once.
+    fn add(&mut self, request: &AnsweredRequest, scheduled: Option<ScheduledTime>) {
+        let (now, before) = scheduled.and_then(|now| Some((now, self.scheduled.replace(now)?))).unwrap_or_default();
         let between = request.began.saturating_duration_since(self.answered);
-        let mut switch = SWITCH;
-        if let Some(processor_wait) = processor_wait {
-            let before = std::mem::replace(&mut self.processor_wait, processor_wait);
-            // The mount's thread also waits for a processor before it takes the request, for about as long.
-            switch += 2 * self.processor_wait.saturating_sub(before);
-        }
+        let processor = now.runnable.saturating_sub(before.runnable).min(between.saturating_sub(SWITCH));
+        let asleep = between.saturating_sub(SWITCH + processor + now.running.saturating_sub(before.running));
+        let switch = between.min(SWITCH) + asleep.min(processor).min(UNSEEN_WAIT_MAX);
         let waited = request.ended.saturating_duration_since(request.began.max(self.answered));
         let storage = request.waits.storage.min(waited);
         let metadata = request.waits.metadata.min(waited - storage);
         let micros = |time: Duration| time.as_micros() as u64;
-        ReaderTime {
-            compute_us: micros(between.saturating_sub(switch)),
+        self.pending.processor_us += micros(processor);
+        self.pending.time += ReaderTime {
+            compute_us: micros(between.saturating_sub(switch + processor)),
             storage_us: micros(storage),
             metadata_us: micros(metadata),
-            mount_us: micros(waited - storage - metadata + between.min(switch)),
-        }
+            mount_us: micros(waited - storage - metadata + switch),
+        };
     }
 }
 
@@ -202,28 +235,31 @@ mod tests {
     /// One thread that sends one request after the other.
     struct Program {
         readers: Readers,
-        processor_wait: Duration,
+        scheduled: ScheduledTime,
+        processor_us: u64,
         now: Instant,
         time: ReaderTime,
     }
 
     impl Program {
         fn new() -> Program {
-            let (readers, processor_wait) = Default::default();
-            Program { readers, processor_wait, now: Instant::now(), time: ReaderTime::default() }
+            let (readers, scheduled, processor_us) = Default::default();
+            Program { readers, scheduled, processor_us, now: Instant::now(), time: ReaderTime::default() }
         }
 
         fn computes(&mut self, time: Duration) {
             self.now += time;
+            self.scheduled.running += time;
         }
 
         fn waits(&mut self, epoch: u64, time: Duration, waits: Waits) {
             let (began, ended) = (self.now, self.now + time);
             self.now = ended;
             let request = AnsweredRequest { thread: 7, began, ended, waits };
-            let wait = self.readers.needs_wait(&request).then_some(self.processor_wait);
-            let counted = self.readers.answered(&request, wait, epoch);
-            self.time += counted.unwrap_or_default();
+            let wait = self.readers.needs_wait(&request).then_some(self.scheduled);
+            let counted = self.readers.answered(&request, wait, epoch).unwrap_or_default();
+            self.time += counted.time;
+            self.processor_us += counted.processor_us;
         }
 
         fn reads(&mut self, epoch: u64, time: Duration, storage: Duration) {
@@ -255,16 +291,20 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_waits_for_a_processor_does_not_compute() {
+    fn the_wait_for_a_processor_is_neither_work_nor_file_access() {
         let mut program = Program::new();
+        let lacks = |it: &Program| ThreadTime { time: it.time, processor_us: it.processor_us }.lacks_processors();
+        program.scheduled.runnable = 500 * MS;
         program.reads(0, MS, Duration::ZERO);
-        program.processor_wait = 4 * MS;
+        program.scheduled.runnable += 10 * MS;
+        program.now += 10 * MS;
         program.computes(10 * MS);
         program.reads(0, MS, Duration::ZERO);
-        assert_eq!((program.time.compute_us, program.time.mount_us), (1900, 10_100));
-        program.computes(10 * MS);
+        assert_eq!((program.time.compute_us, program.processor_us, program.time.mount_us), (9900, 10_000, 2100));
+        assert!(lacks(&program));
+        program.now += 100 * MS;
         program.reads(0, MS, Duration::ZERO);
-        assert_eq!(program.time.compute_us, 1900 + 9900, "it has not waited again");
+        assert!(!lacks(&program), "it sleeps while the model computes");
     }
 
     #[test]
@@ -306,7 +346,7 @@ mod tests {
         for from in 0..4 {
             let waits = Waits { storage: 10 * MS, has_read: true, ..Waits::default() };
             let request = AnsweredRequest { thread: 7, began: now + from * MS, ended: now + (10 + from) * MS, waits };
-            time += readers.answered(&request, None, 0).unwrap_or_default();
+            time += readers.answered(&request, None, 0).unwrap_or_default().time;
         }
         assert_eq!((time.storage_us, time.total_us()), (13_000, 13_000));
     }

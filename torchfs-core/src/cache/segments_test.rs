@@ -59,7 +59,8 @@ fn open(dir: &Path, files: u64) -> Cache {
 /// Reads a group, which replaces the cached files with these inodes. Returns how many files were fetched.
 async fn pass(cache: &Cache, group: &[DataFile], replaced: Range<u64>) -> u64 {
     let source = CountedGroup(group, Arc::default(), 0..0);
-    let worth = move |key: FileKey| if replaced.contains(&key.ino.0) { FileWorth::Foreign } else { FileWorth::Needed };
+    let worth =
+        move |key: FileKey, _| if replaced.contains(&key.ino.0) { FileWorth::Foreign } else { FileWorth::Needed };
     let read = cache.pass_files(group.iter().map(|&file| (file, FileWorth::Needed)).collect(), worth, &source).await;
     assert!(read.into_iter().eq(group.iter().map(|&file| Some(content(file)))));
     cache.settle().await;
@@ -193,7 +194,7 @@ async fn failed_fetches_return_their_room_and_files_of_any_size_are_kept() {
     let sizes = [1, 500, PAGE_BYTES, MEMBER_BYTES_MAX, MEMBER_BYTES_MAX + 1, 7, 700];
     let group: Vec<_> = (0..).zip(sizes).map(|(ino, bytes)| DataFile { key: FileKey::new(ino, 1), bytes }).collect();
     let judged = group.iter().map(|&file| (file, FileWorth::Needed)).collect();
-    let read = cache.pass_files(judged, |_| FileWorth::Needed, &CountedGroup(&group, Arc::default(), 5..7)).await;
+    let read = cache.pass_files(judged, |_, _| FileWorth::Needed, &CountedGroup(&group, Arc::default(), 5..7)).await;
     assert_eq!(read.iter().flatten().count(), 5);
     cache.settle().await;
     assert_eq!((cache.stats().files, cache.stats().used_bytes), (5, sizes[..5].iter().sum()));

@@ -36,6 +36,8 @@ pub(super) struct ReadStream {
     /// Where the reader continues.
     pub position: u64,
     is_from_start: bool,
+    /// Whether the start of a file gets no readahead until the stream is a scan.
+    pub may_be_header: bool,
     /// Bytes that it has read, less those that it has skipped.
     run_bytes: u64,
     /// Skipped bytes that may still be read out of order.
@@ -49,7 +51,15 @@ impl ReadStream {
     /// A stream that begins with this read.
     pub fn new(read: &Range<u64>) -> Self {
         let (is_from_start, run_bytes) = (read.start == 0, read.end - read.start);
-        ReadStream { position: read.end, is_from_start, run_bytes, skipped_bytes: 0, reads: 1, waited: Duration::ZERO }
+        ReadStream {
+            position: read.end,
+            is_from_start,
+            may_be_header: false,
+            run_bytes,
+            skipped_bytes: 0,
+            reads: 1,
+            waited: Duration::ZERO,
+        }
     }
 
     /// How well a read continues this stream, the best highest. `None` if it does not.
@@ -82,9 +92,17 @@ impl ReadStream {
         self.run_bytes >= MIB
     }
 
+    /// Whether it has read only the start of its file.
+    pub fn is_header(&self) -> bool {
+        self.is_from_start && !self.is_scan()
+    }
+
     /// How many bytes to have fetched ahead of the reader, if there is no limit.
     pub fn window_bytes(&self) -> u64 {
         let run = self.run_bytes;
+        if self.may_be_header && self.is_header() {
+            return 0;
+        }
         if (self.is_from_start && run >= FROM_START_BYTES) || (self.reads > 2 && run >= LONG_RUN_BYTES) {
             let is_growing = self.reads > 1 && run >= 2 * FROM_START_BYTES;
             let steps = if is_growing { (self.waited.as_millis() / WAIT_STEP.as_millis()) as u64 } else { 0 };

@@ -52,7 +52,8 @@ pub use files::{File, OpenMode};
 #[doc(hidden)]
 pub use files::{copy::CopyRecord, witness::CommitWitness};
 pub use lazy::FillReport;
-pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
+pub use orders::entries::{AnnouncedOrder, PathList};
+pub use orders::epochs::EpochOrder;
 #[doc(hidden)]
 pub use orders::file_listing::DatasetListing;
 #[doc(hidden)]

@@ -1,13 +1,14 @@
 //! Statistics of a client, its cache and its cluster.
 
 use super::Client;
-use crate::cache::{Cache, CacheDiskStats, CacheStats, EpochRow, EpochStats};
+use crate::cache::{Cache, CacheDiskStats, CacheStats, EpochReads, EpochRow, EpochStats};
 use crate::cache_group::{CacheGroup, CacheGroupStats};
 use crate::content::OriginStats;
 use crate::error::Result;
 use crate::memory::MemoryBudget;
 use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
+use crate::policy::OrderName;
 use crate::policy::prefetch::Prefetch;
 use crate::traffic::TrafficStats;
 use tokio::time::Instant;
@@ -62,6 +63,10 @@ impl Client {
         let cache = self.inner.cache.as_ref()?;
         cache.note_traffic(self.traffic());
         Some(cache.epoch_rows())
+    }
+
+    pub(crate) fn epoch_reads(&self, name: Option<&OrderName>, epoch: u64) -> EpochReads {
+        self.inner.cache.as_ref().map(|cache| cache.epoch_reads(name, epoch)).unwrap_or_default()
     }
 
     /// What this client has received from storage nodes, and what its readers have got.

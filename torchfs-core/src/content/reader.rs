@@ -117,6 +117,14 @@ impl RangeReader {
         Ok(FileContent::new(attr, content))
     }
 
+    /// As [`RangeReader::open`], but the index of an announced order may answer. Then the content may have moved since.
+    pub(crate) async fn open_announced(&self, ino: InodeId) -> Result<FileContent> {
+        if let Some((attr, content)) = self.namespace.open_indexed(ino).await {
+            return Ok(FileContent::new(attr, content));
+        }
+        self.open(ino).await
+    }
+
     /// Notes that a range of the index of a snapshot has the extents of a frozen file.
     pub(crate) fn note_indexed(&self, ino: InodeId, index: &Arc<FileContent>, range: Range<u64>) {
         self.indexed.add(ino, (index.clone(), range));
@@ -125,7 +133,7 @@ impl RangeReader {
     /// As [`RangeReader::open`], but an index may answer. Then the content may have moved since.
     pub(crate) fn open_listed(&self, ino: InodeId) -> BoxFuture<'_, Result<FileContent>> {
         Box::pin(async move {
-            let Some((index, range)) = self.indexed.get(ino) else { return self.open(ino).await };
+            let Some((index, range)) = self.indexed.get(ino) else { return self.open_announced(ino).await };
             let bytes = match self.fetch(index.range(range)?).await {
                 // The index was removed.
                 Err(error) if error.kind() == ErrorKind::Stale => return self.open(ino).await,

@@ -3,6 +3,7 @@
 use super::named_orders::Until;
 use crate::client::{EpochOrder, PathList};
 use crate::policy::OrderName;
+use crate::remote_path::without_scheme;
 use crate::{Error, ErrorKind, Result};
 use serde::Deserialize;
 use std::borrow::Cow;
@@ -106,7 +107,7 @@ fn parse_entries<'a>(
         }
         None => {
             let mut paths = PathList::default();
-            for line in lines {
+            for line in lines.filter(|(line, _)| !line.trim().is_empty()) {
                 paths.push(within(path(line)?.as_bytes(), mountpoint));
             }
             EpochOrder::paths(epoch, paths)
@@ -149,10 +150,13 @@ fn path((line, number): (&str, usize)) -> Result<Cow<'_, str>> {
     }
 }
 
-/// Removes the mountpoint from a path below it.
+/// Removes the mountpoint from a path below it, or the scheme from a URL.
 fn within<'a>(path: &'a [u8], mountpoint: Option<&Path>) -> &'a [u8] {
     let below = |mountpoint: &Path| path.strip_prefix(mountpoint.as_os_str().as_bytes());
-    mountpoint.and_then(below).filter(|rest| rest.first().is_none_or(|&byte| byte == b'/')).unwrap_or(path)
+    mountpoint
+        .and_then(below)
+        .filter(|rest| rest.first().is_none_or(|&byte| byte == b'/'))
+        .unwrap_or(without_scheme(path))
 }
 
 fn shortly(line: &str) -> String {
@@ -215,6 +219,12 @@ mod tests {
         let text = " \n \t{\"epoch\": 3, \"folder\": \"train\"}\u{a0}\n2 \n  \n\t0 \r\n";
         assert_eq!(shown(text), format!("{order:?}"));
         assert_eq!(shown(" a \n"), format!("{:?}", EpochOrder::paths(7, vec![" a ".to_owned()])), "part of a name");
+    }
+
+    #[test]
+    fn a_list_may_have_urls_and_lines_of_spaces() {
+        let order = EpochOrder::paths(7, vec!["/a".to_owned(), " ".to_owned()]);
+        assert_eq!(shown("torchfs:///a\n \t\n\" \"\n"), format!("{order:?}"));
     }
 
     #[test]

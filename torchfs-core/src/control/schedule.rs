@@ -7,6 +7,7 @@ use super::named_orders::{NamedOrders, OrderEnd, Until};
 use super::order_text::{OrderRequest, parse_request};
 use crate::UserCredentials;
 use crate::blocking::blocking;
+use crate::cache::{EpochReads, with_caller};
 use crate::client::{AnnouncedOrder, Client, EpochOrder, IndexOrder, RecordOrder};
 use crate::policy::OrderName;
 use crate::{Error, ErrorKind, Result};
@@ -98,6 +99,8 @@ struct EpochStatus {
     unknown_first: Option<String>,
     repeated: u64,
     repeated_first: Option<String>,
+    #[serde(flatten)]
+    reads: EpochReads,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -345,6 +348,8 @@ impl ScheduleFile {
             };
             let (owner, announced) = known.unwrap_or_default();
             let announced = if user.may_withdraw(owner) { announced } else { announced.without_names() };
+            let mut reads = client.epoch_reads(name.as_ref(), followed.epoch);
+            reads.unnamed_examples.take_if(|_| !user.may_withdraw(owner));
             EpochStatus {
                 name,
                 epoch: followed.epoch,
@@ -355,6 +360,7 @@ impl ScheduleFile {
                 unknown_first: announced.first_unknown.or(announced.first_not_file),
                 repeated: announced.repeated,
                 repeated_first: announced.first_repeated,
+                reads,
             }
         });
         json(&ScheduleStatus { epochs: shown.collect(), names: self.named.count(), error: orders.error_for(user) })
@@ -373,7 +379,7 @@ fn next_epoch(client: &Client, name: Option<&OrderName>) -> u64 {
 async fn begin_epoch(client: &Client, name: OrderName, epoch: u64) {
     let client = client.clone();
     // The task fails only when the runtime ends.
-    tokio::task::spawn_blocking(move || client.begin_epoch(&name, epoch)).await.ok();
+    tokio::task::spawn_blocking(with_caller(move || client.begin_epoch(&name, epoch))).await.ok();
 }
 
 fn announce_for<'a>(

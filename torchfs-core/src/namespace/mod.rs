@@ -6,6 +6,7 @@ pub(crate) mod glob;
 
 mod changes;
 mod frozen;
+mod indexed;
 mod listing;
 mod locks;
 mod paths;
@@ -19,6 +20,7 @@ mod xattrs;
 pub(crate) use changes::ChangeAcceptor;
 #[doc(hidden)]
 pub use frozen::refuse_frozen;
+pub(crate) use indexed::IndexedNames;
 pub use listing::DirectoryPages;
 pub(crate) use locks::FILE_HANDLE;
 #[doc(hidden)]
@@ -74,6 +76,7 @@ pub struct Namespace {
     queue: Arc<OnceLock<Weak<dyn ChangeAcceptor>>>,
     /// Set once the cluster is known to publish.
     publishes: Arc<OnceLock<()>>,
+    indexed: Arc<indexed::IndexedTrees>,
     /// Ends the watcher's task with the last clone.
     _task: Arc<DropGuard>,
 }
@@ -82,7 +85,13 @@ impl Namespace {
     /// `store` may take up to `deadline` for a change.
     pub(crate) fn new(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
         let (watcher, task) = Watcher::start(MetaSession::with_identity(store, deadline, identity), deadline);
-        Namespace { watcher, queue: Arc::default(), publishes: Arc::default(), _task: Arc::new(task) }
+        Namespace {
+            watcher,
+            queue: Arc::default(),
+            publishes: Arc::default(),
+            indexed: Arc::default(),
+            _task: Arc::new(task),
+        }
     }
 
     pub(crate) fn session(&self) -> &MetaSession {

@@ -22,7 +22,7 @@ impl Namespace {
     pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
         let path = without_scheme(path);
         match self.has_cached_names(path) {
-            true => resolve_names(self, path, TrailingLink::Follow, &UserCredentials::ROOT).await,
+            true => resolve_names((self, self), path, TrailingLink::Follow, &UserCredentials::ROOT).await,
             false => self.session().resolve(path).await,
         }
     }
@@ -31,7 +31,7 @@ impl Namespace {
     pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
         let path = without_scheme(path);
         match self.has_cached_names(path) {
-            true => resolve_names(self, path, TrailingLink::Return, &UserCredentials::ROOT).await,
+            true => resolve_names((self, self), path, TrailingLink::Return, &UserCredentials::ROOT).await,
             false => self.session().resolve_no_follow(path).await,
         }
     }
@@ -50,7 +50,9 @@ impl Namespace {
                     return Ok(None);
                 }
                 let session = self.as_of_catch_up();
-                Ok::<_, Error>(resolve_names(&session, path, TrailingLink::Follow, &UserCredentials::ROOT).await?.attr)
+                Ok::<_, Error>(
+                    resolve_names((self, &session), path, TrailingLink::Follow, &UserCredentials::ROOT).await?.attr,
+                )
             };
             match found.await {
                 Err(error) if error.kind().is_transient() => Err(error),
@@ -65,7 +67,8 @@ impl Namespace {
     /// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists.
     pub(crate) fn find<'a>(&'a self, reader: &'a UserCredentials, path: &'a [u8]) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
-            let Resolved { name, attr, .. } = resolve_names(self, &plain(path), TrailingLink::Follow, reader).await?;
+            let Resolved { name, attr, .. } =
+                resolve_names((self, self), &plain(path), TrailingLink::Follow, reader).await?;
             let name = || name.as_ref().map(Name::to_string).unwrap_or_default();
             attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no '{}'", name())))
         })
@@ -79,7 +82,7 @@ impl Namespace {
 
 /// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
 fn resolve_names<'a>(
-    session: &'a MetaSession,
+    (namespace, session): (&'a Namespace, &'a MetaSession),
     path: &'a [u8],
     last_link: TrailingLink,
     reader: &'a UserCredentials,
@@ -100,7 +103,7 @@ fn resolve_names<'a>(
                 continue;
             }
             let name = Name::new(component)?;
-            let found = match session.lookup(directory.ino, name.clone()).await {
+            let found = match namespace.lookup_in(session, directory.ino, name.clone()).await {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
                 Err(_) if rest.iter().all(|component| is_idle(component)) => {
                     return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });

@@ -43,6 +43,7 @@ mod orders;
 mod pin_set;
 mod planner;
 pub mod prefetch;
+mod reopened;
 mod residency;
 mod timeline;
 

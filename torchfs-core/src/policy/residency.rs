@@ -4,6 +4,7 @@ use super::eviction::{CacheEvent, EvictionPolicy, NextUse, select_victims};
 use super::orders::{OrderIndex, OrderSet};
 use super::planner::{AffectedFiles, CANDIDATES_MAX};
 use super::prefetch::{CacheView, FetchCandidate, Prefetch, PrefetchFactory, Urgency};
+use super::reopened::ReopenedFiles;
 use super::timeline::{PreparedSchedule, Timeline};
 use super::{DataFile, OrderName, PinSet};
 use crate::error::Result;
@@ -74,6 +75,7 @@ pub struct ResidencyEngine<C> {
     orders: OrderSet,
     /// The file whose next use was renewed last.
     renewed: Option<FileKey>,
+    reopened: ReopenedFiles,
     pins: PinSet,
     usage: Usage,
     limit_bytes: u64,
@@ -134,7 +136,16 @@ impl<C> ResidencyEngine<C> {
     #[must_use]
     pub fn new(limit_bytes: u64, eviction: Box<dyn EvictionPolicy>, prefetch: Prefetch, pins: PinSet) -> Self {
         let (orders, files, usage) = (OrderSet::new(prefetch, limit_bytes), BTreeMap::new(), Usage::default());
-        ResidencyEngine { files, eviction, orders, renewed: None, pins, usage, limit_bytes }
+        ResidencyEngine {
+            files,
+            eviction,
+            orders,
+            renewed: None,
+            reopened: ReopenedFiles::default(),
+            pins,
+            usage,
+            limit_bytes,
+        }
     }
 
     /// As [`OrderSet::use_prefetch`].
@@ -320,6 +331,7 @@ impl<C> ResidencyEngine<C> {
 
     /// As [`ResidencyEngine::opened`], with the result of [`OrderSet::reader_of`].
     pub(crate) fn opened_in(&mut self, (order, file): (OrderIndex, DataFile)) -> AffectedFiles {
+        self.reopened.opened(file, self.limit_bytes);
         let mut affected = self.orders.opened(order, file);
         if let AffectedFiles::Keys(keys) = &mut affected
             && self.orders.count() > 1
@@ -391,7 +403,8 @@ impl<C> ResidencyEngine<C> {
         let is_held = |key: FileKey| files.contains_key(&key);
         let wanted = orders.candidates(&CacheView { is_held: &is_held, limit_bytes: *limit_bytes, ahead_bytes_max });
         let (order, wanted, victims) = wanted.into_iter().find_map(|(order, wanted)| {
-            Some((order, wanted, self.victims((order, &wanted), self.missing_bytes(wanted.bytes), |_| false)?))
+            let stays = |key| self.reopened.expects(key);
+            Some((order, wanted, self.victims((order, &wanted), self.missing_bytes(wanted.bytes), stays)?))
         })?;
         let leaving: Vec<FileKey> = victims.into_iter().chain(self.older_versions(wanted.key)).collect();
         let evicted = leaving.into_iter().filter_map(|key| self.remove(key)).collect();

@@ -144,3 +144,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_file_stays_while_its_decoder_opens_it_again() {
+    let files: Vec<_> = (0..400).map(|number| DataFile { bytes: 1, ..file(number, 1) }).collect();
+    let (mut harness, mut misses) = (Harness::new(EvictionKind::Schedule), 0);
+    let dataset = Dataset::new(files.clone()).expect("a dataset");
+    harness.cache.announce(Schedule::new(0, dataset, (0..400).collect()).expect("an order")).expect("announced");
+    for file in files.into_iter().flat_map(|file| [file; 3]) {
+        while harness.cache.next_fetch(10 * LIMIT_BYTES, drop).is_some() {}
+        misses += u32::from(harness.cache.get(file.key).is_none());
+        let changed = harness.cache.opened(file).keys(harness.cache.keys());
+        harness.cache.replan(changed);
+    }
+    assert!(misses <= 8, "{misses}");
+}

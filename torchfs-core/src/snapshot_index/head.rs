@@ -32,6 +32,9 @@ pub(crate) struct IndexHead {
     pub(super) members: RowTable,
     /// The runs of members that webdataset takes for one sample.
     pub(super) samples: RowTable,
+    /// Where the attributes are. It follows the other fields, and indexes of release 0.4 end before it.
+    #[serde(skip)]
+    pub attributes: Option<Range<u64>>,
 }
 
 /// A directory, and what is directly in it besides rows.
@@ -109,7 +112,7 @@ impl IndexHead {
     /// Appends the head and the trailer. `start` is their offset in the index.
     pub(super) fn encode(&self, start: u64, out: &mut Vec<u8>) -> Result<()> {
         let before = out.len();
-        append(self, out)?;
+        append(&(self, &self.attributes), out)?;
         if (out.len() - before) as u64 > HEAD_BYTES_MAX {
             return Err(Error::new(ErrorKind::TooLarge, "the snapshot has too many directories for an index"));
         }
@@ -123,10 +126,18 @@ impl IndexHead {
         if crc32c::crc32c(bytes) != checksum {
             return Err(damaged("its head has a wrong checksum"));
         }
-        let head: IndexHead = postcard::from_bytes(bytes).map_err(|_| damaged("its head cannot be decoded"))?;
+        let unreadable = |_| damaged("its head cannot be decoded");
+        let (mut head, rest): (IndexHead, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
+        if !rest.is_empty() {
+            head.attributes = postcard::from_bytes(rest).map_err(unreadable)?;
+        }
+        let fits = |range: &Range<u64>| {
+            range.end <= start && range.start < range.end && range.end - range.start <= HEAD_BYTES_MAX
+        };
         let is_sound = head.directories.first().is_some_and(|root| root.prefix.is_empty())
             && head.directories.is_sorted_by(|one, next| one.prefix < next.prefix && next.prefix.ends_with(b"/"))
             && head.archives.is_sorted_by(|one, next| one.path < next.path)
+            && head.attributes.as_ref().is_none_or(fits)
             && head.files.is_sound(head.directories.len(), start)
             && head.members.is_sound(head.archives.len(), start)
             && head.samples.is_sound(head.archives.len(), start);

@@ -3,6 +3,7 @@
 //! It is a cache of the frozen tree, and a client has written it. So each decoder checks its input, and bounds its output.
 //! docs/index-format.md has the format.
 
+mod attributes;
 mod block;
 mod head;
 mod kinds;
@@ -11,6 +12,7 @@ mod test;
 mod view;
 mod writer;
 
+pub(crate) use attributes::IndexAttributes;
 pub(crate) use block::{IndexRow, RowPlace};
 pub(crate) use head::{IndexHead, TRAILER_BYTES, head_range};
 pub use kinds::is_of_macos;

@@ -68,7 +68,7 @@ pub(crate) struct IndexView {
     /// The path of its directory with a `/` at the end. Empty for the root.
     prefix: Vec<u8>,
     /// The numbers of its directory and those below it.
-    directories: Range<usize>,
+    pub directories: Range<usize>,
     /// The first position and the first rank of each run of rows.
     runs: Vec<(u32, u32)>,
     /// The first rank of each block, and the one behind the last block.
@@ -226,6 +226,33 @@ impl IndexView {
         let found = &below[below.binary_search_by_key(&path, |it| &it.path[self.prefix.len()..]).ok()?];
         let (ino, place) = (InodeId(found.ino), RowPlace::Extents(found.extents.clone()));
         Some(IndexRow { path: path.to_vec(), ino, size: found.size, place })
+    }
+
+    /// The path of one of its directories as a prefix, and its inode.
+    pub fn directory(&self, number: usize) -> (&[u8], InodeId) {
+        let IndexedDirectory { prefix, ino, .. } = &self.head.directories[number];
+        (&prefix[self.prefix.len()..], InodeId(*ino))
+    }
+
+    /// The number of the directory with such a prefix.
+    pub fn find_directory(&self, prefix: &[u8]) -> Option<usize> {
+        let below = &self.head.directories[self.directories.clone()];
+        Some(self.directories.start + below.binary_search_by_key(&prefix, |it| &it.prefix[self.prefix.len()..]).ok()?)
+    }
+
+    pub fn has_links_in(&self, directory: usize) -> bool {
+        self.head.directories[directory].links > 0
+    }
+
+    /// In a view of files: the positions of those that are directly in some directories.
+    pub fn positions_in(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<Range<u32>> {
+        let (mut found, mut start) = (Vec::new(), 0);
+        for ChosenSegment { owner, ranks, .. } in self.segments(self.directories.clone()) {
+            let end = start + (ranks.end - ranks.start);
+            found.extend(is_wanted(owner).then_some(start..end));
+            start = end;
+        }
+        found
     }
 
     /// All inodes of the files below its directory are in this range.

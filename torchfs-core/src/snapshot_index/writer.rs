@@ -1,5 +1,6 @@
 //! [`IndexWriter`]: encodes the entries of a snapshot as they arrive. It keeps only the head and one block of each table.
 
+use super::attributes::AttributeWriter;
 use super::block::{BlockEncoder, IndexRow, RowPlace, append};
 use super::head::{IndexHead, IndexedArchive, IndexedDirectory, KindTally, RowSegment, RowTable};
 use super::kinds::{OTHER, is_of_macos};
@@ -7,7 +8,7 @@ use super::{BLOCK_ROWS, damaged};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::FileKind;
+use crate::meta::{Attr, FileKind};
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 
@@ -38,6 +39,7 @@ pub(crate) struct IndexWriter {
     files: TableWriter,
     members: TableWriter,
     samples: TableWriter,
+    attributes: AttributeWriter,
 }
 
 /// The bytes that were not taken yet.
@@ -95,7 +97,10 @@ impl IndexWriter {
         if attr.kind != FileKind::File {
             let number = self.add_name(path)? as usize;
             match attr.kind {
-                FileKind::Directory => self.add_directory([path, b"/"].concat(), ino),
+                FileKind::Directory => {
+                    self.add_directory([path, b"/"].concat(), ino);
+                    self.attributes.add_directory(Attr { ino, ..attr.clone() });
+                }
                 FileKind::Symlink => self.directories[number].links += 1,
                 _ => self.directories[number].special_files += 1,
             }
@@ -121,7 +126,12 @@ impl IndexWriter {
                 RowPlace::Extents(extents)
             }
         };
-        self.add_file(&IndexRow { path: path.to_vec(), ino, size: attr.size, place }).map(|()| is_archive)
+        self.add_file(&IndexRow { path: path.to_vec(), ino, size: attr.size, place })?;
+        self.attributes.add_file(attr)?;
+        if self.files.rows.is_multiple_of(BLOCK_ROWS) {
+            self.attributes.end_block(self.output.end(), &mut self.output.bytes);
+        }
+        Ok(is_archive)
     }
 
     pub fn add_file(&mut self, row: &IndexRow) -> Result<()> {
@@ -160,7 +170,11 @@ impl IndexWriter {
 
     /// The remaining bytes.
     pub fn finish(self) -> Result<Vec<u8>> {
-        let IndexWriter { mut output, directories, archives, files, members, samples, .. } = self;
+        let IndexWriter { mut output, directories, archives, files, members, samples, mut attributes, .. } = self;
+        if !attributes.rows.is_empty() {
+            attributes.end_block(output.end(), &mut output.bytes);
+        }
+        let attributes = Some(output.add(|out| attributes.finish(out))?);
         let (mut files, members, samples) =
             (files.finish(&mut output)?, members.finish(&mut output)?, samples.finish(&mut output)?);
         let mut sorted: Vec<(usize, IndexedDirectory)> = directories.into_iter().enumerate().collect();
@@ -169,7 +183,8 @@ impl IndexWriter {
         (0..).zip(&sorted).for_each(|(number, (arrival, _))| numbers[*arrival] = number);
         files.segments.iter_mut().for_each(|segment| segment.owner = numbers[segment.owner as usize]);
         let directories = sorted.into_iter().map(|(_, directory)| directory).collect();
-        IndexHead { directories, archives, files, members, samples }.encode(output.end(), &mut output.bytes)?;
+        IndexHead { directories, archives, files, members, samples, attributes }
+            .encode(output.end(), &mut output.bytes)?;
         Ok(output.bytes)
     }
 }

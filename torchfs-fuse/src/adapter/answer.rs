@@ -19,7 +19,7 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Waker};
 use std::time::Instant;
-use torchfs_core::cache::AnsweredRequest;
+use torchfs_core::cache::{AnsweredRequest, called_by};
 use torchfs_core::client::Job;
 use torchfs_core::metrics::{Histogram, MOUNT_OPERATION_SECONDS};
 use torchfs_core::waits::{WaitCause, measured, waiting_for};
@@ -108,7 +108,7 @@ impl Adapter {
                 if is_resent(request.id) {
                     volume.drop_undelivered(request.id);
                 }
-                Job::scope_of_thread(caller.0, job_of, work).await.map_err(failed)
+                Job::scope_of_thread(caller.0, job_of, called_by(caller.0, work)).await.map_err(failed)
             }));
             // Requests that need no waiting never poll this.
             let signal = async { interrupts.watch(request.id, caller).ending_signal(|| volume.outage()).await };

@@ -105,7 +105,7 @@ impl Reply<Option<u64>> for ReplyLseek {
 
 impl Reply<OpenReply> for ReplyOpen {
     fn send(self, opened: OpenReply, volume: &Volume) {
-        volume.kernel.readahead.before_open(opened.bytes);
+        volume.kernel.readahead.before_open_of(opened.ino, opened.bytes);
         self.opened(FileHandle(opened.handle), open_flags(&opened));
         if let Some(next) = opened.next {
             volume.kernel.store_next_pages(&volume.client, next);

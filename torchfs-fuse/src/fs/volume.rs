@@ -61,6 +61,7 @@ const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 #[derive(Debug)]
 pub struct OpenReply {
     pub handle: u64,
+    pub ino: InodeId,
     /// Whether the kernel's pages belong to the open version.
     pub keep_pages: bool,
     /// Size of the file.
@@ -76,7 +77,15 @@ pub struct OpenReply {
 impl OpenReply {
     /// The size of a file in `.torchfs` is unknown, so the kernel must send each read. Its close may announce an order.
     pub fn of_control(handle: u64) -> Self {
-        OpenReply { handle, keep_pages: false, bytes: 0, may_change: true, is_direct: true, next: None }
+        OpenReply {
+            handle,
+            ino: ControlInode::Directory.ino(),
+            keep_pages: false,
+            bytes: 0,
+            may_change: true,
+            is_direct: true,
+            next: None,
+        }
     }
 }
 
@@ -545,7 +554,7 @@ impl Volume {
         let (is_direct, truncated) = (open.is_direct, request.truncate.then(|| open.file.clone()));
         let handle = self.handles.insert(request.id, Handle::File(Arc::new(open)));
         truncated.inspect(|file| self.log(file, handle, FileChange::Truncate { size: 0 }, &[]));
-        Ok(OpenReply { handle, keep_pages, bytes, may_change, is_direct, next })
+        Ok(OpenReply { handle, ino: attr.ino, keep_pages, bytes, may_change, is_direct, next })
     }
 
     pub async fn unlink(&self, parent: InodeId, name: Name) -> Result<()> {

@@ -12,10 +12,13 @@ use torchfs_core::cache::Cache;
 use torchfs_core::client::bulk::{ContentPart, write_part};
 use torchfs_core::client::{DatasetView, IndexOrder};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{ExtendedOp, SnapshotOp};
+use torchfs_core::meta::{AttrChange, ExtendedOp, SnapshotOp};
 use torchfs_core::policy::OrderName;
 use torchfs_core::snapshot_index::{Selection, SelectionKind};
-use torchfs_core::{CacheGroupOptions, Client, ErrorKind, InodeId, MetaId, RemotePath, Result, UploadOptions};
+use torchfs_core::{
+    CacheGroupOptions, Client, EpochOrder, ErrorKind, InodeId, MetaId, RemotePath, Result, UploadOptions,
+    UserCredentials,
+};
 use torchfs_meta::{MetaSettings, backup};
 use torchfs_transfer::{CompactOptions, Progress, compact_tree, index_snapshot, remove_snapshot_index};
 
@@ -146,6 +149,40 @@ async fn a_machine_starts_with_few_requests_at_any_size_and_then_sends_none_for_
         assert!(beside <= train(false).await + 2 * 12 + 16, "{beside} messages in a minute");
     }
     assert_eq!(starts[0], starts[1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_of_paths_and_its_opens_use_the_index_for_a_user_who_may_read_all() {
+    let (cluster, admin) = start(1, MetaSettings::default()).await;
+    let leader: SocketAddr = cluster.addrs()[0].parse().expect("an address");
+    let (private, change) =
+        (admin.stat(path_of(7)).await.expect("exists"), AttrChange { mode: Some(0o600), ..AttrChange::default() });
+    admin.meta().set_attr(private.ino, change).await.expect("changes");
+    admin.create_snapshot("/data", "v2").await.expect("snapshots");
+    admin.symlink("data@v1", "/current").await.expect("links");
+    for root in [ROOT, b"/data@v2"] {
+        index_snapshot(&admin, root, Arc::default()).await.expect("indexes");
+    }
+    let user = UserCredentials { uid: 4711, gid: 4711, groups: Vec::new() };
+    for (root, is_open) in [("/data@v2", false), ("/current", true)] {
+        let cache = Cache::builder(cluster.directory.path().join(&root[1..]));
+        let client = cluster.client_builder().cache(cache).connect().await.expect("connects");
+        let paths: Vec<String> = (0..FILES).map(|number| path_of(number).replace("/data", root)).collect();
+        let (before, mut attrs) = (sent_bytes(leader), Vec::new());
+        let order = EpochOrder::paths(0, paths.clone()).readable_by(user.clone());
+        assert_eq!(client.announce(order).await.expect("announces").not_files, u64::from(!is_open));
+        for (number, path) in (0..).zip(&paths) {
+            assert_eq!(client.read_file(path).await.expect("reads"), sample(number));
+            attrs.push(client.stat(path).await.expect("exists"));
+        }
+        let sent = sent_bytes(leader) - before;
+        assert_eq!(sent < 10_000, is_open, "{sent} bytes in {} queries", queries(&client));
+        for (path, attr) in paths.iter().zip(attrs) {
+            assert_eq!(admin.stat(path).await.expect("exists"), attr);
+        }
+        admin.remove_snapshot(if is_open { ROOT } else { root.as_bytes() }).await.expect("removes");
+        assert_eq!(client.read_file(&paths[5]).await.expect_err("is gone").kind(), ErrorKind::NotFound);
+    }
 }
 
 #[tokio::test(start_paused = true)]

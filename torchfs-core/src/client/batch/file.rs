@@ -104,7 +104,7 @@ impl BatchFile {
 
     /// The current version of the same inode, with its extents.
     pub async fn open(self, reader: &RangeReader) -> Result<BatchFile> {
-        Ok(BatchFile::with_content(self.path, Arc::new(reader.open(self.file.key.ino).await?)))
+        Ok(BatchFile::with_content(self.path, Arc::new(reader.open_announced(self.file.key.ino).await?)))
     }
 
     /// The extents of this version.

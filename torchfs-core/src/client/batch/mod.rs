@@ -152,7 +152,13 @@ impl Client {
             entry.source = match expected {
                 ExpectedRead::Prefetched(record) => EntrySource::Record(record),
                 ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
-                ExpectedRead::Unexpected | ExpectedRead::Unfetched => EntrySource::Range,
+                ExpectedRead::Unexpected => {
+                    if let Some(cache) = self.inner.cache.as_ref().filter(|_| !entry.range.is_empty()) {
+                        cache.note_unnamed(entry.file.file.key.ino, true, || Some(entry.file.shown()));
+                    }
+                    EntrySource::Range
+                }
+                ExpectedRead::Unfetched => EntrySource::Range,
             };
         }
         BatchReader::new(self.clone(), located)

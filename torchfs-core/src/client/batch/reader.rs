@@ -208,7 +208,11 @@ impl LocatedEntry {
         let cached = match self.source {
             EntrySource::WholeFile => cache.and_then(|cache| {
                 client.inner.orders.catalogs.note_version(file.key);
-                cache.opened(file)
+                let cached = cache.opened(file)?;
+                if !cached.is_announced() {
+                    cache.note_unnamed(file.key.ino, false, || Some(self.file.shown()));
+                }
+                Some(cached)
             }),
             EntrySource::Range if self.range.is_empty() => None,
             EntrySource::Range => cache.and_then(|cache| cache.open_range(file, &self.range)),

@@ -31,6 +31,7 @@ use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::Attr;
+use crate::namespace::shown;
 use crate::policy::DataFile;
 use crate::security::TokenId;
 use crate::settings::FILE_BYTES_MAX;
@@ -114,6 +115,10 @@ impl File {
     /// that follow in an announced order. [`Client::open`] calls it. Callers that open a file by inode for reading must
     /// call it once, before the first read.
     pub fn begin_reading(&self) {
+        self.begin_reading_at(None);
+    }
+
+    fn begin_reading_at(&self, path: Option<&[u8]>) {
         note_read();
         let base = self.latest();
         if let Some(cache) = &self.client.inner.cache
@@ -123,7 +128,10 @@ impl File {
             self.client.inner.orders.catalogs.note_version(key);
             let file = DataFile { key, bytes: base.attr.size };
             cache.note_traffic(self.client.traffic());
-            self.reader.cache_entry(key, || cache.opened(file).map(Arc::new));
+            let cached = self.reader.cache_entry(key, || cache.opened(file).map(Arc::new));
+            if cached.is_some_and(|cached| !cached.is_announced()) {
+                cache.note_unnamed(key.ino, false, || path.map(shown));
+            }
         }
     }
 

@@ -86,7 +86,7 @@ impl OpenOptions {
         let path = path.as_ref();
         let file = self.find_or_create(client, path).await.context(|| shown(path))?;
         if file.mode == OpenMode::Read {
-            file.begin_reading();
+            file.begin_reading_at(Some(path));
         } else {
             file.open.path.get_or_init(|| shown(path));
         }

@@ -63,7 +63,7 @@ impl Client {
         Box::pin(async move {
             // Taken before the request: otherwise a commit of this client could begin and end during it without notice.
             let known = self.open_files().get(ino);
-            let base = Arc::new(self.content().open(ino).await?);
+            let base = Arc::new(self.content().open_announced(ino).await?);
             match base.attr.kind {
                 FileKind::File => {}
                 FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),

@@ -1,30 +1,29 @@
 //! [`Catalog`]: a [`FileTable`] as the dataset of the cache's orders, with the files that one user may read.
 //!
-//! It needs no lease. A location stays valid until that version of the file is deleted or compacted, and opening a file
-//! always asks metadata.
+//! It needs no lease. A location stays valid until that version of the file is deleted or compacted, and opening a live
+//! file always asks metadata.
 
 mod source;
 
 pub(in crate::client) use source::Scope;
 
-use super::file_table::FileTable;
+use super::file_table::{FileTable, check_files};
+use super::kept::{TableUse, trim};
 use crate::blocking::blocking;
+use crate::client::Client;
 use crate::content::{FileRange, Location};
 use crate::credentials::UserCredentials;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::namespace::Namespace;
-use crate::policy::{Dataset, ENTRIES_MAX};
+use crate::policy::Dataset;
 use crate::security::TokenId;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use source::{CatalogSource, check_files};
+use source::CatalogSource;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-/// Catalogs of scopes that are kept: for the training and validation data of several jobs.
-const CATALOGS_MAX: usize = 16;
 
 /// In place of the index of a file that the reader may not read.
 const UNREADABLE: u32 = u32::MAX;
@@ -148,7 +147,8 @@ impl Catalog {
 
     /// Whether only [`Catalogs`] holds it, its table and its dataset.
     fn is_unused(self: &Arc<Self>) -> bool {
-        [Arc::strong_count(self), Arc::strong_count(&self.table), Arc::strong_count(&self.dataset)] == [1; 3]
+        let trees = self.source.as_ref().map_or(0, |source| source.trees.len());
+        [Arc::strong_count(self), Arc::strong_count(&self.table) - trees, Arc::strong_count(&self.dataset)] == [1; 3]
     }
 }
 
@@ -164,35 +164,42 @@ impl Catalogs {
     ///
     /// # Errors
     /// Errors of metadata, and `TooLarge` for too many files. For [`Scope::Tree`] also if the directory does not exist.
-    pub async fn get(&self, namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
+    pub async fn get(&self, client: &Client, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
         let before = self.known.lock().iter().rfind(|catalog| catalog.covers(&scope, reader)).cloned();
         if let Some(before) = before
-            && before.is_current(namespace).await
+            && before.is_current(client.namespace()).await
         {
             return Ok(before);
         }
-        self.anew(namespace, scope, reader).await
+        self.anew(client.namespace(), Some(client), scope, reader).await
     }
 
     /// Like [`Catalogs::get`], but always lists the files again. This also finds files that changed while their
-    /// directories did not.
+    /// directories did not. Only a `client` reads the indexes of snapshots.
     ///
     /// # Errors
     /// See [`Catalogs::get`].
     pub fn anew<'a>(
         &'a self,
         namespace: &'a Namespace,
+        client: Option<&'a Client>,
         scope: Scope,
         reader: &'a UserCredentials,
     ) -> BoxFuture<'a, Result<Arc<Catalog>>> {
         Box::pin(async move {
             let token = namespace.token();
-            let (source, table) = CatalogSource::list(namespace, scope, reader).await?;
-            Ok(self.add(blocking(move || Catalog::new(Arc::new(table), Some(source), token)).await?))
+            let (source, table) = match CatalogSource::list(namespace, client, scope.clone(), reader).await {
+                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Stale | ErrorKind::DataLoss) => {
+                    tracing::warn!("the files of an order are listed without an index: {error}");
+                    CatalogSource::list(namespace, None, scope, reader).await?
+                }
+                listed => listed?,
+            };
+            Ok(self.add(blocking(move || Catalog::new(table, Some(source), token)).await?))
         })
     }
 
-    /// The catalog of a table that is already there. Sends no request. It stays while an order or a listing needs it.
+    /// The catalog of a table that is already there. Sends no request. It stays while an order needs it.
     ///
     /// # Errors
     /// `TooLarge` for too many files.
@@ -205,24 +212,18 @@ impl Catalogs {
         }
     }
 
-    /// Adds a catalog, and drops those that it covers, the unused ones of tables, and the oldest ones of scopes.
+    /// Adds a catalog, and drops those that it covers, the unused ones of tables, and the oldest unused ones of scopes.
     fn add(&self, catalog: Arc<Catalog>) -> Arc<Catalog> {
         let mut known = self.known.lock();
-        let (mut count, mut files) = if catalog.source.is_some() { (1, catalog.len()) } else { (0, 0) };
-        for before in std::mem::take(&mut *known).into_iter().rev() {
-            let stays = match &before.source {
-                None => !before.is_unused() && !Arc::ptr_eq(&before.table, &catalog.table),
-                Some(source) if catalog.covers(&source.scope, &source.reader) => false,
-                Some(_) => {
-                    (count, files) = (count + 1, files + before.len());
-                    count <= CATALOGS_MAX && files <= ENTRIES_MAX
-                }
-            };
-            if stays {
-                known.push_front(before);
+        known.retain(|before| match &before.source {
+            None => {
+                (Arc::strong_count(before) > 1 || Arc::strong_count(&before.dataset) > 1)
+                    && !Arc::ptr_eq(&before.table, &catalog.table)
             }
-        }
+            Some(source) => !catalog.covers(&source.scope, &source.reader),
+        });
         known.push_back(catalog.clone());
+        trim(&mut known, |it| (it.len(), if it.is_unused() { TableUse::Idle } else { TableUse::Held }));
         catalog
     }
 

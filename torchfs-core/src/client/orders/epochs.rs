@@ -3,6 +3,7 @@
 //! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
 
 use super::catalog::{Catalog, Named, Scope};
+use super::entries::{AnnouncedOrder, PathList, check_rank, directory_of, rank_share};
 use super::file_listing::DatasetListing;
 use super::file_table::FileTable;
 use crate::blocking::blocking;
@@ -16,8 +17,6 @@ use crate::policy::{ENTRIES_MAX, EpochProgress, OrderName, Schedule};
 use crate::waits::note_announced;
 use futures::future::BoxFuture;
 use rustc_hash::FxHashSet;
-use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The order in which the files of an epoch will be read.
@@ -49,103 +48,6 @@ pub struct EpochOrder {
 enum OrderEntries {
     Paths(PathList),
     Indices { directory: Vec<u8>, indices: Vec<u32> },
-}
-
-/// A list of paths, stored contiguously in memory.
-#[derive(Clone, Debug, Default)]
-pub struct PathList {
-    bytes: Vec<u8>,
-    ends: Vec<usize>,
-}
-
-impl PathList {
-    /// Appends a path.
-    pub fn push(&mut self, path: impl AsRef<[u8]>) {
-        self.bytes.extend_from_slice(path.as_ref());
-        self.ends.push(self.bytes.len());
-    }
-
-    /// Number of paths.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.ends.len()
-    }
-
-    /// Whether the list is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.ends.is_empty()
-    }
-
-    /// The path at an index.
-    #[must_use]
-    pub fn get(&self, at: usize) -> Option<&[u8]> {
-        let start = if at == 0 { 0 } else { *self.ends.get(at - 1)? };
-        Some(&self.bytes[start..*self.ends.get(at)?])
-    }
-
-    /// The [`plain`] directories of the paths at these indices.
-    pub(crate) fn directories(&self, indices: impl Iterator<Item = usize>) -> BTreeSet<Vec<u8>> {
-        // A hash set is fast here, because most directories are already in it.
-        let mut directories = FxHashSet::default();
-        for directory in indices.filter_map(|at| directory_of(self.get(at)?)) {
-            if !directories.contains(&*directory) {
-                directories.insert(directory.into_owned());
-            }
-        }
-        directories.into_iter().collect()
-    }
-}
-
-impl<P: AsRef<[u8]>> FromIterator<P> for PathList {
-    fn from_iter<I: IntoIterator<Item = P>>(paths: I) -> Self {
-        let mut list = PathList::default();
-        paths.into_iter().for_each(|path| list.push(path));
-        list
-    }
-}
-
-/// The result of announcing an order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AnnouncedOrder {
-    /// Number of the epoch.
-    pub epoch: u64,
-    /// Number of valid entries that this client will read.
-    pub entries: u64,
-    /// Total size of these entries in bytes.
-    pub bytes: u64,
-    /// Number of skipped entries whose path or index does not exist.
-    pub unknown: u64,
-    /// The first such entry.
-    pub first_unknown: Option<String>,
-    /// Number of skipped entries that are directories, links or special files.
-    pub not_files: u64,
-    /// The first such entry.
-    pub first_not_file: Option<String>,
-    /// Number of entries whose file occurs earlier in the order. They are not skipped.
-    pub repeated: u64,
-    /// The first such entry.
-    pub first_repeated: Option<String>,
-}
-
-impl AnnouncedOrder {
-    /// Adds the result of a further part of the epoch.
-    pub(crate) fn add(&mut self, part: AnnouncedOrder) {
-        self.entries += part.entries;
-        self.bytes = self.bytes.saturating_add(part.bytes);
-        self.unknown += part.unknown;
-        self.not_files += part.not_files;
-        self.repeated += part.repeated;
-        self.first_unknown = self.first_unknown.take().or(part.first_unknown);
-        self.first_not_file = self.first_not_file.take().or(part.first_not_file);
-        self.first_repeated = self.first_repeated.take().or(part.first_repeated);
-    }
-
-    /// Returns the result without example entries.
-    #[must_use]
-    pub fn without_names(self) -> AnnouncedOrder {
-        AnnouncedOrder { first_unknown: None, first_not_file: None, first_repeated: None, ..self }
-    }
 }
 
 impl EpochOrder {
@@ -326,23 +228,6 @@ impl EpochOrder {
     }
 }
 
-pub(super) fn check_rank(rank: u32, world_size: u32) -> Result<()> {
-    let message = || format!("rank {rank} of {world_size}: ranks are counted from 0");
-    if rank < world_size { Ok(()) } else { Err(Error::new(ErrorKind::InvalidInput, message())) }
-}
-
-/// The indices of the entries that a rank reads, of `all`.
-pub(super) fn rank_share(all: usize, rank: u32, world_size: u32) -> impl ExactSizeIterator<Item = usize> + use<> {
-    let (rank, world) = (rank as usize, world_size as usize);
-    (0..all.div_ceil(world)).map(move |entry| (entry * world + rank) % all)
-}
-
-impl From<Vec<String>> for PathList {
-    fn from(paths: Vec<String>) -> Self {
-        paths.into_iter().collect()
-    }
-}
-
 impl Client {
     /// Announces the order in which this client will read files in an epoch. The cache then fetches the next files
     /// ahead of their reads, and evicts the files that are needed last. An epoch can be announced before the previous
@@ -352,8 +237,8 @@ impl Client {
     /// Entries without a file are skipped and counted in the result. Directories are listed once, and again after
     /// changes in them. Files that change after the listing are still read in their current version. From its
     /// first order on, the client [caches metadata](crate::namespace::Namespace::cache_metadata), so that opens need no
-    /// requests. Indices into a snapshot use its index in place of a listing: [`Client::read_file`] and batches then need no
-    /// request, but the first [`Client::open`] of each file does.
+    /// requests. In a snapshot, its index takes the place of a listing. After an order of indices, the first [`Client::open`] of
+    /// each file needs a request there, unlike [`Client::read_file`] and batches.
     ///
     /// # Errors
     /// - `Unsupported` without a cache, or after the end of the runtime on which the client has connected
@@ -378,7 +263,8 @@ impl Client {
         })
     }
 
-    /// The files of an order from the index of their snapshot. An index knows no permissions, so it serves no named user.
+    /// The table that an order of indices shares with the datasets of its snapshot. It has no permissions, so it serves no named
+    /// user.
     async fn table_from_index(&self, order: &EpochOrder) -> Result<Option<Arc<FileTable>>> {
         if let (OrderEntries::Indices { directory, .. }, None) = (&order.entries, &order.reader)
             && let Some(frozen) = self.open_frozen(directory, None).await?
@@ -387,6 +273,19 @@ impl Client {
             return Ok(Some(frozen.listing(self).await?.table));
         }
         Ok(None)
+    }
+
+    /// Lets the index answer the lookups of these files, if the first is in a snapshot that has one.
+    pub(super) async fn use_index_for(&self, paths: &PathList) -> Result<()> {
+        let first = paths.get(0).and_then(directory_of).unwrap_or_default();
+        let read = async {
+            if self.open_frozen(&first, None).await?.is_some_and(|directory| directory.has_attributes()) {
+                self.list_directories(paths.directories(0..paths.len())).await?;
+            }
+            Ok(())
+        };
+        // After other errors, metadata answers for each path.
+        read.await.or_else(|error: Error| if error.kind().is_transient() { Err(error) } else { Ok(()) })
     }
 
     pub(super) fn begin_announcement(&self) -> Result<()> {
@@ -420,8 +319,7 @@ impl Client {
                 (order, catalogs.of_table(namespace, table).await?)
             } else {
                 let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
-                let catalog =
-                    catalogs.get(namespace, scope, &order.reader.clone().unwrap_or(UserCredentials::ROOT)).await?;
+                let catalog = catalogs.get(self, scope, &order.reader.clone().unwrap_or(UserCredentials::ROOT)).await?;
                 (order, catalog)
             };
             let client = self.clone();
@@ -486,13 +384,6 @@ impl Client {
             cache.forget_epochs(is_forgotten);
         }
     }
-}
-
-/// The directory of a path. `None` if it has no name.
-fn directory_of(path: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let end = path.iter().rposition(|&byte| byte != b'/')? + 1;
-    let start = path[..end].iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
-    Some(plain(&path[..start]))
 }
 
 #[cfg(test)]

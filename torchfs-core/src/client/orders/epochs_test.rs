@@ -37,7 +37,7 @@ impl Cached {
             .inner
             .orders
             .catalogs
-            .get(self.client.namespace(), scope, &UserCredentials::ROOT)
+            .get(&self.client, scope, &UserCredentials::ROOT)
             .await
             .expect("listed")
             .dataset()
@@ -150,8 +150,7 @@ async fn indices_count_the_files_in_the_order_of_their_paths() {
     client.meta().forget(linked.ino);
     paths.push("b/linked".to_owned());
     paths.sort_unstable();
-    let catalog =
-        client.inner.orders.catalogs.get(client.namespace(), tree(), &UserCredentials::ROOT).await.expect("listed");
+    let catalog = client.inner.orders.catalogs.get(client, tree(), &UserCredentials::ROOT).await.expect("listed");
     assert_eq!((catalog.len(), catalog.dataset().files().len()), (paths.len(), paths.len() - 1));
     for (place, path) in paths.iter().enumerate() {
         let attr = client.stat(format!("/data/{path}")).await.expect("there");

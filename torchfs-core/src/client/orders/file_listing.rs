@@ -5,13 +5,14 @@
 //! batch lists again.
 
 use super::file_table::{FileTable, FileTableBuilder};
+use super::kept::{LastRead, TableUse, trim};
 use crate::blocking::blocking;
 use crate::client::batch::file::BatchFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{ChangeObserver, ChangedObject, FileKind};
 use crate::namespace::{Namespace, TreePages, plain, shown};
-use crate::policy::{DataFile, ENTRIES_MAX};
+use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
 use crate::settings::LEASE;
 use parking_lot::Mutex;
@@ -20,9 +21,6 @@ use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-/// Listings that are kept: for the training and validation data of several jobs.
-const LISTINGS_MAX: usize = 16;
 
 /// With more changed inodes, everything counts as changed.
 const CHANGED_INODES_MAX: usize = 1 << 18;
@@ -49,6 +47,15 @@ struct ListingChanges {
     table: OnceLock<Arc<FileTable>>,
     /// `None` if anything may have changed.
     inodes: Mutex<Option<FxHashSet<InodeId>>>,
+    read: LastRead,
+}
+
+impl ListingChanges {
+    fn none() -> Arc<Self> {
+        let (table, read) = (OnceLock::new(), LastRead::default());
+        read.note();
+        Arc::new(ListingChanges { table, inodes: Mutex::new(Some(Default::default())), read })
+    }
 }
 
 impl ChangeObserver for ListingChanges {
@@ -70,7 +77,7 @@ impl DatasetListing {
     pub(super) async fn list(namespace: &Namespace, root: &[u8]) -> Result<DatasetListing> {
         // Earlier changes must not count as changes of this listing.
         namespace.resolve_observed(root).await?;
-        let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
+        let changes = ListingChanges::none();
         namespace.observe(Arc::<ListingChanges>::downgrade(&changes));
         let (path, began) = (RemotePath::new(root), Instant::now());
         let top = match namespace.resolve(path.bytes()).await.context(|| shown(path.bytes()))?.attr {
@@ -94,7 +101,7 @@ impl DatasetListing {
 
     /// A listing that learns of no changes, as for files of a snapshot.
     pub(super) fn of_frozen(table: impl Into<Arc<FileTable>>) -> DatasetListing {
-        let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
+        let changes = ListingChanges::none();
         DatasetListing { table: table.into(), changes, began: Instant::now() }
     }
 
@@ -153,6 +160,7 @@ impl DatasetListing {
 
     /// Whether its path still leads to its directory, and it knows of all acknowledged changes.
     async fn is_in_place(&self, namespace: &Namespace) -> Result<bool> {
+        self.changes.read.note();
         Ok(namespace.resolve_observed(self.table.root()).await? == Some(self.table.root_inode()))
     }
 
@@ -248,11 +256,11 @@ impl DatasetListings {
         }
         let listing = DatasetListing::list(namespace, &slot.root).await;
         *slot.latest.lock() = listing.as_ref().ok().cloned();
-        let mut slots = self.slots.lock();
-        let files = |slot: &Arc<ListingSlot>| slot.latest().map_or(0, |listing| listing.count());
-        while slots.len() > LISTINGS_MAX || (slots.len() > 2 && slots.iter().map(files).sum::<usize>() > ENTRIES_MAX) {
-            slots.pop_front();
-        }
+        trim(&mut self.slots.lock(), |slot| match &*slot.latest.lock() {
+            // The listing and its changes hold the table.
+            Some(it) => (it.count(), it.changes.read.table_use(Arc::strong_count(&it.table) > 2)),
+            None => (0, if Arc::strong_count(slot) > 1 { TableUse::Held } else { TableUse::Idle }),
+        });
         listing
     }
 

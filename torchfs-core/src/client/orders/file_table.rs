@@ -14,7 +14,7 @@ use crate::ids::{FileKey, InodeId, StripeId};
 use crate::layout::Stripe;
 use crate::meta::{FileKind, Listing};
 use crate::namespace::{TreePage, TreePages};
-use crate::policy::{DataFile, FileList};
+use crate::policy::{DataFile, ENTRIES_MAX, FileList};
 use hashbrown::HashTable;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeSet;
@@ -48,8 +48,8 @@ pub(in crate::client) struct FileTable {
     digest: u64,
     links: u64,
     special_files: u64,
-    /// If it has only some files of a dataset: the range of the inodes of all.
-    whole: Option<RangeInclusive<u64>>,
+    /// If it has only some files of a dataset: the range of the inodes of all, and their length.
+    whole: Option<(RangeInclusive<u64>, u64)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -243,7 +243,7 @@ impl FileTable {
 
     /// The lowest inode of a file, like the id of a [`Dataset`](crate::policy::Dataset).
     pub fn dataset_id(&self) -> u64 {
-        self.whole.as_ref().map_or_else(|| self.list.id(), |inodes| *inodes.start())
+        self.whole.as_ref().map_or_else(|| self.list.id(), |(inodes, _)| *inodes.start())
     }
 
     /// The number of symbolic links, which are not listed.
@@ -310,4 +310,16 @@ impl FileTable {
         let directories = std::iter::successors(Some(directory), |&at| self.directories[at as usize].parent);
         std::iter::once(file.key.ino).chain(directories.map(|at| self.directories[at as usize].ino))
     }
+}
+
+pub(super) fn check_files(files: usize) -> Result<()> {
+    if files <= ENTRIES_MAX {
+        return Ok(());
+    }
+    let message = format!("more than {ENTRIES_MAX} files: announce the order of a part of them");
+    Err(Error::new(ErrorKind::TooLarge, message))
+}
+
+pub(super) fn prefix_of(directory: &[u8]) -> Vec<u8> {
+    if directory.is_empty() { Vec::new() } else { [directory, b"/"].concat() }
 }

@@ -3,12 +3,15 @@
 //! A reader that names the inode of the directory is *bound* to it. It always gets the files of that snapshot, and learns
 //! within [`CHECK_INTERVAL`] that the path has stopped leading there. All other readers get what the path means now.
 
+mod folders;
 mod index;
 mod view;
 
+pub(super) use folders::{IndexedFolders, IndexedTree};
 pub use view::{DatasetView, ViewRow};
 
 use super::file_listing::DatasetListing;
+use super::kept::{IDLE_MAX, LastRead, trim};
 use crate::blocking::blocking;
 use crate::client::batch::file::BatchFile;
 use crate::client::{BatchReader, Client};
@@ -16,7 +19,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{FROZEN_VERSION, FileKind};
 use crate::namespace::{plain, shown};
-use crate::policy::{DataFile, ENTRIES_MAX};
+use crate::policy::DataFile;
 use crate::security::TokenId;
 use crate::snapshot_index::{IndexView, Selection, SelectionKind, TreeSummary};
 use futures::future::BoxFuture;
@@ -37,9 +40,6 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(1);
 /// A new dataset gets a listing or an index that is younger. Compaction may have moved files since, and indexes are replaced.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// Directories that are kept, and views of each: for the training and validation data of several jobs.
-const KEPT_MAX: usize = 16;
-
 /// A directory in a snapshot, under one path and for one token.
 #[doc(hidden)]
 #[derive(Debug)]
@@ -49,6 +49,7 @@ pub struct FrozenDirectory {
     ino: InodeId,
     token: Option<TokenId>,
     opened: Instant,
+    read: LastRead,
     /// When its path last led to it. `None` makes the next reader ask.
     checked: Mutex<Option<Instant>>,
     /// Held while metadata is asked for the index, so that all ranks share the answer.
@@ -144,6 +145,11 @@ impl FrozenDirectory {
         Some(index.map(|index| index.head.summary(self.ino)))
     }
 
+    /// Whether it has an index that answers lookups.
+    pub(super) fn has_attributes(&self) -> bool {
+        self.index().is_some_and(|index| index.head.attributes.is_some())
+    }
+
     fn index(&self) -> Option<Arc<OpenIndex>> {
         self.found.lock().as_ref()?.usable().cloned()
     }
@@ -188,6 +194,7 @@ impl FrozenDirectory {
     /// Fails with `Stale` if its path has stopped leading to it.
     async fn check(&self, client: &Client) -> Result<()> {
         let (now, path) = (Instant::now(), plain(&self.root));
+        self.read.note();
         let before = {
             let mut checked = self.checked.lock();
             if checked.is_some_and(|checked| now < checked + CHECK_INTERVAL) {
@@ -239,7 +246,8 @@ impl FrozenDirectory {
             let Some(view) = blocking(move || Ok(IndexView::new(head, ino, selection))).await? else { return Ok(None) };
             let view = Arc::new(DatasetView::new((self.ino, self.root.clone()), index, view));
             let mut views = self.views.lock();
-            views.truncate(KEPT_MAX - 1);
+            let mut places = 1..IDLE_MAX;
+            views.retain(|other| other.is_announced() || places.next().is_some());
             views.push_front(view.clone());
             Ok(Some(view))
         })
@@ -284,10 +292,22 @@ impl FrozenDirectories {
         let is_same =
             |it: &Arc<FrozenDirectory>| (it.ino, it.token) == (ino, token) && it.opened.elapsed() < SHARED_AGE_MAX;
         let found = known.filter(is_same).unwrap_or_else(|| {
-            let (checked, turn, found, listing, views) = Default::default();
-            Arc::new(FrozenDirectory { root, ino, token, opened: Instant::now(), checked, turn, found, listing, views })
+            let (read, checked, turn, found, listing, views) = Default::default();
+            Arc::new(FrozenDirectory {
+                root,
+                ino,
+                token,
+                opened: Instant::now(),
+                read,
+                checked,
+                turn,
+                found,
+                listing,
+                views,
+            })
         });
         *found.checked.lock() = Some(Instant::now());
+        found.read.note();
         kept.push_back(found.clone());
         drop(kept);
         self.trim();
@@ -295,11 +315,12 @@ impl FrozenDirectories {
     }
 
     fn trim(&self) {
-        let mut kept = self.kept.lock();
-        let files = |it: &Arc<FrozenDirectory>| it.listing.get().map_or(0, DatasetListing::count);
-        while kept.len() > KEPT_MAX || (kept.len() > 2 && kept.iter().map(files).sum::<usize>() > ENTRIES_MAX) {
-            kept.pop_front();
-        }
+        trim(&mut self.kept.lock(), |it| {
+            let is_held = Arc::strong_count(it) > 1
+                || it.listing.get().is_some_and(|listing| Arc::strong_count(&listing.table) > 1)
+                || it.views.lock().iter().any(|view| view.is_announced());
+            (it.listing.get().map_or(0, DatasetListing::count), it.read.table_use(is_held))
+        });
     }
 
     /// The index with this inode, if another directory of its snapshot has it.
@@ -359,6 +380,7 @@ impl FrozenDirectories {
             if listed.is_empty() {
                 continue;
             }
+            directory.read.note();
             // These readers are not bound, and only a lease spares them a request for each batch.
             if client.inner.orders.caches_metadata {
                 Box::pin(client.namespace().cache_metadata()).await;

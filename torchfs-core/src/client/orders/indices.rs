@@ -4,7 +4,8 @@
 //! know the next use of each file (docs/decisions/0090-passing-files.md).
 
 use super::catalog::Scope;
-use super::epochs::{AnnouncedOrder, EpochOrder};
+use super::entries::AnnouncedOrder;
+use super::epochs::EpochOrder;
 use super::file_listing::DatasetListing;
 use super::records::{ListedOrder, OrderPart, PartEntries};
 use crate::blocking::blocking;
@@ -90,7 +91,7 @@ impl Client {
             self.namespace().cache_metadata().await;
         }
         let catalogs = &self.inner.orders.catalogs;
-        let catalog = catalogs.get(self.namespace(), Scope::Folders(paths), &UserCredentials::ROOT).await?;
+        let catalog = catalogs.get(self, Scope::Folders(paths), &UserCredentials::ROOT).await?;
         Ok(DatasetListing::of_frozen(catalog.table.clone()))
     }
 

@@ -8,11 +8,13 @@
 
 pub(super) mod catalog;
 mod cluster_source;
+pub(super) mod entries;
 pub(super) mod epochs;
 pub(super) mod file_listing;
 mod file_table;
 pub(super) mod frozen;
 pub(super) mod indices;
+mod kept;
 pub(super) mod pins;
 pub(super) mod records;
 pub(super) mod warm;

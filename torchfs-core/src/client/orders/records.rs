@@ -1,9 +1,9 @@
 //! Orders whose next entries wait in memory: those of [`Client::announce_records`], and small files of a listing.
 //!
-//! A record is read once in an epoch and is much smaller than its file, so it is not written to the cache. Reads start
-//! the next fetches; there is no task between them.
+//! The cache keeps records only if their files fit. Reads start the next fetches; there is no task between them.
 
 mod fetch;
+mod footprint;
 mod order;
 mod part;
 mod planner;
@@ -24,6 +24,7 @@ use crate::policy::prefetch::{PREDICTED_EPOCHS, Prefetch};
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
 use fetch::RecordFetcher;
+use footprint::Footprints;
 use futures::{FutureExt, StreamExt, stream};
 use part::RecordKey;
 use planner::RecordPlanner;
@@ -32,6 +33,7 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Most unread records of all orders of a client: 1 GiB.
 const RECORDS_MAX: u64 = 1 << 26;
@@ -58,6 +60,7 @@ struct RecordPlanners {
     planners: BTreeMap<OrderName, RecordPlanner<PrefetchedRecord>>,
     /// The files of the records of all planners.
     files: FxHashMap<FileKey, Arc<BatchFile>>,
+    footprints: Footprints,
 }
 
 /// What the orders have for a read.
@@ -73,7 +76,7 @@ impl Client {
     /// Announces the byte ranges that a reader will read in an epoch. [`Client::read_batch`] then finds them in memory.
     /// Only these bytes are fetched, shortly before their turn and within the [read
     /// buffers](crate::client::ClientBuilder::read_buffer_bytes) and the surplus of a large [budget](crate::client::ClientBuilder::memory).
-    /// It needs no cache.
+    /// It needs no cache. One that has room for their files keeps them for later epochs.
     ///
     /// Names and epochs follow the rules of [`Client::announce`]. Records that are empty or in no regular file are skipped
     /// and counted in the result.
@@ -108,6 +111,9 @@ impl Client {
         let archives = self.inner.orders.frozen.archives(self, &paths).await;
         if self.inner.orders.caches_metadata && archives.iter().any(Option::is_none) {
             self.namespace().cache_metadata().await;
+        }
+        if archives.iter().filter(|it| it.is_none()).count() > LOOKUPS_AT_A_TIME {
+            Box::pin(self.use_index_for(&order.paths)).await?;
         }
         let finding = stream::iter(archives.into_iter().enumerate()).map(|(at, archive)| match archive {
             Some(archive) => ready(Ok(archive)).boxed(),
@@ -201,8 +207,16 @@ impl RecordOrders {
             let message = format!("epoch {}: the highest number is {}", part.epoch, PREDICTED_EPOCHS - 1);
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
+        let room = self.fetcher.cache.as_ref().map_or(0, Cache::unpinned_bytes);
         let mut state = self.state.lock();
         state.check_room(&name, &part, &files)?;
+        if let Some(listed) = part.listed() {
+            let since = state.footprints.add_files(&name, (part.epoch, self.fetcher.buffers.tick()), listed, room);
+            let earlier = state.planners.get(&name).into_iter().flat_map(RecordPlanner::parts);
+            earlier.filter_map(OrderPart::listed).chain([listed]).for_each(|it| it.used_since.store(since, Relaxed));
+        } else {
+            state.footprints.add_records(&name, &files, room);
+        }
         for file in files {
             state.files.entry(file.file.key).or_insert(file);
         }
@@ -282,7 +296,7 @@ impl RecordOrders {
         self.prefetch_in(&mut self.state.lock());
     }
 
-    fn prefetch_in(&self, RecordPlanners { planners, files }: &mut RecordPlanners) {
+    fn prefetch_in(&self, RecordPlanners { planners, files, footprints }: &mut RecordPlanners) {
         let is_off = self.fetcher.cache.as_ref().is_some_and(|cache| cache.policies().1 == Prefetch::None);
         // Outside of a runtime, the next read starts them.
         if is_off || planners.is_empty() || tokio::runtime::Handle::try_current().is_err() {
@@ -300,7 +314,7 @@ impl RecordOrders {
             while planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
                 let mut group = planner.next_group();
                 group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
-                self.start_group(planner, dataset, &group, files, &listed);
+                self.start_group(planner, dataset, &group, files, &listed, &|file| footprints.keeps(name, file));
             }
         }
     }
@@ -312,6 +326,7 @@ impl RecordOrders {
         group: &[(u64, RecordKey)],
         record_files: &FxHashMap<FileKey, Arc<BatchFile>>,
         listed: &[Arc<ListedOrder>],
+        is_kept: &dyn Fn(FileKey) -> bool,
     ) {
         let (mut ranges, mut of_ranges, mut files, mut of_files) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for &(place, key) in group {
@@ -330,7 +345,7 @@ impl RecordOrders {
             let bytes: u64 = entries.iter().map(|(_, key)| u64::from(key.len)).sum();
             Some(bytes).filter(|&bytes| bytes > 0).and_then(|bytes| self.fetcher.take_memory(bytes))
         };
-        let ranges = memory(&of_ranges).map(|memory| self.fetcher.fetch_records(ranges, dataset, memory));
+        let ranges = memory(&of_ranges).map(|memory| self.fetcher.fetch_records(ranges, is_kept, dataset, memory));
         let files = memory(&of_files).map(|memory| self.fetcher.fetch_files(files, listed.to_vec(), memory));
         for (entries, records) in [(of_ranges, ranges), (of_files, files)] {
             for ((place, _), record) in entries.into_iter().zip(records.into_iter().flatten()) {
@@ -370,6 +385,7 @@ impl RecordPlanners {
     /// Removes names without epochs, and files without records.
     fn drop_unused(&mut self) {
         self.planners.retain(|_, planner| planner.parts().next().is_some());
+        self.footprints.retain(|name| self.planners.contains_key(name));
         let parts = self.planners.values().flat_map(RecordPlanner::parts);
         let used: FxHashSet<FileKey> = parts.flat_map(OrderPart::record_files).collect();
         self.files.retain(|key, _| used.contains(key));

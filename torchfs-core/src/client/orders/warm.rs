@@ -177,7 +177,7 @@ impl Client {
         order.check()?;
         let below = if is_root { None } else { Some(below().await?.files) };
         let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
-        let catalog = self.inner.orders.catalogs.anew(self.namespace(), scope, &reader).await?;
+        let catalog = self.inner.orders.catalogs.anew(self.namespace(), Some(self), scope, &reader).await?;
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;
             let files = catalog.dataset().clone();
@@ -257,7 +257,7 @@ pub(super) async fn list(
     let attr = namespace.find(reader, path).await.context(|| shown(path))?;
     match attr.kind {
         FileKind::Directory => {
-            let catalog = catalogs.anew(namespace, Scope::Tree(plain(path).into_owned()), reader).await?;
+            let catalog = catalogs.anew(namespace, None, Scope::Tree(plain(path).into_owned()), reader).await?;
             Ok(FileListing { files: catalog.dataset().clone(), catalog: Some(catalog) })
         }
         FileKind::File if !reader.may_read(&attr) => {

@@ -81,7 +81,7 @@ async fn two_ranks_fetch_each_shuffled_record_once_and_ahead() {
         }
     }
     let (stats, epochs) = (client.cache_stats().unwrap(), client.epochs().unwrap());
-    assert_eq!((stats.storage_bytes, stats.used_bytes), (800 * RECORD as u64, 0));
+    assert_eq!((stats.storage_bytes, stats.used_bytes), (800 * RECORD as u64, 800 * RECORD as u64));
     assert_eq!(epochs.iter().map(|epoch| (epoch.opens, epoch.misses)).collect::<Vec<_>>(), [(400, 0); 2]);
     names.iter().for_each(|name| client.forget_named(name));
     assert_eq!(client.announced_named(), []);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::client::{DatasetListing, IndexOrder};
 use crate::policy::OrderName;
-use crate::{BatchEntry, UploadOptions};
+use crate::{BatchEntry, RecordOrder, RecordRange, UploadOptions};
 use rand::seq::SliceRandom;
 use tempfile::TempDir;
 
@@ -200,6 +200,68 @@ async fn a_dataset_replaces_files_that_no_order_reads() {
     listed.client.inner.cache.as_ref().unwrap().settle().await;
     listed.fetched_in(0, &shuffled(0)).await;
     assert_eq!(listed.fetched_in(1, &shuffled(1)).await, 300);
+}
+
+#[tokio::test]
+async fn another_subset_replaces_the_last_at_once_if_it_fits_and_else_after_an_epoch() {
+    for (subset, expected) in [(200..290, [90, 0, 0]), (200..400, [200, 200, 100])] {
+        let listed = ListedRig::new(100).await;
+        listed.fetched_in(0, &Vec::from_iter(0..100)).await;
+        listed.client.forget_named(&name());
+        for (epoch, expected) in (0..).zip(expected) {
+            assert_eq!(listed.fetched_in(epoch, &Vec::from_iter(subset.clone())).await, expected, "epoch {epoch}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_listings_stay_while_they_are_read() {
+    let ListedRig { client, rig, .. } = &ListedRig::new(100).await;
+    write_all(client, (0..40).map(|part| (format!("/parts/{part}/file"), content_of(part)))).await;
+    for _ in 0..2 {
+        rig.take_meta_requests();
+        for part in 0..40 {
+            client.list_files(format!("/parts/{part}").as_bytes()).await.unwrap();
+        }
+    }
+    assert!(rig.take_meta_requests().1 < 10);
+}
+
+#[tokio::test]
+async fn records_whose_files_fit_are_fetched_once_and_the_others_exactly() {
+    for (cached_files, expected) in [(100, 50), (40, 150)] {
+        let listed = ListedRig::new(cached_files).await;
+        let (client, content) = (&listed.client, pattern(1, 50 * FILE_BYTES as usize));
+        client.write_file("/tokens", content.clone()).await.unwrap();
+        for epoch in 0..3 {
+            let offsets: Vec<usize> = shuffled(epoch).into_iter().map(|at| at as usize * 512).collect();
+            let records = offsets.iter().map(|&at| RecordRange::new(0, at as u64, 512)).collect();
+            client
+                .announce_records(RecordOrder::new(name(), epoch, vec!["/tokens".to_owned()], records))
+                .await
+                .unwrap();
+            for at in offsets {
+                let read = client.read_batch(&[BatchEntry::range("/tokens", at as i64, 512)]).await.remove(0);
+                assert_eq!(read.unwrap(), content[at..at + 512]);
+            }
+        }
+        assert_eq!(listed.fetched_files(), expected);
+    }
+}
+
+#[tokio::test]
+async fn an_epoch_counts_the_unnamed_reads_of_its_own_job_until_it_ends() {
+    let listed = ListedRig::new(100).await;
+    let [images, masks, others] = [0..100, 100..200, 200..300].map(Vec::from_iter);
+    listed.announce(0, &images, false).await.unwrap();
+    listed.client.begin_epoch(&name(), 0);
+    crate::cache::called_by(std::process::id(), listed.read(&others)).await;
+    assert!(listed.client.epoch_reads(Some(&name()), 0).unnamed_examples.is_none());
+    for files in [masks, images, others] {
+        listed.read(&files).await;
+    }
+    let reads = serde_json::to_value(listed.client.epoch_reads(Some(&name()), 0)).unwrap();
+    assert!(reads["unnamed"] == 100 && reads["unnamed_examples"]["path"] == path_of(199), "{reads}");
 }
 
 #[tokio::test]

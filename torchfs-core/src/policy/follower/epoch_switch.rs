@@ -44,7 +44,7 @@ impl EpochSwitchDetector {
             self.all.len() - 1
         });
         let candidate = &mut self.all[at];
-        let is_near = candidate.cursors.opened(place) > 1;
+        let is_near = candidate.cursors.opened(place, false) > 1;
         candidate.opened.insert(place);
         candidate.score = if is_near { candidate.score + 1 } else { candidate.score.saturating_sub(1) };
         if candidate.score >= CONFIRMING_OPENS {

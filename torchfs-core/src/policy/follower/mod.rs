@@ -9,6 +9,7 @@
 //!   run of reads that are near each other.
 //! - Entries behind the window count as read.
 //! - Reads beyond the window are ignored, unless many are near each other.
+//! - Beside a reader that also makes such *stray* reads, as for mixup, a lone read counts only once others join it.
 //! - A read that repeats a recent one does not count for an entry far ahead.
 //! - If reads do not fit the expected epoch, but follow a later one, the reader has switched to that one.
 
@@ -19,13 +20,27 @@ pub(super) use reader_cursors::{CURSOR_OPENS, CURSOR_PLACES};
 
 use crate::error::{Error, ErrorKind, Result};
 use epoch_switch::EpochSwitchDetector;
-use reader_cursors::ReaderCursors;
+use reader_cursors::{ReaderCursors, WORKER_RUN};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::ops::Range;
 
 /// Reads that a cursor beyond the window needs before the reader counts as having jumped there.
 const JUMP_RUN: u32 = 16;
+
+/// A read this near the reader always counts, so that it may leave out some entries.
+const STEP_PLACES: u64 = 16;
+
+/// No worker is usually ahead of the others by more than this part (1/8) of the drift.
+const LEAP_PART: u64 = 8;
+
+const DOUBTFUL_MAX: usize = 256;
+
+/// After a stray read, further ones are expected for this many reads.
+const STRAY_MEMORY_READS: u32 = 1024;
+
+/// A read of a cursor with twice [`WORKER_RUN`] outweighs this many stray ones: a mosaic has up to nine images.
+const STRAYS_PER_READ: u32 = 8;
 
 /// After this many unexpected reads in a row, and at least as many as an epoch has entries, the orders are removed: no
 /// reader follows them any more.
@@ -76,6 +91,10 @@ pub(crate) struct OrderFollower<I: EntryIndex> {
     unexpected_reads: u64,
     /// How many more recent reads left the order than followed it, at most twice [`DISORDER_MAX`].
     disorder: u32,
+    /// For how many more reads stray ones are expected.
+    stray_memory: u32,
+    /// The latest places and keys that were read apart from all workers, and do not count yet.
+    doubtful: VecDeque<(u64, I::Key)>,
     restarts: u64,
     /// The epoch that the reader has last declared to begin.
     begun: Option<u64>,
@@ -153,6 +172,8 @@ impl<I: EntryIndex> OrderFollower<I> {
             recent: VecDeque::new(),
             unexpected_reads: 0,
             disorder: 0,
+            stray_memory: 0,
+            doubtful: VecDeque::new(),
             restarts: 0,
             begun: None,
         }
@@ -213,9 +234,10 @@ impl<I: EntryIndex> OrderFollower<I> {
         let Some(place) = place.filter(|&place| !self.is_repeated(key, place)) else {
             return self.note_unexpected();
         };
-        let (at, run) = (self.part_index(place), self.cursors.opened(place));
+        let (at, run) = (self.part_index(place), self.cursors.opened(place, self.expects_strays()));
         if run > 1 || place.abs_diff(self.reached) <= self.parts[at].header.count / NEAR_PART {
-            self.disorder = self.disorder.saturating_sub(1);
+            let is_worker = run >= 2 * WORKER_RUN && place.abs_diff(self.position()) <= self.drift();
+            self.disorder = self.disorder.saturating_sub(if is_worker { STRAYS_PER_READ } else { 1 });
             self.epoch_switch.expected();
         } else {
             self.disorder = (self.disorder + 1).min(2 * DISORDER_MAX);
@@ -223,10 +245,20 @@ impl<I: EntryIndex> OrderFollower<I> {
                 return;
             }
         }
-        if place > self.reached + self.drift() && run < JUMP_RUN {
+        let is_outside = place > self.reached + self.drift() && run < JUMP_RUN;
+        let is_leap = place > self.position() + (self.drift() / LEAP_PART).max(STEP_PLACES);
+        let is_stray = is_outside || is_leap && self.rules.cursor_run == 1 && run == 1;
+        self.stray_memory = if is_stray { STRAY_MEMORY_READS } else { self.stray_memory.saturating_sub(1) };
+        if is_outside {
             return self.note_unexpected();
         }
         self.unexpected_reads = 0;
+        let proof = if is_leap { 2 * WORKER_RUN } else { WORKER_RUN };
+        if self.expects_strays() && run < proof && place.abs_diff(self.position()) > STEP_PLACES {
+            self.doubtful.truncate(DOUBTFUL_MAX - 1);
+            return self.doubtful.push_front((place, key));
+        }
+        self.confirm_before(place);
         self.pass(at, place);
         self.recent.truncate(CURSOR_OPENS as usize - 1);
         self.recent.push_front(key);
@@ -234,6 +266,22 @@ impl<I: EntryIndex> OrderFollower<I> {
             self.reached = self.reached.max(place + 1);
         }
         self.advance();
+    }
+
+    fn expects_strays(&self) -> bool {
+        self.stray_memory > 0
+    }
+
+    /// Counts the doubtful reads with which a worker has begun its batch.
+    fn confirm_before(&mut self, place: u64) {
+        let begun = place.saturating_sub(STEP_PLACES)..place;
+        while let Some(at) = self.doubtful.iter().position(|(earlier, _)| begun.contains(earlier))
+            && let Some((earlier, key)) = self.doubtful.remove(at)
+        {
+            if earlier >= self.low && self.find(key) == Some(earlier) {
+                self.pass(self.part_index(earlier), earlier);
+            }
+        }
     }
 
     /// Removes the first part if it is read, and the reader has entered the next one.
@@ -280,7 +328,8 @@ impl<I: EntryIndex> OrderFollower<I> {
         if self.disorder >= DISORDER_MAX {
             return Vec::new();
         }
-        let proven = self.cursors.iter().filter(|cursor| cursor.run > 1 || self.disorder < DISORDER_MAX / 4);
+        let takes_any = self.disorder < DISORDER_MAX / 4 && !self.expects_strays();
+        let proven = self.cursors.iter().filter(|cursor| cursor.run > 1 || takes_any);
         let mut cursors: Vec<(u64, u64)> = proven.map(|cursor| (cursor.next, cursor.id)).collect();
         cursors.retain(|&(next, _)| next > self.low);
         cursors.push((self.low, 0));

@@ -10,6 +10,12 @@ const CURSORS_MAX: usize = 16;
 /// A cursor is removed after this many opens of other readers.
 pub const CURSOR_OPENS: u64 = 64;
 
+/// Stray opens raise both limits by this factor.
+const STRAY_SCALE: usize = 8;
+
+/// A cursor with this many opens is a worker, even among stray ones.
+pub const WORKER_RUN: u32 = 4;
+
 /// One reader of the order, such as a worker.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReaderCursor {
@@ -32,12 +38,18 @@ pub(super) struct ReaderCursors {
 
 impl ReaderCursors {
     /// Records the place of an open. Returns how many opens its cursor has.
-    pub fn opened(&mut self, place: u64) -> u32 {
+    ///
+    /// `among_strays`, a worker opens its files at longer intervals, and only the next places continue a short run.
+    pub fn opened(&mut self, place: u64, among_strays: bool) -> u32 {
         self.opens += 1;
-        let opens = self.opens;
-        self.all.retain(|cursor| cursor.moved + CURSOR_OPENS >= opens);
-        let near = self.all.iter().enumerate().min_by_key(|(_, cursor)| cursor.next.abs_diff(place));
-        let near = near.filter(|(_, cursor)| cursor.next.abs_diff(place) <= CURSOR_PLACES).map(|(at, _)| at);
+        let (opens, scale) = (self.opens, if among_strays { STRAY_SCALE } else { 1 });
+        self.all.retain(|cursor| cursor.moved + CURSOR_OPENS * scale as u64 >= opens);
+        let is_near = |cursor: &ReaderCursor| match among_strays && cursor.run < WORKER_RUN {
+            true => (cursor.next..cursor.next + 2).contains(&place),
+            false => cursor.next.abs_diff(place) <= CURSOR_PLACES,
+        };
+        let near = self.all.iter().enumerate().filter(|(_, cursor)| is_near(cursor));
+        let near = near.min_by_key(|(_, cursor)| cursor.next.abs_diff(place)).map(|(at, _)| at);
         let cursor = match near {
             Some(at) => {
                 let cursor = self.all.remove(at);
@@ -50,9 +62,7 @@ impl ReaderCursors {
             }
             None => ReaderCursor { id: opens, next: place + 1, run: 1, moved: opens },
         };
-        if self.all.len() == CURSORS_MAX {
-            self.all.remove(0);
-        }
+        self.all.drain(..(self.all.len() + 1).saturating_sub(CURSORS_MAX * scale));
         self.all.push(cursor);
         cursor.run
     }

@@ -4,9 +4,9 @@ use super::*;
 use crate::error::ErrorKind;
 use crate::ids::{InodeId, Version};
 use proptest::prelude::*;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
 
 fn key(file: u32) -> FileKey {
     FileKey { ino: InodeId(u64::from(file) + 1), version: Version(1) }
@@ -32,6 +32,19 @@ fn order(files: u32) -> Vec<u32> {
 
 fn open(timeline: &mut Timeline, files: impl IntoIterator<Item = u32>) {
     files.into_iter().for_each(|file| drop(timeline.opened(key(file))));
+}
+
+#[test]
+fn the_further_images_of_a_mosaic_neither_move_the_reader_nor_end_prefetching() {
+    let (mut timeline, mut random, mut expected) =
+        (timeline(65_536, 1024, &[order(65_536)]), StdRng::seed_from_u64(1), 0);
+    for at in 0..65_536 {
+        let file = at / 64 * 64 + at % 4 * 16 + at % 64 / 4;
+        expected +=
+            u32::from(timeline.next_use(key(file)) == NextUse::At(file.into()) && !timeline.reader_spans().is_empty());
+        open(&mut timeline, std::iter::once(file).chain((0..3).map(|_| random.random_range(0..65_536))));
+    }
+    assert!(expected >= 62_300, "{expected}");
 }
 
 proptest! {

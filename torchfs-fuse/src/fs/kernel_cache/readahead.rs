@@ -1,4 +1,5 @@
-//! [`KernelReadahead`]: raises the kernel's readahead from 128 KiB to 1 MiB while files are read in sequence.
+//! [`KernelReadahead`]: raises the kernel's readahead from 128 KiB to 1 MiB while files are read in sequence, and lowers it for
+//! files that are read at scattered places.
 //!
 //! The kernel reads as much around each page fault of a mapping, so a shuffling reader would fetch eight times as much.
 //! A file keeps the value that the mount had at its open. So the mount predicts it from the reads of earlier files.
@@ -13,6 +14,12 @@ pub const READAHEAD_BYTES: u32 = 1024 * 1024;
 
 /// The kernel's default.
 const DEFAULT_BYTES: u32 = 128 * 1024;
+
+/// The lowered readahead.
+const SCATTERED_BYTES: u32 = 16 * 1024;
+
+/// A file gets it after this many more reads that jump than reads that continue.
+const SCATTERED_READS: u32 = 16;
 
 /// A reader is sequential after this many adjacent bytes.
 const SEQUENCE_BYTES: u64 = 4 * 1024 * 1024;
@@ -31,11 +38,15 @@ pub struct KernelReadahead(Mutex<KernelReadaheadState>);
 struct KernelReadaheadState {
     /// The file in /sys. `None` if it cannot be written: that needs root, and most containers mount /sys read-only.
     setting: Option<PathBuf>,
+    /// The value in it.
+    bytes: u32,
     is_raised: bool,
     /// Whether a large file may have been opened since the last sequential reader was seen.
     has_unread_file: bool,
     /// The end and the length of the latest adjacent reads, by inode and handle.
     runs: HashMap<(InodeId, u64), (u64, u64)>,
+    /// For the large files that were opened: the end of the last read, and the count towards [`SCATTERED_READS`].
+    jumps: HashMap<InodeId, (u64, u32)>,
 }
 
 impl KernelReadahead {
@@ -57,21 +68,39 @@ impl KernelReadahead {
         }
     }
 
+    /// As [`KernelReadahead::before_open`], on a mount that sees each open. Only that can end a lowered value in time.
+    pub fn before_open_of(&self, ino: InodeId, bytes: u64) {
+        self.before_open(bytes);
+        let mut state = self.0.lock();
+        if state.jumps.len() >= RUNS_MAX {
+            state.jumps.clear();
+        }
+        let is_scattered = bytes >= LARGE_FILE_BYTES && state.jumps.entry(ino).or_default().1 >= SCATTERED_READS;
+        let is_raised = state.is_raised;
+        if is_scattered { state.write(SCATTERED_BYTES) } else { state.set(is_raised) }
+    }
+
     /// Call this for each read of the kernel.
     pub fn read(&self, file: (InodeId, u64), offset: u64, len: u32) {
+        let mut state = self.0.lock();
+        // Requests may overtake each other.
+        let continues = |end: u64| offset == 0 || offset.abs_diff(end) <= 2 * u64::from(len);
+        if let Some((end, jumps)) = state.jumps.get_mut(&file.0) {
+            *jumps = if continues(*end) { jumps.saturating_sub(1) } else { (*jumps + 1).min(2 * SCATTERED_READS) };
+            *end = offset + u64::from(len);
+        }
         // The kernel's readahead for sequential readers soon reaches this size.
         if len < DEFAULT_BYTES {
             return;
         }
-        let mut state = self.0.lock();
         if state.runs.len() >= RUNS_MAX {
             state.runs.clear();
         }
         let (end, bytes) = state.runs.entry(file).or_default();
-        // Requests may overtake each other.
-        let continues = offset == 0 || offset.abs_diff(*end) <= 2 * u64::from(len);
+        let continues = continues(*end);
         (*end, *bytes) = (offset + u64::from(len), if continues { *bytes + u64::from(len) } else { 0 });
         if *bytes >= SEQUENCE_BYTES {
+            state.jumps.remove(&file.0);
             state.has_unread_file = false;
             state.set(true);
         } else if !continues && len == READAHEAD_BYTES {
@@ -82,9 +111,13 @@ impl KernelReadahead {
 
 impl KernelReadaheadState {
     fn set(&mut self, is_raised: bool) {
-        let Some(setting) = self.setting.as_ref().filter(|_| is_raised != self.is_raised) else { return };
         self.is_raised = is_raised;
-        let bytes = if is_raised { READAHEAD_BYTES } else { DEFAULT_BYTES };
+        self.write(if is_raised { READAHEAD_BYTES } else { DEFAULT_BYTES });
+    }
+
+    fn write(&mut self, bytes: u32) {
+        let Some(setting) = self.setting.as_ref().filter(|_| bytes != self.bytes) else { return };
+        self.bytes = bytes;
         if let Err(error) = std::fs::write(setting, (bytes / 1024).to_string()) {
             tracing::debug!("the kernel keeps its readahead: cannot write {}: {error}", setting.display());
             self.setting = None;
@@ -115,5 +148,15 @@ mod tests {
         assert_eq!(kibibytes(), "1024", "the kernel does not read ahead for this reader");
         readahead.read((InodeId(3), 0), 40 * MIB, READAHEAD_BYTES);
         assert_eq!(kibibytes(), "128");
+
+        let open_of = |ino| {
+            readahead.before_open_of(InodeId(ino), 64 * MIB);
+            kibibytes()
+        };
+        assert_eq!(open_of(4), "128");
+        (1..20).for_each(|at| readahead.read((InodeId(4), at), 3 * at * MIB, DEFAULT_BYTES));
+        assert_eq!([4, 5, 4].map(open_of), ["16", "128", "16"]);
+        (0..20).for_each(|at| readahead.read((InodeId(4), 0), at * u64::from(SCATTERED_BYTES), SCATTERED_BYTES));
+        assert_eq!(open_of(4), "128");
     }
 }

@@ -1,19 +1,23 @@
 //! [`CatalogSource`]: the directories that a catalog has listed for one user, and whether they have changed since.
 
 use crate::blocking::blocking;
-use crate::client::orders::file_table::{FileTable, FileTableBuilder};
+use crate::client::Client;
+use crate::client::orders::file_table::{FileTable, FileTableBuilder, check_files, prefix_of};
+use crate::client::orders::frozen::{IndexedFolders, IndexedTree};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, DirEntry, FileKind, Timestamp};
 use crate::namespace::{Namespace, TreePages, shown};
-use crate::policy::{DataFile, ENTRIES_MAX};
+use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
 use crate::settings::LIST_ENTRIES_MAX;
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use tokio::sync::Mutex as AsyncMutex;
 
 /// Concurrent metadata requests per catalog.
 const QUESTIONS_AT_A_TIME: usize = 16;
@@ -40,6 +44,8 @@ pub(super) struct CatalogSource {
     below: Vec<DirectoryStamp>,
     /// For [`Scope::Folders`]: the paths of the entries that are no regular files.
     pub other_entries: HashSet<Vec<u8>>,
+    /// What came from indexes. Each holds the table.
+    pub trees: Vec<Arc<IndexedTree>>,
 }
 
 /// The state of a directory at the time of its listing.
@@ -57,20 +63,43 @@ impl From<&Attr> for DirectoryStamp {
 }
 
 impl CatalogSource {
-    /// Lists a scope. Missing directories count as empty, except the root of a tree. The pages also fill the cache of
-    /// metadata, for the opens of a mount.
-    pub async fn list(namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<(Self, FileTable)> {
-        let (named, below, other_entries) = Default::default();
-        let mut source = CatalogSource { scope: scope.clone(), reader: reader.clone(), named, below, other_entries };
-        let table = match scope {
-            Scope::Tree(path) => source.list_tree(namespace, path).await?,
-            Scope::Folders(paths) => source.list_folders(namespace, paths).await?,
+    /// Lists a scope, from the indexes of snapshots if there is a client to read them. Missing directories count as empty,
+    /// except the root of a tree. The pages of other directories also fill the cache of metadata, for the opens of a mount.
+    pub async fn list(
+        namespace: &Namespace,
+        client: Option<&Client>,
+        scope: Scope,
+        reader: &UserCredentials,
+    ) -> Result<(Self, Arc<FileTable>)> {
+        let (named, below, other_entries, trees) = Default::default();
+        let mut source =
+            CatalogSource { scope: scope.clone(), reader: reader.clone(), named, below, other_entries, trees };
+        let mut indexed = client.map(|client| IndexedFolders::new(client, reader));
+        let mut builder = FileTableBuilder::new(InodeId::ROOT, Vec::new()).readable_by(reader.clone());
+        match scope {
+            Scope::Tree(path) => {
+                let top = source.find_directory(namespace, &path).await.context(|| shown(&path))?;
+                let is_indexed = match indexed.as_mut().filter(|_| top.is_frozen()) {
+                    Some(indexed) => indexed.take_tree(&path).await?,
+                    None => false,
+                };
+                if !is_indexed {
+                    let table = source.list_tree(namespace, path, top).await?;
+                    return Ok((source, Arc::new(table)));
+                }
+            }
+            Scope::Folders(paths) => builder = source.list_folders(namespace, paths, indexed.as_mut(), builder).await?,
+        }
+        let table;
+        (table, source.trees) = match indexed {
+            Some(indexed) => indexed.finish(builder).await?,
+            None => (Arc::new(blocking(move || Ok(builder.finish())).await?), Vec::new()),
         };
+        source.named.extend(source.trees.iter().map(|tree| (tree.prefix().to_vec(), Some((&tree.root).into()))));
         Ok((source, table))
     }
 
-    async fn list_tree(&mut self, namespace: &Namespace, path: Vec<u8>) -> Result<FileTable> {
-        let top = self.find_directory(namespace, &path).await.context(|| shown(&path))?;
+    async fn list_tree(&mut self, namespace: &Namespace, path: Vec<u8>, top: Attr) -> Result<FileTable> {
         let pages = TreePages::with_extents(namespace, &top, RemotePath::new(&path));
         let mut pages = pages.with_page_entries(LIST_ENTRIES_MAX as u32);
         let mut builder = FileTableBuilder::new(top.ino, prefix_of(&path)).readable_by(self.reader.clone());
@@ -84,39 +113,56 @@ impl CatalogSource {
         blocking(move || Ok(builder.finish_without_paths())).await
     }
 
-    async fn list_folders(&mut self, namespace: &Namespace, paths: BTreeSet<Vec<u8>>) -> Result<FileTable> {
-        let builder = FileTableBuilder::new(InodeId::ROOT, Vec::new()).readable_by(self.reader.clone());
-        let (found, this) = (Mutex::new((builder, HashSet::new())), &*self);
-        let list = |path: Vec<u8>| this.list_folder(namespace, path, &found).boxed();
-        let named = stream::iter(paths).map(list).buffer_unordered(QUESTIONS_AT_A_TIME).try_collect().boxed().await?;
+    async fn list_folders(
+        &mut self,
+        namespace: &Namespace,
+        paths: BTreeSet<Vec<u8>>,
+        indexed: Option<&mut IndexedFolders<'_>>,
+        builder: FileTableBuilder,
+    ) -> Result<FileTableBuilder> {
+        let (found, indexed, this) = (Mutex::new((builder, HashSet::new())), AsyncMutex::new(indexed), &*self);
+        let list = |path: Vec<u8>| this.list_folder(namespace, path, &indexed, &found).boxed();
+        let named: Vec<_> =
+            stream::iter(paths).map(list).buffer_unordered(QUESTIONS_AT_A_TIME).try_collect().boxed().await?;
         let (builder, other_entries) = found.into_inner();
-        (self.named, self.other_entries) = (named, other_entries);
-        blocking(move || Ok(builder.finish())).await
+        (self.named, self.other_entries) = (named.into_iter().flatten().collect(), other_entries);
+        Ok(builder)
     }
 
-    /// Adds the files of a directory to a table, and the paths of its other entries to a set.
+    /// Adds the files of a directory to a table, and the paths of its other entries to a set. `None` if an index has it.
     async fn list_folder(
         &self,
         namespace: &Namespace,
         path: Vec<u8>,
+        indexed: &AsyncMutex<Option<&mut IndexedFolders<'_>>>,
         found: &Mutex<(FileTableBuilder, HashSet<Vec<u8>>)>,
-    ) -> Result<(Vec<u8>, Option<DirectoryStamp>)> {
+    ) -> Result<Option<(Vec<u8>, Option<DirectoryStamp>)>> {
         use ErrorKind::{InvalidInput, NameTooLong, NotDirectory, NotFound, PermissionDenied, Stale};
+        let prefix = prefix_of(&path);
+        if indexed.lock().await.as_mut().and_then(|indexed| indexed.take_known(&prefix)) == Some(true) {
+            return Ok(None);
+        }
         let attr = match self.find_directory(namespace, &path).await.map_err(|error| (error.kind(), error)) {
             Err((NotFound | NotDirectory | PermissionDenied | InvalidInput | NameTooLong, _)) => {
-                return Ok((path, None));
+                return Ok(Some((path, None)));
             }
             attr => attr.map_err(|(_, error)| error)?,
         };
-        let (prefix, mut pages) = (prefix_of(&path), namespace.list(attr.ino).with_extents());
+        if attr.is_frozen()
+            && let Some(indexed) = &mut *indexed.lock().await
+            && indexed.take(&prefix).await?
+        {
+            return Ok(None);
+        }
+        let mut pages = namespace.list(attr.ino).with_extents();
         let directory = found.lock().0.add_directory(attr.ino, None, prefix.clone());
         loop {
             let page = match pages.next_page().await {
                 // The directory was removed after it was found.
-                Err(error) if matches!(error.kind(), NotFound | Stale) => return Ok((path, None)),
+                Err(error) if matches!(error.kind(), NotFound | Stale) => return Ok(Some((path, None))),
                 page => page?,
             };
-            let Some(mut page) = page else { return Ok((path, Some((&attr).into()))) };
+            let Some(mut page) = page else { return Ok(Some((path, Some((&attr).into())))) };
             self.follow_links(namespace, &prefix, &mut page.entries).await;
             let (builder, other_entries) = &mut *found.lock();
             let others = page.entries.iter().filter(|entry| entry.attr.kind != FileKind::File);
@@ -181,16 +227,4 @@ impl CatalogSource {
         }
         true
     }
-}
-
-pub(super) fn check_files(files: usize) -> Result<()> {
-    if files <= ENTRIES_MAX {
-        return Ok(());
-    }
-    let message = format!("more than {ENTRIES_MAX} files: announce the order of a part of them");
-    Err(Error::new(ErrorKind::TooLarge, message))
-}
-
-fn prefix_of(directory: &[u8]) -> Vec<u8> {
-    if directory.is_empty() { Vec::new() } else { [directory, b"/"].concat() }
 }

@@ -1,4 +1,4 @@
-//! Fills a [`FileTable`] from the rows of a snapshot's index. They have no owners and modes, so it is for an agent's own user.
+//! Fills a [`FileTable`] from the rows of a snapshot's index. The caller checks the permissions.
 
 use super::{FileTable, FileTableBuilder, NO_STRIPE, TablePlace};
 use crate::error::Result;
@@ -43,8 +43,9 @@ impl FileTableBuilder {
         FileTable { links, special_files, ..self.finish() }
     }
 
-    /// A table of some files of a dataset, whose inodes are in this range. Positions are those in `rows`, and no path is found.
-    pub fn finish_part(mut self, rows: &[IndexRow], whole: RangeInclusive<u64>) -> Result<FileTable> {
+    /// A table of some files of a dataset, with its range of inodes and its length.
+    /// Positions are those in `rows`, and no path is found.
+    pub fn finish_part(mut self, rows: &[IndexRow], whole: (RangeInclusive<u64>, u64)) -> Result<FileTable> {
         self.add_run(0, 0, rows)?;
         self.pages.clear();
         Ok(FileTable { sorted: (0..rows.len() as u32).collect(), whole: Some(whole), ..self.finish_numbers() })
@@ -57,8 +58,13 @@ impl FileTable {
         self.whole.is_some()
     }
 
+    /// The length of the dataset of which it is a part.
+    pub fn whole_bytes(&self) -> Option<u64> {
+        self.whole.as_ref().map(|(_, bytes)| *bytes)
+    }
+
     /// Whether a file that it does not have may be another one of its dataset.
     pub fn may_lack(&self, key: FileKey) -> bool {
-        key.version == FROZEN_VERSION && self.whole.as_ref().is_some_and(|inodes| inodes.contains(&key.ino.0))
+        key.version == FROZEN_VERSION && self.whole.as_ref().is_some_and(|(inodes, _)| inodes.contains(&key.ino.0))
     }
 }

@@ -9,12 +9,13 @@ use crate::content::{FileContent, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, Content};
-use crate::snapshot_index::{IndexHead, TRAILER_BYTES, damaged, head_range};
+use crate::snapshot_index::{IndexAttributes, IndexHead, TRAILER_BYTES, damaged, head_range};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Neighbouring blocks are read together, up to this many bytes.
@@ -31,6 +32,7 @@ pub(super) struct OpenIndex {
     pub content: Arc<FileContent>,
     pub head: Arc<IndexHead>,
     file: Arc<BatchFile>,
+    attributes: OnceCell<Arc<IndexAttributes>>,
     /// Set after an error that another index may not have.
     is_broken: AtomicBool,
     /// Copies it to the disk cache, and keeps it there.
@@ -50,11 +52,28 @@ impl OpenIndex {
         let (range, checksum) = head_range(&trailer, size)?;
         let bytes = read_one(client, &file, range.clone()).await?;
         let head = Arc::new(blocking(move || IndexHead::decode(&bytes, range.start, checksum)).await?);
-        Ok(Arc::new(OpenIndex { content, head, file, is_broken: false.into(), copy: OnceLock::new() }))
+        Ok(Arc::new(OpenIndex {
+            content,
+            head,
+            file,
+            attributes: OnceCell::new(),
+            is_broken: false.into(),
+            copy: OnceLock::new(),
+        }))
     }
 
     pub fn with_directory(self: Arc<Self>, ino: InodeId) -> Result<Arc<Self>> {
         if self.head.has_directory(ino) { Ok(self) } else { Err(damaged("it lacks this directory")) }
+    }
+
+    /// `None` for an index of release 0.4.
+    pub async fn attributes(&self, client: &Client) -> Result<Option<Arc<IndexAttributes>>> {
+        let Some(range) = self.head.attributes.clone() else { return Ok(None) };
+        let read = async || {
+            let (bytes, head) = (read_one(client, &self.file, range).await?, self.head.clone());
+            blocking(move || IndexAttributes::decode(&bytes, &head).map(Arc::new)).await
+        };
+        self.attributes.get_or_try_init(read).await.cloned().map(Some).map_err(|error| self.failed(error))
     }
 
     pub fn ino(&self) -> InodeId {

@@ -22,7 +22,7 @@ const BLOCKS_AT_A_TIME: usize = 2048;
 const INLINE_BLOCKS_MAX: usize = 64;
 
 /// Rows that are in memory at a time for a whole listing.
-const LISTED_AT_A_TIME: u32 = 1 << 16;
+pub(super) const LISTED_AT_A_TIME: u32 = 1 << 16;
 
 /// Most entries of one part of an order.
 const PART_ENTRIES_MAX: usize = 1 << 22;
@@ -32,8 +32,8 @@ const PART_ENTRIES_MAX: usize = 1 << 22;
 #[derive(Debug)]
 pub struct DatasetView {
     /// The inode of the directory, and its path as a prefix.
-    directory: (InodeId, Vec<u8>),
-    index: Arc<OpenIndex>,
+    pub(super) directory: (InodeId, Vec<u8>),
+    pub(super) index: Arc<OpenIndex>,
     pub(super) view: IndexView,
     /// The parts that orders still have, the latest last.
     parts: Mutex<Vec<ViewPart>>,
@@ -83,6 +83,11 @@ impl DatasetView {
         &self.view.groups
     }
 
+    /// Whether an order has a part of it.
+    pub(super) fn is_announced(&self) -> bool {
+        self.parts.lock().iter().any(|part| part.table.strong_count() > 0)
+    }
+
     pub(super) fn has_archives(&self) -> bool {
         matches!(self.view.selection.of, SelectionKind::Members | SelectionKind::Samples)
     }
@@ -114,7 +119,7 @@ impl DatasetView {
     }
 
     /// Reads the rows at [`distinct`] positions.
-    async fn read_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
+    pub(super) async fn read_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
         let locate = |(number, &position)| self.view.locate(position).map(|(block, offset)| (block, offset, number));
         let mut wanted: Vec<(u32, u32, usize)> = positions.iter().enumerate().map(locate).collect::<Result<_>>()?;
         wanted.sort_unstable();
@@ -220,7 +225,9 @@ impl DatasetView {
             let (positions, order) = blocking(move || Ok((Arc::<[u32]>::from(distinct(order.clone())), order))).await?;
             let (rows, this) = (self.read_rows(client, &positions).await?, self.clone());
             blocking(move || {
-                let listing = DatasetListing::of_frozen(this.builder().finish_part(&rows, this.view.inodes())?);
+                let listing = DatasetListing::of_frozen(
+                    this.builder().finish_part(&rows, (this.view.inodes(), this.view.bytes))?,
+                );
                 let indices = order.into_iter().map(|position| number_of(&positions, position) as u32).collect();
                 let mut parts = this.parts.lock();
                 parts.retain(|part| part.table.strong_count() > 0);

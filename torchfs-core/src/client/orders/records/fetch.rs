@@ -1,15 +1,17 @@
 //! [`RecordFetcher`]: fetches groups of records or small files into memory, with one task for each group.
 
 use super::part::ListedOrder;
-use super::planner::PREFETCH_DEPTH_RECORDS;
+use super::planner::{GAP_BYTES_MAX, PREFETCH_DEPTH_RECORDS};
 use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
 use crate::cache_group::ReadIntent;
-use crate::client::batch::file::{BatchFile, fetch_ranges};
+use crate::client::batch::file::{BatchFile, SharingFile, fetch_ranges, shared_fetches};
 use crate::content::RangeReader;
 use crate::error::Result;
+use crate::ids::FileKey;
 use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -65,7 +67,7 @@ impl PrefetchedRecord {
 pub(super) struct RecordFetcher {
     reader: RangeReader,
     pub cache: Option<Cache>,
-    buffers: Arc<ReadBuffers>,
+    pub buffers: Arc<ReadBuffers>,
     further: Arc<Semaphore>,
     /// Bounds the files that are being read. The runs of tiny files would otherwise delay the first group for seconds.
     files_in_progress: Arc<Semaphore>,
@@ -109,14 +111,18 @@ impl RecordFetcher {
         further.map(FetchMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(FetchMemory::ReadBuffers))
     }
 
-    /// Starts to fetch exactly these ranges of the dataset with an id.
+    /// Starts to fetch these ranges of the dataset with an id: through the cache if it keeps their files, and else exactly.
     pub fn fetch_records(
         &self,
         ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
+        is_kept: &dyn Fn(FileKey) -> bool,
         dataset: u64,
         memory: FetchMemory,
     ) -> Vec<PrefetchedRecord> {
         let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
+        if let Some(cache) = cache.clone().filter(|_| ranges.iter().all(|(it, _)| is_kept(it.file.key))) {
+            return spawn(ranges.len(), memory, fetch_kept(cache, reader, ranges));
+        }
         spawn(ranges.len(), memory, async move {
             let fetched: Vec<_> = fetch_ranges(&reader, &ranges).await.into_iter().map(Result::ok).collect();
             if let Some(cache) = cache {
@@ -148,11 +154,40 @@ impl RecordFetcher {
             let mut judged = Vec::with_capacity(files.len());
             for (order, number) in &files {
                 let file = order.table.file(*number);
-                judged.push((file, ListedOrder::worth(&all, file.key, Some((&order.table, *number)))));
+                judged.push((file, ListedOrder::worth(&all, (file.key, u64::MAX), Some((&order.table, *number)))));
             }
-            cache.pass_files(judged, move |key| ListedOrder::worth(&all, key, None), &source).await
+            cache.pass_files(judged, move |key, used| ListedOrder::worth(&all, (key, used), None), &source).await
         })
     }
+}
+
+/// Reads each run of neighbours through the cache. All share their requests.
+async fn fetch_kept(
+    cache: Cache,
+    reader: RangeReader,
+    ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
+) -> Vec<Option<Bytes>> {
+    let (shared, mut sorted) = (shared_fetches(reader), Vec::from_iter(0..ranges.len()));
+    sorted.sort_unstable_by_key(|&at| (ranges[at].0.file.key, ranges[at].1.start));
+    let is_next = |&one: &usize, &next: &usize| {
+        ranges[one].0.file == ranges[next].0.file && ranges[next].1.start <= ranges[one].1.end + GAP_BYTES_MAX
+    };
+    let (runs, mut reads): (Vec<&[usize]>, _) = (sorted.chunk_by(is_next).collect(), Vec::new());
+    for run in &runs {
+        let (file, first) = &ranges[run[0]];
+        let range = first.start..run.iter().fold(0, |end, &at| ranges[at].1.end.max(end));
+        reads.push(cache.keep_range(file.file, range, Arc::new(SharingFile(file.clone(), shared.clone()))));
+    }
+    let (read, mut records) = (join_all(reads).await, vec![None; ranges.len()]);
+    for (run, bytes) in runs.into_iter().zip(read) {
+        let (Ok(bytes), start) = (bytes, ranges[run[0]].1.start) else { continue };
+        for &at in run {
+            // A slice would keep whole pages in memory.
+            let Range { start: from, end } = ranges[at].1;
+            records[at] = Some(Bytes::copy_from_slice(&bytes[(from - start) as usize..(end - start) as usize]));
+        }
+    }
+    records
 }
 
 /// Runs the fetch of a group. The reader of a failed record tries again, and gets the error.

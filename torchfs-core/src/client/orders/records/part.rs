@@ -50,6 +50,10 @@ pub struct ListedOrder {
     numbers: Vec<u32>,
     /// A bit for each file that the order names and has not fetched yet.
     wanted: Vec<AtomicU64>,
+    /// The length of its files.
+    pub bytes: u64,
+    /// Its reader has no use for the other files of the dataset that were last used before this tick.
+    pub used_since: AtomicU64,
 }
 
 impl OrderPart {
@@ -98,12 +102,13 @@ impl OrderPart {
 impl ListedOrder {
     pub(in crate::client) fn new(table: Arc<FileTable>, entries: usize) -> Self {
         let wanted = (0..table.sorted().len().div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
-        ListedOrder { table, numbers: Vec::with_capacity(entries), wanted }
+        ListedOrder { table, numbers: Vec::with_capacity(entries), wanted, bytes: 0, used_since: 0.into() }
     }
 
     /// Appends a file. Returns whether the order had it already.
     pub fn push(&mut self, number: u32) -> bool {
         self.numbers.push(number);
+        self.bytes = self.bytes.saturating_add(self.table.file(number).bytes);
         let (word, bit) = (self.wanted[number as usize / 64].get_mut(), 1 << (number % 64));
         std::mem::replace(word, *word | bit) & bit != 0
     }
@@ -119,10 +124,11 @@ impl ListedOrder {
         self.wanted[number as usize / 64].load(Relaxed) & (1 << (number % 64)) != 0
     }
 
-    /// What a version of a file is worth to all orders. `known` is its number in one table, which saves a search.
+    /// What a version of a file is worth to all orders, if it was last `used` at that tick. `known` is its number in one
+    /// table, which saves a search.
     pub(in crate::client) fn worth<'a>(
         orders: &'a [Arc<ListedOrder>],
-        key: FileKey,
+        (key, used): (FileKey, u64),
         known: Option<(&'a Arc<FileTable>, u32)>,
     ) -> FileWorth {
         let (mut found, mut worth) = (known.map(|(table, number)| (table, Some(number))), FileWorth::Foreign);
@@ -133,6 +139,7 @@ impl ListedOrder {
             found = Some((table, number));
             match number {
                 Some(number) if order.wants(number) => return FileWorth::Needed,
+                _ if used < order.used_since.load(Relaxed) => {}
                 Some(_) => worth = FileWorth::Idle,
                 None if table.may_lack(key) => worth = FileWorth::Idle,
                 None => {}

@@ -36,7 +36,7 @@ const GROUPS_AHEAD: u64 = 8;
 const GROUP_RECORDS: u64 = PREFETCH_DEPTH_RECORDS / GROUPS_AHEAD;
 
 /// Records count as neighbours if at most so many bytes lie between them, such as the headers of a tar file.
-const GAP_BYTES_MAX: u64 = 2048;
+pub(super) const GAP_BYTES_MAX: u64 = 2048;
 
 /// A worker may be this many turns behind or ahead of the others.
 const DRIFT_TURNS: u64 = 8;
@@ -44,7 +44,7 @@ const DRIFT_TURNS: u64 = 8;
 /// Limits of that distance in records.
 const DRIFT_RECORDS: (u64, u64) = (64, 1 << 16);
 
-/// The drift is small beside an order, so a read within it is no accident and moves the reader at once.
+/// A read within a turn of the workers moves the reader at once, unless there are stray ones.
 const RULES: FollowerRules = FollowerRules { cursor_run: 1, is_lasting: true };
 
 /// The epochs of one name. `T` is the content of a fetched record.

@@ -7,9 +7,9 @@ use crate::error::ErrorKind;
 use crate::ids::FileKey;
 use crate::policy::follower::UNBEGUN_PLACES;
 use proptest::prelude::*;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
 
 const FILE: FileKey = FileKey::new(7, 1);
 
@@ -86,6 +86,22 @@ fn stray_reads_far_ahead_skip_nothing() {
     planner.announce(epoch(0, 0..5000)).unwrap();
     (1..40).for_each(|stray| assert_eq!(read(&mut planner, 200 + stray * 100), Some((0, false))));
     (0..200).for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, true))));
+}
+
+#[test]
+fn replaced_samples_and_mosaics_do_not_move_the_workers() {
+    for (every, strays) in [(50, 1), (1, 1), (1, 3)] {
+        let (mut planner, mut random, mut prefetched) = (with_share(1 << 20), StdRng::seed_from_u64(1), 0);
+        planner.announce(OrderPart { turn_records: 64, ..epoch(0, 0..32_768) }).unwrap();
+        for at in 0..32_768 {
+            let offset = at / 64 * 64 + at % 2 * 32 + at % 64 / 2;
+            prefetched += u32::from(read(&mut planner, offset) == Some((0, true)));
+            (0..strays)
+                .filter(|_| at % every == 0)
+                .for_each(|_| _ = read(&mut planner, random.random_range(0..32_768)));
+        }
+        assert!(prefetched >= 31_200, "{prefetched} with {strays} in {every}");
+    }
 }
 
 #[test]
