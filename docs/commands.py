@@ -34,7 +34,7 @@ def sections(program: str, words: list[str], common: set[str]) -> Iterator[str]:
     own = OPTION.sub(lambda option: "" if described(option) in common else option[0], text)
     own = re.sub(r"\n{3,}", "\n\n", re.sub(r"^Options:\n(?! )", "", own, flags=re.MULTILINE))
     yield f"{'#' * max(2, len(words) + 1)} {' '.join(['torchfs', *words])}\n\n```text\n{own.strip()}\n```\n"
-    listed = re.search(r"^Commands:\n((?:  .*\n)+)", text, re.MULTILINE)
+    listed = re.search(r"^Commands:\n((?: .*\n)+)", text, re.MULTILINE)
     common = common or {described(option) for option in OPTION.finditer(text)}
     for name in re.findall(r"^  (\S+)", listed[1] if listed else "", re.MULTILINE):
         yield from sections(program, [*words, name], common)

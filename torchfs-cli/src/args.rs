@@ -4,6 +4,7 @@ mod access;
 mod agent;
 mod bucket;
 mod cluster;
+mod command_groups;
 mod files;
 mod group;
 mod import;
@@ -86,7 +87,7 @@ pub struct Cli {
 impl Cli {
     /// Parses a command line, and notes the name of its command.
     pub fn from_words(words: Vec<OsString>) -> Result<Cli, clap::Error> {
-        let matches = without_empty_variables(Cli::command()).try_get_matches_from(words)?;
+        let matches = without_empty_variables(command_groups::grouped(Cli::command())).try_get_matches_from(words)?;
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
         cli.global.command = matches.subcommand_name().unwrap_or_default().to_owned();
         Ok(cli)
@@ -600,7 +601,7 @@ pub struct StatsArgs {
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
     #[arg(value_parser = units::watch_seconds)]
     pub watch: Option<u64>,
-    /// Show cache hits and waiting time of the latest epochs
+    /// Show cache hits and waiting time of the latest epochs, also of an agent that has ended
     #[arg(long, conflicts_with = "watch")]
     pub epochs: bool,
     /// Print a JSON object; with --watch, one per line

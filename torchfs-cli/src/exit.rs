@@ -187,6 +187,7 @@ impl CommandError {
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         let (message, hint) = split_hint(&error);
+        let message = if error.is_over_quota() { with_units(&message) } else { message };
         // Text from a server may contain control characters.
         let failure = CommandError::new(error.kind().into(), printable(message.as_bytes()));
         CommandError { hint: hint.or(next_step(&error)).map(str::to_owned), ..failure }
@@ -201,6 +202,21 @@ impl From<io::Error> for CommandError {
             _ => Error::io("write to stdout", error).into(),
         }
     }
+}
+
+/// Adds units to the bytes in the message of a quota. Metadata stores that text with its answer, so it cannot change there.
+fn with_units(message: &str) -> String {
+    let mut words: Vec<String> = message.split(' ').map(str::to_owned).collect();
+    let Some(unit) = words.iter().rposition(|word| word == "bytes,").filter(|&at| at > 0) else {
+        return message.to_owned();
+    };
+    for word in &mut words[unit - 1..] {
+        let digits = word.trim_end_matches(':');
+        if let Ok(bytes) = digits.parse() {
+            *word = crate::output::size_text(bytes) + &word[digits.len()..];
+        }
+    }
+    format!("{}, {}", words[..unit].join(" "), words[unit + 1..].join(" "))
 }
 
 /// Removes the inode number from a message that follows a path.

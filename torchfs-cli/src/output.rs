@@ -156,6 +156,25 @@ pub fn table(header: &[&str], alignments: &str) -> Table {
     table
 }
 
+/// Breaks a text into lines of at most 100 columns, at spaces if it can. The further lines begin with `indent`.
+pub fn wrapped(text: &str, indent: &str) -> String {
+    let (mut lines, mut width) = (String::new(), 0);
+    for word in text.split_inclusive(' ') {
+        if width > indent.len() && width + word.trim_end().chars().count() > 100 {
+            lines = format!("{}\n{indent}", lines.trim_end());
+            width = indent.len();
+        }
+        for letter in word.chars() {
+            if width >= 100 && letter != ' ' {
+                (lines, width) = (format!("{lines}\n{indent}"), indent.len());
+            }
+            lines.push(letter);
+            width += 1;
+        }
+    }
+    lines
+}
+
 /// Writes a table without trailing spaces.
 ///
 /// # Errors

@@ -80,7 +80,7 @@ fn commands_set_limits_and_stop_at_them() {
 
     cluster.torchfs(["quota", "set", "/team", "--snapshot-bytes", "1M"]).ok();
     let text = cluster.torchfs(["snapshot", "/team", "v1"]).failed_with(exit::NO_SPACE);
-    assert!(text.contains("snapshots of /team may have 1048576 bytes") && text.contains("torchfs quota ls"), "{text}");
+    assert!(text.contains("snapshots of /team may have 1.00 MiB, and") && text.contains("torchfs quota ls"), "{text}");
     cluster.torchfs(["quota", "set", "/team", "--snapshot-bytes", "10M"]).ok();
     cluster.torchfs(["snapshot", "/team", "v2"]).ok();
     let quota = &json_of(&cluster, &["df"])["snapshots_by_quota"][0];

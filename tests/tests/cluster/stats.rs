@@ -103,10 +103,8 @@ fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
         let (text, epochs) =
             (cluster.torchfs(["stats", point]).ok(), cluster.torchfs(["stats", point, "--epochs"]).ok());
         assert!(text.contains(" used by readers (") && text.contains(" of them won"), "{text}");
-        let [fetched_text, used_text] = [content_bytes, used].map(size_text);
-        let columns = if fetched_text == used_text { 2 } else { 1 };
-        assert!(epochs.contains("received") && epochs.contains(&fetched_text), "{epochs}");
-        assert!(epochs.matches(&used_text).count() >= columns, "{epochs}");
+        assert!(epochs.contains("received") && epochs.contains(&size_text(content_bytes)), "{epochs}");
+        assert!(text.contains(&size_text(used)), "{text}");
         if size == 12_000 {
             // Each of the two stripes loses its first shard.
             let holds_data = |store: &usize| {

@@ -2,9 +2,11 @@
 
 mod identity;
 mod launch;
+mod saved_epochs;
 mod status;
 
 pub use identity::absolute_paths;
+pub use saved_epochs::SavedEpochs;
 
 use super::unsaved::{check_own_writes, check_unsaved_writes};
 use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics, unless_disk_fails};
@@ -16,6 +18,7 @@ use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, json, shell_quoted};
 use crate::signal::{StopSignals, ignore_warning_signals};
 use futures::future::join_all;
+use saved_epochs::EpochSaver;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -389,15 +392,20 @@ async fn serve(
         }
         let client = client.origin_access(global.origin_access.clone()).memory(options.memory_budget());
         let client = client.patience(options.timeout.0).listed_as(PeerKind::Program("torchfs agent".to_owned()));
-        Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running))
+        let saver = EpochSaver::beside(&dir, cluster, metas(global)?);
+        Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running, saver))
     };
     let Some(connected) = stop.before(Box::pin(connect)).await else { return Ok(()) };
-    let (client, files, running) = connected?;
+    let (client, files, running, mut saver) = connected?;
     let mut settings = AgentSettings::default();
     (settings.idle, settings.metadata_addrs) = (options.idle.0, metas(global)?);
     settings.shown = shown;
     metrics::set_waiting_for(None);
-    let served = torchfs_agent::serve(client.clone(), (&files, &running), settings, stop.next()).await;
+    let served = tokio::select! {
+        served = torchfs_agent::serve(client.clone(), (&files, &running), settings, stop.next()) => served,
+        never = saver.run(&client) => match never {},
+    };
+    saver.finish(&client).await;
     metrics::set_waiting_for(Some("stopping".to_owned()));
     stop.before(super::finish_filling(&client, super::FILL_DEADLINE)).await;
     // The next agent must not begin before this process has left the cache directory.

@@ -2,11 +2,12 @@
 
 pub(super) mod epochs;
 
+use super::agent::SavedEpochs;
 use super::cache_owner::{CacheOwner, connect_agent};
 use super::paths::{MountPath, mount_error};
 use crate::args::{GlobalArgs, StatsArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{self, count_text, counted, json, micros_text, printable, size_text};
+use crate::output::{self, count_text, counted, json, micros_text, printable, short_time_text, size_text, wrapped};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::{CacheDiskStats, CacheStats};
-use torchfs_core::config::url_path;
+use torchfs_core::config::{mounted_directories, url_path};
 use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
 use torchfs_core::latency::LatencyStats;
@@ -46,7 +47,29 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 static MOUNT_READS: Semaphore = Semaphore::const_new(4);
 
 pub async fn run(global: &GlobalArgs, args: StatsArgs) -> CommandResult {
-    let (owner, report) = find(global, args.path).await?;
+    let means_agent = match &args.path {
+        Some(path) => url_path(path.as_os_str()).is_some(),
+        None => mounted_directories()?.is_empty(),
+    };
+    let found = find(global, args.path).await;
+    // Scripts get the empty list of an agent that runs.
+    let has_none =
+        found.as_ref().map_or_else(|it| it.exit != Exit::Unavailable, |(_, it)| it.epochs.is_empty() && !args.json);
+    if args.epochs
+        && means_agent
+        && has_none
+        && let Ok(Some(SavedEpochs { saved, epochs, .. })) = SavedEpochs::find(global).await
+    {
+        remark!(global, "these are the epochs that an agent saved last, at {}", short_time_text(saved));
+        let mut out = output::stdout();
+        if args.json {
+            json::write(&mut out, &epochs)?;
+        } else {
+            epochs::write(&mut out, &epochs)?;
+        }
+        return Ok(out.flush()?);
+    }
+    let (owner, report) = found?;
     match args.watch {
         Some(seconds) => watch(&owner, report, Duration::from_secs(seconds), args.json).await,
         None if args.epochs => show_epochs(&mut output::stdout(), &owner, report, args.json),
@@ -127,7 +150,7 @@ fn show_epochs(out: &mut impl Write, owner: &CacheOwner, report: MountReport, as
     } else if matches!(owner, CacheOwner::Mount(mountpoint) if mountpoint.join(".torchfs").is_symlink()) {
         // Only mounts that began as read-only have this link.
         epochs::write(out, &epochs::without_leftovers(report.epochs))?;
-        writeln!(out, "{READ_ONLY_NOTE}")?;
+        writeln!(out, "{}", wrapped(READ_ONLY_NOTE, "  "))?;
     } else {
         epochs::write(out, &report.epochs)?;
     }

@@ -133,7 +133,7 @@ impl StatusPage {
         let directory = directory.unwrap_or_else(|failure| html::failure(&failure));
         let quotas = quotas.map_or_else(|failure| html::failure(&failure), |quotas| space::quotas(&quotas, &self.key));
         let space = html!(
-            "<div class=\"columns\">{}{}</div>",
+            "{}{}",
             section("Space by directory", &html!("{}{}", space::path_links(&query.path, &self.key), directory)),
             section("Quotas", &quotas),
         );

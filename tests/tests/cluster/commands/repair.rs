@@ -178,8 +178,8 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     assert!(text.contains("1 shard damaged\n  repair: `torchfs repair /damaged` restores it\n"), "{text}");
     assert!(text.ends_with("3 files checked, 2 are not whole\n") && !text.contains("/file"), "{text}");
     fixture.ok(["fsck", "/file"]);
-    fixture.ok(["repair", "/missing", "/damaged"]);
-    fixture.ok(["fsck", "/"]);
+    let (repaired, checked) = (fixture.ok(["repair", "/missing", "/damaged"]), fixture.run(["fsck", "/"]));
+    assert_eq!(checked.code, Some(0), "{repaired}{}", String::from_utf8_lossy(&checked.stdout));
 }
 
 #[test]

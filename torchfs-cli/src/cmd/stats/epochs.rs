@@ -1,9 +1,8 @@
 //! `torchfs stats --epochs`: cache hits of each epoch, and what the readers waited for.
 
-use crate::output::{self, count_text, micros_text, printable, size_text, table};
+use crate::output::{self, count_text, micros_text, printable, size_text, table, wrapped};
 use std::io::{self, Write};
 use torchfs_core::cache::{Bottleneck, EpochRow, EpochStats};
-use torchfs_core::traffic::TrafficStats;
 
 /// Readers that wait for less than this part of their time count as not waiting.
 const IDLE_PART: f64 = 0.01;
@@ -29,54 +28,74 @@ const GROUP_COLUMN: &str = "from group";
 const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that takes \
                              one line (torchfs-py/README.md); docs/schedule.md shows it for other programs.";
 
-/// Writes a line for each epoch, and a conclusion about the last complete one of each order.
+/// Writes the reads and the times of each epoch, and a conclusion about the last complete one of each order.
 pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     if rows.is_empty() {
         return writeln!(out, "no file was opened for reading yet");
     }
     let orders = by_order(rows);
-    write_rows(out, &orders)?;
-    writeln!(out)?;
+    for (name, rows) in &orders {
+        if let Some(heading) = name.as_deref().or((orders.len() > 1).then_some("other reads")) {
+            writeln!(out, "{}", wrapped(heading, ""))?;
+        }
+        write_rows(out, rows)?;
+    }
     let latest = orders.iter().rev().take(VERDICTS_MAX).rev();
-    let last: Vec<_> = latest.filter_map(|(name, epochs, _)| Some((name, last_whole(epochs)?))).collect();
-    let opens_max = last.iter().map(|(_, epoch)| epoch.opens).max().unwrap_or(0);
-    for (name, epoch) in last.into_iter().filter(|(_, epoch)| epoch.opens >= opens_max / NEGLIGIBLE_PART) {
-        let name = name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
-        writeln!(out, "{name}{}", verdict(epoch))?;
-        if would_gain_from_order(epoch) {
-            writeln!(out, "{ANNOUNCE_HINT}")?;
+    let last: Vec<_> = latest.filter_map(|(name, rows)| Some((name, last_whole(rows)?))).collect();
+    let opens_max = last.iter().map(|(_, row)| row.stats.opens).max().unwrap_or(0);
+    // The time of unnamed reads counts for the order of their job.
+    let has_unnamed = rows.iter().any(|row| row.unnamed > 0);
+    let mut lines = Vec::new();
+    for (name, row) in last.into_iter().filter(|(_, row)| row.stats.opens + row.unnamed >= opens_max / NEGLIGIBLE_PART)
+    {
+        if !(has_unnamed && name.is_none() && is_too_short(row)) {
+            lines.push(name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default() + &verdict(row));
+            lines.extend(would_gain_from_order(row).then(|| ANNOUNCE_HINT.to_owned()));
         }
     }
-    writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
-    writeln!(out, "From storage counts bytes of files; received counts all that storage nodes sent for them.")?;
-    if rows.iter().any(|row| row.group_bytes > 0) {
-        writeln!(out, "From group includes what the group first had to fetch from storage, as in a first epoch.")?;
-    }
-    writeln!(out, "File access is the time to open and read files that are on this machine.")?;
-    if rows.iter().any(|row| row.stats.epoch.is_none()) {
-        writeln!(out, "An epoch in brackets has no announced order.")?;
-    }
-    if rows.iter().any(|row| is_from_memory(&row.stats)) {
-        writeln!(out, "Missed files need no bytes from storage while they are still in memory.")?;
-    }
-    Ok(())
+    let has = |is_such: fn(&EpochRow) -> bool| rows.iter().any(is_such);
+    let remarks = [
+        (true, ""),
+        (true, "Times are sums over all readers, which work ahead of training (docs/stats.md)."),
+        (true, "File access is the time to open and read files that are on this machine."),
+        (has(|row| row.group_bytes > 0), "From group includes what the group first had to fetch from storage."),
+        (has_unnamed, "Unnamed reads are those of the same job that no order names. They are not prefetched."),
+        (has(|row| row.stats.epoch.is_none()), "An epoch in brackets has no announced order."),
+        (
+            has(|row| is_from_memory(&row.stats)),
+            "Missed files need no bytes from storage while they are still in memory.",
+        ),
+    ];
+    let remarks = remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark));
+    lines.iter().map(String::as_str).chain(remarks).try_for_each(|line| writeln!(out, "{}", wrapped(line, "  ")))
 }
 
-/// The printable name of an order, if it has one, its epochs, and the row of each.
-pub type OrderEpochs<'a> = (Option<String>, Vec<EpochStats>, Vec<&'a EpochRow>);
-
-/// Groups the epochs by name. The order that began an epoch last is the last.
-pub fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs<'_>> {
-    let mut orders: Vec<OrderEpochs> = Vec::new();
+/// Groups the epochs by the printable names of their orders. The order that began an epoch last is the last. Each worker of a
+/// stream has orders of its own, which are summed.
+pub fn by_order(rows: &[EpochRow]) -> Vec<(Option<String>, Vec<EpochRow>)> {
+    let mut orders: Vec<(Option<String>, Vec<EpochRow>)> = Vec::new();
     for row in rows {
         let name = row.name.as_ref().map(|name| printable(name.as_str().as_bytes()));
-        let known = orders.iter().position(|(other, ..)| *other == name);
-        let mut order = known.map_or((name, Vec::new(), Vec::new()), |at| orders.remove(at));
-        order.1.push(row.stats);
-        order.2.push(row);
+        let stream = name.as_deref().and_then(stream_of);
+        let (is_stream, name) = (stream.is_some(), stream.or(name));
+        let known = orders.iter().position(|(other, _)| *other == name);
+        let mut order = known.map_or((name, Vec::new()), |at| orders.remove(at));
+        match order.1.last_mut().filter(|last| is_stream && last.stats.epoch == row.stats.epoch) {
+            Some(sum) => sum.add(row),
+            None => order.1.push(row.clone()),
+        }
         orders.push(order);
     }
     orders
+}
+
+/// The stream of an order like `train worker 1 #2 (pid 7)`, or like `shards #2 (pid 7)` without workers.
+fn stream_of(name: &str) -> Option<String> {
+    let label = name.rsplit_once(" (pid ")?.0.split(" #").next()?;
+    match label.rsplit_once(" worker ") {
+        Some((stream, _)) => Some(format!("{stream}, all workers")),
+        None => (label.split(' ').next() == Some("shards")).then(|| label.to_owned()),
+    }
 }
 
 /// Removes the epochs of a read-only mount that the kernel served from memory, except for a few opens.
@@ -93,68 +112,52 @@ pub fn without_leftovers(mut rows: Vec<EpochRow>) -> Vec<EpochRow> {
 }
 
 /// Whether the readers of an epoch without an announced order waited noticeably for storage.
-fn would_gain_from_order(epoch: &EpochStats) -> bool {
-    let time = &epoch.reader_time;
+fn would_gain_from_order(row: &EpochRow) -> bool {
+    let (epoch, time) = (&row.stats, &row.stats.reader_time);
     let has_waited = time.storage_us as f64 > time.total_us() as f64 * IDLE_PART;
-    epoch.epoch.is_none() && epoch.opens > 1 && has_waited && !is_from_memory(epoch) && !is_too_short(epoch)
+    epoch.epoch.is_none() && epoch.opens > 1 && has_waited && !is_from_memory(epoch) && !is_too_short(row)
 }
 
 /// Whether the first requests of an epoch, which nothing can prefetch, may be all that it waited for.
-fn is_too_short(epoch: &EpochStats) -> bool {
-    epoch.reader_time.total_us() < CONCLUSIVE_US_MIN
+fn is_too_short(row: &EpochRow) -> bool {
+    row.stats.reader_time.total_us() + row.processor_us < CONCLUSIVE_US_MIN
 }
 
-fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
-    let head = [
-        "order",
-        "epoch",
-        "opens",
-        "hits",
-        "late",
-        "missed",
-        "wasted",
-        GROUP_COLUMN,
-        "from storage",
-        "received",
-        "used",
-        "hedged/won",
-        "storage wait",
-        "metadata wait",
-        "file access",
-        "computed",
-        "took",
+/// A title, and the cell of an epoch.
+type Column = (&'static str, fn(&EpochRow) -> String);
+
+fn write_rows(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
+    let bytes: Column = match rows.iter().any(|row| row.group_bytes > 0) {
+        true => (GROUP_COLUMN, |row| size_text(row.group_bytes)),
+        false => ("received", |row| row.traffic.map_or("-".to_owned(), |it| size_text(it.received_bytes))),
+    };
+    let reads: &[Column] = &[
+        ("epoch", |row| number_text(&row.stats)),
+        ("opens", |row| count_text(row.stats.opens)),
+        ("hits", |row| hits_text(&row.stats)),
+        ("late", |row| count_text(row.stats.late)),
+        ("missed", |row| count_text(row.stats.misses)),
+        ("unnamed", |row| count_text(row.unnamed)),
+        ("wasted", |row| count_text(row.stats.wasted)),
+        ("from storage", |row| size_text(row.stats.storage_bytes)),
+        bytes,
     ];
-    let first = usize::from(orders.iter().all(|(name, ..)| name.is_none()));
-    let all: Vec<_> = orders.iter().flat_map(|(name, _, rows)| rows.iter().map(move |row| (name, *row))).collect();
-    let has_group = all.iter().any(|(_, row)| row.group_bytes > 0);
-    let columns: Vec<usize> = (first..head.len()).filter(|&at| has_group || head[at] != GROUP_COLUMN).collect();
-    let titles: Vec<&str> = columns.iter().map(|&at| head[at]).collect();
-    let mut rows = table(&titles, &"<>>>>>>>>>>>>>>>>"[first..]);
-    for (name, row) in all {
-        let epoch = &row.stats;
-        let of_traffic = |text: fn(TrafficStats) -> String| row.traffic.map_or("-".to_owned(), text);
-        let cells = [
-            name.clone().unwrap_or_else(|| "-".to_owned()),
-            number_text(epoch),
-            count_text(epoch.opens),
-            hits_text(epoch),
-            count_text(epoch.late),
-            count_text(epoch.misses),
-            count_text(epoch.wasted),
-            size_text(row.group_bytes),
-            size_text(epoch.storage_bytes),
-            of_traffic(|traffic| size_text(traffic.received_bytes)),
-            of_traffic(|traffic| size_text(traffic.used_bytes)),
-            of_traffic(|traffic| format!("{}/{}", count_text(traffic.spare_requests), count_text(traffic.spares_won))),
-            micros_text(epoch.reader_time.storage_us),
-            micros_text(epoch.reader_time.metadata_us),
-            micros_text(epoch.reader_time.mount_us),
-            micros_text(epoch.reader_time.compute_us),
-            micros_text(epoch.duration_ms * 1000),
-        ];
-        rows.add_row(columns.iter().map(|&at| &cells[at]));
+    let times: &[Column] = &[
+        reads[0],
+        ("storage wait", |row| micros_text(row.stats.reader_time.storage_us)),
+        ("metadata wait", |row| micros_text(row.stats.reader_time.metadata_us)),
+        ("file access", |row| micros_text(row.stats.reader_time.mount_us)),
+        ("processor wait", |row| micros_text(row.processor_us)),
+        ("computed", |row| micros_text(row.stats.reader_time.compute_us)),
+        ("took", |row| micros_text(row.stats.duration_ms * 1000)),
+    ];
+    for columns in [reads, times] {
+        let mut lines = table(&columns.iter().map(|(title, _)| *title).collect::<Vec<_>>(), &">".repeat(columns.len()));
+        lines.add_rows(rows.iter().map(|row| columns.iter().map(|(_, cell)| cell(row)).collect::<Vec<_>>()));
+        output::write_table(out, &lines)?;
+        writeln!(out)?;
     }
-    output::write_table(out, &rows)
+    Ok(())
 }
 
 /// Whether an epoch missed files in the cache and hardly waited for any, because the kernel had them.
@@ -179,19 +182,20 @@ pub fn hits_text(epoch: &EpochStats) -> String {
 }
 
 /// The last epoch of which at least half was opened. Files outside of announced orders count if there are as many.
-pub fn last_whole(epochs: &[EpochStats]) -> Option<&EpochStats> {
-    let is_half = |epoch: &EpochStats, of: u64| epoch.opens > 0 && epoch.opens.saturating_mul(2) >= of;
-    let announced = epochs.iter().rposition(|epoch| epoch.epoch.is_some() && is_half(epoch, epoch.entries));
-    let (at, opens) = announced.map_or((0, 0), |at| (at, epochs[at].opens));
-    let others: Vec<&EpochStats> = epochs[at..].iter().filter(|epoch| epoch.epoch.is_none()).collect();
+pub fn last_whole(rows: &[EpochRow]) -> Option<&EpochRow> {
+    let is_half = |row: &EpochRow, of: u64| row.stats.opens > 0 && row.stats.opens.saturating_mul(2) >= of;
+    let announced = rows.iter().rposition(|row| row.stats.epoch.is_some() && is_half(row, row.stats.entries));
+    let (at, opens) = announced.map_or((0, 0), |at| (at, rows[at].stats.opens));
+    let others: Vec<&EpochRow> = rows[at..].iter().filter(|row| row.stats.epoch.is_none()).collect();
     // The length of an epoch without an order is unknown. It is probably as long as the one before.
-    let opens_before = |other: usize| other.checked_sub(1).map_or(0, |before| others[before].opens);
+    let opens_before = |other: usize| other.checked_sub(1).map_or(0, |before| others[before].stats.opens);
     let other = (0..others.len()).rfind(|&other| is_half(others[other], opens.max(opens_before(other))));
-    other.map(|other| others[other]).or(announced.map(|at| &epochs[at])).or(epochs.last())
+    other.map(|other| others[other]).or(announced.map(|at| &rows[at])).or(rows.last())
 }
 
 /// The bottleneck of an epoch and how to remove it.
-pub fn verdict(epoch: &EpochStats) -> String {
+pub fn verdict(row: &EpochRow) -> String {
+    let epoch = &row.stats;
     let name = match epoch.epoch {
         Some(number) => format!("epoch {number}"),
         None => format!("epoch {} without an announced order", number_text(epoch)),
@@ -201,10 +205,24 @@ pub fn verdict(epoch: &EpochStats) -> String {
         return format!("{name}: this mount does not tell what its readers waited for");
     };
     // Times are sums over all readers, several of which may wait or compute at once.
-    let (waited, total) = (micros_text(time.waited_us()), micros_text(time.total_us()));
+    let (waited, total) = (micros_text(time.waited_us()), micros_text(time.total_us() + row.processor_us));
     let all = format!("in {name}, all readers together waited {waited} of {total}");
+    let has_many_unnamed = row.unnamed > epoch.misses + epoch.late && row.unnamed >= epoch.opens / NEGLIGIBLE_PART;
     match bottleneck {
-        _ if is_too_short(epoch) => format!("{all}: too short to tell what limits it"),
+        _ if is_too_short(row) => format!("{all}: too short to tell what limits it"),
+        _ if row.lacks_processors() => format!(
+            "in {name}, processors are short: all readers together waited {} of {total} for one. Give the job more \
+             processors, or less work for each sample; further workers would not help",
+            micros_text(row.processor_us)
+        ),
+        _ if has_many_unnamed
+            && (matches!(bottleneck, Bottleneck::Storage | Bottleneck::Metadata) || epoch.opens == 0) =>
+        {
+            format!(
+                "{all}: its order lacks {} of its reads; announce all files of each sample, in Python with paths=",
+                count_text(row.unnamed)
+            )
+        }
         Bottleneck::Compute if (time.waited_us() as f64) < time.total_us() as f64 * IDLE_PART => {
             format!("{all}: compute-bound, faster storage would not help")
         }
@@ -220,7 +238,7 @@ pub fn verdict(epoch: &EpochStats) -> String {
         }
         Bottleneck::Mount => format!(
             "in {name}, readers waited mostly for file access: the files were on this machine, so faster storage would not \
-             help. If training waits for its loader, use more workers or larger files"
+             help. If training waits for its loader, use larger files, or more workers while processors are idle"
         ),
     }
 }
@@ -272,7 +290,9 @@ mod tests {
     fn shown_rows(rows: &[EpochRow]) -> String {
         let mut out = Vec::new();
         write(&mut out, rows).expect("writes to memory");
-        String::from_utf8(out).expect("text")
+        let text = String::from_utf8(out).expect("text");
+        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        text
     }
 
     fn row(name: Option<&str>, stats: EpochStats) -> EpochRow {
@@ -285,8 +305,8 @@ mod tests {
     fn each_name_has_its_rows_and_a_verdict() {
         let (train, next) = (Some("train\x1b"), EpochStats { epoch: Some(4), ..EPOCH });
         let text = shown_rows(&[row(train, EPOCH), row(Some("valid"), EPOCH), row(train, next)]);
-        let names: Vec<&str> = text.lines().take(4).filter_map(|line| line.split_whitespace().next()).collect();
-        assert_eq!(names, ["order", "valid", "train\\u{1b}", "train\\u{1b}"], "{text}");
+        assert!(shown_rows(&[row(Some(&"x".repeat(120)), EPOCH)]).starts_with(&"x".repeat(100)));
+        assert!(text.starts_with("valid\nepoch ") && text.contains("\ntrain\\u{1b}\nepoch "), "{text}");
         assert!(text.contains("\nvalid: in epoch 3, ") && text.contains("}: in epoch 4, "), "{text}");
     }
 
@@ -303,9 +323,9 @@ mod tests {
     #[test]
     fn announcing_is_suggested_if_readers_without_an_order_waited_for_storage() {
         let waiting = EpochStats { reader_time: ReaderTime { storage_us: 500_000, ..COMPUTING }, ..EPOCH };
-        assert!(shown(&[EpochStats { epoch: None, ..waiting }]).contains(ANNOUNCE_HINT));
-        assert!(!shown(&[waiting]).contains(ANNOUNCE_HINT));
-        assert!(!shown(&[EpochStats { epoch: None, ..EPOCH }]).contains(ANNOUNCE_HINT), "they hardly waited");
+        assert!(shown(&[EpochStats { epoch: None, ..waiting }]).contains(&ANNOUNCE_HINT[..60]));
+        assert!(!shown(&[waiting]).contains(&ANNOUNCE_HINT[..60]));
+        assert!(!shown(&[EpochStats { epoch: None, ..EPOCH }]).contains(&ANNOUNCE_HINT[..60]), "they hardly waited");
     }
 
     #[test]
@@ -313,8 +333,8 @@ mod tests {
         let reader_time = ReaderTime { compute_us: 1_000, storage_us: 15_000, ..COMPUTING };
         for epoch in [Some(0), None] {
             let text = shown(&[EpochStats { epoch, reader_time, duration_ms: 16, ..EPOCH }]);
-            assert!(text.contains("waited 15.0 ms of 16.0 ms: too short to tell"), "{text}");
-            assert!(!text.contains("larger cache") && !text.contains(ANNOUNCE_HINT), "{text}");
+            assert!(text.replace("\n ", "").contains("waited 15.0 ms of 16.0 ms: too short to tell"), "{text}");
+            assert!(!text.contains("larger cache") && !text.contains(&ANNOUNCE_HINT[..60]), "{text}");
         }
     }
 
@@ -333,11 +353,11 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].trim_start().starts_with("(1) ") && lines[2].trim_start().starts_with("3 "), "{text}");
         assert!(
-            lines[2].contains("99.50 %") && lines[2].contains("96.0 MiB") && lines[2].contains("50.0 ms"),
+            lines[2].contains("99.50 %") && lines[2].contains("96.0 MiB") && lines[6].contains("50.0 ms"),
             "{text}"
         );
         assert!(
-            lines[4].starts_with("in epoch 3, all readers together waited 50.0 ms of 10.0 s: compute-bound"),
+            lines[8].starts_with("in epoch 3, all readers together waited 50.0 ms of 10.0 s: compute-bound"),
             "{text}"
         );
         assert!(shown(&[]).starts_with("no file was opened"));
@@ -366,14 +386,30 @@ mod tests {
             (EpochStats { hits: 0, misses: 2000, ..of(waiting) }, "would not help"),
             (of(ReaderTime::default()), "does not tell"),
         ] {
-            assert!(verdict(&epoch).contains(what), "{}", verdict(&epoch));
+            let text = verdict(&row(None, epoch));
+            assert!(text.contains(what), "{text}");
         }
+        let (mut crowded, mut with_masks) = (row(None, of(waiting)), row(None, slow));
+        (crowded.processor_us, with_masks.unnamed) = (900_000, 2000);
+        assert!(verdict(&crowded).contains("processors are short") && !verdict(&crowded).contains("more workers"));
+        assert!(verdict(&with_masks).contains("its order lacks 2,000 of its reads"));
+    }
+
+    #[test]
+    fn the_orders_of_a_stream_have_one_row_for_an_epoch() {
+        let large = EpochStats { opens: 4_000_000, misses: 4_000_000, late: 4_000_000, ..EPOCH };
+        let names = ["text worker 0 (pid 7)", "text worker 0 #2 (pid 7)", "text worker 1 (pid 8)"];
+        let text = shown_rows(&names.map(|name| row(Some(name), large)));
+        assert!(text.starts_with("text, all workers\n") && text.matches("\n    3  12,000,000 ").count() == 1, "{text}");
     }
 
     #[test]
     fn the_verdict_describes_the_last_complete_epoch() {
         let number = |number, opens, entries| EpochStats { epoch: Some(number), opens, entries, ..EPOCH };
         let other = |opens| EpochStats { epoch: None, opens, entries: 0, ..EPOCH };
+        let last_whole = |epochs: &[EpochStats]| {
+            last_whole(&epochs.iter().map(|&epoch| row(None, epoch)).collect::<Vec<_>>()).map(|row| row.stats)
+        };
         for (epochs, of) in [
             (vec![number(0, 9000, 9000), number(1, 9000, 9000), number(2, 29, 9000)], Some(1)),
             (vec![number(0, 9000, 9000), number(1, 1200, 1200)], Some(1)),

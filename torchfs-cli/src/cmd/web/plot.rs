@@ -53,10 +53,11 @@ const WAITING: EpochMeasure = EpochMeasure {
 /// Both plots for each order, with the conclusion of `torchfs stats --epochs`.
 pub fn epochs(rows: &[EpochRow]) -> Html {
     let mut orders = Vec::new();
-    for (name, mut epochs, _) in by_order(rows).into_iter().rev() {
+    for (name, mut rows) in by_order(rows).into_iter().rev() {
         // An order that is only announced has nothing to show.
-        epochs.retain(|epoch| epoch.opens > 0);
-        let Some(last) = last_whole(&epochs) else { continue };
+        rows.retain(|row| row.stats.opens > 0);
+        let Some(last) = last_whole(&rows) else { continue };
+        let epochs: Vec<EpochStats> = rows.iter().map(|row| row.stats).collect();
         let latest = &epochs[epochs.len().saturating_sub(EPOCHS_MAX)..];
         orders.push(html!(
             "{}<div class=\"columns\">{}{}</div>{}",
