@@ -12,6 +12,7 @@ import torch
 from accelerate.data_loader import prepare_data_loader
 from conftest import RecordedMount, make_files
 from lightning import Fabric
+from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from programs import run_ranks
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -151,8 +152,8 @@ def test_an_older_mount_gets_orders_without_names(data, mount):
 
 
 def test_what_cannot_be_announced_is_told(data, tmp_path):
-    with pytest.raises(TypeError, match="takes a DataLoader, not a Positions"):
-        announce(data)
+    with pytest.raises(TypeError, match="takes a DataLoader or its dataset, not a list: see announce_order"):
+        announce(data.paths)
     with pytest.raises(TypeError, match="pass them as paths="):
         announce(DataLoader(range(3)))
     with pytest.warns(RuntimeWarning, match="3 samples and 60 paths"):
@@ -231,6 +232,12 @@ def test_a_loader_that_is_divided_among_ranks_twice_is_refused(kind, split_batch
         return [len(read(announce(each))) for each in (loader(2), prepared(loader(1)))]
 
     assert list(run_ranks(program)) == [[30, 30]]
+
+
+def test_a_share_that_lightning_divides_again_is_refused(data, told):
+    twice = DistributedSamplerWrapper(DistributedSampler(data, 2, 0), num_replicas=2, rank=0)
+    with pytest.raises(ValueError, match="among 2 ranks twice"):
+        announce(DataLoader(data, 2, sampler=twice))
 
 
 def test_trainer_announces_an_evaluation_without_training_and_withdraws_it(data, told, tmp_path):

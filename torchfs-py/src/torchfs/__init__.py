@@ -26,6 +26,7 @@ __path__.extend(_old_names.__path__)
 
 if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
+    from torchfs._orders.iterables import announce_order
     from torchfs._orders.loaders import announce as announce
     from torchfs.resumable import ResumableSampler
     from torchfs.sampler import ScheduledSampler
@@ -37,9 +38,9 @@ _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announ
 
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [
-    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "download", "file_dataset", "find_mount",
-    "listing", "npy_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync", "tar_records",
-    "token_records", "upload", "webdataset_records",
+    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "announce_order", "download", "file_dataset",
+    "find_mount", "listing", "npy_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync",
+    "tar_records", "token_records", "upload", "webdataset_records",
 ]
 if find_spec("torch"):
     __all__.extend(_LAZY)
@@ -54,6 +55,8 @@ def __dir__() -> List[str]:
 def __getattr__(name: str) -> Any:
     if name in _LAZY:
         return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
+    if name == "announce_order":
+        return import_module("torchfs._orders.iterables").announce_order
     if name == "ImageFolder":
         return import_module("torchfs.image_folder").ImageFolder
     if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "transformers", *_old_names.MOVED):

@@ -10,7 +10,7 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequ
 from torchfs._client.agent import Agent, agent_for, contents
 from torchfs._client.frozen import reading
 from torchfs._client.tree_walk import TreeWalk
-from torchfs._client.urls import is_url, path_of, url_of
+from torchfs._client.urls import is_url, path_of, refuse_other_url, url_of
 from torchfs._datasets.batches import ReadsBatches, read
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs.mount import Mount, PathLike, find_mount
@@ -46,6 +46,7 @@ class FileDataset(ListsFiles):
         if is_url(root):
             self.root, self._agent = url_of(root), agent_for(meta)
         else:
+            refuse_other_url(root)
             self.root = os.path.abspath(root)
             # Raises if the process of the mount was killed. A directory outside of a mount is fine.
             find_mount(self.root)
@@ -171,7 +172,8 @@ def paths_of(dataset: Any) -> Iterable[str]:
     attributes = (getattr(dataset, name, None) for name in ("paths", "samples", "imgs"))
     found: Any = next((each for each in (dataset, *attributes) if isinstance(each, (list, tuple))), None)
     if found is None:
-        raise TypeError(f"{type(dataset).__name__} does not tell the paths of its samples: pass them as paths=")
+        remedy = "pass them as paths=, such as `torchfs.announce(loader, paths=lambda index: ...)`"
+        raise TypeError(f"{type(dataset).__name__} does not tell the paths of its samples: {remedy}")
     return map(_path, found)
 
 

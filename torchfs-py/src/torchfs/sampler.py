@@ -27,7 +27,7 @@ class ScheduledSampler(StandIn, Sampler):
     Each iteration announces its order first. If the next order is predictable, it is announced during the epoch. The
     wrapper has the class, the attributes and the state of `sampler`, so frameworks treat both alike.
 
-    sampler: any sampler with a length, for samples or batches.
+    sampler: any sampler, for samples or batches.
     dataset: a `file_dataset`, torchvision's ImageFolder or DatasetFolder, a Subset or ConcatDataset of these, or
         anything with `paths`.
     paths: the path of each sample, for other datasets.
@@ -183,7 +183,7 @@ def _called_by_framework() -> bool:
 
 
 def _check(sampler: Any, files: SampleFiles, gather: Any) -> None:
-    if not hasattr(type(unwrapped(sampler)), "__len__"):
+    if not hasattr(type(unwrapped(sampler)), "__len__") and (gather or not files.named):
         files.refuse(f"{type(sampler).__name__} has no length, so its order is not announced")
     elif (among := draws_from(sampler)) not in (None, len(files.lines)):
         files.refuse(f"the sampler chooses among {among} samples, and the dataset has {len(files.lines)}, so no order is "

@@ -23,7 +23,7 @@ from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup
 from torchfs._client.listing import Listing
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.staging_names import is_staging_name
-from torchfs._client.urls import PREFIX, is_url, path_of
+from torchfs._client.urls import PREFIX, is_url, path_of, refuse_other_url
 from torchfs.notices import warn
 
 # The directories of one request.
@@ -63,6 +63,7 @@ class TreeWalk:
     """
 
     def __init__(self, agent: Agent, root: str, *, follows_links: bool = True, binds: bool = False) -> None:
+        refuse_other_url(root)
         self.root, self._agent, self._follows_links = root, agent, follows_links
         self._frozen: FrozenDirectory | None = None
         # Taken before anything is listed, so that it also shows a replacement during the walk.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import re
+import shlex
 from posixpath import normpath
 from typing import Any
 
@@ -13,6 +16,14 @@ def is_url(path: Any) -> bool:
     """Whether `path` is a URL of TorchFS, also after pathlib has collapsed its slashes."""
     text = os.fsdecode(path)
     return text.startswith("torchfs:/") or text == "torchfs:"
+
+
+def refuse_other_url(path: Any) -> None:
+    """Raises FileNotFoundError for the URL of a bucket or a web server, which would be taken for a local path."""
+    text = os.fsdecode(path)
+    if re.match(r"(?!file:)[a-z][a-z0-9]+://", text) and not is_url(text) and not os.path.exists(text):
+        commands = f"`torchfs sync {shlex.quote(text)} /DIR`, or `torchfs import --lazy`"
+        raise FileNotFoundError(errno.ENOENT, f"bring it into TorchFS with {commands}, and read torchfs:///DIR", text)
 
 
 def path_of(url: Any) -> str:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Any, Optional, Union
 
 from torchfs._client.agent import Agent
 from torchfs._client.urls import is_url, path_of
 from torchfs.files import _is_concatenated, _is_subset
-from torchfs.records import Range, RecordDataset, RecordIndex
+from torchfs.records import RECORD_BYTES_MAX, Range, Record, RecordDataset, RecordIndex
 
 _RECORDS_AT_ONCE = 4096
 
@@ -30,14 +32,17 @@ class RecordLines(Sequence[Optional[str]]):
     def __getitem__(self, position: Any) -> Any:
         if isinstance(position, slice):
             return [self[each] for each in range(len(self))[position]]
-        (found,) = self._root.ranges([range(len(self))[position]])
+        found = self._ranges([range(len(self))[position]])[0]
         return found and f"{self.files[found[0]]} {found[1]} {found[2]}"
 
     def ranges(self, indices: Sequence[int]) -> Iterator[list[Range]]:
         """The records of samples that have bytes, some at a time. Their numbers refer to `files`."""
         for start in range(0, len(indices), _RECORDS_AT_ONCE):
-            if found := [each for each in self._root.ranges(indices[start : start + _RECORDS_AT_ONCE]) if each and each[2]]:
+            if found := [each for each in self._ranges(indices[start : start + _RECORDS_AT_ONCE]) if each and each[2]]:
                 yield found
+
+    def _ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+        return self._root.ranges(indices)
 
     def _node(self, dataset: Any, agent: Agent) -> _Node:
         if _is_subset(dataset):
@@ -51,6 +56,24 @@ class RecordLines(Sequence[Optional[str]]):
         leaf = _Leaf(records, len(self.files))
         self.files += (path_of(file)[1:] for file in records.files)
         return leaf
+
+
+class RowLines(RecordLines):
+    """For samples with any number of records. A whole file is a record too, which the agent cuts at its end."""
+
+    def __init__(self, rows: Sequence[Sequence[str | Record]]) -> None:
+        numbers: dict[str, int] = {}
+        self._length, self._starts, self._values = len(rows), array("q", [0]), array("q")
+        for row in rows:
+            for file, offset, length in ((each, 0, RECORD_BYTES_MAX) if isinstance(each, str) else each for each in row):
+                if length and is_url(file):
+                    self._values.extend((numbers.setdefault(file, len(numbers)), offset, length))
+            self._starts.append(len(self._values))
+        self.files = [path_of(file)[1:] for file in numbers]
+
+    def _ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+        values = chain.from_iterable(self._values[self._starts[index] : self._starts[index + 1]] for index in indices)
+        return list(zip(values, values, values)) or [None]
 
 
 def record_indexes(dataset: Any) -> list[RecordIndex]:

@@ -93,7 +93,22 @@ def _adapt_distributed_saves(module: ModuleType) -> None:
     module._storage_setup = choose_writer  # type: ignore[attr-defined]
 
 
+def _adapt_datasets(module: ModuleType) -> None:
+    """`load_dataset` knows a download by its URL alone, and would give the old rows of a file that was replaced."""
+    download = module.DownloadManager.download
+
+    @wraps(download)
+    def download_current(manager: Any, url_or_urls: Any) -> Any:
+        if PREFIX in repr(url_or_urls):
+            manager.download_config = manager.download_config.copy()
+            manager.download_config.use_etag = True
+        return download(manager, url_or_urls)
+
+    module.DownloadManager.download = download_current
+
+
 _ADAPTERS = {
+    "datasets.download.download_manager": _adapt_datasets,
     "lightning.fabric.plugins.io.torch_io": _adapt_lightning_saves,
     "lightning_fabric.plugins.io.torch_io": _adapt_lightning_saves,
     "lightning.pytorch.callbacks.model_checkpoint": _adapt_lightning,

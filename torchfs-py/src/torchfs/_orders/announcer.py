@@ -34,6 +34,9 @@ _WRONG_MAX = 2
 # A sampler of single samples checks after so many whether its agent or mount was restarted.
 _SAMPLES_PER_CHECK = 16
 
+# A sampler may have no end. So a part has at most so many samples, or twice those of the dataset.
+_ENDLESS_PART_SAMPLES = 1 << 16
+
 _thread = threading.local()
 
 
@@ -58,6 +61,8 @@ class Reading:
     by_loader: bool = False
     # The items that a loader draws for its workers at the start.
     prefetched: int = 0
+    # Whether workers still read the last pass when this one begins, as below a sampler that repeats another.
+    overlaps: bool = False
 
 
 class Announcer:
@@ -89,7 +94,9 @@ class Announcer:
 
     def part_samples(self, reading: Reading) -> int | None:
         """How many samples are announced at a time, or None if the order cannot have parts."""
-        return reading.files.part_samples if reading.files.named and not self.gather else None
+        if self.gather or not reading.files.named:
+            return None
+        return min(reading.files.part_samples, max(2 * len(reading.files.lines), _ENDLESS_PART_SAMPLES))
 
     def first_part(self, reading: Reading, position: int) -> FirstPart | None:
         """The short part from which an order on an index grows. Other orders have equal parts."""
@@ -121,8 +128,9 @@ class Announcer:
             self._wrong_predictions = 0 if order == predicted else self._wrong_predictions + 1
         first, self.epoch = self.epoch, None
         if reading.files.named:
-            number = self._number(reading, first)
-            self._named_plan(reading).begin(number, order)
+            earlier = self._named.begun if self._named and reading.overlaps else None
+            number = self._number(reading, first) if earlier is None else earlier + 1
+            self._named_plan(reading).begin(number, order, overlaps=earlier is not None)
         else:
             reading.files.plan.begin(self, order, epoch=first, at_least=self._last_epoch or 0)
         return True
@@ -164,6 +172,13 @@ class Announcer:
             rest = self._order(sampler, reading, now, max(position, reading.skipped))
             if rest is not None:
                 self._named.renew(rest)
+
+    def check(self, reading: Reading, items: range, samples: int) -> None:
+        """Notes that these items with so many samples were drawn."""
+        if self._named and reading.overlaps and reading.prefetched + 1 in items:
+            self._named.end_earlier()
+        if self._named and items.stop > reading.skipped + reading.prefetched:
+            self._named.check.note(samples, self._named.begun or 0, reading.files, "torchfs.announce(loader")
 
     def withdraw(self) -> None:
         quietly(self.await_part)
@@ -384,6 +399,8 @@ class _Pass:
         for position, item in enumerate(real, 1):
             if position % every == 0:
                 quietly(self._announcer.renew, self._sampler, self._reading, self._part, position)
+                items = range(position + 1 - every, position + 1)
+                quietly(self._announcer.check, self._reading, items, self._part.batch_size or every)
             yield item
 
     def _give_up(self, rehearsal: Rehearsal) -> None:

@@ -21,6 +21,9 @@ from torchfs._orders.shard_reader import NotAnnounced, ShardReader
 class AnnouncingIterable(_BaseExamplesIterable):
     """Behaves as `ex_iterable`, a leaf or a concatenation, and has the same saved state."""
 
+    # Whether a concatenation above it has announced its file.
+    _is_covered = False
+
     def __init__(self, ex_iterable: Any, reader: ShardReader) -> None:
         super().__init__()
         # The library walks the tree by this name.
@@ -40,9 +43,11 @@ class AnnouncingIterable(_BaseExamplesIterable):
     def _announced(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         order = self.reader.new_order()
         paths = self._remaining()
-        # A single file is opened at once. It may also be a part of a concatenation, which has announced it.
-        if len(paths) > 1:
+        if paths and not self._is_covered:
             self.reader.announce(order, paths)
+        for part in getattr(self.ex_iterable, "ex_iterables", ()):
+            for node in (each for each in _nodes(part) if isinstance(each, AnnouncingIterable)):
+                node._is_covered = bool(paths) or self._is_covered
         yield from start()
 
     def _remaining(self) -> list[str]:

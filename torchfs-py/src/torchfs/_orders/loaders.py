@@ -1,7 +1,8 @@
 """`announce`: makes a data loader announce what it reads, after all that frameworks have done to it.
 
 Every iterator of a DataLoader gets its indices from the property `_index_sampler`. This module wraps that property, because
-frameworks build and start loaders where no callback can reach them. The loaders and their samplers are not changed.
+frameworks build and start loaders where no callback can reach them. The loaders and their samplers are not changed, except
+that a sampler which repeats another one gets a stand-in for that.
 """
 
 from __future__ import annotations
@@ -10,10 +11,12 @@ import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from operator import getitem
 from typing import Any, Callable, TypeVar
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from torchfs._datasets.bound_loaders import bind_loaders
 from torchfs._datasets.identity_map import IdentityMap
@@ -24,6 +27,7 @@ from torchfs._orders.samples import SampleFiles, whole
 from torchfs._orders.shards import ShardHook, announce_shards, is_stream
 from torchfs._samplers.ranks import ranks_clash, refuse_divided_twice
 from torchfs._samplers.rehearsal import layers_of
+from torchfs._samplers.repeaters import repeater_in
 from torchfs._samplers.standin import StandIn, own_attributes
 from torchfs.mount import PathLike
 from torchfs.notices import quietly, warn
@@ -44,10 +48,11 @@ def announce(
 
     This extends to all loaders of the same dataset, such as those that Accelerate or Fabric make from `loader`.
 
-    loader: a DataLoader, also a stateful or prepared one, a WebLoader, or a wrapper with the attribute `loader`.
+    loader: a DataLoader, also a stateful or prepared one, a WebLoader, or a wrapper that holds one. Or a dataset with
+        indices, for the loaders that are made of it later.
     name: how `torchfs stats --epochs` calls the order. By default, the directory of the files.
     epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
-    paths: the file or files of each sample, if the dataset does not tell them: a list, a column or a function of the index.
+    paths: the files or ranges of each sample, if they are not found: a list, a column or a function of the index.
     mount: a path on the mount. By default, it is found from the dataset.
 
     Raises TypeError or ValueError for invalid arguments, and for a loader that is divided among ranks twice. If an order cannot
@@ -72,22 +77,39 @@ def announce(
             install()
         return loader
     if inner is None:
-        raise TypeError(f"announce takes a DataLoader, not a {type(loader).__name__}")
+        if not all(hasattr(loader, each) for each in ("__getitem__", "__len__", "__weakref__")):
+            raise TypeError(f"announce takes a DataLoader or its dataset, not a {type(loader).__name__}: see announce_order")
+        register(loader, _request(loader, name, epoch, paths, mount))
+        return loader
     refuse_divided_twice(inner.sampler if inner.batch_sampler is None else inner.batch_sampler)
-    files = SampleFiles(inner.dataset, paths, mount)
-    if files.lines and hasattr(inner.dataset, "__len__") and len(inner.dataset) != len(files.lines):
-        files.refuse(f"the dataset has {len(inner.dataset)} samples and {len(files.lines)} paths, so no order is announced")
-    request = Request(files, name or files.label, epoch)
+    request = _request(inner.dataset, name, epoch, paths, mount)
     # Pickled with the loader, it registers again in a spawned process.
     inner._torchfs = _Registration(inner.dataset, request)
     _announcers[_owner(inner)] = Announcer(request.label, epoch)
     if inner is not loader and hasattr(loader, "iteration"):
         _prepared[inner.dataset] = weakref.ref(loader)
-    if files.lines and getattr(inner, "_iterator", None) is not None:
-        inner._iterator._index_sampler = inner._index_sampler
-        if getattr(inner, "_initial_iter_for_state_dict", False):
-            warn("the loader has begun its first epoch, which is not announced: call announce before prepare and state_dict")
+    if request.files.lines:
+        _join_running(inner, loader)
     return loader
+
+
+def _request(dataset: Any, name: str | None, epoch: int | None, paths: Paths | None, mount: PathLike | None) -> Request:
+    files = SampleFiles(dataset, paths, mount)
+    if files.lines and hasattr(dataset, "__len__") and len(dataset) != len(files.lines):
+        files.refuse(f"the dataset has {len(dataset)} samples and {len(files.lines)} paths, so no order is announced")
+    return Request(files, name or files.label, epoch)
+
+
+def _join_running(loader: Any, wrapper: Any) -> None:
+    """Announces the later passes of the iterators that a loader has started already."""
+    if getattr(loader, "_iterator", None) is not None:
+        loader._iterator._index_sampler = loader._index_sampler
+        if getattr(loader, "_initial_iter_for_state_dict", False):
+            warn("the loader has begun its first epoch, which is not announced: call announce before prepare and state_dict")
+    for each in {**vars(loader), **vars(wrapper), "_iterator": None}.values():
+        if isinstance(each, _BaseDataLoaderIter) and not isinstance(each._index_sampler, _IndexSampler):
+            _follow_repeats(loader, each._index_sampler)
+            warn("the loader has begun a pass, which is not announced: call `torchfs.announce(dataset)` before you make it")
 
 
 @dataclass(frozen=True)
@@ -143,7 +165,10 @@ def torch_loader(loader: Any) -> Any | None:
             return inner
     if isinstance(attributes.get("pipeline"), list) and attributes["pipeline"]:
         return torch_loader(attributes["pipeline"][0])
-    return loader if isinstance(loader, DataLoader) else None
+    if isinstance(loader, DataLoader):
+        return loader
+    held = [each for each in attributes.values() if isinstance(each, DataLoader)]
+    return held[0] if len(held) == 1 and not isinstance(loader, Dataset) else None
 
 
 @cache
@@ -179,11 +204,36 @@ class _IndexSampler(StandIn):
         found = None
         if loader is not None and not isinstance(loader.dataset, IterableDataset):
             refuse_divided_twice(self._stands_for)
-            found = quietly(_prepare, loader, self._stands_for)
+            found = None if _follow_repeats(loader, self._stands_for) else quietly(_prepare, loader, self._stands_for)
         elif loader is not None and self._iterators != 2:
             # A loader with workers asks twice for its first epoch.
             quietly(_begin_stream, loader)
         return found[0].iterate(self._stands_for, found[1]) if found else iter(self._stands_for)
+
+
+class _RepeatedSampler(_IndexSampler):
+    """The sampler inside of one that repeats it. Each pass is an epoch."""
+
+    def __iter__(self) -> Iterator[Any]:
+        loader = self._loader()
+        found = None if loader is None else quietly(_prepare, loader, self._stands_for)
+        if not found:
+            return iter(self._stands_for)
+        announcer, reading = found
+        # A batch sampler may be outside of the repeating one.
+        batch_size = getattr(loader.batch_sampler, "batch_size", None)
+        reading = replace(reading, batch_size=batch_size, prefetched=reading.prefetched * (batch_size or 1))
+        return announcer.iterate(self._stands_for, replace(reading, restart=iter, overlaps=True, skipped=0))
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return getitem, ([self._stands_for], 0)
+
+
+def _follow_repeats(loader: Any, sampler: Any) -> bool:
+    if found := repeater_in(sampler):
+        inner = getattr(*found)
+        vars(found[0])[found[1]] = _RepeatedSampler(loader, inner._stands_for if type(inner) is _RepeatedSampler else inner)
+    return bool(found)
 
 
 def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
@@ -273,11 +323,8 @@ def _files_of(dataset: Any, role: Role) -> SampleFiles:
     if files is None:
         try:
             files = SampleFiles(dataset)
-        except TypeError:
-            files = SampleFiles.none(
-                f"the {role.label} loader is not announced: give {type(dataset).__name__} an attribute `paths`, "
-                "a list with the path of each sample"
-            )
+        except TypeError as error:
+            files = SampleFiles.none(f"the {role.label} loader is not announced: {error}")
         _files[dataset] = files
         bind_loaders(dataset, files.snapshot_roots)
     return files

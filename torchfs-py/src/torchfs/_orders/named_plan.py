@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from contextlib import suppress
 from dataclasses import replace
-
-import torch.distributed as dist
+from typing import Any
 
 from torchfs._datasets.file_orders import FileLines
 from torchfs._datasets.record_orders import RecordLines
 from torchfs._orders.orders import NamedOrder
+from torchfs._orders.read_check import ReadCheck
 from torchfs._orders.samples import part_lines
 from torchfs.plan import EpochPlan, Order
 
@@ -25,6 +26,9 @@ class NamedPlan:
         # A program that draws from a sampler itself may read the files after the sampler is gone.
         self.outlasts_reader = True
         self._order = NamedOrder(shared.mount, with_rank(label))
+        self.check = ReadCheck(self._order)
+        # It changes whenever an epoch begins.
+        self.passes = 0
         self._expected: tuple[int, Order] | None = None
         self._unknown: str | None = None
 
@@ -38,9 +42,15 @@ class NamedPlan:
             self.withdraw()
         self.shared.spare.setdefault((os.getpid(), self.label), []).append(self)
 
-    def begin(self, epoch: int, order: Order) -> None:
-        """Announces that `order` is read now, which ends all earlier epochs. Raises OSError if the mount refuses."""
+    def begin(self, epoch: int, order: Order, *, overlaps: bool = False) -> None:
+        """Announces that `order` is read now. Raises OSError if the mount refuses.
+
+        That ends all earlier epochs. If it `overlaps` with them, `end_earlier` does.
+        """
         expected, self._expected, self.begun = self._expected, None, epoch
+        self.passes += 1
+        if expected == (epoch, order) and overlaps:
+            return
         if expected == (epoch, order):
             try:
                 self._order.begin(epoch)
@@ -49,11 +59,18 @@ class NamedPlan:
                 # All orders were withdrawn from the mount.
                 if error.errno != errno.EINVAL:
                     raise
-        self._announce(epoch, order, begins=True)
+        self._announce(epoch, order, begins=not overlaps)
         for each in self._order.epochs():
             if each.get("unknown"):
                 first = each.get("unknown_first")
                 self._unknown = f"{each['unknown']} of the samples announced lead to no file; the first is {first}"
+
+    def end_earlier(self) -> None:
+        self._order.begin(self.begun or 0)
+
+    def progress(self) -> dict[str, Any] | None:
+        """The epoch that is read, as the mount reports it."""
+        return next((each for each in self._order.epochs() if each["epoch"] == self.begun), None)
 
     def extend(self, part: Order) -> bool:
         """Appends to the epoch that is read. Returns False if the mount does not have it, or is too old for parts."""
@@ -114,6 +131,13 @@ class NamedPlan:
 
 
 def with_rank(label: str) -> str:
-    if dist.is_available() and dist.is_initialized():
+    dist = sys.modules.get("torch.distributed")
+    if dist and dist.is_available() and dist.is_initialized():
         return f"{label} rank {dist.get_rank()}"
     return f"{label} rank {os.environ['RANK']}" if "RANK" in os.environ else label
+
+
+def with_worker(label: str) -> str:
+    loaders = sys.modules.get("torch.utils.data")
+    worker = loaders.get_worker_info() if loaders else None
+    return label if worker is None else f"{label} worker {worker.id}"

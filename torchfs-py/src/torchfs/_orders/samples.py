@@ -8,22 +8,24 @@ from itertools import chain, islice
 from operator import index
 from typing import Any
 
-from torchfs._client.agent import Agent
+from torchfs._client.agent import Agent, agent_for
 from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.urls import is_url
 from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.file_orders import FileLines, file_lines
-from torchfs._datasets.record_orders import RecordLines, record_indexes
+from torchfs._datasets.guessed_paths import described
+from torchfs._datasets.record_orders import RecordLines, RowLines, record_indexes
 from torchfs._datasets.sample_paths import Paths, sample_paths
 from torchfs._orders.orders import follows_names
 from torchfs._samplers.indexed import is_indexed
 from torchfs.agent_mount import AgentMount
-from torchfs.files import agent_of, first_path, name_files
+from torchfs.files import _path, agent_of, first_path, name_files
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
 from torchfs.plan import EpochPlan, plan_of
+from torchfs.records import Record
 
-# The samples in a part of an order. A cache evicts best if it knows whole epochs. Records are not cached.
+# The samples in a part of an order. A cache evicts best if it knows whole epochs.
 _PART_INDICES, _PART_LINES, _PART_RECORDS = 1 << 22, 1 << 20, 1 << 16
 # The agent looks up each sample of a dataset on an index, in about 50 microseconds. The first batch waits for the first part.
 _FIRST_PART_INDEXED, _PART_INDEXED = 1 << 11, 1 << 16
@@ -49,21 +51,28 @@ class SampleFiles:
             raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
         if dataset is None and paths is None:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
+        dataset = described(dataset) if paths is None else dataset
         rows = None if paths is None and record_indexes(dataset) else sample_paths(dataset, paths)
-        samples = dataset if rows is None else list(chain.from_iterable(rows))
+        samples = dataset if rows is None else list(map(_path, chain.from_iterable(rows)))
         self.lines: Any = []
         self.snapshot_roots = snapshot_roots(samples)
         self.is_indexed = is_indexed(samples)
         if record_indexes(samples):
             self._find_records(samples)
             return
+        if rows:
+            self.files_per_sample = max(-(-len(samples) // len(rows)), 1)
+        if rows and any(isinstance(each, Record) and is_url(each.file) for row in rows for each in row):
+            self.mount: Mount | None = mount if isinstance(mount, AgentMount) else AgentMount(agent_for())
+            self.named, self.lines = True, RowLines(rows)
+            return
         self.mount = _mount(mount, samples, agent_of(dataset) if paths is None else None)
         self.lines = (file_lines(samples, self.mount) or name_files(samples, self.mount)) if self.mount else []
         if rows and self.lines:
-            self.files_per_sample, each = -(-len(self.lines) // len(rows)), iter(self.lines)
+            each = iter(self.lines)
             self.lines = ["\n".join(filter(None, islice(each, len(row)))) or None for row in rows]
         # Whether the mount follows an order for each loader.
-        self.named: bool = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
+        self.named = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
         if self.mount and not self.lines:
             warn("the dataset is empty, so no order is announced")
         elif self.mount and not any(self.lines):
@@ -95,7 +104,7 @@ class SampleFiles:
         if self.is_indexed:
             return _PART_INDEXED
         if isinstance(self.lines, RecordLines):
-            return _PART_RECORDS
+            return max(_PART_RECORDS // self.files_per_sample, 1)
         return _PART_INDICES if isinstance(self.lines, FileLines) and self.lines.digest else part_lines(self.lines)
 
     @property

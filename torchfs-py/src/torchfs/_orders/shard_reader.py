@@ -6,9 +6,9 @@ import os
 from collections.abc import Iterable
 
 import torch
-from torch.utils.data import get_worker_info
 
 from torchfs._client.frozen import SnapshotRoot
+from torchfs._orders.named_plan import with_worker
 from torchfs._orders.orders import NamedOrder
 from torchfs.files import name_files
 from torchfs.mount import Mount, find_mount
@@ -31,8 +31,7 @@ class ShardReader:
 
     def new_order(self) -> NamedOrder:
         """An order for one pass over shards. It is withdrawn when the pass drops it."""
-        worker = get_worker_info()
-        return NamedOrder(self.mount, self.label if worker is None else f"{self.label} worker {worker.id}")
+        return NamedOrder(self.mount, with_worker(self.label))
 
     def announce(self, order: NamedOrder, paths: list[str]) -> None:
         """Announces that `paths` are read next. An error causes one warning, because it must not stop the training."""

@@ -52,9 +52,13 @@ def announce_shards(source: Any, label: str, mount: PathLike | None = None) -> S
         return ShardReader(found, label, snapshot_roots(paths))
 
     datasets = list(_sharded_datasets(source))
-    if not datasets:
-        kind = type(source.dataset if isinstance(source, DataLoader) else source).__name__
-        warn(f"no order is announced: {kind} is iterable, and contains neither a webdataset nor a streaming dataset")
+    kind = type(source.dataset if isinstance(source, DataLoader) else source)
+    codes = (getattr(member, "__code__", None) for each in kind.__mro__ for member in vars(each).values())
+    if not datasets and not any(code and "announce_order" in code.co_names for code in codes):
+        warn(
+            f"no order is announced: {kind.__name__} is iterable, and contains neither a webdataset nor a streaming dataset. "
+            "In its `__iter__`, write `for path in torchfs.announce_order(paths)`"
+        )
     readers = []
     for dataset, attach in datasets:
         try:

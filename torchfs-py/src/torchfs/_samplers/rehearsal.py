@@ -10,14 +10,16 @@ from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, suppress
+from inspect import GEN_CREATED, getgeneratorlocals, getgeneratorstate, isgenerator
 from itertools import islice, repeat
 from operator import index
 from typing import Any, Callable, NamedTuple
 
 import torch
 from torch.overrides import TorchFunctionMode
+from torch.utils.data import BatchSampler
 
-from torchfs._samplers.rollback import IrreversibleError, Rollback
+from torchfs._samplers.rollback import TRIAL_GENERATORS, IrreversibleError, Rollback
 from torchfs._samplers.standin import StandIn
 from torchfs.notices import LIBRARIES, package_of
 
@@ -108,7 +110,8 @@ class Rehearsal:
     """
 
     def __init__(self, sampler: Any) -> None:
-        self._sampler = _repeatable(sampler)
+        twin = _twin_of(sampler)
+        self._sampler, self._has_twin = _repeatable(sampler) if twin is None else twin, twin is not None
         self._is_of_libraries = _is_of_libraries(self._sampler)
         # The code of a program may need real lists.
         self._compact: Callable[[], Any] = _ArraysForLists if self._is_of_libraries else nullcontext
@@ -133,9 +136,10 @@ class Rehearsal:
         `then` sees the sampler as it will be after the last item. Its result is dropped if it depends on a global generator,
         because the model draws from that too.
         """
-        self._then, self._part_samples = then, samples
+        # A prediction would run the generator of the real sampler.
+        self._then, self._part_samples = None if self._has_twin else then, samples
         with Rollback(self._sampler) as rollback:
-            self._running.append(_parts(_limited(self._sampler, self._iterator, count), samples, first))
+            self._running.append(_parts(_limited(self._sampler, self._iterator, count, samples), samples, first))
             self._iterator = None
             self._draw(rollback, rollback)
         if self._running:
@@ -204,12 +208,14 @@ def _abandon(sampler: Any, running: list[Iterator[Draw]], start: Rollback) -> No
 def draw(
     sampler: Any, iterator: Iterator[Any], count: int | None, samples: int = SAMPLES_MAX, first: FirstPart | None = None
 ) -> Draw:
-    return next(_parts(_limited(sampler, iterator, count), samples, first))
+    return next(_parts(_limited(sampler, iterator, count, samples), samples, first))
 
 
-def _limited(sampler: Any, iterator: Iterator[Any], count: int | None) -> Iterator[Any]:
-    # The length of a batch sampler can be an estimate.
-    return islice(items_of(iterator), min(2 * len(sampler) + 16, sys.maxsize) if count is None else count)
+def _limited(sampler: Any, iterator: Iterator[Any], count: int | None, samples: int) -> Iterator[Any]:
+    if count is None and samples == SAMPLES_MAX:
+        # An order without parts needs an end. The length of a batch sampler can be an estimate.
+        count = min(2 * len(sampler) + 16, sys.maxsize)
+    return islice(items_of(iterator), count)
 
 
 def _parts(items: Iterator[Any], samples: int, first: FirstPart | None) -> Iterator[Draw]:
@@ -286,6 +292,24 @@ def advanced(sampler: Any, epoch: int) -> Any | None:
 
 def _is_of_libraries(sampler: Any) -> bool:
     return all(isinstance(layer, StandIn) or package_of(type(layer).__module__) in LIBRARIES for layer in layers_of(sampler))
+
+
+def _twin_of(sampler: Any) -> Any:
+    """For a sampler that holds unstarted generators of its own methods: a copy with new ones. None for all others."""
+    if isinstance(sampler, StandIn):
+        return None
+    if type(sampler) is BatchSampler:
+        inner = _twin_of(sampler.sampler)
+        return None if inner is None else BatchSampler(inner, sampler.batch_size, sampler.drop_last)
+    twin = None
+    for name, held in getattr(sampler, "__dict__", {}).items():
+        if isgenerator(held) and getgeneratorstate(held) == GEN_CREATED:
+            method, arguments = getattr(type(sampler), held.__name__, None), getgeneratorlocals(held).values()
+            if method and getattr(method, "__code__", None) is held.gi_code and list(map(id, arguments)) == [id(sampler)]:
+                twin = copy.copy(sampler) if twin is None else twin
+                vars(twin)[name] = method(twin)
+                TRIAL_GENERATORS.add(vars(twin)[name])
+    return twin
 
 
 def _repeatable(sampler: Any) -> Any:

@@ -11,18 +11,20 @@ import pickle
 import random
 import sys
 import sysconfig
+import weakref
 from array import array
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 from operator import is_
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, Callable
 
 import torch
 from torch.utils.data import Dataset, Sampler
 
+from torchfs._datasets.holdings import codes_in
 from torchfs._samplers.standin import StandIn, own_attributes, unwrapped
 from torchfs.notices import LIBRARIES, name_of, package_of
 
@@ -45,6 +47,9 @@ _ENTROPY = frozenset(
 )
 
 _INSTALLED = tuple(sysconfig.get_path(kind) for kind in ("stdlib", "purelib", "platlib"))
+
+# Generators that only a rehearsal runs, so that their state needs no saving.
+TRIAL_GENERATORS: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class IrreversibleError(Exception):
@@ -193,7 +198,7 @@ class Rollback:
         """Saves the global and enclosed variables that `function` names."""
         if _is_known(function.__module__):
             return
-        codes = list(_codes_in(function.__code__))
+        codes = list(codes_in(function.__code__))
         self._names.update(*(code.co_names for code in codes))
         variables = function.__globals__
         named = {each.argval for code in codes for each in dis.get_instructions(code) if each.opname.endswith("_GLOBAL")}
@@ -304,16 +309,9 @@ def _holds_datasets(value: Any) -> bool:
 def _is_irreversible(value: Any) -> bool:
     kind = type(value)
     if isinstance(value, Iterator) and not hasattr(value, "__dict__"):
-        return True
+        return value not in TRIAL_GENERATORS
     sharing = package_of(kind.__module__) in _SHARING_PACKAGES
     return sharing or isinstance(value, torch.nn.Module) or kind.__name__ == "SeedSequence"
-
-
-def _codes_in(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes_in(constant)
 
 
 def _items(container: Any) -> list[Any]:

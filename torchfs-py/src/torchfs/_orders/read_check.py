@@ -1,0 +1,80 @@
+"""`ReadCheck`: warns if an order has little effect. The cache decides which reads belong to its job, and when they are many."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from contextlib import suppress
+from typing import Any
+
+from torchfs._client.urls import url_of
+from torchfs._orders.orders import NamedOrder
+from torchfs._orders.samples import SampleFiles
+from torchfs.notices import warn
+
+_FIRST_SAMPLES = 128
+
+# The first reads of any order are misses.
+_OPENS_MIN = 256
+
+# The directories above the announced files that are searched, and the seconds for each.
+_SEARCH_LEVELS, _SEARCH_SECONDS = 4, 1.5
+
+
+class ReadCheck:
+    """For all epochs of an order. The time between two questions doubles, and the first warning ends them."""
+
+    def __init__(self, order: NamedOrder) -> None:
+        self._order = order
+        self._drawn = 0
+        self._due: float = _FIRST_SAMPLES
+        self._unnamed: tuple[int, int] | None = None
+
+    def note(self, samples: int, epoch: int, files: SampleFiles, call: str) -> None:
+        """So many further samples were drawn. `call` is the beginning of the line that helps."""
+        self._drawn += samples
+        if self._drawn >= self._due:
+            self._due = 2 * self._drawn
+            reads = next((each for each in self._order.epochs() if each["epoch"] == epoch and "unnamed" in each), None)
+            if reads and (fault := self._fault(reads, files)):
+                self._due = float("inf")
+                remedy = f"`{call}, paths=lambda index: [file, other_file])`"
+                warn(f"{fault}. Announce each loader, and name all that its samples read: {remedy}")
+
+    def _fault(self, reads: dict[str, Any], files: SampleFiles) -> str | None:
+        opens, unnamed, examples = reads["opens"], reads["unnamed"], reads["unnamed_examples"]
+        before, self._unnamed = self._unnamed, (reads["epoch"], unnamed) if examples else None
+        if examples and before is None:
+            # Workers may only have imported their modules.
+            self._due = self._drawn + _FIRST_SAMPLES // 4
+        elif examples and before != self._unnamed:
+            path = url_of(examples["path"]) if examples["path"] else self._find(set(examples["inodes"]), files)
+            return f"{unnamed} of {opens + unnamed} reads in this epoch are in no order and are not prefetched, such as {path}"
+        if opens >= _OPENS_MIN and 2 * reads["misses"] > opens:
+            return f"{reads['misses']} of {opens} reads were not prefetched, so they may not follow the announced order"
+        return None
+
+    def _find(self, inodes: set[int], files: SampleFiles) -> str:
+        """A mount knows only inodes. The search begins at the announced files, and widens."""
+        point = self._order.mount.point
+        searched, top = "", os.path.join(point, files.label)
+        for _ in range(_SEARCH_LEVELS):
+            if len(top) >= len(point) and (found := _search(top, searched, inodes)):
+                return found
+            searched, top = top, os.path.dirname(top)
+        return f"the file of `find {shlex.quote(point)} -inum {min(inodes)}`"
+
+
+def _search(top: str, skipped: str, inodes: set[int]) -> str | None:
+    waiting, deadline = [top], time.monotonic() + _SEARCH_SECONDS
+    while waiting:
+        with suppress(OSError), os.scandir(waiting.pop()) as entries:
+            for entry in entries:
+                if entry.inode() in inodes:
+                    return entry.path
+                if time.monotonic() > deadline:
+                    return None
+                if entry.is_dir(follow_symlinks=False) and entry.path != skipped:
+                    waiting.append(entry.path)
+    return None
