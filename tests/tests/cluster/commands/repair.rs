@@ -62,12 +62,12 @@ fn wait_for_status(fixture: &CliFixture, text: &str) -> String {
 #[test]
 #[ignore = "long tier"]
 fn status_shows_what_repair_waits_for() {
-    // A node is shown as silent only until repair begins, and one `status` can take seconds on a busy machine.
+    // The lack of a node is shown in these words only until repair begins, and one `status` can take seconds.
     let fixture = start(3, Duration::from_secs(20));
     let healthy = fixture.ok(["status"]);
     assert!(!healthy.contains("repair"), "{healthy}");
     fixture.cluster.stop_store(2).expect("stops");
-    wait_for_status(&fixture, "is silent; its shards are restored on other nodes in ");
+    wait_for_status(&fixture, "not possible yet: stripes of 2+1 need 3 running storage nodes");
     let waiting = wait_for_status(&fixture, "1 shard has no place: start another storage node");
     assert!(waiting.contains("repair: 1 shard (") && waiting.contains(" left to restore or move\n"), "{waiting}");
     let status: Value = serde_json::from_slice(&fixture.run(["status", "--json"]).stdout).expect("JSON");
