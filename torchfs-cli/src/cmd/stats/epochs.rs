@@ -236,6 +236,9 @@ pub fn verdict(row: &EpochRow) -> String {
         Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens && !is_from_memory(epoch) => {
             format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(epoch))
         }
+        Bottleneck::Mount if time.compute_us > time.waited_us() => {
+            format!("{all}: mostly compute-bound; the files were on this machine, so faster storage would not help")
+        }
         Bottleneck::Mount => format!(
             "in {name}, readers waited mostly for file access: the files were on this machine, so faster storage would not \
              help. If training waits for its loader, use larger files, or more workers while processors are idle"
@@ -370,6 +373,7 @@ mod tests {
         let waiting = ReaderTime { compute_us: 0, storage_us: 1, metadata_us: 2, mount_us: 900_000 };
         for (epoch, what) in [
             (of(ReaderTime { storage_us: 500_000, ..COMPUTING }), "mostly compute-bound"),
+            (of(ReaderTime { mount_us: 2_000_000, ..COMPUTING }), "mostly compute-bound; the files were"),
             (slow, ": storage-bound; files are opened faster"),
             (EpochStats { stalls: 2, ..slow }, "must have been down"),
             (EpochStats { misses: 500, ..slow }, "opened in the announced order"),
