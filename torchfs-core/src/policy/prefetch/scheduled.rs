@@ -90,7 +90,7 @@ impl Scheduled {
         self.scanned.retain(|id, _| reader_spans.iter().any(|span| span.id == *id));
         let places_max = view.ahead_bytes_max / timeline.mean_bytes().max(1);
         let found = reader_spans.into_iter().filter_map(|span| {
-            let places = span.places.start..span.places.end.min(span.places.start + places_max.max(1));
+            let places = span.places.start..span.places.end.min(span.places.start.saturating_add(places_max.max(1)));
             let found = self.search_span(timeline, view, span.id, places)?;
             Some((found.0 - span.places.start, found))
         });
