@@ -3,6 +3,7 @@
 import json
 import random
 import subprocess
+import threading
 import time
 from itertools import cycle, islice
 from pathlib import Path
@@ -37,9 +38,14 @@ def stored(nodes, agent, tmp_path_factory):
 
 
 @pytest.fixture
-def small(nodes, stored):
+def small(nodes, stored, monkeypatch):
     with private_agent(nodes, COUNT * 4096 // 2) as own:
         yield own
+        # An order that outlives its agent starts another one.
+        monkeypatch.setattr(iterables, "_FAILED_POLLS_MAX", 0)
+        for thread in threading.enumerate():
+            if thread.name == "torchfs order":
+                thread.join(60)
 
 
 def prefetched(where=URL):
@@ -82,7 +88,6 @@ def test_an_order_without_an_end_goes_on_with_a_new_agent(is_looped, small, monk
         if number == 300:
             kill(small)
     assert prefetched() > 0.8
-    torchfs.find_mount(URL).forget()
 
 
 def test_an_order_needs_no_pytorch(small):

@@ -1,5 +1,6 @@
 """On a real mount of a real cluster, which runs for these tests. TORCHFS says which binary; without it they are skipped."""
 
+import gc
 import json
 import os
 import random
@@ -37,9 +38,10 @@ def mount(point):
     """A mount that takes orders."""
     assert os.path.exists(os.path.join(point, ".torchfs", "schedule"))
     found = torchfs.find_mount(point)
-    found.forget()
-    # As in a new process, which knows nothing of what was announced.
+    # Samplers of earlier tests withdraw their orders when they are collected, and each such text resets the last error.
     plan._plans.clear()
+    gc.collect()
+    found.forget()
     return found
 
 
