@@ -232,3 +232,27 @@ tests:
       - expr: *firing
         eval_time: 12m
         exp_samples: []
+
+  - name: backups and certificates age, and a new backup ends their alerts
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_backup_age_seconds{job="a", node="1"}', values: 0+60x1519 0+60x20}
+      - {series: 'torchfs_meta_backup_lost_data{job="a", node="1"}', values: 0x1499 1x19 0x20}
+      - {series: 'torchfs_meta_backup_age_seconds{job="b", node="1"}', values: -1x1519 0+60x20}
+      - {series: 'torchfs_meta_backup_age_seconds{job="b", node="2"}', values: 0x1540}
+      - {series: 'torchfs_certificate_expiry_timestamp_seconds{instance="m1"}', values: 2678400x1540}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1515m
+        exp_samples:
+          - {labels: '{alertname="TorchFSBackupOld"}', value: 1}
+          - {labels: '{alertname="TorchFSNoBackup"}', value: 1}
+          - {labels: '{alertname="TorchFSBackupIncomplete"}', value: 1}
+          - {labels: '{alertname="TorchFSCertificateExpires"}', value: 1}
+      - expr: *firing
+        eval_time: 1535m
+        exp_samples:
+          - {labels: '{alertname="TorchFSCertificateExpires"}', value: 1}

@@ -228,7 +228,7 @@ pub enum CliCommand {
     Status(StatusArgs),
     /// Serve a read-only page for browsers: health, nodes, space, clients, and the epochs of a mount or agent
     Web(WebArgs),
-    /// List storage nodes, and take them out of service
+    /// List storage nodes, plan maintenance, and take nodes out of service
     Node(NodeArgs),
     /// Compare files with what storage nodes have, and explain what repairs them. Changes nothing
     Fsck(FsckArgs),
@@ -238,7 +238,7 @@ pub enum CliCommand {
     Scrub(ScrubArgs),
     /// Spread shards evenly over machines and storage nodes
     Rebalance(RebalanceArgs),
-    /// Store small files together that were written one by one. Saves up to half of their space
+    /// Free the space between files, or move old files to a new erasure code
     Compact(CompactArgs),
     /// Create, list and revoke tokens, with which other machines join the cluster
     Token(TokenArgs),

@@ -80,6 +80,7 @@ pub fn duration_text(duration: Duration) -> String {
     match duration.as_secs_f64().ceil() as u64 {
         seconds @ 0..=89 => format!("{seconds} s"),
         seconds @ 90..=5399 => format!("{} min", (seconds + 30) / 60),
+        seconds @ 259_200.. => format!("{} days", (seconds + 43_200) / 86_400),
         seconds => format!("{} h {:02} min", seconds / 3600, seconds / 60 % 60),
     }
 }

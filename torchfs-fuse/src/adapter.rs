@@ -583,7 +583,14 @@ impl Filesystem for Adapter {
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.answer(call(TracedOp::Statfs, request, ino), reply, |volume, ino| async move {
-            let stat = volume.client.fs_stat().await?;
+            let mut stat = volume.client.fs_stat().await?;
+            // Space that no whole stripe can use is neither free nor used.
+            if let Some(profile) = stat.profile
+                && let Some(bytes) = volume.client.writable_bytes(profile).await?
+            {
+                let raw_bytes = (bytes / u64::from(profile.data)).saturating_mul(profile.shards() as u64);
+                stat.capacity_bytes = stat.capacity_bytes.min(stat.used_bytes.saturating_add(raw_bytes));
+            }
             Ok((stat, volume.client.namespace().quota_room(ino).await?))
         });
     }

@@ -2,16 +2,16 @@
 
 use crate::raft::{Consensus, StateStore};
 use crate::service::MetadataServer;
-use crate::state::{self, StripeCounts, Totals, root_profile, stripe_counts};
+use crate::state::{self, BackupHold, Totals, root_profile};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_protocol::Result;
-use torchfs_protocol::meta::{MetaHealth, NodeState, VerdictFacts};
+use torchfs_protocol::meta::{MetaHealth, NodeState, STRIPE_CONDITIONS_MAX, StripeCondition, VerdictFacts};
 use torchfs_protocol::metrics::{
-    META_APPLIED_INDEX, META_DAMAGED_STRIPES, META_DEGRADED_STRIPES, META_FORMAT_LEVEL, META_FULLEST_DISK_RATIO,
-    META_IS_LEADER, META_LEASES, META_LOST_STRIPES, META_METADATA_NODES_DOWN, META_STORAGE_NODES_DOWN, META_TERM,
-    META_UNAVAILABLE_STRIPES, META_VERDICT,
+    META_APPLIED_INDEX, META_BACKUP_AGE, META_BACKUP_LOST_DATA, META_CROWDED_STRIPES, META_DAMAGED_STRIPES,
+    META_DEGRADED_STRIPES, META_FORMAT_LEVEL, META_FULLEST_DISK_RATIO, META_IS_LEADER, META_LEASES, META_LOST_STRIPES,
+    META_METADATA_NODES_DOWN, META_STORAGE_NODES_DOWN, META_TERM, META_UNAVAILABLE_STRIPES, META_VERDICT,
 };
 
 /// Time between two updates: less than the usual time between two queries of Prometheus.
@@ -41,6 +41,20 @@ struct HealthGauges {
     storage_nodes_down: usize,
     metadata_nodes_down: usize,
     fullest_disk_ratio: f64,
+    backup_age_seconds: f64,
+    has_backup_lost_data: bool,
+}
+
+/// The stripes of files that lack redundancy.
+#[derive(Clone, Copy, Debug, Default)]
+struct StripeCounts {
+    /// All that are not whole.
+    degraded: u64,
+    unavailable: u64,
+    /// Those with more bad shards than parity that may still be restored block by block.
+    damaged: u64,
+    lost: u64,
+    crowded: u64,
 }
 
 /// The last count of stripes, and when the next one is due.
@@ -65,6 +79,9 @@ pub async fn update_health(server: Arc<MetadataServer>) {
                 (&META_UNAVAILABLE_STRIPES, found.stripes.unavailable as f64),
                 (&META_DAMAGED_STRIPES, found.stripes.damaged as f64),
                 (&META_LOST_STRIPES, found.stripes.lost as f64),
+                (&META_CROWDED_STRIPES, found.stripes.crowded as f64),
+                (&META_BACKUP_AGE, found.backup_age_seconds),
+                (&META_BACKUP_LOST_DATA, f64::from(u8::from(found.has_backup_lost_data))),
                 (&META_VERDICT, f64::from(found.verdict)),
                 (&META_STORAGE_NODES_DOWN, found.storage_nodes_down as f64),
                 (&META_METADATA_NODES_DOWN, found.metadata_nodes_down as f64),
@@ -77,19 +94,40 @@ pub async fn update_health(server: Arc<MetadataServer>) {
     }
 }
 
-/// Takes no survey as `torchfs status` does, because that reads the extents of deleted files also in a healthy cluster.
+/// Takes no survey in a healthy cluster, because that reads the extents of deleted files.
+async fn count_stripes(server: &MetadataServer, term: u64) -> Result<StripeCounts> {
+    let all = server.with_census(|_, cluster| Ok(cluster)).await?;
+    let degraded = all.census.tally.stripes(|class| class.condition != StripeCondition::Whole);
+    if degraded + server.crowded_stripes(term, &all) == 0 && !all.census.is_counting() {
+        return Ok(StripeCounts::default());
+    }
+    let survey = server.survey().await?;
+    let unrestored = server.repairs.lock().for_term(term).unrestored_stripes();
+    let unrestored: Vec<_> = unrestored.into_iter().take(STRIPE_CONDITIONS_MAX).collect();
+    let conditions = server.read(move |view| state::stripe_conditions(view, &unrestored)).await?;
+    let lost = conditions.into_iter().filter(|condition| *condition == StripeCondition::Lost).count() as u64;
+    Ok(StripeCounts {
+        degraded: survey.totals.degraded_stripes,
+        unavailable: survey.storage.unavailable_stripes,
+        damaged: survey.storage.lost_stripes.saturating_sub(lost),
+        lost: survey.storage.lost_stripes.min(lost),
+        crowded: server.crowded_stripes(term, &survey.files),
+    })
+}
+
 async fn find_health(server: &MetadataServer, term: u64, last_count: &mut Option<StripeCount>) -> Result<HealthGauges> {
     let begin = Instant::now();
     let stripes = match *last_count {
         Some((stripes, due)) if begin < due => stripes,
         _ => {
-            let unrestored = server.repairs.lock().for_term(term).unrestored_stripes();
-            let stripes = server.read(move |view| stripe_counts(view, &unrestored)).await?;
+            let stripes = count_stripes(server, term).await?;
             *last_count = Some((stripes, begin + begin.elapsed() * COUNT_SHARE));
             stripes
         }
     };
-    let (map, profile) = server.read(|view| Ok((state::map(view)?, root_profile(view)?))).await?;
+    let (map, profile, hold) =
+        server.read(|view| Ok((state::map(view)?, root_profile(view)?, BackupHold::read(view)?))).await?;
+    let backup = hold.and_then(|hold| hold.latest(server.consensus.reports().wall_time()));
     let metas = server.meta_health().await?;
     // A long count may have outlasted the term.
     if server.consensus.leading() != Some(term) {
@@ -105,7 +143,9 @@ async fn find_health(server: &MetadataServer, term: u64, last_count: &mut Option
     };
     Ok(HealthGauges {
         stripes,
-        verdict: facts.severity(),
+        verdict: facts.severity_with(stripes.crowded),
+        backup_age_seconds: backup.map_or(-1.0, |backup| backup.age_seconds as f64),
+        has_backup_lost_data: backup.is_some_and(|backup| backup.has_lost_data),
         storage_nodes_down: status.stores.iter().filter(|store| store.record.state == NodeState::Down).count(),
         metadata_nodes_down: status.metas.iter().filter(|meta| meta.state == "down").count(),
         fullest_disk_ratio: metas.iter().map(disk_ratio).fold(0.0, f64::max),

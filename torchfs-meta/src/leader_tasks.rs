@@ -6,8 +6,7 @@
 //! - collect garbage, and give up stripes that were never committed;
 //! - drop earlier versions of files when the cluster is full;
 //! - expire locks and delegations of silent clients;
-//! - let new metadata nodes vote;
-//! - assign shards to storage nodes for repair.
+//! - let new metadata nodes vote.
 
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
@@ -148,7 +147,6 @@ impl LeaderTasks {
         self.expire_allocations().await?;
         self.server.expire_delegations().await?;
         self.expire_locks().await?;
-        self.server.plan_repairs(term).await?;
         self.server.reclaim_versions(term, self.knows_open_files()).await?;
         self.collect_dropped(now).await?;
         self.collect_garbage(now).await

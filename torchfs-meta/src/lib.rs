@@ -35,12 +35,14 @@ mod record_check;
 mod removal;
 mod repair;
 mod repair_planner;
+mod repair_targets;
 mod service;
 mod settings;
 mod space_reclaimer;
 pub mod state;
 mod store_size;
 mod stripe_ids;
+mod topology;
 mod version_reclaimer;
 
 pub use config::MetaConfig;

@@ -4,30 +4,31 @@
 //! label, or else the host name that it reports. So labels tell apart machines with equal host names, but never nodes at
 //! one address.
 
+use crate::topology::{FailureUnit, Topology, survivable_losses};
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::NodeId;
-use torchfs_protocol::layout::{Profile, Stripe};
-use torchfs_protocol::meta::{MetaStatus, NodeRecord, NodeState, Redundancy, StorageMachine, StripeCondition};
-use torchfs_protocol::placement::{Candidate, FailureDomain, LeastLoaded, PlacementPolicy, Placing};
+use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::{MetaStatus, NodeRecord, NodeState, StorageMachine};
+use torchfs_protocol::placement::FailureDomain;
+use torchfs_protocol::{Error, ErrorKind, NodeId, Result};
 
 /// The erasure codes that `torchfs status` suggests, as data and parity shards. Those that take less space come first.
 const SUGGESTED_PROFILES: [(u8, u8); 4] = [(4, 2), (2, 1), (2, 2), (1, 1)];
 
 /// The storage nodes with their machines.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct MachineMap {
     nodes: BTreeMap<NodeId, LocatedNode>,
     /// The machine of each address and name.
     by_key: BTreeMap<String, NodeId>,
     /// A machine is known by its node with the lowest number.
     names: BTreeMap<NodeId, String>,
+    pub topology: Topology,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 struct LocatedNode {
     machine: NodeId,
     domain: FailureDomain,
-    state: NodeState,
 }
 
 impl MachineMap {
@@ -58,11 +59,13 @@ impl MachineMap {
                 let wider = &Some(node).filter(has_location).or(located).unwrap_or(node).domain;
                 let endpoint = format!("{}/{}", host_of(&node.addr), label(node).unwrap_or_default());
                 let domain = wider.on_machine(machine.to_string(), endpoint);
-                nodes.insert(node.id, LocatedNode { machine, domain, state: node.state });
+                nodes.insert(node.id, LocatedNode { machine, domain });
             }
         }
         let by_key = by_key.into_iter().map(|(key, first)| (key, records[first].id)).collect();
-        MachineMap { nodes, by_key, names }
+        let (map, mut located) = (MachineMap { nodes, by_key, names, topology: Topology::default() }, records.to_vec());
+        map.locate(&mut located);
+        MachineMap { topology: Topology::new(&located), ..map }
     }
 
     /// Replaces the failure domain of each record by the one that placement uses.
@@ -87,56 +90,59 @@ impl MachineMap {
         self.names.iter().map(describe).collect()
     }
 
-    /// Whether the running nodes are on several machines, and some share one. Otherwise all stripes survive as many
-    /// machine failures as node failures, or none, wherever their shards are.
-    pub(crate) fn does_placement_matter(&self) -> bool {
-        let running = self.nodes.values().filter(|node| node.state != NodeState::Down);
-        (2..running.clone().count()).contains(&running.map(|node| node.machine).collect::<BTreeSet<_>>().len())
-    }
-
-    /// The machine failures that a stripe survives; `None` if it is unreadable. Bit `i` of `bad` marks shard `i`.
-    pub(crate) fn failures_tolerated(&self, stripe: &Stripe, bad: u64) -> Option<u32> {
-        let running = |node: NodeId| self.nodes.get(&node).filter(|node| node.state != NodeState::Down);
-        let nodes = stripe.nodes.iter().map(|node| Some(running((*node)?)?.machine)).collect();
-        let on_machines = Stripe { id: stripe.id, shape: stripe.shape, nodes, hashes: Vec::new() };
-        let found = Redundancy::of(&on_machines, |index| bad & 1 << index == 0, |_| true);
-        (found.condition != StripeCondition::Lost).then_some(found.failures_tolerated)
-    }
-
-    /// Whether a node takes new shards.
-    pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.state == NodeState::Up)
-    }
-
-    /// The machine failures that a new stripe survives if all nodes have space. `shards` counts those with bytes.
-    pub(crate) fn failures_tolerated_by_new(&self, shards: usize, parity: u8) -> u32 {
-        let candidate = |(id, node): (&NodeId, &LocatedNode)| Candidate {
-            node: *id,
-            domain: node.domain.clone(),
-            capacity_bytes: 1,
-            used_bytes: 0,
-            requests: 0,
-        };
-        let up: Vec<Candidate> = self.nodes.iter().filter(|(id, _)| self.is_up(**id)).map(candidate).collect();
-        let order = LeastLoaded.place(&up, &Placing { shards, shard_bytes: 1, key: 0 });
-        // With too few nodes, a second shard on a node is as good as one that is left out.
-        let machines = order.iter().cycle().take(shards).map(|node| self.nodes[node].machine);
-        survivable_losses(machines, parity.into())
-    }
-
     /// An erasure code for which there are enough nodes, and whose stripes survive the failure of a machine.
     pub(crate) fn safe_profile(&self) -> Option<Profile> {
-        let up = self.nodes.keys().filter(|node| self.is_up(**node)).count();
+        let up = self.topology.nodes_in(NodeState::Up).len();
         let mut profiles = SUGGESTED_PROFILES.iter().filter_map(|&(data, parity)| Profile::new(data, parity).ok());
-        profiles.find(|one| one.shards() <= up && self.failures_tolerated_by_new(one.shards(), one.parity) > 0)
+        profiles.find(|one| one.shards() <= up && self.topology.ideal(*one).0.machines > 0)
     }
 
-    /// The machine failures that leave a quorum of the metadata nodes. Only their addresses are known.
-    pub(crate) fn metadata_failures_tolerated(&self, metas: &[MetaStatus]) -> u32 {
+    /// The machine or rack of each running voter, and how many a quorum can spare. Only their addresses are known, so one
+    /// on a machine without storage nodes has just its host.
+    fn voters(&self, unit: FailureUnit, metas: &[MetaStatus]) -> (Vec<Result<NodeId, String>>, usize) {
         let voters = metas.iter().filter(|meta| matches!(meta.state.as_str(), "leader" | "follower"));
-        let spare = voters.clone().count().saturating_sub(metas.len() / 2 + 1);
-        let hosts = voters.map(|meta| host_of(&meta.addr));
-        survivable_losses(hosts.map(|host| self.by_key.get(&host).copied().ok_or(host)), spare)
+        let place = |host: String| self.by_key.get(&host).map(|node| self.topology.unit_of(unit, *node)).ok_or(host);
+        let voters: Vec<_> = voters.map(|meta| place(host_of(&meta.addr))).collect();
+        let spare = voters.len().saturating_sub(metas.len() / 2 + 1);
+        (voters, spare)
+    }
+
+    /// The failures of machines or racks that leave a quorum of the metadata nodes.
+    pub(crate) fn metadata_failures_tolerated(&self, unit: FailureUnit, metas: &[MetaStatus]) -> u32 {
+        let (voters, spare) = self.voters(unit, metas);
+        survivable_losses(voters.into_iter(), spare)
+    }
+
+    /// Finds what an operator names, and whether metadata has a quorum without it. A machine with only metadata nodes is
+    /// no unit.
+    pub(crate) fn find(&self, name: &str, metas: &[MetaStatus]) -> Result<(Option<(FailureUnit, NodeId)>, bool)> {
+        let name = name.trim();
+        let host = name.strip_prefix("host=").unwrap_or(name).to_lowercase();
+        let named = self.names.iter().filter(|(_, known)| **known == host).map(|(machine, _)| *machine);
+        let machines = named.chain(self.by_key.get(&host).copied()).map(|machine| (FailureUnit::Machine, machine));
+        let mut found: BTreeSet<_> = machines.collect();
+        let number = name.parse().ok().map(NodeId).filter(|node| self.nodes.contains_key(node));
+        found.extend(number.map(|node| (FailureUnit::Node, node)));
+        let label: Option<FailureDomain> = name.parse().or_else(|_| format!("rack={name}").parse()).ok();
+        if let Some(label) = label.filter(|label| found.is_empty() && label.levels().count() > 0) {
+            let is_in = |node: &LocatedNode| {
+                label.levels().all(|(level, value)| level != "host" && node.domain.at(level) == Some(value))
+            };
+            let nodes = self.nodes.iter().filter(|(_, node)| is_in(node));
+            found.extend(nodes.map(|(id, _)| (FailureUnit::Rack, self.topology.unit_of(FailureUnit::Rack, *id))));
+        }
+        if found.len() > 1 {
+            let message =
+                format!("'{name}' names several machines or racks: use an address, or all labels of one rack");
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        let unit = found.pop_first();
+        if unit.is_none() && metas.iter().all(|meta| host_of(&meta.addr) != host) {
+            return Err(Error::new(ErrorKind::NotFound, format!("there is no machine, rack or storage node '{name}'")));
+        }
+        let (kind, place) = unit.map_or((FailureUnit::Machine, Err(host)), |(kind, id)| (kind, Ok(id)));
+        let (voters, spare) = self.voters(kind, metas);
+        Ok((unit, kind == FailureUnit::Node || voters.iter().filter(|voter| **voter == place).count() <= spare))
     }
 }
 
@@ -165,22 +171,10 @@ fn group(items: impl Iterator<Item = impl Iterator<Item = String>>) -> (Vec<usiz
     ((0..parents.len()).map(|at| first(&parents, at)).collect(), by_key)
 }
 
-/// How many machines may fail if `spare` items may be lost. `machines` has that of each item.
-fn survivable_losses<T: Ord>(machines: impl Iterator<Item = T>, spare: usize) -> u32 {
-    let mut counts: BTreeMap<T, usize> = BTreeMap::new();
-    machines.for_each(|machine| *counts.entry(machine).or_default() += 1);
-    let mut counts: Vec<usize> = counts.into_values().collect();
-    counts.sort_unstable_by(|a, b| b.cmp(a));
-    let left = counts.iter().scan(spare, |left, count| {
-        *left = left.checked_sub(*count)?;
-        Some(())
-    });
-    left.count() as u32
-}
-
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
+    use torchfs_protocol::placement::{Candidate, LeastLoaded, PlacementPolicy, Placing};
     use torchfs_protocol::{MetaId, NodeUuid};
 
     /// Nodes from 1 on, each as `ADDRESS[ HOST_NAME[ DOMAIN]]`.
@@ -198,7 +192,7 @@ pub(crate) mod tests {
     }
 
     /// Nodes from 1 on. Each letter is the address of one.
-    pub(crate) fn at_addresses(letters: &str) -> MachineMap {
+    fn at_addresses(letters: &str) -> MachineMap {
         map(&letters.split("").filter(|letter| !letter.is_empty()).collect::<Vec<_>>())
     }
 
@@ -234,7 +228,10 @@ pub(crate) mod tests {
             ("", 0, None),
         ] {
             let map = at_addresses(addresses);
-            let found = (map.failures_tolerated_by_new(6, 2), map.safe_profile().map(|profile| profile.to_string()));
+            let found = (
+                map.topology.ideal(Profile::DEFAULT).0.machines,
+                map.safe_profile().map(|profile| profile.to_string()),
+            );
             assert_eq!(found, (tolerated, safe_profile.map(str::to_owned)), "{addresses}");
         }
     }
@@ -243,6 +240,21 @@ pub(crate) mod tests {
     fn a_node_without_a_rack_is_in_that_of_its_machine() {
         let map = map(&["a x rack=r1", "a x", "b y rack=r2"]);
         assert_eq!(map.domain(NodeId(1)), map.domain(NodeId(2)));
+    }
+
+    #[test]
+    fn an_operator_names_machines_racks_and_nodes() {
+        let map = map(&["a gpu1 zone=z,rack=r1", "a gpu1", "b gpu2 zone=z,rack=r1", "c gpu3 zone=z,rack=r2"]);
+        let meta = |host| MetaStatus { id: MetaId(1), addr: format!("{host}:1"), state: "follower".to_owned() };
+        let find = |name| map.find(name, &["a", "b", "d"].map(meta)).map_err(|error| error.kind());
+        for name in ["GPU1", "a", "host=gpu1"] {
+            assert_eq!(find(name), Ok((Some((FailureUnit::Machine, NodeId(1))), true)));
+        }
+        assert_eq!(find("rack=r1"), Ok((Some((FailureUnit::Rack, NodeId(1))), false)));
+        assert_eq!(find("r2"), Ok((Some((FailureUnit::Rack, NodeId(4))), true)));
+        assert_eq!((find("2"), find("d")), (Ok((Some((FailureUnit::Node, NodeId(2))), true)), Ok((None, true))));
+        assert_eq!(find("zone=z"), Err(ErrorKind::InvalidInput));
+        assert_eq!(["", "9", "host=1", "gpu4"].map(find), [Err(ErrorKind::NotFound); 4]);
     }
 
     /// Machines with equal host names count as one, but their files should be safe nevertheless.
@@ -268,7 +280,10 @@ pub(crate) mod tests {
                 addr: format!("{host}:{at}"),
                 state: if at < down { "down" } else { "follower" }.to_owned(),
             };
-            map(&["a x", "b x"]).metadata_failures_tolerated(&hosts.iter().enumerate().map(meta).collect::<Vec<_>>())
+            map(&["a x", "b x"]).metadata_failures_tolerated(
+                FailureUnit::Machine,
+                &hosts.iter().enumerate().map(meta).collect::<Vec<_>>(),
+            )
         };
         assert_eq!(tolerated(&["a", "c", "d"], 0), 1);
         assert_eq!(tolerated(&["a", "c", "d"], 1), 0);

@@ -2,7 +2,10 @@
 
 use crate::service::MetadataServer;
 use crate::state;
-use torchfs_protocol::meta::{BackupPart, FORMAT_LEVEL_VERSIONS, InternalOp, MembersReply, MembersRequest};
+use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp};
+use torchfs_protocol::meta::{
+    BackupPart, ExtendedOp, FORMAT_LEVEL_0_5, FORMAT_LEVEL_VERSIONS, InternalOp, MembersReply, MembersRequest, MetaOp,
+};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
@@ -80,13 +83,33 @@ impl MetadataServer {
             let message = "a backup contains the certificate authority: connect with an administrator's credentials";
             return Err(Error::new(ErrorKind::PermissionDenied, message).into());
         }
-        // Lower format levels have no compaction. Full disks must not prevent a backup.
-        if offset == 0 && self.state.format_level() >= FORMAT_LEVEL_VERSIONS && !self.consensus.is_disk_short() {
-            self.proposer.propose_internal(InternalOp::BeginBackup).await?;
+        // A repeated request must not make the backup seem newer than its state.
+        if offset == 0 && !self.backup.has(transfer).await {
+            self.note_backup(BackupStep::Begin).await?;
         }
         // The key is sent with the first part only.
         let authority = authority.filter(|_| offset == 0);
         let now = self.consensus.reports().wall_time();
-        Ok(self.backup.read(self.state.clone(), authority, now, (transfer, offset)).await?)
+        let part = self.backup.read(self.state.clone(), authority, now, (transfer, offset)).await;
+        if offset == 0 {
+            self.note_backup(BackupStep::Seal).await?;
+            self.node_tracker.lock().stripes.skip_reserved();
+        }
+        let part = part?;
+        if offset.saturating_add(part.bytes.len() as u64) == part.total_bytes {
+            self.note_backup(BackupStep::Finish).await?;
+        }
+        Ok(part)
+    }
+
+    async fn note_backup(&self, step: BackupStep) -> Result<(), MetaFault> {
+        let op = match self.state.format_level() {
+            // Full disks must not prevent a backup.
+            _ if self.consensus.is_disk_short() => return Ok(()),
+            FORMAT_LEVEL_0_5.. => ExtendedOp::Maintenance(MaintenanceOp::Backup(step)).into(),
+            FORMAT_LEVEL_VERSIONS.. if step == BackupStep::Begin => MetaOp::Internal(InternalOp::BeginBackup),
+            _ => return Ok(()),
+        };
+        self.proposer.propose_own(op).await.map(drop)
     }
 }

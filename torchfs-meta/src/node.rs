@@ -185,6 +185,8 @@ impl MetaNode {
             tasks.spawn(until(&stop, async move { security.run().await }));
             tasks.spawn(until(&stop, async move { leader_tasks.run().await }));
             tasks.spawn(until(&stop, server.clone().work_on_snapshots()));
+            tasks.spawn(until(&stop, server.clone().keep_counting()));
+            tasks.spawn(until(&stop, server.clone().keep_planning()));
             tasks.spawn(until(&stop, async move { reporting.collect_reports().await }));
             tasks.spawn(until(&stop, async move { trimming.trim_log(settings.compaction.keep).await }));
             tasks.spawn(until(&stop, async move { reclaimer.run().await }));

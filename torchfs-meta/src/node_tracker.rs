@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, reserve_bytes};
 use torchfs_protocol::meta::{Allocate, Allocation, NodeLoad, NodeRecord, NodeState};
 use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing};
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
@@ -214,26 +215,50 @@ impl NodeTracker {
     /// than it has data shards. With two parity shards that node is not needed, if the others take two shards.
     #[must_use]
     pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {
-        let candidates = self.candidates(nodes, &[], usize::MAX);
+        let is_compaction = request.avoid.contains(&FOR_COMPACTION);
+        let candidates = if is_compaction { self.with_reserve(nodes) } else { self.candidates(nodes, &[], usize::MAX) };
         let (data, parity) = (usize::from(request.profile.data), request.profile.parity);
         let with_room = |shards: u64| {
             candidates.iter().filter(|node| node.free_bytes() >= shards * u64::from(request.shard_bytes)).count()
         };
         let fits = with_room(1) >= data + usize::from(parity > 0) || parity >= 2 && with_room(2) >= data;
         let writable = candidates.iter().filter(|node| node.capacity_bytes > 0).count();
+        // Data that moves must not lose redundancy.
+        let fits = if is_compaction { with_room(1) >= writable.min(request.profile.shards()) } else { fits };
         writable >= data + usize::from(parity == 1) && !fits
     }
 
     /// The nodes that can take new shards. Unreliable nodes, and nodes whose load is unknown because they sent no report in
-    /// this term, are included only if fewer than `wanted` others can. Slow nodes count as busy.
+    /// this term, are included only if fewer than `wanted` others can. Slow nodes count as busy. The reserve counts as used,
+    /// unless `avoid` has [`FOR_COMPACTION`].
     #[must_use]
     pub fn candidates(&self, nodes: &[NodeRecord], avoid: &[NodeId], wanted: usize) -> Vec<Candidate> {
         let usable = |node: &&NodeRecord| node.state == NodeState::Up && !avoid.contains(&node.id);
         let slow_us = self.slow_write_us();
-        let candidates = nodes.iter().filter(usable).map(|node| self.candidate(node, slow_us));
+        let candidates =
+            nodes.iter().filter(usable).map(|node| self.candidate(node, slow_us, avoid.contains(&FOR_COMPACTION)));
         let (preferred, others): (Vec<_>, Vec<_>) = candidates.partition(|(_, is_preferred)| *is_preferred);
         let few = preferred.len() < wanted;
         preferred.into_iter().chain(others.into_iter().filter(|_| few)).map(|(candidate, _)| candidate).collect()
+    }
+
+    /// All nodes that take shards, with their reserve as free space.
+    pub(crate) fn with_reserve(&self, nodes: &[NodeRecord]) -> Vec<Candidate> {
+        self.candidates(nodes, &[FOR_COMPACTION], usize::MAX)
+    }
+
+    /// All nodes that take shards, without the allocations that they have not reported.
+    pub(crate) fn as_reported(&self, nodes: &[NodeRecord]) -> Vec<Candidate> {
+        let used = |node: &Candidate| {
+            self.load(node.node).map_or(0, |load| load.used_bytes) + reserve_bytes(node.capacity_bytes)
+        };
+        self.with_reserve(nodes).into_iter().map(|node| Candidate { used_bytes: used(&node), ..node }).collect()
+    }
+
+    /// The reliable nodes with space for any shard.
+    pub(crate) fn with_room(&self, nodes: &[NodeRecord]) -> Vec<NodeId> {
+        let reliable = self.candidates(nodes, &[], 0).into_iter();
+        reliable.filter(|node| node.free_bytes() >= SHARD_BYTES_MAX as u64).map(|node| node.node).collect()
     }
 
     /// Notes that a node had damaged or missing shards. With many of them, it gets new shards only if the other nodes
@@ -251,10 +276,10 @@ impl NodeTracker {
         median.saturating_mul(SLOW_WRITE_FACTOR).max(SLOW_WRITE_US)
     }
 
-    fn candidate(&self, node: &NodeRecord, slow_us: u32) -> (Candidate, bool) {
+    fn candidate(&self, node: &NodeRecord, slow_us: u32, uses_reserve: bool) -> (Candidate, bool) {
         let reported = self.reported.get(&node.id);
         let load = reported.map(|reported| reported.load).unwrap_or_default();
-        let candidate = Candidate {
+        let mut candidate = Candidate {
             node: node.id,
             domain: node.domain.clone(),
             capacity_bytes: reported.map_or(node.capacity_bytes, |reported| reported.load.capacity_bytes),
@@ -262,6 +287,9 @@ impl NodeTracker {
                 + reported.map_or(0, |reported| reported.allocated_bytes + reported.allocated_before_bytes),
             requests: if load.write_us < slow_us { load.requests } else { u32::MAX },
         };
+        if !uses_reserve {
+            candidate.used_bytes += reserve_bytes(candidate.capacity_bytes).min(candidate.free_bytes());
+        }
         let is_reliable = self.bad_shards.get(&node.id).is_none_or(|&shards| shards < BAD_SHARDS_MAX);
         (candidate, reported.is_some() && is_reliable)
     }
@@ -370,7 +398,7 @@ mod tests {
     #[test]
     fn a_cluster_is_full_only_if_free_space_would_help_a_write() {
         const FREE: (u64, u64) = (1000, 0);
-        const TIGHT: (u64, u64) = (1000, 850);
+        const TIGHT: (u64, u64) = (1000, 800);
         const FULL: (u64, u64) = (1000, 1000);
         const FAILED: (u64, u64) = (0, 500);
         for (loads, is_full) in [

@@ -61,6 +61,11 @@ impl OpenBackup {
         read.await
     }
 
+    /// Whether this node has the snapshot of a transfer.
+    pub(crate) async fn has(&self, id: u64) -> bool {
+        self.0.lock().await.as_ref().is_some_and(|open| open.id == id)
+    }
+
     /// Deletes the snapshot if it was read or given up long ago.
     pub(crate) fn expire(&self) {
         if let Ok(mut slot) = self.0.try_lock() {

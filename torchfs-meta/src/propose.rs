@@ -3,7 +3,7 @@
 mod large;
 
 use crate::clock::ClusterClock;
-use crate::raft::{Consensus, ConsensusError, ExtendedOutcome, LogPosition, Proposal, StateStore};
+use crate::raft::{CommandSender, Consensus, ConsensusError, ExtendedOutcome, LogPosition, Proposal, StateStore};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
 use large::{LARGE_PROPOSAL_BYTES, LargeProposals};
 use parking_lot::Mutex;
@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{
-    Command, ExtendedResponse, InternalOp, MetaOp, MetaRequest, OpReply, Timestamp, check_format_level,
+    Command, ExtendedResponse, FORMAT_LEVEL_0_5, InternalOp, MetaOp, MetaRequest, OpReply, Timestamp,
+    check_format_level,
 };
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
-use torchfs_protocol::security::{FORMAT_LEVEL_SCOPES, TokenId};
+use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{ClientId, Error, ErrorKind, MetaId, RequestId, Result};
 
 /// Maximum size of a proposal. A batch of the largest extended attributes fits, and a frame can hold it.
@@ -55,7 +56,7 @@ pub(crate) struct LeaderOwnRequest<'a> {
 impl LeaderOwnRequest<'_> {
     /// As [`Proposer::propose_own`]. The change is applied once, however often and in whichever term it is proposed.
     pub(crate) async fn propose(&self) -> Result<OpReply, MetaFault> {
-        let (response, _) = self.proposer.propose_unchecked(None, &self.command).await?;
+        let (response, _) = self.proposer.propose_unchecked((None, None), &self.command).await?;
         Ok(response.into_base().into_single()?)
     }
 }
@@ -81,14 +82,14 @@ impl Proposer {
     /// - `NotPermitted`, `InvalidInput`: clients may not propose this.
     /// - `Timeout`, `Unavailable`: the outcome is unknown.
     /// - Otherwise the error of the operation itself.
-    pub async fn propose(
+    pub(crate) async fn propose(
         &self,
-        token: Option<TokenId>,
+        sender: CommandSender,
         command: Command,
     ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         check(&command.op)?;
         self.consensus.check_space(&command).await.map_err(|refused| self.fault(refused))?;
-        self.propose_unchecked(token, &command).await
+        self.propose_unchecked(sender, &command).await
     }
 
     /// Proposes an internal change of the leader, and waits until it is applied.
@@ -120,7 +121,7 @@ impl Proposer {
 
     async fn propose_unchecked(
         &self,
-        token: Option<TokenId>,
+        (token, author): CommandSender,
         command: &Command,
     ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
@@ -128,11 +129,11 @@ impl Proposer {
         check_format_level(command.op.format_level(), self.state.format_level())?;
         let has_two_times = self.state.format_level() >= FORMAT_LEVEL_TWO_TIMES;
         let wall = has_two_times.then(|| self.consensus.reports().wall_time());
-        let mut proposal = Proposal::new(self.cluster_time(), wall, command)?;
-        if let Some(token) = token {
+        if token.is_some() {
             check_format_level(FORMAT_LEVEL_SCOPES, self.state.format_level())?;
-            proposal = proposal.with_scope(token)?;
         }
+        let author = author.filter(|_| has_two_times && self.state.format_level() >= FORMAT_LEVEL_0_5);
+        let proposal = Proposal::new(self.cluster_time(), wall, command)?.with_sender((token, author))?;
         if proposal.len() > PROPOSAL_BYTES_MAX {
             let message =
                 format!("a change of {} bytes; at most {PROPOSAL_BYTES_MAX} are possible: split it", proposal.len());

@@ -1,7 +1,9 @@
 //! [`ReclaimProgress`]: when writes have found no space, and when the leader has last freed space for them.
 
+use std::collections::BTreeMap;
 use tokio::time::Instant;
-use torchfs_protocol::meta::Timestamp;
+use torchfs_protocol::NodeId;
+use torchfs_protocol::meta::{Allocate, Timestamp};
 
 /// The progress of the leader.
 #[derive(Debug, Default)]
@@ -18,10 +20,25 @@ pub(crate) struct ReclaimProgress {
     pub(crate) last_empty_step: Option<Instant>,
     /// When a storage node has last reported deleted shards.
     pub(crate) last_deletion: Option<Instant>,
+    /// The size of all garbage at the last refused write.
+    pub(crate) garbage_bytes: u64,
     /// The sweep of the present step.
     pub(crate) sweep: Option<Sweep>,
     /// The number of steps in a row that have left earlier versions alone, because their sweep might suffice.
     pub(crate) sparing_steps: u32,
+    /// What the last write that found no space has asked for.
+    pub(crate) refused: Option<Allocate>,
+    /// The nodes that are short of space, and that stripes need for their redundancy.
+    pub(crate) nodes: BTreeMap<NodeId, SpaceNeed>,
+    /// When a step for them last found nothing to drop.
+    pub(crate) last_empty_node_step: Option<Instant>,
+}
+
+/// When files need the space of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SpaceNeed {
+    Soon,
+    Now,
 }
 
 /// The first part of a step: it drops inodes that nobody can restore.

@@ -1,105 +1,179 @@
 //! The leader's part of repair: surveys the state regularly, and answers storage nodes from the plan.
 
-use crate::machines::MachineMap;
-use crate::repair_planner::{RepairTargets, STRIPES_MAX};
-use crate::service::MetadataServer;
-use crate::state::{self, BalancePlan, NodeAvailability};
+use crate::repair_planner::STRIPES_MAX;
+use crate::repair_targets::RepairTargets;
+use crate::service::{CountedCluster, MetadataServer};
+use crate::state::{self, MoveSearch, NodeAvailability, NodeBalance, RepairSettings, RepairSurvey};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use torchfs_protocol::meta::maintenance::NodeOrders;
 use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus, ShardMove};
 use torchfs_protocol::rpc::MetaFault;
-use torchfs_protocol::{NodeId, Result, ShardId};
+use torchfs_protocol::{NodeId, NodeUuid, Result, ShardId};
 use tracing::debug;
 
+/// Time between two looks whether a plan is due.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The shortest time between two steps that free full nodes. The last one has taken effect by then.
+const FREEING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What one plan leaves to the next.
+#[derive(Debug, Default)]
+struct PlanProgress {
+    search: MoveSearch,
+    /// The nodes that leave, and those that take shards. The search begins again with others.
+    nodes: (BTreeSet<NodeId>, Vec<NodeId>),
+    freed: Option<Instant>,
+}
+
 impl MetadataServer {
-    /// Surveys the state and plans repairs, if that is due.
-    pub(crate) async fn plan_repairs(&self, term: u64) -> Result<(), MetaFault> {
-        let begin = Instant::now();
-        if self.state.format_level() < FORMAT_LEVEL_REPAIR {
-            return Ok(());
+    /// Plans repairs while this node leads, until dropped. No other task of the leader waits for that.
+    pub(crate) async fn keep_planning(self: Arc<Self>) {
+        let mut progress = PlanProgress::default();
+        loop {
+            sleep(LOOK_INTERVAL).await;
+            let is_possible =
+                self.state.format_level() >= FORMAT_LEVEL_REPAIR && self.state.cluster().borrow().is_some();
+            let Some(term) = self.consensus.leading().filter(|_| is_possible) else { continue };
+            let round = self.repairs.lock().for_term(term).begin_survey(Instant::now(), &progress.search);
+            if let Some(round) = round
+                && let Err(fault) = Box::pin(self.plan(term, round, &mut progress)).await
+            {
+                debug!(?fault, "a plan for repair is postponed");
+            }
         }
-        let Some(round) = self.repairs.lock().for_term(term).begin_survey(begin) else { return Ok(()) };
-        let (nodes, machines) = self.located_nodes(term)?;
-        let available = self.availability(term, &nodes);
-        let survey = self.read(move |view| state::repair_survey(view, &available, STRIPES_MAX, round)).await?;
-        for (&node, _) in survey.leaving.iter().filter(|(node, shards)| **shards == 0 && is_replaced(**node, &nodes)) {
+    }
+
+    async fn plan(&self, term: u64, round: u32, progress: &mut PlanProgress) -> Result<(), MetaFault> {
+        self.read_barrier().await?;
+        let available = self.availability(term, &state::nodes(&*self.state.view()?)?)?;
+        let nodes = (available.leaving.clone(), available.free_bytes.keys().copied().collect());
+        let mut search = if progress.nodes == nodes { progress.search.clone() } else { MoveSearch::default() };
+        search.carried = self.repairs.lock().for_term(term).queued_stripes();
+        search.postpone_moves();
+        let surveyed = self.with_census(move |view, cluster| {
+            let begin = Instant::now();
+            let survey = search.repair(view, &cluster.census, &available, (STRIPES_MAX, round))?;
+            Ok((survey, begin.elapsed(), search, Arc::new(cluster)))
+        });
+        let (survey, took, search, cluster) = surveyed.await?;
+        (progress.search, progress.nodes) = (search, nodes);
+        let is_done = |(node, shards): &(&NodeId, &u64)| **shards == 0 && is_replaced(**node, &cluster.nodes);
+        let replaced: Vec<NodeId> = survey.leaving.iter().filter(is_done).map(|(node, _)| *node).collect();
+        // Repair comes first, as far as it can do anything.
+        let may_move = !cluster.census.is_counting() && survey.urgent.iter().all(|found| !found.is_readable);
+        let (targets, status) = self.assign(term, round, &cluster, (survey, took));
+        if may_move {
+            progress.search = self.plan_moves(term, &cluster, progress.search.clone(), (targets, &status)).await?;
+        }
+        for node in replaced {
             if let Err(error) = self.forget_node(node).await {
                 debug!(%node, ?error, "a replaced storage node stays until the next survey");
             }
         }
-        // Repair comes first.
-        let balance = if survey.shards == 0 { self.plan_balance(term, &nodes, machines).await? } else { None };
-        let mut repairs = self.repairs.lock();
-        let repairs = repairs.for_term(term);
-        let bad = repairs.new_bad_shards(&survey);
-        let mut targets = {
-            let mut tracker = self.node_tracker.lock();
-            let tracker = tracker.for_term(term);
-            bad.into_iter().for_each(|(node, shards)| tracker.note_bad_shards(node, shards));
-            RepairTargets::new(&nodes, tracker)
-        };
-        repairs.assign(survey, &mut targets, &*self.policy, begin.elapsed());
-        if let Some(plan) = balance {
-            repairs.add_balance(plan);
+        if progress.freed.is_none_or(|at| at.elapsed() + LOOK_INTERVAL >= FREEING_INTERVAL) {
+            progress.freed = Some(Instant::now());
+            self.free_full_nodes(term, &cluster, status.homeless_shards > 0).await?;
         }
         Ok(())
     }
 
-    /// Plans the moves of a rebalancing. Crowded stripes come before full nodes. If nothing is left to move, it ends.
-    async fn plan_balance(
+    fn assign(
         &self,
         term: u64,
-        nodes: &[NodeRecord],
-        machines: MachineMap,
-    ) -> Result<Option<BalancePlan>, MetaFault> {
-        if !state::is_rebalancing(&*self.state.view()?)? {
-            return Ok(None);
-        }
-        if machines.does_placement_matter() {
-            let targets = self.node_tracker.lock().for_term(term).candidates(nodes, &[], usize::MAX);
-            let plan = self.read(move |view| state::spread_plan(view, &machines, targets, STRIPES_MAX)).await?;
-            if !plan.moves.is_empty() {
-                return Ok(Some(plan));
-            }
-        }
-        let loads = self.node_tracker.lock().for_term(term).loads();
-        let capacity = |node: &NodeRecord| loads.get(&node.id).map_or(node.capacity_bytes, |load| load.capacity_bytes);
-        let capacities = nodes.iter().map(|node| (node.id, capacity(node))).collect();
-        let nodes = nodes.to_vec();
-        let plan = self.read(move |view| state::balance_plan(view, &nodes, &capacities, STRIPES_MAX)).await?;
-        if plan.moves.is_empty() && self.repairs.lock().for_term(term).is_idle() {
-            self.forget_stripe_spread();
-            self.proposer.propose_own(MetaOp::SetRebalancing(false)).await?;
-            return Ok(None);
-        }
-        Ok(Some(plan))
+        round: u32,
+        cluster: &CountedCluster,
+        (survey, took): (RepairSurvey, Duration),
+    ) -> (RepairTargets, RepairStatus) {
+        let mut repairs = self.repairs.lock();
+        let repairs = repairs.for_term(term);
+        let bad = repairs.new_bad_shards(&survey);
+        let [reliable, all] = {
+            let mut tracker = self.node_tracker.lock();
+            let tracker = tracker.for_term(term);
+            bad.into_iter().for_each(|(node, shards)| tracker.note_bad_shards(node, shards));
+            [0, usize::MAX].map(|wanted| tracker.candidates(&cluster.nodes, &[], wanted))
+        };
+        let mut targets = RepairTargets::new(cluster.machines.topology.clone(), reliable, all, round);
+        repairs.assign(survey, &mut targets, &*self.policy, took);
+        (targets, repairs.status())
     }
 
-    fn availability(&self, term: u64, nodes: &[NodeRecord]) -> NodeAvailability {
-        let silences = self.grace_left(term, nodes);
+    /// Spreads crowded stripes, and then goes on with a rebalancing. If nothing is left to move, that ends.
+    async fn plan_moves(
+        &self,
+        term: u64,
+        cluster: &Arc<CountedCluster>,
+        mut search: MoveSearch,
+        (mut targets, status): (RepairTargets, &RepairStatus),
+    ) -> Result<MoveSearch, MetaFault> {
+        let with_room = self.node_tracker.lock().for_term(term).with_room(&cluster.nodes);
+        let (cluster, policy, is_repaired) = (cluster.clone(), self.policy.clone(), status.waiting_shards == 0);
+        let planned = self.read(move |view| {
+            let CountedCluster { census, nodes, machines } = &*cluster;
+            let choose = |stripe: &_| targets.spread(&*policy, stripe);
+            let spread = search.spread(view, (census, &machines.topology, &with_room), STRIPES_MAX, choose)?;
+            if !state::is_rebalancing(view)? {
+                search.end_balance();
+            } else if spread.moves.is_empty() && is_repaired && !search.is_seeking() {
+                let capacities = targets.all.iter().map(|node| (node.node, node.capacity_bytes)).collect();
+                return Ok((search.balance(view, NodeBalance::of(nodes, &capacities, census), STRIPES_MAX)?, search));
+            }
+            Ok((Some(spread), search))
+        });
+        let (plan, search) = planned.await?;
+        let is_balanced = plan.is_none() && self.repairs.lock().for_term(term).is_idle();
+        self.repairs.lock().for_term(term).add_balance(plan.unwrap_or_default());
+        if is_balanced {
+            self.proposer.propose_own(MetaOp::SetRebalancing(false)).await?;
+        }
+        Ok(search)
+    }
+
+    fn availability(&self, term: u64, nodes: &[NodeRecord]) -> Result<NodeAvailability> {
+        let silences = self.grace_left(term, nodes)?;
         let lost = silences.iter().filter(|(_, left)| left.is_zero()).map(|(node, _)| *node);
         let draining = nodes.iter().filter(|node| node.state == NodeState::Draining).map(|node| node.id);
         let targets = self.node_tracker.lock().for_term(term).candidates(nodes, &[], usize::MAX);
-        NodeAvailability {
+        Ok(NodeAvailability {
             free_bytes: targets.iter().map(|target| (target.node, target.free_bytes())).collect(),
             leaving: lost.chain(draining).collect(),
             down: silences.into_iter().map(|(node, _)| node).collect(),
-        }
+        })
     }
 
     /// The nodes that are down, with the time until their shards are restored elsewhere.
-    fn grace_left(&self, term: u64, nodes: &[NodeRecord]) -> Vec<(NodeId, Duration)> {
+    fn grace_left(&self, term: u64, nodes: &[NodeRecord]) -> Result<Vec<(NodeId, Duration)>> {
+        let (holds, now) = (RepairSettings::read(&*self.state.view()?)?.holds, self.proposer.cluster_time());
         let silences = self.node_tracker.lock().for_term(term).silences(nodes, Instant::now());
-        let grace =
-            |node| if is_replaced(node, nodes) { self.settings.node_down_after } else { self.settings.repair_after };
-        silences.into_iter().map(|(node, silence)| (node, grace(node).saturating_sub(silence))).collect()
+        let held = |node| holds.get(&node).map_or(Duration::ZERO, |until| until.since(now));
+        let left = |node, silence| match is_replaced(node, nodes) {
+            true => self.settings.node_down_after.saturating_sub(silence),
+            false => self.settings.repair_after.saturating_sub(silence).max(held(node)),
+        };
+        Ok(silences.into_iter().map(|(node, silence)| (node, left(node, silence))).collect())
+    }
+
+    /// What a storage node must know beside its assignments.
+    pub(crate) fn node_orders(&self, term: u64, uuid: NodeUuid) -> Result<NodeOrders> {
+        let view = self.state.view()?;
+        let take = |node: NodeId| {
+            let needs_space = self.reclaim.lock().nodes.contains_key(&node);
+            self.repairs.lock().for_term(term).take_moved(node, needs_space)
+        };
+        let moved =
+            state::nodes(&*view)?.iter().filter(|node| node.uuid == uuid).flat_map(|node| take(node.id)).collect();
+        Ok(NodeOrders { repair_bytes_per_second: RepairSettings::read(&*view)?.bytes_per_second, moved })
     }
 
     /// The progress of repair, with the silent nodes.
     pub(crate) fn repair_status(&self, term: u64) -> Result<RepairStatus> {
         let nodes = state::nodes(&*self.state.view()?)?;
         let silent_nodes =
-            self.grace_left(term, &nodes).into_iter().map(|(node, left)| (node, left.as_secs())).collect();
+            self.grace_left(term, &nodes)?.into_iter().map(|(node, left)| (node, left.as_secs())).collect();
         let is_rebalancing = state::is_rebalancing(&*self.state.view()?)?;
         Ok(RepairStatus { silent_nodes, is_rebalancing, ..self.repairs.lock().for_term(term).status() })
     }

@@ -5,15 +5,15 @@
 //! them ([`MetaOp::MoveShard`](torchfs_protocol::meta::MetaOp::MoveShard)). Only this report changes the state. So nothing
 //! is lost if a node or the leader fails: the next survey finds the shard again.
 //!
-//! When nothing needs repair, shards move in the same way to other machines and to emptier nodes, if requested.
+//! When nothing needs repair, shards move in the same way to other machines, and on request to emptier nodes.
 
-use crate::node_tracker::NodeTracker;
-use crate::state::{BalancePlan, RepairSurvey, RepairableStripe};
+use crate::repair_targets::RepairTargets;
+use crate::state::{BalancePlan, MoveSearch, RepairSurvey, RepairableStripe};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
-use torchfs_protocol::meta::{NodeRecord, RepairStatus, ShardMove};
-use torchfs_protocol::placement::{Candidate, FailureDomain, PlacementPolicy, Placing, place_another};
+use torchfs_protocol::meta::{RepairStatus, ShardMove};
+use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
 /// Maximum number of repairable stripes that one survey returns.
@@ -32,6 +32,12 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// A survey takes at most this part of the time, however many stripes it reads.
 const SURVEY_SHARE: u32 = 20;
 
+/// The old copy of a moved shard stays this long for its readers, unless its node needs the space.
+const OLD_COPY_TIME: Duration = Duration::from_secs(60);
+
+/// A node learns of at most so many old copies at a time. Its garbage collection finds the others.
+const OLD_COPIES_MAX: usize = 32 * 1024;
+
 /// The period over which the rate of repair is measured.
 const RATE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -48,6 +54,8 @@ pub struct RepairPlanner {
     attempts: BTreeMap<ShardId, u32>,
     /// Stripes of which a node could not restore a shard.
     unrestored: BTreeSet<StripeId>,
+    /// The running survey may have outdated records of these stripes.
+    stored_since_survey: BTreeSet<StripeId>,
     next_survey: Option<Instant>,
     surveys: u32,
     /// The stripes of the last survey that have too few good shards.
@@ -57,6 +65,8 @@ pub struct RepairPlanner {
     status: RepairStatus,
     /// When shards were stored, and their size.
     stored: VecDeque<(Instant, u64)>,
+    /// The shards that have left each node, and when.
+    moved: BTreeMap<NodeId, VecDeque<(Instant, ShardId)>>,
 }
 
 /// A shard that a node is storing.
@@ -81,11 +91,15 @@ impl RepairPlanner {
     }
 
     /// Returns the number of the next survey if it is due. It then counts as begun.
-    pub fn begin_survey(&mut self, now: Instant) -> Option<u32> {
-        if self.next_survey.is_some_and(|next| next > now) {
+    pub(crate) fn begin_survey(&mut self, now: Instant, search: &MoveSearch) -> Option<u32> {
+        let is_moving = self.stored.back().is_some_and(|(at, _)| now.duration_since(*at) < SURVEY_INTERVAL);
+        let runs_dry = is_moving && self.queues.values().map(VecDeque::len).sum::<usize>() < STRIPES_MAX / 2;
+        let is_early = search.is_seeking() || search.has_more() && runs_dry;
+        if !is_early && self.next_survey.is_some_and(|next| next > now) {
             return None;
         }
         self.next_survey = Some(now + SURVEY_INTERVAL);
+        self.stored_since_survey.clear();
         self.surveys = self.surveys.wrapping_add(1);
         Some(self.surveys)
     }
@@ -122,6 +136,7 @@ impl RepairPlanner {
             self.unrestored.clear();
         }
         self.queues.clear();
+        self.moved.retain(|node, _| targets.is_up(*node) || survey.leaving.contains_key(node));
         let urgent = survey.urgent.into_iter();
         let unassigned: u64 = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
         self.status = RepairStatus {
@@ -130,6 +145,7 @@ impl RepairPlanner {
             homeless_shards: survey.homeless_shards + unassigned,
             unreadable_stripes: survey.unreadable_stripes,
             leaving_nodes: survey.leaving.into_iter().collect(),
+            unbalanced_bytes: self.status.unbalanced_bytes,
             ..RepairStatus::default()
         };
     }
@@ -155,6 +171,9 @@ impl RepairPlanner {
         policy: &dyn PlacementPolicy,
     ) -> u64 {
         let RepairableStripe { stripe, shards, bad, is_readable } = repairable;
+        if self.stored_since_survey.contains(&stripe.id) {
+            return 0;
+        }
         // A node that is storing another shard of the stripe counts as its holder.
         let holder = |index: usize| match self.assigned.get(&stripe.shard(index)) {
             Some(assignment) => Some(assignment.node),
@@ -168,7 +187,6 @@ impl RepairPlanner {
                 continue;
             }
             let shard_bytes = stripe.shape.shard_len(index.into()) as u64;
-            let placing = Placing { shards: 1, shard_bytes, key: stripe.id.0 };
             let own = stripe.nodes[usize::from(index)].filter(|node| bad.contains(&index) && !holders.contains(node));
             let mut choose = |failed: &[NodeId]| {
                 let own = own.filter(|node| !failed.contains(node));
@@ -178,8 +196,10 @@ impl RepairPlanner {
                 }
                 // The state refuses a second shard on a node, even if the first one is damaged.
                 let is_excluded =
-                    |node| failed.contains(&node) || stripe.nodes.contains(&Some(node)) && own != Some(node);
-                targets.choose(policy, &holders, &placing, is_excluded).or(own.filter(|node| targets.is_up(*node)))
+                    |node, _| failed.contains(&node) || stripe.nodes.contains(&Some(node)) && own != Some(node);
+                targets
+                    .choose(policy, (&stripe, index.into()), &holders, is_excluded)
+                    .or(own.filter(|node| targets.is_up(*node)))
             };
             let untried = choose(self.failed.get(&shard).map_or(&[], Vec::as_slice));
             let Some(node) = untried.or_else(|| self.failed.remove(&shard).and_then(|_| choose(&[]))) else {
@@ -196,7 +216,9 @@ impl RepairPlanner {
     pub fn add_balance(&mut self, plan: BalancePlan) {
         self.status.unbalanced_bytes = plan.bytes;
         for (node, next) in plan.moves {
-            if !(0..next.stripe.nodes.len()).any(|index| self.assigned.contains_key(&next.stripe.shard(index))) {
+            let is_busy =
+                (0..next.stripe.nodes.len()).any(|index| self.assigned.contains_key(&next.stripe.shard(index)));
+            if !is_busy && !self.stored_since_survey.contains(&next.stripe.id) {
                 self.queues.entry(node).or_default().push_back(next);
             }
         }
@@ -262,6 +284,13 @@ impl RepairPlanner {
     pub fn note_stored(&mut self, shard: ShardId) {
         let Some(assignment) = self.assigned.remove(&shard) else { return };
         self.stored.push_back((Instant::now(), assignment.bytes));
+        let moved =
+            assignment.from.filter(|from| *from != assignment.node).map(|from| self.moved.entry(from).or_default());
+        moved
+            .filter(|moved| moved.len() < OLD_COPIES_MAX)
+            .into_iter()
+            .for_each(|moved| moved.push_back((Instant::now(), shard)));
+        self.stored_since_survey.insert(shard.stripe);
         self.status.waiting_shards = self.status.waiting_shards.saturating_sub(1);
         self.status.waiting_bytes = self.status.waiting_bytes.saturating_sub(assignment.bytes);
         let leaving = self.status.leaving_nodes.iter_mut().filter(|(node, _)| Some(*node) == assignment.from);
@@ -270,6 +299,18 @@ impl RepairPlanner {
             // More stripes may wait than one survey returns.
             self.next_survey = None;
         }
+    }
+
+    /// The stripes for which no node has asked yet.
+    pub(crate) fn queued_stripes(&self) -> Vec<StripeId> {
+        self.queues.values().flatten().map(|next| next.stripe.id).collect()
+    }
+
+    /// The old copies that a node may delete now.
+    pub(crate) fn take_moved(&mut self, node: NodeId, needs_space: bool) -> Vec<ShardId> {
+        let Some(moved) = self.moved.get_mut(&node) else { return Vec::new() };
+        let count = moved.partition_point(|(at, _)| needs_space || at.elapsed() >= OLD_COPY_TIME);
+        moved.drain(..count).map(|(_, shard)| shard).collect()
     }
 
     /// The progress of repair.
@@ -285,76 +326,21 @@ impl RepairPlanner {
     }
 }
 
-/// The nodes that can take shards, with the space that a plan has assigned.
-#[derive(Debug)]
-pub struct RepairTargets {
-    domains: BTreeMap<NodeId, FailureDomain>,
-    reliable: Vec<Candidate>,
-    all: Vec<Candidate>,
-}
-
-impl RepairTargets {
-    /// The nodes that are up.
-    #[must_use]
-    pub fn new(nodes: &[NodeRecord], tracker: &NodeTracker) -> Self {
-        let candidates = |wanted| tracker.candidates(nodes, &[], wanted);
-        let domains = nodes.iter().map(|node| (node.id, node.domain.clone())).collect();
-        RepairTargets { domains, reliable: candidates(0), all: candidates(usize::MAX) }
-    }
-
-    /// Whether a node has few bad shards, and space for another shard.
-    fn is_reliable(&self, node: NodeId, shard_bytes: u64) -> bool {
-        self.reliable.iter().any(|candidate| candidate.node == node && candidate.free_bytes() >= shard_bytes)
-    }
-
-    fn is_up(&self, node: NodeId) -> bool {
-        self.all.iter().any(|candidate| candidate.node == node)
-    }
-
-    /// Chooses a node that shares the fewest failure domains with the holders of the other shards.
-    fn choose(
-        &mut self,
-        policy: &dyn PlacementPolicy,
-        holders: &[NodeId],
-        placing: &Placing,
-        is_excluded: impl Fn(NodeId) -> bool,
-    ) -> Option<NodeId> {
-        let domain = |node: &NodeId| (*node, self.domains.get(node).cloned().unwrap_or_default());
-        let others: Vec<(NodeId, FailureDomain)> = holders.iter().map(domain).collect();
-        let choose = |candidates: &[Candidate]| {
-            let allowed: Vec<Candidate> = candidates.iter().filter(|one| !is_excluded(one.node)).cloned().collect();
-            place_another(policy, &allowed, &others, placing)
-        };
-        let node = choose(&self.reliable).or_else(|| choose(&self.all))?;
-        for candidate in self.reliable.iter_mut().chain(&mut self.all).filter(|candidate| candidate.node == node) {
-            candidate.used_bytes += placing.shard_bytes;
-        }
-        Some(node)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use torchfs_protocol::NodeUuid;
+    use crate::topology::Topology;
+    use crate::topology::tests::{candidates, records};
     use torchfs_protocol::layout::{Profile, Stripe, StripeShape};
-    use torchfs_protocol::meta::{NodeLoad, NodeState};
     use torchfs_protocol::placement::LeastLoaded;
 
-    fn targets(count: u32) -> RepairTargets {
-        let record = |id: u32| NodeRecord {
-            id: NodeId(id),
-            uuid: NodeUuid(id.into()),
-            addr: format!("n{id}:1"),
-            domain: format!("host=h{id}").parse().expect("domain"),
-            capacity_bytes: 1 << 30,
-            state: NodeState::Up,
-        };
-        let nodes: Vec<NodeRecord> = (1..=count).map(record).collect();
-        let mut tracker = NodeTracker::new(1, Instant::now());
-        let load = NodeLoad { capacity_bytes: 1 << 30, ..NodeLoad::default() };
-        nodes.iter().for_each(|node| tracker.report(node.id, load, Instant::now()));
-        RepairTargets::new(&nodes, &tracker)
+    fn targets(count: usize) -> RepairTargets {
+        targets_in(&"abcdefghi"[..count])
+    }
+
+    fn targets_in(layout: &str) -> RepairTargets {
+        let nodes = records(layout);
+        RepairTargets::new(Topology::new(&nodes), candidates(&nodes), candidates(&nodes), 0)
     }
 
     /// A stripe on nodes 1 to 6, of which these shards are missing.
@@ -441,15 +427,9 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_shard_goes_to_the_rack_with_the_fewest_others() {
-        for spare in 6..=9 {
-            let mut targets = targets(9);
-            for candidate in targets.reliable.iter_mut().chain(&mut targets.all) {
-                let rack = if candidate.node.0 == spare { 2 } else { candidate.node.0 % 2 };
-                candidate.domain = format!("rack=r{rack},host=h{}", candidate.node).parse().expect("domain");
-                targets.domains.insert(candidate.node, candidate.domain.clone());
-            }
-            assert_eq!(plan(&mut RepairPlanner::default(), survey(&[5]), targets), [(spare, 5)]);
+    fn a_restored_shard_goes_to_the_rack_with_the_fewest_others_unless_a_machine_has_one() {
+        for (layout, spare) in [("ab cdefgh i", 9), ("ab cd eef", 7), ("abcd eeeef", 9)] {
+            assert_eq!(plan(&mut RepairPlanner::default(), survey(&[5]), targets_in(layout)), [(spare, 5)], "{layout}");
         }
     }
 

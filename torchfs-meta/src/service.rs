@@ -4,6 +4,7 @@
 //! Reads are answered from a view of the state taken after a read barrier: see [`Consensus::read_barrier`].
 
 mod allocations;
+mod census;
 mod changes;
 mod health;
 mod holders;
@@ -15,6 +16,8 @@ mod room;
 mod scoped;
 mod snapshots;
 
+pub(crate) use census::CountedCluster;
+
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
 use crate::node_security::NodeSecurity;
@@ -22,15 +25,16 @@ use crate::node_tracker::{self, NodeTracker, Presence};
 use crate::open_backup::OpenBackup;
 use crate::open_files::OpenFileTracker;
 use crate::propose::{Proposer, check_shards};
-use crate::raft::{Consensus, StateStore};
+use crate::raft::{CommandSender, Consensus, StateStore};
 use crate::reclaim_progress::ReclaimProgress;
 use crate::repair_planner::RepairPlanner;
 use crate::settings::MetaSettings;
 use crate::state::{self, Totals};
 use crate::stripe_ids::RESERVE;
+use crate::topology::MachineSafePlacement;
 use async_trait::async_trait;
+use census::SharedCensus;
 use health::SurveyCache;
-use machines::SpreadCache;
 use numbers::TermNumbers;
 use parking_lot::Mutex;
 use read_slots::{ReadKind, ReadSlots};
@@ -39,6 +43,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::maintenance::{ChangeAuthor, FOR_COMPACTION, MaintenanceAnswer, MaintenanceQuery};
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_REPAIR,
     Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest,
@@ -48,8 +53,8 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{
-    JoinReply, JoinRequest, JoinSecrets, ScopeDirectory, SecretJoinReply, SecretJoinRequest, SecurityState, Subject,
-    TokenId,
+    AuthorityFingerprint, JoinReply, JoinRequest, JoinSecrets, ScopeDirectory, SecretJoinReply, SecretJoinRequest,
+    SecurityState, Subject, TokenId,
 };
 use torchfs_protocol::shard::space_is_being_freed;
 use torchfs_protocol::share::SharedLimit;
@@ -85,7 +90,7 @@ pub struct MetadataServer {
     pub(crate) open_files: Mutex<OpenFileTracker>,
     pub(crate) client_activity: Mutex<ClientActivity>,
     surveys: SurveyCache,
-    spread: SpreadCache,
+    census: SharedCensus,
     /// Allows one removal of a storage node at a time.
     pub(crate) removing: Semaphore,
     /// Allows one change of the metadata nodes at a time.
@@ -128,7 +133,7 @@ impl MetadataServer {
             open_files,
             client_activity: Mutex::default(),
             surveys: SurveyCache::default(),
-            spread: SpreadCache::default(),
+            census: SharedCensus::default(),
             removing: Semaphore::new(1),
             changing_members: Semaphore::new(1),
             backup: OpenBackup::default(),
@@ -349,7 +354,11 @@ fn check_is_gone(record: &NodeRecord, wanted: &str, presence: Presence) -> Resul
 
 /// The requests for files. If a token is given, they are limited to its scope.
 impl MetadataServer {
-    async fn apply_in_scope(&self, token: Option<TokenId>, command: Command) -> Result<ExtendedResponse, MetaFault> {
+    async fn apply_in_scope(
+        &self,
+        (token, author): CommandSender,
+        command: Command,
+    ) -> Result<ExtendedResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
         self.check_delegations(token, &command).await?;
@@ -362,7 +371,7 @@ impl MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
-        let (reply, position) = self.proposer.propose(token, command).await?;
+        let (reply, position) = self.proposer.propose((token, author.filter(|_| changes_namespace)), command).await?;
         if delegates {
             self.recalls.lock().holders.add(client);
         } else if commits_queue {
@@ -407,6 +416,7 @@ impl MetadataServer {
             }
             ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
             ExtendedQuery::Machines => Ok(ExtendedAnswer::Machines(self.machine_health(term).await?)),
+            ExtendedQuery::Maintenance(query) => Ok(Box::pin(self.query_maintenance(term, token, query)).await?),
             ExtendedQuery::WriteRoom { profile, bytes, .. } => {
                 let mut answer = state::query_extended(&*self.state.view()?, token, &query)?;
                 if let ExtendedAnswer::WriteRoom(room) = &mut answer {
@@ -438,6 +448,32 @@ impl MetadataServer {
         }
     }
 
+    async fn query_maintenance(
+        &self,
+        term: u64,
+        token: Option<TokenId>,
+        query: MaintenanceQuery,
+    ) -> Result<ExtendedAnswer> {
+        Ok(ExtendedAnswer::Maintenance(match query {
+            MaintenanceQuery::Overview => MaintenanceAnswer::Overview(Box::new(self.overview().await?)),
+            MaintenanceQuery::WritableBytes(profile) => {
+                MaintenanceAnswer::WritableBytes(self.writable_bytes(term, profile)?)
+            }
+            MaintenanceQuery::Stop(name) => MaintenanceAnswer::Stop(self.stop_effects(&name).await?),
+            MaintenanceQuery::NodeOrders(uuid) if token.is_none() => {
+                MaintenanceAnswer::NodeOrders(self.node_orders(term, uuid)?)
+            }
+            MaintenanceQuery::Report(_) => MaintenanceAnswer::Report(
+                self.security.authority().map(|it| AuthorityFingerprint::of(it.certificate())),
+            ),
+            _ => {
+                return self
+                    .read(move |view| state::query_extended(view, token, &ExtendedQuery::Maintenance(query)))
+                    .await;
+            }
+        }))
+    }
+
     async fn query_in_scope(&self, token: Option<TokenId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
         if let Some(query) = ExtendedQuery::of_base(&query) {
             return Ok(self.query_extended_in_scope(token, query).await?.into_base()?);
@@ -452,6 +488,11 @@ impl MetadataServer {
             // The state refuses it for a token with a scope.
             MetaQuery::ShardMoves(node) if token.is_none() => Ok(QueryReply::ShardMoves(self.next_moves(term, node))),
             MetaQuery::Repair => Ok(QueryReply::Repair(self.repair_status(term)?)),
+            MetaQuery::BadShards => {
+                let nodes = self.with_census(|_, cluster| Ok(cluster.census.tally.nodes)).await?.into_iter();
+                let bad = nodes.map(|(node, shards)| (node, shards.bad.count));
+                Ok(QueryReply::BadShards(bad.filter(|(_, count)| *count > 0).collect()))
+            }
             MetaQuery::FsStat => {
                 let loads = self.node_tracker.lock().for_term(term).loads();
                 Ok(QueryReply::FsStat(state::fs_stat(&*self.state.view()?, &loads)?))
@@ -471,7 +512,6 @@ impl MetadataServer {
             MetaQuery::Abandoned(_)
             | MetaQuery::StripeConditions(_)
             | MetaQuery::NodeShards { .. }
-            | MetaQuery::BadShards
             | MetaQuery::ShardHashes(_)
             | MetaQuery::StripeRecords(_)
             | MetaQuery::StripeUsage(_)
@@ -498,7 +538,11 @@ impl MetaService for MetadataServer {
     }
 
     async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
-        self.apply_in_scope(None, command).await
+        self.apply_in_scope((None, None), command).await
+    }
+
+    async fn apply_from(&self, author: ChangeAuthor, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        self.apply_in_scope((None, Some(author)), command).await
     }
 
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
@@ -515,19 +559,25 @@ impl MetaService for MetadataServer {
         let term = self.read_barrier().await?;
         // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
         let ids = self.stripe_ids(term, request.stripes).await?;
-        let (records, _) = self.located_nodes(term)?;
+        let (records, machines) = self.located_nodes(term)?;
+        let policy =
+            MachineSafePlacement { policy: &*self.policy, topology: &machines.topology, profile: request.profile };
+        let on_disk = Allocate { shard_bytes: request.shard_bytes + SHARD_OVERHEAD_BYTES, ..request.clone() };
         {
             // One lock for both steps. Otherwise another request could take the space that this one has found.
             let mut tracker = self.node_tracker.lock();
-            let on_disk = Allocate { shard_bytes: request.shard_bytes + SHARD_OVERHEAD_BYTES, ..request.clone() };
             if !tracker.for_term(term).is_full(&records, &on_disk) {
-                return Ok(tracker.allocate(&*self.policy, &records, &request, ids)?);
+                return Ok(tracker.allocate(&policy, &records, &request, ids)?);
             }
         }
-        if self.note_refused_write().await? {
+        if self.note_refused_write(on_disk).await? {
             return Err(space_is_being_freed().into());
         }
-        Ok(self.node_tracker.lock().for_term(term).allocate(&*self.policy, &records, &request, ids)?)
+        if request.avoid.contains(&FOR_COMPACTION) {
+            let message = "no space: too few storage nodes have room to store moved data with full redundancy";
+            return Err(Error::new(ErrorKind::NoSpace, message).into());
+        }
+        Ok(self.node_tracker.lock().for_term(term).allocate(&policy, &records, &request, ids)?)
     }
 
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault> {
@@ -545,7 +595,7 @@ impl MetaService for MetadataServer {
         if !beat.damaged.is_empty() {
             self.proposer.propose_internal(InternalOp::Damaged(beat.damaged)).await?;
         }
-        let (node, before) = (beat.node, self.garbage_before());
+        let (node, (before, kept_before)) = (beat.node, self.garbage_before(term, beat.node)?);
         let reply = move |view: &dyn KvRead| {
             let map = state::map(view)?.version;
             if state::restored_backup(view)?.is_some() {
@@ -553,7 +603,11 @@ impl MetaService for MetadataServer {
                 return Ok(HeartbeatReply { map, delete: Vec::new(), horizon: StripeId(0) });
             }
             let mut delete = state::given_up_shards(view, node, DELETE_MAX)?;
-            delete.extend(state::garbage_shards(view, node, before, DELETE_MAX)?);
+            let mut garbage = state::garbage_shards(view, node, before, DELETE_MAX)?;
+            if let Some(time) = kept_before.filter(|_| garbage.is_empty()) {
+                garbage = state::garbage_within(view, node, state::kept_before(time), DELETE_MAX)?;
+            }
+            delete.extend(garbage);
             Ok(HeartbeatReply { map, delete, horizon: state::horizon(view)? })
         };
         Ok(self.read(reply).await?)

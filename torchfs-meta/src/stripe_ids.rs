@@ -31,6 +31,11 @@ impl StripeIdPool {
         self.runs.push_back(first.0..first.0 + u64::from(count));
     }
 
+    /// Gives up the reserved ids, so that all later ones are higher.
+    pub fn skip_reserved(&mut self) {
+        self.runs.clear();
+    }
+
     /// Takes `count` ids. Returns `None` if fewer are left.
     pub fn take(&mut self, count: u32) -> Option<Vec<StripeId>> {
         if self.left() < u64::from(count) {

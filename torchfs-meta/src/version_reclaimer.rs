@@ -3,20 +3,21 @@
 //! A nearly full cluster drops removed snapshots, and then earlier versions that ended before the grace period of
 //! garbage. If a write finds no space, the grace period ends too: only files that are reported as open stay.
 
+mod full_nodes;
 mod sweep;
 
-use crate::reclaim_progress::Sweep;
+use crate::reclaim_progress::{SpaceNeed, Sweep};
 use crate::service::MetadataServer;
-use crate::state;
+use crate::state::{self, BackupHold};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{
-    BACKUP_HOLD, DROPPED_AGE, FORMAT_LEVEL_VERSIONS, MetaOp, Timestamp, VERSIONS_DROPPED_MAX,
+    Allocate, BACKUP_HOLD, DROPPED_AGE, FORMAT_LEVEL_VERSIONS, MetaOp, Timestamp, VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
-use torchfs_protocol::{InodeId, Result};
+use torchfs_protocol::{InodeId, NodeId, Result};
 use tracing::info;
 
 /// Versions are dropped while the storage nodes are fuller than this together, in percent.
@@ -165,33 +166,53 @@ impl MetadataServer {
     }
 
     /// Bytes that the storage nodes use above the limit. Garbage does not count, because it is deleted soon.
-    pub(crate) fn excess_bytes(&self, term: u64) -> Result<u64> {
+    fn excess_bytes(&self, term: u64) -> Result<u64> {
+        self.bytes_above_limit(term, 0)
+    }
+
+    /// Whether the cluster would be above the limit without all earlier versions, too.
+    pub(crate) fn is_nearly_full(&self, term: u64) -> Result<bool> {
+        let (excess, view) = (self.excess_bytes(term)?, self.state.view()?);
+        Ok(excess > 0 && {
+            let profile = state::root_profile(&*view)?;
+            excess / profile.shards() as u64 >= state::retained_bytes(&*view)? / u64::from(profile.data)
+        })
+    }
+
+    /// Of the garbage, only `staying_bytes` count.
+    fn bytes_above_limit(&self, term: u64, staying_bytes: u64) -> Result<u64> {
         let view = self.state.view()?;
-        let nodes = self.node_tracker.lock().for_term(term).candidates(&state::nodes(&*view)?, &[], usize::MAX);
+        let nodes = self.node_tracker.lock().for_term(term).with_reserve(&state::nodes(&*view)?);
         let (mut used, mut capacity) = (0, 0);
         for node in nodes.iter().filter(|node| node.capacity_bytes > 0) {
             used += u128::from(node.used_bytes);
             capacity += u128::from(node.capacity_bytes);
         }
-        let limit = capacity * FULLNESS_MAX_PERCENT / 100 + u128::from(state::garbage_bytes(&*view)?);
+        let limit = capacity * FULLNESS_MAX_PERCENT / 100
+            + u128::from(state::garbage_bytes(&*view)?.saturating_sub(staying_bytes));
         Ok(u64::try_from(used.saturating_sub(limit)).unwrap_or(u64::MAX))
     }
 
     /// Notes that a write has found no space. Returns whether it should wait, because deleted data gives way.
-    pub(crate) async fn note_refused_write(&self) -> Result<bool> {
+    pub(crate) async fn note_refused_write(&self, request: Allocate) -> Result<bool> {
         if self.is_deletion_suspended()? {
             return Ok(false);
         }
         let (now, time) = (Instant::now(), self.proposer.cluster_time());
+        let garbage_bytes = state::garbage_bytes(&*self.state.view()?)?;
         let (began, last_deletion) = {
             let mut progress = self.reclaim.lock();
+            // The next heartbeats take new garbage, also late in a shortage.
+            if std::mem::replace(&mut progress.garbage_bytes, garbage_bytes) < garbage_bytes {
+                progress.last_deletion = Some(now);
+            }
             let shortage = progress.shortage.filter(|(_, last)| last.elapsed() < SHORTAGE_PAUSE);
             let began = shortage.map_or(now, |(first, _)| first);
-            progress.shortage = Some((began, now));
+            (progress.shortage, progress.refused) = (Some((began, now)), Some(request));
             (began, progress.last_deletion)
         };
         // Garbage that stays is on nodes that are down.
-        let has_garbage = state::garbage_bytes(&*self.state.view()?)? > 0;
+        let has_garbage = garbage_bytes > 0;
         let is_deleting = is_within(last_deletion, DELETION_TIME);
         let just_dropped = time.minus(DROPPED_AGE + STEP_EFFECT_MAX)..time.minus(DROPPED_AGE / 2);
         let is_collecting = !self.closed_orphans(just_dropped).await?.is_empty();
@@ -208,16 +229,35 @@ impl MetadataServer {
         Ok(may_drop || is_sweeping || is_within(progress.last_drop, STEP_EFFECT_MAX))
     }
 
-    /// Storage nodes delete the garbage from before this time: all of it while writes find no space.
-    pub(crate) fn garbage_before(&self) -> Timestamp {
-        match self.are_writes_refused() {
-            true => self.proposer.cluster_time().plus(BACKUP_HOLD),
-            false => self.grace_start(),
-        }
+    /// A node deletes the garbage from before the first time: all of it while files find no space. Of the stripes that
+    /// backups keep, it deletes those that were freed before the second one.
+    pub(crate) fn garbage_before(&self, term: u64, node: NodeId) -> Result<(Timestamp, Option<Timestamp>)> {
+        let (need, shortage) = {
+            let progress = self.reclaim.lock();
+            (progress.nodes.get(&node).copied(), progress.shortage)
+        };
+        let is_urgent = self.are_writes_refused() || need == Some(SpaceNeed::Now);
+        let before = if is_urgent { self.proposer.cluster_time().plus(BACKUP_HOLD) } else { self.grace_start() };
+        let Some(hold) = BackupHold::read(&*self.state.view()?)?.filter(|hold| hold.kept_bytes > 0) else {
+            return Ok((before, None));
+        };
+        // Other garbage has had its time.
+        let is_lasting =
+            self.are_writes_refused() && shortage.is_some_and(|(first, last)| last >= first + DELETION_TIME);
+        let gives_way = is_lasting || need.is_some() || self.bytes_above_limit(term, hold.kept_bytes)? > 0;
+        Ok((before, Some(if gives_way { before } else { before.min(hold.needed_from()) })))
+    }
+
+    /// Whether the last write that found no space, a moment ago, would still find none.
+    pub(crate) fn does_write_wait(&self, term: u64) -> Result<bool> {
+        let refused = self.reclaim.lock().refused.clone();
+        let Some(refused) = refused.filter(|_| self.are_writes_refused()) else { return Ok(false) };
+        let nodes = state::nodes(&*self.state.view()?)?;
+        Ok(self.node_tracker.lock().for_term(term).is_full(&nodes, &refused))
     }
 
     /// Whether a write has found no space a moment ago.
-    pub(crate) fn are_writes_refused(&self) -> bool {
+    fn are_writes_refused(&self) -> bool {
         is_within(self.reclaim.lock().shortage.map(|(_, last)| last), SHORTAGE_PAUSE)
     }
 

@@ -150,6 +150,14 @@ table! {
         "stripes with more bad shards than parity that storage nodes try to restore";
     META_LOST_STRIPES: Gauge["node"] = "torchfs_meta_lost_stripes",
         "stripes whose content cannot be restored";
+    META_CROWDED_STRIPES: Gauge["node"] = "torchfs_meta_crowded_stripes",
+        "whole stripes with too many shards on one machine or rack";
+    META_BACKUP_AGE: Gauge["node"] = "torchfs_meta_backup_age_seconds",
+        "age of the latest backup of the metadata; -1 if there is none";
+    META_BACKUP_LOST_DATA: Gauge["node"] = "torchfs_meta_backup_lost_data",
+        "1 if deleted files of the latest backup had to give way, else 0";
+    CERTIFICATE_EXPIRY: Gauge["holder"] = "torchfs_certificate_expiry_timestamp_seconds",
+        "when the certificate of this node or client expires, as Unix time";
     META_LEASES: Gauge["node"] = "torchfs_meta_leases", "clients with a lease; each change waits for all of them";
     META_WATCHES: Counter = "torchfs_meta_watches_total", "answered watches: requests of clients that wait for changes";
     META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that asked for a lease and got none";

@@ -67,6 +67,8 @@ pub struct RequestCounters {
     storage_writes: RequestLatency,
     read_bytes: Counter,
     written_bytes: Counter,
+    /// The same two, without the other clients of the process.
+    own_bytes: [AtomicU64; 2],
 }
 
 /// The requests that the nodes of this process answer.
@@ -120,6 +122,7 @@ impl RequestCounters {
             storage_writes: latency("storage_write"),
             read_bytes: read_bytes.clone(),
             written_bytes: written_bytes.clone(),
+            own_bytes: Default::default(),
         }
     }
 
@@ -135,6 +138,23 @@ impl RequestCounters {
         let result = request.await;
         latency.add(start.elapsed(), result.as_ref().is_err_and(is_failure));
         result
+    }
+
+    fn count_read(&self, bytes: u64) {
+        self.read_bytes.increment(bytes);
+        self.own_bytes[0].fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn count_written(&self, bytes: u64) {
+        self.written_bytes.increment(bytes);
+        self.own_bytes[1].fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// The bytes that were read from storage nodes so far, and those that were written.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn storage_bytes(&self) -> [u64; 2] {
+        self.own_bytes.each_ref().map(|bytes| bytes.load(Ordering::Relaxed))
     }
 
     /// Returns the statistics so far.
@@ -239,33 +259,33 @@ impl ShardStore for Observed<dyn ShardStore> {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let bytes = data.len() as u64;
         self.requests.watch(&self.requests.storage_writes, self.inner.put(shard, data, checksums), |_| true).await?;
-        self.requests.written_bytes.increment(bytes);
+        self.requests.count_written(bytes);
         Ok(())
     }
 
     async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let (bytes, put) = (data.len() as u64, self.inner.put_without_replacing(shard, data, checksums));
         self.requests.watch(&self.requests.storage_writes, put, |_| true).await?;
-        self.requests.written_bytes.increment(bytes);
+        self.requests.count_written(bytes);
         Ok(())
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
         let blocks = self.requests.watch(&self.requests.storage_reads, self.inner.get(read), |_| true).await?;
-        self.requests.read_bytes.increment(blocks.data.len() as u64);
+        self.requests.count_read(blocks.data.len() as u64);
         Ok(blocks)
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
         let answers = self.requests.watch(&self.requests.storage_reads, self.inner.get_many(reads), |_| true).await?;
-        self.requests.read_bytes.increment(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
+        self.requests.count_read(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
         Ok(answers)
     }
 
     async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
         let get = self.inner.get_with_keys(reads);
         let answers = self.requests.watch(&self.requests.storage_reads, get, |_| true).await?;
-        self.requests.read_bytes.increment(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
+        self.requests.count_read(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
         Ok(answers)
     }
 

@@ -11,6 +11,9 @@ use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{NodeId, StripeId};
 
+/// Each hourly task asks metadata about so many shards, and goes on there in the next hour.
+pub(crate) const HOURLY_SHARDS: usize = 32 * 1024;
+
 /// Held for reading while a shard is stored and reported, and for writing while copies of moved shards are deleted.
 /// Otherwise, a shard that has just come back to this node could be deleted as an old copy. It contains the
 /// time until which a failed report may still take effect.

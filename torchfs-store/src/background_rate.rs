@@ -17,22 +17,44 @@ const BUSY_FACTOR: u32 = 8;
 pub(crate) struct BackgroundRate {
     store: Arc<dyn StorageEngine>,
     bytes_per_second: u64,
+    /// The rate of repair that the cluster has set.
+    of_repair: Mutex<Option<u64>>,
     next: Mutex<Instant>,
 }
 
 impl BackgroundRate {
     pub(crate) fn new(store: Arc<dyn StorageEngine>, bytes_per_second: u64) -> Self {
-        BackgroundRate { store, bytes_per_second: bytes_per_second.max(1), next: Mutex::new(Instant::now()) }
+        BackgroundRate {
+            store,
+            bytes_per_second: bytes_per_second.max(1),
+            of_repair: Mutex::default(),
+            next: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(crate) fn set_for_repair(&self, bytes_per_second: Option<u64>) {
+        *self.of_repair.lock() = bytes_per_second;
+    }
+
+    /// As [`BackgroundRate::admit`], but a rate of the cluster holds whether the node is busy or not.
+    pub(crate) async fn admit_repair(&self, bytes: usize) {
+        let rate = *self.of_repair.lock();
+        let Some(rate) = rate else { return self.admit(bytes).await };
+        self.take_turn(Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)).await;
     }
 
     /// Waits until `bytes` more may be read or written.
     pub(crate) async fn admit(&self, bytes: usize) {
         let time = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
         let is_busy = self.store.requests() > BUSY_REQUESTS;
+        self.take_turn(if is_busy { time * BUSY_FACTOR } else { time }).await;
+    }
+
+    async fn take_turn(&self, time: Duration) {
         let begin = {
             let mut next = self.next.lock();
             let begin = Instant::now().max(*next);
-            *next = begin + if is_busy { time * BUSY_FACTOR } else { time };
+            *next = begin + time;
             begin
         };
         sleep_until(begin).await;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::blocking::blocking;
 use torchfs_core::meta::MetaSession;
+use torchfs_core::meta::maintenance::PeerUsage;
 use torchfs_core::rpc::{Endpoint, MetaClient, Security, are_outdated, authority_at, join, join_with_secret, renew};
 use torchfs_core::security::{
     Encryption, JoinSecret, Role, SecurityState, SeenCertificates, TlsConfig, TlsCredentials, TokenId,
@@ -185,7 +186,8 @@ impl NodeCertificate {
             let endpoint = Endpoint::default().following_security(self.security());
             self.install(renew(&metas, &endpoint, self.role).await?.0).await?;
         }
-        Ok(())
+        let usage = PeerUsage::of(self.security.borrow().tls.as_ref().and_then(|tls| tls.credentials()));
+        meta.report_usage(usage).await.map(drop)
     }
 
     /// Refuses revoked certificates, and connections without TLS if they are not possible any more.

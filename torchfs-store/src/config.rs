@@ -6,7 +6,7 @@ use torchfs_core::placement::FailureDomain;
 use torchfs_core::security::{Encryption, JoinToken, Keyring};
 
 /// The default of [`StoreConfig::background_bytes_per_second`].
-pub const BACKGROUND_BYTES_PER_SECOND: u64 = 100 << 20;
+pub const BACKGROUND_BYTES_PER_SECOND: u64 = torchfs_core::meta::maintenance::REPAIR_BYTES_PER_SECOND;
 
 /// Settings of a storage node.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@
 //! - Copies of shards that have moved to another node, or that their writer sent to two nodes. The other node must
 //!   confirm that it has the shard.
 
-use crate::background::BackgroundWork;
+use crate::background::{BackgroundWork, HOURLY_SHARDS};
 use crate::claim::RESTORED_HORIZON;
 use crate::heartbeat::delete_all;
 use std::collections::BTreeSet;
@@ -17,32 +17,23 @@ use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
-/// Garbage only costs space, and a collection queries metadata for every stripe on the node.
+/// Garbage only costs space.
 const COLLECT_EVERY: Duration = Duration::from_secs(3600);
 
-/// How often the node asks metadata whether shards are moving. The answer covers the last minute.
-const STATUS_INTERVAL: Duration = Duration::from_secs(50);
-
-/// While shards move between nodes, their old copies are deleted after this time.
-const COLLECT_MOVED_EVERY: Duration = Duration::from_secs(300);
+/// How often the node asks the leader for its orders.
+const ORDERS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Stripes whose records are requested at a time.
 const STRIPES_AT_ONCE: usize = 512;
 
 /// Deletes shards that no file needs.
 impl BackgroundWork {
-    /// Runs a collection every hour, and more often while shards move.
+    /// Runs a collection every hour. Only the first one examines all shards.
     pub(crate) async fn keep_collecting(self) {
-        let (mut last, mut have_shards_moved) = (Instant::now(), false);
+        let (mut after, mut shards) = (None, usize::MAX);
         loop {
-            tokio::time::sleep(STATUS_INTERVAL).await;
-            have_shards_moved |= self.are_shards_moving().await;
-            let interval = if have_shards_moved { COLLECT_MOVED_EVERY } else { COLLECT_EVERY };
-            if last.elapsed() < interval {
-                continue;
-            }
-            (last, have_shards_moved) = (Instant::now(), false);
-            match self.collect().await {
+            tokio::time::sleep(COLLECT_EVERY).await;
+            match self.collect_some(&mut after, std::mem::replace(&mut shards, HOURLY_SHARDS)).await {
                 Ok(0) => {}
                 Ok(shards) => info!(shards, "deleted shards that no file needs from this node"),
                 Err(error) => warn!(%error, "cannot collect garbage; the next attempt is in an hour"),
@@ -50,28 +41,50 @@ impl BackgroundWork {
         }
     }
 
-    async fn are_shards_moving(&self) -> bool {
-        // Metadata of an earlier release does not know the query, and moves none.
-        let status = self.meta.repair_status().await;
-        status.is_ok_and(|status| status.bytes_per_second > 0)
+    /// Takes the rate of repair from the leader, and deletes the old copies of the shards that it has moved.
+    pub(crate) async fn follow_orders(self) {
+        loop {
+            let followed = async {
+                let orders = self.meta.node_orders(self.store.identity().uuid).await?;
+                self.rate.set_for_repair(orders.repair_bytes_per_second);
+                self.delete_moved(if self.deletion_horizon().is_some() { &orders.moved } else { &[] }).await
+            };
+            if let Err(error) = followed.await {
+                tracing::debug!(%error, "cannot follow the orders of the leader");
+            }
+            tokio::time::sleep(ORDERS_INTERVAL).await;
+        }
+    }
+
+    /// The low watermark; `None` while nothing may be deleted.
+    fn deletion_horizon(&self) -> Option<StripeId> {
+        self.horizon.borrow().filter(|horizon| *horizon != RESTORED_HORIZON)
     }
 
     /// Deletes shards of abandoned stripes below the low watermark, and copies of moved shards. Then removes empty
     /// directories. Returns the number of deleted shards.
     pub(crate) async fn collect(&self) -> Result<usize> {
-        let Some(horizon) = self.horizon.borrow().filter(|horizon| *horizon != RESTORED_HORIZON) else { return Ok(0) };
+        self.collect_some(&mut None, usize::MAX).await
+    }
+
+    /// Goes on after a shard, until so many were in pages without garbage.
+    async fn collect_some(&self, after: &mut Option<ShardId>, mut shards_left: usize) -> Result<usize> {
+        let Some(horizon) = self.deletion_horizon() else { return Ok(0) };
         let mut deleted = 0;
-        let mut after = None;
-        loop {
-            let page = self.store.list(after, LIST_ENTRIES_MAX as u32).await?;
-            let Some(last) = page.last() else { break };
-            after = Some(last.shard);
+        while shards_left > 0 {
+            let page = self.store.list(*after, LIST_ENTRIES_MAX as u32).await?;
+            *after = page.last().map(|last| last.shard);
+            if page.is_empty() {
+                self.store.remove_empty_groups().await?;
+                break;
+            }
             let shards: Vec<ShardId> = page.iter().map(|stat| stat.shard).collect();
             let old = shards.iter().copied().take_while(|shard| shard.stripe < horizon).collect();
-            deleted += self.delete_abandoned(old).await?;
-            deleted += self.delete_moved(&shards).await?;
+            match self.delete_abandoned(old).await? + self.delete_moved(&shards).await? {
+                0 => shards_left = shards_left.saturating_sub(shards.len()),
+                some => deleted += some,
+            }
         }
-        self.store.remove_empty_groups().await?;
         Ok(deleted)
     }
 

@@ -1,9 +1,10 @@
-//! The inventory: compares the shards on this disk with the shards that files need from this node, after each start and
-//! once an hour.
+//! The inventory: compares the shards on this disk with the shards that files need from this node: all after each start,
+//! and a part each hour.
 //!
 //! Metadata learns of missing shards before a client reads them. It also learns of shards that were reported as damaged
 //! or missing and are good again, for example after their disk was mounted.
 
+use crate::background::HOURLY_SHARDS;
 use crate::engine::{StorageEngine, usable_hash};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -12,10 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::meta::{MetaOp, MetaSession, NodeShard};
-use torchfs_core::{ErrorKind, NodeId, Result, ShardId};
+use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
-/// Each inventory queries metadata for every stripe on the node.
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);
 
 /// Pause after a failure. Metadata may be unreachable or in the middle of an upgrade.
@@ -35,9 +35,11 @@ pub(crate) struct Differences {
 
 /// Runs inventories until dropped.
 pub(crate) async fn run(store: Arc<dyn StorageEngine>, meta: MetaSession) {
+    let (mut after, mut shards) = (None, usize::MAX);
     loop {
-        let pause = match compare(&*store, &meta).await {
+        let pause = match compare_some(&*store, &meta, &mut after, shards).await {
             Ok(Differences { missing, good }) => {
+                shards = HOURLY_SHARDS;
                 if missing > 0 {
                     warn!(missing, "shards that files need are not in {}", store.root().display());
                 }
@@ -57,10 +59,20 @@ pub(crate) async fn run(store: Arc<dyn StorageEngine>, meta: MetaSession) {
 
 /// Compares all shards once and reports the differences.
 pub(crate) async fn compare(store: &dyn StorageEngine, meta: &MetaSession) -> Result<Differences> {
+    compare_some(store, meta, &mut None, usize::MAX).await
+}
+
+/// Goes on after a stripe, until so many shards were in pages without a missing one.
+async fn compare_some(
+    store: &dyn StorageEngine,
+    meta: &MetaSession,
+    after: &mut Option<StripeId>,
+    mut shards_left: usize,
+) -> Result<Differences> {
     let mut differences = Differences::default();
     let Some(registration) = store.identity().registration else { return Ok(differences) };
-    let mut pages = pages(meta, registration.node);
-    while let Some(page) = pages.try_next().await? {
+    loop {
+        let (page, before) = (meta.node_shards(registration.node, *after).await?, differences.missing);
         for shards in page.chunks(REPORT_MAX) {
             let with = |is_bad: bool| -> Vec<ShardId> {
                 shards.iter().filter(|found| found.is_bad == is_bad).map(|found| found.shard).collect()
@@ -76,8 +88,12 @@ pub(crate) async fn compare(store: &dyn StorageEngine, meta: &MetaSession) -> Re
                 report_good(meta, registration.node, good).await?;
             }
         }
+        *after = page.last().map(|last| last.shard.stripe);
+        shards_left = shards_left.saturating_sub(if differences.missing == before { page.len() } else { 0 });
+        if page.is_empty() || shards_left == 0 {
+            return Ok(differences);
+        }
     }
-    Ok(differences)
 }
 
 async fn report_good(meta: &MetaSession, node: NodeId, good: Vec<(ShardId, ShardHash)>) -> Result<()> {

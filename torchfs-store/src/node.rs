@@ -213,6 +213,7 @@ impl StoreNode {
         let spawn = |task: BoxFuture<'static, ()>| drop(tasks.spawn(stop.clone().run_until_cancelled_owned(task)));
         spawn(Box::pin(background.clone().keep_collecting()));
         spawn(Box::pin(background.clone().keep_repairing()));
+        spawn(Box::pin(background.clone().follow_orders()));
         spawn(Box::pin(background.clone().keep_claiming()));
         spawn(Box::pin(background.clone().keep_scrubbing()));
         spawn(Box::pin(check_headers(store.clone())));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use torchfs_core::meta::{MetaSession, NodeState, StripeCondition};
-use torchfs_core::{NodeId, Result, StripeId};
+use torchfs_core::meta::{MetaSession, NodeState, StripeCondition, StripeSpread};
+use torchfs_core::{ErrorKind, NodeId, Result, StripeId};
 
 /// Stripes that were written without the node hold it while repair mends them. Repair looks every five seconds.
 const REPAIR_PATIENCE: Duration = Duration::from_secs(20);
@@ -34,17 +34,33 @@ impl ReadinessCheck {
             return Ok(Some(format!("the metadata leader does not list storage node {node} as up")));
         }
         let mut search = self.0.lock().await;
-        // The leader reads all degraded stripes for its health, so it is asked no longer than needed.
         if search.is_done {
             return Ok(None);
         }
         let health = meta.health().await?;
         let (degraded, all) = (health.status.degraded_stripes, health.status.stripes);
         let survives_a_restart = health.storage.failures_tolerated > 0;
+        if let Some(reason) = crowding(meta).await? {
+            return Ok(Some(reason));
+        }
         search.is_done = degraded == 0
             || (search.has_repair_stalled(degraded) && survives_a_restart && search.are_own_whole(meta, node).await?);
         Ok((!search.is_done).then(|| format!("{degraded} of {all} stripes lack redundancy: `torchfs status` says why")))
     }
+}
+
+/// Why the next machine must wait for stripes that are being spread. A leader of an earlier release spreads none by itself.
+async fn crowding(meta: &MetaSession) -> Result<Option<String>> {
+    if meta.overview().await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
+        return Ok(None);
+    }
+    Ok(match meta.machine_health().await?.stripes {
+        None => Some("the metadata leader still counts the stripes".to_owned()),
+        Some(StripeSpread { failures_tolerated: Some(0), crowded_stripes: stripes @ 1.. }) => {
+            Some(format!("{stripes} stripes have too many shards on one machine: `torchfs status` shows their repair"))
+        }
+        Some(_) => None,
+    })
 }
 
 impl RedundancySearch {

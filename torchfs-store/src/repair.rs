@@ -71,7 +71,7 @@ impl BackgroundWork {
 
     async fn store_shard(&self, next: ShardMove, node: NodeId) -> Result<()> {
         let (shard, from, index) = (next.shard(), next.from(), next.index);
-        self.rate.admit(next.stripe.shape.shard_len(index.into())).await;
+        self.rate.admit_repair(next.stripe.shape.shard_len(index.into())).await;
         let stripe = Arc::new(next.stripe);
         let bytes = self.stripes.read_shard(&stripe, index).await?;
         let checksums = block_checksums(&bytes);

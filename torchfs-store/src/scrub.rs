@@ -4,13 +4,13 @@
 //! Each shard has a fixed point in the period, derived from its id. Each hour the node reads the shards whose point has
 //! passed since the last pass. A restart delays them but skips none.
 //!
-//! - Shards that earlier releases wrote have no hash in metadata. The node reads them in the next pass, whenever their
-//!   turn is, and reports their hashes.
+//! - Shards that earlier releases wrote have no hash in metadata. The node reports it when it reads them. A small
+//!   node does so in the next pass, whenever their turn is.
 //! - An administrator can start a full pass, which reads all shards at once ([`torchfs_core::shard::ScrubControl`]).
 //! - For each shard, the node also reads one block of another shard of the same stripe. So the cluster notices a node
 //!   that has lost or discarded its data, even if that node reports nothing.
 
-use crate::background::BackgroundWork;
+use crate::background::{BackgroundWork, HOURLY_SHARDS};
 use crate::engine::usable_hash;
 use crate::inventory;
 use futures::TryStreamExt;
@@ -24,6 +24,7 @@ use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::NodeShard;
 use torchfs_core::placement::stable_hash;
+use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
@@ -76,7 +77,12 @@ impl BackgroundWork {
     pub(crate) async fn hourly_pass(&self, now: u64) -> ScrubResult {
         let store = self.store.clone();
         let last = blocking(move || store.last_scrub()).await.unwrap_or_default().unwrap_or(now).min(now);
-        let result = self.pass(last..now, |_| {}).await;
+        let store = self.store.clone();
+        let is_small = blocking(move || store.load()).await.is_ok_and(|load| load.shards <= HOURLY_SHARDS as u64);
+        let result = match is_small && self.meta.unhashed_stripes().await != Ok(Some(0)) {
+            true => self.pass(last..now, |_| {}).await,
+            false => self.pass_over_disk(last..now).await,
+        };
         if result.bad > 0 || result.hashed > 0 {
             info!(read = result.read, bad = result.bad, hashed = result.hashed, "verified shards");
         }
@@ -118,6 +124,22 @@ impl BackgroundWork {
             after = Some(last.shard.stripe);
             for shards in page.chunks(STRIPES_AT_ONCE) {
                 result = repeat_until_done(|| self.verify_some(node(), shards, &window, result, &show)).await;
+            }
+        }
+    }
+
+    /// As [`BackgroundWork::pass`], but asks metadata only about the shards that are due. The inventory finds missing ones.
+    async fn pass_over_disk(&self, window: Range<u64>) -> ScrubResult {
+        let (mut result, mut after) = (ScrubResult::default(), None);
+        loop {
+            let page = repeat_until_done(|| self.store.list(after, LIST_ENTRIES_MAX as u32)).await;
+            let Some(last) = page.last() else { return result };
+            after = Some(last.shard);
+            let due = page.iter().map(|stat| stat.shard).filter(|shard| is_due(*shard, &window));
+            let (due, node) =
+                (due.map(|shard| NodeShard { shard, is_bad: false }).collect::<Vec<_>>(), *self.number.borrow());
+            for shards in due.chunks(STRIPES_AT_ONCE) {
+                result = repeat_until_done(|| self.verify_some(node, shards, &window, result, &|_| {})).await;
             }
         }
     }

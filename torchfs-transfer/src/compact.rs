@@ -1,5 +1,5 @@
-//! [`compact_tree`]: moves small files into shared stripes, if they were written one by one, or if most of the files in
-//! their stripe were deleted.
+//! [`compact_tree`]: moves small files into shared stripes, if they were written one by one, or if a fifth of
+//! their stripe was deleted.
 //!
 //! A small file that is alone in its stripe takes up to three times its size, because parity shards are as long as its
 //! data. In a shared stripe it takes 1.5 times its size with the default erasure code, and files of a directory are read
@@ -13,7 +13,14 @@
 #[cfg(test)]
 mod compact_test;
 mod ledger;
+mod recode;
+#[cfg(test)]
+mod recode_test;
+mod recoder;
 mod source_file;
+
+pub use recode::{RecodeReport, recode_tree};
+pub(crate) use recoder::recode_entries;
 
 use crate::Progress;
 use bytes::Bytes;
@@ -25,7 +32,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use torchfs_core::client::bulk::write_packed;
 use torchfs_core::content::ListedStripes;
-use torchfs_core::layout::{Profile, Stripe, StripeShape};
+use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{
     Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
@@ -37,6 +44,9 @@ use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Resul
 
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;
+
+/// A stripe that finds no space is halved down to shards of this size.
+const HALVED_SHARD_BYTES_MIN: u32 = 256 << 10;
 
 /// Which files to move, and how fast.
 #[derive(Clone, Copy, Debug, Default)]
@@ -173,6 +183,8 @@ struct Compactor<'a> {
     wasteful_directories: HashSet<RemotePath>,
     ledger: StripeLedger,
     report: CompactReport,
+    /// Whether not even a small stripe has found space.
+    is_full: bool,
 }
 
 impl<'a> Compactor<'a> {
@@ -192,6 +204,7 @@ impl<'a> Compactor<'a> {
             wasteful_directories,
             ledger,
             report,
+            is_full: false,
         }
     }
 
@@ -299,7 +312,7 @@ impl<'a> Compactor<'a> {
         };
         let is_recent = self.options.unchanged_since.is_some_and(|since| file.attr.ctime > since);
         let is_wasteful = file.extents().iter().any(|(_, source)| source.is_wasteful());
-        let Some(profile) = file.attr.profile.filter(|_| !is_recent && is_wasteful) else { return };
+        let Some(profile) = file.profile().filter(|_| !is_recent && is_wasteful) else { return };
         if file.attr.is_frozen() && upwards(directory).any(|path| self.indexed.contains(&path)) {
             self.unmovable.insert(file.attr.ino);
         }
@@ -362,7 +375,7 @@ impl<'a> Compactor<'a> {
     async fn write_part(&self, part: &SourceFile, shape: StripeShape) -> Result<bool> {
         let writer = self.client.for_upload();
         let Some(content) = part.read_unchanged(self.client).await? else { return Ok(false) };
-        let stripe = writer.stripes().write(shape, content).await?;
+        let stripe = writer.stripes().for_compaction().write(shape, content).await?;
         self.commit(part, &stripe, 0).await
     }
 
@@ -387,6 +400,14 @@ impl<'a> Compactor<'a> {
             true => Ok(files().map(|file| file.attr.ino).collect()),
             false => self.with_pause(self.write(&packed)).await,
         };
+        if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace) {
+            // The reserve of a small, full cluster is less than a stripe. The first half may free the space for the second.
+            if count > 1 && packed.shape.shard_bytes > HALVED_SHARD_BYTES_MIN && !self.is_full {
+                self.progress.files_total.fetch_sub(count, Relaxed);
+                return Box::pin(self.move_halves(packed)).await;
+            }
+            self.is_full = true;
+        }
         self.progress.files.fetch_add(count, Relaxed);
         for file in files() {
             match moved.as_ref().is_ok_and(|moved| moved.contains(&file.attr.ino)) {
@@ -404,6 +425,18 @@ impl<'a> Compactor<'a> {
         }
     }
 
+    async fn move_halves(&mut self, PackedStripe { shape, mut places }: PackedStripe<SourceFile>) {
+        places.sort_by_key(|place| place.file.extents().first().map(|(extent, _)| extent.stripe));
+        let second = places.split_off(places.len() / 2);
+        for half in [places, second] {
+            let mut packer = StripePacker::new(shape.profile);
+            let full: Vec<_> = half.into_iter().filter_map(|place| packer.push(place.file, place.len)).collect();
+            for packed in full.into_iter().chain(packer.finish()) {
+                self.move_files(packed).await;
+            }
+        }
+    }
+
     /// Returns the files that are in the new stripe.
     async fn write(&self, packed: &PackedStripe<SourceFile>) -> Result<HashSet<InodeId>> {
         let writer = self.client.for_upload();
@@ -411,25 +444,28 @@ impl<'a> Compactor<'a> {
         let contents: Vec<Option<Bytes>> = futures::stream::iter(reads).buffered(FILES_AT_ONCE).try_collect().await?;
         let found = packed.places.iter().zip(contents).filter_map(|(place, data)| Some((place, (place.offset, data?))));
         let (unchanged, contents): (Vec<&_>, Vec<_>) = found.unzip();
-        let stripe = write_packed(writer.stripes(), packed.shape, contents).await?;
+        let stripe = write_packed(&writer.stripes().for_compaction(), packed.shape, contents).await?;
         let commits: Vec<_> = unchanged.iter().map(|place| self.commit(&place.file, &stripe, place.offset)).collect();
         let are_moved: Vec<bool> = futures::stream::iter(commits).buffered(FILES_AT_ONCE).try_collect().await?;
         let moved = unchanged.iter().zip(are_moved).filter(|(_, is_moved)| *is_moved);
         Ok(moved.map(|(place, _)| place.file.attr.ino).collect())
     }
 
-    /// Replaces extents by their copy at an offset of a stripe. Returns `false` if the file was changed or removed
-    /// meanwhile.
+    /// Replaces extents by their copy at an offset of a stripe.
     async fn commit(&self, file: &SourceFile, stripe: &Stripe, offset: u32) -> Result<bool> {
-        let Attr { ino, version, .. } = file.attr;
-        let (extents, stripes) = (file.extents_in(stripe.id, offset), vec![stripe.clone()]);
-        let change = ContentChange { extents, stripes, ..ContentChange::nothing() };
-        match self.client.namespace().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
-            // A client is not notified of its own changes, and may have the file open.
-            Ok(()) => self.client.refresh(ino).await.map(|_| true),
-            Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(false),
-            Err(error) => Err(error),
-        }
+        move_extents(self.client, &file.attr, file.extents_in(stripe.id, offset), stripe).await
+    }
+}
+
+/// Lets a file read the same bytes from a stripe. Returns `false` if the file was changed or removed meanwhile.
+async fn move_extents(client: &Client, file: &Attr, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
+    let Attr { ino, version, .. } = *file;
+    let change = ContentChange { extents, stripes: vec![stripe.clone()], ..ContentChange::nothing() };
+    match client.namespace().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
+        // A client is not notified of its own changes, and may have the file open.
+        Ok(()) => client.refresh(ino).await.map(|_| true),
+        Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

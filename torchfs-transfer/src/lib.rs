@@ -70,7 +70,7 @@ mod untrusted_test;
 mod walk;
 mod xattr;
 
-pub use compact::{CompactOptions, CompactReport, compact_tree};
+pub use compact::{CompactOptions, CompactReport, RecodeReport, compact_tree, recode_tree};
 pub use content_reader::ContentReader;
 pub use copy::{copy_tree, copy_tree_outcome};
 pub use daily_compaction::compact_if_due;

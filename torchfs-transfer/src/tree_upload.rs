@@ -4,6 +4,7 @@
 //! One task per stripe reads the content and writes the stripe. Several tasks run at a time, which keeps disk and
 //! network busy. The driver itself only asks for space, and waits for all stages at once.
 
+mod codes;
 mod commits;
 mod entries;
 mod room;
@@ -17,6 +18,7 @@ use crate::source::{FileItem, StripeSplitter};
 use crate::source_walk::Destination;
 use crate::tasks::{joined, stripes_in_flight};
 use crate::walk::{InodeSlot, SourceTree, WalkEvent};
+use codes::TreeCodes;
 use commits::BatchReply;
 use room::TreeRoom;
 use std::collections::{HashMap, VecDeque};
@@ -49,7 +51,9 @@ struct LargeUpload {
 #[derive(Debug)]
 pub struct TreeUpload<'a> {
     client: &'a Client,
+    /// The code of the files that are under way.
     profile: Profile,
+    codes: TreeCodes,
     /// `None` if no entry is a local file.
     source: Option<Arc<SourceTree>>,
     options: TreeOptions,
@@ -89,6 +93,7 @@ impl<'a> TreeUpload<'a> {
         TreeUpload {
             client,
             profile,
+            codes: TreeCodes::default(),
             source,
             options,
             report: TreeReport::default(),
@@ -152,19 +157,20 @@ impl<'a> TreeUpload<'a> {
                 break;
             }
             tokio::select! {
-                Some(done) = self.work.join_next() => self.finish_task(joined(done)??),
-                Some(done) = self.commits.join_next() => self.process_replies(joined(done)?)?,
-                count = found.recv_many(&mut entries, 64), if accepts => {
-                    walking = count > 0;
-                    for found in entries.drain(..) {
-                        self.admit(&found).await?;
-                        self.add_found(found);
-                    }
-                }
-            }
+                           Some(done) = self.work.join_next() => self.finish_task(joined(done)??),
+                           Some(done) = self.commits.join_next() => self.process_replies(joined(done)?)?,
+                           count = found.recv_many(&mut entries, 64), if accepts => {
+                               walking = count > 0;
+                               for found in entries.drain(..) {
+                                   self.choose_code(&found).await?;
+            self.admit(&found).await?;
+                                   self.add_found(found);
+                               }
+                           }
+                       }
         }
         assert!(!walking && self.ops.is_empty() && self.large.is_empty(), "everything found is settled");
-        Ok(())
+        self.recode_weaker().await
     }
 
     /// Stores and commits all entries that were added.

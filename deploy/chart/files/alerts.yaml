@@ -71,6 +71,35 @@ groups:
         annotations:
           summary: The storage node at {{ $labels.instance }} has found damaged shards.
           description: Repair restores them. Check the disk of this node, and empty it with `torchfs node drain` if it fails.
+      - alert: TorchFSBackupOld
+        expr: max by (namespace, job) (torchfs_meta_backup_age_seconds) > 25 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The latest backup of the metadata is {{ $value | humanizeDuration }} old.
+          description: Check the job that runs `torchfs meta backup`.
+      # The range bridges elections.
+      - alert: TorchFSNoBackup
+        expr: min by (namespace, job) (min_over_time(torchfs_meta_backup_age_seconds[5m])) < 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: The metadata has no backup, so the loss of its disks would lose all files.
+          description: Run `torchfs meta backup` regularly, and keep the file on another machine.
+      - alert: TorchFSBackupIncomplete
+        expr: max by (namespace, job) (torchfs_meta_backup_lost_data) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The latest backup names deleted files whose space was needed.
+          description: Run `torchfs meta backup`. If this returns, back up more often or add storage nodes.
+      - alert: TorchFSCertificateExpires
+        expr: torchfs_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          description: Read the log of that process, which says why the renewal fails.
       - alert: TorchFSFrequentElections
         expr: max by (namespace, job) (changes(torchfs_meta_term[30m])) > 5
         for: 5m

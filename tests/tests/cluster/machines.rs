@@ -46,13 +46,18 @@ fn files_survive_a_machine_after_the_commands_that_status_and_errors_name() {
     let _others = ["host=b", "host=c"].map(|domain| FurtherStore::start(&cluster, domain));
     cluster.wait_for_stores("up", 5);
     let status = cluster.status();
-    assert_eq!((machine_count(&status), &status["verdict"]), (3, &json!("healthy")), "{status}");
+    assert_eq!(machine_count(&status), 3, "{status}");
     put("/new").ok();
     let warnings = || cluster.status()["warnings"].to_string();
-    let crowded = "2 stripes have too many shards on one machine: `torchfs rebalance`";
-    wait_until("status names the old stripes", || warnings().contains(crowded));
-    cluster.torchfs(["rebalance", "--wait"]).ok();
-    assert!(!warnings().contains("too many shards") && warnings().contains("torchfs meta add"), "{}", warnings());
+    wait_until("the old stripes are spread", || cluster.status()["verdict"] == json!("healthy"));
+    assert!(warnings().contains("torchfs meta add"), "{}", warnings());
+
+    cluster.torchfs(["node", "check", "b"]).ok();
+    let refused = cluster.torchfs(["node", "check", "a", "--json"]);
+    assert!(String::from_utf8_lossy(&refused.stdout).contains("no quorum"), "{}", refused.messages());
+    cluster.torchfs(["node", "hold", "b", "2h"]).ok();
+    cluster.torchfs(["repair", "--rate", "7M"]).ok();
+    cluster.torchfs(["node", "hold", "b", "--cancel"]).ok();
 
     (0..3).for_each(|number| cluster.kill_store(number));
     for path in ["/old", "/new"] {

@@ -68,7 +68,7 @@ impl OperatedCluster {
                 let is_down = || self.cluster.status()["metas"][1]["state"] == "down";
                 wait_until("the metadata node is down", is_down);
             }
-            "All metadata nodes are lost" => {}
+            "All metadata nodes are lost" | "A machine needs maintenance" | "Old files need a new erasure code" => {}
             "A disk is nearly full" | "A file is damaged" | "A storage node is taken out of service" => {}
             _ => panic!("the test does not know the section {section:?}"),
         }

@@ -182,7 +182,7 @@ Example:
 
 Clusters created by earlier releases accept connections without TLS, so that old nodes and clients can still connect. \
 End that when `torchfs status` lists no machine without TLS.")]
-#[group(multiple = false)]
+#[command(group = clap::ArgGroup::new("change").args(["require", "allow_plain", "rotate_authority", "finish_rotation"]))]
 pub struct TlsArgs {
     /// Refuse connections without TLS from now on
     #[arg(long)]
@@ -193,7 +193,10 @@ pub struct TlsArgs {
     /// Create a new certificate authority. Until --finish-rotation, certificates of the previous one are valid too
     #[arg(long)]
     pub rotate_authority: bool,
-    /// End trust in the previous certificate authority. Refused while a node has a certificate of it
+    /// End trust in the previous certificate authority. Refused while a node or a connected client has a certificate of it
     #[arg(long)]
     pub finish_rotation: bool,
+    /// With --finish-rotation: do not wait for clients, and list those that may need a new token
+    #[arg(long, requires = "finish_rotation", conflicts_with_all = ["require", "allow_plain", "rotate_authority"])]
+    pub force: bool,
 }

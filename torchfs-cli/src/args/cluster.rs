@@ -1,6 +1,7 @@
 //! Arguments of the commands about the state of a cluster: `status`, `node`, `fsck`, `repair`, `scrub`,
 //! `rebalance` and `compact`.
 
+use super::units::{ByteSize, TimeSpan};
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -18,8 +19,15 @@ The first line tells whether all files are safe:
   AT RISK     exit code 11: redundancy is missing, or damage is being repaired
   UNREADABLE  exit code 6: too few nodes are up; no data is lost
               exit code 7: data loss; some content cannot be restored
-It also tells how many nodes or machines may fail, judged by where the shards are. Nodes that share an \
+It also tells how many nodes, machines or racks may fail, judged by where the shards are. Nodes that share an \
 address, a host name or a host= label are one machine.
+
+Columns for machines, if there are several:
+  machine   its name, for `torchfs node check` and `torchfs node hold`
+  rack      its labels above the host
+  nodes up  its storage nodes that run
+  used      bytes of their shards
+  capacity  bytes that their shards may use
 
 Columns for metadata nodes:
   meta      number of the node, as in `torchfs meta ls`
@@ -33,7 +41,7 @@ Columns for metadata nodes:
   disk      used part of the disk with its data directory
   clock     difference to most metadata nodes, if above one second
 
-Columns for storage nodes:
+Columns for storage nodes; of more than 32, only those that are not up:
   store     number of the node, as in `torchfs node ls`
   address   where clients and other nodes reach it
   state     up, DOWN, or draining: its shards move to other nodes
@@ -54,7 +62,10 @@ Columns for clients that are connected now, at most 20 of them:
   version                release of its program
   unfinished writes      files and queued changes that are not committed yet
 
-The last lines show the number and size of all files, the bytes that they use on storage nodes with redundancy, deleted \
+The ten busiest clients follow, with their requests to the leader and their bytes from and to storage nodes, each per second.
+
+The last lines show the latest backup, the first expiry of a certificate, \
+the number and size of all files, the bytes that they use on storage nodes with redundancy, deleted \
 data that still uses space, and the number of stripes. A stripe is a part of a file, or many small files together.")]
 pub struct StatusArgs {
     /// List files that are lost, unavailable or degraded. Reads the whole directory tree
@@ -73,6 +84,8 @@ pub struct StatusArgs {
 #[command(after_help = "\
 Examples:
   torchfs node ls              list the storage nodes
+  torchfs node check gpu7      may this machine stop now?
+  torchfs node hold gpu7 2h    restore nothing of it in the next two hours
   torchfs node drain 3         move all shards of node 3 to other nodes
   torchfs node drain 3 --wait  the same, and wait until node 3 has none
   torchfs node rm 3            remove node 3, which no longer runs
@@ -98,6 +111,27 @@ pub enum NodeAction {
         /// Print a JSON array
         #[arg(long)]
         json: bool,
+    },
+    /// Tell whether all files stay readable if a machine stops now. The exit code is 0 if so, and otherwise 11
+    Check {
+        /// Name or address of a machine, rack=NAME, or the number of a storage node
+        #[arg(value_name = "MACHINE")]
+        name: String,
+        /// Print a JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// Keep the shards of a machine from being restored on others while it is down for maintenance
+    Hold {
+        /// Name or address of a machine, rack=NAME, or the number of a storage node
+        #[arg(value_name = "MACHINE")]
+        name: String,
+        /// For how long from now on, like 30m or 2h; at most 30d
+        #[arg(value_name = "TIME", required_unless_present = "cancel")]
+        time: Option<TimeSpan>,
+        /// End the hold
+        #[arg(long, conflicts_with = "time")]
+        cancel: bool,
     },
     /// Move all shards of a storage node to other nodes, so that it can be removed
     Drain {
@@ -158,6 +192,8 @@ pub struct FsckArgs {
 Examples:
   torchfs repair /data/train.tar
   torchfs repair /                     check and repair all files
+  torchfs repair --rate 400M           let the cluster repair faster
+  torchfs repair --default-rate
 
 Reads all shards of the files from the storage nodes. Damaged and missing ones are restored at once, also those on \
 nodes that are down. The command returns when the files are fully redundant, and lists files that cannot be repaired.
@@ -166,8 +202,14 @@ The cluster also repairs by itself: it restores known damage at once, and the sh
 minutes.")]
 pub struct RepairArgs {
     /// Files, or directories with all files below them
-    #[arg(required = true, value_name = "PATH")]
+    #[arg(required_unless_present_any = ["rate", "default_rate"], value_name = "PATH")]
     pub paths: Vec<OsString>,
+    /// From now on, each storage node restores or moves so much per second, also while clients keep it busy
+    #[arg(long, value_name = "SIZE", conflicts_with_all = ["paths", "default_rate"])]
+    pub rate: Option<ByteSize>,
+    /// Return to the --background-rate of each storage node
+    #[arg(long, conflicts_with = "paths")]
+    pub default_rate: bool,
 }
 
 #[derive(Debug, Args)]
@@ -199,8 +241,8 @@ Examples:
   torchfs rebalance            after storage nodes or machines were added
   torchfs rebalance --cancel
 
-New files go to the emptiest storage nodes without this command. It spreads stripes that have too many shards on one \
-machine, and then moves shards until all nodes are equally full. Repair comes first, and `torchfs store --background-rate` limits the rate.")]
+It moves shards until all nodes are equally full. Without it, emptier nodes get more of the new files, and stripes with \
+too many shards on one machine are spread. Repair comes first, and `torchfs repair --rate` sets the rate.")]
 pub struct RebalanceArgs {
     /// Stop moving shards
     #[arg(long)]
@@ -215,16 +257,17 @@ pub struct RebalanceArgs {
 Examples:
   torchfs compact /runs
   torchfs compact --dry-run /  show how much space it would free
+  torchfs compact --recode /   after `torchfs policy set / --ec 4+2`
 
 A small file that was written by itself takes up to three times its size, and 1.6 times its size together with others. \
 They are then also read faster. Files from `torchfs put -r` are stored together already, but their space is only freed \
 when all files that are stored together are deleted, or when this command has moved the remaining ones. Contents and \
 modification times stay, and files can be used meanwhile. Caches stay valid. The space is free after ten \
-minutes. If the metadata was backed up, it is free 25 hours after that, or when a write needs it.
+minutes. If the metadata was backed up, it is free after the next backup, or when it is needed.
 
 Large files are compacted too, when parts of them were overwritten or cut off.
 
-One of the mounts with write access does the same once a day, slowly.")]
+A mount with write access or a metadata node does the same once a day, slowly. A full cluster has a reserve for it.")]
 pub struct CompactArgs {
     /// Directories with all files below them
     #[arg(required = true, value_name = "DIR")]
@@ -232,4 +275,8 @@ pub struct CompactArgs {
     /// Only show how much space would be freed
     #[arg(long)]
     pub dry_run: bool,
+    /// Instead, move the files and their snapshots to the erasure code that their directory has now. After an interruption,
+    /// the same command does the rest
+    #[arg(long)]
+    pub recode: bool,
 }

@@ -1,4 +1,4 @@
-//! `torchfs compact`: stores small files together. Mounts do the same once a day.
+//! `torchfs compact`: stores small files together, as mounts and metadata nodes do once a day, or changes their code.
 
 use super::paths::RemotePaths;
 use crate::args::{CompactArgs, GlobalArgs};
@@ -9,7 +9,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use torchfs_core::Client;
-use torchfs_transfer::{CompactOptions, CompactReport, Progress, compact_if_due, compact_tree};
+use torchfs_core::text::shell_quoted_bytes;
+use torchfs_transfer::{CompactOptions, CompactReport, Progress, compact_if_due, compact_tree, recode_tree};
 use tracing::{info, warn};
 
 /// Time between two checks whether a compaction is due. A process that ends earlier has compacted nothing.
@@ -18,11 +19,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
     let (mut results, progress) = (BatchResult::new("compact"), Arc::<Progress>::default());
     let RemotePaths { client, paths, .. } = RemotePaths::expand(global, &args.paths, &mut results).await?;
-    let mut total = CompactReport::default();
-    let display = ProgressDisplay::start("compacting", progress.clone(), global);
+    let (mut total, mut outdated) = (CompactReport::default(), Vec::new());
+    let display = ProgressDisplay::start(if args.recode { "recoding" } else { "compacting" }, progress.clone(), global);
     let options = CompactOptions { is_dry_run: args.dry_run, ..CompactOptions::default() };
     for path in &paths {
-        let report = match compact_tree(&client, path.bytes(), options, &progress).await {
+        let report = match args.recode {
+            true => recode_tree(&client, path.bytes(), options, &progress).await.map(|report| {
+                outdated.extend(report.outdated_indexes);
+                report.moves
+            }),
+            false => compact_tree(&client, path.bytes(), options, &progress).await,
+        };
+        let report = match report {
             Ok(report) => report,
             Err(error) => {
                 results.note(Err(error.context(path).into()))?;
@@ -39,14 +47,19 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
     let freed = total.stored_before_bytes.saturating_sub(total.stored_bytes);
     let files = counted(total.moved, "file", "files");
     let (before, after) = (size_text(total.stored_before_bytes), size_text(total.stored_bytes));
-    let printed = print_result!(
-        "{files} of {} {}: {before} on storage nodes {} {after}, {} {} freed",
-        total.examined,
-        if args.dry_run { "could be compacted" } else { "compacted" },
-        if args.dry_run { "would become" } else { "became" },
-        size_text(freed),
-        if args.dry_run { "would be" } else { "are being" },
-    );
+    let (could, became, are) =
+        if args.dry_run { ("could be ", "would become", "would be") } else { ("", "became", "are being") };
+    let (done, freed) = if args.recode {
+        ("recoded", String::new())
+    } else {
+        ("compacted", format!(", {} {are} freed", size_text(freed)))
+    };
+    let printed =
+        print_result!("{files} of {} {could}{done}: {before} on storage nodes {became} {after}{freed}", total.examined);
+    for path in outdated.iter().filter(|_| !args.dry_run).map(|path| shell_quoted_bytes(path.bytes())) {
+        announce!("the index of {path} names old places, which slows its readers. When no job uses it, run:");
+        announce!("  torchfs snapshot index --remove {path} && torchfs snapshot index {path}");
+    }
     if total.changed > 0 {
         announce!("{} changed meanwhile and left as they are", counted(total.changed, "file was", "files were"));
     }
@@ -55,11 +68,11 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
 }
 
 /// Compacts all files once a day, unless another process of the cluster has done so. `client` returns `None` while there is
-/// no connection.
-pub async fn run_daily(client: impl Fn() -> Option<Client>) -> Infallible {
+/// no connection, or nothing to gain.
+pub async fn run_daily(client: impl AsyncFn() -> Option<Client>) -> Infallible {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(client) = client() else { continue };
+        let Some(client) = client().await else { continue };
         match compact_if_due(&client, SystemTime::now().into()).await {
             Ok(Some(CompactReport { moved, stored_before_bytes, stored_bytes, failed, .. })) => {
                 let (freed_bytes, failed) = (stored_before_bytes.saturating_sub(stored_bytes), failed.len());

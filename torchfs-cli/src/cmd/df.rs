@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::{FileKind, QuotaRoom, QuotaUsage, SnapshotUsage};
+use torchfs_core::meta::{FileKind, FsStat, QuotaRoom, QuotaUsage, SnapshotUsage};
 use torchfs_core::{Client, ErrorKind, InodeId, admin};
 
 /// How long the size of deleted data is awaited.
@@ -26,7 +26,12 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         None => (connect(global).await?, InodeId::ROOT),
     };
     let room = client.namespace().quota_room(directory).await?;
-    let space = json::SpaceJson::from(client.fs_stat().await?);
+    let (profile, _) = client.namespace().profile(directory).await?;
+    let mut space = json::SpaceJson::from(FsStat { profile: Some(profile), ..client.fs_stat().await? });
+    let writable = client.writable_bytes(profile).await?;
+    let overview = timeout(DELETED_PATIENCE, client.meta().overview()).await.ok().and_then(Result::ok);
+    space.content_bytes = writable.unwrap_or(space.content_bytes);
+    space.compactable_bytes = overview.as_ref().filter(|found| !found.is_counting).map(|found| found.compactable_bytes);
     let snapshots = client.snapshot_totals().await?;
     let quotas = quotas_with_snapshots(&client).await?;
     let mut out = output::stdout();
@@ -34,7 +39,13 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         json::write(&mut out, &json::space(&space, room, snapshots.kept_bytes, &quotas))?;
     } else {
         write_table(&mut out, &space)?;
+        if writable.is_none() && overview.is_some() {
+            writeln!(out, "nothing fits with full redundancy until {} storage nodes run", profile.shards())?;
+        }
         write_room(&mut out, &space, room)?;
+        if let Some(bytes) = space.compactable_bytes.filter(|bytes| *bytes > space.used_bytes / 100) {
+            writeln!(out, "`torchfs compact /` can free up to {}", size_text(bytes))?;
+        }
         if snapshots.snapshots > 0 {
             writeln!(out, "{}", output::kept_by_snapshots_text(snapshots.kept_bytes))?;
         }
@@ -44,7 +55,7 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         if let Ok(Ok(status)) = status {
             let users = if snapshots.snapshots > 0 { "files and snapshots" } else { "files" };
             writeln!(out, "{users} use {}, with parity", size_text(status.stored_bytes))?;
-            write_deleted(&mut out, status.deleted_bytes, retained.unwrap_or_default())?;
+            write_deleted(&mut out, status.deleted_bytes, retained.unwrap_or_default(), overview.as_ref())?;
             let other_bytes = space.used_bytes.saturating_sub(status.stored_bytes + status.deleted_bytes);
             if other_bytes > space.used_bytes / 100 {
                 let other = size_text(other_bytes);

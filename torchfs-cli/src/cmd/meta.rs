@@ -91,6 +91,10 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
         let ended = tokio::select! {
             ended = node.wait() => ended,
             () = authority::save_new_credentials(&config, &node) => Ok(()),
+            never = Box::pin(super::compact::run_daily(async || {
+                let found = authority::client_for_compaction(&config, &node).await;
+                found.inspect_err(|error| tracing::warn!(%error, "cannot connect for the daily compaction")).ok()?
+            })) => match never {},
             never = readiness::report(args.metrics.as_deref(), || node.waiting_for()) => match never {},
             () = stop.next() => {
                 metrics::set_waiting_for(Some("stopping".to_owned()));

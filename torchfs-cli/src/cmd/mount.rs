@@ -143,7 +143,7 @@ impl RunningMount {
         let ended = tokio::select! {
             ended = self.mounted.wait() => ended.map_err(CommandError::from),
             () = stop.next() => stop.or_interrupted(self.unmount()).await,
-            never = Box::pin(run_daily(|| self.mounted.client().filter(|_| !self.read_only).cloned())) => match never {},
+            never = Box::pin(run_daily(async || self.mounted.client().filter(|_| !self.read_only).cloned())) => match never {},
         };
         metrics::set_waiting_for(Some("stopping".to_owned()));
         let Some(client) = self.mounted.client() else {

@@ -1,19 +1,31 @@
-//! `torchfs node`: lists, drains and removes storage nodes.
+//! `torchfs node`: lists, drains and removes storage nodes, and prepares their maintenance.
 
 use super::connect;
 use super::policy::warn_if_too_few_nodes;
 use super::status::store_state;
 use crate::args::{GlobalArgs, NodeAction, NodeArgs};
-use crate::exit::CommandResult;
-use crate::output::{self, count_text, json, printable, size_text, table};
+use crate::exit::{CommandError, CommandResult, Exit};
+use crate::output::{self, count_text, counted, json, printable, size_text, table};
 use crate::progress::ProgressDisplay;
 use std::sync::Arc;
+use torchfs_core::messages::duration_text;
 use torchfs_core::{Client, NodeId, Progress, admin};
 
 pub async fn run(global: &GlobalArgs, args: NodeArgs) -> CommandResult {
     let client = connect(global).await?;
     match args.action {
         NodeAction::Ls { json } => list(&client, json).await,
+        NodeAction::Check { name, json } => check(&client, &name, json).await,
+        NodeAction::Hold { name, time, .. } => {
+            let time = time.map(|time| time.0).unwrap_or_default();
+            let nodes =
+                counted(admin::hold_repair(&client, &name, time).await?.len() as u64, "storage node", "storage nodes");
+            match time.as_secs() {
+                0 => remark!(global, "the repair of {nodes} is not held any more"),
+                _ => remark!(global, "the repair of {nodes} is held for {}", duration_text(time)),
+            }
+            Ok(())
+        }
         NodeAction::Drain { node, cancel: true, .. } => Ok(admin::cancel_drain(&client, NodeId(node)).await?),
         NodeAction::Drain { node, wait, .. } => drain(global, &client, NodeId(node), wait).await,
         NodeAction::Rm { node } => {
@@ -21,6 +33,19 @@ pub async fn run(global: &GlobalArgs, args: NodeArgs) -> CommandResult {
             Ok(admin::remove_node(&client, NodeId(node), say).await?)
         }
     }
+}
+
+async fn check(client: &Client, name: &str, is_json: bool) -> CommandResult {
+    let found = admin::check_stop(client, name).await?;
+    if is_json {
+        json::print(&json::stop_check(&found))?;
+    } else {
+        let answer = if found.obstacles.is_empty() { "may stop: all files stay readable" } else { "must not stop now" };
+        print_result!("{} {answer}", printable(name.as_bytes()))?;
+        found.obstacles.iter().try_for_each(|line| print_result!("  {line}"))?;
+        found.warnings.iter().try_for_each(|line| print_result!("  warning: {line}"))?;
+    }
+    if found.obstacles.is_empty() { Ok(()) } else { Err(CommandError::silent(Exit::AtRisk)) }
 }
 
 async fn list(client: &Client, is_json: bool) -> CommandResult {

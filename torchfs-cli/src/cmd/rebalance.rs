@@ -1,4 +1,4 @@
-//! `torchfs rebalance`: spreads stripes over machines, and moves shards from fuller storage nodes to emptier ones.
+//! `torchfs rebalance`: moves shards from fuller storage nodes to emptier ones.
 
 use super::connect;
 use crate::args::{GlobalArgs, RebalanceArgs};
@@ -21,7 +21,7 @@ pub async fn run(global: &GlobalArgs, args: RebalanceArgs) -> CommandResult {
             match (args.cancel, args.wait) {
                 (true, _) => "no more shards are moved",
                 (_, true) =>
-                    "rebalancing is complete; the old nodes look fuller until they delete their copies, within an hour",
+                    "rebalancing is complete; the old nodes look fuller until they delete their copies, in a minute",
                 _ => "shards move to other machines and emptier storage nodes; `torchfs status` shows the progress",
             }
         );

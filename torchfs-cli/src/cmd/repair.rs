@@ -7,11 +7,19 @@ use crate::output::{counted, printable, size_text};
 use crate::progress::ProgressDisplay;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::admin::FileRepair;
+use torchfs_core::admin::{FileRepair, set_repair_rate};
 use torchfs_core::meta::NodeRecord;
 use torchfs_core::{NodeId, Progress};
 
 pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
+    if args.paths.is_empty() {
+        set_repair_rate(&super::connect(global).await?, args.rate.map(|rate| rate.0)).await?;
+        match args.rate {
+            Some(rate) => remark!(global, "each storage node repairs at {}/s from now on", size_text(rate.0)),
+            None => remark!(global, "each storage node repairs at its own --background-rate from now on"),
+        }
+        return Ok(());
+    }
     let mut results = BatchResult::new("repair");
     let RemotePaths { client, paths, .. } = RemotePaths::expand(global, &args.paths, &mut results).await?;
     let progress = Arc::<Progress>::default();

@@ -10,8 +10,10 @@ use futures::TryStreamExt;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
-use torchfs_core::admin::{self, HealthFindings, HealthReport, ListedClient, StorageNode};
+use torchfs_core::admin::{self, HealthFindings, HealthReport, ListedClient, MachineSummary, StorageNode};
 use torchfs_core::group::CacheGroupInfo;
+use torchfs_core::messages::duration_text;
+use torchfs_core::meta::maintenance::ClusterOverview;
 use torchfs_core::meta::{self, DelegationHolder, MetaStatus, NodeState, RetainedTotals, Timestamp};
 use torchfs_core::rpc::{PeerKind, PeerList};
 use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
@@ -19,6 +21,16 @@ use torchfs_core::{Client, Error};
 
 /// Number of clients, or of cache groups, in a table.
 const CLIENTS_SHOWN_MAX: usize = 20;
+
+/// Of more machines or storage nodes, a table has only those that need attention.
+const NODES_SHOWN_MAX: usize = 32;
+
+const BUSY_CLIENTS_SHOWN_MAX: usize = 10;
+
+/// The headers and alignments of tables that the status page shows too.
+pub const MACHINE_COLUMNS: ([&str; 5], &str) = (["machine", "rack", "nodes up", "used", "capacity"], "<<>>>");
+pub const LOAD_COLUMNS: ([&str; 7], &str) =
+    (["busiest clients", "token", "user", "mountpoint or program", "requests/s", "read/s", "written/s"], "<<<<>>>");
 
 /// Moves to the first line of a terminal and clears everything below.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
@@ -116,17 +128,25 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
     writeln!(out)?;
     writeln!(out, "cluster {}", status.cluster)?;
     writeln!(out)?;
+    let machines = MachineSummary::all(findings);
+    if machines.len() > 1 {
+        let rows = machines.iter().map(|machine| (machine_row(machine), machine.running_nodes < machine.nodes));
+        write_nodes(out, (&MACHINE_COLUMNS.0, MACHINE_COLUMNS.1), rows.collect(), "machines")?;
+    }
     let mut metas = table(&["meta", "address", "state", "version", "disk", "clock"], "><<<><");
     metas.add_rows(status.metas.iter().map(|meta| meta_row(findings, meta)));
     output::write_table(out, &metas)?;
     writeln!(out)?;
     let header = ["store", "address", "state", "version", "machine", "domain", "used", "capacity", "shards", "busy"];
-    let mut stores = table(&header, "><<<<<>>>>");
-    stores.add_rows(findings.storage_nodes().iter().map(|node| store_row(findings, node)));
-    output::write_table(out, &stores)?;
-    writeln!(out)?;
+    let row = |node: &StorageNode| (store_row(findings, node), node.record.state != NodeState::Up);
+    write_nodes(out, (&header, "><<<<<>>>>"), findings.storage_nodes().iter().map(row).collect(), "storage nodes")?;
     if let Some(list) = findings.clients() {
         write_clients(out, list, &findings.listed_clients())?;
+        writeln!(out)?;
+    }
+    let loads = load_rows(findings);
+    if !loads.is_empty() {
+        output::write_table(out, table(&LOAD_COLUMNS.0, LOAD_COLUMNS.1).add_rows(loads))?;
         writeln!(out)?;
     }
     if let Some(holders) = findings.holders.as_ref().filter(|holders| !holders.is_empty()) {
@@ -137,10 +157,57 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
         write_cache_groups(out, findings.cache_groups())?;
         writeln!(out)?;
     }
-    write_totals(out, status, findings.retained.unwrap_or_default())?;
+    upkeep(findings).iter().try_for_each(|(name, text)| writeln!(out, "{name}: {text}"))?;
+    write_totals(out, status, findings.retained.unwrap_or_default(), findings.overview.as_ref())?;
     let origins = findings.origins.unwrap_or_default();
     let at_origins = output::origin_text(origins.files, origins.bytes.try_into().unwrap_or(u64::MAX));
     at_origins.iter().try_for_each(|line| writeln!(out, "{line}"))
+}
+
+/// Writes a table whose rows tell whether they need attention.
+fn write_nodes(
+    out: &mut impl Write,
+    (header, alignments): (&[&str], &str),
+    rows: Vec<(Vec<String>, bool)>,
+    what: &str,
+) -> io::Result<()> {
+    let all = rows.len();
+    let shown = rows.into_iter().filter(|(_, needs_attention)| all <= NODES_SHOWN_MAX || *needs_attention);
+    let shown: Vec<_> = shown.map(|(row, _)| row).take(NODES_SHOWN_MAX).collect();
+    let hidden = all - shown.len();
+    if hidden == 0 || hidden < all {
+        output::write_table(out, table(header, alignments).add_rows(shown))?;
+    }
+    if hidden > 0 {
+        writeln!(out, "{hidden} of {all} {what} are not shown: `torchfs node ls` lists all nodes")?;
+    }
+    writeln!(out)
+}
+
+pub fn machine_row(machine: &MachineSummary) -> Vec<String> {
+    let [name, rack] = [&machine.name, &machine.rack].map(|text| printable(text.as_bytes()));
+    let up = format!("{} of {}", machine.running_nodes, machine.nodes);
+    vec![name, rack, up, size_text(machine.used_bytes), size_text(machine.capacity_bytes)]
+}
+
+pub fn load_rows(findings: &HealthFindings) -> Vec<Vec<String>> {
+    let rows = findings.busy_clients().into_iter().take(BUSY_CLIENTS_SHOWN_MAX).map(|(load, token_name)| {
+        let token = token_name.or_else(|| load.token.map(|id| id.to_string()));
+        let texts = [Some(load.host.clone()), token, load.user.clone(), load.program.clone()];
+        let bytes =
+            load.usage.map(|usage| [usage.read_bytes_per_second, usage.written_bytes_per_second].map(size_text));
+        let numbers =
+            [count_text(load.requests_per_second)].into_iter().chain(bytes.unwrap_or(["?"; 2].map(str::to_owned)));
+        texts.into_iter().map(|text| printable(text.unwrap_or_default().as_bytes())).chain(numbers).collect()
+    });
+    rows.collect()
+}
+
+/// The latest backup, and the first expiry of a certificate.
+pub fn upkeep(findings: &HealthFindings) -> Vec<(&'static str, String)> {
+    let age = findings.backup_age().map_or("none".to_owned(), |age| format!("{} ago", duration_text(age)));
+    let expiry = findings.first_expiry().map(|(time, _)| ("certificates valid until", short_time_text(time)));
+    findings.overview.as_ref().map(|_| ("latest backup", age)).into_iter().chain(expiry).collect()
 }
 
 /// The error of a node's clock, if it is large.
@@ -257,10 +324,15 @@ pub fn client_row(listed: &ListedClient) -> Vec<String> {
     vec![host, token, user, what, short_time_text(since), printable(info.version.as_bytes()), unfinished]
 }
 
-fn write_totals(out: &mut impl Write, status: &meta::Status, retained: RetainedTotals) -> io::Result<()> {
+fn write_totals(
+    out: &mut impl Write,
+    status: &meta::Status,
+    retained: RetainedTotals,
+    overview: Option<&ClusterOverview>,
+) -> io::Result<()> {
     let (bytes, stored) = (size_text(status.bytes), size_text(status.stored_bytes));
     writeln!(out, "files {}, {bytes}, stored as {stored}{}", count_text(status.files), factor_text(status))?;
-    write_deleted(out, status.deleted_bytes, retained)?;
+    write_deleted(out, status.deleted_bytes, retained, overview)?;
     let (stripes, degraded, bad) = (status.stripes, status.degraded_stripes, status.bad_shards);
     if degraded == 0 && bad == 0 {
         return writeln!(out, "stripes {}, all whole", count_text(stripes));
@@ -270,7 +342,21 @@ fn write_totals(out: &mut impl Write, status: &meta::Status, retained: RetainedT
 }
 
 /// Says how much space deleted data still uses, and what `torchfs undelete` can restore, or when the space returns.
-pub fn write_deleted(out: &mut impl Write, deleted_bytes: u64, retained: RetainedTotals) -> io::Result<()> {
+pub fn write_deleted(
+    out: &mut impl Write,
+    deleted_bytes: u64,
+    retained: RetainedTotals,
+    overview: Option<&ClusterOverview>,
+) -> io::Result<()> {
+    let kept_bytes = overview.and_then(|overview| overview.backup).map_or(0, |backup| backup.kept_bytes);
+    if kept_bytes > 0 {
+        writeln!(
+            out,
+            "backups keep {} of deleted data, until a later one or until space is short",
+            size_text(kept_bytes)
+        )?;
+    }
+    let deleted_bytes = deleted_bytes.saturating_sub(kept_bytes);
     let minutes = (GARBAGE_GRACE + COLLECT_INTERVAL).as_secs() / 60;
     let deleted = size_text(deleted_bytes);
     if retained.versions == 0 {
@@ -298,7 +384,7 @@ mod tests {
     fn the_space_of_deleted_data_is_explained() {
         let text = |deleted_bytes, versions, bytes| {
             let mut out = Vec::new();
-            write_deleted(&mut out, deleted_bytes, RetainedTotals { versions, bytes }).expect("writes to memory");
+            write_deleted(&mut out, deleted_bytes, RetainedTotals { versions, bytes }, None).expect("writes to memory");
             String::from_utf8(out).expect("text")
         };
         assert_eq!(text(0, 0, 0), "");

@@ -9,7 +9,7 @@ use torchfs_core::{ErrorKind, admin};
 
 pub async fn run(global: &GlobalArgs, args: TlsArgs) -> CommandResult {
     if args.rotate_authority || args.finish_rotation {
-        return rotate(global, args.finish_rotation).await;
+        return rotate(global, args.finish_rotation, args.force).await;
     }
     let client = connect(global).await?;
     if args.require {
@@ -31,9 +31,12 @@ pub async fn run(global: &GlobalArgs, args: TlsArgs) -> CommandResult {
     Ok(())
 }
 
-async fn rotate(global: &GlobalArgs, is_end: bool) -> CommandResult {
+async fn rotate(global: &GlobalArgs, is_end: bool, is_forced: bool) -> CommandResult {
     let (metas, keyring) = (metas(global)?, Keyring::of_user()?);
     let rotated = match is_end {
+        true if is_forced => admin::force_rotation_end(&metas, &keyring).await.map(|clients| {
+            clients.iter().for_each(|client| note!("may need a new token: {client}"));
+        }),
         true => admin::finish_rotation(&metas, &keyring).await,
         false => admin::rotate_authority(&metas, &keyring).await,
     };
@@ -43,7 +46,7 @@ async fn rotate(global: &GlobalArgs, is_end: bool) -> CommandResult {
         _ => cannot_connect(global, error),
     })?;
     if !global.quiet && !is_end {
-        note!("nodes renew their certificates within a minute, and running clients within a day");
+        note!("nodes and running clients renew their certificates within a minute");
         note!("after that: torchfs tls --finish-rotation");
     }
     Ok(())

@@ -121,7 +121,7 @@ async fn serve(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster, stop:
             let client = cluster.client().await?;
             tokio::select! {
                 () = stop.next() => Ok(()),
-                never = Box::pin(run_daily(|| Some(client.clone()))) => match never {},
+                never = Box::pin(run_daily(async || Some(client.clone()))) => match never {},
             }
         }
     }

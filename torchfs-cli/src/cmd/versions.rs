@@ -21,13 +21,13 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
     }
     let mut out = output::stdout();
     if args.json {
-        let entry =
-            |found: &ListedVersion| json::version(found.path.bytes(), &found.version, end_word(found.version.end));
+        let entry = |found: &ListedVersion| json::version(found, end_word(found.version.end));
         json::write(&mut out, &found.iter().map(entry).collect::<Vec<_>>())?;
     } else if !found.is_empty() {
         let names = NameStyle::for_stdout();
-        let mut rows = table(&["written", "ended", "by", "size", "kept until", "version"], "<<<><<");
-        for ListedVersion { path, version, .. } in &found {
+        let mut rows =
+            table(&["written", "ended", "by", "size", "kept until", "token", "client", "version"], "<<<><<<<");
+        for ListedVersion { path, version, client, token, token_name, .. } in &found {
             let name = names.bytes(&[path.bytes(), format!("@{}", version.id()).as_bytes()].concat());
             let size = match version.attr.kind {
                 FileKind::File => size_text(version.attr.size),
@@ -36,7 +36,19 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
             let (written, ended) = (exact_time_text(version.attr.mtime), exact_time_text(version.ended));
             let until = short_time_text(version.kept_until);
             let end = end_word(version.end).to_owned();
-            rows.add_row([written, ended, end, size, until, String::from_utf8_lossy(&name).into_owned()]);
+            let token = token_name.clone().or_else(|| token.map(|id| id.to_string()));
+            let [token, client] =
+                [&token, client].map(|text| output::printable(text.as_deref().unwrap_or("-").as_bytes()));
+            rows.add_row([
+                written,
+                ended,
+                end,
+                size,
+                until,
+                token,
+                client,
+                String::from_utf8_lossy(&name).into_owned(),
+            ]);
         }
         output::write_table(&mut out, &rows)?;
     }

@@ -18,7 +18,7 @@ pub(crate) use object;
 
 mod status;
 
-pub use status::{group_size_bytes, status, storage_node};
+pub use status::{group_size_bytes, status, stop_check, storage_node};
 
 use super::{condition_word, time_text};
 use serde::Serialize;
@@ -27,7 +27,7 @@ use torchfs_core::RemotePath;
 use torchfs_core::admin::{FileFinding, FsckReport, TokenList};
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::{Extent, Profile, Stripe};
-use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, QuotaRoom, QuotaUsage, SnapshotInfo, StripeCondition};
+use torchfs_core::meta::{Attr, FileKind, FsStat, QuotaRoom, QuotaUsage, SnapshotInfo, StripeCondition};
 use torchfs_core::namespace::TreeUsage;
 use torchfs_core::security::{ClusterContext, ScopeDirectory, Token};
 use torchfs_core::text::controls_terminal;
@@ -114,7 +114,8 @@ pub fn entry(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> impl Serialize 
 }
 
 /// An element of `versions --json`.
-pub fn version(path: &[u8], version: &FileVersion, end: &'static str) -> impl Serialize + use<> {
+pub fn version(listed: &torchfs_core::client::ListedVersion, end: &'static str) -> impl Serialize + use<> {
+    let (path, version) = (listed.path.bytes(), &listed.version);
     object! {
         #[serde(flatten)]
         entry: entry(path, &version.attr, None),
@@ -124,6 +125,10 @@ pub fn version(path: &[u8], version: &FileVersion, end: &'static str) -> impl Se
         end: end,
         ended: time_text(version.ended),
         kept_until: time_text(version.kept_until),
+        /// Who has ended it, as USER@HOST, and with which token. Null if that is not known.
+        client: listed.client.clone(),
+        token: listed.token.map(|id| id.to_string()),
+        token_name: listed.token_name.clone(),
     }
 }
 
@@ -305,8 +310,10 @@ pub struct SpaceJson {
     pub capacity_bytes: u64,
     pub used_bytes: u64,
     pub free_bytes: u64,
-    /// Free space divided by the redundancy of the root directory's erasure code.
+    /// What fits with the full redundancy of the erasure code. With too few running nodes, it is only an estimate.
     pub content_bytes: u64,
+    /// What `torchfs compact /` could free at most. Null if metadata does not tell.
+    pub compactable_bytes: Option<u64>,
     pub inodes: u64,
     pub profile: Option<String>,
 }
@@ -323,6 +330,7 @@ impl From<FsStat> for SpaceJson {
             used_bytes: stat.used_bytes,
             free_bytes: free,
             content_bytes: content,
+            compactable_bytes: None,
             inodes: stat.inodes,
             profile: stat.profile.map(|profile| profile.to_string()),
         }

@@ -1,7 +1,7 @@
 //! [`HealthReport`]: derives from the state of a cluster whether its files are safe.
 
 use super::findings::HealthFindings;
-use super::{machines, repair_status};
+use super::{machines, repair_status, upkeep};
 use crate::ids::NodeId;
 use crate::layout::Profile;
 use crate::messages::{count_text, counted, more_nodes_hint, short_time_text, size_text};
@@ -77,7 +77,8 @@ impl From<HealthFindings> for HealthReport {
         warnings.extend(findings.peers.warning());
         warnings.extend(findings.unhashed_stripes.and_then(unhashed_warning));
         let verdict = verdict_of(&findings);
-        warnings.extend(machines::crowded_warning(&findings));
+        reasons.extend(machines::crowded_reason(&findings));
+        warnings.extend(upkeep::warnings(&findings));
         if verdict == Verdict::Healthy {
             warnings.extend(machines::layout_warnings(&findings));
             warnings.extend(blocked_writes_warning(&findings));
@@ -97,8 +98,11 @@ impl From<HealthFindings> for HealthReport {
         if let Some(repair) = repair.as_mut().filter(|_| no_spare.is_some()) {
             repair.silent_nodes.retain(|(_, seconds)| *seconds == 0);
         }
-        let repairs = repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores));
-        let repairs = repairs.chain(no_spare).collect();
+        let repairs = repair.iter().flat_map(|repair| {
+            let (of_machines, other_stores) = machines::repair_lines(&findings, repair);
+            repair_status::lines(repair, &other_stores).into_iter().chain(of_machines)
+        });
+        let repairs = repairs.chain(no_spare).chain(machines::maintenance_lines(&findings)).collect();
         HealthReport { verdict, headline, reasons, warnings, repairs, findings }
     }
 }
@@ -112,7 +116,7 @@ fn verdict_of(findings: &HealthFindings) -> Verdict {
         has_unavailable_stripes: findings.unavailable_stripes() > 0 || is_doubtful,
         has_lost_stripes: findings.lost_stripes() > 0,
     };
-    match facts.severity() {
+    match facts.severity_with(findings.crowded_stripes().unwrap_or(0)) {
         0 => Verdict::Healthy,
         1 => Verdict::AtRisk,
         2 => Verdict::Unavailable,
@@ -148,6 +152,9 @@ fn tolerance(findings: &HealthFindings, more: &str) -> String {
         format!("{count} {more}{kind} node failure{plural}")
     };
     let (storage, meta) = (health.storage.failures_tolerated, health.meta_failures_tolerated());
+    if findings.status.degraded_stripes > 0 && findings.overview.as_ref().is_some_and(|overview| overview.is_counting) {
+        return "the leader still counts the affected stripes".to_owned();
+    }
     if (storage, meta) == (0, 0) && !machines::down(findings).is_empty() {
         return "tolerates no further failure of a node or a machine".to_owned();
     }
@@ -196,10 +203,15 @@ fn damage_reason(stripes: u64) -> Option<String> {
 fn down_nodes(findings: &HealthFindings) -> Vec<String> {
     let is_down = |store: &&StoreStatus| store.record.state == NodeState::Down;
     let name = |store: &StoreStatus| format!("{} ({})", store.record.id, printable(store.record.addr.as_bytes()));
-    let down = findings.status.stores.iter().filter(is_down).map(name);
+    // The nodes of a machine that is down need no mention, if there are many.
+    let all: Vec<&StoreStatus> = findings.status.stores.iter().filter(is_down).collect();
+    let machines = machines::down(findings);
+    let is_named =
+        |store: &&&StoreStatus| all.len() <= 3 || !machines.iter().any(|it| it.nodes.contains(&store.record.id));
+    let down = all.iter().filter(is_named).map(|store| name(store));
     let reasons = findings.reasons_down.iter().map(|(id, reason)| format!("storage node {id}: {reason}"));
-    let machines = node_reason("machine", machines::down(findings), "down");
-    machines.into_iter().chain(node_reason("storage node", down.collect(), "down")).chain(reasons).collect()
+    let names = node_reason("machine", machines.iter().map(|it| printable(it.name.as_bytes())).collect(), "down");
+    names.into_iter().chain(node_reason("storage node", down.collect(), "down")).chain(reasons).collect()
 }
 
 fn other_reasons(findings: &HealthFindings) -> Vec<String> {
@@ -304,7 +316,7 @@ fn nodes_up(status: &Status) -> usize {
 }
 
 /// Every file survives the loss of one node, so even a small one needs two.
-fn nodes_for_large_writes(profile: Profile) -> usize {
+pub(super) fn nodes_for_large_writes(profile: Profile) -> usize {
     WRITING_NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2))
 }
 

@@ -1,11 +1,12 @@
 //! [`StoredFiles`]: the files below a path with their stripes, for all checks. [`affected_files`] is the simplest one.
 
 use super::faults::confirm_loss;
+use crate::IfFound;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::StripeId;
+use crate::ids::{InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
-use crate::meta::{FileKind, OriginObjectId, StripeCondition};
+use crate::meta::{Attr, FileKind, OriginObjectId, StripeCondition};
 use crate::namespace::origin_bytes;
 use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::remote_path::RemotePath;
@@ -16,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Some files with the numbers of their stripes, and these stripes.
 #[derive(Debug)]
 pub(super) struct StoredPage {
+    /// Whether the one file is the index of the snapshot with its path.
+    pub is_index: bool,
     pub files: Vec<(RemotePath, BTreeSet<StripeId>)>,
     pub stripes: Vec<Stripe>,
     /// For each file, the bytes that exist only at an origin.
@@ -28,7 +31,8 @@ pub(super) struct StoredPage {
 #[derive(Debug)]
 pub(super) enum StoredFiles {
     File(Option<StoredPage>),
-    Directory(TreePages),
+    /// With the snapshots that were met, and whose indexes come next.
+    Directory(TreePages, Client, Vec<(RemotePath, InodeId)>),
 }
 
 impl StoredFiles {
@@ -37,7 +41,9 @@ impl StoredFiles {
         let attr = client.stat(&path).await?;
         match attr.kind {
             FileKind::Directory => {
-                Ok(StoredFiles::Directory(TreePages::with_extents(client.namespace(), TreeRoot::whole(attr.ino), path)))
+                let snapshots = Vec::from_iter(is_snapshot(&path, &attr).then(|| (path.clone(), attr.ino)));
+                let pages = TreePages::with_extents(client.namespace(), TreeRoot::whole(attr.ino), path);
+                Ok(StoredFiles::Directory(pages, client.clone(), snapshots))
             }
             FileKind::File => {
                 let (_, content) = client.namespace().open(attr.ino).await?;
@@ -49,6 +55,7 @@ impl StoredFiles {
                     stripes: content.stripes,
                     origin_bytes,
                     origin_objects,
+                    is_index: false,
                 })))
             }
             _ => Err(Error::new(ErrorKind::InvalidInput, format!("{path}: is neither a file nor a directory"))),
@@ -56,19 +63,40 @@ impl StoredFiles {
     }
 
     pub async fn next_page(&mut self) -> Result<Option<StoredPage>> {
-        let page = match self {
+        let (pages, client, snapshots) = match self {
             StoredFiles::File(page) => return Ok(page.take()),
-            StoredFiles::Directory(pages) => pages.next_page().await?,
+            StoredFiles::Directory(pages, client, snapshots) => (pages, client, snapshots),
         };
-        Ok(page.map(|TreePage { directory, listing, .. }| {
+        while let Some((path, ino)) = snapshots.pop() {
+            if let Some((_, content)) = client.meta().snapshot_index(ino).await.if_found()?.and_then(|index| index.file)
+            {
+                let (files, stripes) = (vec![(path, stripes_of(&content.extents))], content.stripes);
+                return Ok(Some(StoredPage {
+                    is_index: true,
+                    files,
+                    stripes,
+                    origin_bytes: vec![0],
+                    origin_objects: vec![None],
+                }));
+            }
+        }
+        Ok(pages.next_page().await?.map(|TreePage { directory, listing, .. }| {
+            for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
+                let path = directory.join(entry.name.as_bytes());
+                snapshots.extend(is_snapshot(&path, &entry.attr).then_some((path, entry.attr.ino)));
+            }
             let files = listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File);
             let origin_bytes = files.clone().map(|entry| origin_bytes(&entry.extents)).collect();
             let origin_objects = files.clone().map(|entry| object_of(&entry.extents)).collect();
             let files =
                 files.map(|entry| (directory.join(entry.name.as_bytes()), stripes_of(&entry.extents))).collect();
-            StoredPage { files, stripes: listing.stripes, origin_bytes, origin_objects }
+            StoredPage { files, stripes: listing.stripes, origin_bytes, origin_objects, is_index: false }
         }))
     }
+}
+
+fn is_snapshot(path: &RemotePath, directory: &Attr) -> bool {
+    directory.is_frozen() && path.bytes().iter().rev().take_while(|byte| **byte != b'/').any(|byte| *byte == b'@')
 }
 
 fn object_of(extents: &[Extent]) -> Option<OriginObjectId> {
@@ -88,7 +116,7 @@ pub(super) fn is_affected(condition: StripeCondition) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AffectedFile {
-    /// The path.
+    /// The path. That of a snapshot stands for its index.
     pub path: RemotePath,
     /// The worst condition of its stripes: `Degraded`, `Unavailable` or `Lost`.
     pub condition: StripeCondition,

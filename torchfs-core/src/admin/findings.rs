@@ -1,14 +1,15 @@
 //! [`HealthFindings`]: the state of a cluster as its nodes report it.
 
 use super::loss::LossCheck;
-use super::peers::{ListedClient, PeerVersions};
+use super::peers::{ListedClient, PeerVersions, peer_text};
 use super::repair_status::{self, StorageNode};
 use crate::group::CacheGroupInfo;
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
+use crate::meta::maintenance::{ClusterOverview, PeerLoad};
 use crate::meta::{
     DelegationHolder, Health, MachineHealth, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup,
-    RetainedTotals, Status, StorageMachine,
+    RetainedTotals, Status, StorageMachine, Timestamp,
 };
 use crate::rpc::PeerList;
 use crate::security::SecurityState;
@@ -44,6 +45,9 @@ pub struct HealthFindings {
     pub(super) peers: PeerVersions,
     pub(super) cache_groups: Vec<CacheGroupInfo>,
     pub(super) machines: Option<MachineHealth>,
+    #[doc(hidden)]
+    pub overview: Option<ClusterOverview>,
+    pub(super) loads: Vec<PeerLoad>,
 }
 
 impl HealthFindings {
@@ -69,6 +73,8 @@ impl HealthFindings {
             peers,
             cache_groups: Vec::new(),
             machines: None,
+            overview: None,
+            loads: Vec::new(),
         }
     }
 
@@ -89,6 +95,47 @@ impl HealthFindings {
             Some(stripes) => Some(stripes.failures_tolerated.map_or(most, |stored| stored.min(most))),
             None => (most == 0).then_some(0),
         }
+    }
+
+    /// The same for racks. Also `None` if all storage nodes are in one.
+    #[must_use]
+    pub fn rack_failures_tolerated(&self) -> Option<u32> {
+        self.overview.as_ref()?.rack_failures_tolerated
+    }
+
+    /// Whole stripes with too many shards on one machine or rack. The cluster spreads them by itself.
+    #[must_use]
+    pub fn crowded_stripes(&self) -> Option<u64> {
+        Some(self.machines.as_ref()?.stripes?.crowded_stripes)
+    }
+
+    /// The age of the latest backup of the metadata.
+    #[must_use]
+    pub fn backup_age(&self) -> Option<std::time::Duration> {
+        Some(std::time::Duration::from_secs(self.overview.as_ref()?.backup?.age_seconds))
+    }
+
+    /// When the first certificate of the leader and of its connected peers expires, and whose it is.
+    #[must_use]
+    pub fn first_expiry(&self) -> Option<(Timestamp, String)> {
+        let leader = self.overview.as_ref()?.certificate_expires.map(|time| (time, "the metadata leader".to_owned()));
+        self.loads.iter().filter_map(|peer| Some((peer.usage?.certificate?.1, peer_text(peer)))).chain(leader).min()
+    }
+
+    /// The clients that move data or send requests, the busiest first, each with the name of its token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn busy_clients(&self) -> Vec<(&PeerLoad, Option<String>)> {
+        // An idle mount sends a request or two in a second. A request counts as much as a block.
+        let load = |peer: &PeerLoad| {
+            let usage = peer.usage.unwrap_or_default();
+            let requests = peer.requests_per_second.saturating_sub(2).saturating_mul(64 << 10);
+            usage.read_bytes_per_second.saturating_add(usage.written_bytes_per_second).saturating_add(requests)
+        };
+        let mut busy: Vec<&PeerLoad> =
+            self.loads.iter().filter(|peer| peer.program.is_some() && load(peer) > 0).collect();
+        busy.sort_by_key(|peer| std::cmp::Reverse(load(peer)));
+        busy.into_iter().map(|peer| (peer, self.peers.token_name(peer.token))).collect()
     }
 
     /// The machines of the storage nodes. `None` if the metadata nodes run an earlier release.

@@ -109,7 +109,7 @@ impl FileSystemCheck {
         while self.found.is_empty()
             && let Some(page) = self.pages.next_page().await?
         {
-            let files = page.files.len() as u64;
+            let files = page.files.len() as u64 - u64::from(page.is_index);
             self.progress.files_total.fetch_add(files, Relaxed);
             let findings = self.comparison.check(&page.stripes).await?;
             let origin_errors = self.check_objects(&page.origin_objects).await?;
@@ -124,7 +124,13 @@ impl FileSystemCheck {
                     Some(error) => Some(FileFinding::of_origin(path, &error, of_stripes)),
                     None => of_stripes,
                 };
-                let Some(finding) = finding else { continue };
+                let Some(mut finding) = finding else { continue };
+                if page.is_index && finding.condition == StripeCondition::Lost {
+                    let path = shell_quoted_bytes(finding.path.bytes());
+                    finding.remedy = format!(
+                        "only its index is lost: `torchfs snapshot index --remove {path}`, then build it again"
+                    );
+                }
                 self.report.affected_files += 1;
                 self.report.verdict = self.report.verdict.max(match finding.condition {
                     StripeCondition::Lost => Verdict::DataLoss,
@@ -182,7 +188,7 @@ impl FileFinding {
             StripeCondition::Lost => "too few shards are left to restore it: replace it by a copy".to_owned(),
             StripeCondition::Unavailable => "start the storage nodes that do not answer".to_owned(),
             _ if has(ShardFault::Damaged) => format!("{command} restores it"),
-            _ if has(ShardFault::Missing) => format!("restored within an hour, or now by {command}"),
+            _ if has(ShardFault::Missing) => format!("restored when its node notices, or now by {command}"),
             _ if has(ShardFault::Reported) => "the cluster is restoring it".to_owned(),
             _ if has(ShardFault::Unreachable) => {
                 remedy_for_silence(faults.keys().filter_map(|(node, _)| of_node(&repair.silent_nodes, *node)).max())

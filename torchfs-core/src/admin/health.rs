@@ -66,6 +66,8 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
             holders: if_known(client.meta().delegation_holders()).await,
             cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
             machines: if_known(client.meta().machine_health()).await,
+            overview: if_known(client.meta().overview()).await,
+            loads: if_known(client.meta().peer_loads()).await.unwrap_or_default(),
             unhashed_stripes: if_known(client.meta().unhashed_stripes()).await.flatten(),
             status,
             health,
@@ -82,7 +84,10 @@ pub async fn retained_totals(client: &Client) -> Option<RetainedTotals> {
 
 /// Waits until each storage node has reported to the leader and is connected, or is marked as down. Until then, a node
 /// that has just ended, or did not start, counts as up.
-async fn fetch_settled_health(client: &Client, endpoint: &Endpoint) -> Result<(Status, Option<Health>, PeerVersions)> {
+pub(super) async fn fetch_settled_health(
+    client: &Client,
+    endpoint: &Endpoint,
+) -> Result<(Status, Option<Health>, PeerVersions)> {
     let end = Instant::now() + NODE_DOWN_AFTER + HEARTBEAT_INTERVAL;
     loop {
         let (status, health) = fetch_health(client).await?;

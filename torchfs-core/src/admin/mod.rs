@@ -33,6 +33,7 @@ mod fsck;
 mod health;
 mod loss;
 mod machines;
+mod maintenance;
 mod members;
 mod nodes;
 mod peers;
@@ -40,6 +41,7 @@ mod repair;
 mod repair_status;
 mod tls;
 mod tokens;
+mod upkeep;
 
 pub use assessment::{HealthReport, Verdict};
 pub use comparison::{CheckDepth, UnneededShards};
@@ -48,6 +50,9 @@ pub use files::{AffectedFile, affected_files};
 pub use findings::HealthFindings;
 pub use fsck::{FileFinding, FileSystemCheck, FsckReport, fsck};
 pub use health::{health, retained_totals};
+#[doc(hidden)]
+pub use machines::MachineSummary;
+pub use maintenance::{StopCheck, check_stop, hold_repair, set_repair_rate};
 pub use members::{add_metadata_node, backup_source, confirm_restore, metadata_nodes, remove_metadata_node};
 pub use nodes::{
     cancel_drain, drain_node, profile_warning, remove_node, scrub, set_rebalancing, storage_nodes, wait_until_balanced,
@@ -56,7 +61,7 @@ pub use nodes::{
 pub use peers::ListedClient;
 pub use repair::{FileRepair, RepairReport, repair};
 pub use repair_status::StorageNode;
-pub use tls::{TlsStatus, allow_plain, finish_rotation, require_tls, rotate_authority, tls_status};
+pub use tls::{TlsStatus, allow_plain, finish_rotation, force_rotation_end, require_tls, rotate_authority, tls_status};
 #[doc(hidden)]
 pub use tokens::{TOKEN_NAME_CHARS_MAX, token_id_in};
 pub use tokens::{TokenList, TokenOptions, create_token, create_token_with, revoke_token, tokens};

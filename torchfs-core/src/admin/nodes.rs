@@ -119,7 +119,7 @@ pub async fn remove_node(client: &Client, node: NodeId, mut on_delay: impl FnMut
     Ok(())
 }
 
-/// Begins or ends moving shards: from machines with too many of one stripe, and from fuller storage nodes to emptier ones.
+/// Begins or ends moving shards from fuller storage nodes to emptier ones.
 pub async fn set_rebalancing(client: &Client, is_rebalancing: bool) -> Result<()> {
     client.meta().apply_for_done(MetaOp::SetRebalancing(is_rebalancing)).await
 }

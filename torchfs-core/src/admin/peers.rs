@@ -2,6 +2,7 @@
 
 use crate::ids::{MetaId, NodeUuid};
 use crate::meta::Status;
+use crate::meta::maintenance::PeerLoad;
 use crate::rpc::{ClientAccount, ConnectedClient, Endpoint, PeerList, PeerReport, VERSION, peer_report_of};
 use crate::security::{TokenDescription, TokenId};
 use crate::text::printable;
@@ -20,6 +21,11 @@ pub struct ListedClient {
     pub token_name: Option<String>,
     /// The name or number of its user, as the client tells it. Earlier releases do not.
     pub user: Option<String>,
+}
+
+/// Names a peer in a sentence.
+pub(super) fn peer_text(peer: &PeerLoad) -> String {
+    printable(format!("{} on {}", peer.program.as_deref().unwrap_or("a storage node"), peer.host).as_bytes())
 }
 
 /// What the metadata nodes say about themselves and their peers.
@@ -65,12 +71,16 @@ impl PeerVersions {
         self.descriptions = descriptions;
     }
 
+    pub fn token_name(&self, token: Option<TokenId>) -> Option<String> {
+        self.descriptions.get(&token?)?.name.clone()
+    }
+
     /// The clients of the leader with their tokens and users.
     pub fn listed_clients(&self) -> Vec<ListedClient> {
         let listed = |(client, account): (&ConnectedClient, &ClientAccount)| ListedClient {
             client: client.clone(),
             token: account.token,
-            token_name: account.token.and_then(|token| self.descriptions.get(&token)?.name.clone()),
+            token_name: self.token_name(account.token),
             user: account.user.clone(),
         };
         self.leader.iter().flat_map(|report| report.list.clients.iter().zip(&report.accounts)).map(listed).collect()

@@ -89,6 +89,12 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
     }
     if repair.is_rebalancing {
         lines.push(format!("rebalancing: {} left to move", size_text(repair.unbalanced_bytes)));
+    } else if repair.unbalanced_bytes > 0 && repair.waiting_shards == 0 && repair.bytes_per_second > 0 {
+        let left = duration_text(Duration::from_secs(repair.unbalanced_bytes.div_ceil(repair.bytes_per_second)));
+        lines.push(format!(
+            "spreading: at least {} left to move, which takes {left}",
+            size_text(repair.unbalanced_bytes)
+        ));
     }
     if repair.homeless_shards > 0 {
         lines.push(homeless_text(repair));

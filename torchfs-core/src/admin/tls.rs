@@ -4,9 +4,11 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::hinted;
 use crate::meta::Status;
+use crate::meta::maintenance::USAGE_INTERVAL;
 use crate::rpc::{self, Endpoint, MetaClient, StoreClient};
 use crate::security::{
-    AuthorityPem, CertificateAuthority, Encryption, Keyring, KnownCluster, Role, SecurityOp, TlsConfig,
+    AuthorityFingerprint, AuthorityPem, CertificateAuthority, Encryption, Keyring, KnownCluster, Role, SecurityOp,
+    TlsConfig,
 };
 use futures::future::join_all;
 use std::net::IpAddr;
@@ -51,7 +53,7 @@ pub async fn allow_plain(client: &Client) -> Result<()> {
 }
 
 /// Begins to replace the certificate authority. Its key is created here, so this takes no client: it makes connections
-/// that are always encrypted. Nodes renew their certificates within a minute, and running clients within a day.
+/// that are always encrypted. Nodes and running clients renew their certificates within a minute.
 pub async fn rotate_authority(metadata_addrs: &[String], keyring: &Keyring) -> Result<()> {
     let (client, _, present) = fetch_authority(metadata_addrs, keyring).await?;
     let next = AuthorityPem(present.successor()?.to_pem());
@@ -61,8 +63,20 @@ pub async fn rotate_authority(metadata_addrs: &[String], keyring: &Keyring) -> R
 /// Ends the trust in the authority that [`rotate_authority`] has replaced.
 ///
 /// # Errors
-/// `InvalidInput` if none is being replaced; `Conflict`, with a line for each node, if nodes still need it.
+/// `InvalidInput` if none is being replaced; `Conflict`, with a line for each, if nodes or connected clients still need it.
 pub async fn finish_rotation(metadata_addrs: &[String], keyring: &Keyring) -> Result<()> {
+    Box::pin(end_rotation(metadata_addrs, keyring, false)).await.map(drop)
+}
+
+/// [`finish_rotation`] without waiting for clients. Returns a line for each that may need a new token now.
+///
+/// # Errors
+/// As [`finish_rotation`].
+pub async fn force_rotation_end(metadata_addrs: &[String], keyring: &Keyring) -> Result<Vec<String>> {
+    Box::pin(end_rotation(metadata_addrs, keyring, true)).await
+}
+
+async fn end_rotation(metadata_addrs: &[String], keyring: &Keyring, is_forced: bool) -> Result<Vec<String>> {
     let (client, status, present) = fetch_authority(metadata_addrs, keyring).await?;
     if present.certificates().bridge().is_none() {
         return Err(Error::new(ErrorKind::InvalidInput, "the certificate authority is not being replaced"));
@@ -74,7 +88,34 @@ pub async fn finish_rotation(metadata_addrs: &[String], keyring: &Keyring) -> Re
         let hint = "repeat the command in a minute; start nodes that are down, or remove them with `torchfs node rm`";
         return Err(hinted(Error::new(ErrorKind::Conflict, message), hint));
     }
-    client.meta().change_security(SecurityOp::ReplaceAuthority(AuthorityPem(next.to_pem()))).await
+    let clients = outdated_clients(&client, &next).await?;
+    if !clients.is_empty() && !is_forced {
+        let message = format!("these clients would lose their access:\n  {}", clients.join("\n  "));
+        let hint =
+            "repeat the command in a minute, or add --force; earlier releases renew within a day, or at a restart";
+        return Err(hinted(Error::new(ErrorKind::Conflict, message), hint));
+    }
+    client.meta().change_security(SecurityOp::ReplaceAuthority(AuthorityPem(next.to_pem()))).await.map(|()| clients)
+}
+
+/// The connected clients that have not reported a certificate of the new authority.
+async fn outdated_clients(client: &Client, next: &CertificateAuthority) -> Result<Vec<String>> {
+    let peers = match client.meta().peer_loads().await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => Vec::new(),
+        peers => peers?,
+    };
+    let outdated = peers.iter().filter(|peer| peer.program.is_some()).filter_map(|peer| {
+        let reason = match peer.usage {
+            Some(usage) if usage.certificate?.0 != AuthorityFingerprint::of(next.certificate()) => {
+                "has an old certificate"
+            }
+            // A younger one has renewed at its start.
+            None if peer.age_seconds > USAGE_INTERVAL.as_secs() => "has not told which certificate it has",
+            _ => return None,
+        };
+        Some(format!("{}: {reason}", super::peers::peer_text(peer)))
+    });
+    Ok(outdated.collect())
 }
 
 async fn fetch_authority(addrs: &[String], keyring: &Keyring) -> Result<(Client, Status, CertificateAuthority)> {

@@ -82,7 +82,7 @@ async fn connect_admitted(
 pub(super) struct ClusterConnection {
     meta: Arc<MetaClient>,
     credentials: ClientCredentials,
-    /// They renew the client's certificate, follow the metadata nodes, and report its unfinished writes.
+    /// They renew the client's certificate, follow the metadata nodes, and report its unfinished writes and its traffic.
     tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -94,7 +94,10 @@ impl ClusterConnection {
     }
 
     pub fn reporting_writes_of(mut self, client: Weak<Inner>) -> Self {
-        self.tasks.push(report_unfinished_writes(client, self.meta.clone()));
+        self.tasks.push(report_unfinished_writes(client.clone(), self.meta.clone()));
+        let bytes = move || client.upgrade().map_or([0; 2], |client| client.requests.storage_bytes());
+        self.tasks
+            .push(self.credentials.clone().keep_reporting(crate::meta::MetaSession::new(self.meta.clone()), bytes));
         self
     }
 

@@ -95,6 +95,18 @@ impl Client {
         self.meta().fs_stat().await
     }
 
+    /// The content that can still be written with the full redundancy of an erasure code. Deleted data gives way beyond
+    /// that. `None` while fewer storage nodes run than the code has shards, or if metadata runs an earlier release.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn writable_bytes(&self, profile: crate::layout::Profile) -> Result<Option<u64>> {
+        match self.meta().writable_bytes(profile).await {
+            Err(error) if error.kind() == crate::ErrorKind::Unsupported => Ok(None),
+            bytes => bytes,
+        }
+    }
+
     /// A summary of the cluster.
     ///
     /// # Errors

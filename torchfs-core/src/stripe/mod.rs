@@ -95,6 +95,8 @@ pub struct StripeIo {
     shared: Arc<StripeIoState>,
     /// See [`StripeIo::with_new_owner`].
     owner: Option<Arc<StripeOwner>>,
+    /// See [`StripeIo::for_compaction`].
+    uses_reserve: bool,
 }
 
 #[derive(Debug)]
@@ -170,7 +172,7 @@ impl StripeIo {
             spares_won,
             used_bytes,
         };
-        StripeIo { shared: Arc::new(shared), owner: None }
+        StripeIo { shared: Arc::new(shared), owner: None, uses_reserve: false }
     }
 
     /// A reader of the same nodes for records that other clients have sent, and that may be invented. It reports no damage
@@ -195,7 +197,7 @@ impl StripeIo {
             spares_won: InstanceCounter::new(&CLIENT_SPARES_WON),
             used_bytes: InstanceCounter::new(&CLIENT_USED_BYTES),
         };
-        StripeIo { shared: Arc::new(shared), owner: None }
+        StripeIo { shared: Arc::new(shared), owner: None, uses_reserve: false }
     }
 
     /// The number of storage nodes that reads have asked so far.

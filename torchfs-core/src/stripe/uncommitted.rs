@@ -48,7 +48,7 @@ impl StripeIo {
     #[must_use]
     pub(crate) fn with_new_owner(&self) -> StripeIo {
         let owner = StripeOwner { shared: self.shared.clone(), stripes: Mutex::default() };
-        StripeIo { shared: self.shared.clone(), owner: Some(Arc::new(owner)) }
+        StripeIo { owner: Some(Arc::new(owner)), ..self.clone() }
     }
 
     pub(super) fn note_written(&self, stripe: &Stripe) {

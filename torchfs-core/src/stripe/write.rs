@@ -13,6 +13,7 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
+use crate::meta::maintenance::FOR_COMPACTION;
 use crate::meta::{Allocate, NodeState};
 use crate::settings::HEARTBEAT_INTERVAL;
 use bytes::Bytes;
@@ -92,6 +93,13 @@ fn retry_deadline(error: &Error) -> Duration {
 }
 
 impl StripeIo {
+    /// Returns a writer that may use the reserve of the storage nodes, and gets no space unless all shards fit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_compaction(&self) -> StripeIo {
+        StripeIo { uses_reserve: true, ..self.clone() }
+    }
+
     /// Writes one stripe and returns its record. A file contains the stripe only after a commit names it. `data` is
     /// `shape.data_bytes` long.
     ///
@@ -224,16 +232,17 @@ impl StripeIo {
     }
 
     async fn allocate(&self, shape: StripeShape, avoid: &[NodeId]) -> Result<UnusedStripe> {
-        if avoid.is_empty() {
+        if avoid.is_empty() && !self.uses_reserve {
             return self.shared.writes.allocations.place(&self.shared.releases, shape).await;
         }
         // Earlier allocations may be on these nodes.
         self.shared.writes.allocations.forget();
         let mut request =
             Allocate { profile: shape.profile, stripes: 1, shard_bytes: shape.shard_bytes, avoid: avoid.to_vec() };
+        request.avoid.extend(self.uses_reserve.then_some(FOR_COMPACTION));
         let mut answer = self.shared.releases.allocate(request.clone()).await;
-        if answer.is_err() {
-            request.avoid.clear();
+        if answer.is_err() && !avoid.is_empty() {
+            request.avoid.drain(..avoid.len());
             answer = self.shared.releases.allocate(request).await;
         }
         answer?.pop().ok_or_else(|| Error::new(ErrorKind::Protocol, "metadata allocated no stripe"))

@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn failure_domains_and_fullness_go_before_turns() {
         let mut nodes = candidates(13, |number| format!("rack=r{}", number.div_ceil(6)));
-        nodes[1].used_bytes = 1 << 39;
+        nodes[1].used_bytes = (1 << 40) - (1 << 30);
         let mut turns = NodeTurns::default();
         for key in 0..50 {
             let chosen = &place(&mut turns, &nodes, key)[..6];

@@ -8,11 +8,12 @@
 
 use super::group::GroupedState;
 use super::snapshot::{SnapshotFile, SnapshotMeta};
+use super::stripe_log::StripeLog;
 use super::{ExtendedOutcome, LogEntry, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
 use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
-use crate::state::{self, AccessRules, EntryTimes};
+use crate::state::{self, AccessRules, EntryTimes, StripeChange};
 use futures::{Stream, StreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
@@ -78,6 +79,7 @@ pub struct StateStore {
     format_level: AtomicU32,
     cluster_time: Mutex<Timestamp>,
     feed: ChangeFeed,
+    stripe_log: Mutex<StripeLog>,
     /// The answers that a [`ProposalOutcome`] cannot carry, by log index, until their proposers take them.
     extended_answers: Mutex<BTreeMap<u64, ExtendedResponse>>,
 }
@@ -152,6 +154,7 @@ impl StateStore {
             format_level,
             cluster_time: Mutex::new(record.time),
             feed,
+            stripe_log: Mutex::default(),
         };
         state.learn_cluster()?;
         Ok(state)
@@ -163,6 +166,13 @@ impl StateStore {
     /// An I/O error.
     pub fn view(&self) -> Result<Box<dyn KvRead>> {
         self.current().kv.view()
+    }
+
+    /// Takes the changes of stripes between the entry `seen` and a view, unless some are missing. Also returns the index
+    /// of the view.
+    pub(crate) fn take_stripe_changes(&self, seen: u64, view: &dyn KvRead) -> Result<(u64, Option<Vec<StripeChange>>)> {
+        let index = read_record(view)?.index();
+        Ok((index, self.stripe_log.lock().take(seen, index)))
     }
 
     /// The id of the last entry that the state reflects.
@@ -332,10 +342,12 @@ impl StateStore {
                 record.membership = StoredMembership::new(Some(entry.log_id()), membership.clone());
             }
             EntryPayload::Normal(proposal) => {
-                let (time, wall, token, command) = proposal.decode_with_scope()?;
+                let (time, wall, sender, command) = proposal.decode_with_sender()?;
                 let times = self.entry_times(record.time, time, wall);
                 let batch;
-                (batch, effects.outcome) = state::apply_extended(state, times, token, &command)?;
+                (batch, effects.outcome) = state::apply_from(state, times, sender, &command)?;
+                let stripes = state::stripe_changes(state, &batch)?;
+                self.stripe_log.lock().push(index, stripes);
                 effects.sets_level =
                     matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. })));
                 effects.changed = Some(RequestChanges { by: command.request, what: state::changes(&batch) });
@@ -451,6 +463,7 @@ impl StateStore {
             ));
         }
         let format_level = state::format_level(&*kv)?;
+        self.stripe_log.lock().skip_to(record.index());
         let old = self.switch_to(StateGeneration { kv, generation })?;
         self.format_level.store(format_level, Ordering::Release);
         self.set_cluster_time(record.time);

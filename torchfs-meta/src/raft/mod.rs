@@ -31,6 +31,7 @@ mod snapshot;
 mod space;
 #[cfg(test)]
 mod stall_test;
+mod stripe_log;
 mod synced;
 mod wire;
 
@@ -50,6 +51,7 @@ pub use crate::settings::Compaction;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::{Command, ExtendedResponse, MetaResponse, Timestamp};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{Error, ErrorKind, Result};
@@ -70,6 +72,9 @@ pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 /// The membership, and the log entry that set it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
+/// The token to whose scope a command is limited, and its author.
+pub(crate) type CommandSender = (Option<TokenId>, Option<ChangeAuthor>);
+
 /// A command with its times, as the leader proposes it. It is encoded once and then passed on as bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
@@ -89,9 +94,15 @@ impl Proposal {
         Ok(Proposal { encoded: encoded.into() })
     }
 
-    /// Limits the command to the scope of a token. The proposal must have a wall time.
-    pub(crate) fn with_scope(self, token: TokenId) -> Result<Self> {
-        Ok(Proposal { encoded: [&self.encoded[..], &encode(&token)?].concat().into() })
+    /// Adds the sender, if there is one. The proposal must have a wall time then.
+    pub(crate) fn with_sender(self, sender: CommandSender) -> Result<Self> {
+        let added = match sender {
+            (None, None) => return Ok(self),
+            (Some(token), None) => encode(&token)?,
+            // Level 11 follows the token with whether it counts.
+            (token, Some(author)) => encode(&(token.unwrap_or(TokenId::NONE), token.is_some(), author))?,
+        };
+        Ok(Proposal { encoded: [&self.encoded[..], &added].concat().into() })
     }
 
     /// Decodes the arguments of [`Proposal::new`].
@@ -99,19 +110,26 @@ impl Proposal {
     /// # Errors
     /// [`ErrorKind::Corrupt`] if this is not a proposal of this version.
     pub fn decode(&self) -> Result<(Timestamp, Option<Timestamp>, Command)> {
-        self.decode_with_scope().map(|(time, wall, _, command)| (time, wall, command))
+        self.decode_with_sender().map(|(time, wall, _, command)| (time, wall, command))
     }
 
-    /// [`Proposal::decode`], with the token of [`Proposal::with_scope`].
-    pub(crate) fn decode_with_scope(&self) -> Result<(Timestamp, Option<Timestamp>, Option<TokenId>, Command)> {
+    /// [`Proposal::decode`], with the argument of [`Proposal::with_sender`].
+    pub(crate) fn decode_with_sender(&self) -> Result<(Timestamp, Option<Timestamp>, CommandSender, Command)> {
         let damaged = |error| Error::caused(ErrorKind::Corrupt, "decode a log entry", error);
         let ((time, command), rest) = postcard::take_from_bytes(&self.encoded).map_err(damaged)?;
         if rest.is_empty() {
-            return Ok((time, None, None, command));
+            return Ok((time, None, (None, None), command));
         }
         let (wall, rest) = postcard::take_from_bytes(rest).map_err(damaged)?;
-        let token = if rest.is_empty() { None } else { Some(decode(rest, "the token of a log entry")?) };
-        Ok((time, Some(wall), token, command))
+        let sender = match (!rest.is_empty()).then(|| postcard::take_from_bytes(rest)).transpose().map_err(damaged)? {
+            None => (None, None),
+            Some((token, [])) => (Some(token), None),
+            Some((token, rest)) => {
+                let (is_scoped, author): (bool, _) = decode(rest, "the author of a log entry")?;
+                (is_scoped.then_some(token), Some(author))
+            }
+        };
+        Ok((time, Some(wall), sender, command))
     }
 
     /// The size in bytes.

@@ -1,10 +1,9 @@
 //! Answers `torchfs status`: nodes, totals, and the redundancy of all files.
 //!
-//! A [`Survey`] can take seconds: it reads the records of all stripes on nodes that are down, and the extents of
-//! recently deleted files. Concurrent queries share one survey. The result of a long survey is reused for ten times its
-//! duration.
+//! A [`Survey`] can take seconds, because it reads the extents of deleted files. Concurrent queries share one survey. The
+//! result of a long survey is reused for ten times its duration.
 
-use super::MetadataServer;
+use super::{CountedCluster, MetadataServer};
 use crate::raft::NodeReport;
 use crate::state::{self, Totals};
 use std::sync::Arc;
@@ -23,19 +22,21 @@ const REUSE_FACTOR: u32 = 10;
 const LONG_SURVEY: Duration = Duration::from_millis(100);
 
 /// The totals and the redundancy of all files at one time.
-#[derive(Clone, Copy, Debug)]
-struct Survey {
+#[derive(Debug)]
+pub(crate) struct Survey {
     map: MapVersion,
     began: Instant,
     took: Duration,
-    totals: Totals,
-    profile: Profile,
-    storage: StorageHealth,
+    pub totals: Totals,
+    pub profile: Profile,
+    pub storage: StorageHealth,
+    /// Without the stripes of deleted files.
+    pub files: CountedCluster,
 }
 
 /// The last survey. A query that takes a new survey holds the lock.
 #[derive(Debug, Default)]
-pub(crate) struct SurveyCache(Arc<Mutex<Option<Survey>>>);
+pub(crate) struct SurveyCache(Arc<Mutex<Option<Arc<Survey>>>>);
 
 impl MetadataServer {
     /// The answer to [`MetaQuery::Status`](torchfs_protocol::meta::MetaQuery::Status).
@@ -55,23 +56,34 @@ impl MetadataServer {
         Ok(Health { status: self.status_of(term, map, survey.totals), profile: survey.profile, storage, metas })
     }
 
-    async fn survey(&self) -> Result<Survey> {
+    pub(crate) async fn survey(&self) -> Result<Arc<Survey>> {
+        self.survey_within(REUSE_FACTOR + 1).await
+    }
+
+    /// A survey that has begun after this call.
+    pub(super) async fn fresh_survey(&self) -> Result<Arc<Survey>> {
+        self.survey_within(0).await
+    }
+
+    /// A long survey serves for so many times its duration.
+    async fn survey_within(&self, durations: u32) -> Result<Arc<Survey>> {
         let asked = Instant::now();
         // The blocking task owns the lock. It finishes the survey even if this query is cancelled.
         let mut last = self.surveys.0.clone().lock_owned().await;
-        let (began, view) = (Instant::now(), self.state.view()?);
-        let survey = blocking(move || {
-            let map = state::map(&*view)?.version;
-            let is_fresh = |last: &Survey| {
-                let is_reused = last.took >= LONG_SURVEY && last.began.elapsed() < last.took * (REUSE_FACTOR + 1);
-                last.map == map && (last.began >= asked || is_reused)
-            };
-            if let Some(fresh) = last.filter(is_fresh) {
-                return Ok(fresh);
-            }
-            let (totals, profile, storage) = state::health(&*view)?;
-            let survey = Survey { map, began, took: began.elapsed(), totals, profile, storage };
-            Ok(*last.insert(survey))
+        let (began, map) = (Instant::now(), state::map(&*self.state.view()?)?.version);
+        let is_fresh = |last: &Arc<Survey>| {
+            let is_reused = last.took >= LONG_SURVEY && last.began.elapsed() < last.took * durations;
+            last.map == map && (last.began > asked || is_reused)
+        };
+        if let Some(fresh) = last.clone().filter(is_fresh) {
+            return Ok(fresh);
+        }
+        let survey = self.with_census(move |view, mut files| {
+            let counted = Instant::now();
+            let (totals, profile) = (files.census.leave_out_deleted(view)?, state::root_profile(view)?);
+            let (degraded_stripes, storage) = files.census.health(view, &files.machines.topology, profile.parity)?;
+            let (totals, took) = (Totals { degraded_stripes, ..totals }, counted.elapsed());
+            Ok(last.insert(Arc::new(Survey { map, began, took, totals, profile, storage, files })).clone())
         });
         survey.await
     }

@@ -66,7 +66,7 @@ impl MetadataServer {
         let is_contested = blocking.is_some() || self.recalls.lock().contested.contains_key(&directory);
         let reason = match is_contested {
             true => "another machine uses the directory",
-            false if self.excess_bytes(term)? > 0 => "the cluster is nearly full",
+            false if self.is_nearly_full(term)? => "the cluster is nearly full",
             false => return Ok(()),
         };
         // The refusal of a repeated request must not hide that the first one has succeeded.

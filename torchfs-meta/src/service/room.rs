@@ -21,14 +21,22 @@ impl MetadataServer {
         // A small stripe has fewer data shards.
         let stored = Profile { data: shape.stored_shards().count() as u8 - profile.parity, ..profile };
         let nodes = state::nodes(&*self.state.view()?)?;
-        let lacks = |profile, shard_bytes| {
-            let request = Allocate { profile, stripes: 1, shard_bytes, avoid: Vec::new() };
-            self.node_tracker.lock().for_term(term).is_full(&nodes, &request)
-        };
-        if lacks(stored, shape.shard_bytes + SHARD_OVERHEAD_BYTES) {
+        let request = |profile, shard_bytes| Allocate { profile, stripes: 1, shard_bytes, avoid: Vec::new() };
+        let lacks = |request: &Allocate| self.node_tracker.lock().for_term(term).is_full(&nodes, request);
+        let needed = request(stored, shape.shard_bytes + SHARD_OVERHEAD_BYTES);
+        if lacks(&needed) {
             let full = || Error::new(ErrorKind::NoSpace, "the storage nodes are full");
-            return self.note_refused_write().await?.then_some(StorageRoom::BeingFreed).ok_or_else(full);
+            return self.note_refused_write(needed).await?.then_some(StorageRoom::BeingFreed).ok_or_else(full);
         }
-        Ok(if lacks(profile, SPARE_SHARDS * SHARD_BYTES_MAX as u32) { StorageRoom::Short } else { StorageRoom::Ample })
+        let is_short = lacks(&request(profile, SPARE_SHARDS * SHARD_BYTES_MAX as u32));
+        Ok(if is_short { StorageRoom::Short } else { StorageRoom::Ample })
+    }
+
+    /// The content that fits with the full redundancy of a code.
+    pub(super) fn writable_bytes(&self, term: u64, profile: Profile) -> Result<Option<u64>> {
+        let (nodes, machines) = self.located_nodes(term)?;
+        let mut nodes = self.node_tracker.lock().for_term(term).as_reported(&nodes);
+        nodes.retain(|node| node.capacity_bytes > 0);
+        Ok(machines.topology.writable_bytes(&nodes, profile.checked()?))
     }
 }

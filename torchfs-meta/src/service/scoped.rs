@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::{
     Allocate, Allocation, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, Heartbeat,
     HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch,
@@ -58,7 +59,12 @@ impl MetaService for ScopedService {
 
     async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
         self.recover_scope().await?;
-        self.server.apply_in_scope(Some(self.token), command).await
+        self.server.apply_in_scope((Some(self.token), None), command).await
+    }
+
+    async fn apply_from(&self, author: ChangeAuthor, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        self.recover_scope().await?;
+        self.server.apply_in_scope((Some(self.token), Some(author)), command).await
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {

@@ -93,6 +93,6 @@ impl SnapshotHost for MetadataServer {
     }
 
     fn is_storage_full(&self) -> Result<bool> {
-        self.consensus.leading().map_or(Ok(false), |term| Ok(self.are_writes_refused() || self.excess_bytes(term)? > 0))
+        self.consensus.leading().map_or(Ok(false), |term| Ok(self.does_write_wait(term)? || self.is_nearly_full(term)?))
     }
 }

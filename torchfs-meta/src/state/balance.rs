@@ -1,16 +1,15 @@
 //! [`BalancePlan`]: which shards to move so that all storage nodes are equally full.
 
+use super::census::StripeCensus;
 use super::keys;
 use super::record::StripeRecord;
-use super::tx::{Tx, TxResult, decode};
+use super::stripe_walk::{ALL_IDS, StripeSet};
+use super::tx::{Tx, TxResult};
 use crate::kv::KvRead;
+use crate::topology::{Spreading, Topology};
 use std::collections::BTreeMap;
 use torchfs_protocol::meta::{NodeRecord, NodeState, ShardMove};
-use torchfs_protocol::placement::{FailureDomain, crowding};
 use torchfs_protocol::{NodeId, Result};
-
-/// Number of stripes that one scan reads.
-const PAGE: usize = 4096;
 
 /// A cluster is balanced if the use of each node differs from its fair share by at most one part in this many.
 const TOLERANCE: u64 = 50;
@@ -47,82 +46,63 @@ pub fn balance_plan(
     capacities: &BTreeMap<NodeId, u64>,
     limit: usize,
 ) -> Result<BalancePlan> {
-    let tx = Tx::new(view);
-    let mut used: BTreeMap<NodeId, u64> = BTreeMap::new();
-    each_stripe(&tx, |record| {
-        for (index, node) in record.stripe.nodes.iter().enumerate() {
-            let Some(node) = node else { continue };
-            *used.entry(*node).or_default() += record.stripe.shape.shard_len(index) as u64;
-        }
-        true
-    })?;
-    let up = nodes.iter().filter(|node| node.state == NodeState::Up);
-    let mut balance = NodeBalance::new(up, capacities, &used);
+    let mut census = StripeCensus::new(Topology::default());
+    census.update(view, Vec::new(), &Topology::default(), usize::MAX)?;
+    let mut balance = NodeBalance::of(nodes, capacities, &census);
     let mut plan = BalancePlan { moves: Vec::new(), bytes: balance.surplus_bytes() };
-    if plan.bytes > 0 {
-        each_stripe(&tx, |record| {
-            plan.moves.extend(balance.take_move(record));
-            plan.moves.len() < limit
-        })?;
-    }
+    StripeSet::All.visit(&Tx::new(view), ALL_IDS, |record| {
+        plan.moves.extend(record.garbage_since.is_none().then(|| balance.take_move(&record)).flatten());
+        plan.moves.len() < limit && plan.bytes > 0
+    })?;
     Ok(plan)
 }
 
-/// Calls `each` for the stripes in use until it returns false.
-pub(super) fn each_stripe(tx: &Tx<'_>, mut each: impl FnMut(&StripeRecord) -> bool) -> TxResult<()> {
-    for entry in tx.entries(&[keys::STRIPES], &keys::end_of(&[keys::STRIPES]), PAGE) {
-        let record: StripeRecord = entry.and_then(|(key, bytes)| decode(&key, &bytes))?;
-        if record.garbage_since.is_none() && !each(&record) {
-            break;
-        }
-    }
-    Ok(())
-}
-
 /// How many bytes each node has too many or too few. Only nodes that are up count.
-struct NodeBalance {
+pub(crate) struct NodeBalance {
     surplus: BTreeMap<NodeId, i64>,
-    domains: BTreeMap<NodeId, FailureDomain>,
+    topology: Topology,
 }
 
 impl NodeBalance {
-    fn new<'a>(
-        nodes: impl Iterator<Item = &'a NodeRecord>,
-        capacities: &BTreeMap<NodeId, u64>,
-        used: &BTreeMap<NodeId, u64>,
-    ) -> Self {
-        let domains: BTreeMap<NodeId, FailureDomain> = nodes.map(|node| (node.id, node.domain.clone())).collect();
+    pub(crate) fn of(nodes: &[NodeRecord], capacities: &BTreeMap<NodeId, u64>, census: &StripeCensus) -> Self {
+        let used = census.tally.nodes.iter().map(|(node, shards)| (*node, shards.all.bytes));
+        NodeBalance::new(nodes, capacities, &used.collect())
+    }
+
+    fn new(nodes: &[NodeRecord], capacities: &BTreeMap<NodeId, u64>, used: &BTreeMap<NodeId, u64>) -> Self {
+        let topology = Topology::new(nodes);
+        let up = topology.nodes_in(NodeState::Up);
         let of = |bytes: &BTreeMap<NodeId, u64>, node: &NodeId| u128::from(bytes.get(node).copied().unwrap_or(0));
-        let sum = |bytes: &BTreeMap<NodeId, u64>| domains.keys().map(|node| of(bytes, node)).sum::<u128>();
+        let sum = |bytes: &BTreeMap<NodeId, u64>| up.iter().map(|node| of(bytes, node)).sum::<u128>();
         let (total, capacity) = (sum(used), sum(capacities).max(1));
         let mean = |node: &NodeId| total * of(capacities, node) / capacity;
         // Small differences are not worth the moves, unless they add up to a large one on another node.
         let is_close = |node: &NodeId| of(used, node).abs_diff(mean(node)) <= mean(node) / u128::from(TOLERANCE);
-        let is_balanced = domains.keys().all(is_close);
+        let is_balanced = up.iter().all(is_close);
         let surplus = |node: &NodeId| (*node, if is_balanced { 0 } else { of(used, node) as i64 - mean(node) as i64 });
-        NodeBalance { surplus: domains.keys().map(surplus).collect(), domains }
+        NodeBalance { surplus: up.iter().map(surplus).collect(), topology }
     }
 
-    fn surplus_bytes(&self) -> u64 {
+    pub(super) fn surplus_bytes(&self) -> u64 {
         let sum = |sign: i64| self.surplus.values().map(|bytes| (bytes * sign).max(0) as u64).sum::<u64>();
         sum(1).min(sum(-1))
     }
 
     /// Moves one shard of a stripe, if that makes the nodes more equal and the stripe is spread as well as before.
-    fn take_move(&mut self, record: &StripeRecord) -> Option<(NodeId, ShardMove)> {
+    pub(super) fn take_move(&mut self, record: &StripeRecord) -> Option<(NodeId, ShardMove)> {
         let stripe = &record.stripe;
         for (index, from) in stripe.nodes.iter().enumerate() {
             let bytes = stripe.shape.shard_len(index) as i64;
             let Some(from) = from.filter(|from| record.bad & 1 << index == 0 && self.has_surplus(*from, bytes)) else {
                 continue;
             };
-            let others = stripe.nodes.iter().flatten().filter(|node| **node != from);
-            let others: Vec<FailureDomain> = others.filter_map(|node| self.domains.get(node).cloned()).collect();
-            let before = crowding(self.domains.get(&from)?, &others);
+            let others: Vec<NodeId> = stripe.nodes.iter().flatten().copied().filter(|node| *node != from).collect();
+            let crowding = self.topology.crowding(&others, Spreading::RacksFirst);
+            let before = crowding(from);
             let can_take = |(node, surplus): &(&NodeId, &i64)| {
                 **surplus <= -bytes
                     && !stripe.nodes.contains(&Some(**node))
-                    && self.domains.get(node).is_some_and(|domain| crowding(domain, &others) <= before)
+                    && crowding(**node).into_iter().zip(before).all(|(after, before)| after <= before)
             };
             let target = self.surplus.iter().filter(can_take).min_by_key(|(_, surplus)| **surplus);
             if let Some(to) = target.map(|(node, _)| *node) {
@@ -151,7 +131,7 @@ mod tests {
             id: NodeId(id),
             uuid: NodeUuid(id.into()),
             addr: format!("n{id}:1"),
-            domain: FailureDomain::default(),
+            domain: Default::default(),
             capacity_bytes: 1 << 30,
             state: NodeState::Up,
         };
@@ -159,7 +139,7 @@ mod tests {
         let capacities = nodes.iter().map(|node| (node.id, node.capacity_bytes)).collect();
         let to_move = |first: u64| {
             let used = nodes.iter().map(|node| (node.id, if node.id.0 == 0 { first } else { 101_000 })).collect();
-            NodeBalance::new(nodes.iter(), &capacities, &used).surplus_bytes()
+            NodeBalance::new(&nodes, &capacities, &used).surplus_bytes()
         };
         assert_eq!((to_move(0), to_move(100_000)), (100_000, 0));
     }

@@ -48,39 +48,6 @@ pub(crate) fn root_profile(view: &dyn KvRead) -> Result<Profile> {
     })
 }
 
-/// The stripes of files that are not whole.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StripeCounts {
-    /// All of them.
-    pub(crate) degraded: u64,
-    /// Those that cannot be read because nodes are down.
-    pub(crate) unavailable: u64,
-    /// Those with more bad shards than parity that may still be restored block by block.
-    pub(crate) damaged: u64,
-    /// Those that cannot be restored.
-    pub(crate) lost: u64,
-}
-
-/// Counts the stripes as [`health`] does. Nodes have failed to restore those in `unrestored`. Reads little while all
-/// stripes are whole.
-pub(crate) fn stripe_counts(view: &dyn KvRead, unrestored: &BTreeSet<StripeId>) -> Result<StripeCounts> {
-    let (tx, mut counts) = (Tx::new(view), StripeCounts::default());
-    let down = down_nodes(&tx)?;
-    if totals::degraded(&tx, &down)?.is_empty() {
-        return Ok(counts);
-    }
-    for id in totals::totals_and_stripes(&tx, &down)?.1.into_iter().map(StripeId) {
-        counts.degraded += 1;
-        match redundancy(&stripe::get_named(&tx, id)?, &down).condition {
-            StripeCondition::Lost if unrestored.contains(&id) => counts.lost += 1,
-            StripeCondition::Lost => counts.damaged += 1,
-            StripeCondition::Unavailable => counts.unavailable += 1,
-            _ => {}
-        }
-    }
-    Ok(counts)
-}
-
 /// Some of the stripes of files with more damaged and missing shards than their parity.
 ///
 /// # Errors

@@ -121,6 +121,14 @@ pub(super) fn lost_delegations() -> Key {
     Key::of(&[&[META, 20]])
 }
 
+pub(super) fn repair_settings() -> Key {
+    Key::of(&[&[META, 21]])
+}
+
+pub(super) fn backup_hold() -> Key {
+    Key::of(&[&[META, 22]])
+}
+
 pub(super) fn count_progress() -> Key {
     Key::of(&[&[META, 15]])
 }
@@ -164,6 +172,8 @@ pub(super) enum TreeTable {
     SnapshotIndexes,
     FailedSaves,
     FailedSavesBelow,
+    StripeCopies,
+    VersionAuthors,
 }
 
 impl TreeTable {

@@ -16,7 +16,11 @@ mod allocation;
 #[cfg(test)]
 mod allocation_test;
 mod ancestry;
+mod backup_hold;
 mod balance;
+mod census;
+#[cfg(test)]
+mod census_test;
 mod charges;
 mod cluster;
 mod content;
@@ -39,9 +43,11 @@ pub mod keys;
 mod lazy_file;
 mod list;
 mod lock;
+mod maintenance;
 mod members;
 #[cfg(test)]
 mod model_test;
+mod move_search;
 mod moved;
 mod name_search;
 #[cfg(test)]
@@ -73,11 +79,11 @@ mod sequence;
 #[cfg(test)]
 mod share_test;
 mod snapshot;
-mod spread;
 mod standalone;
 #[cfg(test)]
 mod state_test;
 mod stripe;
+mod stripe_walk;
 mod totals;
 mod transaction;
 mod tree_cache;
@@ -97,32 +103,37 @@ mod xattr;
 pub(crate) use allocation::{
     AllocationExpiry, allocatable, expired_allocations, finished_deletions, given_up_shards, saved_in_the_way,
 };
+pub(crate) use backup_hold::{BackupHold, kept_before};
+pub(crate) use balance::NodeBalance;
 pub use balance::{BalancePlan, balance_plan, is_rebalancing};
+pub(crate) use census::{StripeCensus, StripeChange, stripe_changes};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
 pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations, holders_of_appends};
 pub use format::format_level;
 pub use fsck::fsck;
-pub(crate) use health::{StripeCounts, root_profile, stripe_counts};
+pub(crate) use health::root_profile;
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub use lock::lock_holders;
 pub(crate) use lock::lock_holders_after;
+pub(crate) use maintenance::RepairSettings;
 pub use members::{last_meta_id, restored_backup};
+pub(crate) use move_search::MoveSearch;
 pub use parity::are_stripes_counted;
 pub use query::query;
 #[doc(hidden)]
 pub use query::query_extended;
 pub(crate) use query::{query_in_scope, query_names};
-pub(crate) use reclaim::{UnrestorableInode, unrestorable_inodes, versions_to_drop};
+pub(crate) use reclaim::{UnrestorableInode, deleted_on, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub use restore::restore;
 pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub(crate) use security::{is_unlisted, scope_of};
 pub(crate) use snapshot::{SnapshotHost, run_snapshot_work, snapshots_being_removed};
-pub(crate) use spread::{spread_plan, stripe_spread};
 pub use standalone::StandaloneMetaStore;
+pub(crate) use totals::garbage_within;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
     horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
@@ -131,9 +142,11 @@ pub(crate) use tree_count::{COUNTED_ENTRIES_MAX, are_entries_counted};
 pub(crate) use tx::BlockingDelegation;
 pub(crate) use unhashed::are_hashes_counted;
 pub use version::next_versions;
+pub(crate) use version::retained_bytes;
 
 use crate::kv::{KvRead, WriteBatch};
 use std::borrow::Cow;
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::publish::PublishOp;
 use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
@@ -184,7 +197,18 @@ pub(crate) fn apply_extended(
     token: Option<TokenId>,
     command: &Command,
 ) -> Result<(WriteBatch, Result<ExtendedResponse>)> {
+    apply_from(view, times, (token, None), command)
+}
+
+/// [`apply_extended`] with the author of the command, whom the versions that it ends remember.
+pub(crate) fn apply_from(
+    view: &dyn KvRead,
+    times: EntryTimes,
+    (token, author): (Option<TokenId>, Option<ChangeAuthor>),
+    command: &Command,
+) -> Result<(WriteBatch, Result<ExtendedResponse>)> {
     let mut tx = Tx::new(view);
+    (tx.now, tx.author) = (times.cluster, author);
     scope::enter(&mut tx, token)?;
     let mut command = Cow::Borrowed(command);
     if token.is_some() {
@@ -373,6 +397,7 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
         ExtendedOp::Publish(PublishOp::Transaction { .. }) => {
             fail(ErrorKind::InvalidInput, "a transaction must be the first operation of a batch")
         }
+        ExtendedOp::Maintenance(op) => maintenance::run(tx, times, op).map(|()| OpReply::Done.into()),
         ExtendedOp::Allocation(op) => allocation::run(tx, times.cluster, op).map(|()| OpReply::Done.into()),
         ExtendedOp::SetQuota { ino, quota, path } => {
             delegation::recall_in_tree(tx, *ino)?;

@@ -103,6 +103,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         ExtendedQuery::WriteRoom { ino, .. } => {
             ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::write_room(tx, *ino)?, ..WriteRoom::default() })
         }
+        ExtendedQuery::Maintenance(query) => ExtendedAnswer::Maintenance(super::maintenance::answer(tx, query)?),
         ExtendedQuery::FormatLevel => ExtendedAnswer::FormatLevel(tx.format_level()?),
         ExtendedQuery::Successor(ino) => ExtendedAnswer::Successor(super::publish::successor(tx, *ino)?),
         ExtendedQuery::Xattrs { inodes, prefix } => ExtendedAnswer::Xattrs(xattr::of_inodes(tx, inodes, prefix)?),

@@ -2,14 +2,17 @@
 
 use super::record::{InodeBody, VersionRecord};
 use super::tx::{Tx, TxResult, decode};
-use super::{inode, keys, origin, totals};
+use super::{extent, inode, keys, origin, stripe, totals};
 use crate::kv::KvRead;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::meta::{Timestamp, VERSIONS_DROPPED_MAX};
-use torchfs_protocol::{InodeId, Result};
+use torchfs_protocol::{InodeId, NodeId, Result};
 
 /// Maximum number of earlier versions that one choice compares.
 const VERSIONS_COMPARED_MAX: usize = 256 * 1024;
+
+/// One choice for single nodes looks at the deleted files of about so many stripes.
+const STRIPES_READ_MAX: usize = 64 * 1024;
 
 /// Number of lists of versions that one scan reads.
 const PAGE_LISTS: usize = 1024;
@@ -48,8 +51,50 @@ pub(crate) fn unrestorable_inodes(
 /// It takes versions that ended before the first of the times for which there are any, those first whose retention ends
 /// next. They have about `bytes` together. With the maximum, metadata needs the space, and only their number matters.
 pub(crate) fn versions_to_drop(view: &dyn KvRead, ended_before: &[Timestamp], bytes: u64) -> Result<Vec<InodeId>> {
-    let tx = &Tx::new(view);
     let weight = |version: &VersionRecord| if bytes == u64::MAX { 1 } else { version.bytes };
+    let largest = versions_by_quota(&Tx::new(view), weight)?.pop().unwrap_or_default();
+    Ok(oldest(largest, ended_before, bytes, weight))
+}
+
+/// Chooses deleted data with shards on these nodes: those of `unrestorable` that have some, or else versions as
+/// [`versions_to_drop`] does. `bytes` is the size of these shards.
+pub(crate) fn deleted_on(
+    view: &dyn KvRead,
+    nodes: &BTreeSet<NodeId>,
+    unrestorable: Vec<InodeId>,
+    ended_before: &[Timestamp],
+    bytes: u64,
+) -> Result<Vec<InodeId>> {
+    let (tx, mut found, mut reads) = (&Tx::new(view), Vec::new(), 0);
+    let mut bytes_there = |ino| -> TxResult<u64> {
+        let mut there = 0;
+        let live = if reads < STRIPES_READ_MAX { extent::live(tx, ino)? } else { BTreeMap::new() };
+        for (id, bytes) in live {
+            let stripe = stripe::get_named(tx, id)?.stripe;
+            let shards = stripe.nodes.iter().flatten().filter(|node| nodes.contains(node)).count() as u64;
+            (there, reads) = (there + (bytes * shards).div_ceil(stripe.shape.profile.data.into()), reads + 1);
+        }
+        Ok(there)
+    };
+    for ino in unrestorable {
+        found.extend((bytes_there(ino)? > 0).then_some(ino));
+    }
+    let mut quotas = if found.is_empty() { versions_by_quota(tx, |version| version.bytes)? } else { Vec::new() };
+    while let Some(mut versions) = quotas.pop() {
+        for version in &mut versions {
+            version.bytes = bytes_there(version.ino)?;
+        }
+        versions.retain(|version| version.bytes > 0);
+        if !versions.is_empty() {
+            found = oldest(versions, ended_before, bytes, |version| version.bytes);
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// The versions with a weight, those first whose retention ends next. The quota with the most is the last.
+fn versions_by_quota(tx: &Tx<'_>, weight: impl Fn(&VersionRecord) -> u64) -> TxResult<Vec<Vec<VersionRecord>>> {
     let (mut by_quota, mut quotas, mut count) = (BTreeMap::<_, Vec<VersionRecord>>::new(), BTreeMap::new(), 0);
     for entry in tx.entries(&[keys::VERSIONS], &keys::end_of(&[keys::VERSIONS]), PAGE_LISTS) {
         let (key, value) = entry?;
@@ -67,17 +112,27 @@ pub(crate) fn versions_to_drop(view: &dyn KvRead, ended_before: &[Timestamp], by
         }
     }
     let total = |versions: &Vec<VersionRecord>| versions.iter().map(|it| u128::from(weight(it))).sum::<u128>();
-    let mut versions = by_quota.into_values().max_by_key(total).unwrap_or_default();
+    let mut quotas: Vec<_> = by_quota.into_values().collect();
+    quotas.sort_by_cached_key(total);
+    quotas.iter_mut().for_each(|versions| versions.sort_by_key(|version| (version.kept_until(), version.ino)));
+    Ok(quotas)
+}
+
+fn oldest(
+    mut versions: Vec<VersionRecord>,
+    ended_before: &[Timestamp],
+    bytes: u64,
+    weight: impl Fn(&VersionRecord) -> u64,
+) -> Vec<InodeId> {
     let before = ended_before.iter().find(|&&before| versions.iter().any(|version| version.since < before));
     versions.retain(|version| before.is_some_and(|&before| version.since < before));
-    versions.sort_by_key(|version| (version.kept_until(), version.ino));
     let mut missing = bytes;
     let is_needed = |version: &&VersionRecord| {
         let before = missing;
         missing = missing.saturating_sub(weight(version));
         before > 0
     };
-    Ok(versions.iter().take(VERSIONS_DROPPED_MAX).take_while(is_needed).map(|version| version.ino).collect())
+    versions.iter().take(VERSIONS_DROPPED_MAX).take_while(is_needed).map(|version| version.ino).collect()
 }
 
 /// The lowest directory with a quota on or above an inode, which may be deleted. `known` has earlier results.

@@ -255,6 +255,12 @@ impl StripeRecord {
         self.bad != 0 || self.stripe.is_under_spread()
     }
 
+    /// Whether a shard with bytes is missing, damaged, or not the first good one on its node.
+    pub(super) fn is_shard_flawed(&self, index: usize) -> bool {
+        let holder = |index: usize| self.stripe.nodes[index].filter(|_| self.bad & 1 << index == 0);
+        holder(index).is_none_or(|node| (0..index).any(|other| holder(other) == Some(node)))
+    }
+
     /// Total size of its shards that are on a node.
     pub(super) fn stored_bytes(&self) -> u64 {
         let placed = self.stripe.nodes.iter().enumerate().filter(|(_, node)| node.is_some());

@@ -64,31 +64,65 @@ pub struct RepairSurvey {
 /// If the store fails.
 pub fn repair_survey(view: &dyn KvRead, nodes: &NodeAvailability, limit: usize, round: u32) -> Result<RepairSurvey> {
     let tx = Tx::new(view);
-    let (mut survey, mut urgent, mut unreadable) = (RepairSurvey::default(), BTreeMap::new(), BTreeMap::new());
+    let (mut survey, mut urgent) = (RepairSurvey::default(), UrgentStripes::new(nodes, limit, round));
     survey.leaving = nodes.leaving.iter().map(|&node| (node, 0)).collect();
     for id in degraded(&tx, &nodes.leaving)? {
-        let (found, failures_tolerated) = examine(stripe::get_named(&tx, StripeId(id))?, nodes);
-        survey.count(&found);
-        if found.shards.is_empty() || found.is_readable && !has_target(&found, nodes) {
-            survey.homeless_shards += found.shards.len() as u64;
-            continue;
+        let record = stripe::get_named(&tx, StripeId(id))?;
+        survey.count(&examine(record.clone(), nodes).0);
+        survey.homeless_shards += urgent.add(record, u32::MAX);
+    }
+    Ok(RepairSurvey { urgent: urgent.into_list(), ..survey })
+}
+
+/// Keeps the most urgent stripes of a survey.
+pub(super) struct UrgentStripes<'a> {
+    nodes: &'a NodeAvailability,
+    limit: usize,
+    round: u32,
+    /// By rank and id.
+    readable: BTreeMap<(u64, StripeId), RepairableStripe>,
+    unreadable: BTreeMap<(u64, StripeId), RepairableStripe>,
+}
+
+impl<'a> UrgentStripes<'a> {
+    pub(super) fn new(nodes: &'a NodeAvailability, limit: usize, round: u32) -> Self {
+        UrgentStripes { nodes, limit, round, readable: BTreeMap::new(), unreadable: BTreeMap::new() }
+    }
+
+    /// Whether a further stripe that tolerates so many failures would be kept.
+    pub(super) fn has_room(&self, tolerated: u32) -> bool {
+        self.readable.len() < self.limit
+            || self.readable.keys().next_back().is_some_and(|last| last.0 > tolerated.into())
+    }
+
+    /// Adds a stripe unless it tolerates more failures. Returns the number of its shards if no node can do anything.
+    pub(super) fn add(&mut self, record: StripeRecord, tolerated_max: u32) -> u64 {
+        let (found, tolerated) = examine(record, self.nodes);
+        if tolerated > tolerated_max {
+            return 0;
+        }
+        if found.shards.is_empty() || found.is_readable && !has_target(&found, self.nodes) {
+            return found.shards.len() as u64;
         }
         let (list, rank) = match found.is_readable {
-            true => (&mut urgent, failures_tolerated.into()),
-            false => (&mut unreadable, stable_hash(id, NodeId(round))),
+            true => (&mut self.readable, tolerated.into()),
+            false => (&mut self.unreadable, stable_hash(found.stripe.id.0, NodeId(self.round))),
         };
-        list.insert((rank, id), found);
-        if list.len() > limit {
+        list.insert((rank, found.stripe.id), found);
+        if list.len() > self.limit {
             list.pop_last();
         }
+        0
     }
-    let mut urgent = urgent.into_values();
-    for found in unreadable.into_values() {
-        survey.urgent.push(found);
-        survey.urgent.extend(urgent.by_ref().take(REPAIRS_PER_CHECK));
+
+    pub(super) fn into_list(self) -> Vec<RepairableStripe> {
+        let (mut list, mut readable) = (Vec::new(), self.readable.into_values());
+        for found in self.unreadable.into_values() {
+            list.push(found);
+            list.extend(readable.by_ref().take(REPAIRS_PER_CHECK));
+        }
+        list.into_iter().chain(readable).collect()
     }
-    survey.urgent.extend(urgent);
-    Ok(survey)
 }
 
 impl RepairSurvey {
@@ -133,12 +167,9 @@ fn has_target(found: &RepairableStripe, nodes: &NodeAvailability) -> bool {
 
 /// The shards of a stripe that are missing, damaged, on a node that leaves, or on the same node as another one.
 fn shards_to_move(record: &StripeRecord, leaving: &BTreeSet<NodeId>) -> Vec<u8> {
-    let mut holders = BTreeSet::new();
-    let mut must_move = |index: &usize| match record.stripe.nodes[*index] {
-        Some(node) if record.bad & 1 << index == 0 && !leaving.contains(&node) => !holders.insert(node),
-        _ => true,
-    };
-    record.stripe.shape.stored_shards().filter(|index| must_move(index)).map(|index| index as u8).collect()
+    let leaves = |index: usize| record.stripe.nodes[index].is_some_and(|node| leaving.contains(&node));
+    let shards = record.stripe.shape.stored_shards().filter(|&index| record.is_shard_flawed(index) || leaves(index));
+    shards.map(|index| index as u8).collect()
 }
 
 #[cfg(test)]

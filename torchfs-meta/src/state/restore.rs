@@ -3,7 +3,7 @@
 use super::inode::edit_counters;
 use super::members::{last_meta_id, use_meta_id};
 use super::tx::Tx;
-use super::{delegation, format, keys, snapshot};
+use super::{backup_hold, delegation, format, keys, snapshot};
 use crate::kv::{KvRead, WriteBatch};
 use torchfs_protocol::meta::{FORMAT_LEVEL, RestoredBackup};
 use torchfs_protocol::{MetaId, NodeId, Result};
@@ -26,6 +26,7 @@ pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Re
     use_meta_id(&mut tx, MetaId(last_id.0.saturating_add(SKIPPED_META_IDS)))?;
     edit_counters(&mut tx, |counters| counters.next_node = NodeId(counters.next_node.0.saturating_add(SKIPPED_NODES)))?;
     tx.put(keys::restored_backup(), &backup)?;
+    backup_hold::restore(&mut tx)?;
     // Their holders may have used reserved numbers since the backup.
     delegation::end(&mut tx, |_, _| true)?;
     snapshot::cancel_restored_builds(&mut tx)?;

@@ -11,6 +11,7 @@ use super::{inode, stripe, version};
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Stripe;
+use torchfs_protocol::meta::maintenance::MaintenanceQuery;
 use torchfs_protocol::meta::publish::{PublishOp, PublishedContent};
 use torchfs_protocol::meta::{
     AddedOp, AllocationOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind,
@@ -163,6 +164,7 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
         | ExtendedOp::SetSnapshotQuota { .. }
         | ExtendedOp::CountEntries(_)
         | ExtendedOp::RecoverScope(..)
+        | ExtendedOp::Maintenance(_)
         | ExtendedOp::Allocation(
             AllocationOp::Record { .. } | AllocationOp::Expire(_) | AllocationOp::Deleted { .. },
         )
@@ -223,6 +225,16 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         ExtendedQuery::SnapshotSource(ino) | ExtendedQuery::FileDirectory(ino) => require(tx, *ino, Read),
         ExtendedQuery::FailedSave(ino) | ExtendedQuery::Successor(ino) => require(tx, *ino, Read),
         ExtendedQuery::FormatLevel => Ok(()),
+        ExtendedQuery::Maintenance(query) => match query {
+            MaintenanceQuery::ContentProfile(ino) => require(tx, *ino, Pass),
+            MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::NodeOrders(_) => {
+                refuse(tx, "list shards or their hashes")
+            }
+            // Their answers leave out other tokens.
+            MaintenanceQuery::Authors(_) | MaintenanceQuery::Peers | MaintenanceQuery::Report(_) => Ok(()),
+            // Numbers about the whole cluster.
+            MaintenanceQuery::Overview | MaintenanceQuery::WritableBytes(_) | MaintenanceQuery::Stop(_) => Ok(()),
+        },
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
         // They describe nodes and stripes, as the status does.

@@ -8,7 +8,7 @@ use super::inode::{counters, edit_counters};
 use super::keys::TreeTable;
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{allocation, frozen, keys, origin, parity, unhashed};
+use super::{allocation, backup_hold, frozen, keys, origin, parity, unhashed};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{
@@ -247,6 +247,8 @@ fn edit_garbage_bytes(tx: &mut Tx<'_>, edit: impl FnOnce(u64) -> u64) -> TxResul
 
 fn become_garbage(tx: &mut Tx<'_>, time: Timestamp, record: &mut StripeRecord) -> TxResult<()> {
     let stripe = &record.stripe;
+    let time = backup_hold::keep(tx, stripe.id, record.stored_bytes())?.unwrap_or(time);
+    tx.delete_if_present(TreeTable::StripeCopies.key(stripe.id.0))?;
     record.garbage_since = Some(time);
     for node in distinct_nodes(stripe) {
         tx.delete(keys::stripe_of_node(node, stripe.id));
@@ -345,6 +347,7 @@ pub(super) fn deleted(tx: &mut Tx<'_>, shards: &[ShardId]) -> TxResult<()> {
         tx.delete(keys::garbage(node, since, shard));
         let len = record.stripe.shape.shard_len(usize::from(shard.index)) as u64;
         edit_garbage_bytes(tx, |bytes| bytes.saturating_sub(len))?;
+        backup_hold::note_deleted(tx, &record, len)?;
         if record.stripe.nodes.iter().any(Option::is_some) {
             tx.put(keys::stripe(shard.stripe), &record)?;
         } else {

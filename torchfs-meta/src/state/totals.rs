@@ -2,7 +2,7 @@
 
 use super::inode::{self, counters};
 use super::parity::ParityCounts;
-use super::record::{InodeBody, StateCounters};
+use super::record::{InodeBody, StateCounters, StripeRecord};
 use super::tx::{Tx, TxResult, broken, decode, fail, successor};
 use super::{extent, keys, origin, stripe, version};
 use crate::kv::KvRead;
@@ -79,9 +79,17 @@ pub(super) fn totals_and_stripes(
     tx: &Tx<'_>,
     down: &BTreeSet<NodeId>,
 ) -> TxResult<(Totals, BTreeSet<u64>, ParityCounts)> {
+    let (mut parity_counts, mut degraded) = (ParityCounts::of_all(tx)?, degraded(tx, down)?);
+    let totals = of_named_files(tx, |record| {
+        degraded.remove(&record.stripe.id.0);
+        parity_counts.remove(&record.stripe);
+    })?;
+    Ok((Totals { degraded_stripes: degraded.len() as u64, ..totals }, degraded, parity_counts))
+}
+
+/// The totals without the number of degraded stripes. `on_deleted` gets each stripe that only deleted files use.
+pub(super) fn of_named_files(tx: &Tx<'_>, mut on_deleted: impl FnMut(&StripeRecord)) -> TxResult<Totals> {
     let StateCounters { files, bytes, stored_bytes, stripes, bad_shards, .. } = counters(tx)?;
-    let mut degraded = degraded(tx, down)?;
-    let mut parity_counts = ParityCounts::of_all(tx)?;
     let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
     let deleted_bytes = stripe::garbage_bytes(tx)?;
     let mut totals = Totals { files, bytes, stored_bytes, stripes, degraded_stripes: 0, bad_shards, deleted_bytes };
@@ -93,12 +101,10 @@ pub(super) fn totals_and_stripes(
             totals.stored_bytes -= record.stored_bytes();
             totals.bad_shards -= u64::from(record.bad.count_ones());
             totals.deleted_bytes += record.stored_bytes();
-            degraded.remove(&id.0);
-            parity_counts.remove(&record.stripe);
+            on_deleted(&record);
         }
     }
-    totals.degraded_stripes = degraded.len() as u64;
-    Ok((totals, degraded, parity_counts))
+    Ok(totals)
 }
 
 /// Total size of the shards that are garbage and not deleted yet.
@@ -110,7 +116,7 @@ pub fn garbage_bytes(view: &dyn KvRead) -> Result<u64> {
 }
 
 /// How many bytes of each stripe belong to inodes without a name.
-pub(super) fn of_orphans(tx: &Tx<'_>) -> TxResult<BTreeMap<StripeId, u64>> {
+fn of_orphans(tx: &Tx<'_>) -> TxResult<BTreeMap<StripeId, u64>> {
     let mut all = BTreeMap::new();
     let add = |_, live: BTreeMap<_, _>| live.into_iter().for_each(|(id, bytes)| *all.entry(id).or_default() += bytes);
     each_orphan(tx, &keys::end_of(&[keys::ORPHANS]), add)?;
@@ -259,8 +265,18 @@ pub(super) fn node_records(tx: &Tx<'_>) -> TxResult<Vec<NodeRecord>> {
 /// # Errors
 /// If the store fails.
 pub fn garbage_shards(view: &dyn KvRead, node: NodeId, before: Timestamp, limit: usize) -> Result<Vec<ShardId>> {
-    let tx = Tx::new(view);
-    let found = tx.scan(&keys::garbage_of(node), &keys::garbage_before(node, before), limit)?;
+    garbage_within(view, node, Timestamp { seconds: i64::MIN, nanos: 0 }..before, limit)
+}
+
+/// [`garbage_shards`] from a time on.
+pub(crate) fn garbage_within(
+    view: &dyn KvRead,
+    node: NodeId,
+    times: Range<Timestamp>,
+    limit: usize,
+) -> Result<Vec<ShardId>> {
+    let [from, to] = [times.start, times.end].map(|time| keys::garbage_before(node, time));
+    let found = Tx::new(view).scan(&from, &to, limit)?;
     let shards = found.iter().map(|(key, _)| match (key.len().checked_sub(9), key.last()) {
         (Some(at), Some(&index)) => match keys::last_number(&key[at..at + 8]) {
             Some(stripe) => Ok(ShardId { stripe: StripeId(stripe), index }),

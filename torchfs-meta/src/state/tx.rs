@@ -16,7 +16,8 @@ use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use torchfs_protocol::holder_waits::{UNKNOWN_HOLDER, blocked_error};
-use torchfs_protocol::meta::DelegationId;
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
+use torchfs_protocol::meta::{DelegationId, Timestamp};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 
@@ -112,6 +113,10 @@ pub(super) struct Tx<'a> {
     pub(super) scope: Option<ScopeCache>,
     /// The client whose command is applied.
     pub(super) client: Option<ClientId>,
+    /// Who has sent it, from format level 11 on.
+    pub(super) author: Option<ChangeAuthor>,
+    /// Its cluster time.
+    pub(super) now: Timestamp,
     /// How many extent chunks the command has read so far: see [`super::extent`].
     pub(super) extent_chunks_read: usize,
     /// The work of the command for other names and attributes of files: see [`super::name_search`].
@@ -158,6 +163,8 @@ impl<'a> Tx<'a> {
             snapshots: OnceCell::new(),
             scope: None,
             client: None,
+            author: None,
+            now: Timestamp::default(),
             extent_chunks_read: 0,
             searched_entries: 0,
             first_new_inode: None,
@@ -225,6 +232,14 @@ impl<'a> Tx<'a> {
 
     pub(super) fn delete(&mut self, key: impl AsRef<[u8]>) {
         self.change(key.as_ref(), None);
+    }
+
+    /// Deletes a record that is rarely there, without a write otherwise.
+    pub(super) fn delete_if_present(&mut self, key: impl AsRef<[u8]>) -> TxResult<()> {
+        if self.get_with(key.as_ref(), |_| Ok(()))?.is_some() {
+            self.delete(key);
+        }
+        Ok(())
     }
 
     fn change(&mut self, key: &[u8], value: PendingValue) {

@@ -44,6 +44,9 @@ pub(super) fn enqueue(
         totals.versions += 1;
         totals.bytes += record.bytes;
     })?;
+    if let Some(author) = tx.author.clone() {
+        tx.put(keys::TreeTable::VersionAuthors.key(ino.0), &author)?;
+    }
     let mut versions = list(tx, &owner)?;
     versions.push(record);
     let times: Vec<Timestamp> = versions.iter().map(|version| version.since).collect();
@@ -80,6 +83,11 @@ pub(super) fn totals(tx: &Tx<'_>) -> TxResult<RetainedTotals> {
     Ok(tx.get(&keys::retained_totals())?.unwrap_or_default())
 }
 
+/// The content of all earlier versions, without parity.
+pub(crate) fn retained_bytes(view: &dyn KvRead) -> Result<u64> {
+    Ok(totals(&Tx::new(view))?.bytes)
+}
+
 fn edit_totals(tx: &mut Tx<'_>, edit: impl FnOnce(&mut RetainedTotals)) -> TxResult<()> {
     let mut totals = totals(tx)?;
     edit(&mut totals);
@@ -113,6 +121,7 @@ pub(super) fn unlist(tx: &mut Tx<'_>, ino: InodeId, until: Timestamp) -> TxResul
 }
 
 fn uncount(tx: &mut Tx<'_>, record: &VersionRecord) -> TxResult<()> {
+    tx.delete_if_present(keys::TreeTable::VersionAuthors.key(record.ino.0))?;
     edit_totals(tx, |totals| {
         totals.versions -= 1;
         totals.bytes -= record.bytes;

@@ -6,6 +6,7 @@
 use super::added_op::AddedOp;
 use super::allocation_op::AllocationOp;
 use super::delegation::DelegationId;
+use super::maintenance::MaintenanceOp;
 use super::publish::PublishOp;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
@@ -56,6 +57,7 @@ pub enum ExtendedOp {
     /// leader proposes it. Answers `Done`.
     RecoverScope(TokenId, Vec<ScopeDirectory>),
     Publish(PublishOp),
+    Maintenance(MaintenanceOp),
 }
 
 impl ExtendedOp {
@@ -69,6 +71,7 @@ impl ExtendedOp {
             | ExtendedOp::RecoverScope(..)
             | ExtendedOp::Snapshot(_)
             | ExtendedOp::Publish(_)
+            | ExtendedOp::Maintenance(_)
             | ExtendedOp::Allocation(_)
             | ExtendedOp::HoldAppends { .. }
             | ExtendedOp::AbandonDelegation(_)

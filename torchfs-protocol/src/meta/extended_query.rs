@@ -6,6 +6,7 @@ use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::feed::WatchAnswer;
 use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
 use super::machines::MachineHealth;
+use super::maintenance::{MaintenanceAnswer, MaintenanceQuery};
 use super::name::XattrName;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::publish::FailedSave;
@@ -98,6 +99,7 @@ pub enum ExtendedQuery {
         inodes: Vec<InodeId>,
         prefix: String,
     },
+    Maintenance(MaintenanceQuery),
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -132,6 +134,7 @@ pub enum ExtendedAnswer {
     FailedSave(Option<FailedSave>),
     Successor(Option<InodeId>),
     Xattrs(Vec<Option<InodeXattrs>>),
+    Maintenance(MaintenanceAnswer),
 }
 
 impl ExtendedQuery {
@@ -158,7 +161,7 @@ impl ExtendedQuery {
             ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }
-            ExtendedQuery::Xattrs { .. } => Some(FORMAT_LEVEL_0_5),
+            ExtendedQuery::Xattrs { .. } | ExtendedQuery::Maintenance(_) => Some(FORMAT_LEVEL_0_5),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }

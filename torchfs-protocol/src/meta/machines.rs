@@ -32,9 +32,9 @@ pub struct MachineHealth {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StripeSpread {
-    /// The machine failures that the weakest readable stripe survives. `None` if machines lower no stripe's tolerance
-    /// below that for storage nodes.
+    /// The machine failures that the weakest readable stripe survives. `None` without stripes, and from release 0.4 also if
+    /// machines lower no tolerance.
     pub failures_tolerated: Option<u32>,
-    /// Whole stripes that would survive more machine failures after a rebalancing.
+    /// Whole stripes that would survive more failures of machines or racks if their shards were spread.
     pub crowded_stripes: u64,
 }

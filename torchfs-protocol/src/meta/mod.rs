@@ -25,6 +25,8 @@ mod internal_op;
 mod leases;
 mod lock;
 mod machines;
+#[doc(hidden)]
+pub mod maintenance;
 mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
@@ -47,6 +49,7 @@ mod request_numbers;
 mod session;
 mod session_added;
 mod session_layer;
+mod session_maintenance;
 mod session_snapshots;
 mod session_storage;
 mod snapshot;

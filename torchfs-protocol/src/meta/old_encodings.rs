@@ -83,6 +83,7 @@ impl ExtendedQuery {
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
+            | ExtendedQuery::Maintenance(_)
             | ExtendedQuery::Xattrs { .. }
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
@@ -115,6 +116,7 @@ impl ExtendedAnswer {
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
+            | ExtendedQuery::Maintenance(_)
             | ExtendedQuery::Xattrs { .. }
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
@@ -148,6 +150,7 @@ impl ExtendedAnswer {
             | ExtendedAnswer::FormatLevel(_)
             | ExtendedAnswer::FailedSave(_)
             | ExtendedAnswer::Successor(_)
+            | ExtendedAnswer::Maintenance(_)
             | ExtendedAnswer::Xattrs(_)
             | ExtendedAnswer::SnapshotUsage(_)
             | ExtendedAnswer::ScopeDirectories(_)

@@ -11,6 +11,7 @@ use super::feed::ChangedObject;
 use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
+use super::maintenance::MaintenanceOp;
 use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
 use super::origin::FORMAT_LEVEL_ORIGINS;
@@ -626,6 +627,10 @@ impl ExtendedOp {
             }
             ExtendedOp::SetSnapshotQuota { .. } => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
             ExtendedOp::CreateToken(..) => OpRules { format_level: FORMAT_LEVEL_SCOPES, ..cluster },
+            ExtendedOp::Maintenance(MaintenanceOp::NoteCopy { .. }) => {
+                OpRules { format_level: FORMAT_LEVEL_0_5, adds_records: true, ..file }
+            }
+            ExtendedOp::Maintenance(_) => OpRules { format_level: FORMAT_LEVEL_0_5, ..cluster },
             ExtendedOp::RecoverScope(..) => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
             ExtendedOp::HoldAppends { .. } => {
                 OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: true, ..file }
@@ -642,6 +647,7 @@ impl ExtendedOp {
             ExtendedOp::SetSnapshotQuota { .. } | ExtendedOp::Publish(_) => true,
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
+            ExtendedOp::Maintenance(op) => !matches!(op, MaintenanceOp::Backup(_)),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
         }
     }
@@ -654,7 +660,7 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
-            ExtendedOp::Allocation(_) => Vec::new(),
+            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) => Vec::new(),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) | ExtendedOp::CreateToken(..) => Vec::new(),
             ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => Vec::new(),
         }
@@ -668,7 +674,7 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),
-            ExtendedOp::Allocation(_) => Vec::new(),
+            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) => Vec::new(),
             ExtendedOp::RecoverScope(_, scope) => scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CreateToken(_, description) => description.scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CountEntries(_) | ExtendedOp::AbandonDelegation(_) => Vec::new(),

@@ -237,6 +237,12 @@ impl MetaStore for Subdirectory {
             ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
                 self.inner.query_extended(query).await
             }
+            ExtendedQuery::Maintenance(mut query) => {
+                if let super::maintenance::MaintenanceQuery::ContentProfile(ino) = &mut query {
+                    self.to_inner(ino);
+                }
+                self.inner.query_extended(ExtendedQuery::Maintenance(query)).await
+            }
             ExtendedQuery::FileDirectory(file) => {
                 let mut answer = self.inner.query_extended(ExtendedQuery::FileDirectory(file)).await?;
                 if let ExtendedAnswer::FileDirectory(Some(directory)) = &mut answer {

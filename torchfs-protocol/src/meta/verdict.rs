@@ -1,6 +1,7 @@
 //! [`VerdictFacts`]: the one rule for whether files are safe. `torchfs status` and the leader's metric both apply it.
 
 use super::health::MetaHealth;
+use super::maintenance::reserve_bytes;
 use super::types::{NodeLoad, NodeState, Status};
 use crate::layout::Profile;
 use crate::settings::BLOCK_BYTES;
@@ -36,6 +37,12 @@ impl VerdictFacts<'_> {
         }
     }
 
+    /// The verdict if so many whole stripes have too many shards on one machine or rack.
+    #[must_use]
+    pub fn severity_with(&self, crowded_stripes: u64) -> u8 {
+        self.severity().max(u8::from(crowded_stripes > 0))
+    }
+
     /// `torchfs status` has a sentence for each of these cases.
     fn is_at_risk(&self) -> bool {
         let Status { metas, stores, degraded_stripes, .. } = self.status;
@@ -52,7 +59,9 @@ impl VerdictFacts<'_> {
 #[must_use]
 pub fn loads_without_room(status: &Status) -> Vec<NodeLoad> {
     let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up);
-    let is_full = |load: &NodeLoad| load.capacity_bytes.saturating_sub(load.used_bytes) < BLOCK_BYTES as u64;
+    let is_full = |load: &NodeLoad| {
+        load.capacity_bytes.saturating_sub(load.used_bytes) < BLOCK_BYTES as u64 + reserve_bytes(load.capacity_bytes)
+    };
     let full: Vec<NodeLoad> = up.clone().filter_map(|store| store.load).filter(is_full).collect();
     let up = up.count();
     if up >= WRITING_NODES_MIN && up - full.len() < WRITING_NODES_MIN { full } else { Vec::new() }

@@ -3,40 +3,68 @@
 use super::spread::{choose, stable_hash};
 use super::{Candidate, PlacementPolicy, Placing};
 use crate::ids::NodeId;
+use std::collections::VecDeque;
 
-/// Prefers nodes by fullness and load. Nodes that are about equal take turns by the stripe's number. Otherwise every
-/// stripe would go to one node until the next heartbeat.
+/// Draws nodes with a chance that grows with their free space and falls with their load. A new disk gets more than its
+/// share, but not so much that it limits all writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LeastLoaded;
 
-/// The number of steps of fullness. Differences below 1/32 of the capacity (3 %) do not justify overloading a node.
-const FULLNESS_STEPS: u64 = 32;
+/// The free part of a node counts up to this multiple of the mean.
+const FREE_RATIO_MAX: f64 = 1.5;
 
-/// Requests in progress that count as one step of fullness.
+/// Nodes take turns with all that have at least this part of their weight.
+const EQUAL_WEIGHT_PART: f64 = 0.8;
+
+/// So many requests in progress halve the weight of a node.
 const REQUESTS_PER_STEP: u32 = 16;
 
-/// Maximum number of steps for requests, because a queue disappears by itself and fullness does not.
-const BUSY_STEPS_MAX: u32 = 8;
+/// Nodes with so many requests come last.
+const REQUESTS_MAX: u32 = 128;
 
 impl PlacementPolicy for LeastLoaded {
     fn place(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId> {
-        let mut ranked: Vec<&Candidate> = nodes.iter().collect();
-        ranked.sort_by_key(|node| (burden(node), stable_hash(placing.key, node.node), node.node));
-        choose(&ranked, placing)
+        let drawn = draw(nodes, &weights(nodes), placing.key);
+        choose(&drawn.into_iter().map(|at| &nodes[at]).collect::<Vec<_>>(), placing)
     }
 
+    /// The draw chooses a group of about equal nodes, and the turn one of them.
     fn place_in_turn(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId> {
-        let mut ranked: Vec<&Candidate> = nodes.iter().collect();
-        ranked.sort_by_key(|node| burden(node));
-        choose(&ranked, placing)
+        let weights = weights(nodes);
+        let mut heaviest_first: Vec<usize> = (0..nodes.len()).collect();
+        heaviest_first.sort_by(|a, b| weights[*b].total_cmp(&weights[*a]));
+        let (mut group_of, mut groups, mut least) = (vec![0; nodes.len()], Vec::new(), f64::INFINITY);
+        for at in heaviest_first {
+            if weights[at] < least {
+                least = weights[at] * EQUAL_WEIGHT_PART;
+                groups.push(VecDeque::new());
+            }
+            group_of[at] = groups.len() - 1;
+        }
+        nodes.iter().zip(&group_of).for_each(|(node, group)| groups[*group].push_back(node));
+        let drawn = draw(nodes, &weights, placing.key).into_iter();
+        choose(&drawn.filter_map(|at| groups[group_of[at]].pop_front()).collect::<Vec<_>>(), placing)
     }
 }
 
-/// Returns fullness and load of a node in steps.
-fn burden(node: &Candidate) -> u64 {
-    let capacity = u128::from(node.capacity_bytes.max(1));
-    let full = u128::from(node.used_bytes.min(node.capacity_bytes)) * u128::from(FULLNESS_STEPS) / capacity;
-    full as u64 + u64::from((node.requests / REQUESTS_PER_STEP).min(BUSY_STEPS_MAX))
+/// The free part counts twice, so that nodes of all sizes become full together.
+fn weights(nodes: &[Candidate]) -> Vec<f64> {
+    let free_part = |node: &Candidate| node.free_bytes() as f64 / node.capacity_bytes.max(1) as f64;
+    let most = FREE_RATIO_MAX * nodes.iter().map(free_part).sum::<f64>() / nodes.len() as f64;
+    let weight = |node: &Candidate| {
+        let load = if node.requests < REQUESTS_MAX { f64::from(1 + node.requests / REQUESTS_PER_STEP) } else { 1e12 };
+        node.capacity_bytes as f64 * free_part(node).min(most).powi(2) / load
+    };
+    nodes.iter().map(weight).collect()
+}
+
+/// The positions of all nodes in a weighted random order: each arrives after an exponentially distributed time.
+fn draw(nodes: &[Candidate], weights: &[f64], key: u64) -> Vec<usize> {
+    let uniform = |at: usize| ((stable_hash(key, nodes[at].node) >> 12) as f64 + 0.5) / (1u64 << 52) as f64;
+    let mut order: Vec<usize> = (0..nodes.len()).collect();
+    // Positive numbers are ordered like their bits.
+    order.sort_by_cached_key(|&at| (-uniform(at).ln() / weights[at]).to_bits());
+    order
 }
 
 #[cfg(test)]
@@ -53,31 +81,32 @@ mod tests {
         conformance::run(&LeastLoaded);
     }
 
+    /// Regression: the emptiest node was in every stripe.
     #[test]
-    fn fuller_and_busier_nodes_are_left_out() {
-        let nodes = [node(1, 800 << 20, 0), node(2, 0, 500), node(3, 0, 0), node(4, 1 << 20, 3), node(5, 0, 1)];
-        for key in 0..100 {
-            let order = LeastLoaded.place(&nodes, &Placing { shards: 3, shard_bytes: 1, key });
-            let mut choice = order[..3].to_vec();
-            choice.sort_unstable();
-            assert_eq!(choice, [NodeId(3), NodeId(4), NodeId(5)], "key {key}");
-            assert_eq!(order[3..], [NodeId(2), NodeId(1)], "key {key}");
+    fn fullness_is_a_weight_and_an_overloaded_node_comes_last() {
+        let mut nodes: Vec<Candidate> = (0..24).map(|number| node(number, 800 << 20, 0)).collect();
+        (nodes[0].used_bytes, nodes[1].used_bytes, nodes[2].requests) = (0, 950 << 20, 500);
+        for place in [LeastLoaded::place, LeastLoaded::place_in_turn] {
+            let mut counts = [0; 24];
+            for key in 0..800 {
+                let order = place(&LeastLoaded, &nodes, &Placing { shards: 3, shard_bytes: 1, key });
+                order[..3].iter().for_each(|node| counts[node.0 as usize] += 1);
+            }
+            assert!((150..300).contains(&counts[0]) && (1..50).contains(&counts[1]) && counts[2] == 0, "{counts:?}");
         }
     }
 
-    /// Checks the policy's bound: over many stripes, the fullness of nodes of different sizes stays within two steps.
     #[test]
-    fn nodes_of_all_sizes_fill_at_the_same_pace() {
-        let mut nodes: Vec<Candidate> = (1..=8).map(|number| node(number, 0, 0)).collect();
-        nodes.iter_mut().for_each(|node| node.capacity_bytes *= u64::from(node.node.0 / 3 + 1));
-        nodes.push(Candidate { used_bytes: 300 << 20, ..node(9, 0, 0) });
-        for key in 0..500 {
-            for chosen in &LeastLoaded.place(&nodes, &Placing { shards: 6, shard_bytes: 4 << 20, key })[..6] {
-                nodes[chosen.0 as usize - 1].used_bytes += 4 << 20;
-            }
+    fn nodes_of_all_sizes_become_full_together() {
+        let mut nodes: Vec<Candidate> = (1..=10).map(|number| node(number, 0, 0)).collect();
+        nodes.iter_mut().for_each(|node| node.capacity_bytes *= u64::from(node.node.0 / 4 + 1));
+        nodes.push(node(11, 300 << 20, 0));
+        for key in 0.. {
+            let order = LeastLoaded.place(&nodes, &Placing { shards: 6, shard_bytes: 4 << 20, key });
+            let Some(chosen) = order.get(..6) else { break };
+            chosen.iter().for_each(|node| nodes[node.0 as usize - 1].used_bytes += 4 << 20);
         }
-        let full: Vec<u64> = nodes.iter().map(burden).collect();
-        let (least, most) = (full.iter().min().expect("nodes"), full.iter().max().expect("nodes"));
-        assert!(most - least <= 2, "{full:?} of {FULLNESS_STEPS} steps");
+        let sum = |of: fn(&Candidate) -> u64| nodes.iter().map(of).sum::<u64>();
+        assert!(sum(Candidate::free_bytes) < sum(|node| node.capacity_bytes) / 25, "{nodes:#?}");
     }
 }

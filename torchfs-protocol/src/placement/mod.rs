@@ -7,6 +7,8 @@ mod least_loaded;
 mod spread;
 
 pub use domain::FailureDomain;
+#[doc(hidden)]
+pub use domain::LEVELS;
 pub use least_loaded::LeastLoaded;
 pub use spread::{crowding, place_another, stable_hash};
 
@@ -55,6 +57,8 @@ pub struct Placing {
 /// - The first `placing.shards` nodes (or all, if there are fewer) get the shards. They lie in failure domains as
 ///   evenly as possible, widest level first: no domain gets a second shard where another could take its first.
 /// - All other nodes with space follow as spares.
+///
+/// The leader overrules the spread over racks where a stripe would survive fewer machine failures with it.
 ///
 /// The suite in `conformance` runs against every implementation.
 pub trait PlacementPolicy: Debug + Send + Sync {

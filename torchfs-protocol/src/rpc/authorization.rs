@@ -9,6 +9,7 @@ use super::store_message::{ExtendedStoreRequest, StoreMessage};
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, NodeUuid};
+use crate::meta::maintenance::MaintenanceQuery;
 use crate::meta::{ExtendedQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
 use crate::security::{CertificateId, Permission, Subject, TokenId};
 use crate::shard::ScrubRequest;
@@ -209,6 +210,17 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             Permission::ReadFiles
         }
         ExtendedQuery::Xattrs { .. } => Permission::ReadFiles,
+        ExtendedQuery::Maintenance(query) => match query {
+            MaintenanceQuery::NodeOrders(uuid) => Permission::ActAsNode(*uuid),
+            MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::ContentProfile(_) | MaintenanceQuery::Authors(_) => {
+                Permission::ReadFiles
+            }
+            MaintenanceQuery::Overview
+            | MaintenanceQuery::WritableBytes(_)
+            | MaintenanceQuery::Stop(_)
+            | MaintenanceQuery::Report(_)
+            | MaintenanceQuery::Peers => Permission::ReadCluster,
+        },
         ExtendedQuery::WriteRoom { .. } => Permission::ChangeFiles,
         ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
             Permission::ReadCluster

@@ -4,6 +4,8 @@ use super::slow_peers::repeat_while_slow;
 use super::{Endpoint, Introduction, MetaClient, Security, are_outdated, renew};
 use crate::error::{ErrorKind, PeerSilence, Result};
 use crate::ids::ClusterId;
+use crate::meta::MetaSession;
+use crate::meta::maintenance::{PeerUsage, USAGE_INTERVAL};
 use crate::security::{Encryption, Keyring, KnownCluster, SavedAddrs, TlsConfig, TlsCredentials};
 use crate::settings::{CONNECT_DEADLINE, META_DEADLINE};
 use futures::future::BoxFuture;
@@ -18,6 +20,9 @@ pub const CREDENTIALS_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// How often a running client looks for new credentials in the keyring. They may replace revoked ones.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The shortest time between two checks out of turn.
+const CHECK_PAUSE: Duration = Duration::from_secs(20);
 
 /// The credentials with which a client connects to a cluster. They are in a keyring, which several processes share.
 #[derive(Clone, Debug)]
@@ -134,6 +139,36 @@ impl ClientCredentials {
         }))
     }
 
+    /// Reports the traffic and the certificate of a client to the leader, and renews the certificate as soon as the authority
+    /// is replaced. `bytes` returns what was read and written so far. Runs until the result is dropped.
+    #[doc(hidden)]
+    pub fn keep_reporting(
+        self,
+        meta: MetaSession,
+        bytes: impl Fn() -> [u64; 2] + Send + 'static,
+    ) -> AbortOnDropHandle<()> {
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            let (mut last, mut next_check) = (([0; 2], Instant::now()), Instant::now());
+            loop {
+                sleep(USAGE_INTERVAL).await;
+                let (before, since) = std::mem::replace(&mut last, (bytes(), Instant::now()));
+                let rate =
+                    |at: usize| (last.0[at].saturating_sub(before[at]) as f64 / since.elapsed().as_secs_f64()) as u64;
+                let own = PeerUsage::of(self.current().as_ref());
+                let usage = PeerUsage { read_bytes_per_second: rate(0), written_bytes_per_second: rate(1), ..own };
+                let may_be_outdated = match meta.report_usage(usage).await {
+                    Ok(present) => present.zip(own.certificate).is_some_and(|(present, (own, _))| present != own),
+                    // A client that has missed a whole rotation reaches no node. The check logs why.
+                    Err(error) => error.kind() != ErrorKind::Unsupported,
+                };
+                if may_be_outdated && Instant::now() >= next_check {
+                    self.check().await;
+                    next_check = Instant::now() + CHECK_PAUSE;
+                }
+            }
+        }))
+    }
+
     /// A failure is only logged, because the old certificate is valid for some months more.
     fn check(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -150,7 +185,9 @@ impl ClientCredentials {
         let addrs = self.saved_addrs(known.credentials.subject().cluster).present()?;
         if are_outdated(&known.credentials, &addrs).await {
             let endpoint = Endpoint::default().secured(TlsConfig::new(known.credentials.clone(), self.encryption)?);
-            (known.credentials, _) = renew(&addrs, &endpoint, known.credentials.subject().role).await?;
+            let renewed = renew(&addrs, &endpoint, known.credentials.subject().role).await;
+            let why = "the certificate is old, or the cluster has a new authority; if this lasts, `torchfs connect` with a new token";
+            (known.credentials, _) = renewed.map_err(|error| error.context(why))?;
             self.keyring.update(&known)?;
         }
         self.install(known.credentials)

@@ -7,6 +7,7 @@ use super::handshake::Greeted;
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeUuid;
+use crate::meta::maintenance::{ChangeAuthor, PeerLoad, PeerUsage};
 use crate::security::TokenId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,9 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Maximum length of a text in an introduction.
 const TEXT_BYTES_MAX: usize = 256;
+
+/// The time over which the requests of a peer are averaged.
+const REQUEST_SECONDS: f64 = 10.0;
 
 /// Maximum number of clients in an answer. The rest is only counted.
 pub const CLIENTS_LISTED_MAX: usize = 1000;
@@ -172,7 +176,22 @@ pub struct ConnectedPeers(Arc<Mutex<PeerTable>>);
 #[derive(Debug, Default)]
 struct PeerTable {
     next: u64,
-    peers: BTreeMap<u64, (ConnectedClient, ClientAccount, Instant)>,
+    peers: BTreeMap<u64, (ConnectedClient, ClientAccount, Instant, SharedActivity)>,
+}
+
+type SharedActivity = Arc<Mutex<PeerActivity>>;
+
+#[derive(Debug)]
+struct PeerActivity {
+    /// The requests up to a time. Each counts less as it ages.
+    requests: (f64, Instant),
+    usage: Option<PeerUsage>,
+}
+
+impl PeerActivity {
+    fn recent_requests(&self, now: Instant) -> f64 {
+        self.requests.0 * (-now.duration_since(self.requests.1).as_secs_f64() / REQUEST_SECONDS).exp()
+    }
 }
 
 /// The entry of one connection. Dropping it removes the entry.
@@ -182,6 +201,7 @@ pub(super) struct PeerEntry {
     number: u64,
     addr: Option<IpAddr>,
     token: Option<TokenId>,
+    activity: Arc<Mutex<PeerActivity>>,
 }
 
 impl ConnectedPeers {
@@ -189,13 +209,14 @@ impl ConnectedPeers {
     pub(super) fn entry(&self, addr: Option<IpAddr>, token: Option<TokenId>) -> PeerEntry {
         let mut table = self.0.lock();
         table.next += 1;
-        PeerEntry { peers: self.clone(), number: table.next, addr, token }
+        let activity = Arc::new(Mutex::new(PeerActivity { requests: (0.0, Instant::now()), usage: None }));
+        PeerEntry { peers: self.clone(), number: table.next, addr, token, activity }
     }
 
     /// The peers that are connected now. With `only`, the clients of other tokens are neither listed nor counted.
     fn report(&self, only: Option<TokenId>) -> PeerReport {
         let (mut list, mut clients) = (PeerList { version: VERSION.to_owned(), ..PeerList::default() }, Vec::new());
-        for (ConnectedClient { addr, info }, account, at) in self.0.lock().peers.values() {
+        for (ConnectedClient { addr, info }, account, at, _) in self.0.lock().peers.values() {
             if let PeerKind::Store(uuid) = info.kind {
                 list.stores.push((uuid, info.version.clone()));
                 continue;
@@ -228,7 +249,7 @@ impl PeerEntry {
         info.check(user.as_deref())?;
         if let Some(addr) = self.addr {
             let (client, account) = (ConnectedClient { addr, info }, ClientAccount { token: self.token, user });
-            self.peers.0.lock().peers.insert(self.number, (client, account, Instant::now()));
+            self.peers.0.lock().peers.insert(self.number, (client, account, Instant::now(), self.activity.clone()));
         }
         Ok(())
     }
@@ -239,10 +260,57 @@ impl PeerEntry {
         table.peers.get(&self.number).map(|(client, ..)| client.clone())
     }
 
+    /// The peer as the sender of a change.
+    pub(super) fn author(&self) -> ChangeAuthor {
+        let client = match self.peers.0.lock().peers.get(&self.number) {
+            Some((client, ClientAccount { user: Some(user), .. }, ..)) => format!("{user}@{}", host_of(client)),
+            Some((client, ..)) => host_of(client),
+            None => self.addr.map(|addr| addr.to_string()).unwrap_or_default(),
+        };
+        ChangeAuthor { token: self.token, client }
+    }
+
+    pub(super) fn count_request(&self) {
+        let (mut activity, now) = (self.activity.lock(), Instant::now());
+        activity.requests = (activity.recent_requests(now) + 1.0, now);
+    }
+
+    pub(super) fn note_usage(&self, usage: PeerUsage) {
+        self.activity.lock().usage = Some(usage);
+    }
+
+    /// The other peers, or `only` those of one token.
+    pub(super) fn loads(&self, only: Option<TokenId>) -> Vec<PeerLoad> {
+        let (table, now, mut loads) = (self.peers.0.lock(), Instant::now(), Vec::new());
+        for (number, (client, account, at, activity)) in &table.peers {
+            if *number == self.number || only.is_some() && account.token != only {
+                continue;
+            }
+            let activity = activity.lock();
+            loads.push(PeerLoad {
+                host: host_of(client),
+                program: match &client.info.kind {
+                    PeerKind::Mount(text) | PeerKind::Program(text) => Some(text.clone()),
+                    PeerKind::Store(_) => None,
+                },
+                user: account.user.clone(),
+                token: account.token,
+                age_seconds: client.info.age_seconds.saturating_add(at.elapsed().as_secs()),
+                requests_per_second: (activity.recent_requests(now) / REQUEST_SECONDS) as u64,
+                usage: activity.usage,
+            });
+        }
+        loads
+    }
+
     /// The storage nodes, and all clients or `only` those of one token.
     pub(super) fn report(&self, only: Option<TokenId>) -> PeerReport {
         self.peers.report(only)
     }
+}
+
+fn host_of(client: &ConnectedClient) -> String {
+    if client.info.host.is_empty() { client.addr.to_string() } else { client.info.host.clone() }
 }
 
 impl Drop for PeerEntry {

@@ -93,6 +93,11 @@ impl TlsCredentials {
         UnixTime::now().as_secs() + (CERTIFICATE_LIFETIME * 2 / 3).as_secs() > self.expires.as_secs()
     }
 
+    /// When the certificate expires, in seconds since 1970.
+    pub(crate) fn expiry_seconds(&self) -> u64 {
+        self.expires.as_secs()
+    }
+
     /// The certificates of the authority.
     #[must_use]
     pub fn authority(&self) -> &AuthorityCertificates {

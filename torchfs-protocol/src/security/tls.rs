@@ -106,6 +106,8 @@ impl TlsConfig {
         let Subject { cluster, role, token } = *credentials.subject();
         let server = if role.is_server() { Some(server_configs(&credentials, encryption)?) } else { None };
         let client = Arc::new(with_modes(client, encryption));
+        let holder = if role.is_server() { "node" } else { "client" };
+        crate::metrics::CERTIFICATE_EXPIRY.of(holder).set(credentials.expiry_seconds() as f64);
         Ok(TlsConfig {
             cluster,
             authority: credentials.authority().clone(),

@@ -5,15 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::layout::{Extent, Profile, StripeShape};
+use torchfs_core::meta::maintenance::wasted_bytes;
 use torchfs_core::meta::{Attr, DirEntry};
 use torchfs_core::{Client, ErrorKind, Result, StripeId};
 
 /// Content is moved if it takes this much more space than it would afterwards, in percent.
 const WASTE_PERCENT_MIN: u64 = 10;
-
-/// Content is moved if its stripe has less data in use than this, in percent. Moving it costs as many bytes as are in
-/// use, and frees the others.
-const SPARSE_PERCENT_MAX: u64 = 50;
 
 /// Maximum number of extents that one commit replaces.
 const PART_EXTENTS_MAX: usize = 1024;
@@ -42,6 +39,11 @@ impl SourceFile {
         let with_stripe = |(extent, _): (Extent, _)| Some((extent, stripes.get(&extent.stripe)?.clone()));
         let extents = content.stripe_extents().ok()?.into_iter().map(with_stripe).collect::<Option<_>>()?;
         Some(SourceFile { attr: entry.attr, content, extents })
+    }
+
+    /// The code in which it is compacted: of those that its stripes have, the one with the most parity.
+    pub fn profile(&self) -> Option<Profile> {
+        self.extents.iter().map(|(_, source)| source.shape.profile).max_by_key(|profile| profile.parity)
     }
 
     /// Total length of the extents.
@@ -111,14 +113,7 @@ impl SourceFile {
 impl SourceStripe {
     /// Whether it takes notably more space for its files than a full stripe.
     pub fn is_wasteful(&self) -> bool {
-        let shape = &self.shape;
-        let (Profile { data, parity, .. }, data_bytes) = (shape.profile, u64::from(shape.data_bytes));
-        let full = data_bytes * u64::from(data + parity) / u64::from(data);
-        // Files share these bytes, such as an archive and its members. The ledger finds the other shared stripes.
-        if self.live_bytes > data_bytes {
-            return false;
-        }
-        saves_space(stored_bytes(shape), full) || self.live_bytes * 100 < data_bytes * SPARSE_PERCENT_MAX
+        wasted_bytes(&self.shape, self.live_bytes) > 0
     }
 }
 

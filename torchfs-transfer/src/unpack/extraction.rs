@@ -9,8 +9,8 @@ use super::options::UnpackOptions;
 use super::report::{NameCollision, UnpackProblem, UnpackReport};
 use super::steps::ExtractionStep;
 use crate::op_queue::is_of_the_cluster;
-use futures::{StreamExt, stream};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use futures::{FutureExt, StreamExt, stream};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::hash::BuildHasher;
 use std::os::unix::ffi::OsStrExt;
@@ -32,6 +32,8 @@ pub struct Extraction<'a> {
     client: &'a Client,
     options: &'a UnpackOptions,
     writer: ContentWriter<'a>,
+    /// The codes of the directories that have got files.
+    profiles: HashMap<InodeId, Profile>,
     directories: DirectoryTable<'a>,
     /// The files and links so far, by the hash of their path. Paths would take several times the memory.
     unpacked: HashMap<u64, UnpackedMember>,
@@ -65,8 +67,8 @@ impl<'a> Extraction<'a> {
     pub fn new(client: &'a Client, target: &'a [u8], profile: Profile, options: &'a UnpackOptions) -> Self {
         let writer = ContentWriter { client, profile, is_dry_run: options.is_dry_run };
         let directories = DirectoryTable::new(client, target, options.is_dry_run);
-        let (unpacked, archive, report) = Default::default();
-        Extraction { client, options, writer, directories, unpacked, archive, report }
+        let (unpacked, archive, report, profiles) = Default::default();
+        Extraction { client, options, writer, directories, unpacked, archive, report, profiles }
     }
 
     pub fn begin_archive(&mut self, archive: usize) {
@@ -140,7 +142,7 @@ impl<'a> Extraction<'a> {
         });
         let contents: Vec<_> = contents.collect();
         let stored = self.writer.store(contents).await?;
-        let (mut entries, mut created) = (Vec::new(), Vec::new());
+        let (mut entries, mut created, mut files) = (Vec::new(), Vec::new(), Vec::new());
         for ((member, place), stored) in members.into_iter().zip(places).zip(stored) {
             let written_bytes = stored.written_bytes;
             if stored.is_partial {
@@ -151,6 +153,9 @@ impl<'a> Extraction<'a> {
                 let counted = earlier.unwrap_or(UnpackedMember { archive: 0, files: 0, links: 0, bytes: 0 });
                 self.note_done(&member, UnpackedMember { archive: self.archive, ..counted });
             } else if let Some(parent) = place.parent.filter(|_| !self.options.is_dry_run) {
+                if member.is_file() {
+                    files.push((parent, Name::new(split(&member.path).1)?));
+                }
                 entries.push(creation(&member, parent, &place, stored)?);
                 created.push((member, written_bytes));
             } else {
@@ -167,7 +172,29 @@ impl<'a> Extraction<'a> {
                 Err(error) => self.fail(&member.path, error)?,
             }
         }
-        ended
+        self.recode(files).await.and(ended)
+    }
+
+    /// Members are stored with the code of the target. Those in a directory with another one move to that.
+    async fn recode(&mut self, files: Vec<(InodeId, Name)>) -> Result<()> {
+        let unknown: HashSet<InodeId> =
+            files.iter().map(|(parent, _)| *parent).filter(|it| !self.profiles.contains_key(it)).collect();
+        let namespace = self.client.namespace();
+        let asked: Vec<_> =
+            unknown.into_iter().map(|ino| namespace.profile(ino).map(move |found| (ino, found)).boxed()).collect();
+        for (ino, found) in stream::iter(asked).buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await {
+            self.profiles.extend(if_exists(found)?.map(|(profile, _)| (ino, profile)));
+        }
+        let mut others = HashMap::<Profile, Vec<_>>::new();
+        for file in files {
+            if let Some(profile) = self.profiles.get(&file.0).filter(|profile| **profile != self.writer.profile) {
+                others.entry(*profile).or_default().push(file);
+            }
+        }
+        for (profile, files) in others {
+            crate::compact::recode_entries(self.client, files, profile).await?;
+        }
+        Ok(())
     }
 
     /// Compares the data that members bring with the space in their directories.

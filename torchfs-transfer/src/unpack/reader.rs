@@ -91,7 +91,9 @@ fn read_file(file: Arc<ArchiveFile>, sender: &mut MemberSender) -> io::Result<(A
     let result = match (format, &*file) {
         // The stripes of another erasure code would not give the files the redundancy of their directory.
         (ArchiveFormat::Tar, ArchiveFile::Stored(_, content))
-            if content.attr().profile == Some(sender.profile)
+            if content
+                .stripe_extents()
+                .is_ok_and(|all| all.iter().all(|(_, stripe)| stripe.shape.profile == sender.profile))
                 && content.range(0..file.size()).map_err(io::Error::other)?.shared_extents(0).is_some() =>
         {
             tar_format::read(TarInput::Shared(cursor, content), sender)

@@ -88,20 +88,23 @@ impl TestCluster {
     /// Starts and registers storage nodes.
     pub async fn add_stores(&mut self, count: usize) {
         for _ in 0..count {
-            let name = format!("store-{}", self.stores.len() + 1);
-            let config = StoreConfig {
-                metas: self.addrs(),
-                data: self.directory.path().join(&name),
-                capacity: Capacity::Bytes(self.store_bytes),
-                domain: format!("host={name}").parse().expect("a domain"),
-                advertise: None,
-                replaces_node: false,
-                token: None,
-                keyring: self.keyring(),
-                encryption: Encryption::default(),
-                background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
-            };
+            let config = self.store_config(&format!("store-{}", self.stores.len() + 1));
             self.stores.push(StoreNode::start(config, MemoryListener::bind(new_addr())).await.expect("starts"));
+        }
+    }
+
+    pub fn store_config(&self, name: &str) -> StoreConfig {
+        StoreConfig {
+            metas: self.addrs(),
+            data: self.directory.path().join(name),
+            capacity: Capacity::Bytes(self.store_bytes),
+            domain: format!("host={name}").parse().expect("a domain"),
+            advertise: None,
+            replaces_node: false,
+            token: None,
+            keyring: self.keyring(),
+            encryption: Encryption::default(),
+            background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
         }
     }
 

@@ -63,3 +63,36 @@ async fn a_team_that_keeps_overwriting_displaces_only_its_own_versions() {
     }
     assert_restorable(&client).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_data_of_a_backup_gives_way_and_status_says_so() {
+    let (cluster, client) = small_cluster().await;
+    client.set_retention("/busy", Some(Duration::ZERO)).await.expect("sets");
+    client.write_file("/busy/old", content(1, 14 * MIB)).await.expect("writes");
+    let file = cluster.directory.path().join("backup");
+    torchfs_meta::backup::save(&**client.meta().store(), &file).await.expect("saves");
+    client.unlink("/busy/old").await.expect("removes");
+    client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let warnings = Box::pin(torchfs_core::admin::health(&client)).await.expect("answers").warnings;
+    assert!(warnings.concat().contains("the latest backup names deleted files"), "{warnings:?}");
+    assert_restorable(&client).await;
+}
+
+/// Regression: compaction must write before it frees anything, and found no space.
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn a_full_cluster_compacts() {
+    let (_cluster, client) = small_cluster().await;
+    let mut files = 0;
+    while client.write_file(format!("/busy/{files}"), content(files, 60_000)).await.is_ok() {
+        files += 1;
+    }
+    assert!(client.meta().overview().await.expect("answers").compactable_bytes > 12 << 20);
+    let report = torchfs_transfer::compact_tree(&client, "/", Default::default(), &Default::default()).await;
+    assert_eq!(report.expect("compacts").failed.first().map(|(path, error)| format!("{path}: {error}")), None);
+    client.write_file("/busy/new", content(0, 6 * MIB)).await.expect("gets the space");
+    for file in 0..files {
+        assert!(client.read_file(format!("/busy/{file}")).await.expect("reads") == content(file, 60_000));
+    }
+}

@@ -322,3 +322,27 @@ async fn a_cache_group_fetches_an_index_once() {
     let sample_bytes: u64 = (0..FILES).map(|number| sample(number).len() as u64).sum();
     assert!(sent() - before <= (index_bytes + sample_bytes) * 11 / 10, "{} for {index_bytes}", sent() - before);
 }
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn a_snapshot_keeps_its_digest_and_its_readers_under_a_new_code() {
+    let short = Duration::from_secs(1);
+    let settings = MetaSettings { garbage_grace: short, collect_interval: short, ..MetaSettings::default() };
+    let ((cluster, admin), progress) = (start(1, settings).await, Progress::default());
+    index_snapshot(&admin, ROOT, Arc::default()).await.expect("indexes");
+    let digest = admin.snapshot_digest(ROOT).await.expect("reads").digest;
+    let (reader, all) = (BoundReader::open(cluster.file_client().await).await, Vec::from_iter(0..FILES));
+    let code = Profile { data: 1, parity: 2, ..PROFILE };
+    admin.set_profile("/data", code).await.expect("sets");
+    let recode = torchfs_transfer::recode_tree(&admin, "/data", CompactOptions::default(), &progress);
+    let (report, read) = tokio::join!(recode, reader.read(&all[..100]));
+    assert_eq!(read.and(report).expect("recodes").outdated_indexes, [RemotePath::new(ROOT)]);
+    sleep(10 * short).await;
+    let codes = admin.meta().overview().await.expect("answers").codes;
+    assert!(codes.iter().map(|(profile, _)| *profile).eq([code]), "{codes:?}");
+    reader.read(&all).await.expect("reads");
+    BoundReader::open(cluster.file_client().await).await.read_listed().await.expect("reads");
+    let mut options = torchfs_core::DigestOptions::default();
+    options.verifies = true;
+    assert_eq!(admin.snapshot_digest_with(ROOT, options, |_, _| {}, |_| {}).await.expect("reads").digest, digest);
+}

@@ -3,6 +3,7 @@
 //! Each test runs its nodes and clients on one thread with tokio's paused clock, which advances only when no task has
 //! work. The network is in memory. Disks, fjall, TLS and the wall clock are real.
 
+mod ageing;
 mod cache_groups;
 mod cluster;
 mod copied;
@@ -10,9 +11,11 @@ mod crowd;
 mod damaged;
 mod deletion;
 mod elections;
+mod fleet;
 mod full;
 mod indexes;
 mod lock_expiry;
+mod maintenance;
 mod members;
 mod network;
 mod restore;

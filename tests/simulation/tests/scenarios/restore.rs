@@ -172,3 +172,28 @@ async fn files_that_were_compacted_after_the_backup_are_whole() {
         check(&client, &format!("/{number}"), &small(number)).await;
     }
 }
+
+/// Regression: a job that kept its last checkpoint alone had none after a restore.
+#[tokio::test(start_paused = true)]
+async fn deleted_content_stays_for_the_latest_backup_only() {
+    let mut cluster = TestCluster::with_storage(1, Profile::DEFAULT, SETTINGS()).await;
+    let client = cluster.file_client().await;
+    keep_no_versions(client.meta()).await;
+    let mut file = PathBuf::new();
+    for round in 0..3 {
+        client.write_file("/checkpoint", content(round, 1 << 20)).await.expect("writes");
+        // The replaced file is collected meanwhile, so the backup does not have it.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        if round < 2 {
+            std::fs::remove_file(&file).ok();
+            file = save_backup(&cluster, &client).await;
+        }
+    }
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    collect(&cluster).await;
+    let backup = client.meta().overview().await.expect("answers").backup.expect("is known");
+    assert_eq!((backup.kept_bytes, backup.has_lost_data), (3 << 19, false));
+
+    restore(&mut cluster, &file).await;
+    check(&cluster.file_client().await, "/checkpoint", &content(1, 1 << 20)).await;
+}

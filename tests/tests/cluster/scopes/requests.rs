@@ -10,6 +10,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::layout::{Profile, Stripe};
+use torchfs_core::meta::maintenance::{MaintenanceOp, MaintenanceQuery};
 use torchfs_core::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
 use torchfs_core::meta::{
     AddedOp, Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash,
@@ -322,6 +323,13 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
         ExtendedQuery::FileDirectory(_) => [(READ, ExtendedQuery::FileDirectory(file))],
         ExtendedQuery::FailedSave(_) => [(READ, ExtendedQuery::FailedSave(file))],
         ExtendedQuery::Successor(_) => [(READ, ExtendedQuery::Successor(file))],
+        ExtendedQuery::Maintenance(_) => [
+            (STAT, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(directory))),
+            (READ, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(file))),
+            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
+            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
+        ],
         ExtendedQuery::Xattrs { .. } => [
             (FILTERED, ExtendedQuery::Xattrs { inodes: vec![file], prefix: "user.".to_owned() }),
         ],
@@ -488,6 +496,12 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         ExtendedOp::Allocation(_) => [
             (ANYWHERE, ExtendedOp::Allocation(AllocationOp::Release(Vec::new()))),
             (NOWHERE, ExtendedOp::Allocation(AllocationOp::Expire(Vec::new()))),
+        ],
+        ExtendedOp::Maintenance(_) => [
+            (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::SetRepairRate(None))),
+            (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::NoteCopy {
+                of: torchfs_core::StripeId(1), offset: 0, profile: Profile::DEFAULT, copy: torchfs_core::StripeId(2),
+            })),
         ],
         ExtendedOp::RecoverScope(..) => [(NOWHERE, ExtendedOp::RecoverScope(new_token().id, Vec::new()))],
         ExtendedOp::CountEntries(_) => [(NOWHERE, ExtendedOp::CountEntries(1))],

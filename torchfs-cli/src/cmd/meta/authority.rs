@@ -9,7 +9,7 @@ use std::io::IsTerminal;
 use tokio::net::TcpListener;
 use torchfs_core::security::{CertificateAuthority, JoinSecret, Keyring, KnownCluster};
 use torchfs_core::text::shell_quoted;
-use torchfs_core::{Error, Result, private_dir};
+use torchfs_core::{Client, Error, Result, private_dir};
 use torchfs_meta::bootstrap::{self, ObtainedAuthority};
 use torchfs_meta::{MetaConfig, MetaNode, authority};
 
@@ -116,6 +116,23 @@ pub fn save_current_credentials(config: &MetaConfig, node: &MetaNode) {
         Ok(None) => {}
         Err(error) => tracing::warn!("cannot save credentials for this user: {error}"),
     }
+}
+
+/// A client of the node's own cluster, if compaction would free a hundredth of the used space. The leader leaves that to
+/// other metadata nodes.
+pub async fn client_for_compaction(config: &MetaConfig, node: &MetaNode) -> Result<Option<Client>> {
+    let addrs: Vec<String> = node.consensus().members().addrs.into_values().collect();
+    if addrs.len() > 1 && node.leader() == Some(config.id) {
+        return Ok(None);
+    }
+    let keyring = Keyring::at(config.data.join("compaction"));
+    if let Some(authority) = authority::load(&config.data)? {
+        keyring.renew(&KnownCluster::administered(&authority, addrs.clone())?)?;
+    }
+    let builder = Client::builder().metadata_addrs(addrs).keyring(keyring).encryption(config.encryption);
+    let client = builder.without_metadata_cache().connect().await?;
+    let is_worth = client.meta().overview().await?.compactable_bytes > client.fs_stat().await?.used_bytes / 100;
+    Ok(is_worth.then_some(client))
 }
 
 /// Gives the user of this process an administrator's access. The authority on the same disk gives it anyway. Each start

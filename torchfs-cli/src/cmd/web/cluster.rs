@@ -1,10 +1,12 @@
 //! The parts of the page that show what `torchfs status` prints: verdict, totals, nodes, clients and cache groups.
 
 use super::html::{Html, cells, failure, limit_bar, remark, section, table};
-use crate::cmd::status::{client_row, group_row, meta_row, store_row};
+use crate::cmd::status::{
+    LOAD_COLUMNS, MACHINE_COLUMNS, client_row, group_row, load_rows, machine_row, meta_row, store_row, upkeep,
+};
 use crate::exit::{CommandError, Exit};
 use crate::output::{count_text, counted, size_text};
-use torchfs_core::admin::{HealthFindings, HealthReport, StorageNode, Verdict};
+use torchfs_core::admin::{HealthFindings, HealthReport, MachineSummary, StorageNode, Verdict};
 use torchfs_core::meta::{MetaStatus, NodeState};
 
 /// Number of clients, or of cache groups, in a table.
@@ -49,18 +51,28 @@ fn totals(findings: &HealthFindings) -> Html {
         ("storage nodes up", format!("{up} of {}", status.stores.len())),
         ("clients", findings.clients().map_or_else(|| "?".to_owned(), |list| count_text(list.client_count))),
     ];
-    let totals = totals.iter().map(|(name, value)| html!("<div><dt>{}</dt><dd>{}</dd></div>", name, value));
+    let totals = totals
+        .into_iter()
+        .chain(upkeep(findings))
+        .map(|(name, value)| html!("<div><dt>{}</dt><dd>{}</dd></div>", name, value));
     html!("<dl class=\"totals\">{}</dl>\n", totals.collect::<Html>())
 }
 
 /// The tables of nodes, clients and cache groups.
 pub fn details(findings: &HealthFindings) -> Html {
+    let machines: Vec<_> = MachineSummary::all(findings).iter().map(|machine| cells(&machine_row(machine))).collect();
+    let machines =
+        (machines.len() > 1).then(|| section("Machines", &table(&MACHINE_COLUMNS.0, MACHINE_COLUMNS.1, machines)));
+    let loads: Vec<_> = load_rows(findings).iter().map(|row| cells(row)).collect();
+    let loads = (!loads.is_empty()).then(|| section("Load", &table(&LOAD_COLUMNS.0, LOAD_COLUMNS.1, loads)));
     html!(
-        "{}<div class=\"columns\">{}{}</div>{}",
+        "{}{}<div class=\"columns\">{}{}</div>{}{}",
+        machines.unwrap_or_default(),
         section("Storage nodes", &storage_nodes(findings)),
         section("Metadata nodes", &metadata_nodes(findings)),
         section("Cache groups", &cache_groups(findings)),
         section("Clients", &clients(findings)),
+        loads.unwrap_or_default(),
     )
 }
 

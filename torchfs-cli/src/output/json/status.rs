@@ -2,8 +2,9 @@
 
 use super::affected_file;
 use serde::Serialize;
-use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StorageNode, Verdict};
+use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StopCheck, StorageNode, Verdict};
 use torchfs_core::group::{CacheGroupInfo, CacheNode};
+use torchfs_core::meta::maintenance::PeerLoad;
 use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus, StorageMachine};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
@@ -11,6 +12,8 @@ use torchfs_core::rpc::{ConnectedClient, PeerKind};
 pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl Serialize {
     let findings @ HealthFindings { status, health, repair, retained, origins, .. } = &report.findings;
     let (health, clients) = (health.as_ref(), findings.clients());
+    let overview = findings.overview.as_ref();
+    let holds = overview.into_iter().flat_map(|overview| &overview.holds);
     let leader = status.metas.iter().find(|meta| meta.id == status.leader);
     let affected = affected.map(|files| files.iter().map(|file| affected_file(&file.path, file.condition)));
     object! {
@@ -33,6 +36,22 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         damaged_stripes: health.map(|_| findings.damaged_stripes()),
         /// With all files and the metadata still available. Also null while the leader counts the stripes.
         machine_failures_tolerated: findings.machine_failures_tolerated(),
+        /// Also null if all storage nodes are in one rack.
+        rack_failures_tolerated: findings.rack_failures_tolerated(),
+        /// Whole stripes with too many shards on one machine or rack.
+        crowded_stripes: findings.crowded_stripes(),
+        /// The latest backup of the metadata. Null if there is none.
+        backup: overview.and_then(|overview| overview.backup).map(|backup| {
+            object! { age_seconds: backup.age_seconds, kept_bytes: backup.kept_bytes, has_lost_data: backup.has_lost_data }
+        }),
+        /// The first expiry among the certificates of the leader and its peers.
+        certificates_valid_until: findings.first_expiry().map(|(time, _)| super::time_text(time)),
+        /// The storage nodes whose repair is held.
+        holds: holds.map(|(node, seconds)| object! { id: node.0, seconds_left: *seconds }).collect::<Vec<_>>(),
+        /// Of `repair --rate`, in bytes per second.
+        repair_rate: overview.and_then(|overview| overview.repair_bytes_per_second),
+        /// The clients that are not idle, the busiest first.
+        busy_clients: findings.busy_clients().into_iter().map(busy_client).collect::<Vec<_>>(),
         /// The machines of the storage nodes. Null if the metadata nodes run an earlier release.
         machines: findings.machines().map(|machines| machines.iter().map(machine).collect::<Vec<_>>()),
         leader: object! { id: status.leader.0, addr: leader.map_or("", |meta| &meta.addr) },
@@ -70,6 +89,31 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         /// With `--files` only.
         #[serde(flatten)]
         affected: affected.map(|files| object! { affected_files: files.collect::<Vec<_>>() }),
+    }
+}
+
+/// `node check --json`.
+pub fn stop_check(found: &StopCheck) -> impl Serialize {
+    object! {
+        may_stop: found.obstacles.is_empty(),
+        ids: found.nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
+        obstacles: &found.obstacles,
+        warnings: &found.warnings,
+    }
+}
+
+fn busy_client((load, token_name): (&PeerLoad, Option<String>)) -> impl Serialize {
+    object! {
+        host: &load.host,
+        /// Or the mountpoint.
+        program: &load.program,
+        user: &load.user,
+        token: load.token.map(|id| id.to_string()),
+        token_name: token_name,
+        requests_per_second: load.requests_per_second,
+        /// Null in its first five seconds, and for earlier releases, like the next field.
+        read_bytes_per_second: load.usage.map(|usage| usage.read_bytes_per_second),
+        written_bytes_per_second: load.usage.map(|usage| usage.written_bytes_per_second),
     }
 }
 

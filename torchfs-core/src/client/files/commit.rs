@@ -297,8 +297,18 @@ impl File {
         })
     }
 
-    async fn store_pieces(&self, CommitPlan { reuse, write }: CommitPlan) -> Result<CommitExtents> {
+    async fn store_pieces(&self, CommitPlan { mut reuse, mut write }: CommitPlan) -> Result<CommitExtents> {
         let mut extents = CommitExtents::default();
+        if reuse.is_empty() && write.is_empty() {
+            return Ok(extents);
+        }
+        self.refresh_profile().await;
+        let profile = self.open.profile()?;
+        // A copy shares no stripes with less parity than its directory asks for.
+        write.extend(reuse.extract_if(.., |piece| {
+            matches!(&piece.source, PieceSource::Sent { stripe, .. } if stripe.shape.profile.parity < profile.parity)
+        }));
+        write.sort_by_key(|piece| piece.range.start);
         for piece in &reuse {
             if let PieceSource::Sent { stripe, at, .. } = &piece.source {
                 extents.add(stripe, *at, std::slice::from_ref(piece));
@@ -307,7 +317,6 @@ impl File {
         if write.is_empty() {
             return Ok(extents);
         }
-        let profile = self.open.profile()?;
         let bytes = write.iter().map(FilePiece::len).sum();
         if SmallWrites::takes(bytes) {
             let store = || async {

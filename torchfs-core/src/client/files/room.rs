@@ -8,7 +8,7 @@ use super::credit::WriteCredit;
 use super::shared::{BackgroundUploads, OpenFileState};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::InodeId;
+use crate::ids::{InodeId, Version};
 use crate::messages::size_text;
 use crate::meta::{StorageRoom, WriteRoom, quota_exceeded};
 use crate::settings::PACK_BYTES_MAX;
@@ -21,6 +21,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// How long a write waits for an answer; and for one that may well be a refusal, because storage was short at the last.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 const SHORT_ANSWER_DEADLINE: Duration = Duration::from_secs(30);
+
+/// An open file learns of a new erasure code within this time.
+const PROFILE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How long a write waits for the space of deleted data, and the time between two questions for it.
 const FREEING_DEADLINE: Duration = Duration::from_secs(120);
@@ -58,6 +61,25 @@ impl File {
         let mut state = self.open.state();
         (state.credit, state.is_over_quota) = (Some(credit), false);
         Ok(())
+    }
+
+    /// Finds out which code the directory of the file has now. Without an answer, the last known one stays.
+    pub(super) async fn refresh_profile(&self) {
+        let is_new = self.open.name.get().is_some() && self.open.state().latest.attr.version == Version::NEW;
+        {
+            let mut present = self.open.present_profile.lock();
+            let is_known = present.map_or(is_new, |(_, asked)| asked.elapsed() < PROFILE_LIFETIME);
+            if is_known {
+                present.get_or_insert((None, Instant::now()));
+                return;
+            }
+        }
+        let meta = self.client.meta();
+        if meta.outage().is_none() && !self.is_private() {
+            let answer = Box::pin(timeout(ANSWER_DEADLINE, meta.content_profile(self.ino()))).await;
+            let mut present = self.open.present_profile.lock();
+            *present = Some((answer.ok().and_then(Result::ok).or(present.and_then(|(last, _)| last)), Instant::now()));
+        }
     }
 
     fn is_private(&self) -> bool {

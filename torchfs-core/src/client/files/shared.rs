@@ -41,6 +41,8 @@ pub(in crate::client) struct SharedFile {
     pub commit_turn: Semaphore,
     /// Serialises the requests that change attributes.
     pub attr_turn: tokio::sync::Mutex<()>,
+    /// The code of its directory, if metadata has told it, and when that was asked.
+    pub present_profile: Mutex<Option<(Option<Profile>, Instant)>>,
     pub uploads: UploadLimit,
     state: Mutex<OpenFileState>,
     /// The number of [`OpenWriter`]s.
@@ -260,6 +262,7 @@ impl SharedFile {
             writers: AtomicUsize::new(0),
             commit_turn: Semaphore::new(1),
             attr_turn: tokio::sync::Mutex::default(),
+            present_profile: Mutex::default(),
             uploads: UploadLimit::new(FILE_UPLOADS_MIN),
             state: Mutex::new(OpenFileState::new(base)),
         }
@@ -282,7 +285,8 @@ impl SharedFile {
     /// `Protocol` if metadata sent none.
     pub fn profile(&self) -> Result<Profile> {
         let unsaid = || Error::new(ErrorKind::Protocol, format!("metadata sent no erasure code for file {}", self.ino));
-        self.state().latest.attr.profile.ok_or_else(unsaid)
+        let present = self.present_profile.lock().and_then(|(profile, _)| profile);
+        present.or_else(|| self.state().latest.attr.profile).ok_or_else(unsaid)
     }
 }
 

@@ -117,6 +117,7 @@ impl File {
     async fn send_full_stripes(&self, at: u64) {
         // No stripe is smaller than one full shard, so most writes need no erasure code.
         while self.open.state().full_stripe(at, SHARD_BYTES_MAX as u64).is_some() {
+            self.refresh_profile().await;
             let Ok(profile) = self.open.profile() else { return };
             if self.open.state().full_stripe(at, profile.stripe_bytes_max()).is_none() {
                 return;

@@ -88,6 +88,19 @@ pub struct ListedVersion {
     pub path: RemotePath,
     /// The version.
     pub version: FileVersion,
+    /// The client that has deleted or replaced it, as `USER@HOST` in its own words, or as an address. `None` for versions of
+    /// earlier releases. A token with a scope learns only of its own clients.
+    pub client: Option<String>,
+    /// The token in the certificate of that client.
+    pub token: Option<crate::security::TokenId>,
+    /// The name of that token, if it has one.
+    pub token_name: Option<String>,
+}
+
+impl ListedVersion {
+    fn new(path: RemotePath, version: FileVersion) -> Self {
+        ListedVersion { path, version, client: None, token: None, token_name: None }
+    }
 }
 
 /// How far [`Client::list_versions`] looks below a directory.
@@ -201,15 +214,16 @@ impl Client {
     pub async fn list_versions(&self, path: &RemotePath, depth: VersionDepth) -> Result<Vec<ListedVersion>> {
         let is_recursive = depth == VersionDepth::Tree;
         let existing = self.stat(path.bytes()).await.if_found()?.filter(|attr| attr.kind == FileKind::Directory);
-        let listed = |version| ListedVersion { path: path.clone(), version };
+        let listed = |version| ListedVersion::new(path.clone(), version);
         let mut found: Vec<ListedVersion> = self.versions(path.bytes()).await?.into_iter().map(listed).collect();
         let mut directories: Vec<_> = existing.map(|attr| (attr.ino, path.clone())).into_iter().collect();
         let deleted = found.iter().filter(|found| is_recursive && found.version.attr.kind == FileKind::Directory);
         directories.extend(deleted.map(|found| (found.version.attr.ino, path.clone())));
         while let Some((directory, path)) = directories.pop() {
-            let deleted = self.versions_in(directory).await?.into_iter().filter_map(|version| {
-                Some(ListedVersion { path: path.join(version.name.as_ref()?.as_bytes()), version })
-            });
+            let deleted =
+                self.versions_in(directory).await?.into_iter().filter_map(|version| {
+                    Some(ListedVersion::new(path.join(version.name.as_ref()?.as_bytes()), version))
+                });
             let mut below: Vec<ListedVersion> = deleted.collect();
             // A deleted directory has no entries.
             let entries = self.namespace().list(directory).entries().try_collect::<Vec<_>>().await.if_found()?;
@@ -227,12 +241,33 @@ impl Client {
             }
             let mut answers = stream::iter(queries).buffered(CONCURRENT_QUERIES);
             while let Some((versions, path)) = answers.next().await {
-                below.extend(versions?.into_iter().map(|version| ListedVersion { path: path.clone(), version }));
+                below.extend(versions?.into_iter().map(|version| ListedVersion::new(path.clone(), version)));
             }
             below.sort_by_cached_key(|found| (found.path.bytes().to_vec(), found.version.ended));
             found.append(&mut below);
         }
-        Ok(found)
+        match self.add_authors(&mut found).await {
+            Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
+            _ => Ok(found),
+        }
+    }
+
+    async fn add_authors(&self, versions: &mut [ListedVersion]) -> Result<()> {
+        for some in versions.chunks_mut(crate::meta::STRIPE_CONDITIONS_MAX) {
+            let authors =
+                self.meta().version_authors(some.iter().map(|listed| listed.version.attr.ino).collect()).await?;
+            for (listed, author) in some.iter_mut().zip(authors) {
+                (listed.token, listed.client) =
+                    author.map_or((None, None), |author| (author.token, Some(author.client)));
+            }
+        }
+        if versions.iter().any(|listed| listed.token.is_some()) {
+            let descriptions = self.meta().token_descriptions().await?;
+            for listed in versions {
+                listed.token_name = listed.token.and_then(|token| descriptions.get(&token)?.name.clone());
+            }
+        }
+        Ok(())
     }
 
     /// The content that a file had before it was overwritten. It has none if it was deleted for good meanwhile.

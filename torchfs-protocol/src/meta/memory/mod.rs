@@ -378,6 +378,7 @@ impl NamespaceModel {
                     | ExtendedOp::CreateToken(..)
                     | ExtendedOp::RecoverScope(..),
                 ) => fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name"),
+                Some(ExtendedOp::Maintenance(_)) => fail(ErrorKind::Unsupported, "metadata in memory repairs nothing"),
                 // Only tokens with a scope have allocations.
                 Some(ExtendedOp::Allocation(_)) => Ok(OpReply::Done),
                 // Only snapshots look at them.

@@ -4,6 +4,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, NodeId, NodeUuid, StripeId};
 #[cfg(doc)]
 use crate::meta::MetaStore;
+use crate::meta::maintenance::{ChangeAuthor, MaintenanceAnswer, MaintenanceQuery};
 use crate::meta::{
     Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
     LockAction, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpenFilesReport,
@@ -36,6 +37,11 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
         let read = ExtendedResponse::of_base(&command.op);
         self.apply(command).await.map(read)
+    }
+    /// [`MetaService::apply_extended`] for a sender that earlier versions remember.
+    #[doc(hidden)]
+    async fn apply_from(&self, _author: ChangeAuthor, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        self.apply_extended(command).await
     }
     /// See `MetaStore::query_extended`.
     #[doc(hidden)]
@@ -157,6 +163,9 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         ExtendedQuery::Quotas { .. }
         | ExtendedQuery::ScopeDirectories
         | ExtendedQuery::Machines
+        | ExtendedQuery::Maintenance(
+            MaintenanceQuery::Peers | MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::Authors(_),
+        )
         | ExtendedQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_) | SnapshotQuery::Index(_))
         | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
         ExtendedQuery::Origin(_)
@@ -174,6 +183,7 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::FormatLevel
         | ExtendedQuery::FailedSave(_)
         | ExtendedQuery::Successor(_)
+        | ExtendedQuery::Maintenance(_)
         | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::Names { .. } => 0,
     }
@@ -282,6 +292,7 @@ impl RequestHandler for MetaHandler {
     }
 
     async fn handle(self, message: MetaMessage) -> MetaReply {
+        self.entry.count_request();
         match message {
             MetaMessage::Base(request) => MetaReply::Base(self.handle_base(request).await),
             MetaMessage::New(ExtendedRpcRequest::Apply { request, answered_below, op }) => {
@@ -289,9 +300,7 @@ impl RequestHandler for MetaHandler {
                 MetaReply::New(ExtendedRpcResponse::Apply(answer.map_err(ExtendedFault::from)))
             }
             MetaMessage::New(ExtendedRpcRequest::Query(query)) => {
-                let requests = &*ANSWERED_REQUESTS;
-                let answer =
-                    requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await;
+                let answer = self.query(query).await;
                 MetaReply::New(ExtendedRpcResponse::Query(answer.map_err(ExtendedFault::from)))
             }
             MetaMessage::New(ExtendedRpcRequest::Introduce { info, user }) => {
@@ -321,12 +330,31 @@ impl MetaHandler {
         Ok(self.groups.answer(request)?)
     }
 
+    async fn query(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        let requests = &*ANSWERED_REQUESTS;
+        match query {
+            ExtendedQuery::Maintenance(MaintenanceQuery::Peers) => {
+                self.meta.confirm_leadership().await?;
+                Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Peers(self.entry.loads(self.peer.scoped_token()))))
+            }
+            // Like heartbeats, these two are no reads in the metrics.
+            ExtendedQuery::Maintenance(MaintenanceQuery::Report(usage)) => {
+                self.entry.note_usage(usage);
+                self.meta.query_extended(query).await
+            }
+            ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(_)) => self.meta.query_extended(query).await,
+            query => requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await,
+        }
+    }
+
     async fn apply(&self, mut command: Command) -> Result<ExtendedResponse, MetaFault> {
         for op in command.op.ops_mut() {
             op.set_snapshot_maker(self.peer.token(), || self.meta.format_level());
         }
         let (client, requests) = (command.request.client, &*ANSWERED_REQUESTS);
-        let answer = requests.watch(&requests.metadata_writes, self.meta.apply_extended(command), is_failure).await;
+        let answer = requests
+            .watch(&requests.metadata_writes, self.meta.apply_from(self.entry.author(), command), is_failure)
+            .await;
         self.meta.identify_client(client, &|| self.entry.client());
         answer
     }

@@ -1,0 +1,44 @@
+//! An operator stops a machine on purpose, and repair follows the orders.
+
+use crate::cluster::{content, until};
+use crate::fleet::{Fleet, REPAIR_AFTER};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use torchfs_core::ErrorKind;
+use torchfs_core::admin::{check_stop, hold_repair, set_repair_rate};
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn repair_waits_for_a_hold_under_any_leader_and_follows_a_new_rate_at_once() {
+    let mut fleet = Fleet::start(1 << 30).await;
+    let client = fleet.client.clone();
+    for number in 0..24 {
+        client.write_file(format!("/{number}"), content(number, 3 << 20)).await.expect("writes");
+    }
+    let obstacles = async |name| check_stop(&client, name).await.map(|check| check.obstacles).map_err(|it| it.kind());
+    assert_eq!((obstacles("m1").await, obstacles("m9").await), (Ok(Vec::new()), Err(ErrorKind::NotFound)));
+    let (began, hold) = (Instant::now(), 2 * REPAIR_AFTER);
+    assert_eq!(hold_repair(&client, "m1", hold).await.expect("holds").len(), 2);
+    set_repair_rate(&client, Some(1 << 20)).await.expect("sets");
+    fleet.switch(|disk| disk.machine == 1).await;
+    for name in ["m2", "rack=r3", "4"] {
+        assert_eq!(obstacles(name).await, Ok(vec!["24 stripes could not be read".to_owned()]), "{name}");
+    }
+    for _ in 0..2 {
+        fleet.add_disk(4, 1 << 30).await;
+    }
+    let leader = fleet.cluster.leader().await;
+    fleet.cluster.kill(leader);
+
+    let restored = async || {
+        let bytes = client.meta().overview().await.expect("answers").node_bytes;
+        bytes.iter().filter(|(node, _)| node.0 > 6).map(|(_, bytes)| bytes).sum::<u64>() >> 20
+    };
+    until("repair begins", async || restored().await > 0).await;
+    assert!(began.elapsed() > hold, "{:?}", began.elapsed());
+    sleep(Duration::from_secs(3)).await;
+    assert!((3..=12).contains(&restored().await), "{} MiB", restored().await);
+    set_repair_rate(&client, None).await.expect("sets");
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(restored().await, 36);
+}

@@ -1,0 +1,32 @@
+//! The sentences on what ages in a cluster: its backup, its certificates and its erasure codes.
+
+use super::findings::HealthFindings;
+use crate::messages::{duration_text, short_time_text, size_text};
+use crate::meta::BACKUP_HOLD;
+use std::time::{Duration, SystemTime};
+
+/// Running processes renew their certificates long before so little time is left.
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
+
+pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
+    let Some(overview) = &findings.overview else { return Vec::new() };
+    let backup = overview.backup.and_then(|backup| {
+        let age = Duration::from_secs(backup.age_seconds);
+        let fault = match backup.has_lost_data {
+            true => "names deleted files whose space was needed".to_owned(),
+            false => format!("is {} old", duration_text(Some(age).filter(|age| *age > BACKUP_HOLD)?)),
+        };
+        Some(format!("the latest backup {fault}: make a new one with `torchfs meta backup`"))
+    });
+    let expiring = findings.first_expiry().filter(|(time, _)| time.since(SystemTime::now().into()) < EXPIRY_WARNING);
+    let expiring = expiring.map(|(time, holder)| {
+        format!("the certificate of {holder} expires on {}: its log says why it is not renewed", short_time_text(time))
+    });
+    let weaker = overview.codes.iter().filter(|(profile, _)| profile.parity < findings.profile.parity);
+    let weaker: Vec<String> = weaker.map(|(profile, bytes)| format!("{} in {profile}", size_text(*bytes))).collect();
+    let weaker = (!weaker.is_empty()).then(|| {
+        let remedy = "`torchfs compact --recode /` gives files the code of their directory";
+        format!("{} limit the tolerance: {remedy}", weaker.join(" and "))
+    });
+    backup.into_iter().chain(expiring).chain(weaker).collect()
+}

@@ -1,0 +1,88 @@
+//! [`RepairTargets`]: chooses the nodes for the shards of one plan, so that stripes are spread and all disks take part.
+
+use crate::topology::{Crowding, Spreading, Topology};
+use std::collections::{BTreeMap, HashMap};
+use torchfs_protocol::NodeId;
+use torchfs_protocol::layout::{Profile, Stripe};
+use torchfs_protocol::meta::ShardMove;
+use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing, stable_hash};
+
+/// The policy chooses among at most so many nodes.
+const OFFERED_MAX: usize = 8;
+
+/// The nodes that can take shards, with the space that a plan has assigned.
+#[derive(Debug)]
+pub struct RepairTargets {
+    pub(crate) topology: Topology,
+    pub(crate) reliable: Vec<Candidate>,
+    pub(crate) all: Vec<Candidate>,
+    /// Varies the choices, so that a shard does not wait for the same slow node in each plan.
+    round: u32,
+    assigned_bytes: BTreeMap<NodeId, u64>,
+    spreadings: HashMap<Profile, Spreading>,
+}
+
+impl RepairTargets {
+    pub(crate) fn new(topology: Topology, reliable: Vec<Candidate>, all: Vec<Candidate>, round: u32) -> Self {
+        RepairTargets { topology, reliable, all, round, assigned_bytes: BTreeMap::new(), spreadings: HashMap::new() }
+    }
+
+    /// Whether a node has few bad shards, and space for another shard.
+    pub(crate) fn is_reliable(&self, node: NodeId, shard_bytes: u64) -> bool {
+        self.reliable.iter().any(|candidate| candidate.node == node && candidate.free_bytes() >= shard_bytes)
+    }
+
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        self.all.iter().any(|candidate| candidate.node == node)
+    }
+
+    fn spreading(&mut self, profile: Profile) -> Spreading {
+        *self.spreadings.entry(profile).or_insert_with(|| self.topology.ideal(profile).1)
+    }
+
+    /// Chooses a node for a shard that shares the fewest failure domains with the holders of the others. The policy picks
+    /// from the half of those with the least work, so an empty disk does not get everything.
+    pub(crate) fn choose(
+        &mut self,
+        policy: &dyn PlacementPolicy,
+        (stripe, index): (&Stripe, usize),
+        holders: &[NodeId],
+        is_excluded: impl Fn(NodeId, Crowding) -> bool,
+    ) -> Option<NodeId> {
+        let (shard_bytes, key) = (stripe.shape.shard_len(index) as u64, stable_hash(stripe.id.0, NodeId(self.round)));
+        let spreading = self.spreading(stripe.shape.profile);
+        let crowding = self.topology.crowding(holders, spreading);
+        let choose = |candidates: &[Candidate]| {
+            let free = candidates.iter().filter(|one| one.free_bytes() >= shard_bytes && !holders.contains(&one.node));
+            let mut free: Vec<_> = free.map(|one| (crowding(one.node), one)).collect();
+            free.retain(|(crowding, one)| !is_excluded(one.node, *crowding));
+            let best = free.iter().map(|(crowding, _)| *crowding).min()?;
+            free.retain(|(crowding, _)| *crowding == best);
+            free.sort_by_cached_key(|(_, one)| (self.assigned_bytes.get(&one.node), stable_hash(!key, one.node)));
+            let offered = free.iter().take((free.len() / 2 + 1).min(OFFERED_MAX)).map(|(_, one)| (*one).clone());
+            policy.place(&offered.collect::<Vec<_>>(), &Placing { shards: 1, shard_bytes, key }).first().copied()
+        };
+        let node = choose(&self.reliable).or_else(|| choose(&self.all))?;
+        for candidate in self.reliable.iter_mut().chain(&mut self.all).filter(|candidate| candidate.node == node) {
+            candidate.used_bytes += shard_bytes;
+        }
+        *self.assigned_bytes.entry(node).or_default() += shard_bytes;
+        Some(node)
+    }
+
+    /// Moves the shard that shares most failure domains with the others to a node that shares fewer. So each move is a
+    /// gain, and the moves of a stripe end.
+    pub(crate) fn spread(&mut self, policy: &dyn PlacementPolicy, stripe: &Stripe) -> Option<(NodeId, ShardMove)> {
+        let spreading = self.spreading(stripe.shape.profile);
+        let judge = |(index, node): (usize, &Option<NodeId>)| {
+            let others: Vec<NodeId> = stripe.nodes.iter().filter(|other| *other != node).flatten().copied().collect();
+            Some((self.topology.crowding(&others, spreading)((*node)?), index, others))
+        };
+        let mut shards: Vec<_> = stripe.nodes.iter().enumerate().filter_map(judge).collect();
+        shards.sort_unstable();
+        shards.into_iter().rev().find_map(|(before, index, others)| {
+            let to = self.choose(policy, (stripe, index), &others, |_, after| after >= before)?;
+            Some((to, ShardMove { stripe: stripe.clone(), index: index as u8 }))
+        })
+    }
+}

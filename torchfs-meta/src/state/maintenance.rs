@@ -1,0 +1,148 @@
+//! Applies each [`MaintenanceOp`], and answers each [`MaintenanceQuery`] that needs only the state.
+
+use super::keys::{self, TreeTable};
+use super::record::InodeBody;
+use super::scope_cache::Right;
+use super::tx::{Tx, TxResult, fail};
+use super::{EntryTimes, ancestry, backup_hold, charges, frozen, health, inode, scope, stripe};
+use crate::kv::KvRead;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use torchfs_protocol::layout::{Profile, Stripe};
+use torchfs_protocol::meta::maintenance::{
+    ChangeAuthor, HOLD_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, REPAIR_BYTES_PER_SECOND_MIN,
+};
+use torchfs_protocol::meta::{NodeRecord, Timestamp};
+use torchfs_protocol::settings::SHARDS_MAX;
+use torchfs_protocol::{ErrorKind, InodeId, NodeId, Result, StripeId};
+
+/// A stripe remembers so many copies of its parts: enough for the widest code in two of the narrowest.
+const COPIES_MAX: usize = 2 * SHARDS_MAX;
+
+/// What an administrator has set for repair.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RepairSettings {
+    /// The cluster time until which the repair of a node is held.
+    pub holds: BTreeMap<NodeId, Timestamp>,
+    pub bytes_per_second: Option<u64>,
+}
+
+impl RepairSettings {
+    pub(crate) fn read(view: &dyn KvRead) -> Result<Self> {
+        Ok(Tx::new(view).get(&keys::repair_settings())?.unwrap_or_default())
+    }
+}
+
+pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MaintenanceOp) -> TxResult<()> {
+    let mut settings: RepairSettings = tx.get(&keys::repair_settings())?.unwrap_or_default();
+    match *op {
+        MaintenanceOp::HoldRepair { seconds, .. } if seconds > HOLD_MAX.as_secs() => {
+            return fail(ErrorKind::InvalidInput, "repair can be held for at most 30 days at a time");
+        }
+        MaintenanceOp::HoldRepair { ref nodes, seconds } => {
+            health::check_count(nodes.len())?;
+            for &node in nodes {
+                if tx.get::<NodeRecord>(&keys::node(node))?.is_none() {
+                    return fail(ErrorKind::NotFound, format!("there is no storage node {node}"));
+                }
+                settings.holds.insert(node, times.cluster.plus(Duration::from_secs(seconds)));
+            }
+            settings.holds.retain(|_, until| *until > times.cluster);
+        }
+        MaintenanceOp::SetRepairRate(Some(..REPAIR_BYTES_PER_SECOND_MIN)) => {
+            return fail(
+                ErrorKind::InvalidInput,
+                "the rate of repair must be at least 1 MiB per second, written as 1M",
+            );
+        }
+        MaintenanceOp::SetRepairRate(rate) => settings.bytes_per_second = rate,
+        MaintenanceOp::NoteCopy { of, offset, profile, copy } => return note_copy(tx, of, (offset, profile, copy)),
+        MaintenanceOp::Backup(step) => return backup_hold::step(tx, times, step),
+    }
+    tx.put(keys::repair_settings(), &settings)
+}
+
+fn in_use(tx: &Tx<'_>, id: StripeId) -> TxResult<Option<Stripe>> {
+    Ok(stripe::find(tx, id)?.filter(|record| record.garbage_since.is_none()).map(|record| record.stripe))
+}
+
+fn copies(tx: &Tx<'_>, of: StripeId) -> TxResult<Vec<(u32, Profile, StripeId)>> {
+    Ok(tx.get(&TreeTable::StripeCopies.key(of.0))?.unwrap_or_default())
+}
+
+fn note_copy(tx: &mut Tx<'_>, of: StripeId, copy: (u32, Profile, StripeId)) -> TxResult<()> {
+    if in_use(tx, of)?.is_none() {
+        return Ok(());
+    }
+    let others = copies(tx, of)?.into_iter().filter(|other| (other.0, other.1) != (copy.0, copy.1));
+    tx.put(TreeTable::StripeCopies.key(of.0), &[copy].into_iter().chain(others).take(COPIES_MAX).collect::<Vec<_>>())
+}
+
+pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<MaintenanceAnswer> {
+    Ok(match query {
+        MaintenanceQuery::ContentProfile(ino) => MaintenanceAnswer::ContentProfile(content_profile(tx, *ino)?),
+        MaintenanceQuery::StripeCopies(stripes) => {
+            health::check_count(stripes.len())?;
+            let found = |(offset, _, copy)| in_use(tx, copy).map(|copy| Some(offset).zip(copy)).transpose();
+            let of = |id: &StripeId| copies(tx, *id)?.into_iter().filter_map(found).collect();
+            MaintenanceAnswer::StripeCopies(stripes.iter().map(of).collect::<TxResult<_>>()?)
+        }
+        MaintenanceQuery::Authors(versions) => {
+            health::check_count(versions.len())?;
+            let of = |ino: &InodeId| {
+                let author: Option<ChangeAuthor> = tx.get(&TreeTable::VersionAuthors.key(ino.0))?;
+                let author = author.filter(|author| tx.scoped_token().is_none_or(|own| author.token == Some(own)));
+                Ok(if scope::permits(tx, *ino, Right::Read)? { author } else { None })
+            };
+            MaintenanceAnswer::Authors(versions.iter().map(of).collect::<TxResult<_>>()?)
+        }
+        _ => return fail(ErrorKind::Unsupported, "the state alone cannot answer this"),
+    })
+}
+
+/// A directory of a snapshot whose source is gone follows its parent, unless its own code has more parity.
+fn content_profile(tx: &Tx<'_>, mut at: InodeId) -> TxResult<Profile> {
+    let mut own: Option<Profile> = None;
+    let if_named = |directory: Option<InodeId>| match directory {
+        Some(directory) => inode::is_named_directory(tx, directory).map(|is_named| is_named.then_some(directory)),
+        None => Ok(None),
+    };
+    loop {
+        let found = inode::get(tx, at)?;
+        at = match found.body {
+            InodeBody::File { profile, .. } if found.is_frozen() => return Ok(profile),
+            InodeBody::File { profile, directory } => {
+                let directory = charges::names(tx, at, &found)?.map(|names| names.charged).or(directory);
+                let Some(directory) = if_named(directory)? else { return Ok(profile) };
+                directory
+            }
+            InodeBody::Directory { parent, profile } if found.is_frozen() && parent != at => {
+                if_named(frozen::find(tx, at)?.map(|record| record.source))?.unwrap_or_else(|| {
+                    own = own.or(profile);
+                    parent
+                })
+            }
+            _ => {
+                let profile = ancestry::ancestry(tx, at, &inode::directory(tx, at)?)?.profile;
+                return Ok(own.filter(|own| own.parity > profile.parity).unwrap_or(profile));
+            }
+        };
+    }
+}
+
+/// The violated rules, for [`fsck`](super::fsck()).
+pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
+    let numbers = |table: TreeTable| {
+        tx.read_range(&table.start(), &table.end(), usize::MAX, |key, _| Ok(keys::last_number(key).unwrap_or_default()))
+    };
+    let mut faults = Vec::new();
+    for id in numbers(TreeTable::StripeCopies)? {
+        faults.extend(in_use(tx, StripeId(id))?.is_none().then(|| format!("stripe {id} has copies and is not in use")));
+    }
+    for ino in numbers(TreeTable::VersionAuthors)? {
+        let is_deleted = inode::find(tx, InodeId(ino))?.is_some_and(|found| found.orphan_since.is_some());
+        faults.extend((!is_deleted).then(|| format!("inode {ino} has an author and is no earlier version")));
+    }
+    Ok(faults)
+}

@@ -1,0 +1,97 @@
+//! Frees single storage nodes that stripes need for their redundancy, also while the cluster as a whole has space.
+//!
+//! Only data with shards on these nodes gives way. That happens early above the limit of fullness, and without a grace
+//! period once files lack a place.
+
+use super::{FULLNESS_MAX_PERCENT, STEP_BYTES_MIN, STEP_PAUSE_MAX, is_within};
+use crate::reclaim_progress::SpaceNeed;
+use crate::service::{CountedCluster, MetadataServer};
+use crate::state;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
+use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::{DROPPED_AGE, MetaOp, StripeCondition};
+use torchfs_protocol::placement::Candidate;
+use torchfs_protocol::rpc::MetaFault;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::{NodeId, Result};
+use tracing::info;
+
+fn limit_bytes(node: &Candidate) -> u64 {
+    (u128::from(node.capacity_bytes) * FULLNESS_MAX_PERCENT / 100) as u64
+}
+
+/// The nodes that are short of space, if a code has less redundancy without them.
+fn needed(cluster: &CountedCluster, nodes: &[Candidate], is_short: impl Fn(&Candidate) -> bool) -> BTreeSet<NodeId> {
+    let writable = || nodes.iter().filter(|node| node.capacity_bytes > 0);
+    let short: BTreeSet<NodeId> = writable().filter(|node| is_short(node)).map(|node| node.node).collect();
+    let all: Vec<NodeId> = writable().map(|node| node.node).collect();
+    let others: Vec<NodeId> = all.iter().copied().filter(|node| !short.contains(node)).collect();
+    let best = |nodes, profile| cluster.machines.topology.best(nodes, profile).0;
+    let loses = |profile: Profile| best(&others, profile).is_below(best(&all, profile));
+    let is_needed = !short.is_empty() && cluster.census.tally.classes.keys().any(|class| loses(class.profile()));
+    if is_needed { short } else { BTreeSet::new() }
+}
+
+impl MetadataServer {
+    /// Takes one step. `has_homeless` tells whether repair has found no place for a shard.
+    pub(crate) async fn free_full_nodes(
+        &self,
+        term: u64,
+        cluster: &CountedCluster,
+        has_homeless: bool,
+    ) -> Result<(), MetaFault> {
+        let (nodes, with_reserve) = {
+            let mut tracker = self.node_tracker.lock();
+            (tracker.for_term(term).candidates(&cluster.nodes, &[], usize::MAX), tracker.with_reserve(&cluster.nodes))
+        };
+        let tight = needed(cluster, &with_reserve, |node| node.used_bytes > limit_bytes(node));
+        let mut full = needed(cluster, &nodes, |node| node.free_bytes() < SHARD_BYTES_MAX as u64);
+        if !full.is_empty() && !self.do_files_lack_places(cluster, has_homeless).await? {
+            full.clear();
+        }
+        let needs = tight.iter().map(|node| (*node, SpaceNeed::Soon));
+        let needs: BTreeMap<_, _> = needs.chain(full.iter().map(|node| (*node, SpaceNeed::Now))).collect();
+        let (before, is_resting) = {
+            let mut progress = self.reclaim.lock();
+            (std::mem::replace(&mut progress.nodes, needs), is_within(progress.last_empty_node_step, STEP_PAUSE_MAX))
+        };
+        // The garbage of a node goes first, and may suffice.
+        full.retain(|node| before.get(node) == Some(&SpaceNeed::Now));
+        let excess = |node: &Candidate| {
+            let in_use = cluster.census.tally.nodes.get(&node.node).map_or(0, |shards| shards.all.bytes);
+            in_use.saturating_sub(limit_bytes(node))
+        };
+        let excess: u64 = with_reserve.iter().filter(|node| tight.contains(&node.node)).map(excess).sum();
+        let is_due = !full.is_empty() || excess > 0 && !is_resting && self.excess_bytes(term)? == 0;
+        if !is_due || self.are_writes_refused() || self.is_deletion_suspended()? {
+            return Ok(());
+        }
+        let now = self.proposer.cluster_time();
+        let (times, bytes, nodes, unrestorable) = match full.is_empty() {
+            true => (vec![self.grace_start()], excess, tight, Vec::new()),
+            false => {
+                let unrestorable = self.closed_orphans(now.minus(DROPPED_AGE / 2)..now).await?;
+                (vec![self.grace_start(), now], excess.max(STEP_BYTES_MIN), full, unrestorable)
+            }
+        };
+        let inodes = self.read(move |view| state::deleted_on(view, &nodes, unrestorable, &times, bytes)).await?;
+        if inodes.is_empty() {
+            self.reclaim.lock().last_empty_node_step = Some(Instant::now());
+            return Ok(());
+        }
+        info!("storage nodes that files need are full: {} deleted or replaced files give way", inodes.len());
+        self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
+    }
+
+    /// Whether a file has less redundancy than it would have with space on all nodes.
+    async fn do_files_lack_places(&self, cluster: &CountedCluster, has_homeless: bool) -> Result<bool> {
+        let lacks = |cluster: &CountedCluster| {
+            cluster.census.tally.classes.keys().any(|class| match class.condition {
+                StripeCondition::Whole => class.tolerance.is_below(cluster.machines.topology.ideal(class.profile()).0),
+                condition => condition == StripeCondition::Degraded && has_homeless,
+            })
+        };
+        Ok(lacks(cluster) && lacks(&self.survey().await?.files))
+    }
+}

@@ -1,0 +1,196 @@
+//! The operations and queries with which a cluster is looked after. All need format level 11.
+//!
+//! The encodings depend on the order of the variants, so append new ones.
+
+use super::types::Timestamp;
+use crate::ids::{InodeId, NodeId, NodeUuid, ShardId, StripeId};
+use crate::layout::{Profile, Stripe, StripeShape};
+use crate::security::{AuthorityFingerprint, TlsCredentials, TokenId};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Among the nodes to avoid, it marks the allocation of a compaction, which may use the reserve. No node has this number.
+pub const FOR_COMPACTION: NodeId = NodeId(0);
+
+/// Repair can be held for at most this long at a time.
+pub const HOLD_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The time between two [reports](PeerUsage) of a client.
+pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The rate of repair on each node, unless it or the cluster has another one.
+pub const REPAIR_BYTES_PER_SECOND: u64 = 100 << 20;
+
+/// The lowest rate of repair. With less, assignments would expire before they are done.
+pub const REPAIR_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+
+/// The space of a storage node that only compaction may use. It must write before it can free anything.
+#[must_use]
+pub fn reserve_bytes(capacity_bytes: u64) -> u64 {
+    (capacity_bytes / 16).min(256 << 20)
+}
+
+/// What a stripe takes beyond the share of its live bytes in a full one. 0 unless that is worth a move: the stripe is
+/// short enough to take a tenth more, or a fifth of its content is deleted.
+#[must_use]
+pub fn wasted_bytes(shape: &StripeShape, live_bytes: u64) -> u64 {
+    let stored: u64 = shape.stored_shards().map(|index| shape.shard_len(index) as u64).sum();
+    let in_full = |bytes: u64| bytes * shape.profile.shards() as u64 / u64::from(shape.profile.data);
+    let data_bytes = u64::from(shape.data_bytes);
+    // With more live bytes, files share them, such as an archive and its members.
+    let is_wasteful =
+        live_bytes <= data_bytes && (stored * 10 > in_full(data_bytes) * 11 || live_bytes * 5 < data_bytes * 4);
+    if is_wasteful { stored.saturating_sub(in_full(live_bytes)) } else { 0 }
+}
+
+/// Each answers `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenanceOp {
+    /// Keeps the shards of these nodes from being restored elsewhere. Zero seconds end the hold.
+    HoldRepair { nodes: Vec<NodeId>, seconds: u64 },
+    /// Sets the bytes that each storage node may restore in a second. `None` returns to their own settings.
+    SetRepairRate(Option<u64>),
+    /// Records that a stripe has the bytes of another one from an offset on. Other users of those then share the copy.
+    NoteCopy { of: StripeId, offset: u32, profile: Profile, copy: StripeId },
+    /// Only the leader proposes it.
+    Backup(BackupStep),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupStep {
+    /// The state is about to be copied, so any stripe may be in the backup.
+    Begin,
+    /// The state is copied, so no stripe with a later id is.
+    Seal,
+    /// The last part is sent. The backup before it is no longer the latest.
+    Finish,
+}
+
+/// Each is answered with the [`MaintenanceAnswer`] of the same name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenanceQuery {
+    Overview,
+    /// The content that fits with the full redundancy of a code. There is no answer with fewer running nodes than shards.
+    WritableBytes(Profile),
+    /// What stopping a machine, a rack (`rack=NAME`) or the storage node with a number would do.
+    Stop(String),
+    /// Only for that node, because it gets each moved shard once.
+    NodeOrders(NodeUuid),
+    /// Tells the leader about the sender. The answer names the present certificate authority.
+    Report(PeerUsage),
+    /// The clients and storage nodes that are connected to the leader.
+    Peers,
+    /// For each stripe, the [copies](MaintenanceOp::NoteCopy) that are in use, with their offsets.
+    StripeCopies(Vec<StripeId>),
+    /// The code that new content of a file or in a directory gets. A snapshot follows its source.
+    ContentProfile(InodeId),
+    /// Who has ended each of these earlier versions. A token with a scope learns only of itself.
+    Authors(Vec<InodeId>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenanceAnswer {
+    Overview(Box<ClusterOverview>),
+    WritableBytes(Option<u64>),
+    Stop(StopEffects),
+    NodeOrders(NodeOrders),
+    Report(Option<AuthorityFingerprint>),
+    Peers(Vec<PeerLoad>),
+    StripeCopies(Vec<Vec<(u32, Stripe)>>),
+    ContentProfile(Profile),
+    Authors(Vec<Option<ChangeAuthor>>),
+}
+
+/// What `status` and `df` need beside the health.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterOverview {
+    /// Whether the leader still counts stripes, after its start or a change of nodes. Their numbers are partial then.
+    pub is_counting: bool,
+    /// For the files and for new ones. `None` with one rack.
+    pub rack_failures_tolerated: Option<u32>,
+    /// The stored bytes of files by erasure code.
+    pub codes: Vec<(Profile, u64)>,
+    /// The sum of [`wasted_bytes`].
+    pub compactable_bytes: u64,
+    /// The size of the shards in use on each node.
+    pub node_bytes: Vec<(NodeId, u64)>,
+    /// Nodes whose repair is held, with the seconds that are left.
+    pub holds: Vec<(NodeId, u64)>,
+    pub repair_bytes_per_second: Option<u64>,
+    pub backup: Option<LatestBackup>,
+    /// When the certificate of the leader expires.
+    pub certificate_expires: Option<Timestamp>,
+}
+
+/// The latest complete backup of the metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LatestBackup {
+    pub age_seconds: u64,
+    /// The deleted data that stays for it.
+    pub kept_bytes: u64,
+    /// Whether some of that had to give way.
+    pub has_lost_data: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopEffects {
+    /// The storage nodes that would stop.
+    pub nodes: Vec<NodeId>,
+    /// The stripes of files that would become unreadable. `None` while the leader counts.
+    pub unreadable_stripes: Option<u64>,
+    pub keeps_quorum: bool,
+    /// The storage nodes that would still take writes.
+    pub nodes_left: u32,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeOrders {
+    pub repair_bytes_per_second: Option<u64>,
+    /// Shards that have moved from the node to another one.
+    pub moved: Vec<ShardId>,
+}
+
+/// What a client or a storage node reports about itself every few seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerUsage {
+    /// From and to storage nodes, since the last report.
+    pub read_bytes_per_second: u64,
+    pub written_bytes_per_second: u64,
+    /// The authority of its certificate, and the expiry.
+    pub certificate: Option<(AuthorityFingerprint, Timestamp)>,
+}
+
+impl PeerUsage {
+    /// Without traffic.
+    #[must_use]
+    pub fn of(credentials: Option<&TlsCredentials>) -> Self {
+        let certificate = credentials.map(|own| {
+            let expires = Timestamp { seconds: own.expiry_seconds() as i64, nanos: 0 };
+            (AuthorityFingerprint::of(own.authority().current()), expires)
+        });
+        PeerUsage { certificate, ..PeerUsage::default() }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerLoad {
+    pub host: String,
+    /// Its mountpoint or program. `None` for a storage node.
+    pub program: Option<String>,
+    pub user: Option<String>,
+    pub token: Option<TokenId>,
+    pub age_seconds: u64,
+    /// To the leader, which counts them over about ten seconds.
+    pub requests_per_second: u64,
+    /// `None` before its first report. Earlier releases send none.
+    pub usage: Option<PeerUsage>,
+}
+
+/// Who has sent a change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeAuthor {
+    /// The token in its certificate.
+    pub token: Option<TokenId>,
+    /// `USER@HOST` as the client tells them, or else its address.
+    pub client: String,
+}

@@ -1,0 +1,67 @@
+//! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, all fail with `Unsupported`.
+
+use super::maintenance::{
+    ChangeAuthor, ClusterOverview, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, NodeOrders, PeerLoad, PeerUsage,
+    StopEffects,
+};
+use super::session::{expect_variant, unexpected};
+use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
+use crate::error::Result;
+use crate::ids::{InodeId, NodeUuid, StripeId};
+use crate::layout::{Profile, Stripe};
+use crate::security::AuthorityFingerprint;
+
+#[doc(hidden)]
+impl MetaSession {
+    pub async fn maintain(&self, op: MaintenanceOp) -> Result<()> {
+        self.apply_for_done(ExtendedOp::Maintenance(op).into()).await
+    }
+
+    async fn inquire(&self, query: MaintenanceQuery) -> Result<MaintenanceAnswer> {
+        let answer = self.store().query_extended(ExtendedQuery::Maintenance(query)).await?;
+        expect_variant!(answer, ExtendedAnswer::Maintenance(answer) => answer)
+    }
+
+    pub async fn overview(&self) -> Result<ClusterOverview> {
+        expect_variant!(self.inquire(MaintenanceQuery::Overview).await?, MaintenanceAnswer::Overview(found) => *found)
+    }
+
+    pub async fn writable_bytes(&self, profile: Profile) -> Result<Option<u64>> {
+        let answer = self.inquire(MaintenanceQuery::WritableBytes(profile)).await?;
+        expect_variant!(answer, MaintenanceAnswer::WritableBytes(bytes) => bytes)
+    }
+
+    pub async fn stop_effects(&self, name: &str) -> Result<StopEffects> {
+        let answer = self.inquire(MaintenanceQuery::Stop(name.to_owned())).await?;
+        expect_variant!(answer, MaintenanceAnswer::Stop(effects) => effects)
+    }
+
+    pub async fn node_orders(&self, node: NodeUuid) -> Result<NodeOrders> {
+        let answer = self.inquire(MaintenanceQuery::NodeOrders(node)).await?;
+        expect_variant!(answer, MaintenanceAnswer::NodeOrders(orders) => orders)
+    }
+
+    pub async fn report_usage(&self, usage: PeerUsage) -> Result<Option<AuthorityFingerprint>> {
+        let answer = self.inquire(MaintenanceQuery::Report(usage)).await?;
+        expect_variant!(answer, MaintenanceAnswer::Report(authority) => authority)
+    }
+
+    pub async fn peer_loads(&self) -> Result<Vec<PeerLoad>> {
+        expect_variant!(self.inquire(MaintenanceQuery::Peers).await?, MaintenanceAnswer::Peers(peers) => peers)
+    }
+
+    pub async fn stripe_copies(&self, stripes: Vec<StripeId>) -> Result<Vec<Vec<(u32, Stripe)>>> {
+        let answer = self.inquire(MaintenanceQuery::StripeCopies(stripes)).await?;
+        expect_variant!(answer, MaintenanceAnswer::StripeCopies(copies) => copies)
+    }
+
+    pub async fn content_profile(&self, ino: InodeId) -> Result<Profile> {
+        let answer = self.inquire(MaintenanceQuery::ContentProfile(ino)).await?;
+        expect_variant!(answer, MaintenanceAnswer::ContentProfile(profile) => profile)
+    }
+
+    pub async fn version_authors(&self, versions: Vec<InodeId>) -> Result<Vec<Option<ChangeAuthor>>> {
+        let answer = self.inquire(MaintenanceQuery::Authors(versions)).await?;
+        expect_variant!(answer, MaintenanceAnswer::Authors(authors) => authors)
+    }
+}

@@ -1,0 +1,95 @@
+//! Gives each file of a copy the erasure code of its directory. Only a directory that existed before can have its own.
+
+use super::TreeUpload;
+use crate::compact::recode_entries;
+use crate::walk::{EntryContent, InodeSlot, SourceEntry, WalkEvent};
+use std::collections::HashMap;
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{FileKind, Name, NewKind};
+use torchfs_core::stripe::StripePacker;
+use torchfs_core::{IfFound, InodeId, Result};
+
+/// So many files wait for their code at a time.
+const WEAKER_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct TreeCodes {
+    directories: HashMap<InodeSlot, DirectoryCode>,
+    /// Files that are made of stripes with less parity than the present code.
+    weaker: Vec<(InodeSlot, Name)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DirectoryCode {
+    profile: Profile,
+    /// The directory, if it had subdirectories before the copy.
+    to_search: Option<InodeId>,
+}
+
+impl TreeUpload<'_> {
+    /// Call this before an entry is added. For another code, all earlier entries are finished first.
+    pub(super) async fn choose_code(&mut self, found: &WalkEvent) -> Result<()> {
+        let WalkEvent::Entry(entry) = found else { return Ok(()) };
+        if let (NewKind::Directory, Some(slot)) = (&entry.inode.kind, entry.slot) {
+            let code = Box::pin(self.code_of_directory(entry)).await?;
+            self.codes.directories.insert(slot, code);
+            return Ok(());
+        }
+        let stripes = match &entry.what {
+            EntryContent::Plain | EntryContent::LinkTo(_) | EntryContent::Lazy(_) => return Ok(()),
+            EntryContent::Stored(stored) => &stored.stripes[..],
+            EntryContent::Shared(shared) => shared.stored.as_ref().map_or(&[][..], |stored| &stored.stripes),
+            _ => &[],
+        };
+        let profile = self.code_in(entry.parent).await?.profile;
+        if profile != self.profile || self.codes.weaker.len() >= WEAKER_MAX {
+            Box::pin(self.finish_begun()).await?;
+            self.recode_weaker().await?;
+            (self.profile, self.packer, self.memory_packer) =
+                (profile, StripePacker::new(profile), StripePacker::new(profile));
+        }
+        if stripes.iter().any(|stripe| stripe.shape.profile.parity < profile.parity) {
+            self.codes.weaker.push((entry.parent, entry.name.clone()));
+        }
+        Ok(())
+    }
+
+    /// All entries so far must be committed.
+    pub(super) async fn recode_weaker(&mut self) -> Result<()> {
+        let entries = self.codes.weaker.drain(..).filter_map(|(parent, name)| Some((self.ops.known(parent)?, name)));
+        recode_entries(self.client, entries.collect(), self.profile).await
+    }
+
+    async fn code_of_directory(&mut self, entry: &SourceEntry) -> Result<DirectoryCode> {
+        if let Some(ino) = self.existing_target {
+            return self.ask_for_code(ino).await;
+        }
+        let DirectoryCode { profile, to_search } = self.code_in(entry.parent).await?;
+        let existing = match to_search {
+            Some(parent) => self.client.namespace().lookup(parent, entry.name.clone()).await.if_found()?,
+            None => None,
+        };
+        match existing.filter(|attr| attr.kind == FileKind::Directory) {
+            Some(attr) => self.ask_for_code(attr.ino).await,
+            None => Ok(DirectoryCode { profile, to_search: None }),
+        }
+    }
+
+    async fn code_in(&mut self, directory: InodeSlot) -> Result<DirectoryCode> {
+        let code = match (self.codes.directories.get(&directory), self.ops.known(directory)) {
+            (Some(code), _) => return Ok(*code),
+            (None, Some(ino)) => Box::pin(self.ask_for_code(ino)).await?,
+            // It has failed, which its entries will report.
+            (None, None) => DirectoryCode { profile: self.profile, to_search: None },
+        };
+        Ok(*self.codes.directories.entry(directory).or_insert(code))
+    }
+
+    /// A directory that was removed meanwhile fails its entries later.
+    async fn ask_for_code(&self, ino: InodeId) -> Result<DirectoryCode> {
+        let namespace = self.client.namespace();
+        let found = tokio::try_join!(namespace.profile(ino), namespace.attr(ino)).if_found()?;
+        let (profile, links) = found.map_or((self.profile, 0), |((profile, _), attr)| (profile, attr.nlink));
+        Ok(DirectoryCode { profile, to_search: (links > 2).then_some(ino) })
+    }
+}
