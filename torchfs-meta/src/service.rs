@@ -214,7 +214,11 @@ impl MetadataServer {
         let request = &command.op;
         for op in request.ops() {
             if let MetaOp::RemoveNode(node) = op {
-                self.prepare_removal(*node).await?;
+                match self.prepare_removal(*node).await {
+                    // An earlier attempt of this request has removed it meanwhile, and the state has the answer.
+                    Err(MetaFault::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
+                    prepared => prepared?,
+                }
             }
             if let MetaOp::MoveShard { shard, to, .. } = op
                 && state::restored_backup(&*self.state.view()?)?.is_none()
@@ -318,7 +322,7 @@ fn is_capacity_changed(known_bytes: u64, reported_bytes: u64) -> bool {
 }
 
 fn find_node(view: &dyn KvRead, beat: &Heartbeat) -> Result<NodeRecord> {
-    let found = state::nodes(view)?.into_iter().find(|node| node.id == beat.node && node.uuid == beat.uuid);
+    let found = state::node_record(view, beat.node)?.filter(|node| node.uuid == beat.uuid);
     match found {
         Some(record) if record.addr == beat.addr => Ok(record),
         Some(record) => Err(taken_over(&record, &beat.addr)),
@@ -597,7 +601,7 @@ impl MetaService for MetadataServer {
         }
         let (node, (before, kept_before)) = (beat.node, self.garbage_before(term, beat.node)?);
         let reply = move |view: &dyn KvRead| {
-            let map = state::map(view)?.version;
+            let map = state::map_version(view)?;
             if state::restored_backup(view)?.is_some() {
                 // Shards of files that were stored after the backup look like garbage.
                 return Ok(HeartbeatReply { map, delete: Vec::new(), horizon: StripeId(0) });

@@ -291,6 +291,7 @@ async fn a_storage_node_that_comes_back_while_it_is_removed_costs_no_redundancy(
         assert_eq!(cluster.wait_for_end_of_store(0), Some(exit::EXISTS));
         assert_eq!(cluster.status()["stores"].as_array().map(Vec::len), Some(2));
     } else {
+        println!("{removed:?}");
         cluster.wait_for_stores("up", 3);
         assert_eq!(cluster.status()["degraded_stripes"], 0, "{removed:?}");
     }

@@ -133,11 +133,11 @@ pub use security::{AccessRules, access_rules, changes_access, check_token, secur
 pub(crate) use security::{is_unlisted, scope_of};
 pub(crate) use snapshot::{SnapshotHost, run_snapshot_work, snapshots_being_removed};
 pub use standalone::StandaloneMetaStore;
-pub(crate) use totals::garbage_within;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
     horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
 };
+pub(crate) use totals::{garbage_within, map_version, node_record};
 pub(crate) use tree_count::{COUNTED_ENTRIES_MAX, are_entries_counted};
 pub(crate) use tx::BlockingDelegation;
 pub(crate) use unhashed::are_hashes_counted;

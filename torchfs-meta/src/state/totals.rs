@@ -11,7 +11,7 @@ use std::ops::Range;
 use torchfs_protocol::meta::{
     ClusterMap, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, Status, StoreStatus, Timestamp,
 };
-use torchfs_protocol::{ClusterId, ErrorKind, InodeId, MetaId, NodeId, Result, ShardId, StripeId};
+use torchfs_protocol::{ClusterId, ErrorKind, InodeId, MapVersion, MetaId, NodeId, Result, ShardId, StripeId};
 
 /// Number of keys that one scan reads.
 const PAGE: usize = 4096;
@@ -245,6 +245,14 @@ pub fn map(view: &dyn KvRead) -> Result<ClusterMap> {
     let tx = Tx::new(view);
     let version = counters(&tx)?.map_version;
     Ok(ClusterMap { cluster: cluster_id(&tx)?, version, nodes: node_records(&tx)? })
+}
+
+pub(crate) fn map_version(view: &dyn KvRead) -> Result<MapVersion> {
+    Ok(counters(&Tx::new(view))?.map_version)
+}
+
+pub(crate) fn node_record(view: &dyn KvRead, node: NodeId) -> Result<Option<NodeRecord>> {
+    Ok(Tx::new(view).get(&keys::node(node))?)
 }
 
 /// The storage nodes, ordered by id.
