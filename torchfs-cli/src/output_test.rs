@@ -199,7 +199,8 @@ fn stat_json_says_where_the_content_is() {
 fn df_json_has_its_shape() {
     let stat = FsStat { capacity_bytes: 700, used_bytes: 100, inodes: 3, profile: Some(Profile::DEFAULT) };
     let expected = json!({
-        "capacity_bytes": 700, "used_bytes": 100, "free_bytes": 600, "content_bytes": 400, "inodes": 3, "profile": "4+2"
+        "capacity_bytes": 700, "used_bytes": 100, "free_bytes": 600, "content_bytes": 400, "inodes": 3, "profile": "4+2",
+        "compactable_bytes": null
     });
     assert_eq!(to_value(SpaceJson::from(stat)).expect("json"), expected);
 }
@@ -235,7 +236,11 @@ fn status_json_has_its_shape() {
     let mut findings = HealthFindings::new(status, Profile::DEFAULT);
     findings.retained = Some(RetainedTotals { versions: 2, bytes: 30 });
     let assessment = HealthReport::from(findings.clone());
-    let expected = json!({
+    let upkeep = json!({
+        "backup": null, "busy_clients": [], "certificates_valid_until": null, "crowded_stripes": null, "holds": [],
+        "rack_failures_tolerated": null, "repair_rate": null
+    });
+    let mut expected = json!({
         "verdict": "at_risk", "reasons": assessment.reasons, "warnings": [], "storage_failures_tolerated": null,
         "metadata_failures_tolerated": null, "unavailable_stripes": null, "lost_stripes": null,
         "unhashed_stripes": null,
@@ -256,6 +261,7 @@ fn status_json_has_its_shape() {
           "clients": null, "client_count": null, "unfinished_writes": null, "origin_files": null, "origin_bytes": null,
           "holders": null, "cache_groups": []
     });
+    expected.as_object_mut().expect("an object").extend(upkeep.as_object().expect("an object").clone());
     assert_eq!(to_value(status_json(&assessment, None)).expect("json"), expected);
 
     let repair = RepairStatus {

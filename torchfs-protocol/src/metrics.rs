@@ -122,6 +122,8 @@ table! {
         "connections refused because all others were busy";
     SERVER_BUSY_REFUSALS: Counter = "torchfs_server_busy_refusals_total",
         "requests refused because the node had too many; clients repeat them";
+    CERTIFICATE_EXPIRY: Gauge["holder"] = "torchfs_certificate_expiry_timestamp_seconds",
+        "when the certificate of this node or client expires, as Unix time";
 
     // Storage nodes.
     STORE_CAPACITY_BYTES: Gauge["node"] = "torchfs_store_capacity_bytes", "space for shards, used and free";
@@ -156,8 +158,6 @@ table! {
         "age of the latest backup of the metadata; -1 if there is none";
     META_BACKUP_LOST_DATA: Gauge["node"] = "torchfs_meta_backup_lost_data",
         "1 if deleted files of the latest backup had to give way, else 0";
-    CERTIFICATE_EXPIRY: Gauge["holder"] = "torchfs_certificate_expiry_timestamp_seconds",
-        "when the certificate of this node or client expires, as Unix time";
     META_LEASES: Gauge["node"] = "torchfs_meta_leases", "clients with a lease; each change waits for all of them";
     META_WATCHES: Counter = "torchfs_meta_watches_total", "answered watches: requests of clients that wait for changes";
     META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that asked for a lease and got none";
@@ -226,7 +226,7 @@ mod tests {
             assert!(names.insert(name), "{name} is listed twice");
             assert_eq!(name.ends_with("_total"), kind == "Counter", "{name}");
             // The exporter has one set of buckets, which are seconds.
-            assert_eq!(name.ends_with("_seconds"), kind == "Histogram", "{name}");
+            assert!(name.ends_with("_seconds") || kind != "Histogram", "{name}");
         }
     }
 }

@@ -56,8 +56,11 @@ fn files_survive_a_machine_after_the_commands_that_status_and_errors_name() {
     let refused = cluster.torchfs(["node", "check", "a", "--json"]);
     assert!(String::from_utf8_lossy(&refused.stdout).contains("no quorum"), "{}", refused.messages());
     cluster.torchfs(["node", "hold", "b", "2h"]).ok();
-    cluster.torchfs(["repair", "--rate", "7M"]).ok();
+    cluster.torchfs(["repair", "--rate", "7 MiB/s"]).ok();
+    let status = cluster.status();
+    assert!(status["repair_rate"] == 7 << 20 && status["holds"][0]["seconds_left"].as_u64() > Some(7000), "{status}");
     cluster.torchfs(["node", "hold", "b", "--cancel"]).ok();
+    assert_eq!(cluster.status()["holds"], json!([]));
 
     (0..3).for_each(|number| cluster.kill_store(number));
     for path in ["/old", "/new"] {

@@ -121,7 +121,7 @@ pub enum NodeAction {
         #[arg(long)]
         json: bool,
     },
-    /// Keep the shards of a machine from being restored on others while it is down for maintenance
+    /// Delay repair while a machine is down for maintenance
     Hold {
         /// Name or address of a machine, rack=NAME, or the number of a storage node
         #[arg(value_name = "MACHINE")]
@@ -204,12 +204,16 @@ pub struct RepairArgs {
     /// Files, or directories with all files below them
     #[arg(required_unless_present_any = ["rate", "default_rate"], value_name = "PATH")]
     pub paths: Vec<OsString>,
-    /// From now on, each storage node restores or moves so much per second, also while clients keep it busy
-    #[arg(long, value_name = "SIZE", conflicts_with_all = ["paths", "default_rate"])]
+    /// From now on, each storage node restores or moves this much per second, also while clients keep it busy
+    #[arg(long, value_name = "SIZE", value_parser = per_second, conflicts_with_all = ["paths", "default_rate"])]
     pub rate: Option<ByteSize>,
     /// Return to the --background-rate of each storage node
     #[arg(long, conflicts_with = "paths")]
     pub default_rate: bool,
+}
+
+fn per_second(text: &str) -> Result<ByteSize, String> {
+    text.strip_suffix("/s").unwrap_or(text).parse()
 }
 
 #[derive(Debug, Args)]
@@ -272,7 +276,7 @@ pub struct CompactArgs {
     /// Directories with all files below them
     #[arg(required = true, value_name = "DIR")]
     pub paths: Vec<OsString>,
-    /// Only show how much space would be freed
+    /// Only show the space before and after
     #[arg(long)]
     pub dry_run: bool,
     /// Instead, move the files and their snapshots to the erasure code that their directory has now. After an interruption,

@@ -423,10 +423,11 @@ mod tests {
         };
         let unsafe_on = |count| MachineHealth { new_file_failures_tolerated: 0, ..machines(count) };
         let two = MachineHealth { safer_profile: Profile::new(2, 2).ok(), ..unsafe_on(2) };
+        let crowded = HealthReport::from(HealthFindings { machines: stored(0, 7), ..findings(&health) });
+        assert!(crowded.verdict == Verdict::AtRisk && crowded.reasons[0].starts_with("7 stripes have too many shards"));
         let none = ", but no machine failure";
         for (machines, end, warning) in [
             (stored(1, 0), ", or 1 machine failure", None),
-            (stored(0, 7), none, Some("7 stripes have too many shards on one machine: `torchfs rebalance`")),
             (stored(0, 0), none, Some("some files have an erasure code that needs more machines")),
             (Some(two), none, Some("`torchfs policy set / --ec 2+2`")),
             (Some(MachineHealth { metadata_failures_tolerated: 0, ..machines(3) }), none, Some("`torchfs meta add`")),

@@ -154,7 +154,7 @@ impl<'a> Extraction<'a> {
                 self.note_done(&member, UnpackedMember { archive: self.archive, ..counted });
             } else if let Some(parent) = place.parent.filter(|_| !self.options.is_dry_run) {
                 if member.is_file() {
-                    files.push((parent, Name::new(split(&member.path).1)?));
+                    files.push((parent, Name::new(split(&member.path).1)?, member.size.saturating_sub(written_bytes)));
                 }
                 entries.push(creation(&member, parent, &place, stored)?);
                 created.push((member, written_bytes));
@@ -175,10 +175,11 @@ impl<'a> Extraction<'a> {
         self.recode(files).await.and(ended)
     }
 
-    /// Members are stored with the code of the target. Those in a directory with another one move to that.
-    async fn recode(&mut self, files: Vec<(InodeId, Name)>) -> Result<()> {
+    /// Members are stored with the code of the target. Those in a directory with another one move to that. Each
+    /// comes with its bytes that do not count as written yet.
+    async fn recode(&mut self, files: Vec<(InodeId, Name, u64)>) -> Result<()> {
         let unknown: HashSet<InodeId> =
-            files.iter().map(|(parent, _)| *parent).filter(|it| !self.profiles.contains_key(it)).collect();
+            files.iter().map(|(parent, ..)| *parent).filter(|it| !self.profiles.contains_key(it)).collect();
         let namespace = self.client.namespace();
         let asked: Vec<_> =
             unknown.into_iter().map(|ino| namespace.profile(ino).map(move |found| (ino, found)).boxed()).collect();
@@ -186,9 +187,10 @@ impl<'a> Extraction<'a> {
             self.profiles.extend(if_exists(found)?.map(|(profile, _)| (ino, profile)));
         }
         let mut others = HashMap::<Profile, Vec<_>>::new();
-        for file in files {
-            if let Some(profile) = self.profiles.get(&file.0).filter(|profile| **profile != self.writer.profile) {
-                others.entry(*profile).or_default().push(file);
+        for (parent, name, bytes) in files {
+            if let Some(profile) = self.profiles.get(&parent).filter(|profile| **profile != self.writer.profile) {
+                others.entry(*profile).or_default().push((parent, name));
+                self.report.written_bytes += bytes;
             }
         }
         for (profile, files) in others {

@@ -109,6 +109,12 @@ fn the_certificate_authority_is_rotated() {
         std::fs::copy(file.path(), old.join(file.file_name())).expect("copied");
     }
     let with_old = || run(fixture.command(["ls"]).env("TORCHFS_CREDENTIALS", &old));
+    // The second client stands still, because nothing drives its runtime.
+    let runtimes = [tokio::runtime::Builder::new_multi_thread(), tokio::runtime::Builder::new_current_thread()];
+    let runtimes = runtimes.map(|mut builder| builder.enable_all().build().expect("a runtime"));
+    let builder = || torchfs_core::Client::builder().metadata_addrs(fixture.cluster.meta_addrs());
+    let connect = || builder().keyring(fixture.cluster.keyring().clone()).connect();
+    let [running, _stalled] = runtimes.each_ref().map(|runtime| runtime.block_on(connect()).expect("connects"));
     assert!(fixture.fails(2, ["tls", "--finish-rotation"]).contains("not being replaced"));
     assert_eq!(fixture.run(["tls", "--rotate-authority"]).code, Some(0));
     // Metadata nodes take a new authority a moment after the command has ended.
@@ -116,10 +122,15 @@ fn the_certificate_authority_is_rotated() {
     let early = fixture.fails(1, ["tls", "--finish-rotation"]);
     assert!(early.contains("storage node 1:"), "{early}");
 
-    wait_until("the rotation can be finished", || fixture.run(["tls", "--finish-rotation"]).code == Some(0));
+    wait_until("only the stalled client is left", || {
+        let refusal = fixture.run(["tls", "--finish-rotation"]).stderr;
+        refusal.contains("clients would lose their access") && refusal.matches(": has ").count() == 1
+    });
+    assert!(fixture.run(["tls", "--finish-rotation", "--force"]).stderr.contains("may need a new token"));
     wait_until("its end shows", || fixture.ok(["tls"]) == "TLS is required\n");
     assert_eq!(run_with_input(&mut fixture.command(["put", "-", "/file"]), b"content").code, Some(0));
     wait_until("a stolen key is useless", || with_old().code == Some(5));
+    assert_eq!(runtimes[0].block_on(running.read_file("/file")).expect("keeps its access"), "content");
 }
 
 #[track_caller]

@@ -174,7 +174,11 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     let text = String::from_utf8(finished.stdout).expect("UTF-8");
     assert_eq!((finished.code, finished.stderr.as_str()), (Some(11), ""), "{text}");
     assert!(text.contains("degraded     /missing: tolerates 0 more storage node failures\n"), "{text}");
-    assert!(text.contains("1 shard missing\n  repair: restored within an hour, or now by `torchfs repair /missing`\n"));
+    assert!(
+        text.contains(
+            "1 shard missing\n  repair: restored when its node notices, or now by `torchfs repair /missing`\n"
+        )
+    );
     assert!(text.contains("1 shard damaged\n  repair: `torchfs repair /damaged` restores it\n"), "{text}");
     assert!(text.ends_with("3 files checked, 2 are not whole\n") && !text.contains("/file"), "{text}");
     fixture.ok(["fsck", "/file"]);

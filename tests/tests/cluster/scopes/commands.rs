@@ -120,9 +120,9 @@ async fn a_user_works_within_the_scope() {
         user(&cluster, &format!("get -r {source} {target}")).ok();
         assert_same_content(&tree, &cluster.dir().join(target));
     }
-    for line in
-        ["rm /teams/vision/tree/large", "undelete /teams/vision/tree/large", "df", "df /teams/vision", "du -s /"]
-    {
+    user(&cluster, "rm /teams/vision/tree/large").ok();
+    assert_eq!(parsed(&admin(&cluster, "versions --json /teams/vision/tree/large"))[0]["token_name"], "vision");
+    for line in ["undelete /teams/vision/tree/large", "df", "df /teams/vision", "du -s /"] {
         user(&cluster, line).ok();
     }
     for (line, files) in [("fsck /datasets", 21), ("fsck --read-data /teams/vision", 42), ("fsck", 63)] {

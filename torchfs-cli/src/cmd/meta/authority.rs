@@ -53,7 +53,7 @@ fn others(global: &GlobalArgs, args: &MetaNodeArgs, config: &MetaConfig) -> Comm
     let others: Vec<String> = match (&args.peers, &args.join) {
         (Some(peers), _) => peers.iter().filter(|(id, _)| **id != config.id).map(|(_, addr)| addr.clone()).collect(),
         (None, Some(token)) if global.meta.is_empty() => token.metadata_addrs.clone(),
-        (None, _) => given_metas(global),
+        (None, _) => given_metas(global).into_iter().filter(|addr| *addr != args.listen).collect(),
     };
     if others.is_empty() && args.peers.is_none() {
         let failure = CommandError::usage("a new metadata node needs --peers, or --join with a token");
