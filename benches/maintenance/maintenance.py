@@ -52,6 +52,7 @@ def arguments():
     parser.add_argument("--files", type=float, default=1, metavar="FACTOR", help="factor for the number of files in the other cases")
     parser.add_argument("--directory", type=Path, metavar="DIR", help="where the clusters are created (default: $TMPDIR)")
     parser.add_argument("--binary", type=Path, default=REPOSITORY / "target/release/torchfs", help="the torchfs to run")
+    parser.add_argument("--minutes", type=int, default=40, metavar="N", help="duration of `churn` (default 40)")
     options = parser.parse_args()
     if unknown := set(options.cases) - set(CASES):
         parser.error(f"unknown: {', '.join(unknown)}")
@@ -344,6 +345,30 @@ def load(options):
             up.wait(60)
 
 
+def churn(options: argparse.Namespace) -> dict[str, object]:
+    """Stores and deletes 1,000 files every four seconds. Samples the largest metadata node once a minute."""
+    # As in a pod without a limit, nodes have their smallest buffers, which fill soonest.
+    os.environ["KUBERNETES_SERVICE_HOST"] = ""
+    with started(options) as cluster, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        del os.environ["KUBERNETES_SERVICE_HOST"]
+        make(Path(memory), 1000, 1000)
+        cluster.torchfs("policy", "set", "/", "--keep-deleted", "10s")
+        files, begin, resident, stored, inodes = 0, time.monotonic(), [], [], []
+        for minute in range(1, options.minutes + 1):
+            while (now := time.monotonic()) < begin + 60 * minute:
+                cluster.torchfs("put", "-r", memory, "/files")
+                cluster.torchfs("rm", "-r", "/files")
+                files += 1000
+                time.sleep(max(0, now + 4 - time.monotonic()))
+            pages = [int(Path(f"/proc/{node.process.pid}/statm").read_text().split()[1]) for node in cluster.metas]
+            sizes = [subprocess.run(["du", "-sm", cluster.directory / node.name], capture_output=True) for node in cluster.metas]
+            resident.append(max(pages) * os.sysconf("SC_PAGE_SIZE") // MIB)
+            stored.append(max(int(size.stdout.split()[0]) for size in sizes))
+            inodes.append(json.loads(cluster.torchfs("df", "--json"))["inodes"])
+            print(f"minute {minute}: {files} files, {resident[-1]} MiB of memory, {stored[-1]} MiB of disk", file=sys.stderr)
+        return {"files": files, "memory_mib": resident, "disk_mib": stored, "inodes": inodes}
+
+
 def is_up(status):
     try:
         return all(store["state"] == "up" for store in status()["stores"])
@@ -351,7 +376,7 @@ def is_up(status):
         return False
 
 
-CASES = {case.__name__: case for case in (repair, scrub, compaction, replacement, load)}
+CASES = {case.__name__: case for case in (repair, scrub, compaction, replacement, load, churn)}
 
 if __name__ == "__main__":
     main()

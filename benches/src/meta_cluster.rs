@@ -1,4 +1,4 @@
-//! [`MetaCluster`]: three metadata nodes in this process, on loopback and one disk.
+//! [`MetaCluster`]: metadata nodes in this process, on loopback and one disk.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use torchfs_core::layout::Profile;
 use torchfs_core::meta::{MetaSession, MetaStore, Name, NewInode, NewKind};
 use torchfs_core::rpc::{Endpoint, MetaClient};
 use torchfs_core::security::Encryption;
-use torchfs_meta::{MetaConfig, MetaNode};
+use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 
 const NODES: u64 = 3;
 
@@ -21,6 +21,7 @@ pub struct MetaCluster {
     pub nodes: BTreeMap<MetaId, MetaNode>,
     peers: BTreeMap<MetaId, String>,
     directory: PathBuf,
+    settings: MetaSettings,
 }
 
 /// A temporary directory in `TORCHFS_BENCH_DIR`, or in the current one.
@@ -31,15 +32,20 @@ pub fn bench_directory() -> TempDir {
 }
 
 impl MetaCluster {
-    /// Starts new nodes with their data in `directory`.
+    /// Starts three new nodes with their data in `directory`.
     pub async fn start(directory: &Path) -> Self {
+        Self::start_with(directory, NODES, MetaSettings::default()).await
+    }
+
+    /// Starts any number of them.
+    pub async fn start_with(directory: &Path, count: u64, settings: MetaSettings) -> Self {
         let mut listeners = BTreeMap::new();
-        for id in 1..=NODES {
+        for id in 1..=count {
             listeners.insert(MetaId(id), TcpListener::bind("127.0.0.1:0").await.expect("binds"));
         }
         let addr = |listener: &TcpListener| listener.local_addr().expect("an address").to_string();
         let peers = listeners.iter().map(|(&id, listener)| (id, addr(listener))).collect();
-        let mut cluster = MetaCluster { nodes: BTreeMap::new(), peers, directory: directory.to_owned() };
+        let mut cluster = MetaCluster { nodes: BTreeMap::new(), peers, directory: directory.to_owned(), settings };
         for (id, listener) in listeners {
             cluster.start_on(id, listener).await;
         }
@@ -62,7 +68,7 @@ impl MetaCluster {
             is_insecure: true,
             encryption: Encryption::default(),
         };
-        self.nodes.insert(id, MetaNode::start(config, listener).await.expect("starts"));
+        self.nodes.insert(id, MetaNode::start_with(config, self.settings, listener).await.expect("starts"));
     }
 
     /// The data directory of a node.
