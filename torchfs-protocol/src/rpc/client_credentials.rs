@@ -24,6 +24,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two checks out of turn.
 const CHECK_PAUSE: Duration = Duration::from_secs(20);
 
+/// Time between two equal reports. Their answers tell an idle client of a new authority.
+const IDLE_USAGE_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The credentials with which a client connects to a cluster. They are in a keyring, which several processes share.
 #[derive(Clone, Debug)]
 pub struct ClientCredentials {
@@ -149,6 +152,7 @@ impl ClientCredentials {
     ) -> AbortOnDropHandle<()> {
         AbortOnDropHandle::new(tokio::spawn(async move {
             let (mut last, mut next_check) = (([0; 2], Instant::now()), Instant::now());
+            let mut reported: Option<(PeerUsage, Instant)> = None;
             loop {
                 sleep(USAGE_INTERVAL).await;
                 let (before, since) = std::mem::replace(&mut last, (bytes(), Instant::now()));
@@ -156,6 +160,10 @@ impl ClientCredentials {
                     |at: usize| (last.0[at].saturating_sub(before[at]) as f64 / since.elapsed().as_secs_f64()) as u64;
                 let own = PeerUsage::of(self.current().as_ref());
                 let usage = PeerUsage { read_bytes_per_second: rate(0), written_bytes_per_second: rate(1), ..own };
+                if reported.is_some_and(|(known, at)| known == usage && at.elapsed() < IDLE_USAGE_INTERVAL) {
+                    continue;
+                }
+                reported = Some((usage, Instant::now()));
                 let may_be_outdated = match meta.report_usage(usage).await {
                     Ok(present) => present.zip(own.certificate).is_some_and(|(present, (own, _))| present != own),
                     // A client that has missed a whole rotation reaches no node. The check logs why.

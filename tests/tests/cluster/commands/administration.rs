@@ -123,6 +123,8 @@ fn the_certificate_authority_is_rotated() {
     assert!(early.contains("storage node 1:"), "{early}");
 
     wait_until("only the stalled client is left", || {
+        // An idle client would report only once a minute.
+        runtimes[0].block_on(running.write_file("/busy", "content")).expect("writes");
         let refusal = fixture.run(["tls", "--finish-rotation"]).stderr;
         refusal.contains("clients would lose their access") && refusal.matches(": has ").count() == 1
     });
