@@ -16,6 +16,9 @@ const SWITCH: Duration = Duration::from_micros(100);
 /// The mount's thread waits for a processor before it sees a request, about as long as the reader does, and at most this long.
 const UNSEEN_WAIT_MAX: Duration = Duration::from_millis(4);
 
+/// The two seldom wait at the same request, so this much of the reader's wait is carried to later ones.
+const CARRIED_WAIT_MAX: Duration = Duration::from_millis(20);
+
 /// Readers lack processors if they wait for one for this part (1/4) of their time.
 const PROCESSOR_PART: u64 = 4;
 
@@ -153,6 +156,8 @@ struct ReaderThread {
     answered: Instant,
     /// Its times when they were last checked.
     scheduled: Option<ScheduledTime>,
+    /// Its wait for a processor that no wait of the mount has matched yet.
+    carried: Duration,
     /// The epoch that it last read from.
     epoch: Option<u64>,
     /// Counts for the epoch that it reads from next: a name is looked up before its file is opened.
@@ -177,8 +182,13 @@ impl Readers {
         if self.threads.len() >= THREADS_MAX && !self.threads.contains_key(&request.thread) {
             self.forget_idle(request.ended);
         }
-        let new =
-            || ReaderThread { answered: request.began, scheduled: None, epoch: None, pending: ThreadTime::default() };
+        let new = || ReaderThread {
+            answered: request.began,
+            scheduled: None,
+            carried: Duration::ZERO,
+            epoch: None,
+            pending: ThreadTime::default(),
+        };
         let thread = self.threads.entry(request.thread).or_insert_with(new);
         thread.add(request, wait);
         thread.answered = thread.answered.max(request.ended);
@@ -211,7 +221,9 @@ impl ReaderThread {
         let between = request.began.saturating_duration_since(self.answered);
         let processor = now.runnable.saturating_sub(before.runnable).min(between.saturating_sub(SWITCH));
         let asleep = between.saturating_sub(SWITCH + processor + now.running.saturating_sub(before.running));
-        let switch = between.min(SWITCH) + asleep.min(processor).min(UNSEEN_WAIT_MAX);
+        let unseen = asleep.min(self.carried + processor).min(UNSEEN_WAIT_MAX);
+        self.carried = (self.carried + processor - unseen).min(CARRIED_WAIT_MAX);
+        let switch = between.min(SWITCH) + unseen;
         let waited = request.ended.saturating_duration_since(request.began.max(self.answered));
         let storage = request.waits.storage.min(waited);
         let metadata = request.waits.metadata.min(waited - storage);
@@ -305,6 +317,17 @@ mod tests {
         program.now += 100 * MS;
         program.reads(0, MS, Duration::ZERO);
         assert!(!lacks(&program), "it sleeps while the model computes");
+    }
+
+    #[test]
+    fn a_reader_and_its_mount_that_wait_for_a_processor_in_turn_compute_nothing() {
+        let mut program = Program::new();
+        for turn in 0..100 {
+            program.now += SWITCH + 3 * MS;
+            program.scheduled.runnable += turn % 2 * 3 * MS;
+            program.reads(0, SWITCH, Duration::ZERO);
+        }
+        assert_eq!((program.time.compute_us, program.processor_us), (0, 150_000));
     }
 
     #[test]

@@ -236,7 +236,7 @@ pub fn verdict(row: &EpochRow) -> String {
         Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens && !is_from_memory(epoch) => {
             format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(epoch))
         }
-        Bottleneck::Mount if time.compute_us > time.waited_us() => {
+        Bottleneck::Mount if time.compute_us > time.waited_us() + row.processor_us => {
             format!("{all}: mostly compute-bound; the files were on this machine, so faster storage would not help")
         }
         Bottleneck::Mount => format!(
@@ -393,6 +393,9 @@ mod tests {
             let text = verdict(&row(None, epoch));
             assert!(text.contains(what), "{text}");
         }
+        let mut crowded = row(None, of(ReaderTime { compute_us: 950_000, ..waiting }));
+        crowded.processor_us = 400_000;
+        assert!(verdict(&crowded).contains("mostly for file access"), "it computes for less than half of its time");
         let (mut crowded, mut with_masks) = (row(None, of(waiting)), row(None, slow));
         (crowded.processor_us, with_masks.unnamed) = (900_000, 2000);
         assert!(verdict(&crowded).contains("processors are short") && !verdict(&crowded).contains("more workers"));
