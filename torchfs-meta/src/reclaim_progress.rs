@@ -20,6 +20,8 @@ pub(crate) struct ReclaimProgress {
     pub(crate) last_empty_step: Option<Instant>,
     /// When a storage node has last reported deleted shards.
     pub(crate) last_deletion: Option<Instant>,
+    /// When there last was space for the data that backups keep.
+    pub(crate) backup_fitted: Option<Instant>,
     /// The size of all garbage at the last refused write.
     pub(crate) garbage_bytes: u64,
     /// The sweep of the present step.

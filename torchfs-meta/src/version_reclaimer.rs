@@ -244,8 +244,19 @@ impl MetadataServer {
         // Other garbage has had its time.
         let is_lasting =
             self.are_writes_refused() && shortage.is_some_and(|(first, last)| last >= first + DELETION_TIME);
-        let gives_way = is_lasting || need.is_some() || self.bytes_above_limit(term, hold.kept_bytes)? > 0;
+        let gives_way = is_lasting || need.is_some() || self.is_backup_in_the_way(term, hold.kept_bytes)?;
         Ok((before, Some(if gives_way { before } else { before.min(hold.needed_from()) })))
+    }
+
+    /// Whether the data that backups keep fills the cluster above the limit. That reads all nodes, so heartbeats share a
+    /// negative answer.
+    fn is_backup_in_the_way(&self, term: u64, kept_bytes: u64) -> Result<bool> {
+        if is_within(self.reclaim.lock().backup_fitted, STEP_INTERVAL) {
+            return Ok(false);
+        }
+        let fits = self.bytes_above_limit(term, kept_bytes)? == 0;
+        self.reclaim.lock().backup_fitted = fits.then(Instant::now);
+        Ok(!fits)
     }
 
     /// Whether the last write that found no space, a moment ago, would still find none.

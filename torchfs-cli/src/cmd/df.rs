@@ -43,8 +43,8 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
             writeln!(out, "nothing fits with full redundancy until {} storage nodes run", profile.shards())?;
         }
         write_room(&mut out, &space, room)?;
-        if let Some(bytes) = space.compactable_bytes.filter(|bytes| *bytes > space.used_bytes / 100) {
-            writeln!(out, "`torchfs compact /` can free up to {}", size_text(bytes))?;
+        if let Some(found) = overview.as_ref().filter(|found| found.is_worth_compacting(space.used_bytes)) {
+            writeln!(out, "`torchfs compact /` can free up to {}", size_text(found.compactable_bytes))?;
         }
         if snapshots.snapshots > 0 {
             writeln!(out, "{}", output::kept_by_snapshots_text(snapshots.kept_bytes))?;

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::time::Duration;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::FileKind;
-use torchfs_core::{Client, ErrorKind, admin};
+use torchfs_core::{Client, admin};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
@@ -39,11 +39,8 @@ async fn get(client: &Client, path: &RemotePath) -> CommandResult {
     let attr = client.stat(path.bytes()).await?;
     let (profile, own) = client.namespace().profile(attr.ino).await?;
     // The record of a file has the code of its creation.
-    let profile = match client.meta().content_profile(attr.ino).await {
-        Err(error) if error.kind() == ErrorKind::Unsupported => profile,
-        _ if attr.kind == FileKind::Directory => profile,
-        present => present?,
-    };
+    let profile =
+        if attr.kind == FileKind::Directory { profile } else { client.namespace().present_profile(attr.ino).await? };
     let source = |own| if own { "set here" } else { "inherited" };
     let mut out = output::stdout();
     writeln!(out, "{profile} ({})", source(own))?;

@@ -125,7 +125,7 @@ pub fn version(listed: &torchfs_core::client::ListedVersion, end: &'static str) 
         end: end,
         ended: time_text(version.ended),
         kept_until: time_text(version.kept_until),
-        /// Who has ended it, as USER@HOST, and with which token. Null if that is not known.
+        /// The client that deleted or replaced it, as USER@HOST, and its token. Null if that is not known.
         client: listed.client.clone(),
         token: listed.token.map(|id| id.to_string()),
         token_name: listed.token_name.clone(),

@@ -82,6 +82,14 @@ fn note_copy(tx: &mut Tx<'_>, of: StripeId, copy: (u32, Profile, StripeId)) -> T
 pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<MaintenanceAnswer> {
     Ok(match query {
         MaintenanceQuery::ContentProfile(ino) => MaintenanceAnswer::ContentProfile(content_profile(tx, *ino)?),
+        MaintenanceQuery::FileProfiles(files) => {
+            health::check_count(files.len())?;
+            let of = |&ino: &InodeId| {
+                let is_visible = inode::find(tx, ino)?.is_some() && scope::permits(tx, ino, Right::Read)?;
+                is_visible.then(|| content_profile(tx, ino)).transpose()
+            };
+            MaintenanceAnswer::FileProfiles(files.iter().map(of).collect::<TxResult<_>>()?)
+        }
         MaintenanceQuery::StripeCopies(stripes) => {
             health::check_count(stripes.len())?;
             let found = |(offset, _, copy)| in_use(tx, copy).map(|copy| Some(offset).zip(copy)).transpose();

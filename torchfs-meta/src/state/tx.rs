@@ -113,7 +113,7 @@ pub(super) struct Tx<'a> {
     pub(super) scope: Option<ScopeCache>,
     /// The client whose command is applied.
     pub(super) client: Option<ClientId>,
-    /// Who has sent it, from format level 11 on.
+    /// Its sender, from format level 11 on.
     pub(super) author: Option<ChangeAuthor>,
     /// Its cluster time.
     pub(super) now: Timestamp,

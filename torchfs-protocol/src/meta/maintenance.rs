@@ -15,7 +15,7 @@ pub const FOR_COMPACTION: NodeId = NodeId(0);
 /// Repair can be held for at most this long at a time.
 pub const HOLD_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The time between two [reports](PeerUsage) of a client.
+/// The time between two [reports](PeerUsage) of a client whose usage changes.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The rate of repair on each node, unless it or the cluster has another one.
@@ -84,8 +84,10 @@ pub enum MaintenanceQuery {
     StripeCopies(Vec<StripeId>),
     /// The code that new content of a file or in a directory gets. A snapshot follows its source.
     ContentProfile(InodeId),
-    /// Who has ended each of these earlier versions. A token with a scope learns only of itself.
+    /// The client that deleted or replaced each of these earlier versions. A token with a scope learns only of itself.
     Authors(Vec<InodeId>),
+    /// [`Self::ContentProfile`] for many files. Those that are gone, or outside the scope, have none.
+    FileProfiles(Vec<InodeId>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,6 +101,7 @@ pub enum MaintenanceAnswer {
     StripeCopies(Vec<Vec<(u32, Stripe)>>),
     ContentProfile(Profile),
     Authors(Vec<Option<ChangeAuthor>>),
+    FileProfiles(Vec<Option<Profile>>),
 }
 
 /// What `status` and `df` need beside the health.
@@ -120,6 +123,14 @@ pub struct ClusterOverview {
     pub backup: Option<LatestBackup>,
     /// When the certificate of the leader expires.
     pub certificate_expires: Option<Timestamp>,
+}
+
+impl ClusterOverview {
+    /// Whether compaction would free a hundredth of the used space.
+    #[must_use]
+    pub fn is_worth_compacting(&self, used_bytes: u64) -> bool {
+        !self.is_counting && self.compactable_bytes > used_bytes / 100
+    }
 }
 
 /// The latest complete backup of the metadata.
@@ -186,7 +197,7 @@ pub struct PeerLoad {
     pub usage: Option<PeerUsage>,
 }
 
-/// Who has sent a change.
+/// The sender of a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeAuthor {
     /// The token in its certificate.

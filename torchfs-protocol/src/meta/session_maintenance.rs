@@ -1,4 +1,4 @@
-//! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, all fail with `Unsupported`.
+//! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, the queries fail with `Unsupported`.
 
 use super::maintenance::{
     ChangeAuthor, ClusterOverview, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, NodeOrders, PeerLoad, PeerUsage,
@@ -6,7 +6,7 @@ use super::maintenance::{
 };
 use super::session::{expect_variant, unexpected};
 use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeUuid, StripeId};
 use crate::layout::{Profile, Stripe};
 use crate::security::AuthorityFingerprint;
@@ -58,6 +58,19 @@ impl MetaSession {
     pub async fn content_profile(&self, ino: InodeId) -> Result<Profile> {
         let answer = self.inquire(MaintenanceQuery::ContentProfile(ino)).await?;
         expect_variant!(answer, MaintenanceAnswer::ContentProfile(profile) => profile)
+    }
+
+    /// [`MetaSession::content_profile`] at any format level. Below 11, files and snapshots keep the code of their creation.
+    pub async fn present_profile(&self, ino: InodeId) -> Result<Profile> {
+        match self.content_profile(ino).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(self.profile(ino).await?.0),
+            profile => profile,
+        }
+    }
+
+    pub async fn file_profiles(&self, files: Vec<InodeId>) -> Result<Vec<Option<Profile>>> {
+        let answer = self.inquire(MaintenanceQuery::FileProfiles(files)).await?;
+        expect_variant!(answer, MaintenanceAnswer::FileProfiles(profiles) => profiles)
     }
 
     pub async fn version_authors(&self, versions: Vec<InodeId>) -> Result<Vec<Option<ChangeAuthor>>> {

@@ -6,12 +6,13 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The levels over which shards are spread, from wide to narrow. Only [`FailureDomain::on_machine`] sets the last one.
+#[doc(hidden)]
 pub const LEVELS: [&str; 7] = ["region", "zone", "room", "row", "rack", "host", "endpoint"];
 
 /// The levels that the label of a node may name.
 const LABEL_LEVELS: &[&str] = LEVELS.split_at(6).0;
 
-/// The location of a node: at most one value per level of [`LEVELS`], from wide to narrow. May be empty.
+/// The location of a node: at most one value per level, from the region down to the endpoint. May be empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FailureDomain(Vec<(String, String)>);
 

@@ -212,9 +212,10 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::Xattrs { .. } => Permission::ReadFiles,
         ExtendedQuery::Maintenance(query) => match query {
             MaintenanceQuery::NodeOrders(uuid) => Permission::ActAsNode(*uuid),
-            MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::ContentProfile(_) | MaintenanceQuery::Authors(_) => {
-                Permission::ReadFiles
-            }
+            MaintenanceQuery::StripeCopies(_)
+            | MaintenanceQuery::ContentProfile(_)
+            | MaintenanceQuery::Authors(_)
+            | MaintenanceQuery::FileProfiles(_) => Permission::ReadFiles,
             MaintenanceQuery::Overview
             | MaintenanceQuery::WritableBytes(_)
             | MaintenanceQuery::Stop(_)

@@ -88,7 +88,10 @@ async fn a_full_cluster_compacts() {
     while client.write_file(format!("/busy/{files}"), content(files, 60_000)).await.is_ok() {
         files += 1;
     }
-    assert!(client.meta().overview().await.expect("answers").compactable_bytes > 12 << 20);
+    let (overview, space) =
+        (client.meta().overview().await.expect("answers"), client.fs_stat().await.expect("answers"));
+    assert!(overview.compactable_bytes > 12 << 20 && overview.is_worth_compacting(space.used_bytes));
+    assert!(!overview.is_worth_compacting(100 * space.used_bytes));
     let report = torchfs_transfer::compact_tree(&client, "/", Default::default(), &Default::default()).await;
     assert_eq!(report.expect("compacts").failed.first().map(|(path, error)| format!("{path}: {error}")), None);
     client.write_file("/busy/new", content(0, 6 * MIB)).await.expect("gets the space");

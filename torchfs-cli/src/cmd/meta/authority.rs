@@ -118,8 +118,7 @@ pub fn save_current_credentials(config: &MetaConfig, node: &MetaNode) {
     }
 }
 
-/// A client of the node's own cluster, if compaction would free a hundredth of the used space. The leader leaves that to
-/// other metadata nodes.
+/// A client of the node's own cluster, if that is worth compacting. The leader leaves the work to other metadata nodes.
 pub async fn client_for_compaction(config: &MetaConfig, node: &MetaNode) -> Result<Option<Client>> {
     let addrs: Vec<String> = node.consensus().members().addrs.into_values().collect();
     if addrs.len() > 1 && node.leader() == Some(config.id) {
@@ -131,7 +130,7 @@ pub async fn client_for_compaction(config: &MetaConfig, node: &MetaNode) -> Resu
     }
     let builder = Client::builder().metadata_addrs(addrs).keyring(keyring).encryption(config.encryption);
     let client = builder.without_metadata_cache().connect().await?;
-    let is_worth = client.meta().overview().await?.compactable_bytes > client.fs_stat().await?.used_bytes / 100;
+    let is_worth = client.meta().overview().await?.is_worth_compacting(client.fs_stat().await?.used_bytes);
     Ok(is_worth.then_some(client))
 }
 

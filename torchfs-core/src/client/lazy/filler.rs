@@ -8,8 +8,8 @@ use crate::client::writing::small_writes::{SmallWrites, write_group};
 use crate::content::{CopiedPart, FetchedParts, FillMessage, OriginPart, UnstoredPart};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
-use crate::layout::Stripe;
-use crate::meta::{ContentChange, MetaOp};
+use crate::layout::{Profile, Stripe};
+use crate::meta::{ContentChange, MetaOp, STRIPE_CONDITIONS_MAX};
 use crate::namespace::Namespace;
 use crate::stripe::StripeIo;
 use bytes::Bytes;
@@ -116,7 +116,8 @@ impl PartWriter {
     /// Fills and copies share no stripe, because a fill that comes too late discards its own.
     async fn store(self: Arc<Self>, group: PartsToStore) {
         let _uncommitted = self.uncommitted.read().await;
-        let written = self.write(group.copies.iter().map(|copy| (&copy.part, &copy.bytes)).collect()).await;
+        let copies = group.copies.iter().map(|copy| (&copy.part, &copy.bytes, copy.part.file.profile));
+        let written = self.write(copies.collect()).await;
         for (copy, written) in group.copies.into_iter().zip(written) {
             // The copy may have been cancelled.
             copy.written.send(written).ok();
@@ -128,7 +129,12 @@ impl PartWriter {
                 None => parts.push(part),
             }
         }
-        let written = self.write(parts.iter().map(|fill| (&fill.part, &fill.bytes)).collect()).await;
+        let profiles = match self.present_profiles(&parts).await {
+            Ok(profiles) => profiles,
+            Err(error) => return parts.into_iter().for_each(|part| part.finish(Err(error.clone()))),
+        };
+        let fills = parts.iter().zip(profiles).map(|(fill, profile)| (&fill.part, &fill.bytes, profile));
+        let written = self.write(fills.collect()).await;
         let mut commits = Vec::with_capacity(parts.len());
         for (part, written) in parts.into_iter().zip(written) {
             match written {
@@ -141,17 +147,30 @@ impl PartWriter {
         }
     }
 
-    async fn write(&self, parts: Vec<(&OriginPart, &Bytes)>) -> Vec<Result<ContentChange>> {
+    /// The code of a directory may have changed since the import. Below format level 11, a file keeps its own.
+    async fn present_profiles(&self, fills: &[UnstoredPart]) -> Result<Vec<Profile>> {
+        let mut present = Vec::with_capacity(fills.len());
+        for page in fills.chunks(STRIPE_CONDITIONS_MAX) {
+            match self.namespace.file_profiles(page.iter().map(|fill| fill.part.file.key.ino).collect()).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => break,
+                profiles => present.extend(profiles?),
+            }
+        }
+        present.resize(fills.len(), None);
+        Ok(fills.iter().zip(present).map(|(fill, present)| present.unwrap_or(fill.part.file.profile)).collect())
+    }
+
+    async fn write(&self, parts: Vec<(&OriginPart, &Bytes, Profile)>) -> Vec<Result<ContentChange>> {
         match parts[..] {
             [] => Vec::new(),
-            [(part, bytes)] => {
-                let stripes = self.stripes.write_all(part.file.profile, bytes.clone()).await;
+            [(part, bytes, profile)] => {
+                let stripes = self.stripes.write_all(profile, bytes.clone()).await;
                 vec![stripes.map(|stripes| WrittenContent::in_stripes(stripes, part.range.start).into_change(0))]
             }
             _ => {
-                let contents = parts.iter().map(|&(part, bytes)| (part.file.profile, bytes.clone())).collect();
+                let contents = parts.iter().map(|&(_, bytes, profile)| (profile, bytes.clone())).collect();
                 let mut changes = Vec::with_capacity(parts.len());
-                for ((part, bytes), written) in parts.into_iter().zip(write_group(&self.stripes, contents).await) {
+                for ((part, bytes, _), written) in parts.into_iter().zip(write_group(&self.stripes, contents).await) {
                     changes.push(written.map(|place| place.written(bytes.len()).into_change(part.range.start)));
                 }
                 changes

@@ -45,10 +45,7 @@ impl Client {
                 Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error),
                 _ => {}
             }
-            let profile = match self.meta().content_profile(root).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => self.namespace().profile(root).await?.0,
-                profile => profile?,
-            };
+            let profile = self.namespace().present_profile(root).await?;
             let (client, stripe_bytes) = (self.for_upload(), content_bytes_per_stripe(profile) as usize);
             let (sender, _retention) = (StripeSender::new(&client, profile), client.retain_uncommitted());
             Ok(Some(IndexBuild { client, root, writer: IndexWriter::new(root), sender, stripe_bytes, _retention }))

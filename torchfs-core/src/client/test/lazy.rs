@@ -90,6 +90,17 @@ async fn concurrent_readers_fetch_an_object_once_and_it_is_stored_under_its_vers
     assert_eq!((stats.fetches, stats.fetched_bytes, stats.stored_bytes), (1, 100_000, 100_000));
 }
 
+#[tokio::test]
+async fn a_fill_gets_the_present_code_of_its_directory() {
+    let (rig, code) = (LazyRig::new(&contents(2, 5000)).await, "3+3".parse().expect("a code"));
+    rig.client.set_profile("/", code).await.expect("sets");
+    assert!(join_all(["/0", "/1"].map(|path| rig.client.read_file(path))).await.iter().all(Result::is_ok));
+    rig.client.unlink("/1").await.expect("removes");
+    assert_eq!(rig.at_origin().await, (0, 0));
+    let (_, content) = rig.client.meta().open(rig.client.stat("/0").await.expect("exists").ino).await.expect("opens");
+    assert_eq!(content.stripes[0].shape.profile, code);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_announced_epoch_fetches_each_object_once_and_the_next_one_none() {
     let files = contents(200, 20_000);
