@@ -59,6 +59,13 @@ pub struct RestoredNode {
 /// # Errors
 /// `PermissionDenied` without an administrator's access; errors of the cluster and of the disk.
 pub async fn save(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
+    // After the transfer, the cluster would count it as the latest backup.
+    if path.is_dir() {
+        return Err(Error::new(
+            ErrorKind::IsDirectory,
+            format!("{} is a directory: name a file in it", path.display()),
+        ));
+    }
     let mut attempt = 1;
     loop {
         match save_once(cluster, path).await {

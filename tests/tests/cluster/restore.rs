@@ -38,6 +38,7 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     let (file, data) = (cluster.dir().join("backup"), cluster.meta_dir(0));
     let (file, data) = (file.to_str().expect("UTF-8"), data.to_str().expect("UTF-8"));
     cluster.torchfs(["mkdir", "/team", "/data", "/secret"]).ok();
+    assert!(cluster.torchfs(["meta", "backup", "."]).stderr.contains("name a file in it"));
     cluster.torchfs(["meta", "backup", file]).ok();
     cluster.torchfs(["mkdir", "/lost"]).ok();
     let (team, _) = admit(&cluster, "team", "client --write /team --read /data --write /lost");

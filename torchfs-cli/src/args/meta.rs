@@ -65,7 +65,7 @@ Example:
     },
     /// Save all metadata of the running cluster to a file. FILE is a secret: it contains the cluster's keys
     #[command(after_help = "\
-FILE appears when it is complete. It replaces an earlier backup. It does not contain the content of files, which the \
+FILE appears when it is complete. It replaces any existing file. It does not contain the content of files, which the \
 storage nodes keep.")]
     Backup {
         #[arg(value_name = "FILE")]

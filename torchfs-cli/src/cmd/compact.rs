@@ -33,7 +33,8 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
         let report = match report {
             Ok(report) => report,
             Err(error) => {
-                results.note(Err(error.context(path).into()))?;
+                let has_path = error.to_string().starts_with(&path.to_string());
+                results.note(Err(if has_path { error } else { error.context(path) }.into()))?;
                 continue;
             }
         };
@@ -50,7 +51,7 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
     let (could, became, are) =
         if args.dry_run { ("could be ", "would become", "would be") } else { ("", "became", "are being") };
     let (done, freed) = if args.recode {
-        ("recoded", String::new())
+        ("recoded, with those of snapshots", String::new())
     } else {
         ("compacted", format!(", {} {are} freed", size_text(freed)))
     };

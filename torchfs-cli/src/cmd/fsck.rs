@@ -83,7 +83,8 @@ fn write_totals(out: &mut impl Write, nodes: &[NodeRecord], report: &FsckReport,
             (node_name(nodes, node), counted(found.shards, "shard", "shards"), size_text(found.bytes));
         writeln!(
             out,
-            "{node}: {shards} unused ({size}); it deletes moved shards within an hour, and others within a day"
+            "{node}: {shards} unused ({size}); it deletes moved shards within an hour, and others within a day unless a \
+             backup keeps them"
         )?;
     }
     if let Some(line) = output::origin_text(report.origin_files, report.origin_bytes) {

@@ -66,7 +66,7 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
         if token.metadata_addrs.iter().all(|addr| is_loopback(addr)) {
             note!(
                 "this token works on this machine only, because the cluster listens at {}. For other machines, restart it \
-                 with `torchfs up --data DIR --listen IP:PORT`, and create a new token",
+                 with `--listen IP:PORT`, and create a new token",
                 token.metadata_addrs.join(",")
             );
         }

@@ -111,7 +111,9 @@ pub(super) fn repair_lines(findings: &HealthFindings, repair: &RepairStatus) -> 
 /// How long the repair of the silent nodes would take, if all running nodes took part.
 fn forecast(findings: &HealthFindings, repair: &RepairStatus) -> Option<String> {
     let overview = findings.overview.as_ref()?;
-    let waiting = repair.silent_nodes.iter().filter(|(_, seconds)| *seconds > 0);
+    // A repair that has begun shows its measured rate, as soon as it has one.
+    let is_unmeasured = repair.bytes_per_second == 0 && repair.homeless_shards == 0 && repair.unreadable_stripes == 0;
+    let waiting = repair.silent_nodes.iter().filter(|(_, seconds)| *seconds > 0 || is_unmeasured);
     let bytes = Some(waiting.filter_map(|(node, _)| of_node(&overview.node_bytes, *node)).sum::<u64>())
         .filter(|bytes| *bytes > 0)?;
     let up = findings.status.stores.iter().filter(|store| store.record.state == NodeState::Up).count() as u64;

@@ -39,7 +39,7 @@ pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
     let StopEffects { nodes, unreadable_stripes, keeps_quorum, nodes_left } = effects(client, name).await?;
     let of_files = match unreadable_stripes {
         Some(0) => None,
-        Some(stripes) => Some(format!("{} could not be read", counted(stripes, "stripe", "stripes"))),
+        Some(stripes) => Some(format!("{} would be unreadable", counted(stripes, "stripe", "stripes"))),
         None => Some("the leader still counts the stripes, after its start or a change of nodes".to_owned()),
     };
     let of_metadata = (!keeps_quorum).then(|| "the metadata nodes would have no quorum".to_owned());

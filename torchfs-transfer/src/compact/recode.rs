@@ -7,7 +7,8 @@ use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::Arc;
 use torchfs_core::content::{FileContent, ListedStripes};
-use torchfs_core::meta::{Attr, FileKind, SnapshotState};
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{Attr, FileKind, NodeState, SnapshotState};
 use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
 use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
 
@@ -130,10 +131,29 @@ impl RecodeWalk<'_> {
             self.recoder.report.examined += 1;
         }
         for (profile, (names, files)) in by_profile {
+            check_nodes(self.client, &files, profile).await?;
             for (file, error) in self.recoder.recode(&files, profile).await? {
                 self.recoder.report.failed.push((directory.join(names[file].as_bytes()).to_string(), error));
             }
         }
         Ok(())
     }
+}
+
+/// Refuses a code with more shards than nodes at once, also in a dry run. Each write would wait for nodes first.
+async fn check_nodes(client: &Client, files: &[Arc<FileContent>], profile: Profile) -> Result<()> {
+    if files
+        .iter()
+        .filter_map(|file| file.stripe_extents().ok())
+        .flatten()
+        .all(|(_, stripe)| stripe.shape.profile == profile)
+    {
+        return Ok(());
+    }
+    let up = client.meta().map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count();
+    if up >= profile.shards() {
+        return Ok(());
+    }
+    let message = format!("{profile} needs {} running storage nodes, and there are {up}", profile.shards());
+    Err(Error::new(ErrorKind::Conflict, message))
 }

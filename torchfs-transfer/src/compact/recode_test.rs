@@ -24,6 +24,12 @@ async fn a_later_run_shares_the_stripes_of_an_earlier_one() {
     sizes.iter().for_each(|&size| write(local.path().join(size.to_string()), bytes(1, size)));
     rig.put(local.path(), "/a").await;
     copy_tree(client, "/a", "/b", TreeOptions::default()).await.expect("copies");
+    set_code(client, "/", "12+4").await;
+    for is_dry_run in [true, false] {
+        let options = CompactOptions { is_dry_run, ..CompactOptions::default() };
+        let refused = recode_tree(client, "/", options, &Progress::default()).await.expect_err("has too few nodes");
+        assert!(refused.to_string().contains("needs 16 running storage nodes, and there are"), "{refused}");
+    }
     // Its stripes are shorter than the large file.
     set_code(client, "/", "1+2").await;
     let recode = async |path, is_dry_run| {

@@ -22,7 +22,7 @@ async fn repair_waits_for_a_hold_under_any_leader_and_follows_a_new_rate_at_once
     set_repair_rate(&client, Some(1 << 20)).await.expect("sets");
     fleet.switch(|disk| disk.machine == 1).await;
     for name in ["m2", "rack=r3", "4"] {
-        assert_eq!(obstacles(name).await, Ok(vec!["24 stripes could not be read".to_owned()]), "{name}");
+        assert_eq!(obstacles(name).await, Ok(vec!["24 stripes would be unreadable".to_owned()]), "{name}");
     }
     for _ in 0..2 {
         fleet.add_disk(4, 1 << 30).await;
