@@ -7,6 +7,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use torchfs_core::buffer_pool;
+use torchfs_core::settings::SHARD_BYTES_MAX;
 
 /// How long the peer may take to send a request that it has begun, or to make room for more of an answer.
 const STALL_DEADLINE: Duration = Duration::from_secs(60);
@@ -50,7 +52,9 @@ impl FrameStream {
     }
 
     pub async fn receive(&mut self, len: usize) -> io::Result<Bytes> {
-        let mut bytes = Vec::with_capacity(len);
+        // A smaller payload could get a pooled buffer of twice its size, which no upload would count.
+        let is_shard = len == SHARD_BYTES_MAX;
+        let mut bytes = if is_shard { buffer_pool::take(len) } else { Vec::with_capacity(len) };
         let mut rest = (&mut self.socket).take(len as u64);
         let fill = async {
             while bytes.len() < len {
@@ -61,7 +65,7 @@ impl FrameStream {
             Ok(())
         };
         in_time(fill).await?;
-        Ok(bytes.into())
+        Ok(if is_shard { buffer_pool::share(bytes) } else { bytes.into() })
     }
 
     /// Sends an answer without a payload.

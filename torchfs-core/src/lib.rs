@@ -183,9 +183,6 @@ pub use remote_path::RemotePath;
 pub use torchfs_objects::Access;
 #[doc(hidden)]
 pub use torchfs_protocol::IfFound;
-#[cfg(feature = "cache")]
-#[doc(hidden)]
-pub use torchfs_protocol::direct_io;
 #[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub use torchfs_protocol::group;
@@ -211,6 +208,9 @@ pub use torchfs_protocol::{backoff, observe, patience, rpc};
 #[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::{blocking, descriptors, disk_monitor, latency, lock_file, metrics, private_dir, waits};
+#[cfg(feature = "cache")]
+#[doc(hidden)]
+pub use torchfs_protocol::{buffer_pool, direct_io};
 #[doc(hidden)]
 pub use torchfs_protocol::{checksum, integrity, text};
 pub use torchfs_protocol::{layout, placement, settings};

@@ -18,6 +18,8 @@ mod address;
 pub mod backoff;
 #[cfg(feature = "runtime")]
 pub mod blocking;
+#[doc(hidden)]
+pub mod buffer_pool;
 pub mod checksum;
 pub mod credentials;
 #[cfg(feature = "runtime")]

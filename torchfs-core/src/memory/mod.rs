@@ -56,7 +56,7 @@ pub enum MemoryUse {
     Program,
     /// Freed memory that the allocator keeps.
     Allocator,
-    /// Unused buffers for answers of nodes.
+    /// Unused buffers of the [pool](crate::buffer_pool).
     ReceiveBuffers,
     /// Cached answers of metadata. Listed files get as much again, and known names an eighth.
     Metadata,

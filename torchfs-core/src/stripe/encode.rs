@@ -1,11 +1,12 @@
 //! [`encode_stripe`]: makes the shards of a stripe from its content.
 
+use crate::buffer_pool;
 use crate::checksum::block_checksums;
 use crate::erasure::ChosenCodes;
 use crate::error::Result;
 use crate::integrity::ShardHash;
 use crate::layout::StripeShape;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use std::ops::Range;
 
 /// A shard ready to be sent.
@@ -21,11 +22,12 @@ pub(super) struct EncodedShard {
 pub(super) fn encode_stripe(codes: &ChosenCodes, shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<EncodedShard>> {
     let data: Vec<Bytes> =
         (0..usize::from(shape.profile.data)).map(|index| gather(pieces, shape.data_range(index))).collect();
-    let mut parity = vec![vec![0; shape.shard_bytes as usize]; usize::from(shape.profile.parity)];
+    let mut parity: Vec<_> =
+        (0..shape.profile.parity).map(|_| buffer_pool::take_zeroed(shape.shard_bytes as usize)).collect();
     let inputs: Vec<&[u8]> = data.iter().map(Bytes::as_ref).collect();
     let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
     codes.get(shape.profile)?.encode(&inputs, &mut outputs)?;
-    let all = data.into_iter().chain(parity.into_iter().map(Bytes::from)).enumerate();
+    let all = data.into_iter().chain(parity.into_iter().map(buffer_pool::share)).enumerate();
     let stored = all.filter(|(_, data)| !data.is_empty());
     let encoded = |(index, data): (usize, Bytes)| {
         let (checksums, hash) = (block_checksums(&data), ShardHash::of(&data));
@@ -50,7 +52,7 @@ fn gather(pieces: &[Bytes], range: Range<u32>) -> Bytes {
     if found.len() == 1 {
         return found.swap_remove(0);
     }
-    let mut joined = BytesMut::with_capacity(range.len());
+    let mut joined = buffer_pool::take(range.len());
     found.iter().for_each(|piece| joined.extend_from_slice(piece));
-    joined.freeze()
+    buffer_pool::share(joined)
 }

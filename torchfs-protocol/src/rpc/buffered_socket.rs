@@ -4,7 +4,8 @@
 //! handshakes take no memory for it. Messages of a handshake are short, so that unfinished ones take little memory in
 //! the library either.
 
-use super::{Socket, buffer};
+use super::Socket;
+use crate::buffer_pool;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -48,10 +49,10 @@ impl AsyncRead for BufferedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, target: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if this.received.is_empty() {
-            let mut received = buffer::take(READ_BYTES);
+            let mut received = buffer_pool::take(READ_BYTES);
             let read = poll_read_buf(Pin::new(&mut this.socket), cx, &mut received);
             if received.is_empty() {
-                buffer::give_back(received);
+                buffer_pool::release(received);
                 ready!(read)?;
                 return Poll::Ready(Ok(()));
             }
@@ -69,7 +70,7 @@ impl AsyncRead for BufferedSocket {
         this.used += bytes;
         if this.used == this.received.len() {
             this.used = 0;
-            buffer::give_back(std::mem::take(&mut this.received));
+            buffer_pool::release(std::mem::take(&mut this.received));
         }
         Poll::Ready(Ok(()))
     }

@@ -5,7 +5,6 @@
 
 mod admission;
 mod authorization;
-mod buffer;
 mod buffered_socket;
 mod cache_node;
 mod client_credentials;
@@ -65,9 +64,9 @@ mod store_message;
 mod store_test;
 mod transport;
 
-pub use authorization::Peer;
 #[doc(hidden)]
-pub use buffer::limit_receive_buffers;
+pub use crate::buffer_pool::limit_receive_buffers;
+pub use authorization::Peer;
 pub use client_credentials::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials};
 pub use endpoint::Endpoint;
 pub use expected_cluster::{ClusterRequest, ExpectedCluster};

@@ -11,11 +11,11 @@ pub(super) use progress::ConnectionProgress;
 use super::codec::{self, FrameHeader, HEADER_BYTES};
 use super::{
     admission::{Admission, Admitted},
-    buffer,
     connection_limiter::ConnectionSlot,
     response_budget::{Budgeted, ResponseRoom},
     stall_detector::ConnectionSample,
 };
+use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{Sink, Stream};
@@ -303,7 +303,7 @@ impl<S: AsyncRead + Unpin, In: Incoming, Out> Transport<S, In, Out> {
         if let Some(slot) = slot {
             slot.release();
         }
-        let area = arriving.payload.take().map(buffer::share).unwrap_or_default();
+        let area = arriving.payload.take().map(buffer_pool::share).unwrap_or_default();
         let used = header.message_bytes + arriving.early_bytes;
         self.arriving = None;
         let wire = codec::decode(&self.inbox[..header.message_bytes], area)?;
@@ -358,7 +358,7 @@ fn poll_inbox<S: AsyncRead + Unpin>(
 
 /// Returns a buffer for the frame's payloads, with the payload bytes that were read together with the message.
 fn start_payload(inbox: &BytesMut, header: FrameHeader) -> Vec<u8> {
-    let mut payload = buffer::take(header.payload_bytes);
+    let mut payload = buffer_pool::take(header.payload_bytes);
     let behind_message = &inbox[header.message_bytes..];
     payload.extend_from_slice(&behind_message[..behind_message.len().min(header.payload_bytes)]);
     payload

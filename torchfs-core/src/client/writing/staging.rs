@@ -12,13 +12,13 @@
 //!
 //! Each read from the disk is verified. One failure sets the disk aside, and new blocks then stay in memory.
 
-mod buffers;
 mod checksums;
 
+use crate::buffer_pool::{self, PooledBuffer};
 use crate::cache::{CHUNK_BYTES, Cache, DiskHealth, ReadCheck, UNWRITTEN_UNITS_MAX, nameless_file};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
 use crate::private_dir;
-use buffers::{ShardBuffer, ShardBuffers};
+use crate::settings::SHARD_BYTES_MAX;
 use bytes::Bytes;
 use checksums::StagedChecksums;
 use parking_lot::Mutex;
@@ -56,7 +56,8 @@ pub(in crate::client) struct Staging {
     memory_bytes: AtomicU64,
     /// Its share of the memory budget, which lowers the other limits.
     share_bytes: u64,
-    buffers: Arc<ShardBuffers>,
+    /// The memory of the blocks of sequential writes. Each takes that of a full shard, and is sent without a copy.
+    shard_bytes: AtomicU64,
     /// Sequential writes get no buffer that would raise the staged memory above this.
     sequential_bytes_max: AtomicU64,
     spool: Mutex<Option<StagingSpool>>,
@@ -88,7 +89,7 @@ enum BlockStorage {
 /// The memory of a block of sequential writes.
 #[derive(Debug)]
 enum ShardMemory {
-    Filling(ShardBuffer),
+    Filling(PooledBuffer),
     /// The block is full, and uploads may refer to its bytes.
     Shared(Bytes),
 }
@@ -116,7 +117,7 @@ impl Staging {
             cache,
             memory_bytes: AtomicU64::new(0),
             share_bytes,
-            buffers: Arc::default(),
+            shard_bytes: AtomicU64::new(0),
             sequential_bytes_max: AtomicU64::new(MEMORY_BYTES_MAX),
             spool: Mutex::default(),
         })
@@ -174,7 +175,10 @@ impl Staging {
     /// Allocates a block in memory for `len` bytes of one shard. Returns `None` if memory is short.
     pub fn shard_block(self: &Arc<Self>, len: usize) -> Option<Arc<Block>> {
         let bytes_max = self.sequential_bytes_max.load(Ordering::Relaxed).min(self.share_bytes);
-        let buffer = self.buffers.take(bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed)))?;
+        let room = bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed));
+        let one_more = |used| Some(used + SHARD_BYTES_MAX as u64).filter(|used| *used <= room);
+        self.shard_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        let buffer = PooledBuffer(buffer_pool::take(SHARD_BYTES_MAX));
         let place = BlockStorage::Shard(Mutex::new(ShardMemory::Filling(buffer)));
         Some(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
     }
@@ -193,7 +197,7 @@ impl Staging {
     fn take_memory(&self, len: u64, spare_bytes: u64) -> bool {
         let taken = self.memory_bytes.fetch_add(len, Ordering::Relaxed) + len;
         let fits = taken <= MEMORY_BYTES_MAX
-            && taken + self.buffers.used_bytes() <= self.share_bytes.saturating_add(spare_bytes);
+            && taken + self.shard_bytes.load(Ordering::Relaxed) <= self.share_bytes.saturating_add(spare_bytes);
         if !fits {
             self.memory_bytes.fetch_sub(len, Ordering::Relaxed);
         }
@@ -273,7 +277,7 @@ impl Block {
             }
             BlockStorage::Shard(memory) => {
                 let ShardMemory::Filling(buffer) = &mut *memory.lock() else { unreachable!("a shared block is full") };
-                write_memory(&mut buffer.bytes, at, bytes);
+                write_memory(&mut buffer.0, at, bytes);
                 Ok(())
             }
             BlockStorage::Disk { file, at: start, checksums } => {
@@ -302,7 +306,7 @@ impl Block {
             BlockStorage::Shard(memory) => {
                 let memory = memory.lock();
                 let bytes: &[u8] = match &*memory {
-                    ShardMemory::Filling(buffer) => &buffer.bytes,
+                    ShardMemory::Filling(buffer) => &buffer.0,
                     ShardMemory::Shared(bytes) => bytes,
                 };
                 out.copy_from_slice(&bytes[at..at + out.len()]);
@@ -341,7 +345,7 @@ impl Drop for Block {
             BlockStorage::Memory(_) => {
                 self.staging.memory_bytes.fetch_sub(u64::from(self.len), Ordering::Relaxed);
             }
-            BlockStorage::Shard(_) => self.staging.buffers.release(),
+            BlockStorage::Shard(_) => _ = self.staging.shard_bytes.fetch_sub(SHARD_BYTES_MAX as u64, Ordering::Relaxed),
             BlockStorage::Disk { file, at, .. } => self.staging.release(file, *at, u64::from(self.len)),
         }
     }
