@@ -11,19 +11,16 @@ use super::readahead::{FetchRequest, Readahead};
 use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared, unwritten_units};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::policy::eviction::NextUse;
 use crate::waits::ReadPriority;
 use bytes::Bytes;
+use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
-
-/// How long fetched bytes may wait for earlier writes past the page cache. A disk that takes longer is slower than that.
-const DIRECT_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// A file in the cache.
 #[derive(Debug)]
@@ -46,8 +43,6 @@ pub(super) struct EntryState {
     pub place: Option<SegmentPlace>,
     /// Whether fetched bytes first stay in [memory](super::delayed_writes).
     pub is_written_later: bool,
-    /// Whether its reader has waited for [`DIRECT_WAIT_MAX`]. The page cache then takes the rest of the file.
-    pub is_disk_behind: bool,
     /// The tick of the latest open.
     pub opened: u64,
     pub chunks: ChunkMap,
@@ -75,7 +70,6 @@ impl CacheEntry {
             is_inherited: has_file,
             place: None,
             is_written_later: false,
-            is_disk_behind: false,
             opened: 0,
             chunks,
             fetches,
@@ -238,6 +232,9 @@ impl EntryHold {
         // The entry is locked here, and the index must be locked before an entry. So the task itself takes a new hold
         // when it stores the bytes. Nothing is stored for an entry that was removed by then.
         let (shared, entry, source) = (self.shared.clone(), self.entry.clone(), source.clone());
+        let is_stream = entry.len > SMALL_FILE_BYTES_MAX && source.readahead_bytes().is_some();
+        // Prefetches and kept records are fetched for the sake of the disk.
+        let is_for_program = state.readahead.strong_count() > 0 && !ReadPriority::current().is_prefetch();
         state.fetches.spawn(async move {
             let guard = FetchGuard { entry: entry.clone(), number };
             let fetching = priority.scope(fetch_range(&shared, &entry, &*source, range));
@@ -252,17 +249,18 @@ impl EntryHold {
             };
             // Readers go on while the bytes are written. The semaphore bounds how much waits for the disk.
             let mut turn = pin!(shared.unwritten.clone().acquire_many_owned(unwritten_units(fetched.bytes() as usize)));
-            // Only a source with a window promises the timers of the runtime.
-            let is_stream = entry.len > SMALL_FILE_BYTES_MAX && source.readahead_bytes().is_some();
-            let unwritten = if !is_stream {
-                turn.await
-            } else if let Ok(unwritten) = timeout(DIRECT_WAIT_MAX, &mut turn).await {
-                unwritten
-            } else {
-                entry.state().is_disk_behind = true;
-                turn.await
-            };
+            let mut unwritten = turn.as_mut().now_or_never();
+            if unwritten.is_none() && (!is_stream || !is_for_program || shared.is_named(entry.key)) {
+                unwritten = Some(turn.as_mut().await);
+            }
             drop(sender.send(Ok(fetched.clone())));
+            // A stream never waits for the disk. Its bursts wait in memory, and what exceeds that is not cached.
+            if unwritten.is_none() {
+                let Some(_memory) = shared.buffers.take_for_backlog(fetched.bytes()) else {
+                    return shared.counters.unkept_bytes.add(fetched.bytes());
+                };
+                unwritten = Some(turn.await);
+            }
             let Some(hold) = EntryHold::again(&shared, &entry) else {
                 return shared.counters.unkept_bytes.add(fetched.bytes());
             };
@@ -325,9 +323,8 @@ impl EntryHold {
         let search = (purpose != RoomFor::Prefetch).then(|| self.shared.reserve(self.entry.key, bytes, purpose));
         writers.run(bytes, move || {
             let EntryHold { shared, entry } = &self;
-            let is_direct = is_stream && !entry.state().is_disk_behind;
             if search.is_none_or(|search| shared.finish_reserve(search, || shared.reserve(entry.key, bytes, purpose))) {
-                let new_bytes = self.write_with_room(&fetched, purpose, is_direct).unwrap_or_else(|error| {
+                let new_bytes = self.write_with_room(&fetched, purpose, is_stream).unwrap_or_else(|error| {
                     tracing::debug!(%error, "fetched bytes are not cached");
                     shared.counters.unkept_bytes.add(bytes);
                     0
@@ -380,6 +377,14 @@ async fn fetch_range(
 }
 
 impl Shared {
+    /// Whether an order, a pin or a warming may need the file on the disk.
+    fn is_named(&self, key: FileKey) -> bool {
+        let index = self.index();
+        index.residency.next_use(key) != NextUse::Unknown
+            || index.residency.is_pinned(key.ino)
+            || index.warmings.has_pending()
+    }
+
     /// Copies bytes from the cache of another process in the same directory.
     pub(super) async fn copy_from_peer(self: &Arc<Self>, key: FileKey, len: u64, range: Range<u64>) -> Option<Bytes> {
         if self.peers.are_absent() {

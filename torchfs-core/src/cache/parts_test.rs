@@ -181,22 +181,29 @@ async fn a_damaged_page_does_not_enter_the_checksum_of_its_chunk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_page_cache_takes_a_stream_that_has_waited_for_the_disk() {
-    let (rig, len) = (PartsRig::new(64 * MIB), 24 * MIB);
-    let mut shard = rig.open(1, len);
-    shard.source = Arc::new(WindowedSource(shard.source));
-    let slow_disk = async {
-        let _writes = rig.cache.shared.unwritten.acquire_many(UNWRITTEN_UNITS_MAX as u32).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    };
-    tokio::join!(slow_disk, shard.scan(0..len));
-    assert_eq!(rig.fetched().await, len);
-    let entry = rig.cache.shared.index().entry(FileKey::new(1, 1)).expect("cached");
-    assert!(entry.state().chunks.is_complete());
-    let file = std::fs::File::open(shard.file.path()).expect("opens");
-    // Other file systems, such as tmpfs, have no direct writes.
-    if crate::direct_io::direct_alignment(&file).is_some() {
-        assert!(disk::read_nonblocking(&file, &mut vec![0; len as usize], 0), "no chunk was written directly");
+async fn a_stream_waits_for_the_disk_only_if_its_file_is_pinned() {
+    for (len, is_pinned, is_kept) in [(12 * MIB, false, true), (32 * MIB, false, false), (32 * MIB, true, true)] {
+        let rig = PartsRig::with_buffers(64 * MIB, 64 * MIB);
+        let (mut shard, began) = (rig.open(1, len), tokio::time::Instant::now());
+        shard.source = Arc::new(WindowedSource(shard.source));
+        if is_pinned {
+            let files = Dataset::new(vec![DataFile { key: FileKey::new(1, 1), bytes: len }]).expect("a dataset");
+            rig.cache.shared.index().residency.set_pins(PinSet::new(&files, len));
+        }
+        let writes = rig.cache.shared.unwritten.acquire_many(UNWRITTEN_UNITS_MAX as u32).await;
+        let slow_disk = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            drop(writes);
+        };
+        let scan = async {
+            shard.scan(0..len).await;
+            assert_eq!(began.elapsed().as_secs(), u64::from(is_pinned));
+        };
+        tokio::join!(slow_disk, scan);
+        assert_eq!(rig.fetched().await, len);
+        let dropped = rig.cache.stats().unkept_bytes;
+        shard.scan(0..len).await;
+        assert_eq!((rig.fetched().await, dropped == 0), (dropped, is_kept));
     }
 }
 

@@ -20,6 +20,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// Default memory for all read buffers of a client: 256 MiB.
 pub const READ_BUFFER_BYTES_DEFAULT: u64 = 256 << 20;
 
+/// At most this part of the read buffers waits for the disk of the cache.
+const BACKLOG_PART: u64 = 3;
+
 /// Most streams of one file. All programs that read a file on a mount share them.
 const STREAMS_MAX: usize = 64;
 
@@ -36,6 +39,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct ReadBuffers {
     pub(super) budget: BufferBudget,
+    /// The part of the budget for bytes that streams have read, and that wait for the disk.
+    backlog: BufferBudget,
     ticks: AtomicU64,
     /// Whether the last reader that began at the start of a large file went on elsewhere, as for a clip of a recording.
     expects_headers: AtomicBool,
@@ -146,11 +151,17 @@ impl ReadBuffers {
         let (budget, files) = (BufferBudget::new(limit_bytes), Mutex::new((Vec::new(), Instant::now())));
         Arc::new(ReadBuffers {
             budget,
+            backlog: BufferBudget::new(limit_bytes / BACKLOG_PART),
             ticks: AtomicU64::new(1),
             expects_headers: false.into(),
             shares: Arc::default(),
             files,
         })
+    }
+
+    /// `None` if too much waits for the disk.
+    pub(super) fn take_for_backlog(&self, bytes: u64) -> Option<[MemoryPermit; 2]> {
+        Some([self.backlog.take(bytes, BufferUse::Prefetch)?, self.budget.take(bytes, BufferUse::Prefetch)?])
     }
 
     /// A number that is higher than all earlier ones. It orders reads.
