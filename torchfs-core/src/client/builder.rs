@@ -423,6 +423,7 @@ impl ClientBuilder {
                 stripes,
                 creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
                 memory,
+                pieces: super::batch::shared_pieces::SharedPieces::new(read_buffers.clone()),
                 read_buffers,
                 open: SerialMutex::default(),
                 credits: super::WriteCredits::default(),

@@ -186,6 +186,7 @@ struct Inner {
     group: Option<CacheGroup>,
     memory: MemoryBudget,
     read_buffers: Arc<ReadBuffers>,
+    pieces: Arc<batch::shared_pieces::SharedPieces>,
     orders: Orders,
     /// Stores what was fetched from origins.
     filler: Filler,

@@ -6,6 +6,7 @@
 pub(super) mod file;
 mod reader;
 mod resolver;
+pub(super) mod shared_pieces;
 
 pub use reader::{BatchPart, BatchReader};
 
@@ -289,6 +290,9 @@ impl FileSnapshot {
 
     /// Reads ranges, each with an offset and a length as in [`BatchEntry::range`]. A single range passes through the cache,
     /// which reads ahead of a sequential reader. Of several ranges, only their own bytes are fetched.
+    ///
+    /// Batches of one client that name the same large ranges fetch them once. For that, one may wait up to five seconds for
+    /// another to catch up.
     #[must_use]
     pub fn open_batch(&self, ranges: &[(i64, u64)]) -> BatchReader {
         note_read();
@@ -297,6 +301,6 @@ impl FileSnapshot {
             let source = cached.clone().map_or(EntrySource::Range, EntrySource::Cache);
             Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr().size, offset, len), source })
         };
-        BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect())
+        BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect()).sharing_pieces()
     }
 }

@@ -5,6 +5,7 @@
 use crate::cache::CachedFile;
 use crate::client::Client;
 use crate::client::batch::file::{BatchFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
+use crate::client::batch::shared_pieces::PieceClaim;
 use crate::client::orders::records::PrefetchedRecord;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -23,8 +24,11 @@ const GROUP_BYTES_MAX: u64 = 4 << 20;
 /// Most entries of a group.
 const GROUP_ENTRIES_MAX: usize = 512;
 
-/// Up to this size, files on their way into the cache share requests.
+/// Up to this size, files on their way into the cache share requests, and so do ranges.
 const SHARING_BYTES_MAX: u64 = 256 << 10;
+
+/// Most pieces that one batch claims: 256 GiB.
+const CLAIMS_MAX: usize = 65_536;
 
 /// The smallest window.
 const WINDOW_BYTES_MIN: u64 = 64 << 10;
@@ -68,6 +72,8 @@ pub(super) enum EntrySource {
     Range,
     Cache(Arc<CachedFile>),
     Storage,
+    /// A range that other batches may read too.
+    Piece(Arc<PieceClaim>),
     Record(PrefetchedRecord),
 }
 
@@ -89,6 +95,26 @@ impl BatchReader {
         let waiting = entries.into_iter().enumerate().filter_map(|(index, entry)| Some((index, entry.ok()?))).collect();
         let window_bytes = client.content().stripe_window_bytes();
         BatchReader { client, lengths, waiting, groups: VecDeque::new(), window_bytes }
+    }
+
+    /// Cuts large ranges where the shards of a sequentially written file end, so that no piece is joined from two answers.
+    /// Other batches can share the pieces.
+    pub(super) fn sharing_pieces(mut self) -> Self {
+        for (index, mut rest) in std::mem::take(&mut self.waiting) {
+            let is_shared = matches!(rest.source, EntrySource::Range) && rest.len() > SHARING_BYTES_MAX;
+            while is_shared && !rest.range.is_empty() && self.waiting.len() < CLAIMS_MAX {
+                let range =
+                    rest.range.start..(rest.range.start + 1).next_multiple_of(GROUP_BYTES_MAX).min(rest.range.end);
+                let Some(claim) = self.client.inner.pieces.claim((rest.file.file.key, range.clone())) else { break };
+                rest.range.start = range.end;
+                let source = EntrySource::Piece(Arc::new(claim));
+                self.waiting.push_back((index, LocatedEntry { file: rest.file.clone(), range, source }));
+            }
+            if !is_shared || !rest.range.is_empty() {
+                self.waiting.push_back((index, rest));
+            }
+        }
+        self
     }
 
     /// The length of each entry, or the reason why it cannot be opened.
@@ -168,10 +194,15 @@ impl BatchReader {
                 self.waiting.push_front((index, entry));
                 break;
             }
+            if entry.len() > bytes_max && matches!(entry.source, EntrySource::Piece(_)) {
+                entry.source = EntrySource::Range;
+            }
             entry.choose_source(&self.client);
             // A record is in memory as a whole anyway.
             if entry.len() > bytes_max && !entry.is_record() {
-                let (cut, mut rest) = (entry.range.start + bytes_max, entry.clone());
+                // A part that ends with a shard need not be joined from two answers.
+                let skipped = if bytes_max == GROUP_BYTES_MAX { entry.range.start % bytes_max } else { 0 };
+                let (cut, mut rest) = (entry.range.start + bytes_max - skipped, entry.clone());
                 (entry.range.end, rest.range.start) = (cut, cut);
                 self.waiting.push_front((index, rest));
             }
@@ -216,6 +247,10 @@ impl LocatedEntry {
             }),
             EntrySource::Range if self.range.is_empty() => None,
             EntrySource::Range => cache.and_then(|cache| cache.open_range(file, &self.range)),
+            EntrySource::Piece(_) => match cache.and_then(|cache| cache.open_range(file, &self.range)) {
+                None => return,
+                cached => cached,
+            },
             _ => return,
         };
         self.source = cached.map_or(EntrySource::Storage, |cached| EntrySource::Cache(Arc::new(cached)));
@@ -231,11 +266,14 @@ impl LocatedEntry {
         }
     }
 
-    /// Reads through the cache, or waits for the record. `None` leaves the entry to storage.
+    /// Reads through the cache, or waits for the record or the piece. `None` leaves the entry to storage.
     async fn read_prefetched(&self, client: &Client, shared: Option<&Arc<SharedFetches>>) -> Option<Result<Bytes>> {
         match &self.source {
             EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached, shared)).await),
             EntrySource::Record(record) => record.bytes().await.map(Ok),
+            EntrySource::Piece(claim) => {
+                Some(Box::pin(claim.read(async { fetch_uncached(client, &[self]).await.remove(0) })).await)
+            }
             _ => None,
         }
     }

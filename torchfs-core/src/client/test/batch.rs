@@ -56,6 +56,28 @@ async fn a_failed_entry_keeps_its_length_and_spares_the_others() {
     assert_eq!(read[1].as_ref().unwrap(), &content[299_991..299_995]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn replicas_fetch_a_plan_once_and_one_that_stands_still_only_delays_the_others() {
+    const LEN: u64 = 13 << 20;
+    let (rig, content) = (ClientRig::new().await, noise(1, 65_521).repeat(210));
+    // One piece fits between two readers.
+    let client = rig.client_with(Client::builder().read_buffer_bytes(10 << 20)).await;
+    client.write_file("/model", content.clone()).await.unwrap();
+    let file = client.open_snapshot("/model").await.unwrap();
+    let plan = || file.open_batch(&[(100, LEN), (0, 0)]).with_window_bytes(4 << 20);
+    let load = async |batch: crate::BatchReader, delay| {
+        tokio::time::sleep(Duration::from_secs(delay)).await;
+        assert!(batch.read_to_end().await[0].as_ref().unwrap()[..] == content[100..][..LEN as usize]);
+    };
+    tokio::join!(load(plan(), 0), load(plan(), 1), load(plan(), 2));
+    assert_eq!(client.traffic().received_bytes * 10 / LEN, 10);
+
+    let (stalled, began) = (plan(), tokio::time::Instant::now());
+    load(plan(), 0).await;
+    assert_eq!(began.elapsed().as_secs(), 5);
+    load(stalled.with_window_bytes(1 << 20), 0).await;
+}
+
 #[tokio::test]
 async fn two_ranks_fetch_each_shuffled_record_once_and_ahead() {
     const RECORD: usize = 2000;
