@@ -1,5 +1,6 @@
 """Checkpoints by URL: `torch.save`, Lightning, and `torch.distributed.checkpoint`."""
 
+import io
 import os
 import threading
 from functools import partial
@@ -10,12 +11,14 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from agents import kill
 from programs import page_code, run_code, run_ranks
 from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from urls import counted, new_directory
 
+from torchfs._url_files import tensor_bytes
 from torchfs.checkpoint import CheckpointReader, CheckpointWriter
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
@@ -140,6 +143,48 @@ def test_a_partial_load_reads_only_its_tensors_in_bounded_batches(agent, url, no
         assert torch.equal(state["5"], ROWS[500:600]) and counts["bytes_read"] < 1.05 * 3 * ROWS[:100].nbytes
         requests.append(counts["requests"])
     assert requests[0] < requests[1]
+
+
+def test_tensors_of_any_layout_pass_one_reused_buffer_of_a_planner(url, monkeypatch):
+    class Staging(dcp.DefaultLoadPlanner):
+        buffer = torch.empty(ROWS.numel())
+
+        def resolve_tensor(self, item):
+            return self.buffer.view(item.lengths)
+
+        def commit_tensor(self, item, tensor):
+            super().resolve_tensor(item).copy_(tensor)
+
+    monkeypatch.setattr(tensor_bytes, "_PART_BYTES", 100_000)
+    saved = {"rows": ROWS, "negated": -ROWS, "transposed": ROWS.T, "half": ROWS.bfloat16()}
+    dcp.save(saved, storage_writer=CheckpointWriter(url))
+    for planner in (None, Staging()):
+        state = {name: torch.zeros(tensor.size()) for name, tensor in saved.items()} | {"negated": torch.zeros(512, 1201).T}
+        dcp.load(state, storage_reader=CheckpointReader(url), planner=planner)
+        assert all(torch.equal(state[name], tensor.float()) for name, tensor in saved.items())
+
+
+@pytest.mark.parametrize("part", [ROWS[5:900, 100:200], ROWS.T[7:, ::300], ROWS[0].expand(3, 512), ROWS[:9].unfold(0, 3, 1)])
+def test_the_elements_between_those_of_a_part_are_skipped(part, monkeypatch):
+    monkeypatch.setattr(tensor_bytes, "_PART_BYTES", 1000)
+    stream, target = io.BytesIO(ROWS.flatten()[part.storage_offset() :].numpy().tobytes()), torch.zeros(part.size())
+    assert sum(map(stream.readinto, tensor_bytes.TensorBuffers().filling(target, part))) == tensor_bytes.span_bytes(part)
+    assert torch.equal(target, part)
+
+
+def test_a_load_outlasts_its_agent(agent, url):
+    class Killing(dcp.DefaultLoadPlanner):
+        commits = 0
+
+        def commit_tensor(self, item, tensor):
+            self.commits += 1
+            if self.commits == 1:
+                kill(agent)
+
+    dcp.save({str(number): ROWS + number for number in range(6)}, storage_writer=CheckpointWriter(url))
+    state, planner = {str(number): torch.zeros_like(ROWS) for number in range(6)}, Killing()
+    dcp.load(state, storage_reader=CheckpointReader(url), planner=planner)
+    assert planner.commits > 6 and all(torch.equal(tensor, ROWS + int(name)) for name, tensor in state.items())
 
 
 def loaded(url):

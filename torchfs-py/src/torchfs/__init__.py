@@ -59,6 +59,6 @@ def __getattr__(name: str) -> Any:
         return import_module("torchfs._orders.iterables").announce_order
     if name == "ImageFolder":
         return import_module("torchfs.image_folder").ImageFolder
-    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "transformers", *_old_names.MOVED):
+    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "safetensors", "transformers", *_old_names.MOVED):
         return import_module(f"torchfs.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -13,6 +13,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import IO, Any
 
 import torch
@@ -20,7 +21,9 @@ from torch.distributed.checkpoint._fsspec_filesystem import FileSystem, FsspecRe
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from torch.futures import Future
 
+from torchfs._client.handles import Span
 from torchfs._url_files.file_objects import ReadableFile
+from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
 from torchfs.filesystem import TorchFileSystem
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
@@ -29,6 +32,8 @@ __all__ = ["CheckpointReader", "CheckpointWriter"]
 _END_BYTES = 8 << 10
 # A part of a stored tensor is read alone if that saves this much.
 _SAVED_BYTES_MIN = 64 << 10
+# From this size on, reading the ends first costs less than copying the elements.
+_DIRECT_BYTES_MIN = 512 << 10
 
 
 class CheckpointWriter(FsspecWriter):
@@ -72,8 +77,9 @@ class CheckpointWriter(FsspecWriter):
 class CheckpointReader(FsspecReader):
     """`dcp.load(state, storage_reader=CheckpointReader("torchfs:///run/step-100"))`.
 
-    A rank reads the byte ranges that its plan needs, `batch_bytes` in one request. Of a stored tensor that it needs in
-    part, it reads from the first needed element to the last. Other options are those of the file system.
+    A rank reads the byte ranges that its plan needs straight into its tensors, so after an error these are undefined.
+    Of a stored tensor that it needs in part, it reads from the first needed element to the last. Small tensors and other
+    values pass through `batch_bytes` of memory. Other options are those of the file system.
     A plain path, or a URL of another file system, is read as by `FileSystemReader`.
     """
 
@@ -91,12 +97,15 @@ class CheckpointReader(FsspecReader):
     def read_data(self, plan: Any, planner: Any) -> Future:
         if not isinstance(self.fs.fs, TorchFileSystem):
             return super().read_data(plan, planner)
-        by_file = defaultdict(list)
+        by_file, buffers = defaultdict(list), TensorBuffers()
         for item in plan.items:
             by_file[self.storage_data[item.storage_index].relative_path].append(item)
         for name, items in by_file.items():
             with self.fs.fs.open(posixpath.join(self.path, name)) as file:
-                for batch in self._batches(self._locate(file, items)):
+                located = self._locate(file, items)
+                bare = [each for each in located if each.part is not None]
+                file._content.read_spans([Span(it.offset, it.length, partial(_filling, it, planner, buffers)) for it in bare])
+                for batch in self._batches([each for each in located if each.part is None]):
                     self._load(file, batch, plan, planner)
         done = Future()
         done.set_result(None)
@@ -105,21 +114,22 @@ class CheckpointReader(FsspecReader):
     def _locate(self, file: ReadableFile, items: list[ReadItem]) -> list[_ItemRange]:
         """The range of each item, in the order of the file."""
         whole: list[_ItemRange] = []
-        partial: list[_ItemRange] = []
+        bare: list[_ItemRange] = []
         for item in items:
             stored = self.storage_data[item.storage_index]
-            located = _ItemRange(item, stored.offset, stored.length)
-            (partial if self._needs_small_part(item, stored) else whole).append(located)
-        starts = [start for each in partial for start in (each.offset, each.offset + each.length - _END_BYTES)]
-        ends = _read_exactly(file, [(start, _END_BYTES) for start in starts])
-        narrowed = map(_narrow, partial, ends[::2], ends[1::2])
+            if (end := stored.offset + stored.length) > file.size:
+                raise OSError(f"{file.path} has {file.size} bytes, but the metadata of the checkpoint expects at least {end}")
+            (bare if self._is_worth_narrowing(item, stored) else whole).append(_ItemRange(item, stored.offset, stored.length))
+        starts = [start for each in bare for start in (each.offset, each.offset + each.length - _END_BYTES)]
+        ends = file.read_ranges([(start, _END_BYTES) for start in starts])
+        narrowed = map(_narrow, bare, ends[::2], ends[1::2])
         return sorted([*whole, *narrowed], key=lambda each: each.offset)
 
-    def _needs_small_part(self, item: ReadItem, stored: Any) -> bool:
+    def _is_worth_narrowing(self, item: ReadItem, stored: Any) -> bool:
         if item.type != LoadItemType.TENSOR or getattr(stored, "transform_descriptors", None):
             return False
         needed = math.prod(item.lengths) * self._stored_values[item.storage_index.fqn].properties.dtype.itemsize
-        return 0 < needed <= stored.length - _SAVED_BYTES_MIN
+        return needed > 0 and stored.length >= min(needed + _SAVED_BYTES_MIN, _DIRECT_BYTES_MIN)
 
     def _batches(self, ranges: list[_ItemRange]) -> Iterator[list[_ItemRange]]:
         batch: list[_ItemRange] = []
@@ -130,22 +140,15 @@ class CheckpointReader(FsspecReader):
                 batch, size = [], 0
             batch.append(each)
             size += each.length
-        yield batch
+        if batch:
+            yield batch
 
     def _load(self, file: ReadableFile, batch: list[_ItemRange], plan: Any, planner: Any) -> None:
         ranges = list(dict.fromkeys((each.offset, each.length) for each in batch))
-        self._fetched = dict(zip(ranges, _read_exactly(file, ranges)))
+        # With a further range, a lone one stays out of the cache too.
+        self._fetched = dict(zip(ranges, file.read_ranges([*ranges, (0, 0)])))
         try:
-            whole = [each.item for each in batch if each.part is None]
-            super().read_data(dataclasses.replace(plan, items=whole), planner)
-            for each in batch:
-                if each.part is not None:
-                    elements = torch.frombuffer(bytearray(self._fetched[each.offset, each.length]), dtype=each.part.dtype)
-                    target = planner.resolve_tensor(each.item).detach()
-                    if target.size() != each.part.size():
-                        raise ValueError(f"{each.item.storage_index}: expected {target.size()}, found {each.part.size()}")
-                    target.copy_(elements.as_strided(each.part.size(), each.part.stride()))
-                    planner.commit_tensor(each.item, target)
+            super().read_data(dataclasses.replace(plan, items=[each.item for each in batch]), planner)
         finally:
             self._fetched = {}
 
@@ -162,7 +165,7 @@ class _ItemRange:
     item: ReadItem
     offset: int
     length: int
-    part: torch.Tensor | None = None
+    part: Any = None
 
 
 def _narrow(whole: _ItemRange, head: bytes, tail: bytes) -> _ItemRange:
@@ -174,7 +177,7 @@ def _narrow(whole: _ItemRange, head: bytes, tail: bytes) -> _ItemRange:
             part = torch.load(archive, map_location="meta", weights_only=True)
         except (RuntimeError, pickle.UnpicklingError):
             return whole
-    if type(part) is not torch.Tensor or part.layout != torch.strided or part.is_quantized or part.is_conj() or part.is_neg():
+    if not is_plain(part):
         return whole
     # Older versions of PyTorch do not tell it.
     elements_offset = getattr(part.untyped_storage(), "_checkpoint_offset", None)
@@ -182,16 +185,17 @@ def _narrow(whole: _ItemRange, head: bytes, tail: bytes) -> _ItemRange:
         return whole
     for dimension, (start, length) in enumerate(zip(whole.item.storage_offsets, whole.item.lengths)):
         part = part.narrow(dimension, start, length)
-    count = 1 + sum((size - 1) * stride for size, stride in zip(part.size(), part.stride()))
-    offset = whole.offset + elements_offset + part.storage_offset() * part.element_size()
-    return _ItemRange(whole.item, offset, count * part.element_size(), part)
+    offset, length = elements_offset + part.storage_offset() * part.element_size(), span_bytes(part)
+    return _ItemRange(whole.item, whole.offset + offset, length, part) if offset + length <= whole.length else whole
 
 
-def _read_exactly(file: ReadableFile, ranges: list[tuple[int, int]]) -> list[bytes]:
-    needed = max((offset + length for offset, length in ranges), default=0)
-    if needed > file.size:
-        raise OSError(f"{file.path} has {file.size} bytes, but the metadata of the checkpoint expects at least {needed}")
-    return file.read_ranges(ranges)
+def _filling(bare: _ItemRange, planner: Any, buffers: TensorBuffers) -> Iterator[memoryview]:
+    """As with PyTorch's reader, the planner gets each tensor back before it is asked for the next."""
+    target = planner.resolve_tensor(bare.item).detach()
+    if target.size() != bare.part.size():
+        raise ValueError(f"{bare.item.storage_index}: expected {target.size()}, found {bare.part.size()}")
+    yield from buffers.filling(target, bare.part)
+    planner.commit_tensor(bare.item, target)
 
 
 class _AtomicFiles(FileSystem):

@@ -6,7 +6,7 @@ import errno
 import os
 import struct
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar, Union
@@ -321,6 +321,14 @@ class Agent:
         for error in _check(answer, first).get("errors", ()):
             results[error["index"]] = os_error(error, os.path.join(directory, paths[error["index"]]))
         return results
+
+    def read_into(
+        self, header: Header, payload: Sequence[Any], path: str, lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]
+    ) -> None:
+        """One `read` of ranges that lie within a file. Each attempt calls `into`. Raises the first error."""
+        answer, _ = self._exchange(header, payload, lambda on: on.receive_into(lengths, into()), path, repeatable=True)
+        if errors := _check(answer, path).get("errors"):
+            raise os_error(errors[0], path)
 
     def connect(self) -> Connection:
         """A new connection. Starts the agent if none answers."""

@@ -13,7 +13,7 @@ import struct
 import sys
 import weakref
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from typing import Any
@@ -110,6 +110,26 @@ class Connection:
         if is_sliced:
             return [data[start:end] for start, end in zip(starts, starts[1:])], self._header()
         return list(map(self._receive, lengths)), self._header()
+
+    def receive_into(self, lengths: Sequence[int], buffers: Iterable[memoryview]) -> Header:
+        """The answer to a `read` of entries with these lengths. Their bytes fill the buffers, one after the other."""
+        if self._number("<Q"):
+            if self._receive(8 * len(lengths)) != struct.pack(f"<{len(lengths)}q", *lengths):
+                raise OSError(errno.EPROTO, "the agent sends other ranges than those requested")
+            for buffer in buffers:
+                self._fill(buffer)
+        return self._header()
+
+    def _fill(self, buffer: memoryview) -> None:
+        try:
+            while buffer:
+                if not (count := self._socket.recv_into(buffer, 0, socket.MSG_WAITALL)):
+                    raise ConnectionError
+                buffer = buffer[count:]
+        except BlockingIOError:
+            raise self._timeout() from None
+        except ConnectionError:
+            raise _lost(delivered=True) from None
 
     def _greet(self, path: str) -> None:
         seconds = min(timeout_seconds(), _HELLO_SECONDS_MAX)

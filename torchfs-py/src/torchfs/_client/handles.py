@@ -8,17 +8,31 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from torchfs._client.agent import Agent, contents, errors_of, header_parts, range_columns
 from torchfs._client.connection import Header
 from torchfs._client.urls import url_of
 
 _ENTRIES_MAX = 65536
-_WRITE_BYTES_MAX = 8 << 20
+# A full shard. The agent stores a write that is exactly one without a copy.
+_WRITE_BYTES_MAX = 4 << 20
 _PUT_BYTES_MAX = 32 << 20
+# Spans this close are read as one range.
+_GAP_BYTES_MAX = 4 << 10
+
+_Result = TypeVar("_Result")
+
+
+class Span(NamedTuple):
+    """Bytes within a file. `buffers` yields room for exactly these, and is called again if the read is repeated."""
+
+    offset: int
+    length: int
+    buffers: Callable[[], Iterable[memoryview]]
 
 
 class _Handle:
@@ -67,14 +81,31 @@ class OpenFile:
         results: list[bytes] = []
         for start in range(0, len(offsets), _ENTRIES_MAX):
             some = offsets[start : start + _ENTRIES_MAX], lengths[start : start + _ENTRIES_MAX]
-            try:
-                results += self._read(*some)
-            except OSError as error:
-                if error.errno != errno.EBADF:
-                    raise
-                self._handle = None
-                results += self._read(*some)
+            results += contents(self._read(*some, partial(self.agent.read_entries, paths=[self.path] * len(some[0]))))
         return results
+
+    def read_uncached(self, offset: int, length: int) -> bytes:
+        """Like `read`, without readahead and without filling the cache, which only a lone range gets."""
+        return self.read_ranges([offset, 0], [length, 0])[0]
+
+    def read_into(self, offset: int, buffer: memoryview) -> None:
+        """Like `read`, for a range that lies within the file."""
+        self._read_into([offset], [len(buffer)], lambda: [buffer])
+
+    def read_spans(self, spans: Sequence[Span]) -> None:
+        """Like `read_uncached` for a whole plan. Errors are raised at its end, and leave zeros in the buffers."""
+        for start in range(0, len(spans), _ENTRIES_MAX - 1):
+            some = spans[start : start + _ENTRIES_MAX - 1]
+            offsets: list[int] = []
+            lengths: list[int] = []
+            gaps = []
+            for span in some:
+                if not offsets or not 0 <= span.offset - offsets[-1] - lengths[-1] <= _GAP_BYTES_MAX:
+                    offsets.append(span.offset)
+                    lengths.append(0)
+                gaps.append(span.offset - offsets[-1] - lengths[-1])
+                lengths[-1] += gaps[-1] + span.length
+            self._read_into([*offsets, 0], [*lengths, 0], partial(_buffers_of, some, gaps))
 
     def close(self) -> None:
         """Frees the handle. A later read opens the same version again."""
@@ -82,11 +113,30 @@ class OpenFile:
         if handle:
             handle.close()
 
-    def _read(self, offsets: Sequence[int], lengths: Sequence[int]) -> list[bytes]:
-        version = {key: self.attributes[key] for key in ("inode", "version")}
-        handle = self._handle = self._handle or _Handle(self.agent, {"op": "open", **version}, self.path)
-        header = {"op": "read", "count": len(offsets), "ranges": True, "handle": handle.number}
-        return contents(self.agent.read_entries(header, [range_columns(offsets, lengths)], [self.path] * len(offsets)))
+    def _read_into(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]) -> None:
+        self._read(offsets, lengths, partial(self.agent.read_into, path=self.path, lengths=lengths, into=into))
+
+    def _read(self, offsets: Sequence[int], lengths: Sequence[int], request: Callable[[Header, list[bytes]], _Result]) -> _Result:
+        def attempt() -> _Result:
+            version = {key: self.attributes[key] for key in ("inode", "version")}
+            handle = self._handle = self._handle or _Handle(self.agent, {"op": "open", **version}, self.path)
+            header = {"op": "read", "count": len(offsets), "ranges": True, "handle": handle.number}
+            return request(header, [range_columns(offsets, lengths)])
+
+        try:
+            return attempt()
+        except OSError as error:
+            if error.errno != errno.EBADF:
+                raise
+            self._handle = None
+            return attempt()
+
+
+def _buffers_of(spans: Sequence[Span], gaps: Sequence[int]) -> Iterator[memoryview]:
+    skipped = memoryview(bytearray(_GAP_BYTES_MAX))
+    for span, gap in zip(spans, gaps):
+        yield skipped[:gap]
+        yield from span.buffers()
 
 
 class Upload:
@@ -94,6 +144,8 @@ class Upload:
 
     After a write that failed or was interrupted, the commit fails. A forked child can neither change nor end it.
     """
+
+    _sent_bytes = 0
 
     def __init__(
         self, agent: Agent, path: str, *, exclusive: bool = False, append: bool = False, parents: bool = False, mode: int = 0o666
@@ -110,9 +162,11 @@ class Upload:
     def write(self, data: Any) -> None:
         """Appends a buffer of any length."""
         try:
-            view = _bytes_of(data)
-            for start in range(0, len(view), _WRITE_BYTES_MAX):
-                self._request("write", [view[start : start + _WRITE_BYTES_MAX]])
+            view = memoryview(_bytes_of(data))
+            while view:
+                part = view[: _WRITE_BYTES_MAX - self._sent_bytes % _WRITE_BYTES_MAX]
+                self._request("write", [part])
+                view, self._sent_bytes = view[len(part) :], self._sent_bytes + len(part)
         except BaseException:
             self.abort()
             raise
@@ -236,7 +290,7 @@ def _put_large(agent: Agent, path: str, data: Any, *, exclusive: bool, mode: int
 
 def _bytes_of(data: Any) -> Any:
     """A buffer whose length counts bytes."""
-    if type(data) is bytes and len(data) <= _WRITE_BYTES_MAX:
+    if type(data) is bytes:
         return data
     view = memoryview(data)
     return view.cast("B") if view.c_contiguous and view.nbytes else view.tobytes()

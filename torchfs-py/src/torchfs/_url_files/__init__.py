@@ -1,5 +1,5 @@
 """Files by URL: the open files and the batches of the fsspec file system, `download` and `upload`.
 
-Its modules in `torchfs` itself: `checkpoint`, `filesystem`.
+Its modules in `torchfs` itself: `checkpoint`, `filesystem`, `safetensors`.
 It may import: `_client`.
 """

@@ -133,7 +133,7 @@ def _fetch(agent: Agent, url: str, tree: _Tree, target: Path) -> dict[str, int]:
     for path, its in tree.items():
         if its and its.size >= _BATCH_BYTES:
             with closing(OpenFile(agent, os.path.join(path_of(url), path))) as source:
-                parts = (source.read(offset, _BATCH_BYTES) for offset in range(0, its.size, _BATCH_BYTES))
+                parts = (source.read_uncached(offset, _BATCH_BYTES) for offset in range(0, its.size, _BATCH_BYTES))
                 checksums[path] = _write(target / path, its, parts)
         elif its:
             if (total := total + its.size) >= _BATCH_BYTES:

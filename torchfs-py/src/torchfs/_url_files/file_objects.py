@@ -76,6 +76,14 @@ class ReadableFile(AbstractBufferedFile):
         self.loc += len(data)
         return data
 
+    def readinto(self, buffer: Any) -> int:
+        view = memoryview(buffer).cast("B")[: max(self.size - self.tell(), 0)]
+        if len(view) < self.blocksize or self.closed or self.cache is not self._own_cache:
+            return super().readinto(buffer)
+        self._content.read_into(self.loc, view)
+        self.loc += len(view)
+        return len(view)
+
     def read1(self, length: int = -1) -> bytes:
         return self.read(self.blocksize if length < 0 else length)
 
