@@ -43,6 +43,7 @@ class Section:
 # These sections run jobs with PyTorch. Flags can make them much longer, and each job has a deadline of its own.
 JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
+    "checkpoints": Section("saves and loads of a model by URL against s3torchconnector", 3600),
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
@@ -81,7 +82,7 @@ def arguments() -> argparse.Namespace:
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
-        f"`loaders` installs LitData and s3torchconnector below {CACHE}, and MinIO with tests/servers/install.\n"
+        f"`loaders` and `checkpoints` install their peers below {CACHE}, and MinIO with tests/servers/install.\n"
         "`gateway` installs only MinIO.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
@@ -180,10 +181,10 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         return ["env", f"SERVERS={servers}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
-        if name == "loaders":
+        if name in ("loaders", "checkpoints"):
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
-            if "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):
+            if name == "loaders" and "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):
                 variables.append(f"RUST_LOADER={rust_loader()}")
         if name == "index":
             variables.append(f"INDEX_GENERATOR={index_generator()}")

@@ -49,7 +49,7 @@ def systems(text: str) -> list[str]:
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("loaders, scattered, scale, metadata, changes, index, serial and mounts").add_argument
+    add = parser.add_argument_group("sections that repeat their runs").add_argument
     add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; with --tiny 1)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
     add = parser.add_argument_group("loaders, scattered and serial").add_argument
