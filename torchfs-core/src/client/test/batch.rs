@@ -70,7 +70,7 @@ async fn replicas_fetch_a_plan_once_and_one_that_stands_still_only_delays_the_ot
         assert!(batch.read_to_end().await[0].as_ref().unwrap()[..] == content[100..][..LEN as usize]);
     };
     tokio::join!(load(plan(), 0), load(plan(), 1), load(plan(), 2));
-    assert_eq!(client.traffic().received_bytes * 10 / LEN, 10);
+    assert_eq!(client.inner.requests.storage_bytes()[0] * 10 / LEN, 10);
 
     let (stalled, began) = (plan(), tokio::time::Instant::now());
     load(plan(), 0).await;

@@ -30,8 +30,13 @@ struct LazyRig {
 impl LazyRig {
     /// The files are named by their index.
     async fn new(contents: &[Bytes]) -> LazyRig {
-        let (cluster, server) = (ClientRig::new().await, MockHub::start().await);
-        let (proxy, client) = (TestProxy::start(server.address()).await, cluster.client().await);
+        let cluster = ClientRig::new().await;
+        LazyRig::with_client(cluster.client().await, cluster, contents).await
+    }
+
+    async fn with_client(client: Client, cluster: ClientRig, contents: &[Bytes]) -> LazyRig {
+        let server = MockHub::start().await;
+        let proxy = TestProxy::start(server.address()).await;
         let url = ObjectUrl::parse(&format!("http://{}/files/", proxy.address())).expect("a URL");
         let source = ObjectSource::open(&url, &server.access(proxy.address())).expect("opens");
         let record = origin_record(&source).await.expect("has no secrets");
@@ -92,7 +97,10 @@ async fn concurrent_readers_fetch_an_object_once_and_it_is_stored_under_its_vers
 
 #[tokio::test]
 async fn a_fill_gets_the_present_code_of_its_directory() {
-    let (rig, code) = (LazyRig::new(&contents(2, 5000)).await, "3+3".parse().expect("a code"));
+    // The hooks of the rig pass on only the queries of earlier releases.
+    let (cluster, meta) = (ClientRig::new().await, Arc::new(super::StandaloneMetaStore::with_nodes(6)));
+    let client = Client::builder().build_with(meta, cluster.stores.clone()).await.expect("a client");
+    let (rig, code) = (LazyRig::with_client(client, cluster, &contents(2, 5000)).await, "3+3".parse().expect("a code"));
     rig.client.set_profile("/", code).await.expect("sets");
     assert!(join_all(["/0", "/1"].map(|path| rig.client.read_file(path))).await.iter().all(Result::is_ok));
     rig.client.unlink("/1").await.expect("removes");
