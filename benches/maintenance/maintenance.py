@@ -52,7 +52,8 @@ def arguments():
     parser.add_argument("--files", type=float, default=1, metavar="FACTOR", help="factor for the number of files in the other cases")
     parser.add_argument("--directory", type=Path, metavar="DIR", help="where the clusters are created (default: $TMPDIR)")
     parser.add_argument("--binary", type=Path, default=REPOSITORY / "target/release/torchfs", help="the torchfs to run")
-    parser.add_argument("--minutes", type=int, default=40, metavar="N", help="duration of `churn` (default 40)")
+    # Metadata keeps its answers to each client for an hour, so it grows for at least that long.
+    parser.add_argument("--minutes", type=int, default=150, metavar="N", help="duration of `churn` (default 150)")
     options = parser.parse_args()
     if unknown := set(options.cases) - set(CASES):
         parser.error(f"unknown: {', '.join(unknown)}")
