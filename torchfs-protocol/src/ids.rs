@@ -115,7 +115,26 @@ const BLOCK_HASHES_INDEX: u8 = 128;
 /// Added to the index of a shard, it names the proven chunks of that shard. Nodes of earlier releases find no such shard.
 const PROVEN_CHUNKS_INDEX: u8 = 192;
 
+/// Added to the index of a shard, it names bare ranges of that shard. Nodes of earlier releases find no such shard.
+const BARE_RANGES_INDEX: u8 = 64;
+
 impl ShardId {
+    /// Names this shard in a read that returns exactly its range, unverified and without checksums or a proof. A store that
+    /// knows no such reads returns `NotFound`. After any error, a read of proven chunks tells the reason.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bare_ranges(self) -> ShardId {
+        ShardId { index: self.index | BARE_RANGES_INDEX, ..self }
+    }
+
+    /// Returns the shard whose [bare ranges](ShardId::bare_ranges) this id names. `None` for any other id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bare_shard(self) -> Option<ShardId> {
+        let index = self.index.checked_sub(BARE_RANGES_INDEX).filter(|_| self.index < BLOCK_HASHES_INDEX)?;
+        Some(ShardId { index, ..self })
+    }
+
     /// Names the [block hashes](crate::integrity) of this shard. Storage nodes serve them like a shard.
     #[must_use]
     pub fn block_hashes(self) -> ShardId {
@@ -146,7 +165,7 @@ impl ShardId {
     /// Returns the shard from which a read of this id is answered.
     #[cfg(feature = "network")]
     pub(crate) fn stored_shard(self) -> ShardId {
-        self.proven_shard().or(self.hashed_shard()).unwrap_or(self)
+        self.proven_shard().or(self.hashed_shard()).or(self.bare_shard()).unwrap_or(self)
     }
 }
 

@@ -7,9 +7,14 @@
 //! The leaves of the tree are *chunks* of 1 KiB. A node computes the *Merkle proof* of any range of chunks from the
 //! blocks around it and the block hashes. So a reader verifies a small range without receiving the rest of its blocks.
 
+#[cfg(feature = "network")]
+mod file_hashes;
 mod proof;
 mod read_key;
 
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub use file_hashes::{FileHash, FileHashes};
 #[cfg(feature = "network")]
 pub(crate) use proof::prove;
 #[doc(hidden)]

@@ -9,7 +9,10 @@ use super::entry::{CacheEntry, EntryHold};
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::{RoomFor, Shared, disk};
 use crate::error::{Error, ErrorKind, IoContext, Result};
+use crate::direct_io::AlignedBuffer;
 use bytes::Bytes;
+use rustix::fs::Advice;
+use std::os::unix::fs::FileExt;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::fs::File;
@@ -140,27 +143,40 @@ impl Shared {
         Ok(file)
     }
 
-    /// Reads those entries that are intact members, with one call for each run of neighbours. Blocks on the disk.
+    /// Reads those entries that are intact members, into one buffer. The disk gets all runs of neighbours at once. Blocks.
     pub(super) fn read_members(&self, holds: &[&EntryHold]) -> Vec<Option<Bytes>> {
         let place_of = |(at, hold): (usize, &&EntryHold)| Some((hold.entry.state().place?, hold.entry.len, at));
         let mut members: Vec<_> = holds.iter().enumerate().filter_map(place_of).collect();
         members.sort_unstable();
         let (mut contents, now) = (vec![None; holds.len()], self.buffers.tick());
+        let mut runs = Vec::new();
         for run in members.chunk_by(|one, next| are_adjacent((one.0, one.1), next.0)) {
             let ((first, ..), (last, last_len, _)) = (run[0], run[run.len() - 1]);
-            let range = u64::from(first.offset)..u64::from(last.offset) + last_len;
-            let read = self.open_segment(first.segment).and_then(|file| disk::read_range(&file, range));
-            let Ok(bytes) = read else { continue };
-            let padding = bytes.len() as u64 - run.iter().map(|(_, len, _)| len).sum::<u64>();
-            let is_shared = padding <= bytes.len() as u64 / PADDING_PART;
-            for &(place, len, at) in run {
-                let start = (place.offset - first.offset) as usize;
-                let content = bytes.slice(start..start + len as usize);
-                if holds[at].entry.confirm_member(place, &content, now) {
-                    self.counters.cache_bytes.add(len);
-                    contents[at] = Some(if is_shared { content } else { Bytes::copy_from_slice(&content) });
+            let len = u64::from(last.offset - first.offset) + last_len;
+            if let Ok(file) = self.open_segment(first.segment) {
+                // Advice changes no result, and a file system may refuse it.
+                let _ = rustix::fs::fadvise(&file, first.offset.into(), len.try_into().ok(), Advice::WillNeed);
+                runs.push((first, len as usize, run));
+            }
+        }
+        let (mut buffer, mut filled) = (AlignedBuffer::take(runs.iter().map(|(_, len, _)| len).sum()), 0);
+        let mut intact = Vec::with_capacity(members.len());
+        for (first, len, run) in runs {
+            let file = self.open_segment(first.segment);
+            if file.is_ok_and(|file| file.read_exact_at(&mut buffer[filled..filled + len], first.offset.into()).is_ok()) {
+                for &(place, len, at) in run {
+                    let start = filled + (place.offset - first.offset) as usize;
+                    let range = start..start + len as usize;
+                    intact.extend(holds[at].entry.confirm_member(place, &buffer[range.clone()], now).then_some((at, range)));
                 }
             }
+            filled += len;
+        }
+        let (bytes, used) = (buffer.into_bytes(), intact.iter().map(|(_, range)| range.len() as u64).sum());
+        let is_shared = (filled as u64).saturating_sub(used) <= filled as u64 / PADDING_PART;
+        self.counters.cache_bytes.add(used);
+        for (at, range) in intact {
+            contents[at] = Some(if is_shared { bytes.slice(range) } else { Bytes::copy_from_slice(&bytes[range]) });
         }
         contents
     }

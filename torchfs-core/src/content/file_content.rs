@@ -148,7 +148,7 @@ impl FileContent {
             let message = format!("bytes {range:?} are not inside a file of {} bytes", self.attr.size);
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        Ok(FileRange { key: self.key(), parts: self.locate(range.clone())?, range })
+        Ok(FileRange { key: self.key(), parts: self.locate(range.clone())?, range, hash: None })
     }
 
     /// The ranges that are stored, in the cluster or at an origin, in order, one for each location. All other bytes are holes.

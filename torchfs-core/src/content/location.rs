@@ -1,6 +1,7 @@
 //! [`Location`]: where bytes of a file are. [`FileRange`] is a range of a file with its locations.
 
 use crate::ids::FileKey;
+use crate::integrity::FileHash;
 use crate::layout::{Profile, Stripe};
 use crate::meta::OriginObjectId;
 use parking_lot::Mutex;
@@ -54,12 +55,18 @@ pub struct FileRange {
     pub(super) range: Range<u64>,
     /// Ranges of the file, in order. They cover `range`.
     pub(super) parts: Vec<(Range<u64>, Location)>,
+    /// That of all its bytes, if it has one part.
+    pub(super) hash: Option<FileHash>,
 }
 
 impl FileRange {
     /// A range that has one location.
     pub(crate) fn at(key: FileKey, range: Range<u64>, location: Location) -> Self {
-        FileRange { key, range: range.clone(), parts: vec![(range, location)] }
+        FileRange { key, range: range.clone(), parts: vec![(range, location)], hash: None }
+    }
+
+    pub(crate) fn with_hash(self, hash: Option<FileHash>) -> Self {
+        FileRange { hash, ..self }
     }
 
     /// The bytes of this range that are inside `range`.
@@ -75,7 +82,7 @@ impl FileRange {
             };
             Some((inside, location))
         };
-        FileRange { key: self.key, parts: self.parts.iter().filter_map(cut).collect(), range }
+        FileRange { key: self.key, parts: self.parts.iter().filter_map(cut).collect(), range, hash: None }
     }
 
     /// The parts at an origin that this range needs.

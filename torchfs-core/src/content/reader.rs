@@ -99,6 +99,11 @@ impl RangeReader {
         }
     }
 
+    /// Storage, unless another source comes before it.
+    pub(crate) fn direct_stripes(&self) -> Option<&StripeIo> {
+        self.usable_group().is_none().then_some(&self.stripes)
+    }
+
     /// The source before storage, if there is one.
     fn usable_group(&self) -> Option<&Arc<GroupReader>> {
         self.group.as_ref().filter(|group| group.has_nodes())
@@ -283,7 +288,7 @@ impl RangeReader {
     pub(crate) fn fetch_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
         // Each read has a target: the index of its range, and its offset in that range.
         let (mut reads, mut targets, mut partial, mut holes) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let at_origins = FuturesUnordered::new();
+        let (at_origins, mut hashes) = (FuturesUnordered::new(), Vec::new());
         for (number, range) in ranges.into_iter().enumerate() {
             let (len, parts_before) = (range.bytes() as usize, reads.len() + at_origins.len());
             for (part, location) in range.parts {
@@ -293,6 +298,7 @@ impl RangeReader {
                     Location::Stripe { stripe, at } => {
                         reads.push(StripeRead { stripe, range: stripe_range(&part, at) });
                         targets.push(target);
+                        hashes.push(range.hash);
                     }
                     Location::Origin(whole) => at_origins.push(self.fetch_lazy(whole, part, target)),
                 }
@@ -303,7 +309,7 @@ impl RangeReader {
         }
         let in_stripes = match self.usable_group() {
             Some(group) => Either::Left(group.read_each(reads, self.intent)),
-            None => Either::Right(self.stripes.read_each(reads)),
+            None => Either::Right(self.stripes.read_each_hashed(reads, hashes)),
         };
         let in_stripes = in_stripes.map(move |(read, answer)| (targets[read], answer));
         let stored = stream::select(in_stripes, at_origins).filter_map(move |((number, offset), answer)| {

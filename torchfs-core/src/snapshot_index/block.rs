@@ -3,6 +3,7 @@
 use super::{BLOCK_ROWS, PATH_BYTES_MAX, damaged};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
+use crate::integrity::FileHash;
 use crate::layout::Stripe;
 use crate::meta::FROZEN_VERSION;
 use crate::policy::DataFile;
@@ -19,6 +20,7 @@ pub(crate) struct IndexRow {
     pub ino: InodeId,
     pub size: u64,
     pub place: RowPlace,
+    pub hash: Option<FileHash>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +75,7 @@ struct LastRow {
 pub(super) struct BlockEncoder {
     stripes: Vec<Arc<Stripe>>,
     rows: Vec<u8>,
+    hashes: Vec<Option<FileHash>>,
     last: LastRow,
 }
 
@@ -117,6 +120,7 @@ impl BlockEncoder {
         let (shared, middle) = ((start as u32, end as u32), &row.path[start..row.path.len() - end]);
         let ino_step = row.ino.0.wrapping_sub(self.last.ino).cast_signed();
         self.last.ino = row.ino.0;
+        self.hashes.push(row.hash);
         self.last.path.clone_from(&row.path);
         append(&EncodedRow { shared, middle, ino_step, size: row.size, place }, &mut self.rows)
     }
@@ -128,16 +132,27 @@ impl BlockEncoder {
 
     /// Appends the block, and begins the next one.
     pub fn finish(&mut self, out: &mut Vec<u8>) -> Result<()> {
-        let BlockEncoder { stripes, rows, .. } = std::mem::take(self);
+        let BlockEncoder { stripes, rows, mut hashes, .. } = std::mem::take(self);
         append(&stripes.iter().map(Arc::as_ref).collect::<Vec<&Stripe>>(), out)?;
         out.extend(rows);
+        while hashes.pop_if(|hash| hash.is_none()).is_some() {}
+        out.extend(hashes.iter().flat_map(|hash| hash.unwrap_or_default().0));
+        out.extend((hashes.len() as u16).to_le_bytes());
         Ok(())
     }
+}
+
+/// The hashes of the first rows, at the end of a block. Release 0.4 neither writes nor reads them.
+pub(super) fn hashes_of_block(bytes: &[u8]) -> Option<&[[u8; 16]]> {
+    let (rest, count) = bytes.split_last_chunk()?;
+    let all = rest.as_rchunks().1;
+    all.get(all.len().checked_sub(u16::from_le_bytes(*count).into())?..)
 }
 
 /// Decodes the rows whose paths `is_wanted` accepts, until it has `count` of them.
 pub(crate) fn decode_block(
     bytes: &[u8],
+    hashes: &[[u8; 16]],
     count: usize,
     mut is_wanted: impl FnMut(&[u8]) -> bool,
 ) -> Result<Vec<IndexRow>> {
@@ -145,7 +160,7 @@ pub(crate) fn decode_block(
     let (stripes, mut rest) = postcard::take_from_bytes::<Vec<Stripe>>(bytes).map_err(unreadable)?;
     let stripes: Vec<Arc<Stripe>> = stripes.into_iter().map(Arc::new).collect();
     let (mut last, mut found) = (LastRow::default(), Vec::with_capacity(count));
-    for _ in 0..BLOCK_ROWS {
+    for number in 0..BLOCK_ROWS as usize {
         if found.len() == count {
             break;
         }
@@ -154,7 +169,8 @@ pub(crate) fn decode_block(
         let at = last.advance(&row).ok_or_else(|| damaged("a row does not follow the one before"))?;
         if is_wanted(&last.path) {
             let place = place_of(&row, at, &stripes).ok_or_else(|| damaged("a row has an impossible place"))?;
-            found.push(IndexRow { path: last.path.clone(), ino: InodeId(last.ino), size: row.size, place });
+            let hash = hashes.get(number).and_then(|&hash| FileHash(hash).if_known());
+            found.push(IndexRow { path: last.path.clone(), ino: InodeId(last.ino), size: row.size, place, hash });
         }
     }
     if found.len() == count { Ok(found) } else { Err(damaged("a block lacks rows")) }

@@ -35,6 +35,9 @@ pub(crate) struct IndexHead {
     /// Where the attributes are. It follows the other fields, and indexes of release 0.4 end before it.
     #[serde(skip)]
     pub attributes: Option<Range<u64>>,
+    /// Whether blocks end with hashes. It follows `attributes`.
+    #[serde(skip)]
+    pub(super) has_hashes: bool,
 }
 
 /// A directory, and what is directly in it besides rows.
@@ -112,7 +115,7 @@ impl IndexHead {
     /// Appends the head and the trailer. `start` is their offset in the index.
     pub(super) fn encode(&self, start: u64, out: &mut Vec<u8>) -> Result<()> {
         let before = out.len();
-        append(&(self, &self.attributes), out)?;
+        append(&(self, &self.attributes, self.has_hashes), out)?;
         if (out.len() - before) as u64 > HEAD_BYTES_MAX {
             return Err(Error::new(ErrorKind::TooLarge, "the snapshot has too many directories for an index"));
         }
@@ -127,9 +130,12 @@ impl IndexHead {
             return Err(damaged("its head has a wrong checksum"));
         }
         let unreadable = |_| damaged("its head cannot be decoded");
-        let (mut head, rest): (IndexHead, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
+        let (mut head, mut rest): (IndexHead, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
         if !rest.is_empty() {
-            head.attributes = postcard::from_bytes(rest).map_err(unreadable)?;
+            (head.attributes, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
+        }
+        if !rest.is_empty() {
+            head.has_hashes = postcard::from_bytes(rest).map_err(unreadable)?;
         }
         let fits = |range: &Range<u64>| {
             range.end <= start && range.start < range.end && range.end - range.start <= HEAD_BYTES_MAX

@@ -45,6 +45,7 @@ fn write(
             ino,
             size: size.into(),
             place: if size == 0 { RowPlace::Nowhere } else { stored },
+            hash: (size % 7 == 3).then(|| crate::integrity::FileHash::of(path.as_bytes())),
         };
         place.1 += size;
         writer.add_file(&row).unwrap();

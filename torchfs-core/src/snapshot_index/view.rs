@@ -2,7 +2,7 @@
 //!
 //! A *position* counts the rows of the view. A *rank* counts the rows of its kinds in the whole table.
 
-use super::block::{IndexRow, RowPlace, decode_block};
+use super::block::{IndexRow, RowPlace, decode_block, hashes_of_block};
 use super::head::{IndexHead, IndexedArchive, IndexedDirectory, RowTable};
 use super::kinds::{KindSet, is_of_macos};
 use super::{BLOCK_ROWS, damaged};
@@ -225,7 +225,7 @@ impl IndexView {
         let below = &self.head.archives[self.archive_numbers()];
         let found = &below[below.binary_search_by_key(&path, |it| &it.path[self.prefix.len()..]).ok()?];
         let (ino, place) = (InodeId(found.ino), RowPlace::Extents(found.extents.clone()));
-        Some(IndexRow { path: path.to_vec(), ino, size: found.size, place })
+        Some(IndexRow { path: path.to_vec(), ino, size: found.size, place, hash: None })
     }
 
     /// The path of one of its directories as a prefix, and its inode.
@@ -286,7 +286,9 @@ impl IndexView {
         let takes_all =
             self.selection.suffixes.is_none() || self.block_ranks[block + 1] - self.block_ranks[block] == BLOCK_ROWS;
         let (kinds, mut wanted, mut passed) = (&self.head.table(of).kinds, offsets.iter().peekable(), 0);
-        let mut rows = decode_block(bytes, offsets.len(), |path| {
+        let hashes = if self.head.has_hashes { hashes_of_block(bytes) } else { Some(&[][..]) };
+        let hashes = hashes.ok_or_else(|| damaged("a block lacks hashes"))?;
+        let mut rows = decode_block(bytes, hashes, offsets.len(), |path| {
             let is_chosen = takes_all || self.kinds.has(kinds.of(path));
             passed += u32::from(is_chosen);
             is_chosen && wanted.next_if(|&&offset| offset + 1 == passed).is_some()

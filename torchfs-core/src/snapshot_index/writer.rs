@@ -8,6 +8,7 @@ use super::{BLOCK_ROWS, damaged};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::integrity::FileHash;
 use crate::meta::{Attr, FileKind};
 use rustc_hash::FxHashMap;
 use std::ops::Range;
@@ -92,7 +93,7 @@ impl IndexWriter {
     }
 
     /// Adds the entries in the order of the bytes of their paths. Returns whether this one is an archive.
-    pub fn add(&mut self, path: &[u8], ino: InodeId, content: &FileContent) -> Result<bool> {
+    pub fn add(&mut self, path: &[u8], ino: InodeId, content: &FileContent, hash: Option<FileHash>) -> Result<bool> {
         let attr = content.attr();
         if attr.kind != FileKind::File {
             let number = self.add_name(path)? as usize;
@@ -126,7 +127,7 @@ impl IndexWriter {
                 RowPlace::Extents(extents)
             }
         };
-        self.add_file(&IndexRow { path: path.to_vec(), ino, size: attr.size, place })?;
+        self.add_file(&IndexRow { path: path.to_vec(), ino, size: attr.size, place, hash })?;
         self.attributes.add_file(attr)?;
         if self.files.rows.is_multiple_of(BLOCK_ROWS) {
             self.attributes.end_block(self.output.end(), &mut self.output.bytes);
@@ -150,6 +151,7 @@ impl IndexWriter {
             ino: InodeId(0),
             size: size.into(),
             place: RowPlace::Archive(number, offset),
+            hash: None,
         };
         for row in members.into_iter().flatten().map(row) {
             let kind = self.members.table.kinds.add(&row.path);
@@ -183,7 +185,7 @@ impl IndexWriter {
         (0..).zip(&sorted).for_each(|(number, (arrival, _))| numbers[*arrival] = number);
         files.segments.iter_mut().for_each(|segment| segment.owner = numbers[segment.owner as usize]);
         let directories = sorted.into_iter().map(|(_, directory)| directory).collect();
-        IndexHead { directories, archives, files, members, samples, attributes }
+        IndexHead { directories, archives, files, members, samples, attributes, has_hashes: true }
             .encode(output.end(), &mut output.bytes)?;
         Ok(output.bytes)
     }

@@ -24,6 +24,7 @@ pub(super) struct BlockRead {
     shard_bytes: u32,
     /// `None` if an earlier release wrote the stripe.
     hash: Option<ShardHash>,
+    pub(super) is_bare: bool,
 }
 
 impl BlockRead {
@@ -31,12 +32,21 @@ impl BlockRead {
     pub(super) fn new(stripe: &Stripe, index: usize, range: &Range<u32>) -> Self {
         let (shard_bytes, hash) = (stripe.shape.shard_len(index) as u32, stripe.hash(index));
         let widen = if hash.is_some() { widen_to_chunks } else { widen_to_blocks };
-        BlockRead { shard: stripe.shard(index), range: widen(range, shard_bytes), shard_bytes, hash }
+        BlockRead { shard: stripe.shard(index), range: widen(range, shard_bytes), shard_bytes, hash, is_bare: false }
+    }
+
+    /// A read of exactly `range`, which the caller verifies.
+    pub(super) fn bare(stripe: &Stripe, index: usize, range: &Range<u32>) -> Self {
+        BlockRead { range: range.clone(), is_bare: true, ..BlockRead::new(stripe, index, range) }
     }
 
     /// The request to the node.
     pub(super) fn request(&self) -> ShardRead {
-        let shard = if self.needs_proof() { self.shard.proven_chunks() } else { self.shard };
+        let shard = match self.shard {
+            shard if self.is_bare => shard.bare_ranges(),
+            shard if self.needs_proof() => shard.proven_chunks(),
+            shard => shard,
+        };
         ShardRead { shard, range: self.range.clone() }
     }
 
@@ -90,14 +100,13 @@ impl BlockRead {
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
         let (bytes, proof) = answer.data.split_at(len);
-        let verify = || {
-            if !self.needs_proof() {
-                verify_blocks(bytes, &answer.checksums)?;
-            }
-            let Some(hash) = self.hash else { return Ok(()) };
-            hash.verify_chunks(self.shard_bytes as usize, offset as usize, bytes, proof)
+        let verified = match self.hash.map(|it| it.verify_chunks(self.shard_bytes as usize, offset as usize, bytes, proof)) {
+            None => verify_blocks(bytes, &answer.checksums),
+            // The checksums tell damage on the way from a node that has altered the bytes.
+            Some(Err(altered)) if !self.needs_proof() => verify_blocks(bytes, &answer.checksums).and(Err(altered)),
+            Some(verified) => verified,
         };
-        verify().inspect_err(|_| CLIENT_CHECKSUM_FAILURES.increment(1))?;
+        verified.inspect_err(|_| CLIENT_CHECKSUM_FAILURES.increment(1))?;
         Ok(answer.data.slice(..len))
     }
 }

@@ -3,20 +3,26 @@
 //! Small ranges of a node share one `get_many`. Ranges that make up a long span of a stripe are read as one, so that any k
 //! shards will do. Ranges that fail are read again by [`StripeIo::read`], which handles all failures. The caller bounds
 //! the memory by how much it requests.
+//!
+//! All pieces of a batch are one array, sorted by location. A read that arrives in one piece has no state of its own.
 
 use super::block_read::BlockRead;
 use super::fetch::check_range;
 use super::flow::{ReadRoute, RequestSlot};
 use super::range_read::StripeRangeRead;
 use super::{StripeIo, StripeRead, join, offload, run_as_task};
-use crate::error::Result;
-use crate::ids::{NodeId, StripeId};
+use crate::error::{ErrorKind, Result};
+use crate::ids::{NodeId, ShardId};
+use crate::integrity::FileHash;
+use crate::shard::ShardBlocks;
 use crate::layout::{ShardRange, Stripe};
 use crate::settings::GET_MANY_MAX;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt, TryStreamExt};
-use std::collections::{BTreeMap, VecDeque};
+use rustc_hash::FxHashMap;
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Minimum length of a span. A shorter one gains little from the choice of shards.
@@ -26,25 +32,69 @@ const SPAN_GAP_PARTS: usize = 16;
 /// Maximum number of failed ranges that are read again at once, and of ranges of a late request that are restored at once.
 const RETRIES_IN_FLIGHT: usize = 16;
 
-/// Bytes of a stripe that are fetched together, and the reads that need some of them.
+/// What one read needs of one shard.
 #[derive(Debug)]
-struct SharedRange {
+struct ReadPiece {
+    node: NodeId,
+    shard: ShardId,
+    /// The bytes of the shard.
+    range: Range<u32>,
+    read: usize,
+    /// Set for a bare range.
+    hash: Option<FileHash>,
+}
+
+/// Neighbouring pieces, which are fetched as one range.
+#[derive(Debug)]
+struct PieceRun {
     stripe: Arc<Stripe>,
-    /// Offset of the first byte in the stripe.
-    start: u32,
-    readers: Vec<usize>,
+    block: BlockRead,
+    pieces: Range<usize>,
 }
 
 /// One `get_many`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct NodeRequest {
-    reads: Vec<(Arc<Stripe>, BlockRead)>,
-    ranges: Vec<SharedRange>,
-    bytes: u64,
+    /// Those of the whole batch.
+    pieces: Arc<[ReadPiece]>,
+    runs: Vec<PieceRun>,
 }
 
-/// A [`SharedRange`] and its bytes, in pieces. `None` if it could not be read.
-type ArrivedRange = (SharedRange, Option<Vec<Bytes>>);
+/// The number of a read, an offset in its stripe, and its bytes from there. They are empty if they could not be read.
+type ArrivedPiece = (usize, u32, Bytes);
+
+impl NodeRequest {
+    fn bytes(&self) -> usize {
+        self.runs.iter().map(|run| run.block.range.len()).sum()
+    }
+
+    /// The pieces of a run, each with its place in the run's bytes.
+    fn pieces_of(&self, run: &PieceRun) -> impl Iterator<Item = (&ReadPiece, Range<usize>)> {
+        let start = run.block.range.start;
+        let place = move |range: &Range<u32>| (range.start - start) as usize..(range.end - start) as usize;
+        self.pieces[run.pieces.clone()].iter().map(move |piece| (piece, place(&piece.range)))
+    }
+
+    fn verify(&self, run: &PieceRun, answer: ShardBlocks) -> Option<Bytes> {
+        if self.pieces[run.pieces.start].hash.is_none() {
+            return run.block.verify(answer).ok();
+        }
+        let matches = |(piece, place): (&ReadPiece, Range<usize>)| answer.data.get(place).map(FileHash::of) == piece.hash;
+        self.pieces_of(run).all(matches).then_some(answer.data.0)
+    }
+
+    fn cut(&self, answers: &[Option<Bytes>]) -> Vec<ArrivedPiece> {
+        let mut arrived = Vec::with_capacity(self.runs.len());
+        for (run, answer) in self.runs.iter().zip(answers.iter().chain(std::iter::repeat(&None))) {
+            let shard_start = u32::from(run.block.shard.index) * run.stripe.shape.shard_bytes;
+            arrived.extend(self.pieces_of(run).map(|(piece, place)| {
+                let bytes = answer.as_ref().map(|bytes| bytes.slice(place)).unwrap_or_default();
+                (piece.read, shard_start + piece.range.start, bytes)
+            }));
+        }
+        arrived
+    }
+}
 
 impl StripeIo {
     /// Reads many ranges with few requests. Ranges that fail are read by [`StripeIo::read`]. The answers are in the order
@@ -57,54 +107,64 @@ impl StripeIo {
 
     /// As [`StripeIo::read_many`], but returns each answer as soon as it is complete, with the index of its read.
     pub fn read_each(&self, reads: Vec<StripeRead>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
-        stream::once(async move { BatchRead::start(self, reads) }).flat_map(|many| {
+        self.read_each_hashed(reads, Vec::new())
+    }
+
+    /// As [`StripeIo::read_each`]. A read that has a hash at its index in `hashes` is fetched as a bare range.
+    pub(crate) fn read_each_hashed(
+        &self,
+        reads: Vec<StripeRead>,
+        hashes: Vec<Option<FileHash>>,
+    ) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
+        stream::once(async move { Box::new(BatchRead::start(self, reads, &hashes)) }).flat_map(|many| {
             stream::unfold(many, |mut many| async move { many.next().await.map(|answer| (answer, many)) })
         })
     }
 
-    /// Returns the bytes of each read of a request, from its node or, if that is late, from other shards.
-    async fn fetch_request(self, slot: RequestSlot, reads: Vec<(Arc<Stripe>, BlockRead)>) -> Vec<Option<Bytes>> {
+    /// Returns the bytes of each run of a request, from its node or, if that is late, from other shards.
+    async fn fetch_request(self, slot: RequestSlot, request: Arc<NodeRequest>) -> Vec<Option<Bytes>> {
         slot.admitted().await;
         let route = slot.route();
         let restored = async {
             if route == ReadRoute::Send {
-                let restoring = |(stripe, read): &(Arc<Stripe>, BlockRead)| {
-                    read.range.len() as u64 * u64::from(stripe.shape.profile.data)
-                };
-                slot.late(reads.iter().map(restoring).sum()).await;
+                let restoring = |run: &PieceRun| run.block.range.len() as u64 * u64::from(run.stripe.shape.profile.data);
+                slot.late(request.runs.iter().map(restoring).sum()).await;
             }
-            self.restore(&reads).await
+            self.restore(&request.runs).await
         };
         if route == ReadRoute::Bypass {
             return restored.await.unwrap_or_default();
         }
         tokio::select! {
             biased;
-            answers = self.get_many(&slot, &reads) => answers,
+            answers = self.get_many(&slot, request.clone()) => answers,
             Some(restored) = restored => restored,
         }
     }
 
-    /// Returns the undamaged ranges of a request. [`StripeIo::read`] reads the others again and reports the reason.
-    async fn get_many(&self, slot: &RequestSlot, reads: &[(Arc<Stripe>, BlockRead)]) -> Vec<Option<Bytes>> {
-        let (node, reads) = (slot.node(), reads.iter().map(|(_, read)| read.clone()).collect::<Vec<_>>());
+    /// Returns the undamaged runs of a request. [`StripeIo::read`] reads the others again and reports the reason.
+    async fn get_many(&self, slot: &RequestSlot, request: Arc<NodeRequest>) -> Vec<Option<Bytes>> {
+        let node = slot.node();
         let verified = slot.run(async move {
-            let store = self.shared.stores.store(node).await?;
+            let (store, runs) = (self.shared.stores.store(node).await?, &request.runs);
             let answers = if self.is_scoped() {
-                let requests = reads.iter().map(BlockRead::keyed_request).collect::<Result<Vec<_>>>()?;
+                let requests = runs.iter().map(|run| run.block.keyed_request()).collect::<Result<Vec<_>>>()?;
                 store.get_with_keys(requests).await?
             } else {
-                let requests = reads.iter().map(BlockRead::request).collect();
+                let requests = runs.iter().map(|run| run.block.request()).collect();
                 store.get_many(requests).await?
             };
-            if answers.len() != reads.len() {
-                tracing::warn!(%node, asked = reads.len(), answered = answers.len(), "answers are missing");
+            if answers.len() != runs.len() {
+                tracing::warn!(%node, asked = runs.len(), answered = answers.len(), "answers are missing");
                 return Ok(Vec::new());
             }
-            let bytes = reads.iter().map(|read| read.range.len()).sum();
-            let verify =
-                move || reads.iter().zip(answers).map(|(read, answer)| read.verify(answer.ok()?).ok()).collect();
-            offload(bytes, verify).await
+            if runs[0].block.is_bare && answers.iter().all(|it| matches!(it, Err(it) if it.kind() == ErrorKind::NotFound)) {
+                self.shared.without_bare_ranges.note(node);
+            }
+            offload(request.bytes(), move || {
+                request.runs.iter().zip(answers).map(|(run, answer)| request.verify(run, answer.ok()?)).collect()
+            })
+            .await
         });
         verified.await.unwrap_or_else(|error| {
             tracing::debug!(%node, %error, "reading many shards failed; reading them one by one");
@@ -112,54 +172,42 @@ impl StripeIo {
         })
     }
 
-    /// Restores all reads of a request without its node. `None` if one cannot be restored.
-    async fn restore(&self, reads: &[(Arc<Stripe>, BlockRead)]) -> Option<Vec<Option<Bytes>>> {
+    /// Restores all runs of a request without its node. `None` if one cannot be restored.
+    async fn restore(&self, runs: &[PieceRun]) -> Option<Vec<Option<Bytes>>> {
         let mut restoring = Vec::new();
-        for (stripe, read) in reads {
-            let piece = ShardRange { index: read.shard.index, range: read.range.clone() };
+        for PieceRun { stripe, block, .. } in runs {
+            let piece = ShardRange { index: block.shard.index, range: block.range.clone() };
             restoring.push(StripeRangeRead::from_other_shards(&self.shared, stripe, piece).run().boxed());
         }
         let restored: Vec<Bytes> =
             stream::iter(restoring).buffered(RETRIES_IN_FLIGHT).try_concat().boxed().await.ok()?;
         Some(restored.into_iter().map(Some).collect())
     }
-}
 
-/// One read of a batch.
-#[derive(Debug)]
-struct PartialRead {
-    read: StripeRead,
-    /// Number of shared ranges that it waits for.
-    missing: usize,
-    /// The bytes that have arrived, with their offsets in the stripe.
-    pieces: Vec<(u32, Bytes)>,
-}
-
-impl PartialRead {
-    /// Keeps its part of bytes that begin at `start` of the stripe.
-    fn add(&mut self, start: u32, bytes: &Bytes) {
-        let (from, to) = (self.read.range.start.max(start), self.read.range.end.min(start + bytes.len() as u32));
-        if from < to {
-            self.pieces.push((from, bytes.slice((from - start) as usize..(to - start) as usize)));
-        }
-    }
-
-    /// Its bytes, if they have arrived in one piece.
-    fn take_whole(&mut self) -> Option<Bytes> {
-        let is_whole = matches!(&self.pieces[..], [(_, bytes)] if bytes.len() == self.read.range.len());
-        self.pieces.pop_if(|_| is_whole).map(|(_, bytes)| bytes)
-    }
-
-    /// Joins the pieces, or reads the range again if some are missing.
-    fn finish<'a>(&mut self, io: &'a StripeIo) -> impl Future<Output = Result<Bytes>> + use<'a> {
-        self.pieces.sort_unstable_by_key(|(start, _)| *start);
-        let (read, pieces) = (self.read.clone(), self.pieces.drain(..).map(|(_, bytes)| bytes).collect::<Vec<_>>());
-        async move {
-            check_range(&read.stripe, &read.range)?;
-            match pieces.iter().map(Bytes::len).sum::<usize>() == read.range.len() {
-                true => join(pieces).await,
-                false => Box::pin(io.read(&read.stripe, read.range)).await,
+    /// Reads a span, and returns one piece for each of its readers.
+    async fn read_span(&self, span: StripeRead, readers: Vec<(usize, Range<u32>)>) -> Vec<ArrivedPiece> {
+        let pieces = self.read_pieces(&span.stripe, span.range.clone()).await.unwrap_or_default();
+        let mut arrived = Vec::with_capacity(readers.len());
+        for (read, range) in readers {
+            let (mut start, mut own) = (span.range.start, Vec::new());
+            for piece in &pieces {
+                let (from, to) = (range.start.max(start), range.end.min(start + piece.len() as u32));
+                own.extend((from < to).then(|| piece.slice((from - start) as usize..(to - start) as usize)));
+                start += piece.len() as u32;
             }
+            arrived.push((read, range.start, join(own).await.unwrap_or_default()));
+        }
+        arrived
+    }
+
+    /// Joins the pieces of a read, or reads it again if some are missing.
+    async fn finish_read(&self, read: StripeRead, mut pieces: Vec<(u32, Bytes)>) -> Result<Bytes> {
+        check_range(&read.stripe, &read.range)?;
+        pieces.sort_unstable_by_key(|(start, _)| *start);
+        let pieces: Vec<Bytes> = pieces.into_iter().map(|(_, bytes)| bytes).collect();
+        match pieces.iter().map(Bytes::len).sum::<usize>() == read.range.len() {
+            true => join(pieces).await,
+            false => Box::pin(self.read(&read.stripe, read.range)).await,
         }
     }
 }
@@ -167,148 +215,138 @@ impl PartialRead {
 /// The state of one [`StripeIo::read_each`].
 struct BatchRead<'a> {
     io: &'a StripeIo,
-    reads: Vec<PartialRead>,
-    in_flight: FuturesUnordered<BoxFuture<'a, Vec<ArrivedRange>>>,
-    /// Reads that wait for no range.
+    reads: Vec<StripeRead>,
+    /// The number of pieces that each read waits for.
+    missing: Vec<u32>,
+    in_flight: FuturesUnordered<BoxFuture<'a, Vec<ArrivedPiece>>>,
+    arrived: std::vec::IntoIter<ArrivedPiece>,
+    /// The pieces of the reads that do not arrive whole.
+    partial: FxHashMap<usize, Vec<(u32, Bytes)>>,
+    /// Those of them that wait for no piece.
     ready: VecDeque<usize>,
     finishing: FuturesUnordered<BoxFuture<'a, (usize, Result<Bytes>)>>,
 }
 
 impl<'a> BatchRead<'a> {
-    fn start(io: &'a StripeIo, reads: Vec<StripeRead>) -> Self {
-        let locate = |read: StripeRead| StripeRead { stripe: io.shared.relocated.locate(&read.stripe), ..read };
-        let reads = reads.into_iter().map(|read| PartialRead { read: locate(read), missing: 0, pieces: Vec::new() });
-        let (in_flight, finishing) = (FuturesUnordered::new(), FuturesUnordered::new());
-        let mut batch = BatchRead { io, reads: reads.collect(), in_flight, ready: VecDeque::new(), finishing };
-        let (spans, others) = find_spans(&batch.reads);
-        for (range, end) in spans {
-            batch.expect(&range);
-            let read = async move {
-                let pieces = io.read_pieces(&range.stripe, range.start..end).await.ok();
-                vec![(range, pieces)]
-            };
-            batch.in_flight.push(read.boxed());
+    fn start(io: &'a StripeIo, mut reads: Vec<StripeRead>, hashes: &[Option<FileHash>]) -> Self {
+        reads.iter_mut().for_each(|read| read.stripe = io.shared.relocated.locate(&read.stripe));
+        let (in_flight, mut missing) = (FuturesUnordered::new(), vec![0; reads.len()]);
+        let (spans, others) = find_spans(&reads);
+        for (span, readers) in spans {
+            readers.iter().for_each(|&read| missing[read] += 1);
+            let readers = readers.into_iter().map(|read| (read, reads[read].range.clone())).collect();
+            in_flight.push(io.read_span(span, readers).boxed());
         }
-        for (node, request) in plan(io, &batch.reads, &others) {
-            request.ranges.iter().for_each(|range| batch.expect(range));
-            let slot = io.shared.reads.slot(node, request.bytes, Some(&io.shared.reads.position()));
-            let fetched = run_as_task(io.clone().fetch_request(slot, request.reads)).map(|answers| {
-                let mut answers = answers.unwrap_or_default().into_iter();
-                let arrived = |range| (range, answers.next().flatten().map(|bytes| vec![bytes]));
-                request.ranges.into_iter().map(arrived).collect()
-            });
-            batch.in_flight.push(fetched.boxed());
+        let pieces = sorted_pieces(io, &reads, hashes, &others);
+        pieces.iter().for_each(|piece| missing[piece.read] += 1);
+        for request in plan(io, &reads, &pieces).into_iter().map(Arc::new) {
+            let node = pieces[request.runs[0].pieces.start].node;
+            let slot = io.shared.reads.slot(node, request.bytes() as u64, Some(&io.shared.reads.position()));
+            let fetched = run_as_task(io.clone().fetch_request(slot, request.clone()));
+            in_flight.push(fetched.map(move |answers| request.cut(&answers.unwrap_or_default())).boxed());
         }
-        batch.ready = (0..batch.reads.len()).filter(|&read| batch.reads[read].missing == 0).collect();
-        batch
-    }
-
-    fn expect(&mut self, range: &SharedRange) {
-        range.readers.iter().for_each(|&read| self.reads[read].missing += 1);
+        let ready = (0..reads.len()).filter(|&read| missing[read] == 0).collect();
+        let (arrived, partial, finishing) = Default::default();
+        BatchRead { io, reads, missing, in_flight, arrived, partial, ready, finishing }
     }
 
     async fn next(&mut self) -> Option<(usize, Result<Bytes>)> {
         loop {
+            for (number, start, bytes) in self.arrived.by_ref() {
+                if bytes.len() == self.reads[number].range.len() {
+                    return Some((number, Ok(bytes)));
+                }
+                self.partial.entry(number).or_default().push((start, bytes));
+                self.missing[number] -= 1;
+                self.ready.extend((self.missing[number] == 0).then_some(number));
+            }
             while self.finishing.len() < RETRIES_IN_FLIGHT
                 && let Some(number) = self.ready.pop_front()
             {
-                if let Some(bytes) = self.reads[number].take_whole() {
-                    return Some((number, Ok(bytes)));
-                }
-                self.finishing.push(self.reads[number].finish(self.io).map(move |answer| (number, answer)).boxed());
+                let pieces = self.partial.remove(&number).unwrap_or_default();
+                let finished = self.io.finish_read(self.reads[number].clone(), pieces);
+                self.finishing.push(finished.map(move |answer| (number, answer)).boxed());
             }
             tokio::select! {
                 Some(answer) = self.finishing.next() => return Some(answer),
-                Some(arrived) = self.in_flight.next() => arrived.into_iter().for_each(|range| self.note(range)),
+                Some(arrived) = self.in_flight.next() => self.arrived = arrived.into_iter(),
                 else => return None,
-            }
-        }
-    }
-
-    fn note(&mut self, (range, pieces): ArrivedRange) {
-        for number in range.readers {
-            let (read, mut start) = (&mut self.reads[number], range.start);
-            for piece in pieces.iter().flatten() {
-                read.add(start, piece);
-                start += piece.len() as u32;
-            }
-            read.missing -= 1;
-            if read.missing == 0 {
-                self.ready.push_back(number);
             }
         }
     }
 }
 
-/// Returns the spans, each with its end, and the valid reads that are in none.
-fn find_spans(reads: &[PartialRead]) -> (Vec<(SharedRange, u32)>, Vec<usize>) {
-    let mut by_stripe: BTreeMap<StripeId, Vec<usize>> = BTreeMap::new();
-    for (number, PartialRead { read, .. }) in reads.iter().enumerate() {
-        if check_range(&read.stripe, &read.range).is_ok() && !read.range.is_empty() {
-            by_stripe.entry(read.stripe.id).or_default().push(number);
-        }
-    }
+/// Returns the spans, each with its readers, and the valid reads that are in none.
+fn find_spans(reads: &[StripeRead]) -> (Vec<(StripeRead, Vec<usize>)>, Vec<usize>) {
+    let is_valid = |StripeRead { stripe, range }: &StripeRead| check_range(stripe, range).is_ok() && !range.is_empty();
+    let mut numbers: Vec<usize> = (0..reads.len()).filter(|&number| is_valid(&reads[number])).collect();
+    numbers.sort_by_cached_key(|&number| reads[number].stripe.id);
     let span = |readers: &[usize]| {
-        let ranges = readers.iter().map(|&number| reads[number].read.range.clone());
+        let ranges = readers.iter().map(|&number| reads[number].range.clone());
         let hull = ranges.clone().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))?;
         let is_dense = ranges.map(|range| range.len()).sum::<usize>() >= hull.len() - hull.len() / SPAN_GAP_PARTS;
-        let stripe = reads[readers[0]].read.stripe.clone();
         let is_span = is_dense && hull.len() >= SPAN_BYTES_MIN;
-        is_span.then(|| (SharedRange { stripe, start: hull.start, readers: readers.to_vec() }, hull.end))
+        is_span.then(|| (StripeRead { stripe: reads[readers[0]].stripe.clone(), range: hull }, readers.to_vec()))
     };
     let (mut spans, mut others) = (Vec::new(), Vec::new());
-    for readers in by_stripe.into_values() {
-        match span(&readers) {
+    for readers in numbers.chunk_by(|&one, &next| reads[one].stripe.id == reads[next].stripe.id) {
+        match span(readers) {
             Some(all) => spans.push(all),
-            None => readers.into_iter().for_each(|number| match span(&[number]) {
+            None => readers.iter().for_each(|&number| match span(&[number]) {
                 Some(one) => spans.push(one),
                 None => others.push(number),
             }),
         }
     }
-    spans.sort_by_key(|(range, _)| range.readers[0]);
+    spans.sort_by_key(|(_, readers)| readers[0]);
     (spans, others)
 }
 
-/// Plans the requests for some reads, with adjacent and overlapping ranges of a shard merged. Earlier reads are in earlier
-/// requests. Pieces of shards that were not stored are left out.
-fn plan(io: &StripeIo, reads: &[PartialRead], numbers: &[usize]) -> Vec<(NodeId, NodeRequest)> {
-    let mut pieces: Vec<(NodeId, BlockRead, usize)> = Vec::new();
-    for &number in numbers {
-        let StripeRead { stripe, range } = &reads[number].read;
-        for ShardRange { index, range } in stripe.shape.covering(range.clone()) {
-            let node = stripe.nodes[usize::from(index)];
-            pieces.extend(node.map(|node| (node, BlockRead::new(stripe, index.into(), &range), number)));
+/// The pieces of some reads, without those of shards that were not stored.
+fn sorted_pieces(io: &StripeIo, reads: &[StripeRead], hashes: &[Option<FileHash>], numbers: &[usize]) -> Arc<[ReadPiece]> {
+    let mut pieces = Vec::with_capacity(numbers.len());
+    for &read in numbers {
+        let (StripeRead { stripe, range: whole }, hash) = (&reads[read], hashes.get(read).copied().flatten());
+        for ShardRange { index, range } in stripe.shape.covering(whole.clone()) {
+            let Some(node) = stripe.nodes[usize::from(index)] else { continue };
+            let hash = hash.filter(|_| range.len() == whole.len() && !io.shared.without_bare_ranges.has(node));
+            pieces.push(ReadPiece { node, shard: stripe.shard(index.into()), range, read, hash });
         }
     }
-    pieces.sort_unstable_by_key(|(node, read, _)| (*node, read.shard, read.range.start));
-    let mut merged: Vec<(NodeId, BlockRead, Vec<usize>)> = Vec::new();
-    for (node, read, number) in pieces {
-        if let Some((other, last, readers)) = merged.last_mut()
-            && (*other, last.shard) == (node, read.shard)
-            && last.merge(&read)
-        {
-            readers.push(number);
-        } else {
-            merged.push((node, read, vec![number]));
+    pieces.sort_unstable_by_key(|piece| (piece.node, piece.hash.is_some(), piece.shard, piece.range.start));
+    pieces.into()
+}
+
+/// Plans the requests, with adjacent and overlapping ranges of a shard merged. Earlier reads are in earlier requests.
+fn plan(io: &StripeIo, reads: &[StripeRead], pieces: &Arc<[ReadPiece]>) -> Vec<NodeRequest> {
+    let (mut requests, mut places) = (Vec::<NodeRequest>::new(), 0..);
+    for of_node in pieces.chunk_by(|one, next| (one.node, one.hash.is_some()) == (next.node, next.hash.is_some())) {
+        let mut runs: Vec<PieceRun> = Vec::with_capacity(of_node.len());
+        for (piece, place) in of_node.iter().zip(&mut places) {
+            let (stripe, make) = (&reads[piece.read].stripe, if piece.hash.is_some() { BlockRead::bare } else { BlockRead::new });
+            let block = make(stripe, piece.shard.index.into(), &piece.range);
+            if let Some(last) = runs.last_mut()
+                && last.block.shard == block.shard
+                && last.block.merge(&block)
+            {
+                last.pieces.end += 1;
+            } else {
+                runs.push(PieceRun { stripe: stripe.clone(), block, pieces: place..place + 1 });
+            }
         }
-    }
-    merged.sort_by_cached_key(|(node, _, readers)| (*node, readers.iter().min().copied()));
-    let (mut requests, mut bytes_max) = (Vec::<(NodeId, NodeRequest)>::new(), 0);
-    for (node, read, readers) in merged {
-        let bytes = read.range.len() as u64;
-        let has_room = |(other, request): &(NodeId, NodeRequest)| {
-            *other == node && request.reads.len() < GET_MANY_MAX && request.bytes + bytes <= bytes_max
-        };
-        if !requests.last().is_some_and(has_room) {
-            requests.push((node, NodeRequest::default()));
-            bytes_max = io.shared.reads.request_bytes(std::iter::once(node)).into();
+        runs.sort_by_cached_key(|run| pieces[run.pieces.clone()].iter().map(|piece| piece.read).min());
+        let (bytes_max, mut room) = (io.shared.reads.request_bytes(std::iter::once(of_node[0].node)) as usize, 0);
+        for run in runs {
+            let bytes = run.block.range.len();
+            match requests.last_mut().filter(|request| request.runs.len() < GET_MANY_MAX && bytes <= room) {
+                Some(request) => request.runs.push(run),
+                None => {
+                    requests.push(NodeRequest { pieces: pieces.clone(), runs: vec![run] });
+                    room = bytes_max;
+                }
+            }
+            room = room.saturating_sub(bytes);
         }
-        let (stripe, (_, request)) = (&reads[readers[0]].read.stripe, requests.last_mut().expect("one was added"));
-        let start = u32::from(read.shard.index) * stripe.shape.shard_bytes + read.range.start;
-        request.ranges.push(SharedRange { stripe: stripe.clone(), start, readers });
-        request.reads.push((stripe.clone(), read));
-        request.bytes += bytes;
     }
     requests
 }

@@ -162,3 +162,39 @@ proptest! {
         });
     }
 }
+
+async fn assert_hashed(rig: &StripeRig, stripe: &Arc<Stripe>, content: &Bytes) {
+    use futures::StreamExt;
+    let reads: Vec<_> = files(stripe).into_iter().enumerate().filter(|(at, _)| at % 3 > 0).map(|(_, it)| it).collect();
+    let contents: Vec<_> = reads.iter().map(|it| content.slice(it.range.start as usize..it.range.end as usize)).collect();
+    let hashes = contents.iter().map(|content| Some(crate::integrity::FileHash::of(content))).collect();
+    let answers: Vec<_> = rig.io.read_each_hashed(reads, hashes).collect().await;
+    assert_eq!(answers.len(), contents.len());
+    assert!(answers.into_iter().all(|(number, answer)| answer.expect("reads") == contents[number]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_trouble_changes_a_bare_range() {
+    for trouble in Trouble::ALL {
+        let rig = StripeRig::new(6);
+        let (stripe, content) = rig.write(Profile::DEFAULT, LEN, 2).await;
+        rig.make(trouble, &stripe, 0);
+        rig.make(trouble, &stripe, 3);
+        assert_hashed(&rig, &stripe, &content).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_without_bare_ranges_is_asked_for_them_once() {
+    let rig = StripeRig::new(6);
+    let (stripe, content) = rig.write(Profile::DEFAULT, LEN, 2).await;
+    let reads_of_first_node = async || {
+        assert_hashed(&rig, &stripe, &content).await;
+        let first = rig.take_requests().remove(0);
+        first.get + first.get_many
+    };
+    assert_eq!(reads_of_first_node().await, 2, "a file that spans two shards needs a proof");
+    rig.memory(stripe.nodes[0].expect("is stored")).set_sends_proofs(false);
+    assert!(reads_of_first_node().await > 2);
+    assert_eq!(reads_of_first_node().await, 1);
+}

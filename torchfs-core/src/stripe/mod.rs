@@ -6,7 +6,7 @@
 //! - `fetch` cuts a read into rows. `range_read` reads one: from any k shards, or with hedged reads for missing,
 //!   damaged or late ones.
 //! - `shard_read` reads or reconstructs whole shards, for repair.
-//! - `many` reads many ranges with few requests.
+//! - `many` reads many ranges with few requests. With a hash from `file_hashes`, a small file needs no proof.
 //! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no Merkle proofs.
 //! - `packer` assigns small files to positions in shared stripes.
 //! - `spread` decides which nodes may hold which shards.
@@ -20,6 +20,7 @@ mod allocation_pool;
 mod block_read;
 mod encode;
 mod fetch;
+mod file_hashes;
 mod flow;
 mod latency;
 mod lookups;
@@ -55,6 +56,7 @@ mod scope_test;
 mod store_test;
 
 pub(crate) use fetch::check_range;
+pub(crate) use file_hashes::find_file_hashes;
 pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
 
 use crate::blocking::spawn_blocking;
@@ -70,7 +72,7 @@ use crate::traffic::TrafficStats;
 use bytes::{Bytes, BytesMut};
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
 use lookups::StripeLookups;
-use proof_fallback::ProofFallback;
+use proof_fallback::{EarlierNodes, ProofFallback};
 use release::ReleaseQueue;
 use relocated::RelocatedStripes;
 use report::DamageReporter;
@@ -110,6 +112,7 @@ struct StripeIoState {
     sends: Arc<FlowControl>,
     relocated: Arc<RelocatedStripes>,
     lookups: StripeLookups,
+    without_bare_ranges: EarlierNodes,
     /// `None` for the records of other clients.
     reporter: Option<DamageReporter>,
     writes: write::Writes,
@@ -157,6 +160,7 @@ impl StripeIo {
         let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
         let shared = StripeIoState {
             codes,
+            without_bare_ranges: EarlierNodes::default(),
             lookups: StripeLookups::new(&meta),
             releases: ReleaseQueue::new(meta.clone(), stores.clone()),
             meta,
@@ -189,6 +193,7 @@ impl StripeIo {
             reads: FlowControl::with_lateness(own.stores.clone(), 2 * SMALL_REQUEST_BYTES, Lateness::Silence),
             sends: own.sends.clone(),
             relocated: Arc::default(),
+            without_bare_ranges: EarlierNodes::default(),
             lookups: StripeLookups::new(&own.meta),
             reporter: None,
             writes: write::Writes::default(),

@@ -17,24 +17,35 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a node without proofs is not asked for one. It may have been upgraded after that.
+/// How long a node is not asked for a kind of read that it lacks. It may have been upgraded after that.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 const WHOLE_SHARD_BYTES: u32 = SHARD_BYTES_MAX as u32;
 
-/// The nodes without proofs, and when each has last said so.
-type NodesWithoutProofs = Arc<Mutex<BTreeMap<NodeId, Instant>>>;
+/// The nodes that lack a kind of read, and when each has last said so.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EarlierNodes(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+
+impl EarlierNodes {
+    pub(super) fn note(&self, node: NodeId) {
+        self.0.lock().insert(node, Instant::now());
+    }
+
+    pub(super) fn has(&self, node: NodeId) -> bool {
+        self.0.lock().get(&node).is_some_and(|since| since.elapsed() < ASK_AGAIN_AFTER)
+    }
+}
 
 /// Storage nodes that all answer reads of proven chunks.
 #[derive(Debug)]
 pub(super) struct ProofFallback {
     stores: Arc<dyn ShardStores>,
-    without_proofs: NodesWithoutProofs,
+    without_proofs: EarlierNodes,
 }
 
 impl ProofFallback {
     pub(super) fn around(stores: Arc<dyn ShardStores>) -> Arc<dyn ShardStores> {
-        Arc::new(ProofFallback { stores, without_proofs: Arc::default() })
+        Arc::new(ProofFallback { stores, without_proofs: EarlierNodes::default() })
     }
 }
 
@@ -63,19 +74,19 @@ impl ShardStores for ProofFallback {
 struct ProvingStore {
     inner: Arc<dyn ShardStore>,
     node: NodeId,
-    without_proofs: NodesWithoutProofs,
+    without_proofs: EarlierNodes,
 }
 
 impl ProvingStore {
     fn may_prove(&self) -> bool {
-        self.without_proofs.lock().get(&self.node).is_none_or(|since| since.elapsed() >= ASK_AGAIN_AFTER)
+        !self.without_proofs.has(self.node)
     }
 
     /// Whether an answer says that the node knows no proofs. That is remembered.
     fn is_refusal(&self, read: &ShardRead, answer: &Result<ShardBlocks>) -> bool {
         let is_refusal = read.shard.proven_shard().is_some() && is_not_found(answer);
         if is_refusal {
-            self.without_proofs.lock().insert(self.node, Instant::now());
+            self.without_proofs.note(self.node);
         }
         is_refusal
     }

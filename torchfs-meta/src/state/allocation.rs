@@ -7,7 +7,7 @@ use super::inode::counters;
 use super::key::Key;
 use super::keys::{self, TreeTable};
 use super::tx::{Tx, TxResult, decode, fail};
-use super::{quota, tree_totals};
+use super::{file_hashes, quota, tree_totals};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -154,7 +154,7 @@ fn release(tx: &mut Tx<'_>, now: Timestamp, stripe: StripeId, cause: ReleaseCaus
     let record: Option<AllocationRecord> = tx.get(&record_key(stripe))?;
     let Some(record) = record.filter(|record| Some(record.token) == tx.scoped_token()) else { return Ok(()) };
     match cause {
-        ReleaseCause::Unused => remove(tx, stripe, &record),
+        ReleaseCause::Unused => remove(tx, stripe, &record).and_then(|()| file_hashes::forget(tx, stripe)),
         ReleaseCause::GivenUp => give_up(tx, stripe, &record),
         ReleaseCause::Saved => {
             remove(tx, stripe, &record)?;
@@ -166,6 +166,7 @@ fn release(tx: &mut Tx<'_>, now: Timestamp, stripe: StripeId, cause: ReleaseCaus
 /// No client can read the stripe, so it needs no grace period.
 fn give_up(tx: &mut Tx<'_>, stripe: StripeId, record: &AllocationRecord) -> TxResult<()> {
     remove(tx, stripe, record)?;
+    file_hashes::forget(tx, stripe)?;
     if stripe >= counters(tx)?.horizon {
         tx.put(keys::forgotten(stripe), &())?;
     }
@@ -196,6 +197,13 @@ pub(super) fn note_committed(tx: &mut Tx<'_>, stripe: StripeId) -> TxResult<()> 
         return fail(ErrorKind::Stale, format!("stripe {stripe} belongs to another token; write its content again"));
     }
     remove(tx, stripe, &record)
+}
+
+/// What the sender may write to an uncommitted stripe.
+pub(super) fn bytes_of_sender(tx: &Tx<'_>, stripe: StripeId) -> TxResult<u64> {
+    let Some(token) = tx.scoped_token() else { return Ok(u64::MAX) };
+    let record = tx.get::<AllocationRecord>(&record_key(stripe))?.filter(|record| record.token == token);
+    Ok(record.map_or(0, |record| data_bytes(record.profile, record.shard_bytes)))
 }
 
 fn is_valid(tx: &Tx<'_>, token: TokenId) -> TxResult<bool> {

@@ -160,3 +160,38 @@ fn stripes_expire_by_age_unless_they_are_reported_or_saved() {
     assert_eq!(expired(Some(200), 0, 3), [expire(&[2])]);
     assert_eq!(expired(Some(200), 200, 9), [expire(&[2, 3]), expire(&[1])]);
 }
+
+#[test]
+fn hashes_of_files_come_only_from_the_writer_of_a_stripe_and_end_with_it() {
+    use crate::state::{file_hashes, keys::TreeTable, tx::Tx};
+    let mut machine = machine();
+    let directory = machine.limited_directory(InodeId::ROOT, "shared", None);
+    let (own, other) = (machine.writer_of(&[directory]), machine.writer_of(&[directory]));
+    let table = |byte| torchfs_protocol::integrity::FileHashes::of(&[(0, vec![byte; 2000].into())]);
+    let record = |machine: &mut Machine, token, stripe, byte| {
+        let op = ExtendedOp::RecordFileHashes(StripeId(stripe), table(byte));
+        machine.run_with_token(token, op.into()).expect("passes over what it refuses");
+    };
+    let stored = |machine: &Machine| {
+        let (from, to) = (TreeTable::FileHashes.start(), TreeTable::FileHashes.end());
+        Tx::new(&machine.kv).scan(&from, &to, 10).map_or(0, |found| found.len())
+    };
+    for stripe in 1..=5 {
+        machine.allocate(own, stripe).expect("allocates");
+        record(&mut machine, Some(own), stripe, 1);
+    }
+    record(&mut machine, Some(other), 1, 2);
+    let mut change = one_stripe(1, 0, 2000);
+    change.stripes[0].set_hash(0, ShardHash::of(b"shard"));
+    machine.run_with_token(None, create(directory, "file", Some(change))).expect("commits");
+    record(&mut machine, None, 1, 3);
+    let asked = [b"shard", b"guess"].map(|content| (StripeId(1), ShardHash::of(content)));
+    assert_eq!(file_hashes::of_stripes(&Tx::new(&machine.kv), &asked).ok(), Some(vec![table(1), Default::default()]));
+
+    machine.commit_stripe(own, directory, 2).expect("is too short for its table");
+    machine.release(Some(own), 3, ReleaseCause::Unused);
+    machine.release(Some(own), 4, ReleaseCause::GivenUp);
+    assert_eq!(stored(&machine), 2);
+    machine.run(MetaOp::Internal(InternalOp::AdvanceHorizon { stripe: StripeId(6) })).expect("advances");
+    assert_eq!(stored(&machine), 1);
+}

@@ -285,6 +285,7 @@ pub(super) fn advance_horizon(tx: &mut Tx<'_>, stripe: StripeId) -> TxResult<()>
         counters.horizon = stripe.min(counters.next_stripe).max(counters.horizon);
         counters.horizon
     })?;
+    super::file_hashes::expire(tx, horizon)?;
     for (key, _) in tx.scan(&[keys::FORGOTTEN], &keys::forgotten(horizon), FORGOTTEN_MAX)? {
         tx.delete(key);
     }

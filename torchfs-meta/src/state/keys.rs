@@ -174,6 +174,8 @@ pub(super) enum TreeTable {
     FailedSavesBelow,
     StripeCopies,
     VersionAuthors,
+    FileHashes,
+    UncommittedFileHashes,
 }
 
 impl TreeTable {

@@ -33,6 +33,7 @@ mod directory_setting;
 mod entry_owners;
 mod extent;
 mod failed_save;
+mod file_hashes;
 mod format;
 mod frozen;
 mod fsck;
@@ -398,6 +399,10 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
             fail(ErrorKind::InvalidInput, "a transaction must be the first operation of a batch")
         }
         ExtendedOp::Maintenance(op) => maintenance::run(tx, times, op).map(|()| OpReply::Done.into()),
+        ExtendedOp::RecordFileHashes(stripe, hashes) => {
+            let allocated_bytes = allocation::bytes_of_sender(tx, *stripe)?;
+            file_hashes::record(tx, *stripe, hashes, allocated_bytes).map(|()| OpReply::Done.into())
+        }
         ExtendedOp::Allocation(op) => allocation::run(tx, times.cluster, op).map(|()| OpReply::Done.into()),
         ExtendedOp::SetQuota { ino, quota, path } => {
             delegation::recall_in_tree(tx, *ino)?;

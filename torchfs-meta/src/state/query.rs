@@ -106,6 +106,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         ExtendedQuery::Maintenance(query) => ExtendedAnswer::Maintenance(super::maintenance::answer(tx, query)?),
         ExtendedQuery::FormatLevel => ExtendedAnswer::FormatLevel(tx.format_level()?),
         ExtendedQuery::Successor(ino) => ExtendedAnswer::Successor(super::publish::successor(tx, *ino)?),
+        ExtendedQuery::FileHashes(stripes) => ExtendedAnswer::FileHashes(super::file_hashes::of_stripes(tx, stripes)?),
         ExtendedQuery::Xattrs { inodes, prefix } => ExtendedAnswer::Xattrs(xattr::of_inodes(tx, inodes, prefix)?),
         ExtendedQuery::FailedSave(ino) => ExtendedAnswer::FailedSave(super::failed_save::find(tx, *ino)?),
         ExtendedQuery::FileDirectory(ino) => ExtendedAnswer::FileDirectory(quota::charged_directory(tx, *ino)?),

@@ -140,8 +140,8 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
         ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. })
         | ExtendedOp::AbandonDelegation(_) => Ok(()),
-        // It passes over the stripes of other tokens.
-        ExtendedOp::Allocation(AllocationOp::Release(_)) => Ok(()),
+        // They pass over the stripes of other tokens.
+        ExtendedOp::Allocation(AllocationOp::Release(_)) | ExtendedOp::RecordFileHashes(..) => Ok(()),
         // Other clients would fetch the object with their credentials, and store it where the sender can read it.
         ExtendedOp::Added(AddedOp::CreateLazy { .. }) => refuse(tx, "import lazily"),
         ExtendedOp::Snapshot(
@@ -246,7 +246,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         | ExtendedQuery::WriteBack(_)
         | ExtendedQuery::Changes { .. }
         | ExtendedQuery::Holders
-        | ExtendedQuery::Xattrs { .. }
+        | ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_)
         | ExtendedQuery::TreeTotals(_)
         | ExtendedQuery::Quotas { .. }
         | ExtendedQuery::SnapshotUsage(_)

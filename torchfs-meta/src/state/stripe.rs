@@ -169,6 +169,7 @@ fn without_removed_nodes(tx: &Tx<'_>, given: &Stripe) -> TxResult<Stripe> {
 fn insert(tx: &mut Tx<'_>, given: &Stripe) -> TxResult<()> {
     let stripe = &without_removed_nodes(tx, given)?;
     allocation::note_committed(tx, stripe.id)?;
+    super::file_hashes::note_committed(tx, stripe)?;
     let record = StripeRecord { stripe: stripe.clone(), live_bytes: 0, bad: 0, garbage_since: None };
     for node in distinct_nodes(stripe) {
         tx.put(keys::stripe_of_node(node, stripe.id), &())?;
@@ -361,6 +362,7 @@ pub(super) fn deleted(tx: &mut Tx<'_>, shards: &[ShardId]) -> TxResult<()> {
 /// yet.
 fn forget(tx: &mut Tx<'_>, id: StripeId) -> TxResult<()> {
     tx.delete(keys::stripe(id));
+    super::file_hashes::forget(tx, id)?;
     if id >= counters(tx)?.horizon {
         tx.put(keys::forgotten(id), &())?;
     }

@@ -10,7 +10,8 @@ use super::maintenance::MaintenanceOp;
 use super::publish::PublishOp;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
-use crate::ids::InodeId;
+use crate::ids::{InodeId, StripeId};
+use crate::integrity::FileHashes;
 use crate::security::{NewToken, ScopeDirectory, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +59,9 @@ pub enum ExtendedOp {
     RecoverScope(TokenId, Vec<ScopeDirectory>),
     Publish(PublishOp),
     Maintenance(MaintenanceOp),
+    /// Gives a stripe the hashes of its small files, before its first commit. It passes over any other stripe, and over
+    /// those of other tokens. Answers `Done`.
+    RecordFileHashes(StripeId, FileHashes),
 }
 
 impl ExtendedOp {
@@ -73,6 +77,7 @@ impl ExtendedOp {
             | ExtendedOp::Publish(_)
             | ExtendedOp::Maintenance(_)
             | ExtendedOp::Allocation(_)
+            | ExtendedOp::RecordFileHashes(..)
             | ExtendedOp::HoldAppends { .. }
             | ExtendedOp::AbandonDelegation(_)
             | ExtendedOp::CreateToken(..) => None,

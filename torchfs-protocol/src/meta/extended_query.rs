@@ -13,7 +13,8 @@ use super::publish::FailedSave;
 use super::query::{MetaQuery, QueryReply};
 use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};
 use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
-use crate::ids::{ClientId, InodeId, Version};
+use crate::ids::{ClientId, InodeId, StripeId, Version};
+use crate::integrity::{FileHashes, ShardHash};
 use crate::layout::Profile;
 use crate::security::{FORMAT_LEVEL_SCOPES, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
@@ -100,6 +101,9 @@ pub enum ExtendedQuery {
         prefix: String,
     },
     Maintenance(MaintenanceQuery),
+    /// The hashes of the small files in as many of the first stripes as fit an answer. The hash of a stripe's first shard
+    /// shows that the sender may read it. Other stripes have an empty table.
+    FileHashes(Vec<(StripeId, ShardHash)>),
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -135,6 +139,7 @@ pub enum ExtendedAnswer {
     Successor(Option<InodeId>),
     Xattrs(Vec<Option<InodeXattrs>>),
     Maintenance(MaintenanceAnswer),
+    FileHashes(Vec<FileHashes>),
 }
 
 impl ExtendedQuery {
@@ -161,7 +166,7 @@ impl ExtendedQuery {
             ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }
-            ExtendedQuery::Xattrs { .. } | ExtendedQuery::Maintenance(_) => Some(FORMAT_LEVEL_0_5),
+            ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => Some(FORMAT_LEVEL_0_5),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }

@@ -607,6 +607,7 @@ impl ExtendedOp {
                 adds_records: !matches!(op, PublishOp::Transaction { .. }),
                 ..file
             },
+            ExtendedOp::RecordFileHashes(..) => OpRules { format_level: FORMAT_LEVEL_0_5, is_batched: false, ..file },
             ExtendedOp::Allocation(op) => {
                 let usual = if op.is_public() { file } else { cluster };
                 OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: false, ..usual }
@@ -647,6 +648,7 @@ impl ExtendedOp {
             ExtendedOp::SetSnapshotQuota { .. } | ExtendedOp::Publish(_) => true,
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
+            ExtendedOp::RecordFileHashes(..) => true,
             ExtendedOp::Maintenance(op) => !matches!(op, MaintenanceOp::Backup(_)),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
         }
@@ -660,7 +662,7 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
-            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) => Vec::new(),
+            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) | ExtendedOp::CreateToken(..) => Vec::new(),
             ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => Vec::new(),
         }
@@ -674,7 +676,7 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),
-            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) => Vec::new(),
+            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
             ExtendedOp::RecoverScope(_, scope) => scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CreateToken(_, description) => description.scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CountEntries(_) | ExtendedOp::AbandonDelegation(_) => Vec::new(),

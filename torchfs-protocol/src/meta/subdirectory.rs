@@ -234,7 +234,7 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
-            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
+            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) | ExtendedQuery::FileHashes(_) => {
                 self.inner.query_extended(query).await
             }
             ExtendedQuery::Maintenance(mut query) => {

@@ -209,7 +209,7 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
             Permission::ReadFiles
         }
-        ExtendedQuery::Xattrs { .. } => Permission::ReadFiles,
+        ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) => Permission::ReadFiles,
         ExtendedQuery::Maintenance(query) => match query {
             MaintenanceQuery::NodeOrders(uuid) => Permission::ActAsNode(*uuid),
             MaintenanceQuery::StripeCopies(_)

@@ -214,10 +214,10 @@ fn keyed_read_bytes(keyed: &KeyedRead) -> usize {
     read_bytes(&keyed.read)
 }
 
-/// Maximum size of the answer to a read, whose range is widened to whole blocks.
+/// Maximum size of the answer to a read, whose range is widened to whole blocks. A bare range holds whole pages.
 fn read_bytes(read: &ShardRead) -> usize {
-    let widened = (read.range.end.saturating_sub(read.range.start) as usize).saturating_add(2 * BLOCK_BYTES);
-    widened.min(SHARD_BYTES_MAX)
+    let unit = if read.shard.bare_shard().is_some() { crate::direct_io::ALIGN_BYTES } else { BLOCK_BYTES };
+    read.range.len().saturating_add(2 * unit).min(SHARD_BYTES_MAX)
 }
 
 /// Serves requests with a store in this process.

@@ -113,6 +113,12 @@ impl MemoryStore {
             let hashes = self.shards.lock().get(&shard).map(|held| held.block_hashes.clone());
             return blocks.into_proven_chunks(&read.range, &hashes.unwrap_or_default());
         }
+        if let Some(shard) = read.shard.bare_shard().filter(|_| self.sends_proofs.load(Ordering::Relaxed)) {
+            let range = read.range.start as usize..read.range.end as usize;
+            let data = self.shards.lock().get(&shard).and_then(|held| held.data.get(range).map(<[u8]>::to_vec));
+            let data = data.ok_or_else(|| error_of_proven_read(missing(shard)))?.into();
+            return Ok(ShardBlocks { offset: read.range.start, data, checksums: Vec::new() });
+        }
         if let Some(shard) = read.shard.hashed_shard() {
             return self.block_hashes(shard);
         }

@@ -110,17 +110,18 @@ pub struct ShardFile {
 }
 
 /// What a write, a deletion or a replacement changes in an open file.
-#[derive(Debug, PartialEq, Eq)]
-struct FileStatus {
-    bytes: u64,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileStatus {
+    pub bytes: u64,
+    inode: u64,
     links: u64,
     changed: (i64, i64),
 }
 
 impl FileStatus {
-    fn of(file: &File) -> Result<Self> {
+    pub fn of(file: &File) -> Result<Self> {
         let found = file.metadata().io(|| "stat")?;
-        Ok(FileStatus { bytes: found.len(), links: found.nlink(), changed: (found.ctime(), found.ctime_nsec()) })
+        Ok(FileStatus { bytes: found.len(), inode: found.ino(), links: found.nlink(), changed: (found.ctime(), found.ctime_nsec()) })
     }
 }
 
@@ -161,6 +162,16 @@ impl ShardFile {
             Ok(shard)
         };
         open().context(|| path.display())
+    }
+
+    /// Returns an open file again, with the hash of its shard.
+    ///
+    /// # Errors
+    /// See [`read_header`].
+    pub fn hash_of(status: FileStatus, file: File, path: &Path, expected: ShardIdentity) -> Result<(File, ShardHash)> {
+        pread::disable_readahead(&file);
+        let shard = Self::read_head(status, file, path, expected, DiskAccess::Buffered)?;
+        shard.hash(DiskAccess::Buffered).map(|hash| (shard.file, hash))
     }
 
     fn read_head(

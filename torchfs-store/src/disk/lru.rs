@@ -43,6 +43,11 @@ impl<V> ShardLru<V> {
         removed
     }
 
+    /// The number of values.
+    pub fn len(&self) -> usize {
+        self.values.len()
+    }
+
     /// Removes a value.
     pub fn remove(&mut self, shard: ShardId) -> Option<V> {
         let (last_use, value) = self.values.remove(&shard)?;

@@ -7,6 +7,8 @@
 //! After a power cut a shard is whole or absent, and every acknowledged shard is there. Files are never changed in
 //! place.
 
+mod aio;
+mod bare;
 mod damage;
 mod data_dir;
 mod direct;
@@ -89,6 +91,7 @@ struct Inner {
     durable: FsyncCoordinator,
     journal: Arc<Journal>,
     open_shards: OpenShards,
+    shard_uses: Mutex<lru::ShardLru<bare::ShardUse>>,
     disk: Arc<DiskMonitor>,
     damage: DamagedShards,
     meter: LoadMeter,
@@ -126,6 +129,7 @@ impl DiskStore {
             durable: FsyncCoordinator::default(),
             journal: Arc::new(Journal::new(settings, segments)),
             open_shards: OpenShards::new(torchfs_core::descriptors::limit()),
+            shard_uses: Mutex::default(),
             damage,
             meter: LoadMeter::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),

@@ -4,6 +4,7 @@
 //! the disk for all the rest at once, because a thread for each would cost more than its read. Large reads open the file
 //! for themselves, because they may bypass the page cache. Each file that must be opened gets a thread.
 
+use super::bare::BareRead;
 use super::direct::DIRECT_BYTES_MIN;
 use super::file::{ShardFile, ShardIdentity, ShardPart, ShardPartRead};
 use super::pread::DiskAccess;
@@ -52,8 +53,19 @@ struct WaitingReads {
 type NumberedAnswer = (usize, Result<ShardBlocks>);
 
 impl DiskStore {
-    /// Returns an answer for each read. Those with a key are answered only if it fits.
+    /// Returns an answer for each read. Those with a key are answered only if it fits. Bare ranges come without other reads.
     pub(super) async fn read_many(&self, reads: Vec<(ShardRead, Option<ReadKey>)>) -> Vec<Result<ShardBlocks>> {
+        let bare = |(number, (read, key)): (usize, &(ShardRead, Option<ReadKey>))| {
+            Some(BareRead { number, shard: read.shard.bare_shard()?, range: read.range.clone(), key: *key })
+        };
+        if let Some(bare) = reads.iter().enumerate().map(bare).collect::<Option<Vec<_>>>() {
+            let lengths = || bare.iter().map(|read| read.range.len());
+            let answers = match lengths().all(|len| len <= SHARD_BYTES_MAX) && lengths().sum::<usize>() <= ANSWER_BYTES_MAX {
+                true => self.reading(move |inner| Ok(inner.read_bare(bare))).await,
+                false => Err(too_many_bytes()),
+            };
+            return answers.unwrap_or_else(|error| vec![Err(error); reads.len()]);
+        }
         let (count, mut bytes, mut wanted) = (reads.len(), 0, Vec::with_capacity(reads.len()));
         for (number, (ShardRead { shard, range }, key)) in reads.into_iter().enumerate() {
             // Counts the requested bytes, not the existing ones, so that the order of disk answers does not matter.

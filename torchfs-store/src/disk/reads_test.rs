@@ -309,3 +309,49 @@ async fn open_shards_take_a_share_of_the_descriptors_and_none_that_was_deleted_m
     open_shards.get_or_open(id, || open(id).inspect(|_| open_shards.close(id))).expect("opens");
     assert_eq!(open_files(&store), 0);
 }
+
+#[tokio::test]
+async fn bare_ranges_are_exact_and_need_the_key_of_the_present_file() {
+    let (_root, store) = new_store();
+    let (mut rng, mut reads, mut expected) = (StdRng::seed_from_u64(1), Vec::new(), Vec::new());
+    let lengths = [1, 5000, BLOCK_BYTES, BLOCK_BYTES + 1, 2 * BLOCK_BYTES, 333_333];
+    for (stripe, len) in (1..20).zip(lengths.into_iter().cycle()) {
+        let stored = RandomShard::put(&store, stripe, len).await;
+        let start = rng.random_range(0..len);
+        for range in [start..len, 0..start + 1, start..len + 1] {
+            let read = ShardRead { shard: stored.id.bare_ranges(), range: range.start as u32..range.end as u32 };
+            reads.push(KeyedRead { read, key: ReadKey::of(stored.id, &stored.hash) });
+            expected.push(stored.data.get(range).map(<[u8]>::to_vec).ok_or(ErrorKind::InvalidInput));
+        }
+    }
+    let get = async || {
+        let answers = store.get_with_keys(reads.clone()).await.expect("answers").into_iter();
+        answers.map(|it| it.map(|it| it.data.to_vec()).map_err(|it| it.kind())).collect::<Vec<_>>()
+    };
+    // Later rounds use the page cache.
+    for _ in 0..4 {
+        assert!(get().await == expected);
+    }
+    store.delete(vec![shard(1, 0), shard(2, 0)]).await.expect("deletes");
+    RandomShard::put(&store, 2, 5001).await;
+    assert_eq!(get().await[2..4], [Err(ErrorKind::Stale), Err(ErrorKind::PermissionDenied)]);
+}
+
+#[tokio::test]
+async fn a_bare_range_of_a_closed_shard_reads_only_its_sectors() {
+    let (_root, store) = new_store();
+    let stored = RandomShard::put(&store, 1, SHARD_BYTES_MAX).await;
+    if !has_direct_io(&store.0.data_dir.shard(stored.id)) || aio::ReadQueue::new(0).is_err() {
+        return torchfs_skip::skip("there are no direct reads in a queue");
+    }
+    let read = async || {
+        let reads = vec![bare::BareRead { number: 0, shard: stored.id, range: SAMPLE, key: None }];
+        let answer = store.0.read_bare(reads).remove(0).expect("reads");
+        assert!(answer.data[..] == stored.data[SAMPLE.start as usize..SAMPLE.end as usize]);
+    };
+    // The first one may page in its code.
+    read().await;
+    let counts = ReadCounts::of(read()).await;
+    assert!(counts.calls == 0 && (12_000..=16_384).contains(&counts.disk_bytes), "{counts:?}");
+    assert_eq!(open_files(&store), 0);
+}

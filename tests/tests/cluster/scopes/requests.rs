@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::layout::{Profile, Stripe};
-use torchfs_core::meta::maintenance::{MaintenanceOp, MaintenanceQuery};
+use torchfs_core::meta::maintenance::{MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};
 use torchfs_core::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
 use torchfs_core::meta::{
     AddedOp, Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash,
@@ -329,10 +329,12 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
+            (FILTERED, ExtendedQuery::Maintenance(MaintenanceQuery::FileProfiles(vec![file]))),
         ],
         ExtendedQuery::Xattrs { .. } => [
             (FILTERED, ExtendedQuery::Xattrs { inodes: vec![file], prefix: "user.".to_owned() }),
         ],
+        ExtendedQuery::FileHashes(_) => [(ANYWHERE, ExtendedQuery::FileHashes(Vec::new()))],
         ExtendedQuery::FormatLevel => [(ANYWHERE, ExtendedQuery::FormatLevel)],
         ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
         ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],
@@ -493,6 +495,9 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         ExtendedOp::SetSnapshotQuota { .. } => [
             (NOWHERE, ExtendedOp::SetSnapshotQuota { ino: parent, bytes: Some(0), path: at.path.to_owned() }),
         ],
+        ExtendedOp::RecordFileHashes(..) => [
+            (ANYWHERE, ExtendedOp::RecordFileHashes(torchfs_core::StripeId(1), Default::default())),
+        ],
         ExtendedOp::Allocation(_) => [
             (ANYWHERE, ExtendedOp::Allocation(AllocationOp::Release(Vec::new()))),
             (NOWHERE, ExtendedOp::Allocation(AllocationOp::Expire(Vec::new()))),
@@ -625,6 +630,7 @@ impl Answer {
             ExtendedAnswer::TreeTotals(totals) => totals.iter().all(Option::is_none),
             ExtendedAnswer::SnapshotUsage(usage) => usage.iter().all(Option::is_none),
             ExtendedAnswer::Xattrs(inodes) => inodes.iter().all(Option::is_none),
+            ExtendedAnswer::Maintenance(MaintenanceAnswer::FileProfiles(all)) => all.iter().all(Option::is_none),
             ExtendedAnswer::Quotas(quotas) => quotas.is_empty(),
             ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) => found.is_empty(),
             ExtendedAnswer::Snapshots(SnapshotAnswer::Hashes(hashes)) => hashes.iter().all(Option::is_none),

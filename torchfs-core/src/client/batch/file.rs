@@ -5,6 +5,7 @@ use crate::content::{FileContent, FileRange, Location, RangeReader, StoredVersio
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::FileKey;
+use crate::integrity::FileHash;
 use crate::layout::Stripe;
 use crate::meta::{Attr, FileKind};
 use crate::namespace::{Namespace, shown};
@@ -28,6 +29,7 @@ pub struct BatchFile {
     content: OnceCell<Arc<FileContent>>,
     /// Its only stripe and its offset there, if a listing has told them. Then no extents are needed.
     place: Option<(Arc<Stripe>, u32)>,
+    hash: Option<FileHash>,
 }
 
 /// A listed file as a source for the cache.
@@ -95,11 +97,15 @@ impl BatchFile {
     }
 
     pub fn with_content(path: Box<[u8]>, content: Arc<FileContent>) -> BatchFile {
-        BatchFile { path, file: data_file(&content.attr), content: content.into(), place: None }
+        BatchFile { path, file: data_file(&content.attr), content: content.into(), place: None, hash: None }
     }
 
     pub fn listed(path: Box<[u8]>, file: DataFile, place: Option<(Arc<Stripe>, u32)>) -> BatchFile {
-        BatchFile { path, file, content: OnceCell::new(), place }
+        BatchFile { path, file, content: OnceCell::new(), place, hash: None }
+    }
+
+    pub fn with_hash(self, hash: Option<FileHash>) -> BatchFile {
+        BatchFile { hash, ..self }
     }
 
     /// The current version of the same inode, with its extents.
@@ -131,7 +137,8 @@ impl BatchFile {
     fn locate_known(&self, range: &Range<u64>) -> Option<Result<FileRange>> {
         let Some((stripe, at)) = self.place.clone() else { return Some(self.content.get()?.range(range.clone())) };
         let at = at.saturating_add(range.start as u32);
-        Some(Ok(FileRange::at(self.file.key, range.clone(), Location::Stripe { stripe, at })))
+        let hash = self.hash.filter(|_| *range == (0..self.file.bytes));
+        Some(Ok(FileRange::at(self.file.key, range.clone(), Location::Stripe { stripe, at }).with_hash(hash)))
     }
 
     /// This version as a source for the cache.

@@ -127,7 +127,8 @@ impl Catalog {
     fn read(&self, key: FileKey) -> Option<FileRange> {
         let number = self.table.list().index_of(key)?;
         let (stripe, at) = self.table.place(number)?;
-        Some(FileRange::at(key, 0..self.table.file(number).bytes, Location::Stripe { stripe: stripe.clone(), at }))
+        let location = Location::Stripe { stripe: stripe.clone(), at };
+        Some(FileRange::at(key, 0..self.table.file(number).bytes, location).with_hash(self.table.hash(number)))
     }
 
     /// Whether the directories and a sample of the files are unchanged. Changes of other files are noticed when they

@@ -90,6 +90,7 @@ impl DatasetListing {
         while let Some(page) = builder.next_page(&mut pages).await? {
             builder.add(page).context(|| &path)?;
         }
+        builder.find_hashes(namespace).await.context(|| &path)?;
         let finish = move || {
             let table = Arc::new(builder.finish());
             changes.table.get_or_init(|| table.clone());

@@ -1,7 +1,7 @@
 //! [`FileTable`]: the regular files below a directory in flat arrays, by path, by inode and in sorted order.
 //!
 //! All orders, warming and pins list their files into it. A file takes about 55 bytes and its name, or 40 bytes in a
-//! table without paths. Files are numbered in the order in which their pages arrive, so nothing is copied when
+//! table without paths. Its hash takes 16 more. Files are numbered in the order in which their pages arrive, so nothing is copied when
 //! the listing ends.
 
 mod indexed;
@@ -11,9 +11,11 @@ use crate::content::{ListedStripes, Location};
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
+use crate::integrity::FileHash;
 use crate::layout::Stripe;
+use crate::stripe::find_file_hashes;
 use crate::meta::{FileKind, Listing};
-use crate::namespace::{TreePage, TreePages};
+use crate::namespace::{Namespace, TreePage, TreePages};
 use crate::policy::{DataFile, ENTRIES_MAX, FileList};
 use hashbrown::HashTable;
 use rustc_hash::FxHashMap;
@@ -28,6 +30,9 @@ const NO_STRIPE: u32 = u32::MAX;
 /// The `stripe` of a file that the user of the table may not read.
 const FORBIDDEN_STRIPE: u32 = u32::MAX - 1;
 
+/// Files whose hashes are requested together.
+const HASHES_AT_A_TIME: usize = 1 << 15;
+
 /// A listing. Paths are relative to its root.
 #[derive(Debug, Default)]
 pub(in crate::client) struct FileTable {
@@ -35,6 +40,8 @@ pub(in crate::client) struct FileTable {
     root: Vec<u8>,
     list: Arc<FileList>,
     places: Vec<TablePlace>,
+    /// It ends with the last file that has one.
+    hashes: Vec<FileHash>,
     paths: Vec<TablePath>,
     names: Vec<u8>,
     /// The root is the first.
@@ -175,6 +182,26 @@ impl FileTableBuilder {
         Ok(())
     }
 
+    /// Asks metadata for the hashes of all files so far.
+    pub async fn find_hashes(&mut self, namespace: &Namespace) -> Result<()> {
+        for start in (0..self.count()).step_by(HASHES_AT_A_TIME) {
+            let place = |number: usize| self.table.place(number as u32).map(|(it, at)| (&**it, at, self.files[number].bytes));
+            let places: Vec<_> = (start..self.count()).take(HASHES_AT_A_TIME).map(place).collect();
+            for (number, hash) in (start..).zip(find_file_hashes(namespace.session(), &places).await?) {
+                self.push_hash(number, hash);
+            }
+        }
+        Ok(())
+    }
+
+    /// `number` is above those of all files that have a hash.
+    fn push_hash(&mut self, number: usize, hash: Option<FileHash>) {
+        if let Some(hash) = hash {
+            self.table.hashes.resize(number, FileHash::default());
+            self.table.hashes.push(hash);
+        }
+    }
+
     /// Builds the indexes. Takes some tenths of a second for a million files.
     pub fn finish(self) -> FileTable {
         let table = self.finish_numbers();
@@ -190,8 +217,8 @@ impl FileTableBuilder {
 
     /// A table for a user that names files only by position and inode. No method about paths may be called.
     pub fn finish_without_paths(self) -> FileTable {
-        let FileTable { list, places, stripes, sorted, .. } = self.finish_numbers();
-        FileTable { list, places, stripes, sorted, ..FileTable::default() }
+        let FileTable { list, places, hashes, stripes, sorted, .. } = self.finish_numbers();
+        FileTable { list, places, hashes, stripes, sorted, ..FileTable::default() }
     }
 
     fn finish_numbers(self) -> FileTable {
@@ -282,10 +309,14 @@ impl FileTable {
         Some((self.stripes.get(stripe as usize)?, at))
     }
 
+    pub fn hash(&self, number: u32) -> Option<FileHash> {
+        self.hashes.get(number as usize)?.if_known()
+    }
+
     pub fn batch_file(&self, number: u32) -> BatchFile {
         let ([prefix, name], place) = (self.path(number), self.place(number));
         let path = [&self.root, prefix, name].concat().into();
-        BatchFile::listed(path, self.file(number), place.map(|(stripe, at)| (stripe.clone(), at)))
+        BatchFile::listed(path, self.file(number), place.map(|(stripe, at)| (stripe.clone(), at))).with_hash(self.hash(number))
     }
 
     pub fn find_path(&self, path: &[u8]) -> Option<u32> {

@@ -11,9 +11,13 @@ use crate::meta::{ContentChange, ExtendedOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{ArchiveRows, IndexWriter};
-use crate::stripe::content_bytes_per_stripe;
+use crate::integrity::FileHash;
+use crate::stripe::{content_bytes_per_stripe, find_file_hashes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+
+/// Entries wait for their hashes until they have so many extents together.
+const EXTENTS_AT_A_TIME: usize = 1 << 13;
 
 /// The path, inode and size of a `.tar` file.
 type FoundArchive = (Vec<u8>, InodeId, u64);
@@ -67,24 +71,51 @@ impl IndexBuild {
         Box::pin(async move {
             let root = TreeRoot::from(&self.client.namespace().attr(self.root).await?);
             let (mut walk, mut archives) = (SortedWalk::of_snapshot(self.client.namespace(), root), Vec::new());
-            while let Some(entry) = walk.next_entry().await? {
-                let content: &FileContent = &entry.content;
-                if self.writer.add(&entry.path, content.attr().ino, content)? {
-                    archives.push((entry.path, content.attr().ino, content.attr().size));
+            loop {
+                let (mut entries, mut extents) = (Vec::new(), 0);
+                while extents < EXTENTS_AT_A_TIME
+                    && let Some(entry) = walk.next_entry().await?
+                {
+                    extents += entry.content.extents().extents().len().max(1);
+                    entries.push(entry);
                 }
-                if content.attr().kind != FileKind::Directory {
-                    on_file();
+                let contents: Vec<&FileContent> = entries.iter().map(|entry| -> &FileContent { &entry.content }).collect();
+                let hashes = self.hashes_of(&contents).await?;
+                for (entry, hash) in entries.into_iter().zip(hashes) {
+                    let attr = entry.content.attr();
+                    if self.writer.add(&entry.path, attr.ino, &entry.content, hash)? {
+                        archives.push((entry.path, attr.ino, attr.size));
+                    }
+                    if attr.kind != FileKind::Directory {
+                        on_file();
+                    }
+                    self.send_full_stripes().await?;
                 }
-                self.send_full_stripes().await?;
+                if extents < EXTENTS_AT_A_TIME {
+                    break;
+                }
             }
             Ok(archives)
         })
     }
 
+    async fn hashes_of(&self, files: &[&FileContent]) -> Result<Vec<Option<FileHash>>> {
+        let mut places = Vec::with_capacity(files.len());
+        for file in files {
+            places.push(match file.extents().extents() {
+                [only] if u64::from(only.len) == file.attr().size => {
+                    file.stripe(only).ok().map(|stripe| (&**stripe, only.stripe_offset, file.attr().size))
+                }
+                _ => None,
+            });
+        }
+        find_file_hashes(self.client.meta(), &places).await
+    }
+
     /// Adds an entry that the snapshot lacks, with the content of a small file or a directory that it has. This lets
     /// measurements have more files than a machine can hold.
     pub async fn add_unlisted(&mut self, path: &[u8], ino: InodeId, content: &FileContent) -> Result<()> {
-        self.writer.add(path, ino, content)?;
+        self.writer.add(path, ino, content, None)?;
         self.send_full_stripes().await
     }
 

@@ -380,7 +380,7 @@ impl NamespaceModel {
                 ) => fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name"),
                 Some(ExtendedOp::Maintenance(_)) => fail(ErrorKind::Unsupported, "metadata in memory repairs nothing"),
                 // Only tokens with a scope have allocations.
-                Some(ExtendedOp::Allocation(_)) => Ok(OpReply::Done),
+                Some(ExtendedOp::Allocation(_) | ExtendedOp::RecordFileHashes(..)) => Ok(OpReply::Done),
                 // Only snapshots look at them.
                 Some(ExtendedOp::HoldAppends { .. }) => Ok(OpReply::Done),
                 Some(ExtendedOp::AbandonDelegation(id)) => self.run_added(&AddedOp::ReturnDelegation(*id)),

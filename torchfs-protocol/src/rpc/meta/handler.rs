@@ -157,7 +157,7 @@ fn answer_bytes(query: &MetaQuery) -> usize {
 fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
     match query {
         ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
-        ExtendedQuery::Xattrs { .. } => LIST_BYTES_MAX / 2,
+        ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) => LIST_BYTES_MAX / 2,
         ExtendedQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
         ExtendedQuery::SnapshotUsage(directories) => directories.len() * size_of::<u64>() * 2,
         ExtendedQuery::Quotas { .. }

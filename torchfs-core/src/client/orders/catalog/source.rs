@@ -90,6 +90,7 @@ impl CatalogSource {
             }
             Scope::Folders(paths) => builder = source.list_folders(namespace, paths, indexed.as_mut(), builder).await?,
         }
+        builder.find_hashes(namespace).await?;
         let table;
         (table, source.trees) = match indexed {
             Some(indexed) => indexed.finish(builder).await?,
@@ -110,6 +111,7 @@ impl CatalogSource {
             builder.add(page)?;
             check_files(builder.count())?;
         }
+        builder.find_hashes(namespace).await?;
         blocking(move || Ok(builder.finish_without_paths())).await
     }
 

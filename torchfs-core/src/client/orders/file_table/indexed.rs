@@ -32,6 +32,7 @@ impl FileTableBuilder {
                 RowPlace::Stripe(stripe, at) => self.place_in(stripe.clone(), *at),
                 _ => TablePlace { stripe: NO_STRIPE, at: 0 },
             };
+            self.push_hash(self.count(), row.hash);
             self.push(directory, &row.path[skipped..], row.file(), place)?;
         }
         self.pages.extend(Some(first..self.count() as u32).filter(|page| !page.is_empty()));

@@ -106,7 +106,7 @@ impl DatasetView {
 
     fn batch_file(&self, row: &IndexRow) -> BatchFile {
         let place = if let RowPlace::Stripe(stripe, at) = &row.place { Some((stripe.clone(), *at)) } else { None };
-        BatchFile::listed([&self.directory.1[..], &row.path].concat().into(), row.file(), place)
+        BatchFile::listed([&self.directory.1[..], &row.path].concat().into(), row.file(), place).with_hash(row.hash)
     }
 
     fn builder(&self) -> FileTableBuilder {

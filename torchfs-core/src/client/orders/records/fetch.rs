@@ -6,7 +6,9 @@ use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
 use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, SharingFile, fetch_ranges, shared_fetches};
 use crate::content::RangeReader;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
+use crate::stripe::StripeRead;
+use futures::StreamExt;
 use crate::ids::FileKey;
 use crate::waits::ReadPriority;
 use async_trait::async_trait;
@@ -76,21 +78,48 @@ pub(super) struct RecordFetcher {
 }
 
 /// Whole files as the source of a cache.
-struct WholeFiles {
+struct WholeFiles<'a> {
     reader: RangeReader,
-    files: Vec<Arc<BatchFile>>,
+    files: &'a [(Arc<ListedOrder>, u32)],
+}
+
+impl WholeFiles<'_> {
+    fn open(&self, number: usize) -> Arc<BatchFile> {
+        let (order, file) = &self.files[number];
+        Arc::new(order.table.batch_file(*file))
+    }
+
+    /// Reads from the places in the tables. `None` for a file that has none, or has moved, and in a cache group.
+    async fn fetch_placed(&self, numbers: &[usize]) -> Vec<Option<Result<Bytes>>> {
+        let mut fetched = vec![None; numbers.len()];
+        let Some(stripes) = self.reader.direct_stripes() else { return fetched };
+        let placed = |(target, &number): (usize, &usize)| {
+            let (table, file) = (&self.files[number].0.table, self.files[number].1);
+            let (stripe, at) = table.place(file)?;
+            let range = at..at.saturating_add(table.file(file).bytes as u32);
+            Some((target, StripeRead { stripe: stripe.clone(), range }, table.hash(file)))
+        };
+        let (targets, reads, hashes): (Vec<_>, _, _) = numbers.iter().enumerate().filter_map(placed).collect();
+        let mut answers = stripes.read_each_hashed(reads, hashes).boxed();
+        while let Some((read, answer)) = answers.next().await {
+            fetched[targets[read]] = Some(answer).filter(|it| !matches!(it, Err(error) if error.kind() == ErrorKind::Stale));
+        }
+        fetched
+    }
 }
 
 #[async_trait]
-impl PassingSource for WholeFiles {
+impl PassingSource for WholeFiles<'_> {
     async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>> {
-        let whole = |&number: &usize| (self.files[number].clone(), 0..self.files[number].file.bytes);
-        let ranges: Vec<_> = numbers.iter().map(whole).collect();
-        fetch_ranges(&self.reader, &ranges).await
+        let placed = self.fetch_placed(numbers).await;
+        let others = numbers.iter().zip(&placed).filter(|(_, it)| it.is_none()).map(|(&number, _)| self.open(number));
+        let ranges: Vec<_> = others.map(|file| (file.clone(), 0..file.file.bytes)).collect();
+        let mut others = fetch_ranges(&self.reader, &ranges).await.into_iter();
+        placed.into_iter().filter_map(|placed| placed.or_else(|| others.next())).collect()
     }
 
     async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>> {
-        self.files[number].source(&self.reader).await
+        self.open(number).source(&self.reader).await
     }
 }
 
@@ -145,8 +174,7 @@ impl RecordFetcher {
             self.files_in_progress.clone().acquire_many_owned((files.len() as u64).min(PREFETCH_DEPTH_RECORDS) as u32);
         spawn(files.len(), memory, async move {
             let _turn = turn.await;
-            let opened = files.iter().map(|(order, number)| Arc::new(order.table.batch_file(*number))).collect();
-            let source = WholeFiles { reader, files: opened };
+            let source = WholeFiles { reader, files: &files };
             let Some(cache) = cache else {
                 let numbers: Vec<usize> = (0..files.len()).collect();
                 return source.fetch_files(&numbers).await.into_iter().map(Result::ok).collect();

@@ -132,12 +132,17 @@ pub fn write_packed(
     Box::pin(async move {
         contents.sort_unstable_by_key(|(offset, _)| *offset);
         let (mut pieces, mut end) = (Vec::with_capacity(contents.len()), 0);
-        for (offset, content) in contents.into_iter().chain([(shape.data_bytes, Bytes::new())]) {
+        for (offset, content) in contents.iter().cloned().chain([(shape.data_bytes, Bytes::new())]) {
             pieces.extend((offset > end).then(|| BytesMut::zeroed((offset - end) as usize).freeze()));
             end = offset + content.len() as u32;
             pieces.push(content);
         }
-        stripes.write_pieces(shape, pieces).await
+        let stripe = stripes.write_pieces(shape, pieces).await?;
+        // If the cause lasts, the commit reports it.
+        if let Err(error) = stripes.record_file_hashes(&stripe, contents).await {
+            tracing::info!(%error, "the files of stripe {} get no hashes, so nodes will send them with proofs", stripe.id);
+        }
+        Ok(stripe)
     })
 }
 
