@@ -12,8 +12,9 @@ const FILE_BYTES: usize = 256 << 20;
 const PIECE_BYTES: usize = 4 << 20;
 
 /// The budgets of a writer, which a busy machine fills all at once: 64 MiB of uploads with 32 MiB of parity, a stripe
-/// of 16 MiB that is being filled, and 32 MiB on their way to the cache. The idle mount has another 16 MiB.
-const WRITING_BYTES_MAX: u64 = 160 << 20;
+/// of 16 MiB that is being filled, and 32 MiB on their way to the cache. The idle mount has another 16 MiB, and the
+/// pool and the allocator keep freed buffers.
+const WRITING_BYTES_MAX: u64 = 208 << 20;
 
 /// 24 MiB of readahead, bytes that the program waits for, 32 MiB on their way to the cache, and a margin.
 const READING_BYTES_MAX: u64 = 128 << 20;
@@ -29,7 +30,7 @@ fn a_mount_gives_memory_back_that_large_files_took() {
         let mut noise = Noise::new(3);
         (0..3).map(|_| noise.bytes(PIECE_BYTES)).collect()
     };
-    let written = Mount::start(&cluster, "written");
+    let written = Mount::start_with(&cluster, "written", &["--memory", "8G"]);
     let mut file = fs::File::create(written.join("large")).expect("creates");
     for number in 0..FILE_BYTES / PIECE_BYTES {
         file.write_all(&pieces[number % pieces.len()]).expect("writes");

@@ -14,6 +14,9 @@ const MIB: u64 = 1 << 20;
 /// The default budget is this part of what the process may use. The rest is for the training and the page cache.
 const LIMIT_PART: u64 = 4;
 
+/// The window of writes is at least this part of a budget.
+const WRITE_WINDOW_PART: u64 = 128;
+
 /// The memory that a [`Client`](crate::Client) and its program may use for buffers and caches.
 ///
 /// ```
@@ -173,6 +176,12 @@ impl MemoryBudget {
     /// The memory for samples beyond the read buffers. An agent has the most other uses, so its share fits any budget.
     pub(crate) fn sample_bytes(self) -> u64 {
         if self.bytes.is_some() { self.for_agent() } else { self }.share_bytes(MemoryUse::AgentSamples)
+    }
+
+    /// The content of stripes that a client may have in flight, however few nodes it has. A machine with much memory also
+    /// has the cores and the link for many.
+    pub(crate) fn write_window_bytes(self) -> u64 {
+        (self.bytes.unwrap_or(0) / WRITE_WINDOW_PART).min(self.share_bytes(MemoryUse::SentStripes))
     }
 
     fn within(limit: Option<ProcessLimit>) -> Self {

@@ -107,6 +107,7 @@ struct StripeIoState {
     meta: MetaSession,
     stores: Arc<dyn ShardStores>,
     read_window_bytes_max: u64,
+    write_window_bytes_min: u64,
     write_window_bytes_max: u64,
     reads: Arc<FlowControl>,
     sends: Arc<FlowControl>,
@@ -166,6 +167,7 @@ impl StripeIo {
             meta,
             stores,
             read_window_bytes_max: memory.share_bytes(MemoryUse::Prefetches),
+            write_window_bytes_min: memory.write_window_bytes().max(WRITE_WINDOW_BYTES_MIN),
             write_window_bytes_max: memory.share_bytes(MemoryUse::SentStripes),
             reads,
             sends,
@@ -188,6 +190,7 @@ impl StripeIo {
             meta: own.meta.clone(),
             stores: own.stores.clone(),
             read_window_bytes_max: own.read_window_bytes_max,
+            write_window_bytes_min: own.write_window_bytes_min,
             write_window_bytes_max: own.write_window_bytes_max,
             // Restoring a whole shard takes k of them. A crowd that keeps storage busy must not cause that.
             reads: FlowControl::with_lateness(own.stores.clone(), 2 * SMALL_REQUEST_BYTES, Lateness::Silence),
@@ -245,18 +248,18 @@ impl StripeIo {
         self.shared.reads.note_in_use(stripe.nodes.iter().flatten().copied());
     }
 
-    /// The part of [`StripeIo::write_window_bytes`] that gives each node two shards. It leaves out what delay adds, which
-    /// on a busy machine takes memory without gain.
+    /// The part of [`StripeIo::write_window_bytes`] that the budget grants, or that gives each node two shards. It leaves
+    /// out what delay adds, which on a busy machine takes memory without gain.
     pub(crate) fn upload_window_bytes(&self, profile: Profile) -> u64 {
         let stripes = 2 * self.shared.sends.nodes_in_use() / profile.shards().max(1);
-        self.write_window_bytes(profile).min(stripes as u64 * profile.stripe_bytes_max())
+        self.write_window_bytes(profile).min(self.shared.write_window_bytes_min.max(stripes as u64 * profile.stripe_bytes_max()))
     }
 
     /// Bytes of content that a writer should have in flight to keep all nodes busy. It grows as writes meet more nodes.
     #[must_use]
     pub fn write_window_bytes(&self, profile: Profile) -> u64 {
         let content_bytes = self.shared.sends.busy_bytes() * u64::from(profile.data) / profile.shards().max(1) as u64;
-        content_bytes.max(WRITE_WINDOW_BYTES_MIN).min(self.shared.write_window_bytes_max)
+        content_bytes.max(self.shared.write_window_bytes_min).min(self.shared.write_window_bytes_max)
     }
 }
 

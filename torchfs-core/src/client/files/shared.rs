@@ -5,7 +5,6 @@ use super::credit::WriteCredit;
 use crate::client::writing::overlay::{FilePiece, Overlay, PieceSource};
 use crate::client::writing::sequential::SequentialWrites;
 use crate::client::writing::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};
-use crate::client::writing::upload_limit::UploadLimit;
 use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
@@ -26,8 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Stripes of one file that are encoded and sent in the background at a time, until writes meet more nodes.
-const FILE_UPLOADS_MIN: usize = 2;
+
 
 /// An inode that this client has open.
 #[derive(Debug)]
@@ -43,7 +41,6 @@ pub(in crate::client) struct SharedFile {
     pub attr_turn: tokio::sync::Mutex<()>,
     /// The code of its directory, if metadata has told it, and when that was asked.
     pub present_profile: Mutex<Option<(Option<Profile>, Instant)>>,
-    pub uploads: UploadLimit,
     state: Mutex<OpenFileState>,
     /// The number of [`OpenWriter`]s.
     writers: AtomicUsize,
@@ -263,7 +260,6 @@ impl SharedFile {
             commit_turn: Semaphore::new(1),
             attr_turn: tokio::sync::Mutex::default(),
             present_profile: Mutex::default(),
-            uploads: UploadLimit::new(FILE_UPLOADS_MIN),
             state: Mutex::new(OpenFileState::new(base)),
         }
     }

@@ -124,18 +124,15 @@ impl File {
             }
             let window_bytes = self.client.stripes().upload_window_bytes(profile);
             let stripe_bytes = profile.stripe_bytes_max();
-            self.open.uploads.grow_to((window_bytes / stripe_bytes) as usize);
             // One more stripe is filled meanwhile.
             self.client.inner.writing.staging.grow_sequential_memory(window_bytes + stripe_bytes);
             self.client.grow_upload_limit(profile);
-            let permits =
-                (self.open.uploads.acquire(1).await, self.client.upload_permit(profile.stripe_bytes_max()).await);
-            let (Some(of_file), Some(of_client)) = permits else { return };
+            let Some(permit) = self.client.upload_permit(stripe_bytes).await else { return };
             let mut state = self.open.state();
             let Some(range) = state.full_stripe(at, profile.stripe_bytes_max()) else { return };
             let upload = state.next_upload();
             let pieces = state.overlay.start_sending(range, upload);
-            self.client.start_upload(&self.open, &mut state, (profile, upload, pieces), (of_file, of_client));
+            self.client.start_upload(&self.open, &mut state, (profile, upload, pieces), permit);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! [`SequentialWrites`]: places the sequential writes of one file in memory, so that each block becomes one shard.
 
 use super::staging::{Block, Staging};
-use crate::settings::SHARD_BYTES_MAX;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,10 +40,7 @@ impl SequentialWrites {
         while reserved < len {
             let (block, at) = match parts.last().or(self.last.as_ref()) {
                 Some(last) if last.range.end < last.block.len() => (last.block.clone(), last.range.end),
-                _ => {
-                    let in_shard = (run_bytes + reserved as u64) % SHARD_BYTES_MAX as u64;
-                    (staging.shard_block(SHARD_BYTES_MAX - in_shard as usize)?, 0)
-                }
+                _ => (staging.shard_block(run_bytes + reserved as u64)?, 0),
             };
             let range = at..block.len().min(at + len - reserved);
             reserved += range.len();

@@ -17,6 +17,7 @@ mod checksums;
 use crate::buffer_pool::{self, PooledBuffer};
 use crate::cache::{CHUNK_BYTES, Cache, DiskHealth, ReadCheck, UNWRITTEN_UNITS_MAX, nameless_file};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
+use crate::layout::Profile;
 use crate::private_dir;
 use crate::settings::SHARD_BYTES_MAX;
 use bytes::Bytes;
@@ -58,7 +59,7 @@ pub(in crate::client) struct Staging {
     share_bytes: u64,
     /// The memory of the blocks of sequential writes. Each takes that of a full shard, and is sent without a copy.
     shard_bytes: AtomicU64,
-    /// Sequential writes get no buffer that would raise the staged memory above this.
+    /// Beyond its first stripe, a sequential writer gets no buffer that would raise the staged memory above this.
     sequential_bytes_max: AtomicU64,
     spool: Mutex<Option<StagingSpool>>,
 }
@@ -172,9 +173,14 @@ impl Staging {
         Ok(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
     }
 
-    /// Allocates a block in memory for `len` bytes of one shard. Returns `None` if memory is short.
-    pub fn shard_block(self: &Arc<Self>, len: usize) -> Option<Arc<Block>> {
-        let bytes_max = self.sequential_bytes_max.load(Ordering::Relaxed).min(self.share_bytes);
+    /// Allocates a block in memory for the rest of a shard, after `run_bytes` unsent bytes of a file. Returns `None` if
+    /// memory is short. Within the budget, each writer can fill one stripe: stripes in flight have their own limit.
+    pub fn shard_block(self: &Arc<Self>, run_bytes: u64) -> Option<Arc<Block>> {
+        let len = SHARD_BYTES_MAX as u64 - run_bytes % SHARD_BYTES_MAX as u64;
+        let bytes_max = match run_bytes < Profile::DEFAULT.stripe_bytes_max() + SHARD_BYTES_MAX as u64 {
+            true => self.share_bytes,
+            false => self.sequential_bytes_max.load(Ordering::Relaxed).min(self.share_bytes),
+        };
         let room = bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed));
         let one_more = |used| Some(used + SHARD_BYTES_MAX as u64).filter(|used| *used <= room);
         self.shard_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
