@@ -10,8 +10,16 @@ use torchfs_core::snapshot_index::Selection;
 pub const PROTOCOL: u32 = 1;
 
 /// What `hello` announces. Each name stands for requests and fields that not every agent of this protocol has.
-pub const CAPABILITIES: [&str; 7] =
-    ["versions", "snapshots", "exchange", "skip_snapshots", "snapshot_details", "indexes", "staged_directories"];
+pub const CAPABILITIES: [&str; 8] = [
+    "versions",
+    "snapshots",
+    "exchange",
+    "skip_snapshots",
+    "snapshot_details",
+    "indexes",
+    "staged_directories",
+    "lines",
+];
 
 /// Most entries of one request.
 pub const ENTRIES_MAX: usize = 65_536;

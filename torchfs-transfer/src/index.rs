@@ -13,7 +13,7 @@ use torchfs_core::{Client, Context, Error, RemotePath, Result};
 /// A snapshot with so many files is large.
 const LARGE_FILES: u64 = 10_000;
 
-/// So is one with so many bytes in tar archives.
+/// So is one with so many bytes in tar archives and text files.
 const LARGE_ARCHIVE_BYTES: u64 = 1 << 30;
 
 /// Archives that are read at a time.
@@ -27,11 +27,14 @@ pub struct IndexReport {
     pub index_bytes: Option<u64>,
     /// The files in its tar archives.
     pub members: u64,
+    /// The lines in its text files.
+    pub lines: u64,
     /// The archives whose members the index lacks, each with the reason. A dataset with one of them reads all its archives.
     pub skipped: Vec<(RemotePath, String)>,
 }
 
-/// Builds the index of a snapshot, unless it has one. It lists the snapshot once, and reads the headers in its `.tar` files.
+/// Builds the index of a snapshot, unless it has one. It lists the snapshot once, reads the headers in its `.tar` files,
+/// and finds the [lines](torchfs_core::data::Source::lines) of its text files.
 /// If the call is cancelled, nothing is left. Datasets of the Python package then start without a listing.
 ///
 /// ```
@@ -51,7 +54,7 @@ pub async fn index_snapshot(client: &Client, path: impl AsRef<[u8]>, progress: A
     build(client, &path, progress, |_| true).await.map(Option::unwrap_or_default).context(|| &path)
 }
 
-/// As [`index_snapshot`], if the snapshot has 10,000 files, or 1 GiB in tar archives. Otherwise `None`.
+/// As [`index_snapshot`], if the snapshot has 10,000 files, or 1 GiB in tar archives and text files. Otherwise `None`.
 ///
 /// # Errors
 /// As [`index_snapshot`].
@@ -79,7 +82,7 @@ pub async fn remove_snapshot_index(client: &Client, path: impl AsRef<[u8]>) -> R
     client.remove_index(&path).await.context(|| &path)
 }
 
-/// `is_wanted` gets the bytes of all archives.
+/// `is_wanted` gets the bytes of all archives and text files.
 fn build<'a>(
     client: &'a Client,
     path: &'a RemotePath,
@@ -91,7 +94,7 @@ fn build<'a>(
         let Some(mut index) = client.begin_index(path).await? else { return Ok(Some(report)) };
         let count_file = || _ = progress.files_total.fetch_max(progress.files.fetch_add(1, Relaxed) + 1, Relaxed);
         let archives = index.add_tree(&count_file).await?;
-        let archive_bytes = archives.iter().map(|(_, _, size)| *size).fold(0, u64::saturating_add);
+        let archive_bytes = archives.iter().map(|(_, _, size)| *size).fold(index.text_bytes(), u64::saturating_add);
         if !is_wanted(archive_bytes) {
             return Ok(None);
         }
@@ -112,6 +115,7 @@ fn build<'a>(
             report.skipped.extend(problem.map(|problem| (path, problem)));
             index.add_archive(number as u32, rows).await?;
         }
+        report.lines = index.add_texts(&|bytes| _ = progress.bytes.fetch_add(bytes, Relaxed)).await?;
         report.index_bytes = index.commit().await?;
         Ok(Some(report))
     })

@@ -1,9 +1,10 @@
-//! Datasets of the library read archives by the index that this crate builds.
+//! Datasets of the library read archives and lines by the index that this crate builds.
 
 use crate::index_snapshot;
 use crate::rig_test::TransferRig;
 use futures::TryStreamExt;
-use torchfs_core::data::{Batch, Sample, Source};
+use std::collections::BTreeSet;
+use torchfs_core::data::{Batch, Sample, SampleSet, Sampler, Source};
 
 /// Each member has its name as content.
 fn archive(names: &[&str]) -> Vec<u8> {
@@ -49,4 +50,71 @@ async fn members_and_the_samples_of_webdataset_are_read_from_all_archives_or_fro
     assert!(error.to_string().contains("/d@v1/cut.tar"), "{error}");
     let error = client.dataset(Source::webdataset("/d@v1/mixed")).await.unwrap_err();
     assert!(error.to_string().contains("b.TGZ is compressed"), "{error}");
+}
+
+#[tokio::test]
+async fn lines_are_the_same_from_a_scan_and_from_the_index() {
+    let client = TransferRig::new().await.client;
+    client.mkdir_all("/d/good").await.unwrap();
+    let files = [
+        ("a.jsonl", "\u{feff}1\r\n\r\n2"),
+        ("a.jsonl.gz", ""),
+        ("b.jsonl", ""),
+        ("c.ndjson", "3\n\n{\n"),
+        ("d.txt", "5"),
+    ];
+    for (name, text) in files {
+        client.write_file(format!("/d/good/{name}"), text).await.unwrap();
+    }
+    client.write_file("/d/packed.jsonl", &b"\x1f\x8b\x08"[..]).await.unwrap();
+    client.create_snapshot("/d", "v1").await.unwrap();
+    assert_eq!(index_snapshot(&client, "/d@v1", Default::default()).await.unwrap().lines, 4);
+    for (root, scanned_bytes) in [("/d", 15), ("/d@v1", 1)] {
+        let (sender, reports) = std::sync::mpsc::channel();
+        let source = Source::lines(format!("{root}/good")).suffixes([".jsonl", ".ndjson", ".txt"]);
+        let data =
+            client.dataset(source.on_progress(move |done, all| sender.send((done, all)).unwrap())).await.unwrap();
+        assert_eq!(reports.try_iter().last(), Some((scanned_bytes, scanned_bytes)));
+        let batch = data.batches(0..data.len(), 9).try_next().await.unwrap().unwrap();
+        assert_eq!(batch.iter().map(|line| line.json().unwrap_or(0)).collect::<Vec<u32>>(), [1, 2, 3, 0, 5]);
+        let error = batch[3].json::<u32>().unwrap_err().to_string();
+        assert!(error.contains(&format!("{root}/good/c.ndjson:3 ")), "{error}");
+        let error = client.dataset(Source::lines(root)).await.unwrap_err().to_string();
+        assert!(error.contains("packed.jsonl") && error.contains("store it decompressed"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_mix_of_lines_and_files_resumes_with_other_weights_and_a_further_source() {
+    let client = TransferRig::new().await.client;
+    client.mkdir("/files").await.unwrap();
+    for number in 0..7 {
+        client.write_file(format!("/files/{number}"), (100 + number).to_string()).await.unwrap();
+    }
+    for (path, numbers) in [("/a", 0..50), ("/b", 200..250)] {
+        client.write_file(path, numbers.map(|it| it.to_string()).collect::<Vec<_>>().join("\n")).await.unwrap();
+    }
+    let open = async |source| client.dataset(source).await.unwrap();
+    let (a, files, b) =
+        (open(Source::lines("/a")).await, open(Source::files("/files")).await, open(Source::lines("/b")).await);
+    let data = SampleSet::concat([&a, &files]).unwrap();
+    for weights in [&[1.0][..], &[0.0, 0.0], &[-1.0, 2.0], &[f64::NAN, 1.0], &[f64::INFINITY, 1.0]] {
+        assert!(Sampler::shuffled(&data, 1).weights(weights.iter().copied()).is_err());
+    }
+    let sampler = Sampler::shuffled(&data, 1).weights([3, 1]).unwrap().epochs(9);
+    let whole: Vec<Batch> = data.batches(&sampler, 20).try_collect().await.unwrap();
+    let of_source = |batches: &[Batch], hundred| -> Vec<u32> {
+        batches.iter().flatten().map(|it| it.json().unwrap()).filter(|it: &u32| it / 100 == hundred).collect()
+    };
+    assert_eq!(of_source(&whole[..1], 1).len(), 5);
+    assert!(of_source(&whole, 0).chunks(50).all(|pass| BTreeSet::from_iter(pass).len() == pass.len()));
+
+    let more = SampleSet::concat([&b, &files, &a]).unwrap();
+    let mut sampler = Sampler::shuffled(&more, 2).weights([1, 1, 1]).unwrap().epochs(2);
+    sampler.resume(whole[0].state()).unwrap();
+    let rest: Vec<Batch> = more.batches(&sampler, 9).try_collect().await.unwrap();
+    assert!((0..3).all(|hundred| (63..=66).contains(&of_source(&rest, hundred).len())));
+    assert!((0..2).all(|hundred| of_source(&whole[1..], hundred).starts_with(&of_source(&rest, hundred))));
+    let mut changed = Sampler::shuffled(&SampleSet::concat([&b, &files]).unwrap(), 1).weights([3, 1]).unwrap();
+    assert!(changed.resume(whole[0].state()).unwrap_err().to_string().contains("may have changed"));
 }

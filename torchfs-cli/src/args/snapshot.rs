@@ -127,8 +127,9 @@ owners and times are not part of the digest. docs/snapshots.md shows how b3sum r
     Digest(SnapshotDigestArgs),
     /// Build the index of a snapshot, so that datasets by URL start at once and leave the metadata leader alone
     #[command(after_help = "\
-The index has the names and places of all files, and of the members of .tar files. It takes about 13 bytes for each. \
-`torchfs snapshot` builds it by itself for 10,000 files or more, and for 1 GiB of .tar files. Programs need no change.
+The index has the names and places of all files, of the members of .tar files, and of the lines of .jsonl files. \
+It takes 13 to 30 bytes for each. \
+`torchfs snapshot` builds it by itself for 10,000 files or more, and for 1 GiB of .tar and text files. Programs need no change.
 
 The index of a token with a scope serves only that token. docs/training/large-jobs.md has all rules.")]
     Index(SnapshotIndexArgs),
@@ -142,7 +143,7 @@ pub struct SnapshotCreateArgs {
     /// Protect it: nobody can remove it until an administrator runs `snapshot unprotect`
     #[arg(long)]
     pub protect: bool,
-    /// Build its index, also if it is small [default: from 10,000 files on, or 1 GiB of .tar files]
+    /// Build its index, also if it is small [default: from 10,000 files on, or 1 GiB of .tar and text files]
     #[arg(long, conflicts_with = "no_index")]
     pub index: bool,
     /// Build no index. `snapshot index` can do that later

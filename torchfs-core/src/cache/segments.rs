@@ -8,15 +8,15 @@ use super::chunks::{ChunkMap, PAGE_BYTES};
 use super::entry::{CacheEntry, EntryHold};
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::{RoomFor, Shared, disk};
-use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::direct_io::AlignedBuffer;
+use crate::error::{Error, ErrorKind, IoContext, Result};
 use bytes::Bytes;
-use rustix::fs::Advice;
-use std::os::unix::fs::FileExt;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
+use rustix::fs::Advice;
 use std::fs::File;
 use std::io::{IoSlice, Write};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 /// Members keep the buffer of their common read if at most this part of it is padding. Otherwise they are copied.
@@ -163,11 +163,14 @@ impl Shared {
         let mut intact = Vec::with_capacity(members.len());
         for (first, len, run) in runs {
             let file = self.open_segment(first.segment);
-            if file.is_ok_and(|file| file.read_exact_at(&mut buffer[filled..filled + len], first.offset.into()).is_ok()) {
+            if file.is_ok_and(|file| file.read_exact_at(&mut buffer[filled..filled + len], first.offset.into()).is_ok())
+            {
                 for &(place, len, at) in run {
                     let start = filled + (place.offset - first.offset) as usize;
                     let range = start..start + len as usize;
-                    intact.extend(holds[at].entry.confirm_member(place, &buffer[range.clone()], now).then_some((at, range)));
+                    intact.extend(
+                        holds[at].entry.confirm_member(place, &buffer[range.clone()], now).then_some((at, range)),
+                    );
                 }
             }
             filled += len;

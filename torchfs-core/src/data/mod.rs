@@ -32,11 +32,15 @@
 //! ```
 
 mod batches;
+mod concat;
 mod files;
+mod lines;
 mod links;
+mod mix;
 mod open;
 mod permutation;
 mod ranges;
+mod reader_orders;
 mod rows;
 mod sample;
 mod sample_set;

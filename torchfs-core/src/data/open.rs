@@ -2,11 +2,12 @@
 
 use super::files::{ListedRows, ListedScope};
 use super::invalid;
+use super::lines::LineRows;
 use super::links::LinkedTree;
 use super::ranges::RangeFiles;
 use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::{SampleSet, SampleTable};
-use super::source::{Source, SourceRows};
+use super::source::{ScanProgress, Source, SourceRows};
 use crate::blocking::blocking;
 use crate::client::{Client, FrozenDirectory, PathList};
 use crate::error::{Error, ErrorKind, Result};
@@ -16,7 +17,7 @@ use crate::meta::{FROZEN_VERSION, FileKind};
 use crate::namespace::{TreeRoot, plain, shown};
 use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
-use crate::snapshot_index::{RowGroup, Selection, SelectionKind, is_of_macos};
+use crate::snapshot_index::{LINE_SUFFIXES, RowGroup, Selection, SelectionKind, is_of_macos};
 use crate::text::{printable, shell_quoted};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -32,6 +33,9 @@ const LISTED_FILES_MAX: u32 = 1 << 22;
 /// The ends of the names of compressed tar archives.
 const COMPRESSED_SUFFIXES: [&str; 6] = [".tgz", ".tar.gz", ".tar.zst", ".tar.xz", ".tar.bz2", ".tar.lz4"];
 
+/// Those of compressed text, after its own.
+const COMPRESSIONS: [&str; 6] = [".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4"];
+
 /// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
 const PROBED_ROWS: usize = 64;
 
@@ -45,14 +49,15 @@ impl Client {
     /// # Errors
     /// - `NotFound` for a missing path, or a directory without samples
     /// - `Unsupported` for archives without an index
-    /// - `InvalidInput` for a range that is not inside its file, a sample without parts, or suffixes that do not apply
+    /// - `InvalidInput` for a range that is not inside its file, a sample without parts, suffixes that do not apply, or
+    ///   lines of a file that is compressed or no text
     /// - other errors of metadata
     pub fn dataset(&self, source: Source) -> BoxFuture<'_, Result<SampleSet>> {
         Box::pin(async move {
-            use SelectionKind::{Classes, Files, Members, Samples};
-            let Source { rows, suffixes, ends } = source;
-            if suffixes.is_some() && !matches!(rows, SourceRows::Below(_, Files | Classes | Members)) {
-                return Err(invalid("suffixes apply only to files, classes and tar members"));
+            use SelectionKind::{Classes, Files, Lines, Members, Samples};
+            let Source { rows, suffixes, ends, progress } = source;
+            if suffixes.is_some() && !matches!(rows, SourceRows::Below(_, Files | Classes | Members | Lines)) {
+                return Err(invalid("suffixes apply only to files, classes, lines and tar members"));
             }
             let all = ends.as_deref().unwrap_or_default();
             if let Some(index) = [0].iter().chain(all).zip(all).position(|(start, end)| start == end) {
@@ -64,6 +69,7 @@ impl Client {
                     match of {
                         Files | Classes => open_tree(self, path, selection).await?,
                         Members | Samples => open_archives(self, path, selection).await?,
+                        Lines => open_lines(self, path, selection.suffixes, progress).await?,
                     }
                 }
                 SourceRows::Paths(paths) => open_paths(self, paths).await?,
@@ -237,6 +243,41 @@ async fn open_paths(client: &Client, paths: PathList) -> Result<SampleTable> {
         }
     }
     Ok(SampleTable::new(rows.len(), SampleRows::Listed(rows)))
+}
+
+async fn open_lines(
+    client: &Client,
+    path: RemotePath,
+    suffixes: Option<Vec<String>>,
+    progress: Option<ScanProgress>,
+) -> Result<SampleTable> {
+    let (paths, frozen, skipped) = if client.stat(&path).await?.kind == FileKind::Directory {
+        let mut suffixes = suffixes.unwrap_or_else(|| LINE_SUFFIXES.map(str::to_owned).into());
+        let compressed = suffixes.iter().flat_map(|own| COMPRESSIONS.map(|end| format!("{own}{end}")));
+        suffixes.extend(compressed.collect::<Vec<_>>());
+        let tree =
+            open_tree(client, path.clone(), Selection { of: SelectionKind::Files, suffixes: Some(suffixes) }).await?;
+        let found = tree.rows.describe(client, &Vec::from_iter(0..tree.used.end as u32)).await?;
+        let names: BTreeSet<Vec<u8>> = found.into_iter().map(|row| row.name).collect();
+        let plain_name =
+            |name: &[u8]| COMPRESSIONS.iter().find_map(|end| name.strip_suffix(end.as_bytes())).map(<[u8]>::to_vec);
+        if let Some(name) = names.iter().find(|name| plain_name(name).is_some_and(|plain| !names.contains(&plain))) {
+            return Err(invalid("it is compressed, so no line can be read by itself: store it decompressed")
+                .context(path.join(name)));
+        }
+        (
+            names.iter().filter(|name| plain_name(name).is_none()).map(|name| path.join(name)).collect(),
+            tree.frozen,
+            tree.skipped,
+        )
+    } else {
+        (PathList::from_iter([&path]), client.open_frozen(path.parent().bytes(), None).await?, Vec::new())
+    };
+    let rows = LineRows::find(client, RangeFiles::find(client, &paths).await?, frozen.clone(), progress).await?;
+    match rows.ends.last().copied() {
+        Some(count @ 1..) => Ok(SampleTable { skipped, frozen, ..SampleTable::new(count, SampleRows::Lines(rows)) }),
+        _ => Err(no_samples("it has no line with text").context(&path)),
+    }
 }
 
 async fn open_archives(client: &Client, path: RemotePath, mut selection: Selection) -> Result<SampleTable> {

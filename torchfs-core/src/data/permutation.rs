@@ -41,7 +41,7 @@ impl KeyedPermutation {
 }
 
 /// Takes 32 bits, and returns 39.
-fn hashed(value: u64) -> u64 {
+pub(super) fn hashed(value: u64) -> u64 {
     let product = value * 0x5BD1_E995;
     (((product ^ (product >> 32)) & 0xFFFF_FFFF) * 0x6C8E_9CF5) >> 24
 }

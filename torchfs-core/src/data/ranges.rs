@@ -53,15 +53,14 @@ impl RangeFiles {
         client.open_batch(&entries).await
     }
 
-    /// The paths that these ranges use. The ranges then refer to those.
-    pub fn renumber(&self, ranges: &mut [RecordRange]) -> PathList {
-        let (mut numbers, mut paths) = (FxHashMap::default(), PathList::default());
+    /// Adds the paths that these ranges use. The ranges then refer to those.
+    pub fn renumber(&self, ranges: &mut [RecordRange], paths: &mut PathList) {
+        let mut numbers = FxHashMap::default();
         for range in ranges {
             range.file = *numbers.entry(range.file).or_insert_with(|| {
                 paths.push(&self.0[range.file as usize].0);
                 paths.len() as u32 - 1
             });
         }
-        paths
     }
 }

@@ -1,9 +1,11 @@
 //! [`SampleRows`]: the files or ranges of a dataset by their numbers. It reads them, and announces their orders.
 
 use super::files::ListedRows;
+use super::lines::LineRows;
 use super::ranges::RangeFiles;
 use crate::client::{
-    AnnouncedOrder, BatchReader, Client, DatasetView, FrozenDirectory, IndexOrder, RecordOrder, RecordRange, ViewRow,
+    AnnouncedOrder, BatchReader, Client, DatasetView, FrozenDirectory, IndexOrder, PathList, RecordOrder, RecordRange,
+    ViewRow,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
@@ -18,6 +20,7 @@ pub(super) enum SampleRows {
     /// With all archives of the view, and the row behind the last one of each.
     Archived(IndexedRows, RangeFiles, Vec<usize>),
     Ranges(RangeFiles, Vec<RecordRange>),
+    Lines(LineRows),
 }
 
 /// Rows that stay in the index of a snapshot.
@@ -54,6 +57,7 @@ impl SampleRows {
                 SampleRows::Indexed(indexed) | SampleRows::Archived(indexed, ..) => {
                     indexed.view().await?.rows(client, rows).await
                 }
+                SampleRows::Lines(lines) => lines.describe(client, rows).await,
                 SampleRows::Ranges(files, ranges) => {
                     let describe = |&row: &u32| {
                         let RecordRange { file, offset, len } = ranges[row as usize];
@@ -76,15 +80,20 @@ impl SampleRows {
             Ok(match (self, described) {
                 (SampleRows::Listed(listed), _) => listed.open(client, rows).await,
                 (SampleRows::Indexed(indexed), _) => indexed.view().await?.open_batch(client, rows).await?,
-                (SampleRows::Archived(_, files, ends), Some(described)) => {
-                    files.open(client, &in_archives(ends, rows, described)).await
-                }
-                (SampleRows::Archived(..), None) => {
+                (
+                    SampleRows::Archived(_, files, ends) | SampleRows::Lines(LineRows { files, ends, .. }),
+                    Some(described),
+                ) => files.open(client, &in_archives(ends, rows, described)).await,
+                (SampleRows::Archived(..) | SampleRows::Lines(_), None) => {
                     self.open(client, rows, Some(&self.describe(client, rows).await?)).await?
                 }
                 (SampleRows::Ranges(files, ranges), _) => files.open(client, &chosen(ranges, rows)).await,
             })
         })
+    }
+
+    pub fn are_files(&self) -> bool {
+        matches!(self, SampleRows::Listed(_) | SampleRows::Indexed(_))
     }
 
     pub async fn announce(&self, client: &Client, place: OrderPlace, rows: Vec<u32>) -> Result<AnnouncedOrder> {
@@ -96,12 +105,8 @@ impl SampleRows {
                 listed.order(rows).await?
             }
             SampleRows::Indexed(indexed) => indexed.view().await?.part(client, rows).await?,
-            SampleRows::Archived(_, files, ends) => {
-                let ranges = in_archives(ends, &rows, &self.describe(client, &rows).await?);
-                return announce_ranges(client, place, files, ranges).await;
-            }
-            SampleRows::Ranges(files, ranges) => {
-                return announce_ranges(client, place, files, chosen(ranges, &rows)).await;
+            SampleRows::Archived(..) | SampleRows::Ranges(..) | SampleRows::Lines(_) => {
+                return announce_ranges(client, place, vec![(self, rows.into_iter().enumerate().collect())]).await;
             }
         };
         let OrderPlace { name, epoch, workers, batch_size, continues } = place;
@@ -109,13 +114,30 @@ impl SampleRows {
     }
 }
 
-async fn announce_ranges(
+/// Rows, each with the place of its sample in an order.
+pub(super) type PlacedRows = Vec<(usize, u32)>;
+
+/// Announces the ranges of any number of datasets as one order.
+pub(super) async fn announce_ranges(
     client: &Client,
     OrderPlace { name, epoch, workers, batch_size, continues }: OrderPlace,
-    files: &RangeFiles,
-    mut ranges: Vec<RecordRange>,
+    sources: Vec<(&SampleRows, PlacedRows)>,
 ) -> Result<AnnouncedOrder> {
-    let order = RecordOrder::new(name, epoch, files.renumber(&mut ranges), ranges);
+    let (mut paths, mut placed) = (PathList::default(), Vec::new());
+    for (source, rows) in sources {
+        let (places, rows): (Vec<usize>, Vec<u32>) = rows.into_iter().unzip();
+        let (files, mut ranges) = match source {
+            SampleRows::Listed(_) | SampleRows::Indexed(_) => continue,
+            SampleRows::Ranges(files, ranges) => (files, chosen(ranges, &rows)),
+            SampleRows::Archived(_, files, ends) | SampleRows::Lines(LineRows { files, ends, .. }) => {
+                (files, in_archives(ends, &rows, &source.describe(client, &rows).await?))
+            }
+        };
+        files.renumber(&mut ranges, &mut paths);
+        placed.extend(places.into_iter().zip(ranges));
+    }
+    placed.sort_by_key(|(place, _)| *place);
+    let order = RecordOrder::new(name, epoch, paths, placed.into_iter().map(|(_, range)| range).collect());
     client.announce_records(order.with_workers(workers, batch_size).continuing(continues)).await
 }
 

@@ -14,6 +14,7 @@ use std::path::Path;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub(super) index: usize,
+    pub(super) source: usize,
     pub(super) class: Option<usize>,
     pub(super) name: Vec<u8>,
     /// At least one.
@@ -35,6 +36,23 @@ impl Sample {
         &self.parts[0]
     }
 
+    /// Decodes its content as JSON.
+    ///
+    /// # Errors
+    /// `InvalidInput`, with its [name](Sample::name).
+    pub fn json<'a, T: serde::Deserialize<'a>>(&'a self) -> Result<T> {
+        serde_json::from_slice(self.bytes()).map_err(|error| {
+            let reason = error.to_string().replace(" at line 1 column ", " at column ");
+            Error::new(ErrorKind::InvalidInput, format!("{} is not the expected JSON: {reason}", self.name().display()))
+        })
+    }
+
+    /// Which of [concatenated](super::SampleSet::concat) datasets it is from, counted from 0.
+    #[must_use]
+    pub fn source(&self) -> usize {
+        self.source
+    }
+
     /// The content of each of its files, ranges or fields.
     #[must_use]
     pub fn parts(&self) -> &[Bytes] {
@@ -42,7 +60,7 @@ impl Sample {
     }
 
     /// Its path below the dataset's directory, its name in an archive, or its key in webdataset. With paths or ranges, it is
-    /// the whole path of its first part.
+    /// the whole path of its first part. A line has `PATH:NUMBER`.
     #[must_use]
     pub fn name(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.name))

@@ -22,7 +22,7 @@ pub struct SampleSet {
     pub(super) client: Client,
     pub(super) table: Arc<SampleTable>,
     /// For a subset: the sample of the table for each index.
-    subset: Option<Arc<[u32]>>,
+    pub(super) subset: Option<Arc<[u32]>>,
     /// A hash of the names of its samples, for saved states.
     pub(super) fingerprint: [u8; 32],
 }
@@ -39,12 +39,14 @@ pub(super) struct SampleTable {
     pub class_ends: Vec<usize>,
     pub skipped: Vec<RemotePath>,
     pub frozen: Option<Arc<FrozenDirectory>>,
+    /// A concatenation has no rows, but datasets, each with the number of its first sample.
+    pub sources: Vec<(usize, SampleSet)>,
 }
 
 impl SampleTable {
     pub fn new(count: usize, rows: SampleRows) -> Self {
-        let (ends, classes, class_ends, skipped, frozen) = Default::default();
-        SampleTable { rows, used: 0..count, ends, classes, class_ends, skipped, frozen }
+        let (ends, classes, class_ends, skipped, frozen, sources) = Default::default();
+        SampleTable { rows, used: 0..count, ends, classes, class_ends, skipped, frozen, sources }
     }
 }
 
@@ -111,6 +113,9 @@ impl SampleSet {
     /// `InvalidInput` for an index beyond the end; the first error of a file, with its path.
     pub fn get_many<'a>(&'a self, indices: &'a [usize]) -> BoxFuture<'a, Result<Vec<Sample>>> {
         Box::pin(async move {
+            if !self.table.sources.is_empty() {
+                return self.get_of_sources(indices).await;
+            }
             let (SampleSet { client, table, .. }, mut rows) = (self, Vec::with_capacity(indices.len()));
             for &index in indices {
                 rows.extend(self.rows_of(index)?);
@@ -127,7 +132,7 @@ impl SampleSet {
                 let rows = self.rows_of(index)?;
                 let class = table.class_ends.partition_point(|&end| end <= rows.start as usize);
                 let (class, parts) = ((class < table.classes.len()).then_some(class), Vec::with_capacity(rows.len()));
-                let mut sample = Sample { index, class, name: Vec::new(), parts, fields: Vec::new() };
+                let mut sample = Sample { index, source: 0, class, name: Vec::new(), parts, fields: Vec::new() };
                 for (row, content) in read.by_ref().take(rows.len()) {
                     if sample.parts.is_empty() {
                         sample.name = row.name;
@@ -143,7 +148,7 @@ impl SampleSet {
         })
     }
 
-    fn number_of(&self, index: usize) -> Result<usize> {
+    pub(super) fn number_of(&self, index: usize) -> Result<usize> {
         if index >= self.len() {
             return Err(invalid(format!("there is no sample {index}: the dataset has {}", self.len())));
         }

@@ -2,6 +2,7 @@
 //! consumed are its beginning, and any number of ranks can share the rest.
 
 use super::invalid;
+use super::mix::{MixOrder, MixState};
 use super::permutation::KeyedPermutation;
 use super::sample_set::SampleSet;
 use crate::error::Result;
@@ -9,6 +10,7 @@ use crate::policy::prefetch::PREDICTED_EPOCHS;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The order in which one rank reads a dataset. It is computed, so it takes no memory and begins anywhere at once.
 ///
@@ -22,6 +24,8 @@ pub struct Sampler {
     remainder: Remainder,
     /// The epoch behind its last one. `None` ends with the present epoch.
     end_epoch: Option<u64>,
+    /// The identity and the length of each concatenated dataset, or of the only one.
+    sources: Arc<[(String, usize)]>,
 }
 
 /// What happens to the last samples of an epoch if the ranks cannot share them equally.
@@ -44,9 +48,12 @@ pub struct SamplerState {
     seed: u64,
     epoch: u64,
     consumed: usize,
+    /// Those of an epoch.
     samples: usize,
     fingerprint: String,
     snapshot: Option<String>,
+    #[serde(default)]
+    mix: Option<MixState>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +75,7 @@ impl SamplerState {
             samples: data.len(),
             fingerprint,
             snapshot: data.snapshot_id(),
+            mix: None,
         }
     }
 
@@ -87,16 +95,63 @@ impl SamplerState {
 impl Sampler {
     /// A full shuffle, which is another one in each epoch. All ranks need the same seed.
     pub fn shuffled(data: &impl AsRef<SampleSet>, seed: u64) -> Sampler {
-        Sampler::at(SamplerState::new(data.as_ref(), OrderKind::Shuffled, seed))
+        Sampler::new(data.as_ref(), OrderKind::Shuffled, seed)
     }
 
     /// The order of the indices.
     pub fn sequential(data: &impl AsRef<SampleSet>) -> Sampler {
-        Sampler::at(SamplerState::new(data.as_ref(), OrderKind::Sequential, 0))
+        Sampler::new(data.as_ref(), OrderKind::Sequential, 0)
     }
 
-    fn at(start: SamplerState) -> Sampler {
-        Sampler { start, rank: 0, world_size: 1, remainder: Remainder::default(), end_epoch: None }
+    fn new(data: &SampleSet, order: OrderKind, seed: u64) -> Sampler {
+        let sources = match &data.table.sources[..] {
+            all @ [_, ..] if data.subset.is_none() => all.iter().map(|(_, it)| (it.identity(), it.len())).collect(),
+            _ => [(data.identity(), data.len())].into(),
+        };
+        let start = SamplerState::new(data, order, seed);
+        Sampler { start, rank: 0, world_size: 1, remainder: Remainder::default(), end_epoch: None, sources }
+    }
+
+    /// Mixes [concatenated](SampleSet::concat) datasets. Each stretch of the order has the proportions of these weights,
+    /// and a source repeats no sample before it has given all. The next epoch goes on where one ends.
+    ///
+    /// ```
+    /// use torchfs_core::data::{SampleSet, Sampler, Source};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> torchfs_core::Result<()> {
+    /// # let client = torchfs_core::Client::in_memory().await?;
+    /// # client.write_file("/web.jsonl", "1\n2\n3\n").await?;
+    /// # client.write_file("/code.jsonl", "4\n5\n6\n").await?;
+    /// let web = client.dataset(Source::lines("/web.jsonl")).await?;
+    /// let code = client.dataset(Source::lines("/code.jsonl")).await?;
+    /// let data = SampleSet::concat([&web, &code])?;
+    /// let sampler = Sampler::shuffled(&data, 42).weights([3, 1])?.epoch_samples(1000)?;
+    /// let batch = data.batches(&sampler, 8).try_next().await?.expect("there are samples");
+    /// assert_eq!(batch.iter().filter(|sample| sample.source() == 0).count(), 6);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `InvalidInput` unless each source has a finite weight of 0 or more, and one has more. Also after a resume.
+    pub fn weights(mut self, weights: impl IntoIterator<Item: Into<f64>>) -> Result<Sampler> {
+        if self.start.mix.is_some() || self.is_resumed() {
+            return Err(invalid("set the weights once, before `resume`"));
+        }
+        self.start.mix = Some(MixState::new(&self.sources, &Vec::from_iter(weights.into_iter().map(Into::into)))?);
+        Ok(self)
+    }
+
+    /// The samples that all ranks take of a mix in an epoch. Default: as many as its sources have.
+    ///
+    /// # Errors
+    /// `InvalidInput` for 0 or more than 2^48, without [weights](Sampler::weights), and after a resume.
+    pub fn epoch_samples(mut self, samples: usize) -> Result<Sampler> {
+        if self.start.mix.is_none() || self.is_resumed() || !(1..=1 << 48).contains(&(samples as u64)) {
+            return Err(invalid("an epoch has 1 to 2^48 samples, which are set after `weights` and before `resume`"));
+        }
+        self.start.samples = samples;
+        Ok(self)
     }
 
     /// Keeps the share of one of several ranks.
@@ -144,6 +199,8 @@ impl Sampler {
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
     /// batches may have changed. Behind the last batch of an epoch, it is still in that epoch, with no samples left.
     ///
+    /// A mix may have other weights, and further or fewer sources. Each source goes on at its place.
+    ///
     /// # Errors
     /// `InvalidInput` for the state of other samples, of another snapshot, or of another kind of order.
     pub fn resume(&mut self, state: SamplerState) -> Result<()> {
@@ -152,6 +209,23 @@ impl Sampler {
             |it: &SamplerState| it.snapshot.as_ref().map_or("live data".into(), |id| format!("the snapshot {id}"));
         let reason = if state.order != own.order {
             format!("its order is {:?}, and that of the sampler is {:?}", state.order, own.order).to_lowercase()
+        } else if state.mix.is_some() != own.mix.is_some() {
+            "only one of them has weights".to_owned()
+        } else if let (Some(saved), Some(mix), true) = (&state.mix, &own.mix, state.consumed <= state.samples) {
+            let (SamplerState { seed, epoch, .. }, consumed) = (&state, state.consumed.min(own.samples));
+            let continued = match mix.has_weights_of(saved) && state.samples == own.samples {
+                true => Ok(saved.clone()),
+                false => {
+                    mix.continuing(saved, *seed, saved.place(*epoch, state.consumed, state.samples), (*epoch, consumed))
+                }
+            };
+            match continued {
+                Ok(mix) => {
+                    self.start = SamplerState { seed: *seed, epoch: *epoch, consumed, mix: Some(mix), ..own.clone() };
+                    return Ok(());
+                }
+                Err(reason) => reason,
+            }
         } else if state.snapshot != own.snapshot {
             format!("it is of {}, and the dataset is of {}", source(&state), source(own))
         } else if state.samples != own.samples {
@@ -181,9 +255,15 @@ impl Sampler {
             Remainder::Uneven => (samples - consumed).saturating_sub(rank).div_ceil(world_size),
         };
         let shuffle = (order == OrderKind::Shuffled).then(|| KeyedPermutation::new(samples as u64, seed, epoch));
+        let mut mix = self.start.mix.clone().map(|mix| MixOrder::new(mix, seed));
         (part.start..part.end.min(count)).map(move |turn| {
             let place = (consumed + turn * world_size + rank) % samples;
-            shuffle.as_ref().map_or(place, |shuffle| shuffle.at(place as u64) as usize)
+            match (&mut mix, &shuffle) {
+                (Some(mix), Some(_)) => mix.shuffled(mix.state.place(epoch, place, samples)),
+                (Some(mix), None) => mix.sequential(mix.state.place(epoch, place, samples)),
+                (None, Some(shuffle)) => shuffle.at(place as u64) as usize,
+                (None, None) => place,
+            }
         })
     }
 
@@ -241,7 +321,7 @@ impl SampleOrder {
                 return Ok(Box::new(std::iter::once((start, indices))));
             }
         };
-        let SamplerState { samples, epoch: first, .. } = sampler.start;
+        let (samples, first) = (sampler.sources.iter().map(|(_, samples)| samples).sum::<usize>(), sampler.start.epoch);
         if samples != data.len() {
             return Err(invalid(format!("the sampler is for {samples} samples, and the dataset has {}", data.len())));
         }

@@ -3,6 +3,8 @@
 use crate::client::{PathList, RecordRange};
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::SelectionKind;
+use std::fmt;
+use std::sync::Arc;
 
 /// What the samples of a dataset are, for [`Client::dataset`](crate::Client::dataset). A path may be in a snapshot, like
 /// `/photos@v3/train`.
@@ -13,6 +15,16 @@ pub struct Source {
     pub(super) suffixes: Option<Vec<String>>,
     /// The row behind the last one of each sample. `None` if each has one.
     pub(super) ends: Option<Vec<usize>>,
+    pub(super) progress: Option<ScanProgress>,
+}
+
+#[derive(Clone)]
+pub(super) struct ScanProgress(pub Arc<dyn Fn(u64, u64) + Send + Sync>);
+
+impl fmt::Debug for ScanProgress {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("ScanProgress").finish_non_exhaustive()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -43,6 +55,20 @@ impl Source {
     /// As [`Source::tar_members`], but neighbours like `7.jpg` and `7.cls` are the [fields](super::Sample::field) of one sample.
     pub fn webdataset(path: impl AsRef<[u8]>) -> Source {
         Source::below(path.as_ref(), SelectionKind::Samples)
+    }
+
+    /// The lines of a text file, or of the `.jsonl` and `.ndjson` files below a directory, without their line ends. Blank lines
+    /// and byte order marks are left out. [`Sample::json`](super::Sample::json) decodes one.
+    ///
+    /// Each file is read once to find them, which keeps 16 bytes for each. A file in the index of its snapshot needs neither.
+    /// After a file has changed, its reads fail with `Stale`.
+    pub fn lines(path: impl AsRef<[u8]>) -> Source {
+        Source::below(path.as_ref(), SelectionKind::Lines)
+    }
+
+    /// Calls a function while files are scanned for [lines](Source::lines), with the bytes so far and all bytes.
+    pub fn on_progress(self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Source {
+        Source { progress: Some(ScanProgress(Arc::new(report))), ..self }
     }
 
     /// These files, in this order. Each of their directories is listed.
@@ -83,7 +109,7 @@ impl Source {
     }
 
     /// Keeps the files or members whose names end with one of these, in upper or lower case. It also drops what macOS adds,
-    /// such as `._cat.jpg` and the class `__MACOSX`. It applies to `files`, `classes` and `tar_members`.
+    /// such as `._cat.jpg` and the class `__MACOSX`. It applies to `files`, `classes`, `tar_members` and `lines`.
     pub fn suffixes(self, suffixes: impl IntoIterator<Item: AsRef<str>>) -> Source {
         Source { suffixes: Some(suffixes.into_iter().map(|suffix| suffix.as_ref().to_lowercase()).collect()), ..self }
     }
@@ -93,6 +119,6 @@ impl Source {
     }
 
     fn of(rows: SourceRows) -> Source {
-        Source { rows, suffixes: None, ends: None }
+        Source { rows, suffixes: None, ends: None, progress: None }
     }
 }

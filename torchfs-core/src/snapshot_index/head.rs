@@ -38,6 +38,17 @@ pub(crate) struct IndexHead {
     /// Whether blocks end with hashes. It follows `attributes`.
     #[serde(skip)]
     pub(super) has_hashes: bool,
+    /// Sorted by their paths. They follow `has_hashes`.
+    #[serde(skip)]
+    pub(super) texts: Vec<IndexedText>,
+}
+
+/// A file whose lines the index has.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct IndexedText {
+    pub file: IndexedArchive,
+    /// The range of the index that has a row for each line.
+    pub rows: Range<u64>,
 }
 
 /// A directory, and what is directly in it besides rows.
@@ -115,7 +126,7 @@ impl IndexHead {
     /// Appends the head and the trailer. `start` is their offset in the index.
     pub(super) fn encode(&self, start: u64, out: &mut Vec<u8>) -> Result<()> {
         let before = out.len();
-        append(&(self, &self.attributes, self.has_hashes), out)?;
+        append(&(self, &self.attributes, self.has_hashes, &self.texts), out)?;
         if (out.len() - before) as u64 > HEAD_BYTES_MAX {
             return Err(Error::new(ErrorKind::TooLarge, "the snapshot has too many directories for an index"));
         }
@@ -135,7 +146,7 @@ impl IndexHead {
             (head.attributes, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
         }
         if !rest.is_empty() {
-            head.has_hashes = postcard::from_bytes(rest).map_err(unreadable)?;
+            (head.has_hashes, head.texts) = postcard::from_bytes(rest).map_err(unreadable)?;
         }
         let fits = |range: &Range<u64>| {
             range.end <= start && range.start < range.end && range.end - range.start <= HEAD_BYTES_MAX
@@ -143,6 +154,8 @@ impl IndexHead {
         let is_sound = head.directories.first().is_some_and(|root| root.prefix.is_empty())
             && head.directories.is_sorted_by(|one, next| one.prefix < next.prefix && next.prefix.ends_with(b"/"))
             && head.archives.is_sorted_by(|one, next| one.path < next.path)
+            && head.texts.is_sorted_by(|one, next| one.file.path < next.file.path)
+            && head.texts.iter().all(|text| text.rows.start <= text.rows.end && text.rows.end <= start)
             && head.attributes.as_ref().is_none_or(fits)
             && head.files.is_sound(head.directories.len(), start)
             && head.members.is_sound(head.archives.len(), start)

@@ -1,4 +1,4 @@
-//! The index of a snapshot: its files and the members of its tar archives, in one file of blocks and a head. No I/O.
+//! The index of a snapshot: its files, the members of its tar archives and its lines of text, in one file. No I/O.
 //!
 //! It is a cache of the frozen tree, and a client has written it. So each decoder checks its input, and bounds its output.
 //! docs/index-format.md has the format.
@@ -7,6 +7,7 @@ mod attributes;
 mod block;
 mod head;
 mod kinds;
+mod lines;
 #[cfg(test)]
 mod test;
 mod view;
@@ -16,6 +17,7 @@ pub(crate) use attributes::IndexAttributes;
 pub(crate) use block::{IndexRow, RowPlace};
 pub(crate) use head::{IndexHead, TRAILER_BYTES, head_range};
 pub use kinds::is_of_macos;
+pub(crate) use lines::{LINE_SUFFIXES, LineSplitter, TextLine, is_indexed_text};
 pub(crate) use view::IndexView;
 pub use view::{RowGroup, Selection, SelectionKind, TreeSummary};
 pub(crate) use writer::IndexWriter;

@@ -3,8 +3,9 @@
 //! A *position* counts the rows of the view. A *rank* counts the rows of its kinds in the whole table.
 
 use super::block::{IndexRow, RowPlace, decode_block, hashes_of_block};
-use super::head::{IndexHead, IndexedArchive, IndexedDirectory, RowTable};
+use super::head::{IndexHead, IndexedArchive, IndexedDirectory, IndexedText, RowTable};
 use super::kinds::{KindSet, is_of_macos};
+use super::lines::TextLine;
 use super::{BLOCK_ROWS, damaged};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -35,6 +36,8 @@ pub enum SelectionKind {
     Members,
     /// The samples of webdataset in them.
     Samples,
+    /// The lines of text files. Each file is a group.
+    Lines,
 }
 
 /// Consecutive rows of a view.
@@ -69,7 +72,7 @@ pub(crate) struct IndexView {
     prefix: Vec<u8>,
     /// The numbers of its directory and those below it.
     pub directories: Range<usize>,
-    /// The first position and the first rank of each run of rows.
+    /// The first position and the first rank of each run of rows. For lines, the second number is that of their file.
     runs: Vec<(u32, u32)>,
     /// The first rank of each block, and the one behind the last block.
     block_ranks: Vec<u32>,
@@ -94,7 +97,7 @@ fn with_prefix<T>(items: &[T], key: impl Fn(&T) -> &[u8], prefix: &[u8]) -> Rang
 impl IndexHead {
     fn table(&self, of: SelectionKind) -> &RowTable {
         match of {
-            SelectionKind::Files | SelectionKind::Classes => &self.files,
+            SelectionKind::Files | SelectionKind::Classes | SelectionKind::Lines => &self.files,
             SelectionKind::Members => &self.members,
             SelectionKind::Samples => &self.samples,
         }
@@ -121,7 +124,9 @@ impl IndexView {
         let (directories, of) = (head.below(directory)?, selection.of);
         let (prefix, table) = (head.directories[directories.start].prefix.clone(), head.table(of));
         let kinds = match &selection.suffixes {
-            Some(_) if of == SelectionKind::Samples || is_of_macos(&prefix) => return None,
+            Some(_) if matches!(of, SelectionKind::Samples | SelectionKind::Lines) || is_of_macos(&prefix) => {
+                return None;
+            }
             Some(suffixes) => table.kinds.ending_with(suffixes)?,
             None => KindSet::ALL,
         };
@@ -132,9 +137,10 @@ impl IndexView {
         if of == SelectionKind::Classes && head.directories[directories.clone()].iter().any(|it| it.has_raw_names) {
             return None;
         }
-        let mut block_ranks = Vec::with_capacity(table.blocks.len() + 1);
+        let blocks = if of == SelectionKind::Lines { 0 } else { table.blocks.len() };
+        let mut block_ranks = Vec::with_capacity(blocks + 1);
         block_ranks.push(0);
-        for of_block in table.kinds_of_blocks() {
+        for of_block in table.kinds_of_blocks().take(blocks) {
             let rows: u32 = of_block.iter().filter(|(kind, _)| kinds.has(*kind)).map(|it| u32::from(it.1)).sum();
             block_ranks.push(block_ranks[block_ranks.len() - 1] + rows);
         }
@@ -145,6 +151,7 @@ impl IndexView {
             SelectionKind::Files => view.segments(view.directories.clone()).iter().for_each(|it| view.append(it)),
             SelectionKind::Classes => view.append_classes(),
             SelectionKind::Members | SelectionKind::Samples => view.append_archives(),
+            SelectionKind::Lines => view.append_texts()?,
         }
         Some(view)
     }
@@ -220,10 +227,33 @@ impl IndexView {
         with_prefix(&self.head.archives, |it| &it.path, &self.prefix)
     }
 
-    /// The archive with this path below the directory of the view.
+    /// `None` if they have too many lines.
+    fn append_texts(&mut self) -> Option<()> {
+        for number in with_prefix(&self.head.texts, |it| &it.file.path, &self.prefix) {
+            let IndexedText { file, rows } = &self.head.texts[number];
+            let rows = u32::try_from((rows.end - rows.start) / TextLine::ROW_BYTES).ok()?;
+            let (name, size) = (file.path[self.prefix.len()..].to_vec(), file.size);
+            self.groups.push(RowGroup { name, ino: InodeId(file.ino), size, rows: Some(rows), bytes: size });
+            self.runs.push((self.count, number as u32));
+            (self.count, self.bytes) = (self.count.checked_add(rows)?, self.bytes.saturating_add(size));
+        }
+        Some(())
+    }
+
+    /// In a view of lines: the inode of a position's file, and the offset of its row in the index.
+    pub fn locate_line(&self, position: u32) -> Result<(u64, u64)> {
+        let (first, number) = self.run_at(position)?;
+        let text = &self.head.texts[number as usize];
+        Ok((text.file.ino, text.rows.start + u64::from(position - first) * TextLine::ROW_BYTES))
+    }
+
+    /// The archive or text file with this path below the directory of the view.
     pub fn archive(&self, path: &[u8]) -> Option<IndexRow> {
-        let below = &self.head.archives[self.archive_numbers()];
-        let found = &below[below.binary_search_by_key(&path, |it| &it.path[self.prefix.len()..]).ok()?];
+        let (IndexHead { archives, texts, .. }, whole) = (&*self.head, [&self.prefix, path].concat());
+        let found = match archives.binary_search_by_key(&&whole, |it| &it.path) {
+            Ok(at) => &archives[at],
+            Err(_) => &texts[texts.binary_search_by_key(&&whole, |it| &it.file.path).ok()?].file,
+        };
         let (ino, place) = (InodeId(found.ino), RowPlace::Extents(found.extents.clone()));
         Some(IndexRow { path: path.to_vec(), ino, size: found.size, place, hash: None })
     }
@@ -262,13 +292,17 @@ impl IndexView {
         lowest..=highest
     }
 
-    /// The block of a position, and how many rows of the view's kinds come before it there.
-    pub fn locate(&self, position: u32) -> Result<(u32, u32)> {
+    fn run_at(&self, position: u32) -> Result<(u32, u32)> {
         if position >= self.count {
             let message = format!("there is no sample {position}: the dataset has {}", self.count);
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        let (first, rank) = self.runs[self.runs.partition_point(|&(first, _)| first <= position) - 1];
+        Ok(self.runs[self.runs.partition_point(|&(first, _)| first <= position) - 1])
+    }
+
+    /// The block of a position, and how many rows of the view's kinds come before it there.
+    pub fn locate(&self, position: u32) -> Result<(u32, u32)> {
+        let (first, rank) = self.run_at(position)?;
         let rank = rank + (position - first);
         let block = self.block_ranks.partition_point(|&first| first <= rank) - 1;
         Ok((block as u32, rank - self.block_ranks[block]))

@@ -2,8 +2,9 @@
 
 use super::attributes::AttributeWriter;
 use super::block::{BlockEncoder, IndexRow, RowPlace, append};
-use super::head::{IndexHead, IndexedArchive, IndexedDirectory, KindTally, RowSegment, RowTable};
+use super::head::{IndexHead, IndexedArchive, IndexedDirectory, IndexedText, KindTally, RowSegment, RowTable};
 use super::kinds::{OTHER, is_of_macos};
+use super::lines::TextLine;
 use super::{BLOCK_ROWS, damaged};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
@@ -37,6 +38,7 @@ pub(crate) struct IndexWriter {
     directories: Vec<IndexedDirectory>,
     directory_numbers: FxHashMap<Vec<u8>, u32>,
     archives: Vec<IndexedArchive>,
+    texts: Vec<IndexedText>,
     files: TableWriter,
     members: TableWriter,
     samples: TableWriter,
@@ -163,6 +165,20 @@ impl IndexWriter {
             .try_for_each(|sample| self.samples.push(&mut self.output, number, OTHER, &row(sample)))
     }
 
+    /// Appends rows of a text file. Nothing else may be added until it [ends](IndexWriter::end_text).
+    pub fn add_lines(&mut self, lines: &[TextLine]) {
+        lines.iter().for_each(|line| self.output.bytes.extend_from_slice(&line.encode()));
+    }
+
+    /// Gives a file the last `lines` rows. Files come in the order of their paths.
+    pub fn end_text(&mut self, path: Vec<u8>, content: &FileContent, lines: u64) -> Result<()> {
+        let (attr, rows) = (content.attr(), self.output.end() - lines * TextLine::ROW_BYTES..self.output.end());
+        let extents = self.output.add(|out| append(&(attr, content.to_content()), out))?;
+        let file = IndexedArchive { path, ino: attr.ino.0, size: attr.size, extents, is_in: (false, false) };
+        self.texts.push(IndexedText { file, rows });
+        Ok(())
+    }
+
     /// The next bytes of the index, if there are as many.
     pub fn take(&mut self, bytes: usize) -> Option<Vec<u8>> {
         let rest = (self.output.bytes.len() >= bytes).then(|| self.output.bytes.split_off(bytes))?;
@@ -172,7 +188,8 @@ impl IndexWriter {
 
     /// The remaining bytes.
     pub fn finish(self) -> Result<Vec<u8>> {
-        let IndexWriter { mut output, directories, archives, files, members, samples, mut attributes, .. } = self;
+        let IndexWriter { mut output, directories, archives, texts, files, members, samples, mut attributes, .. } =
+            self;
         if !attributes.rows.is_empty() {
             attributes.end_block(output.end(), &mut output.bytes);
         }
@@ -185,7 +202,7 @@ impl IndexWriter {
         (0..).zip(&sorted).for_each(|(number, (arrival, _))| numbers[*arrival] = number);
         files.segments.iter_mut().for_each(|segment| segment.owner = numbers[segment.owner as usize]);
         let directories = sorted.into_iter().map(|(_, directory)| directory).collect();
-        IndexHead { directories, archives, files, members, samples, attributes, has_hashes: true }
+        IndexHead { directories, archives, texts, files, members, samples, attributes, has_hashes: true }
             .encode(output.end(), &mut output.bytes)?;
         Ok(output.bytes)
     }

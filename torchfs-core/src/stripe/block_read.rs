@@ -100,12 +100,13 @@ impl BlockRead {
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
         let (bytes, proof) = answer.data.split_at(len);
-        let verified = match self.hash.map(|it| it.verify_chunks(self.shard_bytes as usize, offset as usize, bytes, proof)) {
-            None => verify_blocks(bytes, &answer.checksums),
-            // The checksums tell damage on the way from a node that has altered the bytes.
-            Some(Err(altered)) if !self.needs_proof() => verify_blocks(bytes, &answer.checksums).and(Err(altered)),
-            Some(verified) => verified,
-        };
+        let verified =
+            match self.hash.map(|it| it.verify_chunks(self.shard_bytes as usize, offset as usize, bytes, proof)) {
+                None => verify_blocks(bytes, &answer.checksums),
+                // The checksums tell damage on the way from a node that has altered the bytes.
+                Some(Err(altered)) if !self.needs_proof() => verify_blocks(bytes, &answer.checksums).and(Err(altered)),
+                Some(verified) => verified,
+            };
         verified.inspect_err(|_| CLIENT_CHECKSUM_FAILURES.increment(1))?;
         Ok(answer.data.slice(..len))
     }

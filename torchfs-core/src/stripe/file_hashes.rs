@@ -30,7 +30,10 @@ impl StripeIo {
 }
 
 /// The hash of each file that is one piece of a stripe, with its offset and length.
-pub(crate) async fn find_file_hashes(meta: &MetaSession, files: &[Option<(&Stripe, u32, u64)>]) -> Result<Vec<Option<FileHash>>> {
+pub(crate) async fn find_file_hashes(
+    meta: &MetaSession,
+    files: &[Option<(&Stripe, u32, u64)>],
+) -> Result<Vec<Option<FileHash>>> {
     let (mut by_stripe, mut found) = (BTreeMap::<StripeId, (&Stripe, Vec<_>)>::new(), vec![None; files.len()]);
     for (number, file) in files.iter().enumerate() {
         if let &Some((stripe, at, bytes)) = file
@@ -38,7 +41,11 @@ pub(crate) async fn find_file_hashes(meta: &MetaSession, files: &[Option<(&Strip
             && FileHash::FILE_BYTES.contains(&bytes)
             && bytes < stripe.shape.data_bytes.into()
         {
-            by_stripe.entry(stripe.id).or_insert((stripe, Vec::new())).1.push((number, at..at.saturating_add(bytes as u32)));
+            by_stripe
+                .entry(stripe.id)
+                .or_insert((stripe, Vec::new()))
+                .1
+                .push((number, at..at.saturating_add(bytes as u32)));
         }
     }
     by_stripe.retain(|_, (stripe, files)| {

@@ -14,9 +14,9 @@ use super::{StripeIo, StripeRead, join, offload, run_as_task};
 use crate::error::{ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::FileHash;
-use crate::shard::ShardBlocks;
 use crate::layout::{ShardRange, Stripe};
 use crate::settings::GET_MANY_MAX;
+use crate::shard::ShardBlocks;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt, TryStreamExt};
@@ -79,7 +79,8 @@ impl NodeRequest {
         if self.pieces[run.pieces.start].hash.is_none() {
             return run.block.verify(answer).ok();
         }
-        let matches = |(piece, place): (&ReadPiece, Range<usize>)| answer.data.get(place).map(FileHash::of) == piece.hash;
+        let matches =
+            |(piece, place): (&ReadPiece, Range<usize>)| answer.data.get(place).map(FileHash::of) == piece.hash;
         self.pieces_of(run).all(matches).then_some(answer.data.0)
     }
 
@@ -127,7 +128,8 @@ impl StripeIo {
         let route = slot.route();
         let restored = async {
             if route == ReadRoute::Send {
-                let restoring = |run: &PieceRun| run.block.range.len() as u64 * u64::from(run.stripe.shape.profile.data);
+                let restoring =
+                    |run: &PieceRun| run.block.range.len() as u64 * u64::from(run.stripe.shape.profile.data);
                 slot.late(request.runs.iter().map(restoring).sum()).await;
             }
             self.restore(&request.runs).await
@@ -158,7 +160,9 @@ impl StripeIo {
                 tracing::warn!(%node, asked = runs.len(), answered = answers.len(), "answers are missing");
                 return Ok(Vec::new());
             }
-            if runs[0].block.is_bare && answers.iter().all(|it| matches!(it, Err(it) if it.kind() == ErrorKind::NotFound)) {
+            if runs[0].block.is_bare
+                && answers.iter().all(|it| matches!(it, Err(it) if it.kind() == ErrorKind::NotFound))
+            {
                 self.shared.without_bare_ranges.note(node);
             }
             offload(request.bytes(), move || {
@@ -303,7 +307,12 @@ fn find_spans(reads: &[StripeRead]) -> (Vec<(StripeRead, Vec<usize>)>, Vec<usize
 }
 
 /// The pieces of some reads, without those of shards that were not stored.
-fn sorted_pieces(io: &StripeIo, reads: &[StripeRead], hashes: &[Option<FileHash>], numbers: &[usize]) -> Arc<[ReadPiece]> {
+fn sorted_pieces(
+    io: &StripeIo,
+    reads: &[StripeRead],
+    hashes: &[Option<FileHash>],
+    numbers: &[usize],
+) -> Arc<[ReadPiece]> {
     let mut pieces = Vec::with_capacity(numbers.len());
     for &read in numbers {
         let (StripeRead { stripe, range: whole }, hash) = (&reads[read], hashes.get(read).copied().flatten());
@@ -323,7 +332,8 @@ fn plan(io: &StripeIo, reads: &[StripeRead], pieces: &Arc<[ReadPiece]>) -> Vec<N
     for of_node in pieces.chunk_by(|one, next| (one.node, one.hash.is_some()) == (next.node, next.hash.is_some())) {
         let mut runs: Vec<PieceRun> = Vec::with_capacity(of_node.len());
         for (piece, place) in of_node.iter().zip(&mut places) {
-            let (stripe, make) = (&reads[piece.read].stripe, if piece.hash.is_some() { BlockRead::bare } else { BlockRead::new });
+            let (stripe, make) =
+                (&reads[piece.read].stripe, if piece.hash.is_some() { BlockRead::bare } else { BlockRead::new });
             let block = make(stripe, piece.shard.index.into(), &piece.range);
             if let Some(last) = runs.last_mut()
                 && last.block.shard == block.shard

@@ -166,7 +166,8 @@ proptest! {
 async fn assert_hashed(rig: &StripeRig, stripe: &Arc<Stripe>, content: &Bytes) {
     use futures::StreamExt;
     let reads: Vec<_> = files(stripe).into_iter().enumerate().filter(|(at, _)| at % 3 > 0).map(|(_, it)| it).collect();
-    let contents: Vec<_> = reads.iter().map(|it| content.slice(it.range.start as usize..it.range.end as usize)).collect();
+    let contents: Vec<_> =
+        reads.iter().map(|it| content.slice(it.range.start as usize..it.range.end as usize)).collect();
     let hashes = contents.iter().map(|content| Some(crate::integrity::FileHash::of(content))).collect();
     let answers: Vec<_> = rig.io.read_each_hashed(reads, hashes).collect().await;
     assert_eq!(answers.len(), contents.len());

@@ -252,7 +252,8 @@ impl StripeIo {
     /// out what delay adds, which on a busy machine takes memory without gain.
     pub(crate) fn upload_window_bytes(&self, profile: Profile) -> u64 {
         let stripes = 2 * self.shared.sends.nodes_in_use() / profile.shards().max(1);
-        self.write_window_bytes(profile).min(self.shared.write_window_bytes_min.max(stripes as u64 * profile.stripe_bytes_max()))
+        self.write_window_bytes(profile)
+            .min(self.shared.write_window_bytes_min.max(stripes as u64 * profile.stripe_bytes_max()))
     }
 
     /// Bytes of content that a writer should have in flight to keep all nodes busy. It grows as writes meet more nodes.

@@ -15,6 +15,12 @@ pub struct SampleSet {
 }
 
 impl SampleSet {
+    /// The samples of several datasets of one client, one after the other.
+    pub fn concat<'a>(datasets: impl IntoIterator<Item = &'a SampleSet>) -> Result<SampleSet> {
+        let all = Vec::from_iter(datasets);
+        Ok(SampleSet { data: data::SampleSet::concat(all.iter().map(|it| &it.data))?, host: all[0].host.clone() })
+    }
+
     /// Reads the samples of a [`Sampler`](data::Sampler), or of any iterator of indices, and prefetches the next ones.
     pub fn batches(&self, order: impl Into<SampleOrder>, batch_size: usize) -> Iter<Batch> {
         Iter(self.host.hosted(self.data.batches(order, batch_size).boxed()))

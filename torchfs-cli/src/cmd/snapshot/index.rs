@@ -32,6 +32,8 @@ pub async fn run(global: &GlobalArgs, args: &SnapshotIndexArgs, is_json: bool) -
             index_bytes: report.index_bytes,
             /// The files in its tar archives.
             members: report.members,
+            /// The lines in its text files.
+            lines: report.lines,
             /// The archives whose members it lacks.
             skipped_archives: report.skipped.len(),
         })?;
@@ -55,11 +57,13 @@ pub fn show(global: &GlobalArgs, report: &IndexReport, is_json: bool) {
     }
     match report.index_bytes {
         _ if is_json => {}
-        Some(bytes) if report.members > 0 => {
-            let members = counted(report.members, "member", "members");
-            remark!(global, "the index has {}, with {members} of tar archives", size_text(bytes));
+        Some(bytes) => {
+            let members =
+                (report.members > 0).then(|| counted(report.members, "member", "members") + " of tar archives");
+            let lines = (report.lines > 0).then(|| counted(report.lines, "line", "lines") + " of text");
+            let rows = members.into_iter().chain(lines).collect::<Vec<_>>().join(" and ");
+            remark!(global, "the index has {}{}{rows}", size_text(bytes), if rows.is_empty() { "" } else { ", with " });
         }
-        Some(bytes) => remark!(global, "the index has {}", size_text(bytes)),
         None => remark!(global, "the snapshot has an index already"),
     }
 }

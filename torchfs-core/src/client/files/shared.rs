@@ -25,8 +25,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-
-
 /// An inode that this client has open.
 #[derive(Debug)]
 pub(in crate::client) struct SharedFile {

@@ -13,10 +13,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
 use crate::integrity::FileHash;
 use crate::layout::Stripe;
-use crate::stripe::find_file_hashes;
 use crate::meta::{FileKind, Listing};
 use crate::namespace::{Namespace, TreePage, TreePages};
 use crate::policy::{DataFile, ENTRIES_MAX, FileList};
+use crate::stripe::find_file_hashes;
 use hashbrown::HashTable;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeSet;
@@ -185,7 +185,8 @@ impl FileTableBuilder {
     /// Asks metadata for the hashes of all files so far.
     pub async fn find_hashes(&mut self, namespace: &Namespace) -> Result<()> {
         for start in (0..self.count()).step_by(HASHES_AT_A_TIME) {
-            let place = |number: usize| self.table.place(number as u32).map(|(it, at)| (&**it, at, self.files[number].bytes));
+            let place =
+                |number: usize| self.table.place(number as u32).map(|(it, at)| (&**it, at, self.files[number].bytes));
             let places: Vec<_> = (start..self.count()).take(HASHES_AT_A_TIME).map(place).collect();
             for (number, hash) in (start..).zip(find_file_hashes(namespace.session(), &places).await?) {
                 self.push_hash(number, hash);
@@ -316,7 +317,8 @@ impl FileTable {
     pub fn batch_file(&self, number: u32) -> BatchFile {
         let ([prefix, name], place) = (self.path(number), self.place(number));
         let path = [&self.root, prefix, name].concat().into();
-        BatchFile::listed(path, self.file(number), place.map(|(stripe, at)| (stripe.clone(), at))).with_hash(self.hash(number))
+        BatchFile::listed(path, self.file(number), place.map(|(stripe, at)| (stripe.clone(), at)))
+            .with_hash(self.hash(number))
     }
 
     pub fn find_path(&self, path: &[u8]) -> Option<u32> {

@@ -70,6 +70,7 @@ struct FoundIndex {
 /// The directories of a client, the one that was asked for last at the end.
 #[derive(Debug, Default)]
 pub(in crate::client) struct FrozenDirectories {
+    lines: index::RecentLines,
     kept: Mutex<VecDeque<Arc<FrozenDirectory>>>,
 }
 

@@ -1,5 +1,6 @@
 //! Operations on paths. Every error message begins with the path: `/a/b: no such file`.
 
+mod line_scan;
 mod quotas;
 pub(super) mod removal;
 mod settings;

@@ -7,19 +7,21 @@ use crate::client::{Client, StripeRetention};
 use crate::content::FileContent;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::integrity::FileHash;
 use crate::meta::{ContentChange, ExtendedOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
-use crate::snapshot_index::{ArchiveRows, IndexWriter};
-use crate::integrity::FileHash;
+use crate::snapshot_index::{ArchiveRows, IndexWriter, is_indexed_text};
 use crate::stripe::{content_bytes_per_stripe, find_file_hashes};
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use std::sync::Arc;
 
 /// Entries wait for their hashes until they have so many extents together.
 const EXTENTS_AT_A_TIME: usize = 1 << 13;
 
-/// The path, inode and size of a `.tar` file.
+/// The path, inode and size of a `.tar` file, or of a text file.
 type FoundArchive = (Vec<u8>, InodeId, u64);
 
 /// An index on its way to storage nodes. Dropping it leaves nothing.
@@ -31,6 +33,7 @@ pub struct IndexBuild {
     writer: IndexWriter,
     sender: StripeSender,
     stripe_bytes: usize,
+    texts: Vec<FoundArchive>,
     /// Reading the archives may take longer than uncommitted stripes are kept.
     _retention: StripeRetention,
 }
@@ -52,7 +55,15 @@ impl Client {
             let profile = self.namespace().present_profile(root).await?;
             let (client, stripe_bytes) = (self.for_upload(), content_bytes_per_stripe(profile) as usize);
             let (sender, _retention) = (StripeSender::new(&client, profile), client.retain_uncommitted());
-            Ok(Some(IndexBuild { client, root, writer: IndexWriter::new(root), sender, stripe_bytes, _retention }))
+            Ok(Some(IndexBuild {
+                client,
+                root,
+                writer: IndexWriter::new(root),
+                sender,
+                stripe_bytes,
+                texts: Vec::new(),
+                _retention,
+            }))
         })
     }
 
@@ -79,12 +90,19 @@ impl IndexBuild {
                     extents += entry.content.extents().extents().len().max(1);
                     entries.push(entry);
                 }
-                let contents: Vec<&FileContent> = entries.iter().map(|entry| -> &FileContent { &entry.content }).collect();
+                let contents: Vec<&FileContent> =
+                    entries.iter().map(|entry| -> &FileContent { &entry.content }).collect();
                 let hashes = self.hashes_of(&contents).await?;
                 for (entry, hash) in entries.into_iter().zip(hashes) {
                     let attr = entry.content.attr();
                     if self.writer.add(&entry.path, attr.ino, &entry.content, hash)? {
                         archives.push((entry.path, attr.ino, attr.size));
+                    } else if attr.kind == FileKind::File
+                        && is_indexed_text(&entry.path, attr.size)
+                        // A scan would import it.
+                        && entry.content.origin_bytes() == 0
+                    {
+                        self.texts.push((entry.path, attr.ino, attr.size));
                     }
                     if attr.kind != FileKind::Directory {
                         on_file();
@@ -128,6 +146,40 @@ impl IndexBuild {
         })
     }
 
+    /// The size of the text files that [`IndexBuild::add_tree`] has found.
+    #[must_use]
+    pub fn text_bytes(&self) -> u64 {
+        self.texts.iter().map(|(_, _, size)| *size).fold(0, u64::saturating_add)
+    }
+
+    /// Scans them, and returns the number of their lines. A file that is no text is left to its readers, who say why.
+    pub fn add_texts<'a>(&'a mut self, on_bytes: &'a (dyn Fn(u64) + Sync)) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let mut total = 0;
+            'files: for (path, ino, _) in std::mem::take(&mut self.texts) {
+                let content = Arc::new(self.client.content().open(ino).await?);
+                let (mut scan, mut count) = (self.client.scan_lines(&path, content.clone()), 0);
+                while let Some(found) = scan.next().await {
+                    let (lines, bytes) = match found {
+                        Err(error) if error.kind() == ErrorKind::InvalidInput => continue 'files,
+                        found => found?,
+                    };
+                    // A lone bracket begins one indented document.
+                    if count == 0 && path.ends_with(b".json") && lines.first().is_some_and(|line| line.len == 1) {
+                        continue 'files;
+                    }
+                    count += lines.len() as u64;
+                    self.writer.add_lines(&lines);
+                    on_bytes(bytes);
+                    self.send_full_stripes().await?;
+                }
+                self.writer.end_text(path, &content, count)?;
+                total += count;
+            }
+            Ok(total)
+        })
+    }
+
     async fn send_full_stripes(&mut self) -> Result<()> {
         while let Some(bytes) = self.writer.take(self.stripe_bytes) {
             Box::pin(send(&mut self.sender, bytes.into())).await?;
@@ -138,7 +190,7 @@ impl IndexBuild {
     /// Gives the snapshot the index, and returns its size. `None` if another client was faster.
     pub fn commit(self) -> BoxFuture<'static, Result<Option<u64>>> {
         Box::pin(async move {
-            let IndexBuild { client, root, writer, mut sender, stripe_bytes, _retention } = self;
+            let IndexBuild { client, root, writer, mut sender, stripe_bytes, _retention, .. } = self;
             let mut rest = Bytes::from(blocking(move || writer.finish()).await?);
             while !rest.is_empty() {
                 send(&mut sender, rest.split_to(stripe_bytes.min(rest.len()))).await?;

@@ -9,9 +9,11 @@ use crate::content::{FileContent, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, Content};
-use crate::snapshot_index::{IndexAttributes, IndexHead, TRAILER_BYTES, damaged, head_range};
+use crate::recent_map::RecentMap;
+use crate::snapshot_index::{IndexAttributes, IndexHead, TRAILER_BYTES, TextLine, damaged, head_range};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -24,8 +26,15 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// Reading over a gap of this size costs less than another request.
 const GAP_BYTES_MAX: u64 = 4096;
 
+/// Rows of lines that are read at a time, with the gaps between them.
+const LINES_AT_A_TIME: usize = 4096;
+
 /// An index is copied to the disk cache if it takes at most this part of it.
 const CACHE_PART: u64 = 4;
+
+/// Lines that orders have looked up, by their index and their offset in it. Their batches then read no index. It keeps
+/// nearly two parts for each of eight ranks, in up to 66 MiB.
+pub(super) type RecentLines = Mutex<RecentMap<(InodeId, u64), TextLine, 900_000>>;
 
 #[derive(Debug)]
 pub(super) struct OpenIndex {
@@ -110,6 +119,28 @@ impl OpenIndex {
             Ok(read[number].as_ref().map_err(Error::clone)?.slice(start..start + (range.end - range.start) as usize))
         };
         ranges.iter().zip(numbers).map(slice).collect()
+    }
+
+    /// The lines whose rows are at these offsets.
+    pub async fn lines(&self, client: &Client, offsets: &[u64]) -> Result<Vec<TextLine>> {
+        let recent = &client.inner.orders.frozen.lines;
+        let known: Vec<_> = offsets.iter().map(|&at| recent.lock().get((self.ino(), at)).copied().ok_or(at)).collect();
+        let mut missing: Vec<u64> = known.iter().filter_map(|known| known.err()).collect();
+        missing.sort_unstable();
+        missing.dedup();
+        let mut read = Vec::with_capacity(missing.len());
+        for some in missing.chunks(LINES_AT_A_TIME) {
+            let ranges: Vec<_> = some.iter().map(|&at| at..at + TextLine::ROW_BYTES).collect();
+            for (&at, row) in some.iter().zip(self.read(client, &ranges).await?) {
+                let line = TextLine::decode(row.as_chunks().0[0]);
+                recent.lock().insert((self.ino(), at), line);
+                read.push(line);
+            }
+        }
+        Ok(known
+            .into_iter()
+            .map(|known| known.unwrap_or_else(|at| read[missing.partition_point(|&it| it < at)]))
+            .collect())
     }
 
     /// Begins to copy it to the disk cache, once. Each sample of a full shuffle would otherwise cost storage a second read.

@@ -10,7 +10,7 @@ use crate::client::orders::file_table::{FileTable, FileTableBuilder};
 use crate::client::{BatchReader, Client};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::snapshot_index::{IndexRow, IndexView, RowGroup, RowPlace, SelectionKind};
+use crate::snapshot_index::{IndexRow, IndexView, RowGroup, RowPlace, SelectionKind, TextLine};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
@@ -50,7 +50,7 @@ struct ViewPart {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ViewRow {
-    /// The path below the directory, or the name in the archive.
+    /// The path below the directory, or the name in the archive. A line has `INODE:NUMBER`.
     pub name: Vec<u8>,
     pub offset: u64,
     pub size: u64,
@@ -89,7 +89,7 @@ impl DatasetView {
     }
 
     pub(super) fn has_archives(&self) -> bool {
-        matches!(self.view.selection.of, SelectionKind::Members | SelectionKind::Samples)
+        matches!(self.view.selection.of, SelectionKind::Members | SelectionKind::Samples | SelectionKind::Lines)
     }
 
     pub(super) fn archive(&self, client: &Client, path: &[u8]) -> Option<BatchFile> {
@@ -114,7 +114,7 @@ impl DatasetView {
     }
 
     fn require_files(&self) -> Result<()> {
-        let message = "members of archives are read and announced as records";
+        let message = "lines and members of archives are read and announced as records";
         if self.has_archives() { Err(Error::new(ErrorKind::InvalidInput, message)) } else { Ok(()) }
     }
 
@@ -171,6 +171,18 @@ impl DatasetView {
         Ok(found.into_iter().zip(positions).map(complete).collect())
     }
 
+    async fn lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<ViewRow>> {
+        let (files, offsets): (Vec<_>, Vec<_>) =
+            positions.iter().map(|&at| self.view.locate_line(at)).collect::<Result<_>>()?;
+        let lines = self.index.lines(client, &offsets).await.map_err(|error| self.index.failed(error))?;
+        let row = |(ino, TextLine { offset, len, number })| ViewRow {
+            name: format!("{ino}:{number}").into(),
+            offset,
+            size: len.into(),
+        };
+        Ok(files.into_iter().zip(lines).map(row).collect())
+    }
+
     /// The rows at these positions.
     pub fn rows<'a>(
         self: &'a Arc<Self>,
@@ -187,7 +199,10 @@ impl DatasetView {
             ViewRow { name: row.path.clone(), offset, size: row.size }
         };
         Box::pin(async move {
-            let rows = self.map_rows(client, positions, of_part, of_row).await?;
+            let rows = match self.view.selection.of {
+                SelectionKind::Lines => self.lines(client, positions).await?,
+                _ => self.map_rows(client, positions, of_part, of_row).await?,
+            };
             if self.has_archives() {
                 self.index.copy_to_cache(client);
             }

@@ -7,12 +7,12 @@ use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, SharingFile, fetch_ranges, shared_fetches};
 use crate::content::RangeReader;
 use crate::error::{ErrorKind, Result};
-use crate::stripe::StripeRead;
-use futures::StreamExt;
 use crate::ids::FileKey;
+use crate::stripe::StripeRead;
 use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Arc;
@@ -102,7 +102,8 @@ impl WholeFiles<'_> {
         let (targets, reads, hashes): (Vec<_>, _, _) = numbers.iter().enumerate().filter_map(placed).collect();
         let mut answers = stripes.read_each_hashed(reads, hashes).boxed();
         while let Some((read, answer)) = answers.next().await {
-            fetched[targets[read]] = Some(answer).filter(|it| !matches!(it, Err(error) if error.kind() == ErrorKind::Stale));
+            fetched[targets[read]] =
+                Some(answer).filter(|it| !matches!(it, Err(error) if error.kind() == ErrorKind::Stale));
         }
         fetched
     }

@@ -1,0 +1,206 @@
+//! [`MixState`]: an endless order that takes from several sources by weight. It equals that of the Python package.
+//!
+//! The sources are the leaves of a binary tree. Each fork divides its places by stratified sampling: the lighter branch gets
+//! one random place of each stratum. So any place and the counts before it are computed, and no rank keeps meeting one source.
+//! Saved states refer to this order, so its constants and its arithmetic must not change.
+
+use super::invalid;
+use super::permutation::{KeyedPermutation, hashed};
+use crate::error::Result;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// Weights become whole numbers with about this sum.
+const SHARES: u32 = 1 << 30;
+
+/// The order repeats after so many places. The key of a source stands above these bits of its pass.
+const PLACE_BITS: u32 = 48;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MixState {
+    /// The epoch and the consumed samples since which these weights apply.
+    since: (u64, usize),
+    sources: Vec<MixSource>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct MixSource {
+    id: String,
+    samples: usize,
+    /// It gives sources of one length different shuffles, and stays when others are added.
+    key: u16,
+    share: u32,
+    /// What it had given before.
+    taken: u64,
+}
+
+impl MixState {
+    /// `sources` has the identity and the length of each.
+    pub fn new(sources: &[(String, usize)], weights: &[f64]) -> Result<MixState> {
+        if weights.len() != sources.len() || sources.len() > 1 << 15 {
+            let (weights, sources) = (weights.len(), sources.len());
+            return Err(invalid(format!(
+                "{weights} weights for {sources} sources: each of up to 32768 in `concat` needs one"
+            )));
+        }
+        for (number, (weight, (_, samples))) in weights.iter().zip(sources).enumerate() {
+            if !(0.0..f64::INFINITY).contains(weight) {
+                return Err(invalid(format!("weight {number} is {weight}, and must be a number of 0 or more")));
+            } else if *weight > 0.0 && *samples == 0 {
+                return Err(invalid(format!("source {number} has no samples, so its weight must be 0")));
+            }
+        }
+        let largest = weights.iter().copied().fold(0.0, f64::max);
+        if largest == 0.0 {
+            return Err(invalid("all weights are 0"));
+        }
+        let sum: f64 = weights.iter().map(|weight| weight / largest).sum();
+        let source = |(key, ((id, samples), &weight)): (u16, (&(String, usize), &f64))| {
+            let share = ((weight / largest / sum * f64::from(SHARES) + 0.5) as u32).max((weight > 0.0).into());
+            MixSource { id: id.clone(), samples: *samples, key, share, taken: 0 }
+        };
+        Ok(MixState { since: (0, 0), sources: (0..).zip(sources.iter().zip(weights)).map(source).collect() })
+    }
+
+    /// The place of a sample of an epoch.
+    pub fn place(&self, epoch: u64, consumed: usize, epoch_samples: usize) -> u64 {
+        let of_epochs = epoch.wrapping_sub(self.since.0).wrapping_mul(epoch_samples as u64);
+        of_epochs.wrapping_add(consumed as u64).wrapping_sub(self.since.1 as u64) % (1 << PLACE_BITS)
+    }
+
+    pub fn has_weights_of(&self, other: &MixState) -> bool {
+        let facts = |it: &MixSource| (it.id.clone(), it.samples, it.share);
+        self.sources.iter().map(facts).eq(other.sources.iter().map(facts))
+    }
+
+    /// These weights, where each source goes on behind what it has given in `saved` before a place.
+    pub fn continuing(&self, saved: &MixState, seed: u64, place: u64, since: (u64, usize)) -> Result<MixState, String> {
+        let order = MixOrder::new(saved.clone(), seed);
+        if !(1..2 * u64::from(SHARES)).contains(&order.shares[saved.sources.len()]) {
+            return Err("its weights are damaged".to_owned());
+        }
+        let mut earlier: Vec<_> = saved.sources.iter().zip(order.counts(0..saved.sources.len(), place)).collect();
+        let mut keys = (0..=u16::MAX).filter(|key| saved.sources.iter().all(|it| it.key != *key));
+        let (mut sources, mut added) = (self.sources.clone(), None);
+        for (number, source) in sources.iter_mut().enumerate() {
+            match earlier.iter().position(|(it, _)| it.id == source.id).map(|at| earlier.remove(at)) {
+                Some((found, count)) => (source.key, source.taken) = (found.key, found.taken.wrapping_add(count)),
+                None => (source.key, source.taken, added) = (keys.next().unwrap_or(0), 0, Some(number)),
+            }
+        }
+        match (earlier.first(), added) {
+            (Some((lost, _)), Some(number)) => Err(format!(
+                "source {number} is new and one of {} samples is missing, so its data may have changed; to replace a \
+                 source, keep the old one with the weight 0",
+                lost.samples
+            )),
+            _ => Ok(MixState { since, sources }),
+        }
+    }
+}
+
+/// Computes the samples of a mix.
+pub(super) struct MixOrder {
+    pub state: MixState,
+    seed: u64,
+    /// The sums of the shares, and of the samples, before each source and behind the last one.
+    shares: Vec<u64>,
+    starts: Vec<usize>,
+    /// The latest pass of each source.
+    shuffles: Vec<Option<(u64, KeyedPermutation)>>,
+}
+
+impl MixOrder {
+    pub fn new(state: MixState, seed: u64) -> MixOrder {
+        let (mut shares, mut starts) = (vec![0], vec![0usize]);
+        for (number, source) in state.sources.iter().enumerate() {
+            shares.push(shares[number] + u64::from(source.share));
+            starts.push(starts[number].saturating_add(source.samples));
+        }
+        MixOrder { shuffles: vec![None; state.sources.len()], state, seed, shares, starts }
+    }
+
+    /// How many places before this one the first half of some sources gets, and whether it gets this one.
+    fn fork(&self, Range { start, end }: Range<usize>, place: u64) -> (u64, bool) {
+        let middle = start.midpoint(end);
+        let (first, all) = (self.shares[middle] - self.shares[start], self.shares[end] - self.shares[start]);
+        let light = first.min(all - first);
+        let (count, is_light) = if light == 0 {
+            (0, false)
+        } else {
+            let stratum = (u128::from(place) * u128::from(light) / u128::from(all)) as u64;
+            let [from, to] =
+                [stratum, stratum + 1].map(|it| (u128::from(it) * u128::from(all)).div_ceil(light.into()) as u64);
+            let key = hashed((self.seed ^ hashed(middle as u64)) & 0xFFFF_FFFF);
+            let chosen = from + hashed((stratum ^ key) & 0xFFFF_FFFF) % (to - from);
+            (stratum + u64::from(chosen < place), chosen == place)
+        };
+        if light == first { (count, is_light) } else { (place - count, !is_light) }
+    }
+
+    /// What each of some sources gets of their first places.
+    fn counts(&self, sources: Range<usize>, places: u64) -> Vec<u64> {
+        if sources.len() == 1 {
+            return vec![places];
+        }
+        let (middle, (first, _)) = (sources.start.midpoint(sources.end), self.fork(sources.clone(), places));
+        [self.counts(sources.start..middle, first), self.counts(middle..sources.end, places - first)].concat()
+    }
+
+    /// The source of a place, its pass over that source, and its place in that pass.
+    fn locate(&self, mut place: u64) -> (usize, u64, u64) {
+        let mut sources = 0..self.state.sources.len();
+        while sources.len() > 1 {
+            let middle = sources.start.midpoint(sources.end);
+            match self.fork(sources.clone(), place) {
+                (first, true) => (sources.end, place) = (middle, first),
+                (first, false) => (sources.start, place) = (middle, place - first),
+            }
+        }
+        let MixSource { samples, taken, .. } = self.state.sources[sources.start];
+        let given = taken.wrapping_add(place) % (1 << PLACE_BITS);
+        (sources.start, given / samples as u64, given % samples as u64)
+    }
+
+    /// The index at a place, if each source keeps its order.
+    pub fn sequential(&self, place: u64) -> usize {
+        let (source, _, at) = self.locate(place);
+        self.starts[source] + at as usize
+    }
+
+    /// The index at a place, if each pass over a source is another shuffle.
+    pub fn shuffled(&mut self, place: u64) -> usize {
+        let (source, pass, at) = self.locate(place);
+        let MixSource { samples, key, .. } = self.state.sources[source];
+        self.shuffles[source].take_if(|(known, _)| *known != pass);
+        let new = || (pass, KeyedPermutation::new(samples as u64, self.seed, u64::from(key) << PLACE_BITS | pass));
+        self.starts[source] + self.shuffles[source].get_or_insert_with(new).1.at(at) as usize
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Deserialize)]
+    struct Vector {
+        lengths: Vec<usize>,
+        weights: Vec<f64>,
+        seed: u64,
+        place: u64,
+        counts: Vec<u64>,
+        indices: Vec<usize>,
+    }
+
+    #[test]
+    fn it_gives_the_vectors_that_python_checks_too() {
+        let vectors: Vec<Vector> = serde_json::from_str(include_str!("mix_vectors.json")).unwrap();
+        assert!(vectors.len() > 5);
+        for Vector { lengths, weights, seed, place, counts, indices } in vectors {
+            let sources: Vec<_> = lengths.iter().map(|&length| (String::new(), length)).collect();
+            let mut order = MixOrder::new(MixState::new(&sources, &weights).unwrap(), seed);
+            assert_eq!(order.counts(0..lengths.len(), place), counts);
+            assert_eq!((place..).take(indices.len()).map(|place| order.shuffled(place)).collect::<Vec<_>>(), indices);
+        }
+    }
+}
