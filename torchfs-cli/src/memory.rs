@@ -3,7 +3,11 @@
 //! a container.
 
 use crate::args::{AgentAction, AgentArgs, CliCommand, MemorySize};
-use torchfs_core::MemoryUse;
+use std::thread::available_parallelism;
+use torchfs_core::{MemoryBudget, MemoryUse};
+
+/// A metadata node has a heap for two cores, up to this number.
+const META_HEAPS_MAX: u64 = 8;
 
 /// What a heap keeps: its free end, and as much in gaps.
 const HEAP_BYTES: u64 = 8 << 20;
@@ -28,18 +32,25 @@ pub fn return_freed_memory() {
     }
 }
 
-/// Makes the threads of a mount, agent or gateway with a tight budget share heaps. By default there are eight for each core.
+/// Makes threads share heaps, of which there are by default eight for each core: in a mount, agent or gateway with a tight
+/// budget, and in a metadata node. Its caches move from heap to heap, and leave each one at its peak.
 pub fn limit_heaps(command: &CliCommand) {
-    let budget = match command {
-        CliCommand::Mount(args) => MemorySize::budget(args.memory()),
-        CliCommand::Agent(AgentArgs { action: Some(AgentAction::Run { options, .. }) }) => options.memory_budget(),
-        CliCommand::S3(args) => args.memory_budget(),
-        _ => return,
+    let within =
+        |budget: MemoryBudget| budget.is_tight().then(|| budget.share_bytes(MemoryUse::Allocator) / HEAP_BYTES);
+    #[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "only glibc has many heaps"))]
+    let heaps = match command {
+        CliCommand::Mount(args) => within(MemorySize::budget(args.memory())),
+        CliCommand::Agent(AgentArgs { action: Some(AgentAction::Run { options, .. }) }) => {
+            within(options.memory_budget())
+        }
+        CliCommand::S3(args) => within(args.memory_budget()),
+        CliCommand::Meta(_) => {
+            available_parallelism().ok().map(|cores| (cores.get() as u64).div_ceil(2).min(META_HEAPS_MAX))
+        }
+        _ => None,
     };
-    if budget.is_tight() {
-        #[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "only glibc has many heaps"))]
-        let heaps = budget.share_bytes(MemoryUse::Allocator) / HEAP_BYTES;
-        #[cfg(target_env = "gnu")]
+    #[cfg(target_env = "gnu")]
+    if let Some(heaps) = heaps {
         #[expect(unsafe_code, reason = "mallopt only sets a number that malloc reads, and nothing else runs yet")]
         // SAFETY: mallopt(3) takes two integers and no pointers. `main` calls this before other threads exist.
         unsafe {
