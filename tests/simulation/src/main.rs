@@ -196,7 +196,9 @@ fn start_nodes(sim: &mut Sim<'_>, machines: &Arc<Machines>, stores: usize) {
 
 /// Runs until all clients have finished.
 fn run(sim: &mut Sim<'_>, machines: &Machines, mut before_step: impl FnMut(&mut Sim<'_>)) {
-    loop {
+    // A team without quotas would go on to fill the cluster.
+    let ends_early = flag("--teams") && flag("--bug");
+    while !(ends_early && machines.trace.violations().iter().any(|text| text.contains("its bound is"))) {
         before_step(sim);
         match sim.step() {
             Ok(false) => {}
