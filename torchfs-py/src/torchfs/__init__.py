@@ -13,6 +13,10 @@ from torchfs import _old_names
 from torchfs._frameworks import adapters as _adapters, stray_files as _stray_files
 from torchfs._datasets.array_records import npy_records, token_records
 from torchfs._datasets.batches import read_many
+from torchfs._datasets.concatenation import concat_dataset
+from torchfs._datasets.line_records import jsonl_records, line_records
+from torchfs._datasets.megatron_records import megatron_records
+from torchfs._datasets.parquet_records import parquet_records
 from torchfs.files import FileDataset, file_dataset, listing
 from torchfs.mount import Mount, find_mount, stats
 from torchfs.records import Record, RecordDataset, RecordIndex, record_dataset
@@ -28,7 +32,7 @@ if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
     from torchfs._orders.iterables import announce_order
     from torchfs._orders.loaders import announce as announce
-    from torchfs.resumable import ResumableSampler
+    from torchfs.resumable import ResumableSampler as ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
 __version__ = "0.5.0"
@@ -38,9 +42,10 @@ _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announ
 
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [
-    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "announce_order", "download", "file_dataset",
-    "find_mount", "listing", "npy_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync",
-    "tar_records", "token_records", "upload", "webdataset_records",
+    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "announce_order", "concat_dataset", "download",
+    "file_dataset", "find_mount", "jsonl_records", "line_records", "listing", "megatron_records", "npy_records",
+    "parquet_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync", "tar_records", "token_records",
+    "upload", "webdataset_records",
 ]
 if find_spec("torch"):
     __all__.extend(_LAZY)

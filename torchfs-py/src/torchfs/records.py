@@ -45,6 +45,9 @@ class RecordIndex(Sequence[Record]):
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
 
+    # The most that `_all_ranges` has for one record.
+    _ranges_per_record = 1
+
     def __init__(self, records: Iterable[tuple[PathLike, int, int]] = (), *, meta: str | None = None) -> None:
         self._fill(records, meta, {})
         if not len(self):
@@ -112,6 +115,14 @@ class RecordIndex(Sequence[Record]):
         numbers, offsets, lengths = self._numbers, self._offsets, self._lengths
         return [(numbers[each], offsets[each], lengths[each]) for each in positions]
 
+    def _all_ranges(self, positions: Iterable[int]) -> Sequence[Range | list[Range]]:
+        """What `_samples` reads for each record."""
+        return self._ranges(positions)
+
+    def _samples(self, positions: Sequence[int]) -> list[Any]:
+        ranges = self._ranges(positions)
+        return list(map(self._decode, [each[0] for each in ranges], self._read(ranges)))
+
     def _decode(self, number: int, content: bytes) -> Any:
         """The sample for the content of a record in the file with this number."""
         return content
@@ -155,10 +166,9 @@ class RecordDataset(ReadsBatches):
 
     def _samples_at_once(self, indices: Sequence[int]) -> list[Any]:
         records = self.records
-        ranges = records._ranges(indices)
-        samples = map(records._decode, [each[0] for each in ranges], records._read(ranges))
+        samples = records._samples(indices)
         if self.transform is None:
-            return list(samples)
+            return samples
         return [self.transform(sample, index(each) % len(records)) for sample, each in zip(samples, indices)]
 
 
@@ -167,8 +177,8 @@ def record_dataset(
 ) -> RecordDataset:
     """Byte ranges of files as a map-style dataset. Only these bytes are read.
 
-    records: `(file, offset, length)` of each sample, or the result of `token_records`, `npy_records`, `tar_records` or
-        `webdataset_records`. A file is a URL or a path.
+    records: `(file, offset, length)` of each sample, or the result of a function such as `token_records`, `tar_records` or
+        `jsonl_records`. A file is a URL or a path.
     transform: makes the sample from the content of a record and its index in the dataset.
     """
     if isinstance(records, (str, bytes, os.PathLike)):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -16,6 +16,7 @@ from torchfs._client.frozen import SnapshotRoot
 from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
 from torchfs._datasets.fingerprints import fingerprint
 from torchfs._datasets.snapshot_ids import snapshot_ids
+from torchfs._samplers.mix import PLACES, Mix
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
 from torchfs._samplers.probed_fingerprint import is_probed, needs_probes, probed_fingerprint
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
@@ -31,6 +32,8 @@ _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 _SHUFFLE_IN_WINDOWS = 3
 # The same in release 0.3, which gave a rank the same sections of the dataset in every window.
 _SHUFFLE_WITH_FIXED_DEAL = 2
+# The same with weights, by `shuffle`.
+_SHUFFLE_OF_MIX = {True: 5, False: 6}
 
 # Up to this length, a full shuffle is that of DistributedSampler, which is stored.
 _STORED_SAMPLES_MAX = 1 << 21
@@ -55,8 +58,13 @@ class ResumableSampler(DistributedSampler):
         It shuffles runs of neighbouring samples, and then the samples within windows of this size. All ranks of the job
         share a window, and each reads its own runs. So no machine needs more than this size at a time.
     sample_bytes: the mean size of a sample, for `window`. By default, it is found from the files or records of the dataset.
+    weights: one for each dataset of a `concat_dataset` or ConcatDataset. Each stretch of the order then has these proportions,
+        and a source repeats no sample before it has given all. The next epoch goes on where one ends. A state can be loaded
+        with other weights, and with further or fewer sources: each goes on at its place.
+    epoch_samples: what all ranks take of such a mix in an epoch. By default, the length of the dataset.
     """
 
+    _mix: Mix | None = None
     _identity: Mapping[str, int] = {}
     # The ids of the snapshots that the dataset reads.
     _snapshot = ""
@@ -81,6 +89,8 @@ class ResumableSampler(DistributedSampler):
         pad: bool = True,
         window: int | str | None = None,
         sample_bytes: int | str | None = None,
+        weights: Iterable[float] | None = None,
+        epoch_samples: int | None = None,
     ) -> None:
         if num_replicas is None and rank is None and not (dist.is_available() and dist.is_initialized()):
             if int(os.environ.get("WORLD_SIZE", "1")) > 1:
@@ -91,6 +101,16 @@ class ResumableSampler(DistributedSampler):
         self.epoch: int = 0
         self.pad = pad
         self._loaded_shuffle = None
+        if weights is not None:
+            if window is not None:
+                raise ValueError("weights= shuffles each source fully, so it does not go with window=")
+            if epoch_samples is not None and not (hasattr(epoch_samples, "__index__") and 0 < epoch_samples <= PLACES):
+                raise ValueError(f"epoch_samples is a whole number from 1 to 2**48, not {epoch_samples!r}")
+            self._mix = Mix.of(dataset, weights, epoch_samples and int(epoch_samples))
+            self.num_samples = (self._length() + (0 if drop_last else self.num_replicas - 1)) // self.num_replicas
+            self.total_size = self.num_samples * self.num_replicas
+        elif epoch_samples is not None:
+            raise ValueError("epoch_samples= has no effect without weights=")
         if window is not None:
             if not shuffle:
                 raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
@@ -100,9 +120,9 @@ class ResumableSampler(DistributedSampler):
         self._identify()
         self._snapshot_roots = snapshot_roots(dataset)
         bind_loaders(dataset, self._snapshot_roots)
-        self._snapshot = snapshot_ids(dataset)
+        self._snapshot = "" if self._mix else snapshot_ids(dataset)
         if not pad and not drop_last:
-            self.total_size = len(dataset)
+            self.total_size = self._length()
             self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
         # The samples that all ranks had consumed before this pass, and whether the next pass starts there.
         self._start = 0
@@ -167,6 +187,9 @@ class ResumableSampler(DistributedSampler):
         for key in ("seed", "epoch", "consumed"):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
+        if self._mix or state.get("shuffle") in _SHUFFLE_OF_MIX.values():
+            self._load_mix(state)
+            return
         self._check_snapshot(state.get("snapshot"))
         self._check_identity(self._comparable(state))
         if not 0 <= state["consumed"] <= len(self.dataset):
@@ -182,7 +205,30 @@ class ResumableSampler(DistributedSampler):
         self.seed = state["seed"]
         self._move(state["epoch"], state["consumed"])
 
+    def _load_mix(self, state: Mapping[str, Any]) -> None:
+        try:
+            if not self._mix or state.get("shuffle") not in _SHUFFLE_OF_MIX.values():
+                raise ValueError("only one of them has weights")
+            if state["shuffle"] != self._identity["shuffle"]:
+                raise ValueError(f"it was saved with shuffle={not self.shuffle}")
+            saved = Mix.parse(state.get("mix"), state.get("samples"))
+            if not 0 <= state["consumed"] <= saved.epoch_samples:
+                raise ValueError(f"it has consumed {state['consumed']} of {saved.epoch_samples} samples")
+            self._mix = self._mix.continuing(saved, state["seed"], state["epoch"], state["consumed"])
+        except ValueError as error:
+            raise ValueError(f"the state does not fit this sampler: {error}") from None
+        self.seed = state["seed"]
+        self._move(state["epoch"], min(state["consumed"], self._length()))
+
+    def _length(self) -> int:
+        """The samples of an epoch."""
+        return self._mix.epoch_samples if self._mix else len(self.dataset)
+
     def _identify(self) -> None:
+        if self._mix:
+            # Each source has its own fingerprint.
+            self._identity = {"samples": self._length(), "shuffle": _SHUFFLE_OF_MIX[bool(self.shuffle)], "fingerprint": 0}
+            return
         shuffle = _SHUFFLE_IN_WINDOWS if self._window_sizes else int(bool(self.shuffle))
         number = (probed_fingerprint if needs_probes(self.dataset) else fingerprint)(self.dataset)
         self._identity = {"samples": len(self.dataset), "shuffle": shuffle, "fingerprint": number}
@@ -245,7 +291,7 @@ class ResumableSampler(DistributedSampler):
 
     def _is_identified(self) -> bool:
         """False for a sampler from an earlier release's pickle, and after its dataset has changed its length."""
-        return self._identity.get("samples") == len(self.dataset)
+        return self._identity.get("samples") == self._length()
 
     def _is_computed(self) -> bool:
         """Whether the order is a `KeyedPermutation`."""
@@ -260,11 +306,13 @@ class ResumableSampler(DistributedSampler):
         self._drawn, self._received, self._drawn_for_workers = 0, None, False
 
     def _state(self, own_samples: int) -> dict[str, Any]:
-        consumed = min(self._start + own_samples * self.num_replicas, len(self.dataset))
+        consumed = min(self._start + own_samples * self.num_replicas, self._length())
         if not self._is_identified():
             self._identify()
         state: dict[str, Any] = {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
-        if self._is_computed():
+        if self._mix:
+            state["mix"] = self._mix.text
+        elif self._is_computed():
             state["shuffle"] = SHUFFLE_COMPUTED
         if self._snapshot:
             state["snapshot"] = self._snapshot
@@ -276,8 +324,8 @@ class ResumableSampler(DistributedSampler):
         return self._loadable(state)
 
     def _loadable(self, state: dict[str, Any]) -> dict[str, Any]:
-        """No state of a release without windows fits a sampler with a window, but one of live data does."""
-        return state if self._window_order and not self._snapshot else loadable(state)
+        """No state of a release without windows fits a sampler with a window or weights, but one of live data does."""
+        return state if (self._window_order or self._mix) and not self._snapshot else loadable(state)
 
     def _begin(self) -> Iterator[int]:
         """Begins a pass, and returns the samples of this rank."""
@@ -293,7 +341,11 @@ class ResumableSampler(DistributedSampler):
             begun = self._window_order.window_at(self._start - 1)
             seed, fixed_deal = self.seed + self.epoch, self.epoch == self._fixed_deal_epoch
             return self._window_order.samples(seed, self._places(), begun, self._start_ranks, fixed_deal=fixed_deal)
-        length, places = len(self.dataset), self._places()
+        length, places = self._length(), self._places()
+        if self._mix:
+            first = self._mix.place(int(self.epoch), 0)
+            in_mix = ((first + place % length) % PLACES for place in places)
+            return self._mix.samples(int(self.seed), in_mix, shuffle=self.shuffle)
         if not self.shuffle or not places:
             return (place % length for place in places)
         if self._is_computed():
@@ -302,7 +354,7 @@ class ResumableSampler(DistributedSampler):
 
     def _places(self) -> range:
         """The places in the permutation that this rank reads in this pass. Padding lies beyond its end."""
-        end = len(self.dataset)
+        end = self._length()
         surplus = (end - self._start) % self.num_replicas
         if self.drop_last:
             end -= surplus

@@ -65,7 +65,8 @@ class FrozenDirectory:
 
     def select(self, of: str, suffixes: Sequence[str] | None) -> tuple[IndexedListing, list[RowGroup]] | None:
         """Rows of the index and their groups, as `select` in agent-protocol.md. None if a walk may find others."""
-        if not self.is_plain or not all(map(str.isascii, suffixes or ())):
+        # The caller finds the files of lines itself.
+        if not (self.has_index if of == "lines" else self.is_plain) or not all(map(str.isascii, suffixes or ())):
             return None
         # The agent ignores the case of a suffix, and a dataset compares it with names in lower case.
         chosen = None if suffixes is None else tuple(each for each in suffixes if each == each.lower())

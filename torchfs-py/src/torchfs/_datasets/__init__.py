@@ -1,4 +1,4 @@
-"""Datasets of files and of records, and the indexes of tar, token and `.npy` files.
+"""Datasets of files and of records, and the indexes of tar, text, Parquet, token and `.npy` files.
 
 Pickles of indexes name these modules. One that moves needs an entry in `_old_names`.
 

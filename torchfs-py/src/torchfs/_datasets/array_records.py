@@ -12,7 +12,7 @@ from operator import index
 from typing import Any, NamedTuple
 
 from torchfs._client.agent import Agent, agent_for
-from torchfs._datasets.file_formats import START_BYTES, foreign_format, foreign_to_tokens
+from torchfs._datasets.file_formats import START_BYTES, foreign_format, foreign_to_tokens, is_text
 from torchfs._datasets.indexed_files import IndexedFile, read_indexed
 from torchfs._datasets.record_files import Files, indexed_files
 from torchfs.notices import warn
@@ -106,6 +106,9 @@ def token_records(
             offset, kind, size = header_bytes, numpy.dtype(dtype), version.size
             if kind.hasobject or not kind.itemsize:
                 raise ValueError(f"{kind} is no type of tokens")
+            if not header_bytes and is_text(start):
+                meaning = "each of its bytes is a token" if kind.itemsize == 1 else f"its bytes make no tokens of {kind}"
+                warn(f"{file} looks like text, so {meaning}: jsonl_records and line_records read its lines")
             tokens, rest = divmod(size - offset, kind.itemsize)
             if tokens < 0 or rest:
                 raise ValueError(f"the {size} bytes of {file} are not a header of {offset} bytes and whole tokens of {kind}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 
 # Each signature is long enough that raw tokens do not begin with it by chance.
@@ -44,6 +45,16 @@ START_BYTES = 512
 def foreign_to_tokens(start: bytes, *, has_header: bool) -> str | None:
     """What a file is, if it holds no raw tokens. With `has_header`, the user knows where they begin."""
     return _format_of(start, _PACKED if has_header else {**_PACKED, **_WITH_HEADER})
+
+
+def is_text(start: bytes) -> bool:
+    """Whether a file begins with UTF-8 that has no control characters. Tokens of several bytes have small high ones."""
+    try:
+        # The last character may be cut.
+        text = codecs.getincrementaldecoder("utf-8")().decode(start)
+    except UnicodeDecodeError:
+        return False
+    return len(set(text)) >= 8 and not re.search(r"[\x00-\x08\x0e-\x1f]", text)
 
 
 def foreign_format(start: bytes) -> str | None:

@@ -58,6 +58,11 @@ class IndexedFile:
         for name, value in state.items():
             setattr(self, name, value)
 
+    @property
+    def is_frozen(self) -> bool:
+        """Whether it is in a snapshot, and is read by URL."""
+        return bool(self.key) and struct.unpack("<3Q", self.key)[1] == FROZEN_VERSION
+
     def matches(self, descriptor: int) -> bool:
         """Whether an open file is this version."""
         found = os.fstat(descriptor)
@@ -112,7 +117,7 @@ def warn_of_live_files(agent: Agent, files: Sequence[tuple[str, IndexedFile]]) -
     """For files that the user has named: warns of those whose paths lead into a snapshot, and by a link out of it."""
     by_directory: dict[str, list[str]] = {}
     for path, version in files:
-        if not version.key or struct.unpack("<3Q", version.key)[1] != FROZEN_VERSION:
+        if not version.is_frozen:
             by_directory.setdefault(path[: path.rfind("/") + 1], []).append(path)
     # The common directory may be a link to a snapshot.
     candidates = {os.path.commonprefix(list(by_directory)).rpartition("/")[0]} - {""}

@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Union
 
 from torchfs._client.agent import Agent
@@ -27,7 +28,7 @@ from torchfs._datasets.indexed_files import (
 )
 from torchfs.mount import PathLike
 from torchfs.notices import warn
-from torchfs.records import absolute
+from torchfs.records import RecordIndex, absolute
 
 Files = Union[PathLike, Iterable[PathLike]]
 
@@ -36,17 +37,52 @@ WILDCARD = re.compile(r"[*?[]")
 # Reading over a gap of this size costs as much as another request.
 _GAP_BYTES_MAX = 32 << 10
 _WINDOW_BYTES_MIN, _WINDOW_BYTES_MAX = 2 << 10, 4 << 20
+_PIECES_AT_ONCE = 8
 
 
-def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
-    """The path and version of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches."""
+class FileRunsIndex(RecordIndex):
+    """An index in which the records of each file follow each other."""
+
+    def __init__(self, agent: Agent, files: list[tuple[str, IndexedFile]], counts: Iterable[int]) -> None:
+        self._agent, self.files = agent, [file for file, _ in files]
+        self._versions = {number: version for number, (_, version) in enumerate(files)}
+        self._starts = [0, *accumulate(counts)]
+        if files and not len(self):
+            warn(f"the index has no records: its files have none, such as {self.files[0]}")
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def _locate(self, positions: Iterable[int]) -> list[tuple[int, int]]:
+        """The file of each record, and the records before it there."""
+        starts, places = self._starts, map(range(len(self)).__getitem__, positions)
+        return [(number := bisect_right(starts, place) - 1, place - starts[number]) for place in places]
+
+    def _layout(self) -> list[bytes]:
+        return [repr(self._starts).encode()]
+
+
+def pieces_of(agent: Agent, file: str, version: IndexedFile) -> Iterator[bytes]:
+    """All its bytes. Several pieces are fetched at a time."""
+    starts = range(0, version.size, _WINDOW_BYTES_MAX)
+    for some in (starts[at : at + _PIECES_AT_ONCE] for at in range(0, len(starts), _PIECES_AT_ONCE)):
+        yield from read_indexed(agent, [file] * len(some), [version] * len(some), some, [starts.step] * len(some))
+
+
+def indexed_files(
+    agent: Agent, files: Files, suffixes: tuple[str, ...], also: tuple[str, ...] = ()
+) -> list[tuple[str, IndexedFile]]:
+    """The path and version of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches.
+
+    also: further suffixes, which no error suggests.
+    """
     found: list[tuple[str, IndexedFile]] = []
     named: list[tuple[str, IndexedFile]] = []
     for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
-        if WILDCARD.search(given) and not _exists(agent, given):
+        if WILDCARD.search(given) and not exists(agent, given):
             found += _matches(agent, given)
         elif (version := current_version(agent, given)) is None:
-            found += _below(agent, given, suffixes)
+            found += _below(agent, given, suffixes, also)
         else:
             found.append((given, version))
             named.append((given, version))
@@ -96,7 +132,7 @@ class HeaderReader:
         return self._window[start : start + length]
 
 
-def _exists(agent: Agent, path: str) -> bool:
+def exists(agent: Agent, path: str) -> bool:
     try:
         current_version(agent, path)
     except (FileNotFoundError, NotADirectoryError):
@@ -104,9 +140,9 @@ def _exists(agent: Agent, path: str) -> bool:
     return True
 
 
-def _below(agent: Agent, directory: str, suffixes: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
+def _below(agent: Agent, directory: str, suffixes: tuple[str, ...], also: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
     walk = TreeWalk(agent, directory)
-    chosen = [entry for entry in walk.files() if entry.path.lower().endswith(suffixes) and not is_of_macos(entry.path)]
+    chosen = [entry for entry in walk.files() if entry.path.lower().endswith(suffixes + also) and not is_of_macos(entry.path)]
     if not chosen:
         walk.report()
         raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {walk.why_empty(suffixes)}", directory)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any, Optional, Union
 
 from torchfs._client.agent import Agent
 from torchfs._client.urls import is_url, path_of
+from torchfs._datasets.concatenation import by_parts
 from torchfs.files import _is_concatenated, _is_subset
 from torchfs.records import RECORD_BYTES_MAX, Range, Record, RecordDataset, RecordIndex
 
 _RECORDS_AT_ONCE = 4096
+
+_SampleRanges = Union[Range, list[Range], None]
 
 
 class RecordLines(Sequence[Optional[str]]):
@@ -42,7 +44,7 @@ class RecordLines(Sequence[Optional[str]]):
                 yield found
 
     def _ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
-        return self._root.ranges(indices)
+        return [each for own in self._root.ranges(indices) for each in (own if isinstance(own, list) else (own,))]
 
     def _node(self, dataset: Any, agent: Agent) -> _Node:
         if _is_subset(dataset):
@@ -96,33 +98,32 @@ class _Leaf:
     def __init__(self, records: RecordIndex | None, first_file: int) -> None:
         self._records, self._first_file = records, first_file
 
-    def ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+    def ranges(self, indices: Sequence[int]) -> Sequence[_SampleRanges]:
         if self._records is None:
             return [None] * len(indices)
-        found, first = self._records._ranges(indices), self._first_file
-        return [(first + number, offset, length) for number, offset, length in found] if first else found
+        found = self._records._all_ranges(indices)
+        if not self._first_file:
+            return found
+        return [list(map(self._renumbered, each)) if isinstance(each, list) else self._renumbered(each) for each in found]
+
+    def _renumbered(self, own: Range) -> Range:
+        return self._first_file + own[0], own[1], own[2]
 
 
 class _Selection:
     def __init__(self, whole: _Node, chosen: Sequence[int]) -> None:
         self._whole, self._chosen = whole, chosen
 
-    def ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+    def ranges(self, indices: Sequence[int]) -> Sequence[_SampleRanges]:
         return self._whole.ranges([int(self._chosen[index]) for index in indices])
 
 
 class _Concatenation:
     def __init__(self, parts: list[_Node], ends: Sequence[int]) -> None:
-        self._parts, self._starts, self._length = parts, [0, *ends[:-1]], ends[-1]
+        self._parts, self._ends = parts, ends
 
-    def ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
-        owners: list[int] = []
-        shares: dict[int, list[int]] = {}
-        for index in map(range(self._length).__getitem__, indices):
-            owners.append(owner := bisect_right(self._starts, index) - 1)
-            shares.setdefault(owner, []).append(index - self._starts[owner])
-        found = {owner: iter(self._parts[owner].ranges(share)) for owner, share in shares.items()}
-        return [next(found[owner]) for owner in owners]
+    def ranges(self, indices: Sequence[int]) -> Sequence[_SampleRanges]:
+        return by_parts(self._ends, indices, lambda part, share: self._parts[part].ranges(share))
 
 
 _Node = Union[_Leaf, _Selection, _Concatenation]

@@ -12,6 +12,7 @@ from torchfs._client.agent import Agent, agent_for
 from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.urls import is_url
 from torchfs._datasets.bound_loaders import snapshot_roots
+from torchfs._datasets.concatenation import ConcatenatedDataset
 from torchfs._datasets.file_orders import FileLines, file_lines
 from torchfs._datasets.guessed_paths import described
 from torchfs._datasets.record_orders import RecordLines, RowLines, record_indexes
@@ -41,7 +42,7 @@ class SampleFiles:
 
     # For `bind_loaders`.
     snapshot_roots: Sequence[SnapshotRoot] = ()
-    # Whether some samples are read by the index of a snapshot.
+    # Whether an order takes long for each sample: on the index of a snapshot, and in a mix.
     is_indexed = False
     # The mean, rounded up.
     files_per_sample = 1
@@ -51,12 +52,13 @@ class SampleFiles:
             raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
         if dataset is None and paths is None:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
+        is_mixed = isinstance(dataset, ConcatenatedDataset)
         dataset = described(dataset) if paths is None else dataset
         rows = None if paths is None and record_indexes(dataset) else sample_paths(dataset, paths)
         samples = dataset if rows is None else list(map(_path, chain.from_iterable(rows)))
         self.lines: Any = []
         self.snapshot_roots = snapshot_roots(samples)
-        self.is_indexed = is_indexed(samples)
+        self.is_indexed = is_mixed or is_indexed(samples)
         if record_indexes(samples):
             self._find_records(samples)
             return
@@ -126,6 +128,7 @@ class SampleFiles:
         else:
             agent = remote[0]._agent
             self.mount, self.named, self.lines = AgentMount(agent), True, RecordLines(dataset, agent)
+            self.files_per_sample = max(each._ranges_per_record for each in remote)
             if self.lines.is_partial:
                 warn("the dataset mixes records with other samples, and only the records of one cluster are announced")
 

@@ -54,6 +54,11 @@ class KeyedPermutation:
             samples[is_beyond] = self._permuted(samples[is_beyond])
         return samples
 
+    def at_one(self, place: int) -> int:
+        while (place := self._permuted(place)) >= self._length:
+            pass
+        return place
+
     def _permuted(self, cells: Any) -> Any:
         row, column = cells // self._columns, cells % self._columns
         for row_key, column_key in self._keys:
