@@ -44,6 +44,7 @@ class Section:
 JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
     "checkpoints": Section("saves and loads of a model by URL against s3torchconnector", 3600),
+    "text": Section("lines against streaming `datasets`, columns of Parquet, and the start of a mix", 1800),
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
@@ -55,6 +56,7 @@ JOB_SECTIONS = {
 SECTIONS = {
     **JOB_SECTIONS,
     "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 1800),
+    "slow_cache": Section("a stream on a mount whose cache has a slow disk", 900),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),
@@ -66,7 +68,7 @@ SECTIONS = {
 
 
 def arguments() -> argparse.Namespace:
-    sections = "".join(f"  {name:11}{section.summary}\n" for name, section in SECTIONS.items())
+    sections = "".join(f"  {name:13}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
         description="Prints the tables of benches/README.md. All take about two hours; run nothing else meanwhile.",
@@ -82,7 +84,7 @@ def arguments() -> argparse.Namespace:
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
-        f"`loaders` and `checkpoints` install their peers below {CACHE}, and MinIO with tests/servers/install.\n"
+        f"`loaders`, `checkpoints` and `text` install their peers below {CACHE}, and MinIO with tests/servers/install.\n"
         "`gateway` installs only MinIO.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
@@ -181,7 +183,7 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         return ["env", f"SERVERS={servers}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
-        if name in ("loaders", "checkpoints"):
+        if name in ("loaders", "checkpoints", "text"):
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
             if name == "loaders" and "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):
