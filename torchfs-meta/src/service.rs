@@ -442,7 +442,8 @@ impl MetadataServer {
             | ExtendedQuery::FormatLevel
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
-            | ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_)
+            | ExtendedQuery::Xattrs { .. }
+            | ExtendedQuery::FileHashes(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions

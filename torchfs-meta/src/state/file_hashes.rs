@@ -2,8 +2,8 @@
 
 use super::inode::counters;
 use super::keys::{self, TreeTable};
-use super::tx::{Tx, TxResult, fail};
 use super::record::StripeRecord;
+use super::tx::{Tx, TxResult, fail};
 use torchfs_protocol::integrity::{FileHash, FileHashes, ReadKey, ShardHash};
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::FORMAT_LEVEL_0_5;
@@ -23,7 +23,8 @@ pub(super) fn record(tx: &mut Tx<'_>, id: StripeId, hashes: &FileHashes, allocat
     if files > most {
         return fail(ErrorKind::InvalidInput, format!("hashes of {files} files; at most {most} are possible"));
     }
-    let is_uncommitted = (counters.horizon..counters.next_stripe).contains(&id) && tx.get::<StripeRecord>(&keys::stripe(id))?.is_none();
+    let is_uncommitted =
+        (counters.horizon..counters.next_stripe).contains(&id) && tx.get::<StripeRecord>(&keys::stripe(id))?.is_none();
     if is_uncommitted && files > 0 && fits(files, allocated_bytes) {
         tx.put(TreeTable::UncommittedFileHashes.key(id.0), &files)?;
         tx.put(TreeTable::FileHashes.key(id.0), hashes)?;
@@ -61,7 +62,8 @@ pub(super) fn expire(tx: &mut Tx<'_>, horizon: StripeId) -> TxResult<()> {
 pub(super) fn of_stripes(tx: &Tx<'_>, stripes: &[(StripeId, ShardHash)]) -> TxResult<Vec<FileHashes>> {
     let (mut tables, mut files) = (Vec::new(), 0);
     for (id, given) in stripes.iter().take(STRIPES_MAX) {
-        let first = tx.get::<StripeRecord>(&keys::stripe(*id))?.and_then(|it| Some((it.stripe.shard(0), it.stripe.hash(0)?)));
+        let first =
+            tx.get::<StripeRecord>(&keys::stripe(*id))?.and_then(|it| Some((it.stripe.shard(0), it.stripe.hash(0)?)));
         let table: FileHashes = match first {
             Some((shard, hash)) if ReadKey::of(shard, given).check(shard, &hash).is_ok() => {
                 tx.get(&TreeTable::FileHashes.key(id.0))?.unwrap_or_default()
@@ -82,7 +84,9 @@ pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
     let mut faults = Vec::new();
     for entry in tx.entries(&TreeTable::FileHashes.start(), &TreeTable::FileHashes.end(), 64) {
         let id = StripeId(keys::last_number(&entry?.0).unwrap_or_default());
-        if tx.get::<StripeRecord>(&keys::stripe(id))?.is_some() == tx.get::<usize>(&TreeTable::UncommittedFileHashes.key(id.0))?.is_some() {
+        if tx.get::<StripeRecord>(&keys::stripe(id))?.is_some()
+            == tx.get::<usize>(&TreeTable::UncommittedFileHashes.key(id.0))?.is_some()
+        {
             faults.push(format!("the hashes of the files in stripe {id} would not end with it"));
         }
     }

@@ -246,7 +246,8 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         | ExtendedQuery::WriteBack(_)
         | ExtendedQuery::Changes { .. }
         | ExtendedQuery::Holders
-        | ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_)
+        | ExtendedQuery::Xattrs { .. }
+        | ExtendedQuery::FileHashes(_)
         | ExtendedQuery::TreeTotals(_)
         | ExtendedQuery::Quotas { .. }
         | ExtendedQuery::SnapshotUsage(_)

@@ -166,7 +166,9 @@ impl ExtendedQuery {
             ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }
-            ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => Some(FORMAT_LEVEL_0_5),
+            ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
+                Some(FORMAT_LEVEL_0_5)
+            }
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }

@@ -84,7 +84,8 @@ impl ExtendedQuery {
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
             | ExtendedQuery::Maintenance(_)
-            | ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_)
+            | ExtendedQuery::Xattrs { .. }
+            | ExtendedQuery::FileHashes(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -117,7 +118,8 @@ impl ExtendedAnswer {
             | ExtendedQuery::FailedSave(_)
             | ExtendedQuery::Successor(_)
             | ExtendedQuery::Maintenance(_)
-            | ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_)
+            | ExtendedQuery::Xattrs { .. }
+            | ExtendedQuery::FileHashes(_)
             | ExtendedQuery::SnapshotUsage(_)
             | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
@@ -151,7 +153,8 @@ impl ExtendedAnswer {
             | ExtendedAnswer::FailedSave(_)
             | ExtendedAnswer::Successor(_)
             | ExtendedAnswer::Maintenance(_)
-            | ExtendedAnswer::Xattrs(_) | ExtendedAnswer::FileHashes(_)
+            | ExtendedAnswer::Xattrs(_)
+            | ExtendedAnswer::FileHashes(_)
             | ExtendedAnswer::SnapshotUsage(_)
             | ExtendedAnswer::ScopeDirectories(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),

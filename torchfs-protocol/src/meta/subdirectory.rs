@@ -234,9 +234,10 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
-            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) | ExtendedQuery::FileHashes(_) => {
-                self.inner.query_extended(query).await
-            }
+            ExtendedQuery::FormatLevel
+            | ExtendedQuery::FailedSave(_)
+            | ExtendedQuery::Successor(_)
+            | ExtendedQuery::FileHashes(_) => self.inner.query_extended(query).await,
             ExtendedQuery::Maintenance(mut query) => {
                 if let super::maintenance::MaintenanceQuery::ContentProfile(ino) = &mut query {
                     self.to_inner(ino);

@@ -29,7 +29,9 @@ pub(super) async fn get_with_key<S: ShardStore + ?Sized>(store: &S, keyed: Keyed
     let shard = read.shard.stored_shard();
     match store.get(whole(shard)).await {
         Ok(blocks) => key.check(shard, &ShardHash::of(&blocks.data))?,
-        Err(error) if read.shard.proven_shard().or(read.shard.bare_shard()).is_some() => return Err(error_of_proven_read(error)),
+        Err(error) if read.shard.proven_shard().or(read.shard.bare_shard()).is_some() => {
+            return Err(error_of_proven_read(error));
+        }
         Err(error) => return Err(error),
     }
     store.get(read).await

@@ -102,7 +102,9 @@ impl ReadQueue {
             let done = completions.len() - count;
             let rest = completions[done..].as_mut_ptr();
             // SAFETY: the call writes at most `count` completions, for which `rest` has room.
-            match checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, count, count, rest, no_timeout) }) {
+            match checked(unsafe {
+                libc::syscall(libc::SYS_io_getevents, self.context, count, count, rest, no_timeout)
+            }) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 ended => self.in_flight -= ended?,
             }

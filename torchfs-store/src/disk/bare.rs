@@ -3,11 +3,11 @@
 //! The size of a file tells where its data begins, so no header is read. Nothing is verified or reported here: the client
 //! has a hash of each range, and reads it again with a proof if anything is wrong.
 
+use super::Inner;
 use super::aio::{QueuedRead, ReadQueue};
 use super::file::{FileStatus, ShardFile};
 use super::format::data_bytes;
 use super::pread::{self, DiskAccess};
-use super::Inner;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::fs::File;
@@ -74,7 +74,8 @@ impl Inner {
     pub(super) fn read_bare(&self, mut reads: Vec<BareRead>) -> Vec<Result<ShardBlocks>> {
         static WARNING: Once = Once::new();
         let queue = ReadQueue::new(reads.iter().map(|read| read.range.len() + 2 * ALIGN_BYTES).sum());
-        let warn = |error: &_| WARNING.call_once(|| tracing::warn!(%error, "without io_setup(2), samples cost more time"));
+        let warn =
+            |error: &_| WARNING.call_once(|| tracing::warn!(%error, "without io_setup(2), samples cost more time"));
         let mut queue = queue.inspect_err(warn).ok();
         let offsets: Vec<u32> = reads.iter().map(|read| read.range.start).collect();
         let mut answers: Vec<Option<Result<Bytes>>> = vec![None; reads.len()];
@@ -85,7 +86,8 @@ impl Inner {
         for some in by_shard.chunks(FILES_AT_ONCE) {
             let files: Vec<_> = some.iter().map(|reads| self.open_bare(reads, queue.as_ref())).collect();
             let (mut queued, mut buffered) = (Vec::new(), Vec::new());
-            for (read, file) in some.iter().zip(&files).flat_map(|(reads, file)| reads.iter().map(move |it| (it, file))) {
+            for (read, file) in some.iter().zip(&files).flat_map(|(reads, file)| reads.iter().map(move |it| (it, file)))
+            {
                 let number = read.number;
                 match file.as_ref().map_err(Error::clone).and_then(|file| Ok((file, file.locate(read)?))) {
                     Ok((BareFile { file, alignment: Some(unit), .. }, range)) => {

@@ -121,7 +121,12 @@ pub struct FileStatus {
 impl FileStatus {
     pub fn of(file: &File) -> Result<Self> {
         let found = file.metadata().io(|| "stat")?;
-        Ok(FileStatus { bytes: found.len(), inode: found.ino(), links: found.nlink(), changed: (found.ctime(), found.ctime_nsec()) })
+        Ok(FileStatus {
+            bytes: found.len(),
+            inode: found.ino(),
+            links: found.nlink(),
+            changed: (found.ctime(), found.ctime_nsec()),
+        })
     }
 }
 

@@ -60,10 +60,11 @@ impl DiskStore {
         };
         if let Some(bare) = reads.iter().enumerate().map(bare).collect::<Option<Vec<_>>>() {
             let lengths = || bare.iter().map(|read| read.range.len());
-            let answers = match lengths().all(|len| len <= SHARD_BYTES_MAX) && lengths().sum::<usize>() <= ANSWER_BYTES_MAX {
-                true => self.reading(move |inner| Ok(inner.read_bare(bare))).await,
-                false => Err(too_many_bytes()),
-            };
+            let answers =
+                match lengths().all(|len| len <= SHARD_BYTES_MAX) && lengths().sum::<usize>() <= ANSWER_BYTES_MAX {
+                    true => self.reading(move |inner| Ok(inner.read_bare(bare))).await,
+                    false => Err(too_many_bytes()),
+                };
             return answers.unwrap_or_else(|error| vec![Err(error); reads.len()]);
         }
         let (count, mut bytes, mut wanted) = (reads.len(), 0, Vec::with_capacity(reads.len()));
