@@ -66,6 +66,11 @@ def cold(_cluster: Any, dataset: Any, _sample_bytes: int) -> Iterator[Reading]:
 
 def closed(cluster: Any, dataset: Any, sample_bytes: int) -> Iterator[Reading]:
     """One sample of each shard at a time. A node closes a file whose times have changed."""
+    from torchfs import announce_order
+
+    def read(chosen: list[int]) -> int:
+        return sum(sum(dataset.__getitems__(batch)) for batch in announce_order([chosen], dataset))
+
     shards = [path for node in cluster.stores for path in (cluster.directory / node.name / "data").glob("*/*")]
     expect(bool(shards), "the files of the shards were not found")
     for first in range(ROUNDS):
@@ -73,7 +78,7 @@ def closed(cluster: Any, dataset: Any, sample_bytes: int) -> Iterator[Reading]:
             path.touch()
         drop_page_cache(keep_inodes=True)
         chosen = list(range(first, len(dataset), SHARD_BYTES // sample_bytes + 1))
-        yield chosen, partial(lambda indices: sum(dataset.__getitems__(indices)), chosen)
+        yield chosen, partial(read, chosen)
 
 
 def crowded(_cluster: Any, dataset: Any, _sample_bytes: int) -> Iterator[Reading]:

@@ -11,6 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::client::bulk::write_packed;
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::maintenance::MaintenanceOp;
@@ -172,7 +173,14 @@ impl StripePart {
             return Ok((copy.clone(), false));
         }
         let data = writer.stripes().read(&self.source, offset..offset + shape.data_bytes).await?;
-        let copy = writer.stripes().write(shape, data).await?;
+        // All bytes are kept, and each small file gets its hash again.
+        let extents = self.extents.values().flatten();
+        let mut cuts: Vec<u32> =
+            extents.flat_map(|it| [it.stripe_offset, it.stripe_offset + it.len]).chain([0, shape.data_bytes]).collect();
+        cuts.sort_unstable();
+        cuts.dedup();
+        let contents = cuts.windows(2).map(|cut| (cut[0], data.slice(cut[0] as usize..cut[1] as usize))).collect();
+        let copy = write_packed(writer.stripes(), shape, contents).await?;
         let tolerated = |stripe| Redundancy::of(stripe, |_| true, |_| true).failures_tolerated;
         if tolerated(&copy) < tolerated(&self.source).min(profile.parity.into()) {
             let message = format!("{profile} needs {} running storage nodes with free space", profile.shards());

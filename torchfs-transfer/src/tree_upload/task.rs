@@ -9,7 +9,7 @@ use crate::walk::{SourceEntry, SourceTree};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_part, write_parts};
+use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_packed, write_part, write_parts};
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::stripe::PackedStripe;
@@ -53,7 +53,13 @@ pub(super) async fn work(
             if read.whole.is_empty() {
                 return Ok(UploadResult::Pack(read, None));
             }
-            let stripe = client.stripes().write(read.shape, std::mem::take(&mut read.data)).await?;
+            let data = std::mem::take(&mut read.data);
+            let content = |(file, at): &(FileItem, u32)| {
+                let len: u64 = file.content.data.iter().map(|range| range.end - range.start).sum();
+                (*at, data.slice(*at as usize..*at as usize + len as usize))
+            };
+            let contents = read.whole.iter().map(content).collect();
+            let stripe = write_packed(client.stripes(), read.shape, contents).await?;
             Ok(UploadResult::Pack(read, Some(stripe)))
         }
         UploadTask::PackMemory(packed) => Ok(UploadResult::PackMemory(write_parts(client.stripes(), packed).await?)),
