@@ -92,6 +92,14 @@ def test_a_stateful_loader_resumes_with_other_weights(workers):
     assert len(rest) == len(set(rest) & set(A) - set(seen)) == 57 - 16
 
 
+def test_an_epoch_that_has_ended_stays_so_with_a_further_source():
+    first, second = mix([A, B], [1, 1]), mix([A, B, C], [1, 0, 0])
+    seen = [each for each in values(first) if each in A]
+    second.load_state_dict(first.state_dict())
+    second.set_epoch(1)
+    assert sorted(seen + values(second, len(A) - len(seen))) == list(A)
+
+
 @pytest.mark.parametrize("weights", [[1], [0, 0], [-1, 2], [math.nan, 1], [math.inf, 1], ["1", 1], [None, 1], {1: 1, 2: 1}, 3])
 def test_bad_weights_are_refused(weights):
     with pytest.raises((TypeError, ValueError), match="weight"):
@@ -104,8 +112,8 @@ def test_a_state_of_other_data_or_of_another_order_is_refused():
         (mix([C, B], [1, 1]), state, "source 0 is new"),
         (mix([A, B], [1, 1], shuffle=False), state, "shuffle=True"),
         (mix([A, B], [1, 1]), {**state, "mix": "[]"}, "damaged"),
-        (mix([A, B], [1, 1]), plain.state_dict(), "only one"),
-        (plain, state, "only one"),
+        (mix([A, B], [1, 1]), plain.state_dict(), "without weights"),
+        (plain, state, "with weights"),
     ]:
         with pytest.raises(ValueError, match=text):
             sampler.load_state_dict(saved)

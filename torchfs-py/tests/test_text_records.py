@@ -44,6 +44,8 @@ def local(tmp_path_factory):
         "saved/0.jsonl.gz": b"",
         "saved/1.jsonl": b"",
         "saved/more/2.NDJSON": b"\n\n".join([b"", *lines[25:], b""]),
+        "saved/.ipynb_checkpoints/0.jsonl": lines[0],
+        "_temporary/0.parquet": b"",
         "bad.jsonl": b'1\n\n{"cut\n"\xff"',
         "packed/0.jsonl": b"1",
         "packed/1.jsonl.gz": gzip.compress(b"2"),
@@ -95,6 +97,19 @@ def test_lines_as_people_save_them_are_those_of_datasets(root, local, tmp_path, 
         monkeypatch.setattr(line_records, "scan_lines", None)
     assert samples(torchfs.jsonl_records([f"{root}/saved", f"{root}/cl*.jsonl"])) == 2 * expected
     assert samples(torchfs.line_records(f"{root}/saved")) == (local / "clean.jsonl").read_text().split("\n")[:-1]
+
+
+def test_two_stars_match_any_number_of_directories(root):
+    assert samples(torchfs.jsonl_records(f"{root}/saved/**")) == ROWS
+    assert samples(torchfs.jsonl_records(f"{root}/**/2.*")) == samples(torchfs.jsonl_records(f"{root}/**/more/**/*")) == ROWS[25:]
+
+
+def test_a_source_without_files_is_named_and_can_be_left_out_of_an_order(url):
+    files = torchfs.file_dataset(f"{url}/tokens")
+    loader = DataLoader(torchfs.concat_dataset([files, datasets.Dataset.from_list(ROWS)]), None)
+    with pytest.raises(TypeError, match="source 1, a Dataset"):
+        torchfs.announce(loader)
+    assert len(list(torchfs.announce(loader, paths=lambda index: list(files.paths[index : index + 1])))) == 62
 
 
 def test_bad_text_is_named(root):

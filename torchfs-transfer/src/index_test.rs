@@ -60,6 +60,7 @@ async fn lines_are_the_same_from_a_scan_and_from_the_index() {
         ("a.jsonl", "\u{feff}1\r\n\r\n2"),
         ("a.jsonl.gz", ""),
         ("b.jsonl", ""),
+        (".d.txt", "6"),
         ("c.ndjson", "3\n\n{\n"),
         ("d.txt", "5"),
     ];
@@ -115,6 +116,8 @@ async fn a_mix_of_lines_and_files_resumes_with_other_weights_and_a_further_sourc
     let rest: Vec<Batch> = more.batches(&sampler, 9).try_collect().await.unwrap();
     assert!((0..3).all(|hundred| (63..=66).contains(&of_source(&rest, hundred).len())));
     assert!((0..2).all(|hundred| of_source(&whole[1..], hundred).starts_with(&of_source(&rest, hundred))));
+    sampler.resume(whole[2].state()).unwrap();
+    assert_eq!(sampler.indices().len(), 0, "an epoch that has ended stays so");
     let mut changed = Sampler::shuffled(&SampleSet::concat([&b, &files]).unwrap(), 1).weights([3, 1]).unwrap();
     assert!(changed.resume(whole[0].state()).unwrap_err().to_string().contains("may have changed"));
 }

@@ -258,7 +258,9 @@ async fn open_lines(
         let tree =
             open_tree(client, path.clone(), Selection { of: SelectionKind::Files, suffixes: Some(suffixes) }).await?;
         let found = tree.rows.describe(client, &Vec::from_iter(0..tree.used.end as u32)).await?;
-        let names: BTreeSet<Vec<u8>> = found.into_iter().map(|row| row.name).collect();
+        let mut names: BTreeSet<Vec<u8>> = found.into_iter().map(|row| row.name).collect();
+        // Jupyter keeps copies in `.ipynb_checkpoints`.
+        names.retain(|path| !path.split(|&byte| byte == b'/').any(|name| name.starts_with(b".")));
         let plain_name =
             |name: &[u8]| COMPRESSIONS.iter().find_map(|end| name.strip_suffix(end.as_bytes())).map(<[u8]>::to_vec);
         if let Some(name) = names.iter().find(|name| plain_name(name).is_some_and(|plain| !names.contains(&plain))) {

@@ -210,9 +210,11 @@ impl Sampler {
         let reason = if state.order != own.order {
             format!("its order is {:?}, and that of the sampler is {:?}", state.order, own.order).to_lowercase()
         } else if state.mix.is_some() != own.mix.is_some() {
-            "only one of them has weights".to_owned()
+            format!("it was saved {} weights", if state.mix.is_some() { "with" } else { "without" })
         } else if let (Some(saved), Some(mix), true) = (&state.mix, &own.mix, state.consumed <= state.samples) {
-            let (SamplerState { seed, epoch, .. }, consumed) = (&state, state.consumed.min(own.samples));
+            let SamplerState { seed, epoch, .. } = &state;
+            // An epoch that has ended stays so, also if epochs are longer now.
+            let consumed = if state.consumed == state.samples { own.samples } else { state.consumed.min(own.samples) };
             let continued = match mix.has_weights_of(saved) && state.samples == own.samples {
                 true => Ok(saved.clone()),
                 false => {

@@ -58,7 +58,7 @@ impl Source {
     }
 
     /// The lines of a text file, or of the `.jsonl` and `.ndjson` files below a directory, without their line ends. Blank lines
-    /// and byte order marks are left out. [`Sample::json`](super::Sample::json) decodes one.
+    /// and byte order marks are left out, and so are hidden files. [`Sample::json`](super::Sample::json) decodes one.
     ///
     /// Each file is read once to find them, which keeps 16 bytes for each. A file in the index of its snapshot needs neither.
     /// After a file has changed, its reads fail with `Stale`.

@@ -208,7 +208,7 @@ class ResumableSampler(DistributedSampler):
     def _load_mix(self, state: Mapping[str, Any]) -> None:
         try:
             if not self._mix or state.get("shuffle") not in _SHUFFLE_OF_MIX.values():
-                raise ValueError("only one of them has weights")
+                raise ValueError(f"it was saved {'without' if self._mix else 'with'} weights")
             if state["shuffle"] != self._identity["shuffle"]:
                 raise ValueError(f"it was saved with shuffle={not self.shuffle}")
             saved = Mix.parse(state.get("mix"), state.get("samples"))
@@ -218,7 +218,7 @@ class ResumableSampler(DistributedSampler):
         except ValueError as error:
             raise ValueError(f"the state does not fit this sampler: {error}") from None
         self.seed = state["seed"]
-        self._move(state["epoch"], min(state["consumed"], self._length()))
+        self._move(state["epoch"], self._mix.consumed_after(saved, state["consumed"]))
 
     def _length(self) -> int:
         """The samples of an epoch."""

@@ -73,7 +73,8 @@ class _LineIndex(FileRunsIndex):
                 raise ValueError(f"{self._name(position)} is no UTF-8: {error.reason} at byte {error.start + 1}") from None
             except (ValueError, RecursionError) as error:
                 reason = f"{error.msg} (column {error.colno})" if isinstance(error, json.JSONDecodeError) else error
-                raise ValueError(f"{self._name(position)} is no JSON: {reason}") from None
+                advice = ". Each line must have a whole value, as from `jq -c '.[]'`" if content in (b"[", b"{") else ""
+                raise ValueError(f"{self._name(position)} is no JSON: {reason}{advice}") from None
         return samples
 
     def _decode(self, number: int, content: bytes) -> Any:
@@ -112,7 +113,12 @@ def line_records(files: Files, *, suffixes: Suffixes = (".txt", *_JSON_SUFFIXES)
 def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[str, IndexedFile]]:
     """A compressed file needs a decompressed copy beside it. Otherwise its samples would be missing."""
     own = lower_suffixes(suffixes)
-    found = indexed_files(agent, files, own, also=tuple(each + end for each in own for end in _COMPRESSIONS))
+    try:
+        found = indexed_files(agent, files, own, tuple(each + end for each in own for end in _COMPRESSIONS), hidden=".")
+    except FileNotFoundError as error:
+        if "some have" in str(error.strerror):
+            error.strerror = f"{error.strerror}. suffixes= chooses others, which must be stored decompressed"
+        raise
     plain = [each for each in found if not each[0].lower().endswith(_COMPRESSIONS)]
     names = {file for file, _ in plain}
     for file, _ in found:

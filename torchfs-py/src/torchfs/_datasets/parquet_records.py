@@ -100,7 +100,7 @@ def parquet_records(files: Files, columns: str | Iterable[str] | None = None, *,
     chosen = None if columns is None else [columns] if isinstance(columns, str) else list(columns)
     if chosen == []:
         raise ValueError("columns= is empty: name at least one, or pass None for all")
-    return _RowGroupIndex(agent := agent_for(meta), indexed_files(agent, files, (".parquet",)), chosen)
+    return _RowGroupIndex(agent := agent_for(meta), indexed_files(agent, files, (".parquet",), hidden="._"), chosen)
 
 
 def _read_footers(agent: Agent, files: list[tuple[str, IndexedFile]]) -> list[bytes]:

@@ -70,11 +70,12 @@ def pieces_of(agent: Agent, file: str, version: IndexedFile) -> Iterator[bytes]:
 
 
 def indexed_files(
-    agent: Agent, files: Files, suffixes: tuple[str, ...], also: tuple[str, ...] = ()
+    agent: Agent, files: Files, suffixes: tuple[str, ...], also: tuple[str, ...] = (), hidden: str = ""
 ) -> list[tuple[str, IndexedFile]]:
     """The path and version of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches.
 
     also: further suffixes, which no error suggests.
+    hidden: the first characters of names that a directory does not stand for.
     """
     found: list[tuple[str, IndexedFile]] = []
     named: list[tuple[str, IndexedFile]] = []
@@ -82,7 +83,7 @@ def indexed_files(
         if WILDCARD.search(given) and not exists(agent, given):
             found += _matches(agent, given)
         elif (version := current_version(agent, given)) is None:
-            found += _below(agent, given, suffixes, also)
+            found += _below(agent, given, suffixes, also, hidden)
         else:
             found.append((given, version))
             named.append((given, version))
@@ -140,26 +141,41 @@ def exists(agent: Agent, path: str) -> bool:
     return True
 
 
-def _below(agent: Agent, directory: str, suffixes: tuple[str, ...], also: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
+def _below(
+    agent: Agent, directory: str, suffixes: tuple[str, ...], also: tuple[str, ...], hidden: str
+) -> list[tuple[str, IndexedFile]]:
     walk = TreeWalk(agent, directory)
     chosen = [entry for entry in walk.files() if entry.path.lower().endswith(suffixes + also) and not is_of_macos(entry.path)]
+    shown = [entry for entry in chosen if not any(f"/{first}" in f"/{entry.path}" for first in hidden)]
+    if chosen and not shown:
+        raise FileNotFoundError(errno.ENOENT, f"the directory has only hidden files, such as {chosen[0].path}", directory)
     if not chosen:
         walk.report()
         raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {walk.why_empty(suffixes)}", directory)
-    return _with_versions(agent, walk, chosen)
+    return _with_versions(agent, walk, shown)
 
 
 def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
-    """The files that match, as in a shell. Only a name with `@` matches a snapshot."""
-    names = pattern.split("/")
+    """The files that match, as in a shell, where `**` is any number of directories. Only a name with `@` matches a snapshot."""
+    names = re.sub(r"/\*\*$", "/**/*", pattern).split("/")
     first = next(at for at, name in enumerate(names) if WILDCARD.search(name))
     walk = TreeWalk(agent, absolute("/".join(names[:first]) + "/"))
     found = [walk.top] if walk.directory("") else []
     for name in names[first:]:
         directories = [entry for entry in found if entry.identity or entry is walk.top]
+        if name == "**":
+            below = {}
+            while directories:
+                below.update({entry.path: entry for entry in directories})
+                inside = chain.from_iterable(walk.children(directories, selects=partial(is_match, "*")))
+                directories = [entry for entry in inside if entry.identity]
+            found = [below[path] for path in sorted(below)]
+            continue
         listed = walk.children(directories, with_snapshots="@" in name, selects=partial(is_match, name))
         found = list(chain.from_iterable(listed))
     if chosen := [entry for entry in found if entry.identity is None]:
+        if "**" in names:
+            chosen.sort(key=lambda entry: entry.path)
         return _with_versions(agent, walk, chosen)
     reason = ", and only a name with @ matches a snapshot" if walk.snapshots else ""
     reason = ", only special files or links that dangle" if walk.left_out else reason

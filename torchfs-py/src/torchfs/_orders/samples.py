@@ -54,6 +54,8 @@ class SampleFiles:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
         is_mixed = isinstance(dataset, ConcatenatedDataset)
         dataset = described(dataset) if paths is None else dataset
+        if is_mixed and paths is None and not record_indexes(dataset):
+            _check_sources(dataset.datasets)
         rows = None if paths is None and record_indexes(dataset) else sample_paths(dataset, paths)
         samples = dataset if rows is None else list(map(_path, chain.from_iterable(rows)))
         self.lines: Any = []
@@ -131,6 +133,16 @@ class SampleFiles:
             self.files_per_sample = max(each._ranges_per_record for each in remote)
             if self.lines.is_partial:
                 warn("the dataset mixes records with other samples, and only the records of one cluster are announced")
+
+
+def _check_sources(sources: list[Any]) -> None:
+    for number, source in enumerate(sources):
+        try:
+            if sample_paths(source, None) is None:
+                first_path(source)
+        except TypeError as error:
+            advice = "pass the files of all samples as paths=, with [] for those without any, or leave out announce"
+            raise TypeError(f"source {number}, a {type(source).__name__}, does not tell its files: {advice}") from error
 
 
 def part_lines(lines: Sequence[str | None]) -> int:

@@ -89,7 +89,11 @@ class Mix:
                 f"source {added} is new and one of {earlier[0][0].samples} samples is missing, so its data or its snapshot may "
                 "have changed. To replace a source, keep the old one with the weight 0"
             )
-        return Mix(tuple(sources), self.epoch_samples, (epoch, min(consumed, self.epoch_samples)))
+        return Mix(tuple(sources), self.epoch_samples, (epoch, self.consumed_after(saved, consumed)))
+
+    def consumed_after(self, saved: Mix, consumed: int) -> int:
+        """An epoch that has ended stays so, also if epochs are longer now."""
+        return self.epoch_samples if consumed == saved.epoch_samples else min(consumed, self.epoch_samples)
 
     def counts(self, seed: int, places: int) -> list[int]:
         """What each source gets of the first places."""
@@ -156,7 +160,7 @@ def shares_of(weights: Any, lengths: list[int]) -> list[int]:
         raise TypeError(f"weights= is a list with a number for each source, not {weights!r}")
     given = list(weights)
     if len(given) != len(lengths):
-        raise ValueError(f"{len(given)} weights for {len(lengths)} sources: each dataset in `concat_dataset` needs one")
+        raise ValueError(f"{len(given)} weights for {len(lengths)} sources: pass concat_dataset([...]), with a weight for each")
     for number, (weight, length) in enumerate(zip(given, lengths)):
         if isinstance(weight, (bool, str)) or not hasattr(weight, "__float__"):
             raise TypeError(f"weight {number} is {weight!r}, and must be a number")
