@@ -263,6 +263,7 @@ impl Keeper {
                 }
             }
             Message::Ending => {
+                server.is_ending = true;
                 self.release();
                 link.send(&Message::Released);
             }

@@ -42,6 +42,8 @@ pub struct ServerProcess {
     child: Child,
     /// Its number in /proc, which may be that of another pid namespace.
     pub proc_id: Option<u32>,
+    /// It has ended the mount. A write to a slow cache may outlast its exit.
+    pub is_ending: bool,
     /// The last two readings, the older one first, and the time of the latest.
     memory_kills: ([u64; 2], Instant),
 }
@@ -67,7 +69,7 @@ impl ServerProcess {
         command.envs(variables.iter().cloned());
         command.env(KEEPER_VARIABLE, format!("{} {}", std::process::id(), other.as_raw_fd()));
         let memory_kills = ([memory_kills(); 2], Instant::now());
-        Ok((ServerProcess { child: command.spawn()?, proc_id: None, memory_kills }, link))
+        Ok((ServerProcess { child: command.spawn()?, proc_id: None, is_ending: false, memory_kills }, link))
     }
 
     pub fn kill(&mut self) {
@@ -75,12 +77,17 @@ impl ServerProcess {
         let _ = self.child.start_kill();
     }
 
+    /// /proc also shows 0 to a reader without permission.
+    fn status_of(&self, code: i32) -> ExitStatus {
+        ExitStatus::from_raw(if code == 0 && !self.is_ending { Signal::KILL.as_raw() } else { code })
+    }
+
     /// Returns when no thread of the server can take a request or write the journal. Loses nothing if it is cancelled.
     pub async fn end(&mut self) -> io::Result<ServerEnd> {
         loop {
             let (status, is_lingering) = match timeout(POLL_INTERVAL, self.child.wait()).await {
                 Ok(status) => (Some(status?), false),
-                Err(_) => (self.proc_id.and_then(lingering_status), true),
+                Err(_) => (self.proc_id.and_then(lingering_code).map(|code| self.status_of(code)), true),
             };
             let ([older, latest], read_at) = self.memory_kills;
             if let Some(status) = status {
@@ -106,7 +113,7 @@ impl ServerEnd {
 }
 
 /// The status of a process whose main thread has ended, and whose other threads wait uninterruptibly.
-fn lingering_status(proc_id: u32) -> Option<ExitStatus> {
+fn lingering_code(proc_id: u32) -> Option<i32> {
     // proc_pid_stat(5) numbers fields from 1. These begin with the third, the state.
     let fields = |directory: PathBuf| -> Option<Vec<String>> {
         let stat = String::from_utf8_lossy(&fs::read(directory.join("stat")).ok()?).into_owned();
@@ -116,8 +123,7 @@ fn lingering_status(proc_id: u32) -> Option<ExitStatus> {
     let main = fields(tasks.join(proc_id.to_string())).filter(|main| main.first().is_some_and(|state| state == "Z"))?;
     let states = fs::read_dir(tasks).ok()?.flatten().filter_map(|thread| fields(thread.path())?.into_iter().next());
     let states: Vec<String> = states.filter(|state| state != "Z").collect();
-    let status = main.get(52 - 3).and_then(|code| code.parse().ok()).filter(|code| *code != 0);
-    let status = ExitStatus::from_raw(status.unwrap_or(Signal::KILL.as_raw()));
+    let status = main.get(52 - 3).and_then(|code| code.parse().ok()).unwrap_or(0);
     (!states.is_empty() && states.iter().all(|state| state == "D")).then_some(status)
 }
 
