@@ -5,6 +5,7 @@ use crate::cache::Cache;
 use crate::client::writing::overlay::PieceSource;
 use crate::client::{Client, File, unsaved_writes};
 use crate::error::ErrorKind;
+use crate::memory::MemoryBudget;
 use crate::shard::fault::Fault;
 use bytes::Bytes;
 use std::ops::Range;
@@ -84,19 +85,20 @@ async fn headers_are_overwritten_in_stripes_that_are_being_sent_or_filled() {
 
 #[tokio::test(start_paused = true)]
 async fn files_that_are_written_at_once_spill_when_memory_is_short() {
-    let rig = ClientRig::new().await;
-    let (client, data) = (rig.client().await, content(17 * MIB));
-    let mut files = Vec::new();
-    for number in 0..5 {
-        files.push(client.create(format!("/{number}")).await.expect("created"));
-        write(&files[number], &data, 0..15 * MIB, MIB).await;
-        assert!(number > 2 || !client.inner.writing.staging.has_file(), "{number} files fit");
-    }
-    assert!(client.inner.writing.staging.has_file());
-    for (number, file) in files.iter().enumerate() {
-        write(file, &data, 15 * MIB..data.len(), MIB).await;
-        file.commit().await.expect("committed");
-        assert!(client.read_file(format!("/{number}")).await.expect("read") == data, "file {number}");
+    for (budget, spills) in [(8 << 30, false), (MemoryBudget::BYTES_MIN, true)] {
+        let rig = ClientRig::new().await;
+        let client = rig.client_with(Client::builder().memory(MemoryBudget::new(budget).expect("enough"))).await;
+        let (data, mut files) = (content(17 * MIB), Vec::new());
+        for number in 0..5 {
+            files.push(client.create(format!("/{number}")).await.expect("created"));
+            write(&files[number], &data, 0..15 * MIB, MIB).await;
+        }
+        assert_eq!(client.inner.writing.staging.has_file(), spills, "budget of {budget}");
+        for (number, file) in files.iter().enumerate() {
+            write(file, &data, 15 * MIB..data.len(), MIB).await;
+            file.commit().await.expect("committed");
+            assert!(client.read_file(format!("/{number}")).await.expect("read") == data, "file {number}");
+        }
     }
 }
 
