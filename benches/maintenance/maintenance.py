@@ -52,8 +52,9 @@ def arguments():
     parser.add_argument("--files", type=float, default=1, metavar="FACTOR", help="factor for the number of files in the other cases")
     parser.add_argument("--directory", type=Path, metavar="DIR", help="where the clusters are created (default: $TMPDIR)")
     parser.add_argument("--binary", type=Path, default=REPOSITORY / "target/release/torchfs", help="the torchfs to run")
-    # Metadata keeps its answers to each client for an hour, so it grows for at least that long.
-    parser.add_argument("--minutes", type=int, default=150, metavar="N", help="duration of `churn` (default 150)")
+    # The Raft log grows until its purge after 20,000 entries, so a run must include several purges.
+    parser.add_argument("--minutes", type=int, default=90, metavar="N", help="duration of `churn` (default 90)")
+    parser.add_argument("--metas", type=int, default=3, metavar="N", help="metadata nodes of `churn` (default 3)")
     options = parser.parse_args()
     if unknown := set(options.cases) - set(CASES):
         parser.error(f"unknown: {', '.join(unknown)}")
@@ -347,10 +348,10 @@ def load(options):
 
 
 def churn(options: argparse.Namespace) -> dict[str, object]:
-    """Stores and deletes 1,000 files every four seconds. Samples the largest metadata node once a minute."""
+    """Stores and deletes 1,000 files every second. Samples the largest metadata node once a minute."""
     # As in a pod without a limit, nodes have their smallest buffers, which fill soonest.
     os.environ["KUBERNETES_SERVICE_HOST"] = ""
-    with started(options) as cluster, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+    with started(options, meta_count=options.metas) as cluster, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         del os.environ["KUBERNETES_SERVICE_HOST"]
         make(Path(memory), 1000, 1000)
         cluster.torchfs("policy", "set", "/", "--keep-deleted", "10s")
@@ -360,7 +361,7 @@ def churn(options: argparse.Namespace) -> dict[str, object]:
                 cluster.torchfs("put", "-r", memory, "/files")
                 cluster.torchfs("rm", "-r", "/files")
                 files += 1000
-                time.sleep(max(0, now + 4 - time.monotonic()))
+                time.sleep(max(0, now + 1 - time.monotonic()))
             pages = [int(Path(f"/proc/{node.process.pid}/statm").read_text().split()[1]) for node in cluster.metas]
             sizes = [subprocess.run(["du", "-sm", cluster.directory / node.name], capture_output=True) for node in cluster.metas]
             resident.append(max(pages) * os.sysconf("SC_PAGE_SIZE") // MIB)
