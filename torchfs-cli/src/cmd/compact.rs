@@ -61,6 +61,10 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
         announce!("the index of {path} names old places, which slows its readers. When no job uses it, run:");
         announce!("  torchfs snapshot index --remove {path} && torchfs snapshot index {path}");
     }
+    if !args.recode && total.moved == 0 && total.examined > 0 {
+        announce!("deleted files keep their space while a snapshot or a copy has them, and until ten minutes after");
+        announce!("their retention, unless they were removed with `rm --now`");
+    }
     if total.changed > 0 {
         announce!("{} changed meanwhile and left as they are", counted(total.changed, "file was", "files were"));
     }

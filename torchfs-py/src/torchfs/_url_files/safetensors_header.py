@@ -37,9 +37,10 @@ def encode(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | No
         if not isinstance(name, str) or name == _METADATA:
             raise ValueError(f"{name!r} cannot be the name of a tensor")
         if not isinstance(tensor, torch.Tensor):
-            raise TypeError(f"{name!r} is a {type(tensor).__name__}, and safetensors stores only tensors")
+            raise TypeError(f"{name!r} has the type {type(tensor).__name__}, and safetensors stores only tensors")
         if tensor.layout != torch.strided or tensor.dtype not in _CODES:
-            raise ValueError(f"safetensors cannot store {name!r}, which has {tensor.dtype} and {tensor.layout}")
+            cause = tensor.layout if tensor.dtype in _CODES else tensor.dtype
+            raise ValueError(f"safetensors cannot store {name!r}, which has {cause}")
         if tensor.is_meta or (tensor.numel() and not tensor.data_ptr()):
             raise ValueError(f"{name!r} has no elements of its own: save sharded tensors with torchfs.checkpoint")
     ranks = {dtype: rank for rank, dtype in enumerate(_CODES)}
@@ -72,6 +73,8 @@ def _read(file: OpenFile) -> tuple[dict[str, tuple[int, torch.Tensor]], dict[str
     size, start = file.attributes["size"], file.read_uncached(0, 8)
     length = int.from_bytes(start, "little")
     if length > min(size - 8, _HEADER_BYTES_MAX):
+        if size < 8:
+            raise ValueError(f"it has {size} bytes, too few for a header")
         if start.startswith(b"PK\3\4"):
             raise ValueError("it is a ZIP archive, as torch.save writes them")
         if start == b"version ":
@@ -98,7 +101,7 @@ def _entry(name: str, entry: Any) -> tuple[int, int, torch.Tensor]:
     code, shape, offsets = (entry.get(key) if type(entry) is dict else None for key in ("dtype", "shape", "data_offsets"))
     shape, offsets = _counts(name, "shape", shape), _counts(name, "data_offsets", offsets)
     if type(code) is not str or code not in TYPES:
-        raise ValueError(f"{name!r} has the dtype {code!r}, which this PyTorch cannot load")
+        raise ValueError(f"{name!r} has the dtype {code!r}, which is invalid or newer than this PyTorch")
     size = [*shape[:-1], math.prod(shape[-1:]) // 2] if code == "F4" else shape
     is_possible = math.prod(filter(None, size)) < 1 << 60 and (code != "F4" or math.prod(shape[-1:]) % 2 == 0)
     if not is_possible or len(offsets) != 2 or offsets[1] - offsets[0] != math.prod(size) * TYPES[code].itemsize:
@@ -108,7 +111,7 @@ def _entry(name: str, entry: Any) -> tuple[int, int, torch.Tensor]:
 
 def _counts(name: str, field: str, value: Any) -> list[int]:
     if type(value) is not list or len(value) > 64 or not all(type(each) is int and each >= 0 for each in value):
-        raise ValueError(f"{name!r} needs a list of up to 64 whole numbers as its {field}")
+        raise ValueError(f"{name!r} needs a list of {'up to 64' if field == 'shape' else 'two'} whole numbers as its {field}")
     return value
 
 
