@@ -591,8 +591,7 @@ Some columns of --epochs:
               order was announced, and files were opened again
   late        files that were still being fetched when opened
   wasted      files that were prefetched, but evicted before being opened
-  from group  bytes from a cache group (docs/cache-groups.md)
-  hedged/won  hedged reads of other shards, and those whose answer was used")]
+  from group  bytes from a cache group (docs/cache-groups.md)")]
 pub struct StatsArgs {
     /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]
     #[arg(value_name = "PATH")]

@@ -173,8 +173,9 @@ Examples:
   torchfs cp -r /datasets/extra/. /datasets/v2   only its content
   torchfs cp /model.ckpt@1207 /old.ckpt          one of `torchfs versions`
 
-A copy shares the stored data of its source, so it moves no data and takes no space on storage nodes. It is a file of \
-its own: changing or removing one does not affect the other. Lazily imported files are fetched from their origin first.
+A copy shares the stored data of its source, so it moves no data and takes no space on storage nodes, unless its \
+directory has an erasure code with more parity. It is a file of its own: changing or removing one does not affect the \
+other. Lazily imported files are fetched from their origin first.
 
 Each file appears whole or not at all, and is one version of its source. Existing files are replaced, and directories \
 merged. With -r, symbolic links are copied as links. Copies keep modification times; permissions of new files follow \
@@ -286,10 +287,11 @@ Examples:
   torchfs df
   torchfs df /team    also what the quotas on and above /team leave
 
-\"for content\" is the free space divided by the redundancy of the root directory's erasure code. Used space includes \
-parity, snapshots, and deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only \
-the content of existing files. After a rebalance or a drain, the old copies of moved shards count as used for up to an \
-hour. Those of compacted files stay until 25 hours after the latest metadata backup.
+\"for content\" is what can still be written with the full redundancy of the root directory's erasure code. Used \
+space includes parity, snapshots, and deleted files that can be restored. df(1) on a mount leaves out parity, and \
+`torchfs du` counts only the content of existing files. After a rebalance or a drain, the old copies of moved shards \
+count as used for about a minute. What the latest metadata backup needs stays until the next one, or until space runs \
+out.
 
 Nodes take some more space on their disks: a metadata node reserves 32 MiB, and a storage node has a journal for small \
 shards. Storage nodes that share a disk need --capacity, or its free space is counted several times."
