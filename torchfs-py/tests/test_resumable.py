@@ -290,8 +290,8 @@ def test_bad_input_is_explained(monkeypatch):
         sampler.load_state_dict({"yielded": 3})
     with pytest.raises(ValueError, match="consumed 11 samples, and the dataset has 10"):
         sampler.load_state_dict({"seed": 0, "epoch": 0, "consumed": 11})
-    with pytest.raises(ValueError, match="unknown order 5, which may need a later release"):
-        sampler.load_state_dict({**sampler.state_dict(), "shuffle": 5})
+    with pytest.raises(ValueError, match="unknown order 99, which may need a later release"):
+        sampler.load_state_dict({**sampler.state_dict(), "shuffle": 99})
     with pytest.raises(ValueError, match="saved with shuffle=True"):
         ResumableSampler(range(10), shuffle=False).load_state_dict({**sampler.state_dict(), "shuffle": 4})
     with pytest.raises(ValueError, match="from this sampler"):
