@@ -286,7 +286,7 @@ def test_a_state_of_another_order_is_refused():
         (windowed.state_dict(), job(501, 1)[0], "of 500 samples"),
         ({**windowed.state_dict(), "window_ranks": 0}, windowed, "window_ranks"),
         ({**windowed.state_dict(), "shuffle": 4}, windowed, "saved with shuffle=True"),
-        ({**windowed.state_dict(), "shuffle": 5}, windowed, "the unknown order 5"),
+        ({**windowed.state_dict(), "shuffle": 99}, windowed, "the unknown order 99"),
         ({key: value for key, value in windowed.state_dict().items() if key != "shuffle"}, windowed, "names its order"),
     ]:
         with pytest.raises(ValueError, match=reason):
