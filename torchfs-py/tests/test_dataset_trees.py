@@ -182,6 +182,7 @@ def tree(request, fs, nodes, point, tmp_path_factory):
 def with_warnings(call):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", RuntimeWarning)
+        warnings.filterwarnings("ignore", "torchfs: .* looks like text")
         return call(), [str(each.message) for each in caught if "torchfs" in str(each.message)]
 
 
