@@ -194,7 +194,13 @@ impl ShardStore for MemoryStore {
             let message = format!("{} reads in one request; at most {GET_MANY_MAX} are possible", reads.len());
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        Ok(reads.iter().map(|read| self.read(read)).collect())
+        // As on a disk, bare ranges come without other reads.
+        let is_mixed = reads.iter().any(|read| read.shard.bare_shard().is_none());
+        let answer = |read: &ShardRead| match is_mixed && read.shard.bare_shard().is_some() {
+            true => Err(missing(read.shard)),
+            false => self.read(read),
+        };
+        Ok(reads.iter().map(answer).collect())
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
