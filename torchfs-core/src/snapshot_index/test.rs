@@ -142,12 +142,12 @@ fn there_is_no_view_where_only_the_names_can_tell() {
 }
 
 #[test]
-fn a_numbered_file_takes_at_most_16_bytes() {
+fn a_numbered_file_takes_at_most_16_bytes_and_its_hash() {
     let paths =
         (0..20_000).map(|number| format!("train/n{0:08}/n{0:08}_{1}.JPEG", number / 1300, number * 37)).collect();
     for mean in [12_000, 110_000] {
         let (index, ..) = write(&paths, |number| mean / 2 + number as u32 * 7919 % mean);
-        assert!(index.len() <= 16 * paths.len(), "{} bytes for files of {mean}", index.len());
+        assert!(index.len() <= (16 + 16) * paths.len(), "{} bytes for files of {mean}", index.len());
     }
 }
 

@@ -154,7 +154,7 @@ async fn a_job_resumes_with_other_ranks_and_batches_and_reads_each_sample_once()
         indices(&batches[..5]).into_iter().enumerate().for_each(|(turn, index)| got[2 * turn + rank] = index);
         states.push(serde_json::to_string(&batches[4].state()).unwrap());
     }
-    let saved = r#"{"order":"shuffled","seed":7,"epoch":0,"consumed":40,"samples":101,"fingerprint":"cef13dbbd7ad0f45","snapshot":null}"#;
+    let saved = r#"{"order":"shuffled","seed":7,"epoch":0,"consumed":40,"samples":101,"fingerprint":"cef13dbbd7ad0f45","snapshot":null,"mix":null}"#;
     assert_eq!(states, [saved, saved], "checkpoints have this form");
     for rank in 0..3 {
         let mut sampler = Sampler::shuffled(&data, 0).rank(rank, 3).unwrap().remainder(Remainder::Uneven).epochs(2);
