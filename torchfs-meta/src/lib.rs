@@ -21,6 +21,7 @@ mod gauges;
 mod identity;
 pub mod kv;
 mod leader_tasks;
+mod log_compactor;
 mod machines;
 mod member_requests;
 pub mod node;

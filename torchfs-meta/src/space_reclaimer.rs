@@ -1,7 +1,8 @@
 //! [`SpaceReclaimer`]: frees disk space while the disk of a metadata node is full. Until then, deleted records still
-//! take space in the Raft log, in journals and in tables.
+//! take space in the Raft log, in journals and in tables. It also runs the [`LogCompactor`].
 
 use crate::kv::KvStore;
+use crate::log_compactor::LogCompactor;
 use crate::raft::Consensus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ pub struct SpaceReclaimer {
 }
 
 impl SpaceReclaimer {
-    /// Creates the reclaimer for the two stores of a node.
+    /// Creates the reclaimer for the two stores of a node: the log, then the state.
     #[must_use]
     pub fn new(consensus: Consensus, stores: [Arc<dyn KvStore>; 2]) -> Self {
         SpaceReclaimer { consensus, stores }
@@ -36,11 +37,19 @@ impl SpaceReclaimer {
     /// Runs until dropped.
     pub async fn run(self) {
         let (mut pause, mut reclaimed) = (LOOK_INTERVAL, None);
+        let mut log = LogCompactor::new(self.stores[0].clone());
         loop {
             sleep(pause).await;
             pause = LOOK_INTERVAL;
             let applied = self.consensus.applied();
-            if applied == reclaimed || !self.is_disk_full().await {
+            if applied == reclaimed {
+                continue;
+            }
+            let Some(available_bytes) = self.available_bytes().await else { continue };
+            if available_bytes > 0 {
+                if let Err(error) = log.compact_if_due(available_bytes).await {
+                    warn!(%error, "cannot free the space of purged log entries");
+                }
                 continue;
             }
             let begin = Instant::now();
@@ -55,10 +64,10 @@ impl SpaceReclaimer {
         }
     }
 
-    async fn is_disk_full(&self) -> bool {
+    async fn available_bytes(&self) -> Option<u64> {
         let consensus = self.consensus.clone();
         let usage = blocking(move || consensus.reports().disk().usage()).await;
-        usage.is_ok_and(|disk| disk.available_bytes == 0)
+        usage.ok().map(|disk| disk.available_bytes)
     }
 
     async fn reclaim(&self) -> Result<()> {
