@@ -152,7 +152,7 @@ impl IndexBuild {
         self.texts.iter().map(|(_, _, size)| *size).fold(0, u64::saturating_add)
     }
 
-    /// Scans them, and returns the number of their lines. A file that is no text is left to its readers, who say why.
+    /// Scans them, and returns the number of their lines. A file that is no text is skipped; its dataset reports it.
     pub fn add_texts<'a>(&'a mut self, on_bytes: &'a (dyn Fn(u64) + Sync)) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let mut total = 0;
