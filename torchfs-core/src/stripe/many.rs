@@ -34,7 +34,7 @@ const RETRIES_IN_FLIGHT: usize = 16;
 
 /// What one read needs of one shard.
 #[derive(Debug)]
-struct ReadPiece {
+struct RangePart {
     node: NodeId,
     shard: ShardId,
     /// The bytes of the shard.
@@ -56,7 +56,7 @@ struct PieceRun {
 #[derive(Debug)]
 struct NodeRequest {
     /// Those of the whole batch.
-    pieces: Arc<[ReadPiece]>,
+    pieces: Arc<[RangePart]>,
     runs: Vec<PieceRun>,
 }
 
@@ -69,7 +69,7 @@ impl NodeRequest {
     }
 
     /// The pieces of a run, each with its place in the run's bytes.
-    fn pieces_of(&self, run: &PieceRun) -> impl Iterator<Item = (&ReadPiece, Range<usize>)> {
+    fn pieces_of(&self, run: &PieceRun) -> impl Iterator<Item = (&RangePart, Range<usize>)> {
         let start = run.block.range.start;
         let place = move |range: &Range<u32>| (range.start - start) as usize..(range.end - start) as usize;
         self.pieces[run.pieces.clone()].iter().map(move |piece| (piece, place(&piece.range)))
@@ -80,7 +80,7 @@ impl NodeRequest {
             return run.block.verify(answer).ok();
         }
         let matches =
-            |(piece, place): (&ReadPiece, Range<usize>)| answer.data.get(place).map(FileHash::of) == piece.hash;
+            |(piece, place): (&RangePart, Range<usize>)| answer.data.get(place).map(FileHash::of) == piece.hash;
         self.pieces_of(run).all(matches).then_some(answer.data.0)
     }
 
@@ -312,14 +312,14 @@ fn sorted_pieces(
     reads: &[StripeRead],
     hashes: &[Option<FileHash>],
     numbers: &[usize],
-) -> Arc<[ReadPiece]> {
+) -> Arc<[RangePart]> {
     let mut pieces = Vec::with_capacity(numbers.len());
     for &read in numbers {
         let (StripeRead { stripe, range: whole }, hash) = (&reads[read], hashes.get(read).copied().flatten());
         for ShardRange { index, range } in stripe.shape.covering(whole.clone()) {
             let Some(node) = stripe.nodes[usize::from(index)] else { continue };
             let hash = hash.filter(|_| range.len() == whole.len() && !io.shared.without_bare_ranges.has(node));
-            pieces.push(ReadPiece { node, shard: stripe.shard(index.into()), range, read, hash });
+            pieces.push(RangePart { node, shard: stripe.shard(index.into()), range, read, hash });
         }
     }
     pieces.sort_unstable_by_key(|piece| (piece.node, piece.hash.is_some(), piece.shard, piece.range.start));
@@ -327,7 +327,7 @@ fn sorted_pieces(
 }
 
 /// Plans the requests, with adjacent and overlapping ranges of a shard merged. Earlier reads are in earlier requests.
-fn plan(io: &StripeIo, reads: &[StripeRead], pieces: &Arc<[ReadPiece]>) -> Vec<NodeRequest> {
+fn plan(io: &StripeIo, reads: &[StripeRead], pieces: &Arc<[RangePart]>) -> Vec<NodeRequest> {
     let (mut requests, mut places) = (Vec::<NodeRequest>::new(), 0..);
     for of_node in pieces.chunk_by(|one, next| (one.node, one.hash.is_some()) == (next.node, next.hash.is_some())) {
         let mut runs: Vec<PieceRun> = Vec::with_capacity(of_node.len());
