@@ -15,6 +15,7 @@ mod recalls;
 mod room;
 mod scoped;
 mod snapshots;
+mod uncommitted;
 
 pub(crate) use census::CountedCluster;
 
@@ -31,7 +32,7 @@ use crate::repair_planner::RepairPlanner;
 use crate::settings::MetaSettings;
 use crate::state::{self, Totals};
 use crate::stripe_ids::RESERVE;
-use crate::topology::MachineSafePlacement;
+use crate::topology::{FailureUnit, MachineSafePlacement};
 use async_trait::async_trait;
 use census::SharedCensus;
 use health::SurveyCache;
@@ -39,6 +40,7 @@ use numbers::TermNumbers;
 use parking_lot::Mutex;
 use read_slots::{ReadKind, ReadSlots};
 use recalls::RecallTracker;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -91,6 +93,8 @@ pub struct MetadataServer {
     pub(crate) client_activity: Mutex<ClientActivity>,
     surveys: SurveyCache,
     census: SharedCensus,
+    /// When a client last reported uncommitted stripes that need each node, machine or rack.
+    needed_by_writers: Mutex<BTreeMap<(FailureUnit, NodeId), Instant>>,
     /// Allows one removal of a storage node at a time.
     pub(crate) removing: Semaphore,
     /// Allows one change of the metadata nodes at a time.
@@ -134,6 +138,7 @@ impl MetadataServer {
             client_activity: Mutex::default(),
             surveys: SurveyCache::default(),
             census: SharedCensus::default(),
+            needed_by_writers: Mutex::default(),
             removing: Semaphore::new(1),
             changing_members: Semaphore::new(1),
             backup: OpenBackup::default(),
@@ -365,6 +370,7 @@ impl MetadataServer {
     ) -> Result<ExtendedResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
+        self.check_new_stripes(&command)?;
         self.check_delegations(token, &command).await?;
         let delegates = recalls::delegated_directory(&command.op).is_some();
         let (client, changes_namespace) = (command.request.client, !command.op.touches().is_empty());
@@ -467,6 +473,9 @@ impl MetadataServer {
             MaintenanceQuery::Stop(name) => MaintenanceAnswer::Stop(self.stop_effects(&name).await?),
             MaintenanceQuery::NodeOrders(uuid) if token.is_none() => {
                 MaintenanceAnswer::NodeOrders(self.node_orders(term, uuid)?)
+            }
+            MaintenanceQuery::Uncommitted(layouts) => {
+                self.note_uncommitted(term, layouts).map(|()| MaintenanceAnswer::Uncommitted)?
             }
             MaintenanceQuery::Report(_) => MaintenanceAnswer::Report(
                 self.security.authority().map(|it| AuthorityFingerprint::of(it.certificate())),

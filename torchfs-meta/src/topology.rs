@@ -109,6 +109,13 @@ impl Topology {
         Tolerance { nodes: of(FailureUnit::Node), machines: of(FailureUnit::Machine), racks: of(FailureUnit::Rack) }
     }
 
+    /// The units that hold more of the shards on these nodes than may be lost.
+    pub(crate) fn indispensable(&self, unit: FailureUnit, holders: &[NodeId], spare: usize) -> Vec<NodeId> {
+        let mut all: Vec<NodeId> = holders.iter().map(|node| self.unit_of(unit, *node)).collect();
+        all.sort_unstable();
+        all.chunk_by(PartialEq::eq).filter(|same| same.len() > spare).map(|same| same[0]).collect()
+    }
+
     /// Returns a function that compares nodes for one more shard beside those on `others`.
     pub(crate) fn crowding(&self, others: &[NodeId], spreading: Spreading) -> impl Fn(NodeId) -> Crowding + use<'_> {
         let others: Vec<NodePlace> = others.iter().map(|node| self.place(*node)).collect();

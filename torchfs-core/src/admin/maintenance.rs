@@ -36,8 +36,12 @@ async fn effects(client: &Client, name: &str) -> Result<StopEffects> {
 /// `NotFound` for an unknown name.
 pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
     let (_, health, _) = Box::pin(super::health::fetch_settled_health(client, &client.endpoint()?)).await?;
-    let StopEffects { nodes, unreadable_stripes, keeps_quorum, nodes_left } = effects(client, name).await?;
+    let StopEffects { nodes, unreadable_stripes, blocks_commits, keeps_quorum, nodes_left } =
+        effects(client, name).await?;
     let of_files = match unreadable_stripes {
+        Some(0) if blocks_commits => {
+            Some("files that are still being written would be unreadable: wait until they are closed".to_owned())
+        }
         Some(0) => None,
         Some(stripes) => Some(format!("{} would be unreadable", counted(stripes, "stripe", "stripes"))),
         None => Some("the leader still counts the stripes, after its start or a change of nodes".to_owned()),

@@ -109,7 +109,8 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
 
 fn homeless_text(repair: &RepairStatus) -> String {
     let shards = counted(repair.homeless_shards, "shard has", "shards have");
-    format!("{shards} no place: start another storage node with `torchfs store`")
+    let otherwise = if repair.silent_nodes.is_empty() { "" } else { ", unless those that are down will return" };
+    format!("{shards} no place: start another storage node with `torchfs store`{otherwise}")
 }
 
 /// What happens to the shards of a node that is silent or being drained.

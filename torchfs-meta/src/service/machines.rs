@@ -77,6 +77,7 @@ impl MetadataServer {
         Ok(StopEffects {
             nodes: survey.files.nodes.iter().map(|node| node.id).filter(stops).collect(),
             unreadable_stripes: (!census.is_counting()).then(|| dependent.map_or(0, |stripes| stripes.count)),
+            blocks_commits: unit.is_some_and(|unit| self.is_needed_by_writers(unit)),
             keeps_quorum,
             nodes_left: machines.topology.nodes_in(NodeState::Up).iter().filter(|node| !stops(node)).count() as u32,
         })

@@ -124,10 +124,8 @@ impl StripeTally {
         let Tolerance { nodes, machines, racks } = class.tolerance;
         let units = [(FailureUnit::Node, nodes), (FailureUnit::Machine, machines), (FailureUnit::Rack, racks)];
         for (unit, _) in units.into_iter().filter(|(_, tolerated)| *tolerated == 0 && class.is_readable()) {
-            let mut all: Vec<NodeId> = holders.iter().map(|node| topology.unit_of(unit, *node)).collect();
-            all.sort_unstable();
-            for same in all.chunk_by(PartialEq::eq).filter(|same| same.len() > spare) {
-                self.dependent.entry((unit, same[0])).or_default().add(sign, 0);
+            for id in topology.indispensable(unit, &holders, spare) {
+                self.dependent.entry((unit, id)).or_default().add(sign, 0);
             }
         }
     }

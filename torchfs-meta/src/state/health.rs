@@ -6,9 +6,10 @@ use super::totals::{self, Totals, node_records};
 use super::tx::{Tx, TxResult, successor};
 use super::{keys, stripe};
 use crate::kv::KvRead;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::integrity::ShardHash;
-use torchfs_protocol::layout::Profile;
+use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::{NodeShard, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition};
 use torchfs_protocol::{Error, ErrorKind, InodeId, NodeId, Result, ShardId, StripeId};
 
@@ -38,6 +39,32 @@ pub fn health(view: &dyn KvRead) -> Result<(Totals, Profile, StorageHealth)> {
     let least = parity_counts.least().map_or(u32::MAX, u32::from);
     storage.failures_tolerated = storage.failures_tolerated.min(least);
     Ok((totals, profile, storage))
+}
+
+/// The nodes that are down, and whose shards an uncommitted one of these stripes needs. It reads only their own nodes.
+pub(crate) fn nodes_missed_by_new<'a>(
+    view: &dyn KvRead,
+    stripes: impl Iterator<Item = &'a Stripe>,
+) -> Result<BTreeSet<NodeId>> {
+    let (tx, mut states, mut missed) = (Tx::new(view), BTreeMap::new(), BTreeSet::new());
+    for given in stripes.filter(|given| given.nodes.len() == given.shape.profile.shards()) {
+        for &node in given.nodes.iter().flatten() {
+            if let Entry::Vacant(entry) = states.entry(node) {
+                entry.insert(totals::node_record(view, node)?.map(|record| record.state));
+            }
+        }
+        let is_down = |node: &NodeId| states[node] == Some(NodeState::Down);
+        let exists = |index: usize| given.nodes[index].is_some_and(|node| states[&node].is_some());
+        // The commit itself refuses a stripe that is malformed, or lost with removed nodes.
+        if given.nodes.iter().flatten().any(is_down)
+            && stripe::check(given).is_ok()
+            && Redundancy::of(given, exists, |node| !is_down(&node)).condition == StripeCondition::Unavailable
+            && stripe::find(&tx, given.id)?.is_none()
+        {
+            missed.extend(given.nodes.iter().flatten().copied().filter(is_down));
+        }
+    }
+    Ok(missed)
 }
 
 /// The erasure code of the root directory.

@@ -230,6 +230,8 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::NodeOrders(_) => {
                 refuse(tx, "list shards or their hashes")
             }
+            // Its answer is empty.
+            MaintenanceQuery::Uncommitted(_) => Ok(()),
             // Its answer leaves out the files of other scopes.
             MaintenanceQuery::FileProfiles(_) => Ok(()),
             // Their answers leave out other tokens.

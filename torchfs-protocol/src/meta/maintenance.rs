@@ -88,6 +88,8 @@ pub enum MaintenanceQuery {
     Authors(Vec<InodeId>),
     /// [`Self::ContentProfile`] for many files. Those that are gone, or outside the scope, have none.
     FileProfiles(Vec<InodeId>),
+    /// Tells the leader where the stripes are that the sender may still commit, at most [`LAYOUTS_MAX`] at a time.
+    Uncommitted(Vec<StripeLayout>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,7 +104,31 @@ pub enum MaintenanceAnswer {
     ContentProfile(Profile),
     Authors(Vec<Option<ChangeAuthor>>),
     FileProfiles(Vec<Option<Profile>>),
+    Uncommitted,
 }
+
+pub const LAYOUTS_MAX: usize = 4096;
+
+/// What the readability of a stripe depends on. Many stripes have the same.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StripeLayout {
+    /// The node of each shard, sorted.
+    pub nodes: Vec<NodeId>,
+    pub needed_shards: u8,
+}
+
+impl StripeLayout {
+    #[must_use]
+    pub fn of(stripe: &Stripe) -> Self {
+        let mut nodes: Vec<NodeId> = stripe.nodes.iter().flatten().copied().collect();
+        nodes.sort_unstable();
+        let stored = stripe.shape.stored_shards().count() as u8;
+        StripeLayout { nodes, needed_shards: stored.saturating_sub(stripe.shape.profile.parity) }
+    }
+}
+
+/// The beginning of the error with which the leader postpones a commit. Clients recognise it, so it never changes.
+pub const WRITTEN_DATA_IS_UNAVAILABLE: &str = "the written data is on storage nodes that are down";
 
 /// What `status` and `df` need beside the health.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +175,8 @@ pub struct StopEffects {
     pub nodes: Vec<NodeId>,
     /// The stripes of files that would become unreadable. `None` while the leader counts.
     pub unreadable_stripes: Option<u64>,
+    /// Whether stripes would become unreadable that clients have yet to commit.
+    pub blocks_commits: bool,
     pub keeps_quorum: bool,
     /// The storage nodes that would still take writes.
     pub nodes_left: u32,

@@ -182,7 +182,7 @@ impl MetaSession {
             let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
             let answer = waiting_for(WaitCause::Metadata, async {
                 let receipts = receipt::expected(std::slice::from_ref(&op));
-                if op.rules().is_batched {
+                if op.rules().is_batched && !commit_guard.may_wait {
                     self.gather.ask((op, receipts)).await
                 } else {
                     receipt::carrying(receipts, self.sender.send_single(op)).await

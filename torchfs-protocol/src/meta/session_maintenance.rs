@@ -1,8 +1,8 @@
 //! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, the queries fail with `Unsupported`.
 
 use super::maintenance::{
-    ChangeAuthor, ClusterOverview, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, NodeOrders, PeerLoad, PeerUsage,
-    StopEffects,
+    ChangeAuthor, ClusterOverview, LAYOUTS_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, NodeOrders,
+    PeerLoad, PeerUsage, StopEffects,
 };
 use super::session::{expect_variant, unexpected};
 use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
@@ -44,6 +44,14 @@ impl MetaSession {
     pub async fn report_usage(&self, usage: PeerUsage) -> Result<Option<AuthorityFingerprint>> {
         let answer = self.inquire(MaintenanceQuery::Report(usage)).await?;
         expect_variant!(answer, MaintenanceAnswer::Report(authority) => authority)
+    }
+
+    /// Tells the leader where the uncommitted stripes are, from `oldest` on.
+    pub async fn report_uncommitted(&self, oldest: StripeId) -> Result<()> {
+        for layouts in self.uncommitted().layouts_from(oldest).chunks(LAYOUTS_MAX) {
+            self.inquire(MaintenanceQuery::Uncommitted(layouts.to_vec())).await?;
+        }
+        Ok(())
     }
 
     pub async fn peer_loads(&self) -> Result<Vec<PeerLoad>> {

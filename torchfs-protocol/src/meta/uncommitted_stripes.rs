@@ -4,6 +4,7 @@
 //! A stripe is released only if it is certain that no file uses it now or later. A stripe stays if a request that names
 //! it succeeded or got no answer.
 
+use super::maintenance::StripeLayout;
 use super::{MetaOp, OpReply};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
@@ -11,10 +12,15 @@ use crate::layout::Stripe;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Beyond this number, stripes without an owner are not remembered, and expire in the cluster. An owner has the records
 /// of its stripes in memory anyway.
 const STRIPES_MAX: usize = 16 * 1024;
+
+/// A node that has stored a shard within this time cannot count as down yet.
+const FRESH_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The stripes that a client has written and not committed.
 #[derive(Debug, Default)]
@@ -35,6 +41,7 @@ struct WrittenStripe {
     requests: u32,
     /// Whether a writer may still commit it, and releases it otherwise.
     is_owned: bool,
+    since: Instant,
 }
 
 /// A request that names stripes, until it is answered.
@@ -42,6 +49,8 @@ pub(super) struct CommitGuard {
     uncommitted: Arc<UncommittedStripes>,
     /// The stripes of each operation of the request.
     ops: Vec<Vec<StripeId>>,
+    /// Whether the leader may postpone it until storage nodes return. Other changes must not wait with it.
+    pub(super) may_wait: bool,
 }
 
 impl UncommittedStripes {
@@ -49,7 +58,10 @@ impl UncommittedStripes {
     pub fn add(&self, stripe: &Stripe) {
         let mut table = self.table.lock();
         if table.stripes.len() < STRIPES_MAX {
-            table.stripes.insert(stripe.id, WrittenStripe { stripe: stripe.clone(), requests: 0, is_owned: false });
+            table.stripes.insert(
+                stripe.id,
+                WrittenStripe { stripe: stripe.clone(), requests: 0, is_owned: false, since: Instant::now() },
+            );
         }
     }
 
@@ -57,7 +69,10 @@ impl UncommittedStripes {
     #[doc(hidden)]
     pub fn add_owned(&self, stripe: &Stripe) {
         let stripe = Stripe { id: stripe.id, shape: stripe.shape, nodes: stripe.nodes.clone(), hashes: Vec::new() };
-        self.table.lock().stripes.insert(stripe.id, WrittenStripe { stripe, requests: 0, is_owned: true });
+        self.table
+            .lock()
+            .stripes
+            .insert(stripe.id, WrittenStripe { stripe, requests: 0, is_owned: true, since: Instant::now() });
     }
 
     /// The oldest stripe whose writer may still commit it.
@@ -69,6 +84,12 @@ impl UncommittedStripes {
     /// The oldest uncommitted stripe.
     pub fn oldest(&self) -> Option<StripeId> {
         self.table.lock().stripes.first_key_value().map(|(id, _)| *id)
+    }
+
+    pub(super) fn layouts_from(&self, oldest: StripeId) -> Vec<StripeLayout> {
+        let table = self.table.lock();
+        let layouts = table.stripes.range(oldest..).map(|(_, written)| StripeLayout::of(&written.stripe));
+        layouts.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Forgets stripes that another owner deletes or commits.
@@ -114,13 +135,15 @@ impl UncommittedStripes {
                 format!("stripe {id} was deleted before its commit; write its content again"),
             ));
         }
+        let mut may_wait = false;
         for id in ops.iter().flatten() {
             if let Some(written) = table.stripes.get_mut(id) {
                 written.requests += 1;
+                may_wait |= written.since.elapsed() > FRESH_AGE_MAX;
             }
         }
         drop(table);
-        Ok(CommitGuard { uncommitted: self.clone(), ops })
+        Ok(CommitGuard { uncommitted: self.clone(), ops, may_wait })
     }
 }
 

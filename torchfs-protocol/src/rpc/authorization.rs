@@ -212,6 +212,7 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) => Permission::ReadFiles,
         ExtendedQuery::Maintenance(query) => match query {
             MaintenanceQuery::NodeOrders(uuid) => Permission::ActAsNode(*uuid),
+            MaintenanceQuery::Uncommitted(_) => Permission::ChangeFiles,
             MaintenanceQuery::StripeCopies(_)
             | MaintenanceQuery::ContentProfile(_)
             | MaintenanceQuery::Authors(_)

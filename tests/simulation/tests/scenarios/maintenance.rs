@@ -3,9 +3,9 @@
 use crate::cluster::{content, until};
 use crate::fleet::{Fleet, REPAIR_AFTER};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use torchfs_core::ErrorKind;
+use tokio::time::{Instant, sleep, timeout};
 use torchfs_core::admin::{check_stop, hold_repair, set_repair_rate};
+use torchfs_core::{ErrorKind, UploadOptions};
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
@@ -41,4 +41,42 @@ async fn repair_waits_for_a_hold_under_any_leader_and_follows_a_new_rate_at_once
     set_repair_rate(&client, None).await.expect("sets");
     sleep(Duration::from_secs(10)).await;
     assert_eq!(restored().await, 36);
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn a_save_across_a_reboot_delays_the_next_one_and_replaces_no_file_while_it_is_unreadable() {
+    let mut fleet = Fleet::start(1 << 30).await;
+    let (client, saved) = (fleet.client.clone(), content(1, 17 << 20));
+    client.write_file("/saved", content(0, 100)).await.expect("writes");
+    let begin = async || {
+        let mut upload = client.upload("/saved", UploadOptions::default()).await.expect("begins");
+        upload.write(saved.clone()).await.expect("writes");
+        sleep(Duration::from_secs(20)).await;
+        upload
+    };
+    let obstacles = async || check_stop(&client, "m2").await.expect("answers").obstacles.concat();
+    let _spread = begin().await;
+    assert_eq!(obstacles().await, "");
+
+    fleet.switch(|disk| disk.machine == 1).await;
+    let (impatient, patient) = (begin().await, begin().await);
+    fleet.switch(|_| false).await;
+    fleet.heal().await;
+    sleep(Duration::from_secs(20)).await;
+    assert!(obstacles().await.contains("still being written"));
+
+    fleet.switch(|disk| disk.machine == 2).await;
+    let error = impatient.commit().await.expect_err("cannot be read");
+    assert!(error.to_string().contains("on storage nodes that are down (3, 4)"), "{error}");
+    let (committed, ()) = tokio::join!(patient.commit(), async {
+        sleep(Duration::from_secs(8)).await;
+        timeout(Duration::from_secs(2), client.mkdir("/other")).await.expect("does not wait").expect("is made");
+        assert!(client.read_file("/saved").await.expect("reads") == content(0, 100));
+        fleet.switch(|_| false).await;
+    });
+    committed.expect("has waited");
+    until("the machine may stop", async || obstacles().await.is_empty()).await;
+    fleet.switch(|disk| disk.machine == 2).await;
+    assert!(client.read_file("/saved").await.expect("reads") == saved);
 }

@@ -1,13 +1,14 @@
 //! [`OpenFileReporter`]: reports open files and uncommitted stripes to metadata. Metadata then does not delete these
 //! files when they lose their last name, nor the stripes.
 //!
-//! A client that opens files only briefly, like `torchfs put`, sends no reports. A file without a name may be dropped
+//! A client that opens files only briefly, like `torchfs put`, reports none of them. A file without a name may be dropped
 //! at any time, so it is reported twice a second.
 
 use super::copy::BORROWED_AGE_MAX;
 use crate::blocking::blocking;
 use crate::client::{Client, Inner};
-use crate::ids::InodeId;
+use crate::ids::{InodeId, StripeId};
+use crate::meta::maintenance::USAGE_INTERVAL;
 use crate::meta::{MetaSession, OpenFilesReport};
 use crate::settings::UNLINKED_REPORT_DEADLINE;
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ pub(in crate::client) struct OpenFileReporter {
     _reports: AbortOnDropHandle<()>,
     /// Copies stripes that open files share with other files, before the cluster may delete them.
     _copies: AbortOnDropHandle<()>,
+    _layouts: AbortOnDropHandle<()>,
     unlinked: Arc<UnlinkedFiles>,
     _unlinked_reports: AbortOnDropHandle<()>,
 }
@@ -40,6 +42,7 @@ impl OpenFileReporter {
         OpenFileReporter {
             _reports: repeat(client.clone(), interval, report),
             _copies: repeat(client.clone(), interval, copy_borrowed),
+            _layouts: repeat(client.clone(), USAGE_INTERVAL, report_layouts),
             _unlinked_reports: AbortOnDropHandle::new(tokio::spawn(report_unlinked(client, unlinked.clone()))),
             unlinked,
         }
@@ -105,6 +108,17 @@ async fn report(client: Arc<Inner>) {
     send(&meta, reports.unwrap_or_default()).await;
 }
 
+/// Tells the leader which machines must not stop before the uncommitted stripes are committed.
+async fn report_layouts(client: Arc<Inner>) {
+    let meta = client.namespace.session().clone();
+    if meta.uncommitted().oldest().is_some()
+        && let Ok(Some(oldest)) = blocking(move || Ok(client.oldest_needed_stripe())).await
+        && let Err(error) = meta.report_uncommitted(oldest).await
+    {
+        tracing::debug!("uncommitted stripes are not reported to metadata until the next attempt: {error}");
+    }
+}
+
 async fn send(meta: &MetaSession, reports: Vec<OpenFilesReport>) {
     for report in reports {
         if let Err(error) = meta.store().report_open_files(report).await {
@@ -118,12 +132,17 @@ impl Inner {
     fn open_files_reports(&self) -> Vec<OpenFilesReport> {
         let files = self.open.lock().all();
         let inodes: Vec<InodeId> = files.iter().map(|file| file.ino).collect();
+        OpenFilesReport::split(&inodes, self.oldest_needed_stripe())
+    }
+
+    fn oldest_needed_stripe(&self) -> Option<StripeId> {
+        let files = self.open.lock().all();
         let written = files.iter().filter_map(|file| file.state().overlay.oldest_stripe());
         let retained = if Arc::strong_count(&self.writing.retentions) > 1 {
             self.namespace.session().uncommitted().oldest()
         } else {
             self.namespace.session().uncommitted().oldest_owned()
         };
-        OpenFilesReport::split(&inodes, written.chain(retained).min())
+        written.chain(retained).min()
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::holder_waits::blocking_holder;
+use crate::meta::maintenance::WRITTEN_DATA_IS_UNAVAILABLE;
 use crate::settings::META_DEADLINE;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ impl AttemptFailures {
 
     /// The error at the deadline, after this last one.
     pub(super) fn no_answer(&self, last: &Error) -> Error {
-        if blocking_holder(last).is_some() {
+        if blocking_holder(last).is_some() || last.to_string().starts_with(WRITTEN_DATA_IS_UNAVAILABLE) {
             return last.clone().context(format!("gave up after {} s", META_DEADLINE.as_secs()));
         }
         let failures = self.0.lock();

@@ -337,12 +337,14 @@ impl MetaHandler {
                 self.meta.confirm_leadership().await?;
                 Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Peers(self.entry.loads(self.peer.scoped_token()))))
             }
-            // Like heartbeats, these two are no reads in the metrics.
+            // Like heartbeats, these are no reads in the metrics.
             ExtendedQuery::Maintenance(MaintenanceQuery::Report(usage)) => {
                 self.entry.note_usage(usage);
                 self.meta.query_extended(query).await
             }
-            ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(_)) => self.meta.query_extended(query).await,
+            ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(_) | MaintenanceQuery::Uncommitted(_)) => {
+                self.meta.query_extended(query).await
+            }
             query => requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await,
         }
     }
