@@ -230,8 +230,8 @@ impl Client {
     }
 
     /// Ends the work of this client and its clones; call it before the process ends. It commits [queued](Client::sync)
-    /// changes, frees the space of unfinished writes, completes the cache on the disk, and returns the
-    /// [lease](Namespace::leave). Close files and commit uploads before.
+    /// changes, stores what it has read of [lazy files](Client::finish_filling), frees the space of unfinished writes,
+    /// completes the cache on the disk, and returns the [lease](Namespace::leave). Close files and commit uploads before.
     ///
     /// # Errors
     /// As [`Client::sync`].
@@ -239,8 +239,9 @@ impl Client {
         Box::pin(async move {
             self.forget_announced();
             let synced = self.sync().await;
-            self.release_uncommitted(CLEANUP_DEADLINE).await;
             // What misses its deadline is fetched again, or expires.
+            self.finish_filling(CLEANUP_DEADLINE).await;
+            self.release_uncommitted(CLEANUP_DEADLINE).await;
             if let Some(cache) = &self.inner.cache {
                 tokio::time::timeout(CLEANUP_DEADLINE, cache.settle()).await.ok();
             }

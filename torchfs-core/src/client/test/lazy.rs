@@ -226,6 +226,19 @@ async fn a_part_that_is_stored_after_a_write_does_not_undo_it() {
 }
 
 #[tokio::test]
+async fn a_shutdown_stores_what_was_read() {
+    let rig = LazyRig::new(&contents(1, 5000)).await;
+    let reader = rig.cluster.client().await;
+    let hold = reader.inner.filler.hold().await;
+    reader.read_file("/0").await.expect("reads");
+    let mut shutdown = reader.clone().shutdown();
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut shutdown).await.is_err(), "it waits");
+    drop(hold);
+    shutdown.await.expect("ends");
+    assert_eq!(rig.at_origin().await, (0, 0));
+}
+
+#[tokio::test]
 async fn two_clients_may_store_the_same_files() {
     let files = contents(20, 5000);
     let rig = LazyRig::new(&files).await;
