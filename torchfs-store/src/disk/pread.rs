@@ -1,6 +1,7 @@
 //! Opens files and reads exact ranges of them: only from the page cache, through it, or past it.
 
 use super::direct;
+use nix::sys::resource::{UsageWho, getrusage};
 use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::File;
@@ -59,9 +60,12 @@ pub fn access_for(file: &File, range: Range<usize>) -> DiskAccess {
     // Not the first page, which a neighbouring range or the header may have brought in.
     let mark = (range.start + MARK_SPACING / 2).next_multiple_of(MARK_SPACING);
     disable_readahead(file);
+    let blocks_read = || getrusage(UsageWho::RUSAGE_THREAD).map(|usage| usage.block_reads());
+    let before = blocks_read();
     let probe = rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut [0])], mark as u64, ReadWriteFlags::NOWAIT);
     let _ = rustix::fs::fadvise(file, 0, None, Advice::Normal);
-    if probe != Err(Errno::AGAIN) {
+    // The probe starts to read a missing page, and succeeds if the disk answers before this thread goes on.
+    if probe != Err(Errno::AGAIN) && blocks_read() == before {
         return DiskAccess::Buffered;
     }
     prefetch(file, mark..mark + 1);
