@@ -82,7 +82,9 @@ async fn a_program_without_a_mount_has_a_lease_and_a_lock_that_outlasts_the_expi
 #[ignore = "long tier"]
 async fn the_epoch_of_the_readme_runs_on_the_default_cluster_and_keeps_its_cache() {
     let (_, code) = include_str!("../../../examples/examples/epoch.rs").split_once("\n\n").expect("has a comment");
-    assert!(include_str!("../../../README.md").contains(&format!("```rust\n{code}```")));
+    for page in [include_str!("../../../README.md"), include_str!("../../../torchfs-core/README.md")] {
+        assert!(page.contains(&format!("```rust\n{code}```")));
+    }
     let (mut command, cache) = (Command::new(example("epoch")), tempfile::tempdir().expect("creates"));
     let cluster = LocalCluster::builder().metas(1).start().await.expect("starts");
     let client = cluster.client().await.expect("connects");

@@ -105,7 +105,7 @@ Files are read only if they have the same size and do not share their stored dat
         #[arg(value_name = "NEW")]
         new: Option<OsString>,
     },
-    /// Make a directory equal to a snapshot, without moving data. With --to, that makes a writable clone
+    /// Make a directory equal to a snapshot, whose stored data it shares. With --to, that makes a writable clone
     #[command(after_help = "\
 Examples:
   torchfs snapshot restore --dry-run /data@v3  lists what would change in /data

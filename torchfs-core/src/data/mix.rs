@@ -90,8 +90,8 @@ impl MixState {
         }
         match (earlier.first(), added) {
             (Some((lost, _)), Some(number)) => Err(format!(
-                "source {number} is new and one of {} samples is missing, so its data may have changed; to replace a \
-                 source, keep the old one with the weight 0",
+                "source {number} is new and a saved source with {} samples is absent, so data or a snapshot may have \
+                 changed; to replace a source, keep the old one with the weight 0",
                 lost.samples
             )),
             _ => Ok(MixState { since, sources }),

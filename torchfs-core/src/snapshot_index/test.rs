@@ -145,9 +145,10 @@ fn there_is_no_view_where_only_the_names_can_tell() {
 fn a_numbered_file_takes_at_most_16_bytes_and_its_hash() {
     let paths =
         (0..20_000).map(|number| format!("train/n{0:08}/n{0:08}_{1}.JPEG", number / 1300, number * 37)).collect();
-    for mean in [12_000, 110_000] {
-        let (index, ..) = write(&paths, |number| mean / 2 + number as u32 * 7919 % mean);
-        assert!(index.len() <= (16 + 16) * paths.len(), "{} bytes for files of {mean}", index.len());
+    // `write` gives a hash to the files whose size leaves the remainder 3.
+    for (mean, remainder, bytes_max) in [(12_000, 0, 16), (110_000, 0, 16), (12_000, 3, 32)] {
+        let (index, ..) = write(&paths, |number| (mean / 2 + number as u32 * 7919 % mean) / 7 * 7 + remainder);
+        assert!(index.len() <= bytes_max * paths.len(), "{} bytes for files of {mean}", index.len());
     }
 }
 

@@ -86,8 +86,8 @@ class Mix:
                 added = number
         if earlier and added is not None:
             raise ValueError(
-                f"source {added} is new and one of {earlier[0][0].samples} samples is missing, so its data or its snapshot may "
-                "have changed. To replace a source, keep the old one with the weight 0"
+                f"source {added} is new and a saved source with {earlier[0][0].samples} samples is absent, so data or a "
+                "snapshot may have changed. To replace a source, keep the old one with the weight 0"
             )
         return Mix(tuple(sources), self.epoch_samples, (epoch, self.consumed_after(saved, consumed)))
 
