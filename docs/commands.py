@@ -14,6 +14,8 @@ HEAD = """# Commands
 
 This page has the `--help` of each command. The options of `torchfs` itself also apply to its commands, and are listed only once.
 """
+# Shorter options are repeated, and so are the everyday ones, which have a letter.
+REPEATED_CHARACTERS_MAX = 50
 # An option, with the indented or empty lines that describe it.
 OPTION = re.compile(r"^(?:  -\w, |      )(--[\w-]+).*\n(?: {10}.*\n|\n(?= ))*", re.MULTILINE)
 
@@ -29,16 +31,30 @@ def described(option: re.Match[str]) -> str:
     return "--help" if option[1] == "--help" else " ".join(option[0].split())
 
 
-def sections(program: str, words: list[str], common: set[str]) -> Iterator[str]:
-    text = help_text([program, *words])
-    own = OPTION.sub(lambda option: "" if described(option) in common else option[0], text)
-    own = re.sub(r"\n{3,}", "\n\n", re.sub(r"^Options:\n(?! )", "", own, flags=re.MULTILINE))
-    yield f"{'#' * max(2, len(words) + 1)} {' '.join(['torchfs', *words])}\n\n```text\n{own.strip()}\n```\n"
+def sections(program: str, words: list[str], listed_at: dict[str, str]) -> Iterator[str]:
+    """`listed_at` has the first command of each option that the page does not repeat."""
+    title, text = " ".join(["torchfs", *words]), help_text([program, *words])
+    shared: dict[str, list[str]] = {}
+
+    def unless_listed(option: re.Match[str]) -> str:
+        description = described(option)
+        if description in listed_at:
+            shared.setdefault(listed_at[description], []).append(f"`{option[1]}`")
+            return ""
+        if not words or (description.startswith("--") and len(description) > REPEATED_CHARACTERS_MAX):
+            listed_at[description] = title
+        return option[0]
+
+    own = OPTION.sub(unless_listed, text)
+    own = re.sub(r"\n{3,}", "\n\n", re.sub(r"^(Options|Access to buckets):\n(?! )", "", own, flags=re.MULTILINE))
+    yield f"{'#' * max(2, len(words) + 1)} {title}\n\n```text\n{own.strip()}\n```\n"
+    for other, flags in shared.items():
+        if other != "torchfs":
+            yield f"As for [`{other}`](#{other.replace(' ', '-')}): {', '.join(flags)}.\n"
     listed = re.search(r"^Commands:\n((?: .*\n)+)", text, re.MULTILINE)
-    common = common or {described(option) for option in OPTION.finditer(text)}
     for name in re.findall(r"^  (\S+)", listed[1] if listed else "", re.MULTILINE):
-        yield from sections(program, [*words, name], common)
+        yield from sections(program, [*words, name], listed_at)
 
 
 if __name__ == "__main__":
-    print("\n".join([HEAD, *sections(sys.argv[1], [], set())]), end="")
+    print("\n".join([HEAD, *sections(sys.argv[1], [], {})]), end="")
