@@ -1,4 +1,4 @@
-"""Checks the links of all Markdown files, and copies the pages of the book into the directory that is its argument.
+"""Checks the links and results of all Markdown files, and copies the pages of the book into the directory that is its argument.
 
 The copies keep their paths in the repository. So a link such as `../benches/README.md` works in both places.
 The book's summary also gets the decisions, from their index.
@@ -25,6 +25,8 @@ CODE_SPAN = re.compile(r"`[^`]*`")
 LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)|^\[[^\]^]+\]: +(\S+)", re.MULTILINE)
 # `- [title](page)`, alone on its line.
 INDEX_ENTRY = re.compile(r"^- \[.*\]\(([^)\s]+)\)$", re.MULTILINE)
+# What `benches/run --write` fills in.
+RESULTS = re.compile(r"<!-- begin (\w+) -->(.*?)<!-- end \1 -->", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -119,6 +121,9 @@ def main() -> None:
 
     errors = [f"{link.source}:{link.line}: {link.target} {why}" for link in links if (why := defect(link, files, pages))]
     for document in documents:
+        for name, text in RESULTS.findall(prose(document)):
+            if not re.search(r"\d", text) or "This section failed" in text:
+                errors.append(f"{document} has no results of `{name}`: run `benches/run --write {name}`")
         if SUMMARY.parent in document.parents and document not in pages:
             is_decision = document.parent == DECISION_INDEX.parent and document != DECISION_INDEX
             errors.append(f"{document} is missing from {DECISION_INDEX if is_decision else SUMMARY}")

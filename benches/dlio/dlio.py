@@ -1,4 +1,4 @@
-"""Runs the workloads of DLIO on a mount, the local disk and tmpfs, and prints the results. Started by run.sh."""
+"""Runs the workloads of DLIO on a mount and the local disk, and prints the results. Started by run.sh."""
 
 import argparse
 import json
@@ -7,7 +7,6 @@ import shutil
 import statistics
 import sys
 import tempfile
-import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -23,23 +22,26 @@ ACCELERATORS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)
 
 @dataclass(frozen=True)
 class Shape:
-    """A workload of the paper, with one sample per file and batches of one."""
+    """A workload of the paper or of MLPerf Storage, with one sample per file."""
 
     name: str
     files_per_gb: int
     files_quick: int
     file_bytes: int
-    # The compute time of an H100 per file, from the workloads of DLIO.
+    # The compute time of an accelerator per batch, from the workloads of DLIO and MLPerf Storage.
     compute_seconds: float
     resize: int
     # The utilisation required by MLPerf Storage.
     utilisation_least: int
+    batch: int = 1
 
 
 SHAPES = {
     # 700 samples of 114,660 bytes to a file; 400 of them in 0.224 s.
     "resnet50": Shape("resnet50", 13, 8, 80_000_000, 0.392, 150_528, 90),
-    "cosmoflow": Shape("cosmoflow", 16_384, 512, 65_536, 0.0035, 0, 70),
+    "cosmoflow": Shape("cosmoflow", 16_384, 1024, 65_536, 0.0035, 0, 70),
+    # 505 files a second.
+    "retinanet": Shape("retinanet", 3096, 2400, 322_957, 0.04755, 0, 85, batch=24),
 }
 
 
@@ -59,7 +61,7 @@ class Result:
 
     def row(self):
         place = self.place + (" + schedule" if self.scheduled else "")
-        computes = "as H100" if self.computes else "none"
+        computes = "emulated" if self.computes else "none"
         cells = [f"{epoch[name]:,.1f}" for epoch in (self.first, self.later) for name in ("samples_s", "mb_s", "au")]
         if not self.computes:
             cells[2] = cells[5] = "-"
@@ -72,29 +74,26 @@ HEAD = ["shape", "where", "compute", "accelerators", "first: samples/s", "MB/s",
 def main():
     options = arguments()
     end_with_all()
-    started = time.monotonic()
-    # All data is below one directory on the disk and one in memory. Both are removed at the end.
-    with tempfile.TemporaryDirectory(prefix="dlio-", dir=os.environ.get("DLIO_DIR")) as disk, \
-            tempfile.TemporaryDirectory(prefix="dlio-", dir="/dev/shm") as memory:
+    with tempfile.TemporaryDirectory(prefix="dlio-", dir=os.environ.get("DLIO_DIR")) as disk:
         os.environ["TMPDIR"] = tempfile.tempdir = disk
         cluster = Cluster(options.binary)
         try:
-            results, held = measure(cluster, Path(disk), Path(memory), options)
+            results, held = measure(cluster, Path(disk), options)
         except Failed as why:
             sys.exit(f"dlio: {why}")
         finally:
             cluster.end(keep_logs=False)
-    print_all(results, held, time.monotonic() - started)
+    print_all(results, held)
     if options.json:
         options.json.write_text(json.dumps({"results": [asdict(each) for each in results], "held": held}, indent=1))
 
 
-def measure(cluster, disk, memory, options):
+def measure(cluster, disk, options):
     cluster.wait_until_whole()
     mount = cluster.mount("mount", ["--cache-size", options.cache])
     if options.schedule and not (mount.point / ".torchfs/schedule").exists():
         raise Failed("this torchfs takes no orders: leave out --schedule")
-    places = {"mount": mount.point, "disk": disk, "tmpfs": memory}
+    places = {"mount": mount.point, "disk": disk}
     results, held = [], {}
     for shape in options.shapes:
         bench = Bench(shape, make(shape, options, places, cluster), places, mount, options, results)
@@ -113,8 +112,8 @@ def arguments():
         description="Environment: DLIO_GB size of each data set in GB (1; the paper's 4), DLIO_EPOCHS (3), DLIO_WORKERS of each "
         "accelerator (2), DLIO_DIR where cluster and data are (TMPDIR), DLIO_VENV where DLIO is installed.",
     )
-    parser.add_argument("shapes", nargs="*", default=list(SHAPES), help=f"{', '.join(SHAPES)} (both)")
-    parser.add_argument("--quick", action="store_true", help="under three minutes: little data, at most two accelerators, on the mount")
+    parser.add_argument("shapes", nargs="*", default=list(SHAPES), help=f"{', '.join(SHAPES)} (all)")
+    parser.add_argument("--quick", action="store_true", help="little data, at most two accelerators, on the mount")
     parser.add_argument("--schedule", action="store_true", help="the mount with the order announced, too")
     parser.add_argument("--cache", default="10GiB", metavar="SIZE", help="the mount's --cache-size")
     parser.add_argument("--accelerators", type=int, default=64, metavar="N", help="raise up to N; 0 does not")
@@ -136,15 +135,14 @@ def arguments():
 
 
 def make(shape, options, places, cluster):
-    """Generates the data with DLIO on the disk and copies it to the other storages. Returns the number of files."""
+    """Generates the data with DLIO on the disk and copies it to the cluster. Returns the number of files."""
     files = shape.files_quick if options.quick else round(shape.files_per_gb * options.gigabytes)
-    files = max(files, FILES_PER_ACCELERATOR_LEAST)
+    files = max(files, FILES_PER_ACCELERATOR_LEAST * shape.batch)
     target = places["disk"] / shape.name
     dlio(shape, files, 1, target, options, ["++workload.workflow.generate_data=True", "++workload.workflow.train=False"])
     made = sum(1 for _ in target.rglob("*.npz"))
     if made != files:
         raise Failed(f"DLIO made {made} files of {shape.name} instead of {files}")
-    shutil.copytree(target, places["tmpfs"] / shape.name)
     cluster.torchfs("put", "-r", target, "/", deadline=3600)
     os.sync()
     return files
@@ -167,7 +165,7 @@ class Bench:
     def accelerators(self):
         """The number of accelerators that each storage keeps at the target utilisation, as far as there is enough data."""
         held = {}
-        most = min(self.options.accelerators, self.files // FILES_PER_ACCELERATOR_LEAST)
+        most = min(self.options.accelerators, self.files // (FILES_PER_ACCELERATOR_LEAST * self.shape.batch))
         counts = [count for count in ACCELERATORS if count <= most]
         for place, scheduled in self.rows:
             if self.options.quick and place != "mount":
@@ -221,7 +219,7 @@ def dlio(shape, files, accelerators, folder, options, settings):
                    f"++workload.model={shape.name}", "++workload.workflow.checkpoint=False",
                    *(f"++workload.dataset.{name}={value}" for name, value in dataset.items()),
                    *(f"++workload.train.{name}={value}" for name, value in train.items()),
-                   "++workload.reader.batch_size=1", f"++workload.reader.read_threads={options.workers}",
+                   f"++workload.reader.batch_size={shape.batch}", f"++workload.reader.read_threads={options.workers}",
                    f"++hydra.run.dir={output}", *settings]
         # DLIO creates a directory for checkpoints in its working directory.
         run(*command, deadline=7200, env=environment(), cwd=output)
@@ -235,15 +233,14 @@ def environment():
             "OMPI_MCA_btl": "self,vader", "DFTRACER_ENABLE": "0", "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "default"}
 
 
-def print_all(results, held, seconds):
-    rows = [HEAD] + [each.row() for each in results]
-    widths = [max(map(len, column)) for column in zip(*rows)]
-    for row in rows:
-        print("  ".join(cell.ljust(width) if at < 2 else cell.rjust(width) for at, (cell, width) in enumerate(zip(row, widths))))
+def print_all(results, held):
+    for row in [HEAD, ["---"] * len(HEAD), *(each.row() for each in results)]:
+        print(f"| {' | '.join(row)} |")
+    print()
     for shape, places in held.items():
         shown = ", ".join(f"{place} {count}" for place, count in places.items())
         print(f"{shape}: accelerators at {SHAPES[shape].utilisation_least} % or more: {shown}")
-    print(f"{seconds:.0f} s; AU: accelerator utilisation; first: with cold caches, later: the mean of the other epochs")
+    print("AU is the utilisation of the accelerator. The first epoch is cold; *later* is the mean of the others.")
 
 
 if __name__ == "__main__":

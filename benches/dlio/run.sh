@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs DLIO (PyPI dlio-benchmark, the benchmark of the paper) on a mount of three metadata and six storage nodes, the
-# local disk and tmpfs. Installs its dependencies. `run.sh --help` lists the options. Requires root and /dev/fuse.
+# Runs DLIO (PyPI dlio-benchmark, the benchmark of the paper) on a mount of three metadata and six storage nodes, and
+# the local disk. Installs its dependencies. `run.sh --help` lists the options. Requires root and /dev/fuse.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 venv=${DLIO_VENV:-$HOME/.cache/torchfs-dlio}

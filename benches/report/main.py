@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import machine
+import plot
 from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-found,unused-ignore]
 from options import DEFAULT_SYSTEMS, add_flags, parse_flags
 
@@ -25,6 +26,7 @@ HERE = Path(__file__).resolve().parent
 README_ROWS = ("import images", "read the checkpoint", "cold epoch, 4 readers, announced", "warm epoch, read-only")
 LINKS = ["--seconds", "8", "--files", "10000"]
 TINY_LINKS = ["--seconds", "0.3", "--files", "200", "client:6:20", "crowd:6:2:2", "delay:6:20:20", "small:1000"]
+TINY_GROUPS = ["--machines", "2", "--model", "4", "alone", "group"]
 # The only network is loopback. When the shell ends, the kernel ends all processes and removes all mounts of a section.
 ISOLATED = [
     *("unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"),
@@ -63,8 +65,12 @@ SECTIONS = {
     "gateway": Section("the S3 gateway against MinIO: small and large objects, and a listing", 900),
     "python": Section("the Python package without a mount against a mount", 300),
     "links": Section("limited links against plain TCP", 660),
+    "groups": Section("many machines with and without a cache group", 1200),
+    "dlio": Section("DLIO's shapes of ResNet-50, CosmoFlow and RetinaNet, against the local disk", 1800),
     "hits": Section("simulated hit rates of the policies", 90),
 }
+# These run only if they are named, and have no table in the documents.
+FOR_MAINTAINERS = ("scale", "serial", "python")
 
 
 def arguments() -> argparse.Namespace:
@@ -85,16 +91,17 @@ def arguments() -> argparse.Namespace:
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
         f"`loaders`, `checkpoints` and `text` install their peers below {CACHE}, and MinIO with tests/servers/install.\n"
-        "`gateway` installs only MinIO.\n"
+        "`gateway` installs only MinIO, and `dlio` packages of Debian.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help="default: all")
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"default: all but {', '.join(FOR_MAINTAINERS)}")
     parser.add_argument("--write", action="store_true", help="put the tables into benches/README.md and README.md")
     parser.add_argument("--tiny", action="store_true", help="try the benchmark itself; the figures mean nothing")
     add_flags(parser)
     options = parser.parse_args()
+    options.sections = options.sections or [name for name in SECTIONS if name not in FOR_MAINTAINERS]
     if unknown := [name for name in options.sections if name not in SECTIONS]:
         parser.error(f"no section {', '.join(unknown)}: choose from {', '.join(SECTIONS)}")
     if options.write and options.tiny:
@@ -108,7 +115,7 @@ def arguments() -> argparse.Namespace:
             parser.error(f"{variable} is {given}, which is no program")
     if os.environ.get("BASELINE"):
         has_package = Path(os.environ.get("BASELINE_PACKAGE") or os.devnull, "torchfs/__init__.py").exists()
-        if not has_package and {"loaders", "scattered", "scale", "metadata"} & set(options.sections or SECTIONS):
+        if not has_package and {"loaders", "scattered", "scale", "metadata"} & set(options.sections):
             parser.error("BASELINE needs its Python package: set BASELINE_PACKAGE to torchfs-py/src of its sources")
     elif any(name.startswith("baseline") for name in options.systems or ()):
         parser.error("--systems names the baseline: set BASELINE and BASELINE_PACKAGE")
@@ -175,6 +182,12 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     tiny = ["--tiny"] if is_tiny else []
     if name == "links":
         return [str(HERE.parent / "links/run.sh"), "--binary", torchfs, *(TINY_LINKS if is_tiny else LINKS)]
+    if name == "groups":
+        return [str(HERE.parent / "links/groups.sh"), "--binary", torchfs, *(TINY_GROUPS if is_tiny else [])]
+    if name == "dlio":
+        script = str(HERE.parent / "dlio/run.sh")
+        subprocess.run([script, "--help"], stdout=subprocess.DEVNULL, timeout=1800, check=True)
+        return [script, "--binary", torchfs, "--quick", "--schedule", "--accelerators", "0", *(["cosmoflow"] if is_tiny else [])]
     if name == "python":
         return ["env", f"PYTHON={torch_python()}", str(HERE.parent / "python/run.sh"), *tiny]
     program = [str(HERE / f"{name}.py"), *sys.argv[1:]]
@@ -227,14 +240,8 @@ def write_part(document: Path, name: str, text: str) -> None:
     document.write_text(content)
 
 
-def loader_rates(loaders: str) -> str:
-    """The rates of each loader, with a column for each size of samples."""
-    sizes = re.findall(r"(?m)^[\d,]+ samples of (\S+ KB):", loaders)
-    rows: dict[str, list[str]] = {}
-    for loader, rate in re.findall(r"(?m)^\| ([^|]+) \| (\d[^|]*) \|", loaders):
-        rows.setdefault(loader, []).append(rate)
-    table = [["samples/s", *sizes], ["---"] * (1 + len(sizes)), *([loader, *rates] for loader, rates in rows.items())]
-    return "\n".join(f"| {' | '.join(row)} |" for row in table)
+def read_part(document: Path, name: str) -> str:
+    return document.read_text().partition(f"<!-- begin {name} -->")[2].partition(f"<!-- end {name} -->")[0]
 
 
 def mount_rows(mounts: str) -> str:
@@ -255,7 +262,7 @@ def main() -> None:
     print(f"Command: `{command}`\n\n{description}", flush=True)
     if options.write:
         write_part(results, "machine", description)
-    for name in options.sections or SECTIONS:
+    for name in options.sections:
         began = time.monotonic()
         text, failure = run_section(name, torchfs, options.tiny)
         if failure:
@@ -263,10 +270,13 @@ def main() -> None:
             text = f"{text}\n\n**This section failed: {failure}.**".strip()
         print(f"\n## {name}\n\n{text}", flush=True)
         print(f"{name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
-        if options.write:
+        if options.write and name not in FOR_MAINTAINERS:
             write_part(results, name, text)
-            if not failure and (excerpt := {"loaders": loader_rates, "mounts": mount_rows}.get(name)):
-                write_part(REPOSITORY / "README.md", name, excerpt(text))
+            if not failure and name == "mounts":
+                write_part(REPOSITORY / "README.md", name, mount_rows(text))
+            if not failure and name in ("loaders", "checkpoints"):
+                drawing = plot.draw(read_part(results, "loaders"), read_part(results, "checkpoints"))
+                (HERE.parent / "figures/peers.svg").write_text(drawing)
     sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
 
 
