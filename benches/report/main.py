@@ -270,7 +270,9 @@ def main() -> None:
             text = f"{text}\n\n**This section failed: {failure}.**".strip()
         print(f"\n## {name}\n\n{text}", flush=True)
         print(f"{name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
-        if options.write and name not in FOR_MAINTAINERS:
+        if options.write and not read_part(results, name):
+            print(f"{results} has no part `<!-- begin {name} -->`, so this section is only printed", file=sys.stderr)
+        elif options.write:
             write_part(results, name, text)
             if not failure and name == "mounts":
                 write_part(REPOSITORY / "README.md", name, mount_rows(text))
