@@ -11,6 +11,8 @@ jobs:
     timeout-minutes: 350
     steps:
       - uses: actions/checkout@v4
-      # The gate installs what the searches need.
+      # The gate installs what these searches need. CONTRIBUTING.md has the needs of the others.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run
-      - run: sudo --preserve-env env "PATH=$PATH" .ci/long 3h
+      - run: >-
+          sudo --preserve-env env "PATH=$PATH" .ci/long 3h
+          s3 jobs restarts decoders crowd ageing cache-groups teams snapshots write-back simulation chaos
