@@ -223,17 +223,14 @@ fn start_logging(cli: &Cli) -> CommandResult {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
     // It reports its own errors with `eprintln!`, which panics if stderr fails too.
     let log = log.log_internal_errors(false);
-    match &cli.command {
-        CliCommand::Mount(args)
-            if args.serve_background
-                && let Some(dir) = args.cache_dir() =>
-        {
-            log.with_writer(Mutex::new(LogFile::new(dir))).init();
-        }
-        CliCommand::Agent(args) if let Some(path) = args.background_log() => {
-            log.with_writer(Mutex::new(LogFile::at(path.clone()))).init();
-        }
-        _ => log.with_writer(|| StderrLog).init(),
+    let file = match &cli.command {
+        CliCommand::Mount(args) if args.serve_background => args.cache_dir().map(LogFile::new),
+        CliCommand::Agent(args) => args.background_log().cloned().map(LogFile::at),
+        _ => None,
+    };
+    match file {
+        Some(file) => log.with_writer(Mutex::new(file)).init(),
+        None => log.with_writer(|| StderrLog).init(),
     }
     Ok(())
 }
