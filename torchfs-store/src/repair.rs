@@ -73,7 +73,7 @@ impl BackgroundWork {
         let (shard, from, index) = (next.shard(), next.from(), next.index);
         self.rate.admit_repair(next.stripe.shape.shard_len(index.into())).await;
         let stripe = Arc::new(next.stripe);
-        let bytes = self.stripes.read_shard(&stripe, index).await?;
+        let bytes = self.stripes.read_replacement(&stripe, index).await?;
         let checksums = block_checksums(&bytes);
         // Unknown if no node could take the shard when its file was written.
         let new_hash = stripe.hash(index.into()).is_none().then(|| ShardHash::of(&bytes));

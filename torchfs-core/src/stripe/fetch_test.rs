@@ -165,6 +165,23 @@ async fn damage_is_reported_once_and_reads_do_not_wait_for_it() {
     assert_eq!(rig.reported().await, [stripe.shard(0), stripe.shard(2)]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_is_being_replaced_is_reported_only_if_it_cannot_be_restored() {
+    for trouble in [Trouble::Flipped, Trouble::Lost] {
+        let rig = StripeRig::new(6);
+        let (stripe, content) = rig.write(Profile::DEFAULT, 500_000, 8).await;
+        rig.make(trouble, &stripe, 0);
+        let shard = rig.io.read_replacement(&stripe, 0).await.expect("is restored");
+        assert!(shard == content.slice(..stripe.shape.shard_len(0)));
+        assert_eq!(rig.reported().await, []);
+
+        (1..3).for_each(|index| rig.make(Trouble::Lost, &stripe, index));
+        assert_eq!(rig.io.read_replacement(&stripe, 0).await.expect_err("is lost").kind(), ErrorKind::DataLoss);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(rig.reported().await, [0, 1, 2].map(|index| stripe.shard(index)));
+    }
+}
+
 /// Nodes of earlier releases have no block hashes. Then the whole shard is read.
 #[tokio::test]
 async fn a_range_is_verified_without_block_hashes() {

@@ -44,7 +44,8 @@ pub(super) struct FailedShard {
 pub(super) struct DamageReporter {
     meta: MetaSession,
     relocated: Arc<RelocatedStripes>,
-    reported: Mutex<RecentMap<FailedShard, Instant, REMEMBERED>>,
+    /// Until when each shard is not looked up.
+    muted: Mutex<RecentMap<FailedShard, Instant, REMEMBERED>>,
     task: Mutex<Option<Task>>,
 }
 
@@ -56,7 +57,7 @@ struct Task {
 
 impl DamageReporter {
     pub(super) fn new(meta: MetaSession, relocated: Arc<RelocatedStripes>) -> Self {
-        DamageReporter { meta, relocated, reported: Mutex::default(), task: Mutex::new(None) }
+        DamageReporter { meta, relocated, muted: Mutex::default(), task: Mutex::new(None) }
     }
 
     /// Queues shards that were not reported recently. Must be called within a runtime.
@@ -68,12 +69,21 @@ impl DamageReporter {
         }
     }
 
+    /// Treats a shard as just reported.
+    pub(super) fn mute(&self, shard: FailedShard) {
+        self.muted.lock().insert(shard, Instant::now() + REPEAT_AFTER);
+    }
+
+    pub(super) fn unmute(&self, shard: FailedShard) {
+        self.muted.lock().insert(shard, Instant::now());
+    }
+
     fn is_new(&self, shard: FailedShard) -> bool {
-        let mut reported = self.reported.lock();
-        if reported.get(shard).is_some_and(|at| at.elapsed() < REPEAT_AFTER) {
+        let (mut muted, now) = (self.muted.lock(), Instant::now());
+        if muted.get(shard).is_some_and(|until| now < *until) {
             return false;
         }
-        reported.insert(shard, Instant::now());
+        muted.insert(shard, now + REPEAT_AFTER);
         true
     }
 

@@ -2,6 +2,7 @@
 
 use super::block_read::BlockRead;
 use super::fetch::check_range;
+use super::report::FailedShard;
 use super::{StripeIo, join, offload, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::ShardHash;
@@ -19,6 +20,22 @@ impl StripeIo {
     /// match its hash.
     pub async fn read_shard(&self, stripe: &Arc<Stripe>, index: u8) -> Result<Bytes> {
         self.read_shard_boxed(stripe, index).await
+    }
+
+    /// As [`StripeIo::read_shard`], for a node that replaces the shard. Damage of this shard is reported only if it cannot be
+    /// restored: reports are sent in the background, and a late one would mark the new copy as bad.
+    #[doc(hidden)]
+    pub async fn read_replacement(&self, stripe: &Arc<Stripe>, index: u8) -> Result<Bytes> {
+        if let (Some(reporter), Some(&node)) = (&self.shared.reporter, stripe.nodes.get(usize::from(index))) {
+            let old = FailedShard { shard: stripe.shard(index.into()), node, is_bad: true };
+            reporter.mute(old);
+            match self.read_shard(stripe, index).await {
+                // The second read reports it.
+                Err(error) if error.kind() == ErrorKind::DataLoss => reporter.unmute(old),
+                result => return result,
+            }
+        }
+        self.read_shard(stripe, index).await
     }
 
     fn read_shard_boxed<'a>(&'a self, stripe: &'a Arc<Stripe>, index: u8) -> BoxFuture<'a, Result<Bytes>> {
