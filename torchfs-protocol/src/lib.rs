@@ -18,6 +18,7 @@ mod address;
 pub mod backoff;
 #[cfg(feature = "runtime")]
 pub mod blocking;
+#[cfg(feature = "runtime")]
 #[doc(hidden)]
 pub mod buffer_pool;
 pub mod checksum;
