@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from html import escape
 
+from options import SYSTEMS
+
 # The label of a bar, and its cell of the table: a median, and its range if there is one.
 Bar = tuple[str, str]
-LOADERS = ("TorchFS, full shuffle", "TorchFS, window", "TorchFS, window, with TLS", "LitData", "webdataset")
+LOADERS = [SYSTEMS[name] for name in ("torchfs", "rust", "window", "tls", "litdata", "webdataset")]
 CHECKPOINTS = ("dcp.save", "dcp.load", "safetensors, save", "safetensors, load")
 PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT = 430, 190, 170, 22
 
