@@ -57,14 +57,14 @@ JOB_SECTIONS = {
 }
 SECTIONS = {
     **JOB_SECTIONS,
-    "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 1800),
+    "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 3600),
     "slow_cache": Section("a stream on a mount whose cache has a slow disk", 900),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
-    "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
-    "copies": Section("put, get and sync against cp", 150),
-    "gateway": Section("the S3 gateway against MinIO: small and large objects, and a listing", 900),
+    "epochs": Section("epochs that are larger than the cache, and epochs in memory", 600),
+    "copies": Section("put, get and sync against cp", 300),
+    "gateway": Section("the S3 gateway against MinIO: small and large objects, and a listing", 1800),
     "python": Section("the Python package without a mount against a mount", 300),
-    "links": Section("limited links against plain TCP", 660),
+    "links": Section("limited links against plain TCP", 1200),
     "groups": Section("many machines with and without a cache group", 1200),
     "dlio": Section("DLIO's shapes of ResNet-50, CosmoFlow and RetinaNet, against the local disk", 1800),
     "hits": Section("simulated hit rates of the policies", 90),
@@ -77,7 +77,7 @@ def arguments() -> argparse.Namespace:
     sections = "".join(f"  {name:13}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
-        description="Prints the tables of benches/README.md. All take about two hours; run nothing else meanwhile.",
+        description="Prints the tables of benches/README.md. All take two to three hours; run nothing else meanwhile.",
         epilog=f"sections:\n{sections}\n"
         "examples:\n"
         "  benches/run loaders --bytes 12000 --systems torchfs,litdata --runs 3\n"
