@@ -164,8 +164,8 @@ pub use cache_group::{CacheGroupOptions, CacheGroupStats};
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
     File, FileReader, FileSnapshot, FileWriter, LinkHandling, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin,
-    PublishCondition, PublishOptions, ReceiptState, RecordOrder, RecordRange, SnapshotDigest, SnapshotOptions,
-    StagedDirectory, Upload, UploadOptions, UploadWriter, WarmOrder, Warming, WriteBackStats,
+    PublishCondition, PublishOptions, RangeStreamOptions, ReceiptState, RecordOrder, RecordRange, SnapshotDigest,
+    SnapshotOptions, StagedDirectory, Upload, UploadOptions, UploadWriter, WarmOrder, Warming, WriteBackStats,
 };
 #[cfg(feature = "object-store")]
 pub use cluster_store::ClusterStore;

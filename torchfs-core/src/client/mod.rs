@@ -41,7 +41,7 @@ mod writing;
 pub use crate::namespace::{LockRelease, LockTable};
 #[doc(hidden)]
 pub use append_hold::AppendHold;
-pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot};
+pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot, RangeStreamOptions};
 pub use builder::ClientBuilder;
 #[doc(hidden)]
 pub use connection::Takeover;

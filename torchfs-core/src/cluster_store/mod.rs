@@ -3,7 +3,9 @@
 mod convert;
 mod multipart;
 
-use crate::client::{Client, ExistingFile, FileSnapshot, PublishCondition, PublishOptions, UploadOptions};
+use crate::client::{
+    Client, ExistingFile, FileSnapshot, PublishCondition, PublishOptions, RangeStreamOptions, UploadOptions,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::keys::directories::{clear_prefix, make_parents, prune};
@@ -229,17 +231,13 @@ impl ObjectStore for ClusterStore {
         let meta = meta_of(location.clone(), &object.attr, object.digests.as_ref());
         options.check_preconditions(&meta)?;
         let range = options.range.as_ref().map_or(Ok(0..meta.size), |range| within(range, meta.size)).at(location)?;
-        let batch = file.as_ref().map(|file| match options.range {
-            Some(_) => file.open_ranges(std::slice::from_ref(&range)),
-            None => file.open_batch(&[(0, u64::MAX)]),
-        });
-        // The open file keeps the content of a deleted key.
-        let parts = stream::unfold((batch, file), async |(mut batch, file)| {
-            Some((stream::iter(batch.as_mut()?.next_parts().await?), (batch, file)))
-        });
+        let fetching = RangeStreamOptions { is_exact: options.range.is_some(), window_bytes: None };
+        let parts = match file {
+            Some(file) => file.stream_range(range.clone(), fetching),
+            None => stream::empty().boxed(),
+        };
         let location = location.clone();
-        let payload =
-            GetResultPayload::Stream(parts.flatten().map(move |part| part.bytes.at(&location)).fuse().boxed());
+        let payload = GetResultPayload::Stream(parts.map(move |bytes| bytes.at(&location)).boxed());
         Ok(GetResult {
             payload,
             meta,

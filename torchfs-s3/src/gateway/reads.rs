@@ -26,7 +26,7 @@ use torchfs_core::keys::ATTEMPTS_MAX;
 use torchfs_core::keys::headers::STANDARD_NAMES;
 use torchfs_core::meta::Attr;
 use torchfs_core::settings::SHARD_BYTES_MAX;
-use torchfs_core::{BatchReader, FileSnapshot, Result, metrics};
+use torchfs_core::{FileSnapshot, RangeStreamOptions, Result, metrics};
 
 /// What a download waits for: half of it is fetched while the other half is sent.
 const RESERVED_BYTES_MIN: u64 = 512 << 10;
@@ -205,9 +205,9 @@ impl Gateway {
         // The part that is being sent has left the window.
         let bytes = reserved.bytes();
         let window_bytes = if bytes >= length { bytes + shard_bytes } else { bytes - shard_bytes.min(bytes / 2) };
-        let reader = file.open_batch(&[(range.start as i64, length)]).with_window_bytes(window_bytes);
+        let options = RangeStreamOptions { is_exact: false, window_bytes: Some(window_bytes) };
         let reserved = Arc::new(reserved);
-        Ok(stream::try_unfold((reader, file), next_part).map_ok(move |bytes| reserved.attach(bytes)).boxed())
+        Ok(file.stream_range(range, options).map_ok(move |bytes| reserved.attach(bytes)).boxed())
     }
 }
 
@@ -215,14 +215,4 @@ impl Gateway {
 pub(super) fn part_number(given: Option<u64>) -> S3Result<u64> {
     let number = given.filter(|number| (1..=PARTS_MAX as u64).contains(number));
     number.ok_or_else(|| S3Error::invalid(format!("partNumber must be 1 to {PARTS_MAX}")))
-}
-
-/// The open file keeps the content from being deleted meanwhile.
-type OpenDownload = (BatchReader, FileSnapshot);
-
-/// A batch of one range has one part at a time.
-async fn next_part((mut reader, file): OpenDownload) -> Result<Option<(Bytes, OpenDownload)>> {
-    file.check_access().await?;
-    let Some(part) = reader.next_parts().await.and_then(|mut parts| parts.pop()) else { return Ok(None) };
-    Ok(Some((part.bytes?, (reader, file))))
 }

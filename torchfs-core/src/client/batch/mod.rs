@@ -4,10 +4,12 @@
 //! Ranges come from prefetched records or the cache if they are there. Otherwise exactly their bytes are fetched.
 
 pub(super) mod file;
+mod range_stream;
 mod reader;
 mod resolver;
 pub(super) mod shared_pieces;
 
+pub use range_stream::RangeStreamOptions;
 pub use reader::{BatchPart, BatchReader};
 
 use super::files::bound::BoundVersion;
