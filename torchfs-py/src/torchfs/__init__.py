@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from torchfs.resumable import ResumableSampler as ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 # Names that need PyTorch, and their modules.
 _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "_orders.loaders"}
