@@ -49,6 +49,8 @@ class Cluster:
             name, addr = f"meta-{number + 1}", f"{self.host}:{7100 + number}"
             options = ["--id", number + 1, "--peers", peers, "--ec", "2+1"]
             self.spawn(name, "meta", "--listen", addr, "--data", self.directory / name, *options)
+        # A storage node without a certificate joins with the credentials that a metadata node writes at its start.
+        wait_until("the metadata nodes answer", lambda: any("stores" in status for status in self.json("status")))
         for number in range(self.stores):
             name = f"store-{number}"
             self.spawn(name, "store", "--listen", f"{self.host}:{7200 + number}", "--data", self.directory / name)
