@@ -155,7 +155,7 @@ def test_what_cannot_be_announced_is_told(data, tmp_path):
     with pytest.raises(TypeError, match="takes a DataLoader or its dataset, not a list: see announce_order"):
         announce(data.paths)
     with pytest.raises(TypeError, match="pass them as paths="):
-        announce(DataLoader(range(3)))
+        announce(DataLoader(range(3)), strict=True)
     with pytest.warns(RuntimeWarning, match="3 samples and 60 paths"):
         announce(DataLoader(range(3)), paths=data.paths)
     with pytest.warns(RuntimeWarning, match="not on a TorchFS mount") as warnings:

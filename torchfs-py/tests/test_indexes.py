@@ -21,7 +21,7 @@ from urls import new_directory, sent_requests
 import torchfs
 from torchfs import ResumableSampler
 from torchfs._client import tree_walk
-from torchfs._samplers.indexed import is_indexed
+from torchfs._datasets.inspection import inspect_dataset
 
 DIRECTORIES = ("", "a/", "a/x/", "a/x-y/", "a-b/", "a.b/", "b/", "b/__MACOSX/", "\u00e4/")
 NAMES = [f"{top}{start}{number}{end}" for top in DIRECTORIES for start in ("", "._", "z") for number in range(5) for end in
@@ -86,6 +86,10 @@ FILE_DATASETS = {
     "suffixes": lambda root: torchfs.file_dataset(f"{root}/files/a", suffixes=(".jpg", ".PNG")),
     "classes": lambda root: torchfs.ImageFolder(f"{root}/files", loader=content),
 }
+
+
+def is_indexed(dataset):
+    return inspect_dataset(dataset).is_indexed()
 
 
 def samples(dataset):

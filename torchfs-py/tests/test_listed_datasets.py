@@ -20,6 +20,7 @@ from urls import orders_named, sent_requests
 import torchfs
 from torchfs._client.handles import put
 from torchfs._datasets.fingerprints import fingerprint
+from torchfs._datasets.inspection import inspect_dataset
 from torchfs._orders.samples import SampleFiles
 from torchfs.files import name_files
 
@@ -96,11 +97,11 @@ def test_paths_are_a_list_that_counts_from_its_first_use(root):
     dataset = torchfs.file_dataset(root, suffixes=".PNG")
     wanted = sorted((name for name in NAMES[:14] if name != "a/notes.txt"), key=os.fsencode)
     assert list(dataset) == list(map(os.fsencode, wanted)) and dataset[-1] == dataset[torch.tensor(12)]
-    identity, other = fingerprint(dataset), copy.copy(dataset)
+    identity, other = fingerprint(inspect_dataset(dataset)), copy.copy(dataset)
     assert "paths" not in vars(dataset)
 
     assert type(dataset.paths) is list and json.loads(json.dumps(dataset.paths)) == [f"{root}/{name}" for name in wanted]
-    assert fingerprint(dataset) == identity
+    assert fingerprint(inspect_dataset(dataset)) == identity
     dataset.paths.reverse()
     del dataset.paths[2:]
     assert list(pickle.loads(pickle.dumps(dataset))) == dataset.__getitems__([0, 1]) == [other[-1], other[-2]]

@@ -58,5 +58,5 @@ def test_audio_and_rows_without_a_file(mount):
 def test_datasets_that_open_no_files_are_refused(folder, tmp_path):
     embedded = datasets.Dataset.from_dict({"image": [{"bytes": b"PNG", "path": "a.png"}]}).cast_column("image", datasets.Image())
     for dataset in (embedded, load(folder, tmp_path).with_format("torch", columns=["label"])):
-        with pytest.raises(TypeError, match="no column of media files"):
+        with pytest.raises(TypeError, match="rows of an Arrow table"):
             paths_of(dataset)

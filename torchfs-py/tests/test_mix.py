@@ -68,6 +68,8 @@ def test_other_ranks_go_on_with_the_same_order():
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_each_source_goes_on_at_its_place_with_other_weights_and_sources(tmp_path):
     seen, stages = [], [([A, B], [3, 1]), ([A, B], [0, 1]), ([C, B, A], [1, 1, 2]), ([C, B, A], [1, 1, 2]), ([A, C], [1, 1])]
+    # Sources that were left out return.
+    stages += [([C], [1]), ([B, A], [1, 1])]
     for number, (sources, weights) in enumerate(stages):
         sampler = mix(sources, weights, epoch_samples=1000 + number // 2)
         if number:
@@ -98,6 +100,24 @@ def test_an_epoch_that_has_ended_stays_so_with_a_further_source():
     second.load_state_dict(first.state_dict())
     second.set_epoch(1)
     assert sorted(seen + values(second, len(A) - len(seen))) == list(A)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("workers", [None, 0, 1], ids=["no loader", "loader", "worker"])
+@pytest.mark.parametrize("reads_extension", [True, False])
+def test_a_finished_run_is_extended_without_a_gap(reads_extension, workers):
+    def reader(sampler):
+        return sampler if workers is None else StatefulDataLoader(sampler.dataset, None, sampler=sampler, num_workers=workers)
+
+    first = reader(mix([A, B], [1, 0], shuffle=False, epoch_samples=10))
+    seen = list(first)
+    sampler = mix([A, B], [1, 0], shuffle=False, epoch_samples=15)
+    second = reader(sampler)
+    second.load_state_dict(first.state_dict())
+    if reads_extension:
+        seen += second
+    sampler.set_epoch(1)
+    assert [*seen, *second] == list(range(30 if reads_extension else 25))
 
 
 @pytest.mark.parametrize("weights", [[1], [0, 0], [-1, 2], [math.nan, 1], [math.inf, 1], ["1", 1], [None, 1], {1: 1, 2: 1}, 3])

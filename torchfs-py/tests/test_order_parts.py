@@ -38,7 +38,7 @@ def small_parts(monkeypatch):
 @pytest.fixture
 def growing(monkeypatch):
     """All orders grow as those on an index do: here from 4 samples to `PART`."""
-    monkeypatch.setattr("torchfs._orders.samples.is_indexed", lambda _: True)
+    monkeypatch.setattr("torchfs._datasets.tree.Leaf.is_indexed", lambda _: True)
     monkeypatch.setattr("torchfs._orders.samples._FIRST_PART_INDEXED", 4)
     monkeypatch.setattr("torchfs._orders.samples._PART_INDEXED", PART)
 

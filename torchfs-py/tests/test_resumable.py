@@ -8,11 +8,13 @@ import shutil
 from collections import Counter
 from itertools import chain, islice
 
+import numpy
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import torchfs
 from torchfs.resumable import ResumableSampler
@@ -142,6 +144,56 @@ def test_a_stateful_loader_goes_on_after_a_complete_epoch(workers, steps):
     resumed.set_epoch(1)
     sampler.set_epoch(1)
     assert flat(loader) == list(sampler)
+
+
+def test_a_loop_that_begins_before_the_loaded_epoch_is_reported():
+    sampler, loader = stateful(1, 0)
+    sampler.set_epoch(2)
+    next(iter(loader))
+    resumed, loader = stateful(1, 0, loader.state_dict())
+    assert resumed.epoch == 2
+    resumed.set_epoch(0)
+    with pytest.raises(ValueError, match="begin the loop at `sampler.epoch`"):
+        iter(loader)
+    resumed.load_state_dict(sampler.state_dict())
+    with pytest.warns(RuntimeWarning, match="discards the loaded position"):
+        resumed.set_epoch(0)
+
+
+@pytest.mark.filterwarnings("ignore:torchfs.*not announced, but")
+def test_an_order_that_is_drawn_ahead_gives_an_exact_state_or_an_error(train):
+    dataset = torchfs.file_dataset(train)
+    sampler = ResumableSampler(dataset)
+    whole = list(sampler)
+    state = {**sampler.state_dict(), "consumed": 7}
+    sampler.load_state_dict(state)
+    order = torchfs.announce_order(torchfs.ScheduledSampler(sampler, dataset), dataset)
+    assert list(islice(order, 3)) == whole[7:10] and sampler.state_dict()["consumed"] == 10
+
+    order = torchfs.announce_order(sampler, dataset)
+    sampler.load_state_dict(state)
+    with pytest.raises(RuntimeError, match="after the load"):
+        next(order)
+
+    next(iter(DataLoader(dataset, sampler=torchfs.announce_order(sampler, dataset), num_workers=1)))
+    with pytest.raises(RuntimeError, match="track"):
+        sampler.state_dict()
+
+    foreign = StatefulDistributedSampler(dataset, 1, 0)
+    with pytest.warns(RuntimeWarning, match="would move the state of StatefulDistributedSampler"):
+        next(torchfs.announce_order(foreign, dataset))
+    assert foreign.state_dict() == {"yielded": 1}
+
+
+@pytest.mark.parametrize("options", [{}, {"weights": [1]}], ids=str)
+def test_seed_and_epoch_may_be_integers_of_numpy(options):
+    sampler = ResumableSampler(range(9), seed=numpy.int64(3), **options)
+    sampler.set_epoch(numpy.int32(2))
+    order = iter(sampler)
+    next(order)
+    state = json.loads(json.dumps(sampler.state_dict()))
+    (resumed,) = samplers(9, 1, {**state, "epoch": numpy.int64(2)}, **options)
+    assert list(resumed) == list(order)
 
 
 def folder_of(root, names, content=b"ab"):

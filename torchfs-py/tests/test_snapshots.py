@@ -227,6 +227,24 @@ def test_a_state_fits_only_its_snapshot(source):
         assert list(other) == rest
 
 
+@pytest.mark.parametrize("form", ["plain", "mix", "mix of 0.5"])
+def test_unchanged_data_resumes_in_any_snapshot_on_request(form, source):
+    first, second = (torchfs.file_dataset(torchfs.snapshot(source, label).url) for label in ("v1", "v2"))
+    weights = None if form == "plain" else [1]
+    sampler = ResumableSampler(first, weights=weights)
+    order = iter(sampler)
+    next(order)
+    state = sampler.state_dict()
+    if form == "mix of 0.5":
+        del state["snapshot"]
+        state["mix"] = state["mix"].partition(', "absent"')[0] + "}"
+    with pytest.raises(ValueError, match="any_snapshot=True"):
+        ResumableSampler(second, weights=weights).load_state_dict(state)
+    resumed = ResumableSampler(second, weights=weights, any_snapshot=True)
+    resumed.load_state_dict(state)
+    assert list(resumed) == list(order)
+
+
 def test_the_ids_are_found_through_wrappers_in_one_request(source, monkeypatch):
     first, second = (torchfs.snapshot(source, label) for label in ("v1", "v2"))
     live, both = torchfs.file_dataset(source), ",".join(sorted([first.id, second.id]))

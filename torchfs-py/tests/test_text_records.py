@@ -107,7 +107,7 @@ def test_two_stars_match_any_number_of_directories(root):
 def test_a_source_without_files_is_named_and_can_be_left_out_of_an_order(url):
     files = torchfs.file_dataset(f"{url}/tokens")
     loader = DataLoader(torchfs.concat_dataset([files, datasets.Dataset.from_list(ROWS)]), None)
-    with pytest.raises(TypeError, match="source 1, a Dataset"):
+    with pytest.warns(RuntimeWarning, match="source 1, a Dataset"):
         torchfs.announce(loader)
     assert len(list(torchfs.announce(loader, paths=lambda index: list(files.paths[index : index + 1])))) == 62
 

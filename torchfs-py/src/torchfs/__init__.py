@@ -27,6 +27,7 @@ from torchfs._url_files.downloads import download
 from torchfs._url_files.uploads import upload
 
 __path__.extend(_old_names.__path__)
+_old_names.alias_pickled_modules()
 
 if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder

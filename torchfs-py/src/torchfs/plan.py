@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Dict, Iterator, List, Optional, Tuple
 from weakref import ReferenceType, ref
 
-from torchfs._datasets.file_orders import FileLines
+from torchfs._datasets.order_lines import FileLines
 from torchfs.mount import Mount
 
 # An expected order is dropped after other orders have been read instead this many times.

@@ -3,30 +3,40 @@
 from __future__ import annotations
 
 import os
-import sys
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from types import FrameType
+from contextlib import suppress
+from dataclasses import replace
+from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
+from torch.utils.data import get_worker_info
 from torch.utils.data.distributed import DistributedSampler
 
 from torchfs._client.frozen import SnapshotRoot
 from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
-from torchfs._datasets.fingerprints import fingerprint
+from torchfs._datasets.fingerprints import fingerprint, is_probed, needs_probes
+from torchfs._datasets.identity_map import IdentityMap
+from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.snapshot_ids import snapshot_ids
-from torchfs._samplers.mix import PLACES, Mix
+from torchfs._datasets.tree import Concatenation, Node
+from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, stateful_iterator
+from torchfs._samplers.lookahead import DRAWING, Deferred
+from torchfs._samplers.mix import PLACES, Mix, listed_weights, source_ids, sources_of
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
-from torchfs._samplers.probed_fingerprint import is_probed, needs_probes, probed_fingerprint
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import SHUFFLE_COMPUTED, SHUFFLE_STORED, loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
+from torchfs.notices import warn
 
 __all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
 
 # The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
+
+# By sampler: the iterator of the StatefulDataLoader whose workers read the present pass.
+_stateful_iterators: IdentityMap[weakref.ref[Any] | None] = IdentityMap()
 
 # `shuffle` in a state with a window. `torch.distributed.checkpoint.load` drops the keys that the loading sampler lacks.
 _SHUFFLE_IN_WINDOWS = 3
@@ -37,6 +47,12 @@ _SHUFFLE_OF_MIX = {True: 5, False: 6}
 
 # Up to this length, a full shuffle is that of DistributedSampler, which is stored.
 _STORED_SAMPLES_MAX = 1 << 21
+
+
+def _check_loads(sampler: ResumableSampler, loads: int) -> int:
+    if sampler._loads > loads:
+        raise RuntimeError("torchfs: this order was drawn before its sampler loaded a state: call announce_order after the load")
+    return loads
 
 
 class ResumableSampler(DistributedSampler):
@@ -62,9 +78,27 @@ class ResumableSampler(DistributedSampler):
         and a source repeats no sample before it has given all. The next epoch goes on where one ends. A state can be loaded
         with other weights, and with further or fewer sources: each goes on at its place.
     epoch_samples: what all ranks take of such a mix in an epoch. By default, the length of the dataset.
+        A larger number at a resume extends the saved epoch, even a finished one.
+    any_snapshot: accepts the state of another snapshot, for data that is unchanged. Fingerprints are still compared.
     """
 
-    _mix: Mix | None = None
+    # The position. `announce_order` draws ahead, and moves it only when it hands an item out.
+    _loads = Deferred(_check_loads)
+    epoch = Deferred()
+    _mix = Deferred()
+    _start = Deferred()
+    _resumes = Deferred()
+    _drawn = Deferred()
+    _received = Deferred()
+    _drawn_for_workers = Deferred(lambda _, was_drawn: was_drawn or called_for_workers())
+    _requested_epoch = Deferred()
+    # The finished epoch that a larger `epoch_samples` has extended.
+    _extended_epoch: int | None = None
+
+    _any_snapshot = False
+    _has_epoch_samples = False
+    # The tree to which the fingerprint and the windows refer. A sampler from an earlier release's pickle has this value.
+    _inspection = Inspection.DECLARED
     _identity: Mapping[str, int] = {}
     # The ids of the snapshots that the dataset reads.
     _snapshot = ""
@@ -91,22 +125,31 @@ class ResumableSampler(DistributedSampler):
         sample_bytes: int | str | None = None,
         weights: Iterable[float] | None = None,
         epoch_samples: int | None = None,
+        any_snapshot: bool = False,
     ) -> None:
         if num_replicas is None and rank is None and not (dist.is_available() and dist.is_initialized()):
             if int(os.environ.get("WORLD_SIZE", "1")) > 1:
                 raise ValueError("there are several ranks, but no process group yet: pass num_replicas= and rank=")
             num_replicas, rank = 1, 0
         super().__init__(dataset, num_replicas, rank, shuffle, seed, drop_last)
-        self.seed: int = seed
-        self.epoch: int = 0
+        self.seed: int = _plain(seed)
         self.pad = pad
         self._loaded_shuffle = None
+        self._loads = 0
+        self._any_snapshot = any_snapshot
+        self._has_epoch_samples = epoch_samples is not None
+        self._inspection = Inspection.FULL
+        tree = inspect_dataset(dataset)
         if weights is not None:
             if window is not None:
                 raise ValueError("weights= shuffles each source fully, so it does not go with window=")
             if epoch_samples is not None and not (hasattr(epoch_samples, "__index__") and 0 < epoch_samples <= PLACES):
                 raise ValueError(f"epoch_samples is a whole number from 1 to 2**48, not {epoch_samples!r}")
-            self._mix = Mix.of(dataset, weights, epoch_samples and int(epoch_samples))
+            weights = listed_weights(weights)
+            # A wrapper around a concatenation may be one source.
+            is_single = len(weights) == 1 and not isinstance(inspect_dataset(dataset, Inspection.DECLARED), Concatenation)
+            sources = sources_of(tree, len(dataset), is_single=is_single)
+            self._mix = Mix.of(sources, weights, epoch_samples and int(epoch_samples))
             self.num_samples = (self._length() + (0 if drop_last else self.num_replicas - 1)) // self.num_replicas
             self.total_size = self.num_samples * self.num_replicas
         elif epoch_samples is not None:
@@ -114,13 +157,13 @@ class ResumableSampler(DistributedSampler):
         if window is not None:
             if not shuffle:
                 raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
-            self._window_sizes = _window_sizes(dataset, window, sample_bytes)
+            self._window_sizes = _window_sizes(dataset, tree, window, sample_bytes)
         elif sample_bytes is not None:
             raise ValueError("sample_bytes= has no effect without window=")
-        self._identify()
-        self._snapshot_roots = snapshot_roots(dataset)
+        self._identify(tree)
+        self._snapshot_roots = snapshot_roots(tree)
         bind_loaders(dataset, self._snapshot_roots)
-        self._snapshot = "" if self._mix else snapshot_ids(dataset)
+        self._snapshot = self._mix.snapshots if self._mix else snapshot_ids(tree)
         if not pad and not drop_last:
             self.total_size = self._length()
             self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
@@ -131,13 +174,13 @@ class ResumableSampler(DistributedSampler):
         self._start_ranks: int = self.num_replicas
         # The samples of this pass and rank that the loader has drawn, and those that `track` has handed out.
         self._drawn = 0
-        self._received: int | None = None
+        self._received = None
         self._drawn_for_workers = False
         # The argument of `set_epoch` since the last pass began.
-        self._requested_epoch: int | None = None
+        self._requested_epoch = None
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
-        self.__dict__.update(attributes)
+        self.__dict__.update({"_loads": 0, **attributes})
         if self._identity.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
             self._identity, self._fixed_deal_epoch = {**self._identity, "shuffle": _SHUFFLE_IN_WINDOWS}, self.epoch
 
@@ -146,6 +189,12 @@ class ResumableSampler(DistributedSampler):
 
     def set_epoch(self, epoch: int) -> None:
         """Selects the epoch. A loaded position stays if it is in this epoch."""
+        epoch = _plain(epoch)
+        if self._resumes and epoch < self.epoch:
+            warn(f"set_epoch({epoch}) discards the loaded position in epoch {self.epoch}: to resume, begin at `sampler.epoch`")
+        if self._resumes and epoch > self.epoch == self._extended_epoch:
+            # The program does not read the extension, so the next epoch gets its samples.
+            self._mix = replace(self._mix, since=(self.epoch, self._length()))
         if epoch != self.epoch:
             self._move(epoch, 0)
         self._requested_epoch = epoch
@@ -172,26 +221,45 @@ class ResumableSampler(DistributedSampler):
 
         Raises RuntimeError if that is unknown, because a DataLoader with workers is used without `track`.
         """
-        if self._received is None and self._drawn_for_workers:
+        received = self._untracked_samples() if self._received is None else self._received
+        if received is None:
             raise RuntimeError(
                 "the workers of the DataLoader draw samples before they are used: "
                 "iterate over sampler.track(loader), or use a StatefulDataLoader and save its state"
             )
-        return self._state(self._drawn if self._received is None else self._received)
+        return self._state(received)
+
+    def _untracked_samples(self) -> int | None:
+        """The samples of this pass that the program has received without `track`, if that is known."""
+        if self._drawn_for_workers:
+            return None
+        reference = _stateful_iterators.get(self)
+        # A StatefulDataLoader takes a state with each batch that it draws, and keeps it until that batch arrives.
+        if reference is None or not self._drawn or stateful_iterator() is not None:
+            return self._drawn
+        if (iterator := reference()) is None:
+            return self._drawn if self._drawn == len(self._places()) else None
+        if iterator._rcvd_idx == iterator._send_idx:
+            return self._drawn
+        indices = iterator._index_sampler
+        batch_size = 1 if isinstance(indices, ResumableSampler) else getattr(indices, "batch_size", None)
+        return iterator._rcvd_idx * batch_size if batch_size else None
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next pass continue at `state`, which any rank of a job of any size may have saved.
 
         Raises ValueError if it is the state of other samples, of another order, or of another snapshot.
         """
+        state = {key: _plain(state[key]) for key in state}
         for key in ("seed", "epoch", "consumed"):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
         if self._mix or state.get("shuffle") in _SHUFFLE_OF_MIX.values():
             self._load_mix(state)
             return
-        self._check_snapshot(state.get("snapshot"))
-        self._check_identity(self._comparable(state))
+        self._check_snapshot(state)
+        inspection = next(self._fitting_inspections(state), None)
+        self._check_identity(_comparable(state, has_fitting_fingerprint=inspection is not None))
         if not 0 <= state["consumed"] <= len(self.dataset):
             raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
         if self._window_order:
@@ -199,10 +267,15 @@ class ResumableSampler(DistributedSampler):
                 raise ValueError(f"a state with a window has the positive number 'window_ranks', but this is {state!r}")
             if "shuffle" not in state:
                 raise ValueError(f"a state with a window names its order in 'shuffle', but this is {state!r}")
+            if inspection and inspection is not self._inspection:
+                # Windows depend on the tree, so the run keeps that of its state.
+                self._inspection = inspection
+                self._identify()
             self._start_ranks = state["window_ranks"]
             self._fixed_deal_epoch = state["epoch"] if state["shuffle"] == _SHUFFLE_WITH_FIXED_DEAL else None
         self._loaded_shuffle = state.get("shuffle", SHUFFLE_STORED)
         self.seed = state["seed"]
+        self._loads += 1
         self._move(state["epoch"], state["consumed"])
 
     def _load_mix(self, state: Mapping[str, Any]) -> None:
@@ -214,55 +287,98 @@ class ResumableSampler(DistributedSampler):
             saved = Mix.parse(state.get("mix"), state.get("samples"))
             if not 0 <= state["consumed"] <= saved.epoch_samples:
                 raise ValueError(f"it has consumed {state['consumed']} of {saved.epoch_samples} samples")
-            self._mix = self._mix.continuing(saved, state["seed"], state["epoch"], state["consumed"])
+            found = self._find_sources(saved, state)
         except ValueError as error:
             raise ValueError(f"the state does not fit this sampler: {error}") from None
         self.seed = state["seed"]
-        self._move(state["epoch"], self._mix.consumed_after(saved, state["consumed"]))
+        self._loads += 1
+
+        epoch = state["epoch"]
+        has_ended = state["consumed"] == saved.epoch_samples
+        # A further source makes the default epoch longer, which is no reason to return to a finished one.
+        consumed = self._length() if has_ended and not self._has_epoch_samples else min(state["consumed"], self._length())
+        counts = saved.counts(self.seed, saved.place(epoch, state["consumed"]))
+        self._mix = self._mix.continuing(saved, found, counts, (epoch, consumed))
+        self._extended_epoch = epoch if has_ended and consumed < self._length() else None
+        self._move(epoch, consumed)
+
+    def _find_sources(self, saved: Mix, state: Mapping[str, Any]) -> list[int | None]:
+        any_snapshot = self._any_snapshot or (saved.version != 0 and state.get("snapshot") is None)
+        ids = [source.id for source in self._mix.sources]
+        if saved.version:
+            return saved.find_sources(ids, any_snapshot=any_snapshot)
+        for inspection in (Inspection.DECLARED, Inspection.EVALUATED):
+            sources = sources_of(inspect_dataset(self.dataset, inspection), len(self.dataset), is_single=len(ids) == 1)
+            if len(sources) == len(ids):
+                with suppress(ValueError):
+                    return saved.find_sources(source_ids(sources), any_snapshot=any_snapshot)
+        return saved.find_sources(ids, any_snapshot=any_snapshot)
+
+    def _expect_state(self, loader_state: Any) -> None:
+        """Takes the epoch from the state of a StatefulDataLoader, which applies the rest only when it starts."""
+        if not isinstance(loader_state, Mapping):
+            return
+        if "consumed" in loader_state and "epoch" in loader_state:
+            # A program may have selected a later epoch already.
+            if self._requested_epoch is None or self._requested_epoch < loader_state["epoch"]:
+                self._move(_plain(loader_state["epoch"]), 0)
+                self._requested_epoch = None
+            return
+        for key in ("_snapshot", "_main_snapshot", "_sampler_iter_state", "sampler_iter_state"):
+            self._expect_state(loader_state.get(key))
 
     def _length(self) -> int:
         """The samples of an epoch."""
         return self._mix.epoch_samples if self._mix else len(self.dataset)
 
-    def _identify(self) -> None:
+    def _identify(self, tree: Node | None = None) -> None:
         if self._mix:
             # Each source has its own fingerprint.
             self._identity = {"samples": self._length(), "shuffle": _SHUFFLE_OF_MIX[bool(self.shuffle)], "fingerprint": 0}
             return
         shuffle = _SHUFFLE_IN_WINDOWS if self._window_sizes else int(bool(self.shuffle))
-        number = (probed_fingerprint if needs_probes(self.dataset) else fingerprint)(self.dataset)
+        tree = inspect_dataset(self.dataset, self._inspection) if tree is None else tree
+        number = fingerprint(tree, probed=needs_probes(tree))
         self._identity = {"samples": len(self.dataset), "shuffle": shuffle, "fingerprint": number}
         if self._window_sizes:
-            self._window_order = WindowOrder(self.dataset, self._window_sizes["window"], self._window_sizes["sample_bytes"])
+            sizes = self._window_sizes
+            self._window_order = WindowOrder(tree, len(self.dataset), sizes["window"], sizes["sample_bytes"])
 
-    def _check_snapshot(self, saved: str | None) -> None:
+    def _fitting_inspections(self, state: Mapping[str, Any]) -> Iterator[Inspection]:
+        """Those that give the saved fingerprint. Earlier releases saw through no wrapper, and ran properties."""
+        saved = state.get("fingerprint")
+        if saved is None or state.get("samples") not in (None, len(self.dataset)):
+            return
+        if saved == self._identity.get("fingerprint"):
+            yield self._inspection
+        else:
+            # The program may have changed the dataset since it made the sampler.
+            self._identify()
+        for inspection in (Inspection.DECLARED, Inspection.FULL, Inspection.EVALUATED):
+            # Only one of the two datasets may have an index.
+            if saved == fingerprint(inspect_dataset(self.dataset, inspection), probed=is_probed(saved)):
+                yield inspection
+
+    def _check_snapshot(self, state: Mapping[str, Any]) -> None:
         """States of live data and of earlier releases name none."""
-        if saved is None:
+        saved = state.get("snapshot")
+        if saved is None or self._any_snapshot:
             return
         # Another snapshot may have got the path since the sampler was made.
-        self._snapshot = snapshot_ids(self.dataset)
-        if saved != self._snapshot:
+        self._snapshot = snapshot_ids(inspect_dataset(self.dataset))
+        if saved == self._snapshot:
+            return
+        # An earlier release may have found other parts of the dataset, but no other snapshot for the same part.
+        saved_ids = set(str(saved).split(","))
+        present_ids = set(self._snapshot.split(",")) - {""}
+        earlier = (snapshot_ids(inspect_dataset(self.dataset, each)) for each in self._fitting_inspections(state))
+        if not ((saved_ids < present_ids or present_ids < saved_ids) and saved in earlier):
             present = f"the snapshot {self._snapshot}" if self._snapshot else "no known snapshot"
             raise ValueError(
                 f"the state does not fit this sampler: it is of the snapshot {saved}, and the dataset is in {present}. "
-                "To keep the position anyway, delete 'snapshot' from the state. "
+                "If the data is unchanged, pass any_snapshot=True to the sampler, or delete 'snapshot' from the state. "
                 "To begin a new epoch, call set_epoch and load no state"
             )
-
-    def _comparable(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """`state` as this sampler would have saved it, where the two may differ for the same samples."""
-        comparable = dict(state)
-        if state.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
-            comparable["shuffle"] = _SHUFFLE_IN_WINDOWS
-        elif state.get("shuffle") == SHUFFLE_COMPUTED:
-            comparable["shuffle"] = SHUFFLE_STORED
-        # Only one of the two datasets may have an index.
-        saved = state.get("fingerprint")
-        if saved is not None and state.get("samples") in (None, len(self.dataset)):
-            is_other_kind = is_probed(saved) != is_probed(self._identity.get("fingerprint"))
-            if is_other_kind and saved == (probed_fingerprint if is_probed(saved) else fingerprint)(self.dataset):
-                del comparable["fingerprint"]
-        return comparable
 
     def _check_identity(self, state: Mapping[str, int]) -> None:
         """States of earlier releases have none of these keys."""
@@ -282,6 +398,7 @@ class ResumableSampler(DistributedSampler):
             reason = "it was saved with " + known.get(state["shuffle"], unknown)
         elif state.get("fingerprint", own["fingerprint"]) != own["fingerprint"]:
             reason = "the dataset has other samples now, or has them in another order"
+            reason += ". To keep the position anyway, delete 'fingerprint' from the state"
         elif not window_fits:
             sizes = state.get("sample_bytes"), self._window_sizes.get("sample_bytes")
             reason = f"its samples had a mean of {sizes[0]} bytes, not {sizes[1]}. To resume it, pass sample_bytes={sizes[0]}"
@@ -321,7 +438,7 @@ class ResumableSampler(DistributedSampler):
             state.update(self._window_sizes, window_ranks=self._start_ranks if is_first_window else self.num_replicas)
             if self.epoch == self._fixed_deal_epoch:
                 state["shuffle"] = _SHUFFLE_WITH_FIXED_DEAL
-        return self._loadable(state)
+        return self._loadable({key: _plain(value) for key, value in state.items()})
 
     def _loadable(self, state: dict[str, Any]) -> dict[str, Any]:
         """No state of a release without windows fits a sampler with a window or weights, but one of live data does."""
@@ -331,10 +448,16 @@ class ResumableSampler(DistributedSampler):
         """Begins a pass, and returns the samples of this rank."""
         # A spawned process has a copy of the dataset.
         bind_loaders(self.dataset, self._snapshot_roots)
+        # For `_check_loads`, which runs first when the sample is handed out.
+        self._loads = self._loads
         self._move(self.epoch, self._start if self._resumes else 0)
         self._resumes, self._requested_epoch = False, None
-        self._drawn_for_workers = _called_for_workers()
-        _check_in_order(_stateful_loader_is_in_order())
+        self._drawn_for_workers = called_for_workers()
+        iterator = stateful_iterator()
+        _check_in_order(getattr(iterator, "_in_order", True))
+        # The sampler of an iterable dataset runs in the worker, which has inherited the stack.
+        has_workers = getattr(iterator, "_num_workers", 0) and get_worker_info() is None
+        _stateful_iterators[self] = weakref.ref(iterator) if has_workers else None
         if self._window_order:
             if not self._is_identified():
                 self._identify()
@@ -378,7 +501,11 @@ class _SamplerPass:
         if self._samples is None:
             self._samples = self._sampler._begin()
         sample = next(self._samples)
-        self._sampler._drawn += 1
+        if DRAWING:
+            self._sampler._drawn += 1
+        else:
+            # The descriptor would triple the time of a sample.
+            self._sampler.__dict__["_drawn"] += 1
         return sample
 
     def state_dict(self) -> dict[str, Any]:
@@ -393,7 +520,15 @@ class _SamplerPass:
         # The loader applies its state only now. The program may have gone on to a later epoch since it loaded it.
         if requested is not None and requested > sampler.epoch:
             sampler.set_epoch(requested)
+        elif requested is not None and requested < sampler.epoch:
+            raise ValueError(
+                f"the state of the loader is in epoch {sampler.epoch}, so set_epoch({requested}) would repeat samples: "
+                "after load_state_dict, begin the loop at `sampler.epoch`"
+            )
         self._samples = sampler._begin()
+        if loads_finished_pass() and sampler.epoch in (requested, sampler._extended_epoch):
+            # Otherwise the next iterator would repeat the epoch.
+            sampler._resumes = sampler._start > 0
 
 
 def is_resumable(loader: Any) -> bool:
@@ -428,18 +563,49 @@ def resume_lightning(trainer: Any) -> None:
     progress.completed = done - incomplete
     if sampler.epoch != epoch:
         # The checkpoint is from the end of an epoch, and Lightning has started the loader before it sets the next one.
+        sampler._resumes = sampler.epoch == sampler._extended_epoch
         sampler.set_epoch(epoch)
         iter(loop._data_fetcher)
 
 
-def _window_sizes(dataset: Any, window: int | str, sample_bytes: int | str | None) -> dict[str, int]:
+def _plain(value: Any) -> Any:
+    """Converts an integer of NumPy, which JSON and `torch.load` refuse."""
+    return int(value) if isinstance(value, Integral) else value
+
+
+def _comparable(state: Mapping[str, Any], *, has_fitting_fingerprint: bool) -> dict[str, Any]:
+    """`state` as a new sampler would have saved it, where the two may differ for the same samples."""
+    comparable = dict(state)
+    if state.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
+        comparable["shuffle"] = _SHUFFLE_IN_WINDOWS
+    elif state.get("shuffle") == SHUFFLE_COMPUTED:
+        comparable["shuffle"] = SHUFFLE_STORED
+    if has_fitting_fingerprint:
+        del comparable["fingerprint"]
+    return comparable
+
+
+def _mean_bytes(dataset: Any, tree: Node) -> int:
+    """Declared paths come first, because saved states have their mean."""
+    with suppress(TypeError, FileNotFoundError):
+        return mean_sample_bytes(inspect_dataset(dataset, Inspection.DECLARED), len(dataset))
+    with suppress(TypeError):
+        return mean_sample_bytes(tree, len(dataset))
+    return mean_sample_bytes(inspect_dataset(dataset, Inspection.EVALUATED), len(dataset))
+
+
+def _window_sizes(dataset: Any, tree: Node, window: int | str, sample_bytes: int | str | None) -> dict[str, int]:
     window_bytes = size_in_bytes("window", window)
-    if has_near_copies(dataset):
-        raise ValueError(
+    if has_near_copies(tree):
+        overlap = (
             "neighbouring records overlap by more than half, so a window would repeat the same bytes: "
             "use a longer stride, or window=None"
         )
-    mean = mean_sample_bytes(dataset) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
+        if has_near_copies(inspect_dataset(dataset, Inspection.DECLARED)):
+            raise ValueError(overlap)
+        # What a wrapper reads is a guess, and earlier releases accepted it.
+        warn(overlap)
+    mean = _mean_bytes(dataset, tree) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
     if window_bytes < RUNS_MIN * mean:
         estimate = " (an estimate of their mean, which sample_bytes= replaces)" if sample_bytes is None else ""
         raise ValueError(
@@ -452,21 +618,3 @@ def _window_sizes(dataset: Any, window: int | str, sample_bytes: int | str | Non
 def _check_in_order(in_order: bool) -> None:
     if not in_order:
         raise ValueError("with in_order=False, the batches so far are not the first of the epoch, so no state can resume it")
-
-
-def _stateful_loader_is_in_order() -> bool:
-    """`in_order` of the StatefulDataLoader that is calling, if one is. It saves the state without `track`."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and not frame.f_globals.get("__name__", "").endswith(".stateful_dataloader.stateful_dataloader"):
-        frame = frame.f_back
-    return frame is None or getattr(frame.f_locals.get("self"), "_in_order", True)
-
-
-def _called_for_workers() -> bool:
-    """Whether a plain DataLoader with workers is drawing. A sampler has no other way to learn about its loader."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_code.co_name == "_try_put_index":
-            return frame.f_globals.get("__name__") == "torch.utils.data.dataloader"
-        frame = frame.f_back
-    return False

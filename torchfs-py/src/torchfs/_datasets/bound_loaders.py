@@ -9,22 +9,20 @@ from collections.abc import Iterable, Iterator
 from functools import cache, wraps
 from typing import Any
 
-from torchfs._client.agent import Agent, agent_for
+from torchfs._client.agent import agent_for
 from torchfs._client.frozen import SnapshotRoot, reading
 from torchfs._datasets.identity_map import IdentityMap
-from torchfs._datasets.listed_files import ListsFiles
-from torchfs._datasets.record_orders import _records_of
-from torchfs._datasets.snapshot_ids import _directories
-from torchfs.files import _is_concatenated, _is_subset
+from torchfs._datasets.snapshot_ids import leaf_directories
+from torchfs._datasets.tree import Leaf, Node
 from torchfs.notices import warn
 
 _roots: IdentityMap[list[SnapshotRoot]] = IdentityMap()
 
 
-def snapshot_roots(dataset: Any) -> list[SnapshotRoot]:
-    """The snapshots that a dataset or a list of paths reads without checking them itself. It fails no training."""
+def snapshot_roots(tree: Node) -> list[SnapshotRoot]:
+    """The snapshots that a dataset reads without checking them itself. It fails no training."""
     try:
-        return list(dict.fromkeys(_unchecked_roots(dataset)))
+        return list(dict.fromkeys(_unchecked_roots(tree)))
     except OSError as error:
         warn(f"if the dataset is in a snapshot, its replacement goes unnoticed: {error}")
         return []
@@ -37,24 +35,12 @@ def bind_loaders(dataset: Any, roots: Iterable[SnapshotRoot]) -> None:
         _install()
 
 
-def _unchecked_roots(dataset: Any) -> Iterator[SnapshotRoot]:
-    if _records_of(dataset) is not None:
-        return
-    if _is_subset(dataset):
-        yield from _unchecked_roots(dataset.dataset)
-    elif _is_concatenated(dataset):
-        for part in dataset.datasets:
-            yield from _unchecked_roots(part)
-    elif isinstance(dataset, ListsFiles):
-        # A ConcatDataset calls the `__getitem__` of a subclass directly.
-        if not type(dataset).__getitem__.__module__.startswith("torchfs."):
-            yield from dataset._snapshot_roots
-    else:
-        yield from filter(None, (_root_at(agent, directory) for agent, directory in _directories(dataset)))
-
-
-def _root_at(agent: Agent | None, directory: str) -> SnapshotRoot | None:
-    return SnapshotRoot.find(agent or agent_for(), directory or ".")
+def _unchecked_roots(tree: Node) -> Iterator[SnapshotRoot]:
+    for leaf in (node for node in tree.walk() if isinstance(node, Leaf)):
+        if leaf.unchecked_roots is not None:
+            yield from leaf.unchecked_roots
+        else:
+            yield from filter(None, (SnapshotRoot.find(leaf.agent or agent_for(), it or ".") for it in leaf_directories(leaf)))
 
 
 @cache

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from torchfs._client.agent import agent_for
 from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.holdings import Holdings
+from torchfs._datasets.tree import spread
 
 _PROBES = 5
 _LOOKUPS_MAX, _EDITS_MAX = 4000, 6
@@ -96,7 +97,7 @@ class FileSearch:
         return self._found.get(path, ("", 0))
 
     def _among(self, column: Sequence[Any], kinds: Any) -> Iterator[FileColumn]:
-        probes = sorted({step * (len(column) - 1) // (_PROBES - 1) for step in range(_PROBES)})
+        probes = spread(len(column), _PROBES)
         for table in (None, *self._holdings.tables):
             fields = (field for index in probes for field in islice(_fields(_entry(column, table, index), ()), _FIELDS_MAX))
             for field in dict.fromkeys(fields):

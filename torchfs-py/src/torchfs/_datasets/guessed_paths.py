@@ -1,4 +1,4 @@
-"""`described`: the files of a dataset that does not tell them.
+"""`guess`: the files of a dataset that does not declare them.
 
 The rule: sample n reads what entry n leads to, in each column and each inner dataset of the same length that its `__getitem__`
 uses. It is a guess, which the reads then confirm (`_orders/read_check.py`).
@@ -6,121 +6,109 @@ uses. It is a guess, which the reads then confirm (`_orders/read_check.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from itertools import chain, repeat
+import os
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
 from numbers import Integral
-from operator import is_
 from typing import Any
 
-from torchfs._datasets.file_columns import FileSearch
+from torchfs._datasets.column_views import LazySequence
+from torchfs._datasets.file_columns import FileColumn, FileSearch
 from torchfs._datasets.holdings import Holdings
-from torchfs._datasets.record_orders import _records_of, record_indexes
-from torchfs._datasets.sample_paths import Rows, all_rows, told_rows
-from torchfs.files import _is_concatenated, _is_subset, _listed_files, first_path
+from torchfs._datasets.tree import Leaf, Node, Row, Selection, entry_path
 
 # Samples that share a larger file read small parts of it, and prefetching would fetch all of it for each.
 _SHARED_BYTES_MAX = 16 << 20
 
-_WRAPPERS_MAX = 8
+# So many entries tell labels from indices, before a whole column is read.
+_HEAD_ENTRIES = 1000
 
 
-@dataclass(eq=False)
-class _Subset:
-    dataset: Any
-    indices: Sequence[int]
+def guess(declared: Leaf, count: int, holdings: Holdings, inner: Iterable[Node], *, has_paths: bool) -> Node:
+    """The tree of a dataset with `count` samples. `inner` has the trees of the datasets that it holds."""
+    search = FileSearch(holdings)
+    first = _first_file(declared) if len(declared) == count and not declared.obstacle else None
+    is_declared = first is not None and search.look_up(first)[0] == "file"
+    if is_declared and (has_paths or all(each(0) == [first] for each in search.columns(count))):
+        return declared
 
-    def __len__(self) -> int:
-        return len(self.indices)
+    held = [tree for tree in inner if len(tree) and any(map(_has_files, tree.walk()))]
+    other_lengths = {*map(len, holdings.columns), *map(len, held)} - {0, count}
+    for length in (count, *sorted(other_lengths, reverse=True)):
+        if length != count and not _may_select(holdings, count, length):
+            continue
+        parts = [tree for tree in held if len(tree) == length]
+        columns = search.columns(length)
+        if not parts and not columns:
+            continue
+        is_wrapper = len(parts) == 1 and not columns
+        indices = _selection(holdings, count, length) if is_wrapper or length != count else None
+        if indices is None and length != count:
+            continue
 
-
-@dataclass(eq=False)
-class _Concatenation:
-    datasets: list[Any]
-    cumulative_sizes: Sequence[int]
-
-    def __len__(self) -> int:
-        return self.cumulative_sizes[-1]
-
-
-def described(dataset: Any, depth: int = 0) -> Any:
-    """A dataset with the same files that tells them. It is `dataset` itself if that does, or if the rule finds none."""
-    if _records_of(dataset) is not None or _listed_files(dataset) is not None:
-        return dataset
-    if _is_subset(dataset):
-        whole = described(dataset.dataset, depth)
-        return dataset if whole is dataset.dataset else _Subset(whole, dataset.indices)
-    if _is_concatenated(dataset):
-        parts = [described(each, depth) for each in dataset.datasets]
-        return dataset if all(map(is_, parts, dataset.datasets)) else _Concatenation(parts, dataset.cumulative_sizes)
-    if depth < _WRAPPERS_MAX and hasattr(dataset, "__dict__") and _length(dataset):
-        # The attributes may hold anything. The caller reports a dataset without files.
-        with suppress(AttributeError, LookupError, NotImplementedError, TypeError, ValueError):
-            return _guess(dataset, depth) or dataset
-    return dataset
-
-
-def _guess(dataset: Any, depth: int) -> Any:
-    holdings, count = Holdings(dataset), len(dataset)
-    search, told = FileSearch(holdings), _first_told(dataset)
-    is_told = told is not None and search.look_up(told)[0] == "file"
-    if is_told and (hasattr(dataset, "paths") or all(each(0) == [told] for each in search.columns(count))):
-        return None
-    inner = [each for each in (described(other, depth + 1) for other in holdings.datasets) if _tells(each)]
-    for length, indices in chain([(count, None)], _selections(holdings, count)):
-        parts, columns = [each for each in inner if len(each) == length], search.columns(length)
-        if len(parts) == 1 and not columns:
-            indices = indices or next((list(each) for each in holdings.columns if _is_permutation(each, count)), None)
-            return parts[0] if indices is None else _Subset(parts[0], indices)
-        getters: list[Any] = [*(all_rows(part).__getitem__ for part in parts), *columns]
-        if getters:
-            chosen = range(count) if indices is None else indices
-            rows = Rows(tuple(dict.fromkeys(path for files in getters for path in files(index))) for index in chosen)
-            return None if _share_large_files(rows, search) else rows
-    return None
+        whole = parts[0] if is_wrapper else _combined(declared, length, parts, columns)
+        if not is_wrapper and isinstance(whole, Leaf) and not whole.obstacle and _shares_large_files(whole, count, search):
+            if is_declared:
+                return declared
+            whole.obstacle = (
+                f"the samples of {declared.class_name} share large files, and prefetching would fetch a whole file for each. "
+                "By URL, pass their byte ranges as paths=. On a mount, remove `announce`"
+            )
+        return whole if indices is None else Selection(whole, indices)
+    return replace(declared, held=held)
 
 
-def _first_told(dataset: Any) -> str | None:
-    lists = (getattr(dataset, name, None) for name in ("paths", "samples", "imgs"))
-    if len(next((each for each in lists if isinstance(each, (list, tuple))), dataset)) != len(dataset):
-        return None
-    try:
-        rows = told_rows(dataset)
-        first = first_path(dataset) if rows is None else next(chain.from_iterable(rows), None)
-    except TypeError:
-        return None
-    return first[0] if isinstance(first, tuple) else first
+def _first_file(leaf: Leaf) -> str | None:
+    files = (entry_path(file) for index in range(len(leaf)) for file in leaf.rows([index])[0])
+    return next((file for file in files if file != os.devnull), None)
 
 
-def _tells(dataset: Any) -> bool:
-    return bool(_length(dataset)) and bool(_listed_files(dataset) or record_indexes(dataset) or _first_told(dataset))
+def _has_files(node: Node) -> bool:
+    return isinstance(node, Leaf) and (not node.obstacle or node.read_rows is not None)
 
 
-def _length(dataset: Any) -> int:
-    try:
-        return len(dataset)
-    except (NotImplementedError, OverflowError, TypeError):
-        return 0
+def _combined(declared: Leaf, length: int, parts: list[Node], columns: list[FileColumn]) -> Leaf:
+    known = [part for part in parts if all(map(_has_files, part.leaves()))]
+    if not known and not columns:
+        return replace(declared, held=parts)
+
+    def read_rows(indices: Sequence[int]) -> list[Row]:
+        sources: list[Iterable[Any]] = [*(part.rows(indices) for part in known), *(map(each, indices) for each in columns)]
+        return [tuple(dict.fromkeys(chain.from_iterable(files))) for files in zip(*sources)]
+
+    entries = declared.entries if len(declared) == length else None
+    return replace(declared, length=length, entries=entries, read_rows=read_rows, held=parts, obstacle=None)
 
 
-def _is_permutation(column: Sequence[Any], count: int) -> bool:
-    return len(column) == count and isinstance(column[0], Integral) and set(column) == set(range(count))
+def _number_columns(holdings: Holdings) -> list[Sequence[int]]:
+    return [column for column in holdings.columns if len(column) and isinstance(column[0], Integral)]
 
 
-def _selections(holdings: Holdings, count: int) -> Iterator[tuple[int, list[int]]]:
-    """The ways to choose among entries of another number: by the ends of clips, by a column of indices, or in rounds."""
-    lengths = sorted({*map(len, holdings.columns), *map(_length, holdings.datasets)} - {count})
-    for column in (each for each in holdings.columns if len(each) and isinstance(each[0], Integral)):
-        if column[-1] == count and len(column) < count:
-            sizes = (end - start for start, end in zip([0, *column], column))
-            yield len(column), list(chain.from_iterable(map(repeat, range(len(column)), sizes)))
-        elif len(column) == count == len(set(column)):
-            yield from ((length, list(map(int, column))) for length in lengths if 0 <= min(column) <= max(column) < length)
-    if holdings.has_modulo:
-        yield from ((length, [at % length for at in range(count)]) for length in reversed(lengths) if 1 < length < count)
+def _may_select(holdings: Holdings, count: int, length: int) -> bool:
+    """A quick test for `_selection`, which saves looking for files."""
+    return (holdings.has_modulo and 1 < length < count) or any(count in (len(it), it[-1]) for it in _number_columns(holdings))
 
 
-def _share_large_files(rows: Rows, search: FileSearch) -> bool:
-    large = {at for at, path in enumerate(rows[0]) if isinstance(path, str) and search.look_up(path)[1] > _SHARED_BYTES_MAX}
-    return any(2 * len({row[at : at + 1] for row in rows}) < len(rows) for at in large)
+def _selection(holdings: Holdings, count: int, length: int) -> Sequence[int] | None:
+    """How `count` samples choose among `length` entries: by the ends of clips, by a column of indices, or in rounds."""
+    for column in _number_columns(holdings):
+        if len(column) == length < count and column[-1] == count:
+            return LazySequence(count, partial(bisect_right, list(column)))
+        if len(column) == count and _are_indices(list(islice(column, _HEAD_ENTRIES)), length) and _are_indices(column, length):
+            return column if isinstance(column, range) else list(map(int, column))
+    return LazySequence(count, length.__rmod__) if holdings.has_modulo and 1 < length < count else None
+
+
+def _are_indices(column: Sequence[int], length: int) -> bool:
+    if isinstance(column, range):
+        return column[0] in range(length) and column[-1] in range(length)
+    return len(set(column)) == len(column) and 0 <= min(column) <= max(column) < length
+
+
+def _shares_large_files(leaf: Leaf, count: int, search: FileSearch) -> bool:
+    (first,) = leaf.rows([0])
+    large = [at for at, path in enumerate(first) if isinstance(path, str) and search.look_up(path)[1] > _SHARED_BYTES_MAX]
+    return any(2 * len({row[at : at + 1] for row in leaf.all_rows}) < count for at in large)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dis
 import os
-from collections.abc import Iterator, Sequence
-from inspect import unwrap
-from types import CodeType, FunctionType, ModuleType
+from collections.abc import Sequence
+from inspect import getattr_static, unwrap
+from types import ModuleType
 from typing import Any
 
+from torchfs._datasets.attributes import codes_in, function_of, stored
+from torchfs._datasets.column_views import arrow_dataset_columns, columns_of, is_arrow_dataset, is_table
 from torchfs.notices import package_of
 
 # Helpers of a dataset are followed this deep, such as its index of annotations.
@@ -38,21 +40,21 @@ class Holdings:
         self.datasets: list[Any] = []
         self.has_modulo = self.has_replace = False
         self._seen = {id(dataset): dataset}
-        self._add_object(dataset, ["__getitem__", "__getitems__"], 0)
+        if is_arrow_dataset(dataset):
+            self.columns = arrow_dataset_columns(dataset)
+        else:
+            computed = ["paths"] if function_of(getattr_static(dataset, "paths", None)) else []
+            self._add_object(dataset, ["__getitem__", "__getitems__", *computed], 0)
 
     def _add_object(self, holder: Any, used: list[str], depth: int) -> None:
-        names, values = list(used), []
+        names = list(used)
         for name in names:
             for kind in type(holder).__mro__:
-                member = vars(kind).get(name)
-                member = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-                if isinstance(member, FunctionType):
-                    self._add_function(unwrap(member), names)
-                elif name not in vars(holder):
-                    values.append(member)
-            values.append(vars(holder).get(name))
-        for value in values:
-            self._add(value, names, depth + 1)
+                function = function_of(vars(kind).get(name))
+                if function and not (depth and package_of(kind.__module__) == "torchfs"):
+                    self._add_function(unwrap(function), names)
+        for name in names:
+            self._add(stored(holder, name), holder, names, depth + 1)
 
     def _add_function(self, function: Any, names: list[str]) -> None:
         for code in codes_in(function.__code__):
@@ -62,48 +64,25 @@ class Holdings:
             values = (*code.co_consts, *map(function.__globals__.get, code.co_names))
             self.words.update(dict.fromkeys(os.fsdecode(each) for each in values if isinstance(each, (str, os.PathLike))))
 
-    def _add(self, value: Any, names: list[str], depth: int) -> None:
+    def _add(self, value: Any, holder: Any, names: list[str], depth: int) -> None:
         if depth > _DEPTH_MAX or id(value) in self._seen or callable(value) or isinstance(value, ModuleType):
             return
         self._seen[id(value)] = value
         if isinstance(value, (str, os.PathLike)):
             self.words[os.fsdecode(value)] = None
         elif isinstance(value, (list, tuple, range, dict)):
-            self._add_container(value, names, depth)
-        elif package_of(type(value).__module__) in ("numpy", "pandas", "polars", "pyarrow") or type(value).__name__ == "Tensor":
-            self.columns.extend(_columns_of(_by_label(value) if _BY_POSITION.isdisjoint(names) else value))
-        elif hasattr(value, "__dict__"):
+            self._add_container(value, holder, names, depth)
+        elif is_table(value):
+            self.columns.extend(columns_of(value, by_label=_BY_POSITION.isdisjoint(names)))
+        elif type(value).__dictoffset__ or hasattr(type(value), "__slots__"):
             if hasattr(type(value), "__getitem__") and hasattr(type(value), "__len__"):
                 self.datasets.append(value)
+                # Nested wrappers use the same names, and the code of the outer one means its own attributes.
+                names = [name for name in names if stored(holder, name) is None]
             self._add_object(value, [name for name in names if not name.startswith("__")], depth)
 
-    def _add_container(self, container: Any, names: list[str], depth: int) -> None:
+    def _add_container(self, container: Any, holder: Any, names: list[str], depth: int) -> None:
         (self.tables if isinstance(container, dict) else self.columns).append(container)
         if len(container) <= _PARTS_MAX:
             for part in container.values() if isinstance(container, dict) else container:
-                self._add(part, names, depth + 1)
-
-
-def codes_in(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from codes_in(constant)
-
-
-def _by_label(table: Any) -> Any:
-    return table.sort_index() if hasattr(table, "sort_index") else table
-
-
-def _columns_of(table: Any) -> Iterator[Any]:
-    """Those of texts and of whole numbers."""
-    if hasattr(table, "columns"):
-        for name in getattr(table, "column_names", table.columns):
-            yield from _columns_of(table[name])
-    elif hasattr(table, "is_floating_point"):
-        if table.ndim == 1 and not table.is_floating_point():
-            yield table.tolist()
-    elif hasattr(table, "__array__") and type(table).__name__ != "memmap":
-        values = table.__array__()
-        if values.dtype.kind in {1: "OSUiu", 2: "OSU"}.get(values.ndim, ""):
-            yield from [values] if values.ndim == 1 else values.T
+                self._add(part, holder, names, depth + 1)

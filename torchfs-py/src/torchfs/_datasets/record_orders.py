@@ -9,9 +9,9 @@ from typing import Any, Optional, Union
 
 from torchfs._client.agent import Agent
 from torchfs._client.urls import is_url, path_of
-from torchfs._datasets.concatenation import by_parts
-from torchfs.files import _is_concatenated, _is_subset
-from torchfs.records import RECORD_BYTES_MAX, Range, Record, RecordDataset, RecordIndex
+from torchfs._datasets.inspection import inspect_dataset
+from torchfs._datasets.tree import Concatenation, Leaf, Node, Selection
+from torchfs.records import RECORD_BYTES_MAX, Range, Record, RecordIndex
 
 _RECORDS_AT_ONCE = 4096
 
@@ -26,7 +26,16 @@ class RecordLines(Sequence[Optional[str]]):
         # Whether some samples are not announced.
         self.is_partial = False
         self._length = len(dataset)
-        self._root = self._node(dataset, agent)
+        # The position in `files` of the first file of each leaf.
+        self._first_files: dict[Leaf, int] = {}
+        tree = dataset if isinstance(dataset, Node) else inspect_dataset(dataset)
+        self._tree: Node = tree.fold(lambda leaf: self._add_leaf(leaf, agent), Selection, Concatenation)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if root := vars(self).pop("_root", None):
+            self._first_files = {}
+            self._tree = root.converted(self._first_files)
 
     def __len__(self) -> int:
         return self._length
@@ -44,20 +53,30 @@ class RecordLines(Sequence[Optional[str]]):
                 yield found
 
     def _ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
-        return [each for own in self._root.ranges(indices) for each in (own if isinstance(own, list) else (own,))]
+        found = self._tree.gather(indices, self._leaf_ranges)
+        return [each for own in found for each in (own if isinstance(own, list) else (own,))]
 
-    def _node(self, dataset: Any, agent: Agent) -> _Node:
-        if _is_subset(dataset):
-            return _Selection(self._node(dataset.dataset, agent), dataset.indices)
-        if _is_concatenated(dataset):
-            return _Concatenation([self._node(each, agent) for each in dataset.datasets], dataset.cumulative_sizes)
-        records = _records_of(dataset)
+    def _add_leaf(self, leaf: Leaf, agent: Agent) -> Node:
+        """Returns a leaf with the records alone, because orders are pickled with their loader."""
+        records = leaf.records
         if records is None or records._agent.meta != agent.meta or not all(map(is_url, records.files)):
             self.is_partial = True
-            return _Leaf(None, 0)
-        leaf = _Leaf(records, len(self.files))
+            return Leaf(leaf.class_name, len(leaf))
+        self._first_files[leaf] = len(self.files)
         self.files += (path_of(file)[1:] for file in records.files)
         return leaf
+
+    def _leaf_ranges(self, leaf: Leaf, indices: Sequence[int]) -> Sequence[_SampleRanges]:
+        if leaf.records is None:
+            return [None] * len(indices)
+        found = leaf.records._all_ranges(indices)
+        if not (first_file := self._first_files[leaf]):
+            return found
+
+        def renumbered(own: Range) -> Range:
+            return first_file + own[0], own[1], own[2]
+
+        return [list(map(renumbered, each)) if isinstance(each, list) else renumbered(each) for each in found]
 
 
 class RowLines(RecordLines):
@@ -79,51 +98,22 @@ class RowLines(RecordLines):
 
 
 def record_indexes(dataset: Any) -> list[RecordIndex]:
-    """The indexes of a dataset, also below Subset and ConcatDataset."""
-    if _is_subset(dataset):
-        return record_indexes(dataset.dataset)
-    if _is_concatenated(dataset):
-        return [each for part in dataset.datasets for each in record_indexes(part)]
-    records = _records_of(dataset)
-    return [] if records is None else [records]
+    """The indexes of a dataset, also below subsets, concatenations and wrappers."""
+    return inspect_dataset(dataset).record_indexes()
 
 
-def _records_of(dataset: Any) -> RecordIndex | None:
-    """The index of a RecordDataset, or of a dataset that has it under the same name."""
-    records = dataset.records if isinstance(dataset, RecordDataset) else getattr(dataset, "__dict__", {}).get("records")
-    return records if isinstance(records, RecordIndex) else None
+class _PickledNode:
+    """A node of `RecordLines` in a pickle of release 0.5 or earlier."""
+
+    def converted(self, first_files: dict[Leaf, int]) -> Node:
+        fields = vars(self)
+        if "_whole" in fields:
+            return Selection(fields["_whole"].converted(first_files), fields["_chosen"])
+        if "_parts" in fields:
+            return Concatenation([part.converted(first_files) for part in fields["_parts"]], fields["_ends"])
+        leaf = Leaf("RecordDataset", len(fields["_records"] or ()), records=fields["_records"])
+        first_files[leaf] = fields["_first_file"]
+        return leaf
 
 
-class _Leaf:
-    def __init__(self, records: RecordIndex | None, first_file: int) -> None:
-        self._records, self._first_file = records, first_file
-
-    def ranges(self, indices: Sequence[int]) -> Sequence[_SampleRanges]:
-        if self._records is None:
-            return [None] * len(indices)
-        found = self._records._all_ranges(indices)
-        if not self._first_file:
-            return found
-        return [list(map(self._renumbered, each)) if isinstance(each, list) else self._renumbered(each) for each in found]
-
-    def _renumbered(self, own: Range) -> Range:
-        return self._first_file + own[0], own[1], own[2]
-
-
-class _Selection:
-    def __init__(self, whole: _Node, chosen: Sequence[int]) -> None:
-        self._whole, self._chosen = whole, chosen
-
-    def ranges(self, indices: Sequence[int]) -> Sequence[_SampleRanges]:
-        return self._whole.ranges([int(self._chosen[index]) for index in indices])
-
-
-class _Concatenation:
-    def __init__(self, parts: list[_Node], ends: Sequence[int]) -> None:
-        self._parts, self._ends = parts, ends
-
-    def ranges(self, indices: Sequence[int]) -> Sequence[_SampleRanges]:
-        return by_parts(self._ends, indices, lambda part, share: self._parts[part].ranges(share))
-
-
-_Node = Union[_Leaf, _Selection, _Concatenation]
+_Leaf = _Selection = _Concatenation = _PickledNode

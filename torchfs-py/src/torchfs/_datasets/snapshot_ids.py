@@ -4,31 +4,33 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterable
 
 from torchfs._client.agent import Agent, agent_for
 from torchfs._client.mount_table import MountTable
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.indexed_files import CANDIDATES_MAX
-from torchfs._datasets.listed_files import ListedFiles
-from torchfs._datasets.record_orders import _records_of
-from torchfs.files import _is_concatenated, _is_subset, _listed_files, agent_of, paths_of
+from torchfs._datasets.tree import Leaf, Node, entry_path
 from torchfs.notices import warn
 
 
-def snapshot_ids(dataset: Any) -> str:
+def snapshot_ids(tree: Node) -> str:
     """The ids, sorted and separated by commas. Empty for live data. Warns if they cannot be found."""
     mounts = MountTable()
     asked: dict[Agent, set[str]] = {}
     known: set[str] = set()
-    for agent, directory in _directories(dataset, known):
-        if is_url(directory):
-            asked.setdefault(agent or agent_for(), set()).add(path_of(directory))
-        # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
-        elif (found := mounts.locate(directory)) and "@" in found[1]:
-            asked.setdefault(agent_for(found[0]), set()).add(found[1])
+    for leaf in (node for node in tree.walk() if isinstance(node, Leaf)):
+        if bound_to := getattr(leaf.records, "_snapshot_id", None) if leaf.listed is None else leaf.listed.snapshot_id:
+            known.add(bound_to)
+            continue
+        agent = leaf.agent if leaf.records is None else leaf.records._agent
+        for directory in leaf_directories(leaf):
+            if is_url(directory):
+                asked.setdefault(agent or agent_for(), set()).add(path_of(directory))
+            # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
+            elif (found := mounts.locate(directory)) and "@" in found[1]:
+                asked.setdefault(agent_for(found[0]), set()).add(found[1])
     return ",".join(sorted(known.union(each for agent, paths in asked.items() for each in _ids(agent, sorted(paths)))))
 
 
@@ -46,27 +48,21 @@ def _ids(agent: Agent, paths: list[str]) -> list[str]:
     return [each.id for each in results if isinstance(each, Snapshot)]
 
 
-def _directories(dataset: Any, known: set[str] | None = None) -> Iterator[tuple[Agent | None, str]]:
-    """Each snapshot that the dataset reads has one of these, or is added to `known`: that takes no request."""
-    records, files = _records_of(dataset), _listed_files(dataset)
-    bound_to = files.snapshot_id if files is not None else getattr(records, "_snapshot_id", None)
-    if bound_to and known is not None:
-        known.add(bound_to)
-    elif records is not None:
-        yield from ((records._agent, each) for each in _directories_of(records.files))
-    elif _is_subset(dataset):
-        yield from _directories(dataset.dataset, known)
-    elif _is_concatenated(dataset):
-        for part in dataset.datasets:
-            yield from _directories(part, known)
-    else:
-        try:
-            paths = paths_of(dataset)
-            found = {paths.prefix} if isinstance(paths, ListedFiles) else _directories_of(paths)
-        except TypeError:
-            # The dataset does not tell its samples.
-            return
-        yield from ((agent_of(dataset), each) for each in found)
+def leaf_directories(leaf: Leaf) -> set[str]:
+    """Each snapshot that the leaf reads contains one of these."""
+    if leaf.records is not None:
+        return _directories_of(leaf.records.files)
+    if leaf.listed is not None:
+        return {leaf.listed.prefix}
+    try:
+        if not leaf.read_rows:
+            return set() if leaf.obstacle else _directories_of(leaf.paths())
+        # The datasets that it holds may be huge, and have their own leaves.
+        rows = leaf.rows([0, len(leaf) - 1]) if leaf.held and len(leaf) else leaf.all_rows
+        return _directories_of(entry_path(file) for row in rows for file in row)
+    except TypeError:
+        # Only its first entries look like paths.
+        return set()
 
 
 def _directories_of(paths: Iterable[str]) -> set[str]:

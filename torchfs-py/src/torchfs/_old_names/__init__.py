@@ -48,6 +48,11 @@ MOVED = {
 }
 
 
+def alias_pickled_modules() -> None:
+    """Pickles of announced loaders and samplers from releases up to 0.5 name this module of a subpackage."""
+    sys.modules["torchfs._datasets.file_orders"] = import_module("torchfs._datasets.order_lines")
+
+
 def forward(variables: dict[str, Any]) -> None:
     """Replaces the module that has these global variables by the one to which it has moved."""
     name = variables["__spec__"].name

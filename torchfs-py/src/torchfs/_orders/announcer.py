@@ -321,6 +321,8 @@ class _Pass:
         while part_samples and now and now.is_cut and now.end <= reading.skipped:
             now = self._next_part()
         if now is None and self._obstacle:
+            if reading.files.strict:
+                raise RuntimeError(f"torchfs: the order cannot be announced: {self._obstacle}")
             announcer.rehearses = False
             warn(f"an order is not announced, but training goes on: {self._obstacle}")
         # Other ranks wait in `gather`, also for an empty order.

@@ -16,10 +16,12 @@ from itertools import chain, islice
 from operator import index
 from typing import Any, Callable, TypeVar
 
+from torchfs._datasets.attributes import stored
 from torchfs._datasets.sample_paths import _PATH, as_range
 from torchfs._orders.named_plan import NamedPlan, with_worker
 from torchfs._orders.orders import _lock
 from torchfs._orders.samples import SampleFiles, whole
+from torchfs._samplers.lookahead import Assignments, Deferred, Lookahead, publish
 from torchfs.mount import PathLike
 from torchfs.notices import quietly, warn
 from torchfs.plan import Order
@@ -48,16 +50,19 @@ def announce_order(
     name: str | None = None,
     epoch: int | None = None,
     mount: PathLike | None = None,
+    strict: bool = False,
 ) -> Iterator[_Item]:
     """Announces that the files of `items` are read next, and returns an iterator of the same items.
 
     Loop over the result, or ignore it if a library reads the same order by itself. The order may have no end. It is drawn
-    ahead, so a generator must share no state with the code that reads.
+    ahead, so a generator must share no state with the code that reads. The state of a `ResumableSampler` still counts only
+    the items that the result has yielded.
 
     items: paths, URLs, records `(url, offset, length)`, or indices. An item may be a list of them, such as a batch.
     dataset: what the indices refer to: a dataset, a `RecordIndex` or a list of paths.
     paths: the files of each index, as for `announce`. Without a dataset, a function gets each item, whatever that is.
     name, epoch, mount: as for `announce`. A later call with the same name, by default the directory, is the next epoch.
+    strict: raises instead of warning if these items cannot be announced.
 
     Raises TypeError or ValueError for invalid arguments, and for a generator that draws from a global generator of random
     numbers after its first item. If an order cannot be announced, there is a warning, and the items still come.
@@ -69,15 +74,31 @@ def announce_order(
     if any(kind.__name__ == "DataLoader" for kind in type(items).__mro__):
         raise TypeError("a DataLoader yields samples that are read already: pass it to `torchfs.announce`")
     epoch, dataset = whole("epoch", epoch, 0), record_dataset(dataset) if isinstance(dataset, RecordIndex) else dataset
+    if stateful := _foreign_stateful(items):
+        reason = f"drawing ahead would move the state of {stateful}: use a ResumableSampler, or pass a list if you save no state"
+        if strict:
+            raise ValueError(reason)
+        warn(f"no order is announced, because {reason}")
+        return iter(items)
     if dataset is None and (paths is None or callable(paths)):
-        feed = _Feed(items, None, lambda item: _files_in(paths(item) if callable(paths) else item), mount)
+        feed = _Feed(items, None, lambda item: _files_in(paths(item) if callable(paths) else item), mount, strict=strict)
     else:
-        files = SampleFiles(None, dataset, mount) if hasattr(dataset, "__array__") else SampleFiles(dataset, paths, mount)
-        feed = _Feed(items, files, _indices_in, mount)
+        if hasattr(type(dataset), "__array__"):
+            paths = dataset
+            dataset = None
+        feed = _Feed(items, SampleFiles(dataset, paths, mount, strict=strict), _indices_in, mount, strict=strict)
     feed.begin(name, epoch)
     iterator = feed.items()
     weakref.finalize(iterator, feed.retire).atexit = False
     return iterator
+
+
+def _foreign_stateful(items: Any) -> str | None:
+    """The class of a sampler, also below a batch sampler, whose saved state would count the items that are drawn ahead."""
+    layers = [each.__class__ for each in (items, stored(items, "sampler"), stored(items, "_sampler"))]
+    if any(isinstance(getattr(kind, "epoch", None), Deferred) for kind in layers):
+        return None
+    return next((kind.__name__ for kind in layers if hasattr(kind, "state_dict")), None)
 
 
 def _files_in(item: Any) -> list[Any]:
@@ -117,13 +138,24 @@ class _Feed:
     """Announces an order in parts. The loop over its items sends them. Without one, a thread follows the reads of the cache."""
 
     def __init__(
-        self, items: Iterable[Any], files: SampleFiles | None, entries_in: Callable[[Any], list[Any]], mount: PathLike | None
+        self,
+        items: Iterable[Any],
+        files: SampleFiles | None,
+        entries_in: Callable[[Any], list[Any]],
+        mount: PathLike | None,
+        *,
+        strict: bool,
     ) -> None:
-        self._source, self._entries_in, self._mount = iter(items), entries_in, mount
+        self._lookahead = Lookahead()
+        with self._lookahead:
+            self._source = iter(items)
+        self._entries_in = entries_in
+        self._mount = mount
+        self._strict = strict
         self._is_lazy = not hasattr(items, "__getitem__")
         self._has_indices, self._files = files is not None, files
-        # The items that are drawn and not read, each with its entries, and the number of those.
-        self._waiting: deque[tuple[Any, list[Any]]] = deque()
+        # The items that are drawn and not read, each with its entries and its effect on samplers; and the number of entries.
+        self._waiting: deque[tuple[Any, list[Any], Assignments]] = deque()
         self._entries = 0
         self._has_more = True
         # It comes in its turn.
@@ -160,9 +192,12 @@ class _Feed:
         if self._has_dropped:
             raise RuntimeError("torchfs: this order was read without its iterator: call announce_order again")
         while self._waiting:
-            some = [item for item, _ in islice(self._waiting, _ITEMS_PER_CHECK)]
-            yield from some
+            some = list(islice(self._waiting, _ITEMS_PER_CHECK))
+            for item, _, assignments in some:
+                publish(assignments)
+                yield item
             self._advance(len(some))
+        publish(self._lookahead.take())
         self.retire()
         if self._error:
             raise self._error
@@ -209,7 +244,7 @@ class _Feed:
 
     def _extend(self, plan: NamedPlan, part: list[list[Any]], is_lost: bool) -> None:
         is_lost = is_lost or plan.is_lost() or ((order := self._order(part)) is not None and not plan.extend(order))
-        if is_lost and (rest := self._order([entries for _, entries in self._waiting])):
+        if is_lost and (rest := self._order([entries for _, entries, _ in self._waiting])):
             plan.renew(rest)
 
     def _attempt(self, work: Callable[..., None], *arguments: Any) -> None:
@@ -223,26 +258,29 @@ class _Feed:
     def _draw(self, entries_max: int) -> list[list[Any]]:
         part: list[list[Any]] = []
         drawn = 0
-        while self._has_more and drawn < entries_max:
-            try:
-                item = _detached(next(self._source)) if self._is_lazy else next(self._source)
-                entries = self._entries_in(item)
-                if self._waiting and self._waiting[-1][0] is item and self._waiting[-1][1] != entries:
-                    self._waiting.clear()
-                    part.clear()
-                    raise ValueError("the order changes an item that it has yielded, so it cannot be drawn ahead: yield copies")
-            except Exception as error:
-                self._has_more, self._error = False, None if isinstance(error, StopIteration) else error
-                break
-            self._waiting.append((item, entries))
-            part.append(entries)
-            drawn, self._entries = drawn + max(len(entries), 1), self._entries + len(entries)
+        with self._lookahead:
+            while self._has_more and drawn < entries_max:
+                try:
+                    item = _detached(next(self._source)) if self._is_lazy else next(self._source)
+                    entries = self._entries_in(item)
+                    if self._waiting and self._waiting[-1][0] is item and self._waiting[-1][1] != entries:
+                        self._waiting.clear()
+                        part.clear()
+                        raise ValueError("the order changes an item that it yielded, so it cannot be drawn ahead: yield copies")
+                except Exception as error:
+                    self._has_more, self._error = False, None if isinstance(error, StopIteration) else error
+                    break
+                self._waiting.append((item, entries, self._lookahead.take()))
+                part.append(entries)
+                drawn, self._entries = drawn + max(len(entries), 1), self._entries + len(entries)
         return part
 
     def _order(self, part: list[list[Any]]) -> Order | None:
         if not any(part):
             return None
-        files = self._files = self._files if self._files and self._has_indices else SampleFiles(None, part, self._mount)
+        if not (self._files and self._has_indices):
+            self._files = SampleFiles(None, part, self._mount, strict=self._strict)
+        files = self._files
         indices = array("q", chain.from_iterable(part) if self._has_indices else range(len(part)))
         if not files.lines:
             return None

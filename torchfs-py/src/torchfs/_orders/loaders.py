@@ -43,10 +43,12 @@ def announce(
     epoch: int | None = None,
     paths: Paths | None = None,
     mount: PathLike | None = None,
+    strict: bool = False,
 ) -> _Loader:
     """Makes `loader` announce the order of each epoch to the mount of its files, and returns it. Its samples do not change.
 
-    This extends to all loaders of the same dataset, such as those that Accelerate or Fabric make from `loader`.
+    This extends to all loaders of the same dataset, such as those that Accelerate or Fabric make from `loader`. A further call
+    reads the files of the dataset again.
 
     loader: a DataLoader, also a stateful or prepared one, a WebLoader, or a wrapper that holds one. Or a dataset with
         indices, for the loaders that are made of it later.
@@ -54,6 +56,7 @@ def announce(
     epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
     paths: the files or ranges of each sample, if they are not found: a list, a column or a function of the index.
     mount: a path on the mount. By default, it is found from the dataset.
+    strict: raises instead of warning if the dataset or the sampler cannot be announced. Errors of a running mount only warn.
 
     Raises TypeError or ValueError for invalid arguments, and for a loader that is divided among ranks twice. If an order cannot
     be announced, there is a warning, and training continues.
@@ -64,11 +67,12 @@ def announce(
         raise TypeError(f"name is a text, not {name!r}")
     inner = torch_loader(loader)
     if "_torchfs" in getattr(inner, "__dict__", ()) and all(each is None for each in (name, epoch, paths, mount)):
+        _refresh(inner, strict=strict)
         return loader
     if is_stream(loader if inner is None else inner):
         if paths is not None:
             raise TypeError("paths= is for datasets with indices: an iterable dataset tells its shards itself")
-        hook = announce_shards(loader if inner is None else inner, with_rank(name or "shards"), mount)
+        hook = announce_shards(loader if inner is None else inner, with_rank(name or "shards"), mount, strict=strict)
         hook.set_epoch(epoch or 0)
         if inner is not None:
             bind_loaders(inner.dataset, hook.snapshot_roots)
@@ -77,27 +81,37 @@ def announce(
             install()
         return loader
     if inner is None:
-        if not all(hasattr(loader, each) for each in ("__getitem__", "__len__", "__weakref__")):
+        if not all(hasattr(type(loader), each) for each in ("__getitem__", "__len__", "__weakref__")):
             raise TypeError(f"announce takes a DataLoader or its dataset, not a {type(loader).__name__}: see announce_order")
-        register(loader, _request(loader, name, epoch, paths, mount))
+        register(loader, _request(loader, SampleFiles(loader, paths, mount, strict=strict), name, epoch))
         return loader
     refuse_divided_twice(inner.sampler if inner.batch_sampler is None else inner.batch_sampler)
-    request = _request(inner.dataset, name, epoch, paths, mount)
+    request = _request(inner.dataset, SampleFiles(inner.dataset, paths, mount, strict=strict), name, epoch)
     # Pickled with the loader, it registers again in a spawned process.
     inner._torchfs = _Registration(inner.dataset, request)
     _announcers[_owner(inner)] = Announcer(request.label, epoch)
     if inner is not loader and hasattr(loader, "iteration"):
         _prepared[inner.dataset] = weakref.ref(loader)
     if request.files.lines:
-        _join_running(inner, loader)
+        quietly(_join_running, inner, loader)
     return loader
 
 
-def _request(dataset: Any, name: str | None, epoch: int | None, paths: Paths | None, mount: PathLike | None) -> Request:
-    files = SampleFiles(dataset, paths, mount)
-    if files.lines and hasattr(dataset, "__len__") and len(dataset) != len(files.lines):
-        files.refuse(f"the dataset has {len(dataset)} samples and {len(files.lines)} paths, so no order is announced")
+def _request(dataset: Any, files: SampleFiles, name: str | None, epoch: int | None) -> Request:
+    _check_length(dataset, files)
     return Request(files, name or files.label, epoch)
+
+
+def _refresh(loader: Any, *, strict: bool) -> None:
+    if request := _requests.get(loader.dataset):
+        request.files.strict |= strict
+        request.files.refresh(loader.dataset, thorough=True)
+        _check_length(loader.dataset, request.files)
+
+
+def _check_length(dataset: Any, files: SampleFiles) -> None:
+    if files.lines and hasattr(type(dataset), "__len__") and len(dataset) != len(files.lines):
+        files.refuse(f"the dataset has {len(dataset)} samples and {len(files.lines)} paths, so no order is announced")
 
 
 def _join_running(loader: Any, wrapper: Any) -> None:
@@ -143,7 +157,7 @@ class Training:
 
     def announcer(self, label: str, files: SampleFiles) -> Announcer:
         """Trainers rebuild their loaders and even their datasets, so these are recognised by their files."""
-        return self._announcers.setdefault((label, len(files.lines), *files.lines[:1], *files.lines[-1:]), Announcer(label))
+        return self._announcers.setdefault((label, *files.key), Announcer(label))
 
     def withdraw(self) -> None:
         while self._announcers:
@@ -254,6 +268,9 @@ def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
         _announcers[_owner(loader)] = announcer
     else:
         return None
+    # Persistent workers keep their copy of the dataset.
+    if wrapper is None and not loader.persistent_workers:
+        files.refresh(loader.dataset)
     if files.lines and not files.named and announcer.is_new and ranks_clash(sampler):
         warn("the mount is too old to follow an order for each rank, so the ranks replace each other's: update it")
     return announcer, _reading(loader, files, role)
@@ -322,8 +339,11 @@ def _files_of(dataset: Any, role: Role) -> SampleFiles:
     files = _files.get(dataset)
     if files is None:
         try:
-            files = SampleFiles(dataset)
-        except TypeError as error:
+            files = SampleFiles(dataset, strict=True)
+            files.strict = False
+        except ValueError as error:
+            files = SampleFiles.none(str(error))
+        except (OSError, TypeError) as error:
             files = SampleFiles.none(f"the {role.label} loader is not announced: {error}")
         _files[dataset] = files
         bind_loaders(dataset, files.snapshot_roots)

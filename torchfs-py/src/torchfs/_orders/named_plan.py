@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from torchfs._datasets.file_orders import FileLines
+from torchfs._datasets.order_lines import FileLines
 from torchfs._datasets.record_orders import RecordLines
 from torchfs._orders.orders import NamedOrder
 from torchfs._orders.read_check import ReadCheck

@@ -99,6 +99,12 @@ class NamedOrder:
     ) -> None:
         """Like `announce`, for the records that `AgentMount.announce_records` takes."""
         assert isinstance(self.mount, AgentMount)
+        rest = iter(ranges)
+        if (first := next(rest, None)) is None:
+            if optional.get("begins"):
+                self.withdraw()
+            return
+        ranges = chain([first], rest)
         with _lock:
             claim = self._claimed()
             self.mount.announce_records({"name": claim.name, "epoch": epoch, "until": "exit", **optional}, files, ranges)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import cached_property
 from itertools import chain, islice
 from operator import index
 from typing import Any
@@ -13,14 +14,13 @@ from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.urls import is_url
 from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.concatenation import ConcatenatedDataset
-from torchfs._datasets.file_orders import FileLines, file_lines
-from torchfs._datasets.guessed_paths import described
-from torchfs._datasets.record_orders import RecordLines, RowLines, record_indexes
-from torchfs._datasets.sample_paths import Paths, sample_paths
+from torchfs._datasets.inspection import given_rows, inspect_dataset
+from torchfs._datasets.order_lines import FileLines, file_lines, path_lines
+from torchfs._datasets.record_orders import RecordLines, RowLines
+from torchfs._datasets.sample_paths import Paths
+from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, entry_path, spread
 from torchfs._orders.orders import follows_names
-from torchfs._samplers.indexed import is_indexed
 from torchfs.agent_mount import AgentMount
-from torchfs.files import _path, agent_of, first_path, name_files
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
 from torchfs.plan import EpochPlan, plan_of
@@ -33,11 +33,14 @@ _FIRST_PART_INDEXED, _PART_INDEXED = 1 << 11, 1 << 16
 # Two parts fit into one text.
 _PART_TEXT_BYTES = 96 << 20
 
+# So many samples of each node show whether a dataset has changed between two epochs.
+_CHANGE_PROBES = 64
+
 
 class SampleFiles:
     """`lines` has the text of each sample in an order, a line for each file. It is empty, after a warning, if there is no order.
 
-    Raises TypeError if the dataset does not tell its paths.
+    Raises TypeError for invalid arguments. With `strict`, an exception takes the place of the warning.
     """
 
     # For `bind_loaders`.
@@ -46,48 +49,41 @@ class SampleFiles:
     is_indexed = False
     # The mean, rounded up.
     files_per_sample = 1
+    mount: Mount | None = None
+    # Whether the mount follows an order for each loader.
+    named = False
+    strict = False
+    # None if the files are not from an inspection.
+    _probes: list[Any] | None = None
+    _last_warning: str | None = None
 
-    def __init__(self, dataset: Any, paths: Paths | None = None, mount: PathLike | None = None) -> None:
+    def __init__(self, dataset: Any, paths: Paths | None = None, mount: PathLike | None = None, *, strict: bool = False) -> None:
         if isinstance(paths, (str, bytes, os.PathLike)):
             raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
         if dataset is None and paths is None:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
-        is_mixed = isinstance(dataset, ConcatenatedDataset)
-        dataset = described(dataset) if paths is None else dataset
-        if is_mixed and paths is None and not record_indexes(dataset):
-            _check_sources(dataset.datasets)
-        rows = None if paths is None and record_indexes(dataset) else sample_paths(dataset, paths)
-        samples = dataset if rows is None else list(map(_path, chain.from_iterable(rows)))
         self.lines: Any = []
-        self.snapshot_roots = snapshot_roots(samples)
-        self.is_indexed = is_mixed or is_indexed(samples)
-        if record_indexes(samples):
-            self._find_records(samples)
-            return
-        if rows:
-            self.files_per_sample = max(-(-len(samples) // len(rows)), 1)
-        if rows and any(isinstance(each, Record) and is_url(each.file) for row in rows for each in row):
-            self.mount: Mount | None = mount if isinstance(mount, AgentMount) else AgentMount(agent_for())
-            self.named, self.lines = True, RowLines(rows)
-            return
-        self.mount = _mount(mount, samples, agent_of(dataset) if paths is None else None)
-        self.lines = (file_lines(samples, self.mount) or name_files(samples, self.mount)) if self.mount else []
-        if rows and self.lines:
-            each = iter(self.lines)
-            self.lines = ["\n".join(filter(None, islice(each, len(row)))) or None for row in rows]
-        # Whether the mount follows an order for each loader.
-        self.named = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
-        if self.mount and not self.lines:
-            warn("the dataset is empty, so no order is announced")
-        elif self.mount and not any(self.lines):
-            self.refuse(f"no sample is below {self.mount.point}, so no order is announced")
+        self.strict = strict
+        self._given_mount = mount if mount is None or isinstance(mount, Mount) else os.fspath(mount)
+        self._find(dataset, None if paths is None else given_rows(dataset, paths))
+
+    def refresh(self, dataset: Any, *, thorough: bool = False) -> None:
+        """Follows a dataset that draws other files for each epoch. Unless `thorough`, a few samples decide."""
+        if self._probes is not None and (thorough or (self.lines and self._probes != _probes_of(inspect_dataset(dataset)))):
+            self._find(dataset, None)
+        elif thorough and not self.lines and self._last_warning:
+            self.refuse(self._last_warning)
 
     @classmethod
     def none(cls, warning: str) -> SampleFiles:
         files = cls.__new__(cls)
-        files.mount, files.named = None, False
         files.refuse(warning)
         return files
+
+    @cached_property
+    def key(self) -> tuple[Any, ...]:
+        """Recognises the files of a dataset that was made again. `refresh` does not change it."""
+        return len(self.lines), *self.lines[:1], *self.lines[-1:]
 
     @property
     def label(self) -> str:
@@ -118,31 +114,124 @@ class SampleFiles:
 
     def refuse(self, warning: str) -> None:
         self.lines = []
-        warn(warning)
+        if self.strict:
+            raise ValueError(warning)
+        self._warn_once(warning)
 
-    def _find_records(self, dataset: Any) -> None:
-        self.mount, self.named = None, False
-        remote = [each for each in record_indexes(dataset) if each.files and all(map(is_url, each.files))]
-        if not len(dataset):
-            warn("the dataset is empty, so no order is announced")
+    def _warn_once(self, warning: str) -> None:
+        if warning != self._last_warning:
+            self._last_warning = warning
+            warn(warning)
+
+    def _find(self, dataset: Any, rows: Sequence[Row] | None) -> None:
+        try:
+            if rows is None:
+                self._inspect(dataset)
+            else:
+                self.is_indexed = isinstance(dataset, ConcatenatedDataset)
+                self._find_rows(rows, None)
+        except Exception as error:
+            self.lines = []
+            if self.strict or isinstance(error, Warning):
+                raise
+            self._warn_once(f"no order is announced: {error}")
+
+    def _inspect(self, dataset: Any) -> None:
+        earlier = self._probes
+        self._probes = []
+        tree = inspect_dataset(dataset)
+        if not tree.record_indexes():
+            _check_leaves(tree)
+        self._probes = _probes_of(tree)
+        if earlier == self._probes and isinstance(self.lines, RecordLines) and tree.record_indexes():
+            # New lines would not equal those of the predicted epoch.
+            return
+
+        self.is_indexed = (isinstance(tree, Concatenation) and tree.is_mix) or tree.is_indexed()
+        if tree.record_indexes():
+            self._find_records(tree)
+        elif any(leaf.read_rows for leaf in tree.leaves()):
+            self._find_rows(tree.rows(range(len(tree))), tree.first_agent())
+        else:
+            self._find_files(tree)
+
+    def _find_rows(self, rows: Sequence[Row], agent: Agent | None) -> None:
+        paths = list(map(entry_path, chain.from_iterable(rows)))
+        files = Leaf("list", len(paths), entries=paths, agent=agent)
+        self.files_per_sample = max(-(-len(paths) // max(len(rows), 1)), 1)
+        if any(isinstance(each, Record) and is_url(each.file) for row in rows for each in row):
+            self.snapshot_roots = snapshot_roots(files)
+            self.mount = self._given_mount if isinstance(self._given_mount, AgentMount) else AgentMount(agent_for())
+            self.named = True
+            self.lines = RowLines(rows)
+            return
+        self._find_files(files)
+        if self.lines:
+            each = iter(self.lines)
+            self.lines = ["\n".join(filter(None, islice(each, len(row)))) or None for row in rows]
+
+    def _find_files(self, tree: Node) -> None:
+        given = self._given_mount
+        path = tree.first_path() if given is None else given
+        if path is None:
+            self.refuse("the dataset is empty, so no order is announced")
+            return
+        agent = tree.first_agent()
+        found = AgentMount(agent) if agent is not None and is_url(path) else find_mount(path)
+        if found is None:
+            self.refuse(f"{os.fspath(path)} is {'not on a' if given is None else 'no'} TorchFS mount, so no order is announced")
+            return
+
+        self.mount = mount = given if isinstance(given, Mount) else found
+        self.snapshot_roots = snapshot_roots(tree)
+        self.named = isinstance(mount, AgentMount) or follows_names(mount)
+        self.lines = file_lines(tree.listed_files(), mount) or path_lines(tree.paths(), mount)
+        if not self.lines:
+            self.refuse("the dataset is empty, so no order is announced")
+        elif not any(self.lines):
+            self.refuse(f"no sample is below {mount.point}, so no order is announced")
+
+    def _find_records(self, tree: Node) -> None:
+        self.snapshot_roots = snapshot_roots(tree)
+        remote = [each for each in tree.record_indexes() if each.files and all(map(is_url, each.files))]
+        if not len(tree):
+            self.refuse("the dataset is empty, so no order is announced")
         elif not remote:
-            warn("records are prefetched only from files with torchfs:// URLs, so no order is announced")
+            self.refuse("records are prefetched only from files with torchfs:// URLs, so no order is announced")
         else:
             agent = remote[0]._agent
-            self.mount, self.named, self.lines = AgentMount(agent), True, RecordLines(dataset, agent)
+            self.mount = AgentMount(agent)
+            self.named = True
+            self.lines = RecordLines(tree, agent)
             self.files_per_sample = max(each._ranges_per_record for each in remote)
             if self.lines.is_partial:
-                warn("the dataset mixes records with other samples, and only the records of one cluster are announced")
+                self._warn_once("the dataset mixes records with other samples, and only the records of one cluster are announced")
 
 
-def _check_sources(sources: list[Any]) -> None:
-    for number, source in enumerate(sources):
-        try:
-            if sample_paths(source, None) is None:
-                first_path(source)
-        except TypeError as error:
-            advice = "pass the files of all samples as paths=, with [] for those without any, or leave out announce"
-            raise TypeError(f"source {number}, a {type(source).__name__}, does not tell its files: {advice}") from error
+def _check_leaves(tree: Node) -> None:
+    """Raises TypeError unless the files of all samples are known."""
+    for number, source in enumerate(tree.parts if isinstance(tree, Concatenation) else [tree]):
+        for leaf in (leaf for leaf in source.leaves() if leaf.obstacle):
+            if source is tree:
+                raise TypeError(leaf.obstacle)
+            advice = "paths= covers all sources, with [] for a sample without files"
+            raise TypeError(f"source {number}, a {leaf.class_name}: {leaf.obstacle}. {advice}")
+
+
+def _probes_of(tree: Node) -> list[Any]:
+    probes: list[Any] = []
+    for node in tree.walk():
+        positions = spread(len(node), _CHANGE_PROBES)
+        probes.append(len(node))
+        if isinstance(node, Selection):
+            probes.append([int(node.indices[each]) for each in positions])
+        elif isinstance(node, Leaf) and node.records is not None:
+            probes.append(node.records)
+        elif isinstance(node, Leaf) and node.listed is not None:
+            probes.append(node.listed.prefix)
+        elif isinstance(node, Leaf) and not node.obstacle:
+            probes.append(node.rows(positions))
+    return probes
 
 
 def part_lines(lines: Sequence[str | None]) -> int:
@@ -163,14 +252,3 @@ def whole(name: str, number: Any, least: int) -> int | None:
     if checked < least:
         raise ValueError(f"{name} is at least {least}, not {checked}")
     return checked
-
-
-def _mount(given: PathLike | None, samples: Any, agent: Agent | None) -> Mount | None:
-    path = first_path(samples) if given is None else given
-    if path is None:
-        warn("the dataset is empty, so no order is announced")
-        return None
-    found = AgentMount(agent) if agent is not None and is_url(path) else find_mount(path)
-    if found is None:
-        warn(f"{os.fspath(path)} is {'no' if given is not None else 'not on a'} TorchFS mount, so no order is announced")
-    return given if found and isinstance(given, Mount) else found

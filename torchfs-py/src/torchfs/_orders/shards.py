@@ -6,12 +6,14 @@ Their order is not computed here. Each worker announces what the library has dec
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from importlib import import_module
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from torchfs._datasets.bound_loaders import snapshot_roots
+from torchfs._datasets.inspection import inspect_dataset
 from torchfs._orders.orders import require_names
 from torchfs._orders.shard_reader import NotAnnounced, ShardReader, mount_of
 from torchfs.mount import Mount, PathLike
@@ -38,10 +40,11 @@ def is_stream(source: Any) -> bool:
     return isinstance(source.dataset if isinstance(source, DataLoader) else source, IterableDataset)
 
 
-def announce_shards(source: Any, label: str, mount: PathLike | None = None) -> ShardHook:
+def announce_shards(source: Any, label: str, mount: PathLike | None = None, *, strict: bool = False) -> ShardHook:
     """Changes the datasets in `source`, so that workers which start later announce their shards. A second call adds nothing.
 
-    `mount` is found from the shards by default. Each dataset that cannot be announced causes a warning.
+    `mount` is found from the shards by default. Each dataset that cannot be announced causes a warning, or ValueError with
+    `strict`.
     """
 
     def new_reader(paths: Iterable[str]) -> ShardReader:
@@ -49,43 +52,47 @@ def announce_shards(source: Any, label: str, mount: PathLike | None = None) -> S
         found = mount_of(paths if mount is None else [os.fspath(mount)])
         found = mount if isinstance(mount, Mount) else found
         require_names(found)
-        return ShardReader(found, label, snapshot_roots(paths))
+        return ShardReader(found, label, snapshot_roots(inspect_dataset(paths)))
+
+    def refuse(reason: str) -> None:
+        if strict:
+            raise ValueError(f"no order is announced: {reason}")
+        warn(f"no order is announced: {reason}")
 
     datasets = list(_sharded_datasets(source))
     kind = type(source.dataset if isinstance(source, DataLoader) else source)
     codes = (getattr(member, "__code__", None) for each in kind.__mro__ for member in vars(each).values())
     if not datasets and not any(code and "announce_order" in code.co_names for code in codes):
-        warn(
-            f"no order is announced: {kind.__name__} is iterable, and contains neither a webdataset nor a streaming dataset. "
+        refuse(
+            f"{kind.__name__} is iterable, and contains neither a webdataset nor a streaming dataset. "
             "In its `__iter__`, write `for path in torchfs.announce_order(paths)`"
         )
     readers = []
-    for dataset, attach in datasets:
+    for dataset, library in datasets:
         try:
-            readers += attach(dataset, new_reader)
+            readers += import_module(f"torchfs._orders.{library}_shards").attach(dataset, new_reader)
         except (NotAnnounced, OSError) as reason:
-            warn(f"no order is announced: {reason}")
+            refuse(str(reason))
+        except Exception as error:
+            # The adapters use internals of their libraries.
+            refuse(f"this version of {library} may not be supported: {error!r}")
     for reader in readers:
         reader.label = label
     return ShardHook(readers)
 
 
-def _sharded_datasets(source: Any, outer: tuple[Any, ...] = ()) -> Iterator[tuple[Any, Callable[..., list[ShardReader]]]]:
-    """The datasets that read shards, also inside of wrappers and mixtures, each with the function for its library."""
+def _sharded_datasets(source: Any, outer: tuple[Any, ...] = ()) -> Iterator[tuple[Any, str]]:
+    """The datasets that read shards, also inside of wrappers and mixtures, each with the name of its library."""
     if any(source is each for each in outer):
         return
     outer = (*outer, source)
     if isinstance(source, DataLoader):
         yield from _sharded_datasets(source.dataset, outer)
     elif _derives_from(source, "datasets.iterable_dataset.IterableDataset"):
-        from torchfs._orders import datasets_shards
-
-        yield source, datasets_shards.attach
+        yield source, "datasets"
     elif _is_pipeline(source):
-        from torchfs._orders import webdataset_shards
-
         # The first stage of a WebLoader or a mixture is another dataset.
-        yield from list(_sharded_datasets(source.pipeline[0], outer)) or [(source, webdataset_shards.attach)]
+        yield from list(_sharded_datasets(source.pipeline[0], outer)) or [(source, "webdataset")]
     elif isinstance(source, IterableDataset):
         for part in _parts(source):
             yield from _sharded_datasets(part, outer)

@@ -26,8 +26,13 @@ from torchfs._orders.shard_reader import NotAnnounced, ShardReader
 _AHEAD_SHARDS = 256
 
 _SOURCES = (shardlists.SimpleShardList, shardlists.ResampledShards)
-_OPENERS = (cache.StreamingOpen, cache.FileCache)
-_OPENING_FUNCTIONS = (tariterators.tarfile_samples, tariterators.url_opener)
+# Version 0.2.86, which open_clip requires, has functions in place of these classes.
+_OPENERS = tuple(getattr(cache, name) for name in ("StreamingOpen", "FileCache") if hasattr(cache, name))
+_OPENING_FUNCTIONS = (
+    tariterators.tarfile_samples,
+    tariterators.url_opener,
+    *(getattr(cache, name) for name in ("cached_tarfile_samples", "cached_url_opener") if hasattr(cache, name)),
+)
 
 # These keep no state, or make a generator of their own for each pass.
 _INDEPENDENT_FUNCTIONS = (

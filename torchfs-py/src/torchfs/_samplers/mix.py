@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping, Set
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, count
 from typing import Any, NamedTuple
 
+from torchfs._datasets.fingerprints import fingerprint
 from torchfs._datasets.snapshot_ids import snapshot_ids
+from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers.permutation import KeyedPermutation, _hashed
-from torchfs._samplers.probed_fingerprint import probed_fingerprint
-from torchfs.files import _is_concatenated
 
 # Weights become whole numbers with about this sum.
 _SHARES = 1 << 30
@@ -26,6 +26,7 @@ _WORD = 0xFFFFFFFF
 
 
 class MixSource(NamedTuple):
+    # The length, the fingerprint and any snapshot ids, separated by spaces.
     id: str
     samples: int
     # It gives sources of one length different shuffles, and stays when others are added.
@@ -41,27 +42,40 @@ class Mix:
     epoch_samples: int
     # The epoch and the consumed samples since which these weights apply.
     since: tuple[int, int] = (0, 0)
+    # The sources that a resume has left out. They keep their positions, in case they return.
+    absent: tuple[MixSource, ...] = ()
+    # 0 in release 0.5, whose ids do not see through wrappers, and whose states lack the key `snapshot`.
+    version: int = 0
 
     @staticmethod
-    def of(dataset: Any, weights: Iterable[float], epoch_samples: int | None) -> Mix:
-        parts = dataset.datasets if _is_concatenated(dataset) else [dataset]
-        shares = shares_of(weights, list(map(len, parts)))
-        ids = (f"{len(part)} {probed_fingerprint(part):x} {snapshot_ids(part)}".strip() for part in parts)
-        return Mix(tuple(map(MixSource, ids, map(len, parts), count(), shares)), epoch_samples or len(dataset))
+    def of(sources: list[tuple[Node, int]], weights: list[float], epoch_samples: int | None) -> Mix:
+        lengths = [length for _, length in sources]
+        shares = shares_of(weights, lengths)
+        return Mix(tuple(map(MixSource, source_ids(sources), lengths, count(), shares)), epoch_samples or sum(lengths), version=1)
 
     @cached_property
     def text(self) -> str:
         """One value of a state, because `torch.distributed.checkpoint.load` needs the same keys for any sources."""
-        return json.dumps({"since": self.since, "sources": [each._asdict() for each in self.sources]})
+        sources = [each._asdict() for each in self.sources]
+        absent = [each._asdict() for each in self.absent]
+        return json.dumps({"since": self.since, "sources": sources, "absent": absent, "version": self.version})
+
+    @property
+    def snapshots(self) -> str:
+        """The ids of all sources, as `snapshot_ids` gives them."""
+        return ",".join(sorted({each for source in self.sources for each in _snapshot_in(source.id).split(",") if each}))
 
     @staticmethod
     def parse(text: Any, epoch_samples: Any) -> Mix:
         try:
             fields = json.loads(text)
-            (epoch, consumed), sources = fields["since"], tuple(MixSource(**each) for each in fields["sources"])
-            numbers = [epoch_samples, consumed, *(number for each in sources for number in each[1:])]
-            if type(epoch) is int and sources and all(type(each) is int and each >= 0 for each in numbers):
-                return Mix(sources, epoch_samples, (epoch, consumed))
+            epoch, consumed = fields["since"]
+            sources = tuple(MixSource(**each) for each in fields["sources"])
+            absent = tuple(MixSource(**each) for each in fields.get("absent", ()))
+            numbers = [epoch_samples, consumed, *(number for each in sources + absent for number in each[1:])]
+            has_ids = sources and all(isinstance(each.id, str) for each in sources + absent)
+            if type(epoch) is int and has_ids and all(type(each) is int and each >= 0 for each in numbers):
+                return Mix(sources, epoch_samples, (epoch, consumed), absent, fields.get("version", 0))
         except (KeyError, TypeError, ValueError):
             pass
         raise ValueError("its 'mix' or 'samples' is missing or damaged")
@@ -69,31 +83,47 @@ class Mix:
     def place(self, epoch: int, consumed: int) -> int:
         return ((epoch - self.since[0]) * self.epoch_samples + consumed - self.since[1]) % PLACES
 
-    def continuing(self, saved: Mix, seed: int, epoch: int, consumed: int) -> Mix:
-        """These weights, where each source goes on behind what it has given in `saved`."""
-        facts = [[mix.epoch_samples, *((it.id, it.samples, it.share) for it in mix.sources)] for mix in (self, saved)]
-        if facts[0] == facts[1]:
-            return saved
-        earlier = list(zip(saved.sources, saved.counts(seed, saved.place(epoch, consumed))))
-        used = {each.key for each in saved.sources}
-        keys, sources, added = (key for key in count() if key not in used), [], None
-        for number, source in enumerate(self.sources):
-            if found := next((each for each in earlier if each[0].id == source.id), None):
-                earlier.remove(found)
-                sources.append(source._replace(key=found[0].key, taken=found[0].taken + found[1]))
-            else:
-                sources.append(source._replace(key=next(keys), taken=0))
-                added = number
-        if earlier and added is not None:
+    def find_sources(self, ids: Sequence[str], *, any_snapshot: bool) -> list[int | None]:
+        """The position of each id in `sources + absent`, or None for a new source. Raises ValueError if data may have changed."""
+        unmatched = dict(enumerate(self.sources + self.absent))
+        found: list[int | None] = [None] * len(ids)
+        # Two sources may differ only in their snapshot, so whole ids match first.
+        for compared in (str, _without_snapshot):
+            for number, wanted in enumerate(map(compared, ids)):
+                at = next((at for at, source in unmatched.items() if compared(source.id) == wanted), None)
+                if at is None or found[number] is not None:
+                    continue
+                found[number] = at
+                saved = _snapshot_in(unmatched.pop(at).id)
+                if not any_snapshot and saved not in ("", _snapshot_in(ids[number])):
+                    raise ValueError(
+                        f"source {number} was in the snapshot {saved}, and is not now. "
+                        "If its data is unchanged, pass any_snapshot=True to the sampler"
+                    )
+        lost = [source for at, source in unmatched.items() if at < len(self.sources)]
+        if lost and None in found:
             raise ValueError(
-                f"source {added} is new and a saved source with {earlier[0][0].samples} samples is absent, so data or a "
-                "snapshot may have changed. To replace a source, keep the old one with the weight 0"
+                f"source {found.index(None)} is new and a saved source with {lost[0].samples} samples is absent, so its data "
+                "may have changed. To replace a source, keep the old one with the weight 0"
             )
-        return Mix(tuple(sources), self.epoch_samples, (epoch, self.consumed_after(saved, consumed)))
+        return found
 
-    def consumed_after(self, saved: Mix, consumed: int) -> int:
-        """An epoch that has ended stays so, also if epochs are longer now."""
-        return self.epoch_samples if consumed == saved.epoch_samples else min(consumed, self.epoch_samples)
+    def continuing(self, saved: Mix, found: list[int | None], counts: list[int], since: tuple[int, int]) -> Mix:
+        """These weights, where each source resumes after its `counts` in `saved`. `found` is from `saved.find_sources`."""
+        weights = [(at, source.share) for at, source in zip(found, self.sources)]
+        if self.epoch_samples == saved.epoch_samples and weights == list(enumerate(each.share for each in saved.sources)):
+            renamed = tuple(old._replace(id=new.id) for old, new in zip(saved.sources, self.sources))
+            return replace(saved, sources=renamed, version=self.version)
+
+        earlier = [*(source._replace(taken=source.taken + given) for source, given in zip(saved.sources, counts)), *saved.absent]
+        used = {each.key for each in earlier}
+        keys = (key for key in count() if key not in used)
+        sources = tuple(
+            source._replace(key=next(keys), taken=0) if at is None else earlier[at]._replace(id=source.id, share=source.share)
+            for source, at in zip(self.sources, found)
+        )
+        absent = tuple(source for at, source in enumerate(earlier) if at not in found)
+        return replace(self, sources=sources, since=since, absent=absent)
 
     def counts(self, seed: int, places: int) -> list[int]:
         """What each source gets of the first places."""
@@ -155,10 +185,32 @@ class _Fork(NamedTuple):
         return (before, is_light) if is_first_light else (place - before, not is_light)
 
 
-def shares_of(weights: Any, lengths: list[int]) -> list[int]:
+def sources_of(tree: Node, length: int, *, is_single: bool) -> list[tuple[Node, int]]:
+    """Each source with its length."""
+    if is_single or not isinstance(tree, Concatenation):
+        return [(tree, length)]
+    return [(part, int(end - start)) for part, start, end in zip(tree.parts, [0, *tree.ends], tree.ends)]
+
+
+def source_ids(sources: list[tuple[Node, int]]) -> list[str]:
+    return [f"{length} {fingerprint(tree, probed=True):x} {snapshot_ids(tree)}".strip() for tree, length in sources]
+
+
+def _without_snapshot(source_id: str) -> str:
+    return " ".join(source_id.split()[:2])
+
+
+def _snapshot_in(source_id: str) -> str:
+    return "".join(source_id.split()[2:])
+
+
+def listed_weights(weights: Any) -> list[float]:
     if isinstance(weights, (str, bytes, Mapping, Set)) or not isinstance(weights, Iterable):
         raise TypeError(f"weights= is a list with a number for each source, not {weights!r}")
-    given = list(weights)
+    return list(weights)
+
+
+def shares_of(given: list[Any], lengths: list[int]) -> list[int]:
     if len(given) != len(lengths):
         raise ValueError(f"{len(given)} weights for {len(lengths)} sources: pass concat_dataset([...]), with a weight for each")
     for number, (weight, length) in enumerate(zip(given, lengths)):

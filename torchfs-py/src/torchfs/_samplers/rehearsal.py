@@ -19,6 +19,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import BatchSampler
 
+from torchfs._datasets.attributes import stored
 from torchfs._samplers.rollback import TRIAL_GENERATORS, IrreversibleError, Rollback
 from torchfs._samplers.standin import StandIn
 from torchfs.notices import LIBRARIES, package_of
@@ -260,7 +261,7 @@ def layers_of(sampler: Any) -> list[Any]:
         else:
             inner = (getattr(sampler, name, None) for name in ("_batch_sampler", "batch_sampler", "sampler"))
             # Lightning's DistributedSamplerWrapper has it in its dataset.
-            distributed = getattr(getattr(sampler, "dataset", None), "_sampler", None)
+            distributed = stored(getattr(sampler, "dataset", None), "_sampler")
             sampler = next((each for each in (*inner, distributed) if hasattr(each, "__iter__")), None)
     return layers
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler
 
-from torchfs._datasets.holdings import codes_in
+from torchfs._datasets.attributes import codes_in
 
 # Code with no other names passes the items on as they are.
 _NAMES = frozenset(

@@ -24,7 +24,8 @@ from typing import Any, Callable
 import torch
 from torch.utils.data import Dataset, Sampler
 
-from torchfs._datasets.holdings import codes_in
+from torchfs._datasets.attributes import codes_in
+from torchfs._samplers.lookahead import current_lookahead
 from torchfs._samplers.standin import StandIn, own_attributes, unwrapped
 from torchfs.notices import LIBRARIES, name_of, package_of
 
@@ -79,6 +80,8 @@ class Rollback:
         # The attributes of these helpers. Only those that are named are saved with all that they hold.
         self._attributes: list[dict[str, Any]] = []
         self._save(sampler)
+        if lookahead := current_lookahead():
+            self._save_container(lookahead.values, nested=False)
         if earlier:
             for number, each in earlier._seen.items():
                 self._save(each, nested=number not in earlier._shallow)

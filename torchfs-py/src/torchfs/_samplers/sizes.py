@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import os
 import re
-from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Sequence
 from fractions import Fraction
 from operator import index
 from typing import Any
 
 from torchfs._client.agent import agent_for
 from torchfs._client.urls import is_url, path_of
-from torchfs._datasets.record_orders import _records_of
-from torchfs.files import _is_concatenated, _is_subset, _listed_files, agent_of, paths_of
+from torchfs._datasets.column_views import LazySequence
+from torchfs._datasets.tree import Leaf, Node, Selection
+from torchfs.records import Record
 
 # The units of the program's flags.
 _SIZE = re.compile(r"\s*(\d+\.?\d*|\.\d+)\s*(?:([kmgtp])(i|ib|b)?|b)?\s*", re.ASCII)
@@ -39,63 +39,51 @@ def size_in_bytes(name: str, size: Any) -> int:
     return count
 
 
-def mean_sample_bytes(dataset: Any) -> int:
+def mean_sample_bytes(tree: Node, length: int) -> int:
     """The mean of evenly spread samples, and at least 1. It takes the same ones where all sizes are known."""
-    count = min(len(dataset), _PROBES)
-    positions = [step * len(dataset) // count for step in range(count)]
-    return max(sum(_sizes(dataset, positions)) // count, 1) if count else 1
+    count = min(length, _PROBES)
+    positions = [step * length // count for step in range(count)]
+    return max(sum(tree.gather(positions, _sizes)) // count, 1) if count else 1
 
 
-def has_near_copies(dataset: Any, spacing: int = 1) -> bool:
+def has_near_copies(node: Node, spacing: int = 1) -> bool:
     """Whether most records share more than half of their bytes with the next one, as tokens with a short stride do.
 
     spacing: the mean distance to the next sample that a `Subset` has kept.
     """
-    if (records := _records_of(dataset)) is not None:
+    if isinstance(node, Leaf) and (records := node.records) is not None:
         span = len(records) - spacing
         count = min(span, _PROBES)
         positions = [step * span // count for step in range(count)]
         pairs = zip(records._ranges(positions), records._ranges([each + spacing for each in positions]))
         near = sum(file == other and 2 * abs(offset - start) < length for (file, offset, length), (other, start, _) in pairs)
         return 2 * near > len(positions)
-    if _is_subset(dataset) and len(dataset) > 1:
-        kept = dataset.indices
+    if isinstance(node, Selection):
+        kept: Any = node.indices
+        if len(kept) < 2 or isinstance(kept, LazySequence):
+            return False
         ends = (kept[0], kept[-1]) if isinstance(kept, range) else kept
         distance = index(kept.max() - kept.min() if hasattr(kept, "ndim") else max(ends) - min(ends))
-        return has_near_copies(dataset.dataset, max(spacing * distance // (len(kept) - 1), 1))
-    return _is_concatenated(dataset) and any(has_near_copies(each, spacing) for each in dataset.datasets)
+        return has_near_copies(node.whole, max(spacing * distance // (len(kept) - 1), 1))
+    return not isinstance(node, Leaf) and any(has_near_copies(part, spacing) for part in node.children())
 
 
-def _sizes(dataset: Any, positions: list[int]) -> Iterator[int]:
-    """The bytes of the samples at `positions`, in any order."""
-    if (records := _records_of(dataset)) is not None:
-        yield from (length for _, _, length in records._ranges(positions))
-    elif _is_subset(dataset):
-        yield from _sizes(dataset.dataset, [index(dataset.indices[each]) % len(dataset.dataset) for each in positions])
-    elif _is_concatenated(dataset):
-        starts = [0, *dataset.cumulative_sizes]
-        shares: dict[int, list[int]] = {}
-        for position in positions:
-            owner = bisect_right(starts, position) - 1
-            shares.setdefault(owner, []).append(position - starts[owner])
-        for owner, share in shares.items():
-            yield from _sizes(dataset.datasets[owner], share)
-    elif (files := _listed_files(dataset)) and len(files) == len(dataset) and (known := files.sizes_of(positions)):
-        yield from known
-    elif (listed := getattr(dataset, "_sizes", None)) is not None and agent_of(dataset) and len(listed) == len(dataset):
-        yield from (listed[each] for each in positions)
-    else:
-        for path in _paths_at(dataset, positions):
-            yield (agent_of(dataset) or agent_for()).stat(path_of(path))["size"] if is_url(path) else os.stat(path).st_size
-
-
-def _paths_at(dataset: Any, positions: list[int]) -> list[str]:
-    if (files := _listed_files(dataset)) is not None and len(files) == len(dataset):
-        return files.subset(positions)[:]
-    wanted = set(positions)
+def _sizes(leaf: Leaf, positions: Sequence[int]) -> Sequence[int]:
+    """Of a sample with several files, only the first counts. Saved states depend on that."""
+    if leaf.records is not None:
+        return [length for _, _, length in leaf.records._ranges(positions)]
     try:
-        paths = {position: path for position, path in enumerate(paths_of(dataset)) if position in wanted}
-        return [paths[each] for each in positions]
-    except (TypeError, KeyError):
-        kind = type(dataset).__name__
-        raise TypeError(f'{kind} does not tell the sizes of its samples: pass their mean, such as sample_bytes="110KB"') from None
+        if leaf.listed and (known := leaf.listed.sizes_of(positions)):
+            return known
+        if leaf.sizes is not None and leaf.agent and len(leaf.sizes) == len(leaf):
+            return [leaf.sizes[each] for each in positions]
+        return [_size_of(row[0], leaf) if row else 0 for row in leaf.rows(positions)]
+    except (TypeError, IndexError):
+        advice = 'pass their mean, such as sample_bytes="110KB"'
+        raise TypeError(f"{leaf.class_name} does not tell the sizes of its samples: {advice}") from None
+
+
+def _size_of(file: str | Record, leaf: Leaf) -> int:
+    path = file.file if isinstance(file, Record) else file
+    size = (leaf.agent or agent_for()).stat(path_of(path))["size"] if is_url(path) else os.stat(path).st_size
+    return min(size, file.length) if isinstance(file, Record) else size

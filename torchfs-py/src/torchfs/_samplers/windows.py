@@ -5,12 +5,12 @@ Saved states refer to this order, so its constants and its draws of random numbe
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 import torch
 
-from torchfs.files import _is_concatenated, _is_subset
+from torchfs._datasets.column_views import LazySequence
+from torchfs._datasets.tree import Leaf, Node, Selection
 
 # Longer runs save few requests, and fewer of them fit into a window.
 _RUN_BYTES_MAX = 1 << 20
@@ -27,13 +27,13 @@ class WindowOrder:
     window do not depend on the number of ranks. Their places in it do: every `ranks`-th place is from the same runs.
     """
 
-    def __init__(self, dataset: Any, window_bytes: int, sample_bytes: int) -> None:
-        self._samples = len(dataset)
+    def __init__(self, tree: Node, samples: int, window_bytes: int, sample_bytes: int) -> None:
+        self._samples = samples
         self._windows = max(-(-self._samples // (window_bytes // sample_bytes)), 1)
         window_samples = self._samples // self._windows
         self._run_samples = max(min(_RUN_BYTES_MAX // sample_bytes, window_samples // RUNS_MIN), 1)
         self._sections = window_samples // self._run_samples
-        positions = None if _is_ascending(dataset) else _positions(dataset)
+        positions = None if all(map(_is_ascending, tree.walk())) else _positions(tree)
         self._by_position = None if positions is None else positions.argsort(stable=True)
 
     def window_at(self, place: int) -> int:
@@ -96,25 +96,34 @@ def _shuffled_by_rank(samples: torch.Tensor, ranks: int, places: torch.Tensor) -
     return order
 
 
-def _is_ascending(dataset: Any) -> bool:
-    """Whether it is known without a look at each index that all Subsets keep the order of their samples."""
-    if _is_subset(dataset):
-        kept = dataset.indices
-        return isinstance(kept, range) and kept.start >= 0 and kept.step > 0 and _is_ascending(dataset.dataset)
-    return not _is_concatenated(dataset) or all(map(_is_ascending, dataset.datasets))
+def _is_ascending(node: Node) -> bool:
+    """Whether it is known without a look at each index that a node keeps the order of its samples."""
+    if not isinstance(node, Selection):
+        return True
+    return isinstance(node.indices, range) and node.indices.start >= 0 and node.indices.step > 0
 
 
-def _positions(dataset: Any) -> torch.Tensor | None:
-    """Numbers that sort the samples as they are below all Subsets, or None without one. `random_split` shuffles its indices."""
-    if _is_subset(dataset):
-        indices, whole = torch.as_tensor(dataset.indices, dtype=torch.int64), _positions(dataset.dataset)
-        return indices if whole is None else whole[indices]
-    if not _is_concatenated(dataset):
+def _positions(tree: Node) -> torch.Tensor | None:
+    """Numbers that sort the samples as they are below all selections, or None without one. `random_split` shuffles."""
+    return tree.fold(_leaf_positions, _selected_positions, _joined_positions)
+
+
+def _leaf_positions(leaf: Leaf) -> torch.Tensor | None:
+    """A wrapper has one fingerprint with and without further files, so it must have one order too."""
+    return _positions(leaf.held[0]) if leaf.held and len(leaf.held[0]) == len(leaf) else None
+
+
+def _selected_positions(whole: torch.Tensor | None, indices: Sequence[int]) -> torch.Tensor | None:
+    if isinstance(indices, LazySequence):
+        # It repeats samples, and sorting would put the repeats into one window.
         return None
-    parts = [_positions(part) for part in dataset.datasets]
+    chosen = torch.as_tensor(indices, dtype=torch.int64)
+    return chosen if whole is None else whole[chosen]
+
+
+def _joined_positions(parts: list[torch.Tensor | None], ends: Sequence[int]) -> torch.Tensor | None:
     if all(part is None for part in parts):
         return None
-    ends = dataset.cumulative_sizes
     return torch.cat([
         torch.arange(start, end) if part is None else start + part.argsort(stable=True).argsort()
         for part, start, end in zip(parts, [0, *ends], ends)

@@ -1,23 +1,23 @@
-"""`FileLines`: the line of each sample of a listed dataset, for orders. A line exists only while it is sent."""
+"""Paths as the lines of an order. With `FileLines`, a line exists only while it is sent."""
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
 from torchfs._client.listing import spans
-from torchfs._client.urls import is_url
-from torchfs._datasets.listed_files import ListedFiles, concatenated
-from torchfs.files import _below, _is_concatenated, _is_subset, _line, _listed_files
+from torchfs._client.urls import is_url, path_of
+from torchfs._datasets.listed_files import ListedFiles
 from torchfs.mount import Mount
 
 
 @dataclass(repr=False)
 class FileLines(Sequence[str]):
-    """Stands for the result of `name_files`. A line is `prefix` + a name of `files`."""
+    """Stands for the result of `path_lines`. A line is `prefix` + a name of `files`."""
 
     files: ListedFiles
     prefix: str
@@ -45,9 +45,8 @@ class FileLines(Sequence[str]):
         return paths if text.isprintable() and "{" not in text and '"' not in text else list(map(_line, paths))
 
 
-def file_lines(dataset: Any, mount: Mount) -> FileLines | None:
+def file_lines(files: ListedFiles | None, mount: Mount) -> FileLines | None:
     """None unless all samples are listed, and are below `mount` without a link in between."""
-    files = _files_of(dataset)
     if not files or is_url(files.prefix) != is_url(mount.point):
         return None
     if is_url(files.prefix):
@@ -62,11 +61,42 @@ def file_lines(dataset: Any, mount: Mount) -> FileLines | None:
     return FileLines(files, os.path.join(below, ""), None)
 
 
-def _files_of(dataset: Any) -> ListedFiles | None:
-    if _is_subset(dataset):
-        whole = _files_of(dataset.dataset)
-        return None if whole is None else whole.subset(dataset.indices)
-    if _is_concatenated(dataset):
-        parts = [files for files in map(_files_of, dataset.datasets) if files is not None]
-        return concatenated(parts) if parts and len(parts) == len(dataset.datasets) else None
-    return _listed_files(dataset)
+def path_lines(paths: Iterable[str], mount: Mount) -> list[str | None]:
+    """The line for each path, or None for those outside of `mount`."""
+    if is_url(mount.point):
+        return [_line(path_of(path)[1:]) if is_url(path) else None for path in paths]
+    return list(_relative(paths, mount.point))
+
+
+def _relative(paths: Iterable[str], point: str) -> Iterator[str | None]:
+    """Converts paths to lines of an order. Each directory is resolved only once, since there are far fewer than files."""
+    folders: dict[str, str | None] = {}
+    for path in paths:
+        folder, name = os.path.split(path)
+        if folder not in folders:
+            folders[folder] = None if is_url(path) else _below(os.path.realpath(folder), point)
+        below = folders[folder]
+        yield None if below is None else _line(os.path.join(below, name))
+
+
+def _below(path: str, point: str) -> str | None:
+    """`path` relative to the directory `point`: "" for `point` itself, None if it is not below."""
+    if path == point:
+        return ""
+    prefix = os.path.join(point, "")
+    return path[len(prefix) :] if path.startswith(prefix) else None
+
+
+def _line(path: str) -> str:
+    """A path as an entry of an order. Names that are not UTF-8 cannot be announced: the mount counts them as unknown."""
+    if not _is_utf8(path):
+        path = os.fsencode(path).decode("utf-8", "replace")
+    return json.dumps(path) if "\n" in path or path[:1] in ("{", '"') or path[-1:] == "\r" else path
+
+
+def _is_utf8(path: str) -> bool:
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        return False
+    return True

@@ -1,0 +1,188 @@
+"""`inspect_dataset`: builds the tree of a dataset. No other module looks inside of subsets, concatenations and wrappers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from enum import Enum
+from inspect import getattr_static
+from operator import index
+from typing import Any
+
+from torchfs._datasets.attributes import function_of, has_lazy_length, stored, used_by_length
+from torchfs._datasets.batches import ReadsBatches
+from torchfs._datasets.column_views import is_arrow_dataset, media_paths
+from torchfs._datasets.concatenation import ConcatenatedDataset
+from torchfs._datasets.guessed_paths import guess
+from torchfs._datasets.holdings import Holdings
+from torchfs._datasets.listed_files import ListsFiles
+from torchfs._datasets.sample_paths import Paths, as_list, as_range, begins_with_path, is_column, is_plain, row_reader
+from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection
+from torchfs.records import RecordDataset, RecordIndex
+
+_WRAPPERS_MAX = 8
+
+# The attributes in which a dataset may declare its paths.
+_LISTS = ("paths", "samples", "imgs")
+
+
+class Inspection(Enum):
+    # Stored attributes, and what the code of `__getitem__` suggests. It sees through wrappers.
+    FULL = "full"
+    # Stored attributes only. States of release 0.5 and earlier refer to this tree or the next.
+    DECLARED = "declared"
+    # Also properties and `__getattr__`, which may have side effects. Only for a call that would fail without them.
+    EVALUATED = "evaluated"
+
+
+def inspect_dataset(dataset: Any, inspection: Inspection = Inspection.FULL) -> Node:
+    """The tree refers to the lists of the dataset, and copies no content."""
+    return _node(dataset, inspection, (), is_measured=True)
+
+
+def given_rows(dataset: Any, paths: Paths) -> list[Row]:
+    """The files of each sample from the argument `paths=`. Raises TypeError if a sample does not start with a path."""
+    splits = []
+    while _is_subset(dataset, Inspection.DECLARED):
+        splits.append(dataset.indices)
+        dataset = dataset.dataset
+    has_length = hasattr(type(dataset), "__len__")
+
+    if isinstance(paths, Iterable) or not callable(paths):
+        entries = as_list(paths)
+        # They belong to the outermost dataset of their length.
+        lengths = list(map(len, splits))
+        if len(entries) in lengths:
+            entries = _selected(entries, splits[: lengths.index(len(entries))])
+        elif has_length and (has_lazy_length(dataset) or len(dataset) == len(entries)):
+            entries = _selected(entries, splits)
+    elif has_length:
+        indices = _selected(splits[-1], splits[:-1]) if splits else range(len(dataset))
+        entries = [as_range(paths(index(each) if each >= 0 else index(each) + len(dataset))) for each in indices]
+    else:
+        raise TypeError("a function as paths= needs a dataset with a length")
+    return row_reader(entries, stored(dataset, "root"))(range(len(entries)))
+
+
+def _selected(entries: list[Any], splits: list[Sequence[int]]) -> list[Any]:
+    for indices in reversed(splits):
+        entries = [entries[each] for each in indices]
+    return entries
+
+
+def _node(dataset: Any, inspection: Inspection, wrappers: tuple[Any, ...], *, is_measured: bool) -> Node:
+    """is_measured: whether the training process calls `len` on this dataset anyway."""
+    # `len` comes first, because it may fill the lists.
+    length = _length(dataset) if is_measured or not has_lazy_length(dataset) else 0
+    records = dataset.records if isinstance(dataset, RecordDataset) else stored(dataset, "records")
+    if isinstance(records, RecordIndex):
+        return Leaf(type(dataset).__name__, length or len(records), records=records, unchecked_roots=())
+    if _is_subset(dataset, inspection):
+        return Selection(_node(dataset.dataset, inspection, wrappers, is_measured=False), dataset.indices)
+    if all(_attribute(dataset, name, inspection) is not None for name in ("cumulative_sizes", "datasets")):
+        parts = [_node(part, inspection, wrappers, is_measured=True) for part in dataset.datasets]
+        return Concatenation(parts, dataset.cumulative_sizes, is_mix=isinstance(dataset, ConcatenatedDataset))
+
+    leaf = _declared_leaf(dataset, inspection, length)
+    if inspection is not Inspection.FULL or leaf.listed is not None:
+        return leaf
+    try:
+        _interpret_entries(leaf, dataset)
+        if not length or len(wrappers) >= _WRAPPERS_MAX or type(dataset) in (list, tuple, range):
+            return leaf
+        holdings = Holdings(dataset)
+        wrappers = (*wrappers, dataset)
+        measured = set(map(id, used_by_length(dataset)))
+        others = (each for each in holdings.datasets if id(each) not in map(id, wrappers))
+        inner = (_node(each, inspection, wrappers, is_measured=id(each) in measured) for each in others)
+        return guess(leaf, length, holdings, inner, has_paths=stored(dataset, "paths") is not None)
+    except Exception as error:
+        # The attributes may hold anything, and a failed guess must not end a job.
+        leaf.obstacle = leaf.obstacle and f"{leaf.obstacle}. The search for them failed with {error!r}"
+        return leaf
+
+
+def _attribute(dataset: Any, name: str, inspection: Inspection) -> Any:
+    return getattr(dataset, name, None) if inspection is Inspection.EVALUATED else stored(dataset, name)
+
+
+def _is_subset(dataset: Any, inspection: Inspection) -> bool:
+    """Whether `dataset` is a torch.utils.data.Subset or has the same attributes."""
+    indices = _attribute(dataset, "indices", inspection)
+    if not hasattr(type(indices), "__len__") or _attribute(dataset, "dataset", inspection) is None:
+        return False
+    with suppress(TypeError):
+        # An iterator over a tensor makes an object for each element at once.
+        index(next(iter(indices[:1] if hasattr(indices, "ndim") else indices), 0))
+        return True
+    return False
+
+
+def _length(dataset: Any) -> int:
+    try:
+        return len(dataset)
+    except Exception:
+        # The loader reports this error if it needs the length.
+        return 0
+
+
+def _declared_leaf(dataset: Any, inspection: Inspection, length: int) -> Leaf:
+    leaf = Leaf(type(dataset).__name__, length, is_sequence=isinstance(dataset, (list, tuple, range)))
+    if isinstance(dataset, ReadsBatches):
+        leaf.agent = stored(dataset, "_agent")
+        leaf.sizes = vars(dataset).get("_sizes")
+    if isinstance(dataset, ListsFiles):
+        is_file_dataset = "paths" in dataset._LISTS
+        leaf.root = stored(dataset, "root") if is_file_dataset else None
+        # A ConcatDataset calls the `__getitem__` of a subclass directly.
+        checks_itself = type(dataset).__getitem__.__module__.startswith("torchfs.")
+        leaf.unchecked_roots = () if checks_itself else dataset._snapshot_roots
+        # A subclass of ImageFolder may have added `paths`.
+        if is_file_dataset or _attribute(dataset, "paths", inspection) is None:
+            leaf.listed = dataset._files
+
+    if leaf.listed is not None:
+        leaf.length = len(leaf.listed)
+        return leaf
+    if leaf.is_sequence:
+        leaf.entries = dataset
+    elif is_arrow_dataset(dataset):
+        leaf.entries = media_paths(dataset)
+    else:
+        lists = (_attribute(dataset, name, inspection) for name in _LISTS)
+        leaf.entries = next((each for each in lists if isinstance(each, (list, tuple))), None)
+
+    if leaf.entries is not None:
+        leaf.length = len(leaf.entries)
+    if leaf.entries is None or not begins_with_path(leaf.entries):
+        leaf.obstacle = _why_unknown(dataset)
+    return leaf
+
+
+def _interpret_entries(leaf: Leaf, dataset: Any) -> None:
+    """Handles entries with several files, with ranges or with names below `root`, and `paths` as a column."""
+    root = stored(dataset, "root")
+    column = stored(dataset, "paths")
+    if leaf.entries is not None:
+        if not leaf.obstacle and not is_plain(leaf.entries, root):
+            leaf.read_rows = row_reader(leaf.entries, root)
+    elif is_column(column) and begins_with_path(as_list(column[:1])):
+        leaf.read_rows = row_reader(as_list(column), root)
+        leaf.length = len(column)
+        leaf.obstacle = None
+
+
+def _why_unknown(dataset: Any) -> str:
+    name = type(dataset).__name__
+    if is_arrow_dataset(dataset):
+        return (
+            f"the samples of this {name} are rows of an Arrow table, which are not prefetched. "
+            "Read its shards with streaming=True, or remove `announce`. If a transform opens files, pass them as paths="
+        )
+    for attribute in _LISTS:
+        if function_of(getattr_static(dataset, attribute, None)):
+            return f"{name}.{attribute} is computed, and TorchFS does not run it. If it has the files, pass them as paths="
+    return (
+        f"the files of {name} were not found. If its samples read whole files, pass them as paths=, such as "
+        "`paths=lambda index: ...`. If they are in memory, or are small parts of files on a mount, remove `announce`"
+    )

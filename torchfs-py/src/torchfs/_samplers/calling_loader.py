@@ -1,0 +1,33 @@
+"""Finds the data loader that is calling on the stack. A sampler has no other way to learn about its loader."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+_STATEFUL = "torchdata.stateful_dataloader.stateful_dataloader"
+
+
+def called_for_workers() -> bool:
+    """Whether a plain DataLoader with workers is drawing."""
+    return any(frame.f_code.co_name == "_try_put_index" for frame in _frames_of("torch.utils.data.dataloader"))
+
+
+def stateful_iterator() -> Any:
+    """The iterator of the StatefulDataLoader that is calling, or None."""
+    return next((frame.f_locals.get("self") for frame in _frames_of(_STATEFUL)), None)
+
+
+def loads_finished_pass() -> bool:
+    """Whether a StatefulDataLoader loads a state from after its loop. It then drops that iterator, and starts another."""
+    return any((frame.f_locals.get("next_iter_state") or {}).get("_iterator_finished") for frame in _frames_of(_STATEFUL))
+
+
+def _frames_of(module: str) -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_globals.get("__name__") == module:
+            yield frame
+        frame = frame.f_back
