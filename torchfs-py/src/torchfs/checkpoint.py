@@ -6,6 +6,7 @@ import dataclasses
 import io
 import math
 import mmap
+import os
 import pickle
 import posixpath
 import re
@@ -22,6 +23,7 @@ from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from torch.futures import Future
 
 from torchfs._client.handles import Span
+from torchfs._client.urls import as_url
 from torchfs._url_files.file_objects import ReadableFile
 from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
 from torchfs.filesystem import TorchFileSystem
@@ -43,9 +45,9 @@ class CheckpointWriter(FsspecWriter):
     replaces the metadata. The options are those of `FileSystemWriter`, and of the file system.
     """
 
-    def __init__(self, path: str, **options: Any) -> None:
+    def __init__(self, path: str | os.PathLike[str], **options: Any) -> None:
         # The agent makes the files durable. With `sync_files`, PyTorch would sync all local disks.
-        super().__init__(path, **{**options, "sync_files": False})
+        super().__init__(as_url(path) or path, **{**options, "sync_files": False})
         self.fs: Any = _AtomicFiles(self.fs.fs)
 
     def write_data(self, plan: Any, planner: Any) -> Future:
@@ -83,8 +85,8 @@ class CheckpointReader(FsspecReader):
     A plain path, or a URL of another file system, is read as by `FileSystemReader`.
     """
 
-    def __init__(self, path: str, *, batch_bytes: int = 64 << 20, **options: Any) -> None:
-        super().__init__(path, **options)
+    def __init__(self, path: str | os.PathLike[str], *, batch_bytes: int = 64 << 20, **options: Any) -> None:
+        super().__init__(as_url(path) or path, **options)
         self.fs: Any = _AtomicFiles(self.fs.fs)
         self._batch_bytes = batch_bytes
         self._stored_values: dict[str, Any] = {}
@@ -204,8 +206,11 @@ class _AtomicFiles(FileSystem):
     def __init__(self, fs: Any) -> None:
         self.fs = fs
 
-    def init_path(self, path: str, **_: Any) -> str:
-        return path
+    def init_path(self, path: Any, **_: Any) -> Any:
+        """`checkpoint_id=` replaces the path of a writer or reader."""
+        if (url := as_url(path)) and not isinstance(self.fs, TorchFileSystem):
+            self.fs = TorchFileSystem()
+        return url or path
 
     def rm_file(self, path: str) -> None:
         """PyTorch removes a file after a failed write, and before it renames another one to it. Neither is needed."""

@@ -27,6 +27,7 @@ from torchfs._client import handles
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, agent_for, contents
 from torchfs._client.earlier_agents import tree_entries
 from torchfs._client.handles import OpenFile, PendingCopy, Upload
+from torchfs._client.patterns import expand_braces, has_braces, split_existing
 from torchfs._client.staging_names import is_staging_name
 from torchfs._client.urls import path_of, url_of
 from torchfs._url_files import transfers
@@ -40,6 +41,7 @@ from torchfs._url_files.file_objects import (
     raise_first,
 )
 from torchfs._url_files.target_links import refuse_losses, remote_names
+from torchfs.notices import warn
 
 __all__ = ["TorchFileSystem"]
 
@@ -168,7 +170,24 @@ class TorchFileSystem(AbstractFileSystem):
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
         """A snapshot matches only a name with `@`, or a pattern that lists one directory."""
-        return super().glob(path, maxdepth, **{"_reach": _listed_reach_of(path), **options})
+        found = self._glob(path, maxdepth, {"_reach": _listed_reach_of(path), **options})
+        if not found:
+            for each in self._alternatives(path):
+                found.update(self._glob(each, maxdepth, {"_reach": _listed_reach_of(each), **options}))
+        return found if options.get("detail") else list(found)
+
+    def _glob(self, pattern: str, maxdepth: int | None, options: dict[str, Any]) -> dict[str, Details]:
+        """By the rules of fsspec, which has no braces."""
+        if "[^" in pattern:
+            warn(f"for fsspec, the ^ in {pattern} is a character of the set: write [!...] to exclude characters")
+        return super().glob(pattern, maxdepth, **{**options, "detail": True})
+
+    def _alternatives(self, pattern: str) -> list[str]:
+        """What its braces stand for. Empty if it has none."""
+        if not has_braces(pattern):
+            return []
+        directory, rest = split_existing(pattern, self.exists)
+        return [directory + each for each in expand_braces(rest)]
 
     def find(
         self,
@@ -241,12 +260,16 @@ class TorchFileSystem(AbstractFileSystem):
 
     def _sources(self, pattern: str, maxdepth: int | None) -> dict[str, Details]:
         """The matches that are read or copied. Only a name with `@` matches a snapshot."""
-        return self.glob(pattern, maxdepth, detail=True, _reach=_reach_of(pattern))
+        found = self._glob(pattern, maxdepth, {"_reach": _reach_of(pattern)})
+        if not found:
+            for each in self._alternatives(pattern):
+                found.update(_required(self._glob(each, maxdepth, {"_reach": _reach_of(each)}), each))
+        return found
 
     def _victims(self, pattern: str, maxdepth: int | None = None) -> dict[str, Details]:
-        """The matches that are removed or moved. No wildcard leads through a link."""
+        """The matches that are removed or moved. No wildcard leads through a link, and braces are literal."""
         reach = _listed_reach_of(pattern)._replace(links=tuple(_names_from_wildcard(path_of(pattern))[:-1]))
-        return _required(self.glob(pattern, maxdepth, detail=True, _reach=reach), pattern)
+        return _required(self._glob(pattern, maxdepth, {"_reach": reach}), pattern)
 
     # Open files
 
@@ -305,7 +328,8 @@ class TorchFileSystem(AbstractFileSystem):
         """The bytes of one file, or a dictionary for a list, a pattern or a tree. It has no directories that were only found."""
         paths: list[str] = []
         for each in _as_list(path):
-            found = _required(self._sources(each, maxdepth), each) if self._is_pattern(each) else {path_of(each): None}
+            is_pattern = (has_magic(each) or has_braces(each)) and not self.lexists(each)
+            found = _required(self._sources(each, maxdepth), each) if is_pattern else {path_of(each): None}
             for name, details in found.items():
                 if recursive and (self.isdir(name) if details is None else details["type"] == "directory"):
                     paths += self.find(name, maxdepth)

@@ -6,22 +6,35 @@ Any other path is passed to that library. `meta` names the metadata nodes of ano
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
-from contextlib import closing
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 import torch
+from fsspec.implementations.local import LocalFileSystem
 
 from torchfs._client.agent import agent_for
 from torchfs._client.handles import OpenFile, Span
-from torchfs._client.urls import is_url, path_of, refuse_other_url, url_of
+from torchfs._client.urls import as_url, is_url, path_of, refuse_other_url, url_of
 from torchfs._url_files import safetensors_header
-from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
+from torchfs._url_files.model_shards import ModelShards
+from torchfs._url_files.model_state import aliases_of, apply_tensors, has_hooks, separate_tensors
+from torchfs._url_files.tensor_bytes import TensorBuffers, span_bytes
 from torchfs.filesystem import TorchFileSystem
 
-__all__ = ["load_file", "load_metadata", "load_model", "save_file", "save_model"]
+__all__ = ["load", "load_file", "load_metadata", "load_model", "save", "save_file", "save_model"]
+
+
+def save(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> bytes:
+    """The content of a file, from the library."""
+    return import_module("safetensors.torch").save(tensors, metadata)
+
+
+def load(data: bytes) -> dict[str, torch.Tensor]:
+    """The tensors in the content of a file, from the library."""
+    return import_module("safetensors.torch").load(data)
 
 
 def save_file(
@@ -46,11 +59,22 @@ def save_file(
             file.writelines(buffers.of(tensor))
 
 
-def load_file(filename: str | os.PathLike[str], device: Any = "cpu", *, meta: str | None = None) -> dict[str, torch.Tensor]:
-    """New tensors on `device`. A damaged file raises ValueError."""
-    if not is_url(filename):
-        return _library(filename).load_file(filename, device)
-    return _load(filename, {}, device, meta)
+def load_file(
+    filename: str | os.PathLike[str], device: Any = "cpu", *, backend: str = "mmap", meta: str | None = None
+) -> dict[str, torch.Tensor]:
+    """New tensors on `device`. A damaged file raises ValueError.
+
+    filename: a file, the index of a model in several files, or the directory of either.
+    backend: how the library reads a local file. It has no effect on a URL.
+    """
+    options = _backend_options(backend)
+    if is_url(filename):
+        return _load(filename, {}, device, meta)
+    library = _library(filename)
+    shards = ModelShards(LocalFileSystem(), os.fspath(filename))
+    parts = [library.load_file(file, device, **options) for file in shards.files]
+    shards.check(parts)
+    return {name: tensor for part in parts for name, tensor in part.items()}
 
 
 def load_metadata(filename: str | os.PathLike[str], *, meta: str | None = None) -> dict[str, str]:
@@ -75,29 +99,49 @@ def save_model(
         _library(filename).save_model(model, filename, metadata, force_contiguous)
         return
     state = model.state_dict()
-    aliases = _aliases(state, state)
+    aliases = aliases_of(state, state)
     own = {name: tensor for name, tensor in state.items() if name not in aliases}
     save_file(own, filename, {**aliases, **(metadata or {})} or metadata, meta=meta)
 
 
 def load_model(
-    model: torch.nn.Module, filename: str | os.PathLike[str], strict: bool = True, device: Any = "cpu", *, meta: str | None = None
+    model: torch.nn.Module,
+    filename: str | os.PathLike[str],
+    strict: bool = True,
+    device: Any = "cpu",
+    *,
+    backend: str = "mmap",
+    meta: str | None = None,
 ) -> tuple[set[str], list[str]]:
-    """Loads straight into the tensors of a model, so after an error they are undefined.
+    """Loads what `load_file` takes straight into the tensors of a model, so after an error they are undefined.
 
-    Returns the names that the file lacks, and those that the model lacks. With `strict`, either raises RuntimeError.
+    A model with hooks for its state gets new tensors on `device` first, as from the library.
+    Returns the names that the files lack, and those that the model lacks. With `strict`, either raises RuntimeError.
     """
-    if not is_url(filename):
-        return _library(filename).load_model(model, filename, strict, device)
-    state = model.state_dict()
-    loaded = _load(filename, state, device, meta)
-    # It runs the hooks of the model. Copying a tensor to itself costs nothing.
-    absent, unexpected = model.load_state_dict(loaded, strict=False)
-    missing = set(absent) - _aliases(state, loaded).keys()
+    options = _backend_options(backend)
+    if is_url(filename):
+        loaded = _load(filename, {} if has_hooks(model) else model.state_dict(), device, meta)
+    elif os.path.isdir(filename) or os.fspath(filename).endswith(".json"):
+        loaded = load_file(filename, device, backend=backend)
+    else:
+        return _library(filename).load_model(model, filename, strict, device, **options)
+
+    missing, unexpected = apply_tensors(model, loaded)
     if strict and (missing or unexpected):
         differences = f"missing keys: {sorted(missing)}; unexpected keys: {sorted(unexpected)}"
-        raise RuntimeError(f"{url_of(filename)} does not fit {type(model).__name__}: {differences}")
+        if tied := sorted(model.state_dict().keys() & unexpected):
+            differences += f". The model ties {tied[0]!r} to another tensor, and the checkpoint does not"
+        elif hasattr(model, "from_pretrained"):
+            differences += ". If its library renames stored weights, use from_pretrained(torchfs.download(url))"
+        raise RuntimeError(f"{as_url(filename) or filename} does not fit {type(model).__name__}: {differences}")
     return missing, unexpected
+
+
+def _backend_options(backend: str) -> dict[str, str]:
+    if backend not in ("mmap", "pread"):
+        raise ValueError(f"backend is 'mmap' or 'pread', not {backend!r}")
+    # Older versions of the library lack the argument.
+    return {} if backend == "mmap" else {"backend": backend}
 
 
 def _library(path: str | os.PathLike[str]) -> Any:
@@ -105,28 +149,25 @@ def _library(path: str | os.PathLike[str]) -> Any:
     return import_module("safetensors.torch")
 
 
-def _load(url: str | os.PathLike[str], targets: Mapping[str, Any], device: Any, meta: str | None) -> dict[str, torch.Tensor]:
-    """All tensors of a file. Each is one of `targets` if that has its name and size."""
-    tensors, spans, buffers = {}, [], TensorBuffers()
-    with closing(OpenFile(agent_for(meta), path_of(url))) as file:
-        for name, (offset, stored) in safetensors_header.read(file)[0].items():
-            target: Any = targets.get(name)
-            if not is_plain(target) or target.is_meta or target.size() != stored.size():
-                target = torch.empty(stored.size(), dtype=stored.dtype, device=device)
-            tensors[name] = target
-            if not target.is_meta:
-                spans.append(Span(offset, span_bytes(stored), partial(buffers.filling, target, stored)))
-        file.read_spans(spans)
+def _load(url: str | os.PathLike[str], state: Mapping[str, Any], device: Any, meta: str | None) -> dict[str, torch.Tensor]:
+    """All stored tensors. Each is that of `state` if it can be. None is changed before all headers are checked."""
+    shards = ModelShards(TorchFileSystem(meta=meta), url_of(url))
+    with ExitStack() as opened:
+        files = [opened.enter_context(closing(OpenFile(agent_for(meta), path_of(each)))) for each in shards.files]
+        headers = [safetensors_header.read(file)[0] for file in files]
+        shards.check(headers)
+
+        targets = separate_tensors(state, {name for header in headers for name in header})
+        tensors = {}
+        buffers = TensorBuffers()
+        for file, header in zip(files, headers):
+            spans = []
+            for name, (offset, stored) in header.items():
+                target = targets.get(name)
+                if target is None or target.size() != stored.size():
+                    target = torch.empty(stored.size(), dtype=stored.dtype, device=device)
+                tensors[name] = target
+                if not target.is_meta:
+                    spans.append(Span(offset, span_bytes(stored), partial(buffers.filling, target, stored)))
+            file.read_spans(spans)
     return tensors
-
-
-def _aliases(state: Mapping[str, Any], stored: Iterable[str]) -> dict[str, str]:
-    """For each tensor that lies within another one, the first `stored` name whose tensor has all of that memory."""
-    dense = {name: tensor for name, tensor in state.items() if is_plain(tensor) and tensor.numel() and not tensor.is_meta}
-    storages = {name: (tensor.device, tensor.untyped_storage().data_ptr()) for name, tensor in dense.items()}
-    owners: dict[tuple[Any, int], str] = {}
-    for name in sorted(dense.keys() & stored):
-        tensor = dense[name]
-        if tensor.numel() * tensor.element_size() == span_bytes(tensor) == tensor.untyped_storage().nbytes():
-            owners.setdefault(storages[name], name)
-    return {name: owners[storage] for name, storage in storages.items() if owners.get(storage, name) != name}

@@ -140,6 +140,21 @@ class TreeWalk:
                 above.discard(identity)
                 levels.pop()
 
+    def directories_below(self, top: TreeEntry) -> Iterator[TreeEntry]:
+        """What `**` matches: `top`, and the directories below it that are not hidden."""
+        # Each directory with the identities of those that contain it.
+        level = [(top, {*self._identities_above, top.identity} - {None})]
+        while level:
+            directories = [directory for directory, _ in level]
+            yield from directories
+            listed = self.children(directories, selects=lambda name: not name.startswith("."))
+            level = [
+                (entry, above | {entry.identity})
+                for (_, above), entries in zip(level, listed)
+                for entry in self._without_loops(entries, above)
+                if entry.identity
+            ]
+
     def top_directories(self) -> list[TreeEntry]:
         """The directories in the root."""
         if self._frozen and (indexed := self._frozen.select("classes", None)):

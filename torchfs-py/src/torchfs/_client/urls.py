@@ -37,3 +37,8 @@ def path_of(url: Any) -> str:
 def url_of(path: Any) -> str:
     """The usual form of the URL of a path or URL."""
     return PREFIX + path_of(path)
+
+
+def as_url(value: Any) -> str | None:
+    """The usual form of a URL. None for any other value, such as a local path or an open file."""
+    return url_of(value) if isinstance(value, (str, os.PathLike)) and is_url(value) else None

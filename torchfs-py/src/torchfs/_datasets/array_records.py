@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import math
 import re
+import struct
 from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import accumulate
@@ -14,12 +15,18 @@ from typing import Any, NamedTuple
 from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.file_formats import START_BYTES, foreign_format, foreign_to_tokens, is_text
 from torchfs._datasets.indexed_files import IndexedFile, read_indexed
+from torchfs._datasets.left_out import FileChoice
+from torchfs._datasets.megatron_records import token_types
 from torchfs._datasets.record_files import Files, indexed_files
 from torchfs.notices import warn
 from torchfs.records import RECORD_BYTES_MAX, Range, RecordIndex
 
 _NPY_MAGIC = b"\x93NUMPY"
 _NPY_HEADER_BYTES_MAX = 1 << 20
+
+# The header of llm.c has 256 int32. It begins with a magic and a version, which tell the type, and the number of tokens.
+_LLMC_HEADER_BYTES = 1024
+_LLMC_TYPES = {struct.pack("<2i", 20240520, 1): "<u2", struct.pack("<2i", 20240801, 7): "<u4"}
 
 # A string, or a whole number as Python 2 wrote it: `6L`.
 _STRING_OR_LONG = re.compile(r"""('(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*")|(\d)L""")
@@ -81,9 +88,9 @@ def token_records(
     """Sequences of `length` tokens. A sample is a numpy array. No sequence spans two files, so a shorter rest is left out.
 
     files: a file, a directory of `.bin` and `.npy` files, a pattern such as `train-*.bin`, or a list of these.
-    dtype: the type of a token, such as "uint16". A file in the format `.npy` tells it itself.
+    dtype: the type of a token, such as "uint16". A `.npy` file, a header of llm.c, or Megatron's `.idx` beside a file tells it.
     stride: the tokens from the start of one sequence to the next, by default `length`.
-    header_bytes: what precedes the tokens in each file that is not in the format `.npy`.
+    header_bytes: what precedes the tokens in each file that is not in the format `.npy`. That of llm.c is recognized.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     import numpy
@@ -92,7 +99,9 @@ def token_records(
     if length < 1 or step < 1 or header_bytes < 0:
         raise ValueError(f"length and stride are at least 1, and header_bytes at least 0: not {length}, {step}, {header_bytes}")
     agent, found, tokens_max = agent_for(meta), [], 0
-    for file, version, start in _with_starts(agent, files, (".bin", ".npy")):
+    started = list(_with_starts(agent, files, (".bin", ".npy")))
+    indexed_types = token_types(agent, (file for file, _, _ in started))
+    for file, version, start in started:
         if header := _npy_header(agent, file, version, start):
             offset, kind, shape = header
             if dtype is not None and numpy.dtype(dtype) != kind:
@@ -100,13 +109,11 @@ def token_records(
             tokens = math.prod(shape)
         elif other := foreign_to_tokens(start, has_header=header_bytes > 0):
             raise ValueError(f"{file} is {other}: tokens must be raw, as from array.tofile, or in the format .npy")
-        elif dtype is None:
-            raise ValueError(f'{file} does not tell the type of its tokens: pass it, for example dtype="uint16"')
         else:
-            offset, kind, size = header_bytes, numpy.dtype(dtype), version.size
-            if kind.hasobject or not kind.itemsize:
-                raise ValueError(f"{kind} is no type of tokens")
-            if not header_bytes and is_text(start):
+            size = version.size
+            offset, stated = _llmc_layout(file, size, start, header_bytes) or (header_bytes, indexed_types.get(file))
+            kind = _chosen_type(file, dtype, stated)
+            if stated is None and not header_bytes and is_text(start):
                 meaning = "each of its bytes is a token" if kind.itemsize == 1 else f"its bytes make no tokens of {kind}"
                 warn(f"{file} looks like text, so {meaning}: jsonl_records and line_records read its lines")
             tokens, rest = divmod(size - offset, kind.itemsize)
@@ -142,9 +149,47 @@ def npy_records(files: Files, *, meta: str | None = None) -> RecordIndex:
 
 def _with_starts(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> Iterable[tuple[str, IndexedFile, bytes]]:
     """Each file, its version, and its first bytes."""
-    found = indexed_files(agent, files, suffixes)
+    found = indexed_files(agent, files, FileChoice(suffixes))
     paths, versions = [path for path, _ in found], [version for _, version in found]
     return zip(paths, versions, read_indexed(agent, paths, versions, [0] * len(found), [START_BYTES] * len(found)))
+
+
+def _llmc_layout(file: str, size: int, start: bytes, header_bytes: int) -> tuple[int, Any] | None:
+    """The offset and type of the tokens in a file that begins with `start`; None for another format."""
+    import numpy
+
+    if start[:8] not in _LLMC_TYPES:
+        return None
+    kind = numpy.dtype(_LLMC_TYPES[start[:8]])
+    tokens = int.from_bytes(start[8:12], "little")
+    if 0 < header_bytes < _LLMC_HEADER_BYTES:
+        raise ValueError(f"{file} has a header of llm.c with {_LLMC_HEADER_BYTES} bytes, not {header_bytes}: omit header_bytes")
+    # A writer may have kept the magic for wider tokens.
+    if tokens and size == _LLMC_HEADER_BYTES + 4 * tokens:
+        kind = numpy.dtype("<u4")
+    if size != (needed := _LLMC_HEADER_BYTES + tokens * kind.itemsize):
+        raise ValueError(f"{file} has {size} bytes, and its header of llm.c describes {needed}")
+    return header_bytes or _LLMC_HEADER_BYTES, kind
+
+
+def _chosen_type(file: str, dtype: Any, stated: Any) -> Any:
+    """`dtype` is from the user, and `stated` from the header or index of the file. Either may be None."""
+    import numpy
+
+    if dtype is None:
+        if stated is None:
+            usual = 'That is often dtype="uint16" for a vocabulary below 65,500, and "int32" for a larger one'
+            raise ValueError(f"{file} does not tell the type of its tokens: pass the one that it was written with. {usual}")
+        return stated
+    kind = numpy.dtype(dtype)
+    if kind.hasobject or not kind.itemsize:
+        raise ValueError(f"{kind} is no type of tokens")
+    if stated is None or kind == stated:
+        return kind
+    # No token is negative, or reaches 2**31.
+    if kind.str.replace("i", "u") == stated.str.replace("i", "u") and (kind.kind == "u" or kind.itemsize >= 4):
+        return kind
+    raise ValueError(f"{file} holds {stated}, not {kind}, as its header or its .idx file says: omit dtype")
 
 
 def _npy_header(agent: Agent, file: str, version: IndexedFile, start: bytes) -> tuple[int, Any, tuple[int, ...]] | None:

@@ -10,10 +10,18 @@ from itertools import accumulate
 
 from torchfs._client.agent import Agent
 from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup
+from torchfs._client.listing import spans
+from torchfs._client.patterns import WILDCARD, is_match
 from torchfs._client.urls import is_url, path_of, url_of
-from torchfs._datasets.record_files import WILDCARD, is_match
+from torchfs._datasets.left_out import COMPRESSIONS, SHORT_TAR_SUFFIXES, FileChoice
 from torchfs.mount import PathLike
 from torchfs.records import Range
+
+# By the kind of their records.
+TAR_FILES = {
+    "members": FileChoice((".tar",), subject="tar_records"),
+    "samples": FileChoice((".tar",), subject="webdataset_records"),
+}
 
 
 @dataclass(frozen=True, repr=False)
@@ -45,6 +53,13 @@ class IndexedArchives:
         first_rows = [0, *accumulate(group.rows or 0 for group in groups)]
         if any(groups[each].rows is None for each in chosen) or not (chosen := [each for each in chosen if groups[each].rows]):
             return None
+        for names in paths:
+            below = "/".join(names[len(top) :])
+            if below not in numbers and not WILDCARD.search(below):
+                prefix = os.path.join(below, "")
+                sizes = {it.name[len(prefix) :]: it.size for it in groups if it.name.startswith(prefix)}
+                if not _report_others(TAR_FILES[of], FrozenDirectory.open(agent, "/".join(names)) if below else directory, sizes):
+                    return None
         distinct = {each: number for number, each in enumerate(dict.fromkeys(chosen))}
         archives, ends = [groups[each] for each in distinct], list(accumulate(groups[each].rows or 0 for each in chosen))
         starts = [first_rows[each] for each in chosen]
@@ -62,6 +77,21 @@ class IndexedArchives:
         numbers, rows = self.locate(positions)
         found = self.listing.rows(rows)
         return list(zip(numbers, found.offsets, found.sizes))
+
+
+def _report_others(choice: FileChoice, directory: FrozenDirectory | None, archives: dict[str, int]) -> bool:
+    """Warns as a scan would. False if the index cannot tell the other files of the directory."""
+    if directory is None or (found := directory.select("files", None)) is None:
+        return False
+    if len(found[0]) == len(archives):
+        return True
+    if found[0].total_bytes <= 2 * sum(archives.values()):
+        # Only compressed archives matter then, and there may be millions of other files.
+        found = directory.select("files", COMPRESSIONS + SHORT_TAR_SUFFIXES) or found
+    listing = found[0]
+    pages = (listing.rows(range(len(listing))[span]) for span in spans(len(listing)))
+    choice.report(url_of(directory.path), archives, (each for page in pages for each in zip(page.names(), page.sizes)))
+    return True
 
 
 def _directory_of(names: list[str]) -> list[str]:

@@ -15,13 +15,19 @@ from torchfs._client.frozen import StaleFileError
 from torchfs._client.indexes import FrozenDirectory, IndexedListing
 from torchfs._client.urls import path_of
 from torchfs._datasets.indexed_files import IndexedFile
+from torchfs._datasets.left_out import COMPRESSIONS, FileChoice
 from torchfs._datasets.line_scan import COMPRESSED_ADVICE, ScannedLines, ScanProgress, scan_lines
 from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files, pieces_of
 from torchfs.files import Suffixes, lower_suffixes
+from torchfs.notices import warn
 from torchfs.records import Range
 
 _JSON_SUFFIXES = (".jsonl", ".ndjson")
-_COMPRESSIONS = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4")
+_TEXT_SUFFIXES = (".txt", *_JSON_SUFFIXES)
+
+# So many files of one line are examined for an array, each with so many bytes.
+_ARRAY_PROBES = 64
+_ARRAY_PROBE_BYTES = 64
 
 
 class _IndexedLines(NamedTuple):
@@ -88,6 +94,15 @@ class _LineIndex(FileRunsIndex):
 
 
 class _JsonIndex(_LineIndex):
+    def __init__(self, agent: Agent, files: list[tuple[str, IndexedFile]]) -> None:
+        super().__init__(agent, files)
+        lone = [start for start, end in zip(self._starts, self._starts[1:]) if end - start == 1][:_ARRAY_PROBES]
+        ranges = [(number, offset, min(length, _ARRAY_PROBE_BYTES)) for number, offset, length in self._ranges(lone)]
+        for (number, _, _), start in zip(ranges, self._read(ranges)):
+            if start.lstrip().startswith(b"["):
+                warn(f"{self.files[number]} is one JSON array, and so one sample: `jq -c '.[]'` gives each element a line")
+                break
+
     def _decode(self, number: int, content: bytes) -> Any:
         return json.loads(content.decode())
 
@@ -99,13 +114,13 @@ def jsonl_records(files: Files, *, suffixes: Suffixes = _JSON_SUFFIXES, meta: st
     A line that is no JSON raises ValueError when it is read, with its file and number.
 
     files: a file, a directory, a pattern such as `train-*.json`, or a list of these.
-    suffixes: selects the files of a directory.
+    suffixes: selects the files of a directory. By default, it warns if others look like a part of the data.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     return _JsonIndex(agent := agent_for(meta), _text_files(agent, files, suffixes))
 
 
-def line_records(files: Files, *, suffixes: Suffixes = (".txt", *_JSON_SUFFIXES), meta: str | None = None) -> FileRunsIndex:
+def line_records(files: Files, *, suffixes: Suffixes = _TEXT_SUFFIXES, meta: str | None = None) -> FileRunsIndex:
     """Like `jsonl_records`, for any text in UTF-8. A sample is a `str` without its line end."""
     return _LineIndex(agent := agent_for(meta), _text_files(agent, files, suffixes))
 
@@ -113,13 +128,15 @@ def line_records(files: Files, *, suffixes: Suffixes = (".txt", *_JSON_SUFFIXES)
 def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[str, IndexedFile]]:
     """A compressed file needs a decompressed copy beside it. Otherwise its samples would be missing."""
     own = lower_suffixes(suffixes)
+    compressed = tuple(each + end for each in own for end in COMPRESSIONS)
+    is_explicit = own not in (_JSON_SUFFIXES, _TEXT_SUFFIXES)
     try:
-        found = indexed_files(agent, files, own, tuple(each + end for each in own for end in _COMPRESSIONS), hidden=".")
+        found = indexed_files(agent, files, FileChoice(own, compressed, hidden=".", similar=(".json",), is_explicit=is_explicit))
     except FileNotFoundError as error:
         if "some have" in str(error.strerror):
             error.strerror = f"{error.strerror}. suffixes= chooses others, which must be stored decompressed"
         raise
-    plain = [each for each in found if not each[0].lower().endswith(_COMPRESSIONS)]
+    plain = [each for each in found if not each[0].lower().endswith(COMPRESSIONS)]
     names = {file for file, _ in plain}
     for file, _ in found:
         if file not in names and file.rpartition(".")[0] not in names:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Iterable
 from typing import Any
 
-from torchfs._client.agent import Agent, agent_for
+from torchfs._client.agent import Agent, Content, agent_for
+from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.file_formats import START_BYTES, foreign_format
 from torchfs._datasets.indexed_files import IndexedFile, file_version
-from torchfs._datasets.record_files import FileRunsIndex, Files, exists, indexed_files, pieces_of
-from torchfs.records import RECORD_BYTES_MAX, Range, absolute
+from torchfs._datasets.left_out import FileChoice
+from torchfs._datasets.record_files import FileRunsIndex, Files, exists, indexed_files, named_paths, pieces_of
+from torchfs.records import RECORD_BYTES_MAX, Range
 
 # The magic, the version, the type of a token, and the numbers of sequences and of bounds of documents.
 _HEADER = struct.Struct("<9sQBQQ")
@@ -43,14 +44,51 @@ def megatron_records(files: Files, *, meta: str | None = None) -> FileRunsIndex:
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     agent, prefixes = agent_for(meta), []
-    for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
+    for given in named_paths(agent, files):
         if not given.endswith(_SUFFIXES) and any(exists(agent, given + suffix) for suffix in _SUFFIXES):
             prefixes.append(given)
-        elif found := [file[:-4] for file, _ in indexed_files(agent, given, _SUFFIXES) if file.endswith(_SUFFIXES)]:
+        elif found := [file[:-4] for file, _ in indexed_files(agent, given, FileChoice(_SUFFIXES)) if file.endswith(_SUFFIXES)]:
             prefixes.extend(dict.fromkeys(found))
         else:
             raise ValueError(f"{given} names no file that ends with .idx or .bin")
-    return _DocumentIndex(agent, indexed_files(agent, [f"{prefix}.bin" for prefix in prefixes], ()))
+    return _DocumentIndex(agent, indexed_files(agent, [f"{prefix}.bin" for prefix in prefixes], FileChoice(())))
+
+
+def token_types(agent: Agent, files: Iterable[str]) -> dict[str, Any]:
+    """The types of the tokens in those `.bin` files that have an index of Megatron beside them."""
+    indexes = {f"{file[:-4]}.idx": file for file in files if file.endswith(".bin")}
+    urls = list(filter(is_url, indexes))
+    starts = {index: _local_start(index) for index in indexes if not is_url(index)}
+    if urls:
+        starts.update(zip(urls, agent.read(list(map(path_of, urls)), [0] * len(urls), [_HEADER.size] * len(urls))))
+
+    types = {}
+    for index, start in starts.items():
+        if isinstance(start, OSError):
+            if not isinstance(start, (FileNotFoundError, IsADirectoryError)):
+                raise start
+        elif start.startswith(_MAGIC):
+            types[indexes[index]] = _token_type(index, start)
+    return types
+
+
+def _local_start(path: str) -> Content:
+    try:
+        with open(path, "rb") as file:
+            return file.read(_HEADER.size)
+    except OSError as error:
+        return error
+
+
+def _token_type(file: str, header: bytes) -> Any:
+    import numpy
+
+    if len(header) < _HEADER.size:
+        raise ValueError(f"{file} is truncated: it has {len(header)} bytes, and its header needs {_HEADER.size}")
+    _, version, code, _, _ = _HEADER.unpack(header)
+    if version != 1 or code not in _TOKEN_TYPES:
+        raise ValueError(f"{file} has version {version} and the type {code}, but only version 1 and the types 1 to 8 are known")
+    return numpy.dtype(_TOKEN_TYPES[code])
 
 
 def _read_index(agent: Agent, tokens_file: str, tokens_bytes: int) -> tuple[Any, Any]:
@@ -65,12 +103,10 @@ def _read_index(agent: Agent, tokens_file: str, tokens_bytes: int) -> tuple[Any,
         raise ValueError(f"{file} is no index of Megatron: it is {other}")
     for piece in pieces:
         content += piece
-    _, version, code, sequences, documents = _HEADER.unpack(content[: _HEADER.size].ljust(_HEADER.size, b"\0"))
+    *_, sequences, documents = _HEADER.unpack(content[: _HEADER.size].ljust(_HEADER.size, b"\0"))
     if len(content) < (needed := _HEADER.size + 12 * sequences + 8 * documents):
         raise ValueError(f"{file} is truncated: it has {len(content)} bytes, and needs {needed}")
-    if version != 1 or code not in _TOKEN_TYPES:
-        raise ValueError(f"{file} has version {version} and the type {code}, but only version 1 and the types 1 to 8 are known")
-    dtype = numpy.dtype(_TOKEN_TYPES[code])
+    dtype = _token_type(file, bytes(content[: _HEADER.size]))
     lengths = numpy.frombuffer(content, "<i4", sequences, _HEADER.size)
     offsets = numpy.frombuffer(content, "<i8", sequences, _HEADER.size + 4 * sequences)
     firsts = numpy.frombuffer(content, "<i8", documents, _HEADER.size + 12 * sequences)

@@ -13,6 +13,7 @@ from typing import Any
 from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.file_formats import START_BYTES, foreign_format
 from torchfs._datasets.indexed_files import IndexedFile, read_indexed
+from torchfs._datasets.left_out import FileChoice
 from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files
 from torchfs.records import RECORD_BYTES_MAX, Range
 
@@ -100,7 +101,8 @@ def parquet_records(files: Files, columns: str | Iterable[str] | None = None, *,
     chosen = None if columns is None else [columns] if isinstance(columns, str) else list(columns)
     if chosen == []:
         raise ValueError("columns= is empty: name at least one, or pass None for all")
-    return _RowGroupIndex(agent := agent_for(meta), indexed_files(agent, files, (".parquet",), hidden="._"), chosen)
+    agent = agent_for(meta)
+    return _RowGroupIndex(agent, indexed_files(agent, files, FileChoice((".parquet",), hidden="._")), chosen)
 
 
 def _read_footers(agent: Agent, files: list[tuple[str, IndexedFile]]) -> list[bytes]:

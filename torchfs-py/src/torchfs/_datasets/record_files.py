@@ -7,32 +7,31 @@ import os
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
-from fnmatch import fnmatchcase
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import accumulate, chain
 from typing import Union
 
 from torchfs._client.agent import Agent
+from torchfs._client.patterns import WILDCARD, expand_braces, has_braces, is_match, split_existing
 from torchfs._client.tree_walk import TreeEntry, TreeWalk
-from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.indexed_files import (
     IndexedFile,
     add_checksums,
     current_version,
     file_version,
     listed_version,
+    listed_versions,
     note_mounts,
     read_indexed,
     warn_of_live_files,
 )
+from torchfs._datasets.left_out import FileChoice, is_hidden
 from torchfs.mount import PathLike
 from torchfs.notices import warn
 from torchfs.records import RecordIndex, absolute
 
 Files = Union[PathLike, Iterable[PathLike]]
-
-WILDCARD = re.compile(r"[*?[]")
 
 # Reading over a gap of this size costs as much as another request.
 _GAP_BYTES_MAX = 32 << 10
@@ -69,21 +68,36 @@ def pieces_of(agent: Agent, file: str, version: IndexedFile) -> Iterator[bytes]:
         yield from read_indexed(agent, [file] * len(some), [version] * len(some), some, [starts.step] * len(some))
 
 
-def indexed_files(
-    agent: Agent, files: Files, suffixes: tuple[str, ...], also: tuple[str, ...] = (), hidden: str = ""
-) -> list[tuple[str, IndexedFile]]:
-    """The path and version of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches.
+def named_paths(agent: Agent, files: Files) -> list[str]:
+    """The absolute paths and patterns of an argument. Braces stand for a list, unless files have them in their names."""
+    found = []
+    for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
+        if has_braces(given) and not _names_files(agent, given):
+            directory, rest = split_existing(given, partial(exists, agent))
+            found += [absolute(directory + each) for each in expand_braces(rest)]
+        else:
+            found.append(given)
+    return found
 
-    also: further suffixes, which no error suggests.
-    hidden: the first characters of names that a directory does not stand for.
-    """
+
+def _names_files(agent: Agent, pattern: str) -> bool:
+    try:
+        return exists(agent, pattern) or bool(WILDCARD.search(pattern) and _matches(agent, pattern))
+    except FileNotFoundError:
+        return False
+
+
+def indexed_files(agent: Agent, files: Files, choice: FileChoice) -> list[tuple[str, IndexedFile]]:
+    """The path and version of each file. A directory stands for a choice of the files below it, a pattern for its matches."""
     found: list[tuple[str, IndexedFile]] = []
     named: list[tuple[str, IndexedFile]] = []
-    for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
+    paths = named_paths(agent, files)
+    listed = listed_versions(agent, paths)
+    for given in paths:
         if WILDCARD.search(given) and not exists(agent, given):
             found += _matches(agent, given)
-        elif (version := current_version(agent, given)) is None:
-            found += _below(agent, given, suffixes, also, hidden)
+        elif (version := listed.get(given) or current_version(agent, given)) is None:
+            found += _below(agent, given, choice)
         else:
             found.append((given, version))
             named.append((given, version))
@@ -99,7 +113,7 @@ def indexed_files(
 
 def sized_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, int]]:
     """Deprecated: the paths and sizes of `indexed_files`."""
-    return [(path, version.size) for path, version in indexed_files(agent, files, suffixes)]
+    return [(path, version.size) for path, version in indexed_files(agent, files, FileChoice(suffixes, is_explicit=True))]
 
 
 class HeaderReader:
@@ -136,39 +150,50 @@ class HeaderReader:
 def exists(agent: Agent, path: str) -> bool:
     try:
         current_version(agent, path)
-    except (FileNotFoundError, NotADirectoryError):
+    except OSError as error:
+        # A pattern may be longer than a name.
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG):
+            raise
         return False
     return True
 
 
-def _below(
-    agent: Agent, directory: str, suffixes: tuple[str, ...], also: tuple[str, ...], hidden: str
-) -> list[tuple[str, IndexedFile]]:
+def _below(agent: Agent, directory: str, choice: FileChoice) -> list[tuple[str, IndexedFile]]:
     walk = TreeWalk(agent, directory)
-    chosen = [entry for entry in walk.files() if entry.path.lower().endswith(suffixes + also) and not is_of_macos(entry.path)]
-    shown = [entry for entry in chosen if not any(f"/{first}" in f"/{entry.path}" for first in hidden)]
+    chosen: list[TreeEntry] = []
+    others: list[TreeEntry] = []
+    for entry in walk.files():
+        (chosen if choice.has_suffix(entry.path) else others).append(entry)
+    shown = [entry for entry in chosen if not is_hidden(entry.path, choice.hidden)]
     if chosen and not shown:
         raise FileNotFoundError(errno.ENOENT, f"the directory has only hidden files, such as {chosen[0].path}", directory)
     if not chosen:
         walk.report()
-        raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {walk.why_empty(suffixes)}", directory)
-    return _with_versions(agent, walk, shown)
+        reason = walk.why_empty(choice.suffixes)
+        raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {reason}", directory)
+
+    found = _with_versions(agent, walk, shown)
+    choice.report(directory, {entry.path: version.size for entry, (_, version) in zip(shown, found)}, _sizes(walk, others))
+    return found
+
+
+def _sizes(walk: TreeWalk, entries: list[TreeEntry]) -> Iterator[tuple[str, int]]:
+    for entry in entries:
+        # A temporary file may be gone.
+        with suppress(FileNotFoundError):
+            yield entry.path, entry.attributes.size if entry.attributes else os.path.getsize(walk.path(entry.path))
 
 
 def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
     """The files that match, as in a shell, where `**` is any number of directories. Only a name with `@` matches a snapshot."""
-    names = re.sub(r"/\*\*$", "/**/*", pattern).split("/")
-    first = next(at for at, name in enumerate(names) if WILDCARD.search(name))
-    walk = TreeWalk(agent, absolute("/".join(names[:first]) + "/"))
+    directory, rest = split_existing(re.sub(r"/\*\*$", "/**/*", pattern), partial(exists, agent))
+    names = rest.split("/")
+    walk = TreeWalk(agent, absolute(directory))
     found = [walk.top] if walk.directory("") else []
-    for name in names[first:]:
+    for name in names:
         directories = [entry for entry in found if entry.identity or entry is walk.top]
         if name == "**":
-            below = {}
-            while directories:
-                below.update({entry.path: entry for entry in directories})
-                inside = chain.from_iterable(walk.children(directories, selects=partial(is_match, "*")))
-                directories = [entry for entry in inside if entry.identity]
+            below = {entry.path: entry for top in directories for entry in walk.directories_below(top)}
             found = [below[path] for path in sorted(below)]
             continue
         listed = walk.children(directories, with_snapshots="@" in name, selects=partial(is_match, name))
@@ -180,10 +205,6 @@ def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
     reason = ", and only a name with @ matches a snapshot" if walk.snapshots else ""
     reason = ", only special files or links that dangle" if walk.left_out else reason
     raise FileNotFoundError(errno.ENOENT, f"no file matches{reason}", pattern)
-
-
-def is_match(pattern: str, name: str) -> bool:
-    return fnmatchcase(name, pattern) and (name[0] != "." or pattern[0] == ".")
 
 
 def _with_versions(agent: Agent, walk: TreeWalk, entries: list[TreeEntry]) -> list[tuple[str, IndexedFile]]:

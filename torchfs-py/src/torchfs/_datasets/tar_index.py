@@ -13,12 +13,11 @@ from torchfs._client.listing import spans
 from torchfs._client.tree_walk import why_none_ends_with
 from torchfs._client.urls import url_of
 from torchfs._datasets.file_formats import is_of_macos
-from torchfs._datasets.indexed_archives import IndexedArchives
+from torchfs._datasets.indexed_archives import TAR_FILES, IndexedArchives
 from torchfs._datasets.indexed_files import IndexedFile
-from torchfs._datasets.record_files import Files, HeaderReader, indexed_files
+from torchfs._datasets.record_files import Files, HeaderReader, indexed_files, named_paths
 from torchfs._datasets.tar_members import TarFormatError, TarMember, padded, tar_members
 from torchfs.files import Suffixes, lower_suffixes
-from torchfs.mount import PathLike
 from torchfs.notices import warn
 from torchfs.records import Range, Record, RecordIndex
 
@@ -89,25 +88,21 @@ class _SamplesOnIndex(_TarOnIndex, _SampleIndex):
     pass
 
 
-def _as_list(files: Files) -> list[PathLike]:
-    return [files] if isinstance(files, (str, bytes, os.PathLike)) else list(files)
-
-
 def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | None = None) -> TarIndex:
     """The regular files and hard links in uncompressed tar files. A sample is the content of one; `names` has its name.
 
     As in `torchfs unpack`, the last of equal names in an archive counts, and what macOS has added does not.
     URLs in a snapshot with an index need no scan, and no memory for each member.
 
-    files: a file, a directory of `.tar` files, a pattern such as `train-*.tar`, or a list of these.
+    files: a file, a directory of `.tar` files, a pattern such as `train-*.tar` or `train-{000..099}.tar`, or a list of these.
     suffixes: selects members by the end of their names, in upper or lower case.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     wanted = lower_suffixes("" if suffixes is None else suffixes)
-    files = _as_list(files)
+    files = named_paths(agent_for(meta), files)
     if indexed := IndexedArchives.find(agent_for(meta), files, "members", wanted):
         return _TarOnIndex(indexed)
-    archives = indexed_files(agent_for(meta), files, (".tar",))
+    archives = indexed_files(agent_for(meta), files, TAR_FILES["members"])
 
     def is_wanted(name: str) -> bool:
         return name.lower().endswith(wanted) and not is_of_macos(name)
@@ -143,10 +138,10 @@ def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
 
     The arguments are those of `tar_records`. `names` has the keys.
     """
-    files = _as_list(files)
+    files = named_paths(agent_for(meta), files)
     if indexed := IndexedArchives.find(agent_for(meta), files, "samples", None):
         return _SamplesOnIndex(indexed)
-    archives = indexed_files(agent_for(meta), files, (".tar",))
+    archives = indexed_files(agent_for(meta), files, TAR_FILES["samples"])
 
     def named() -> Iterator[tuple[str, str, int, int]]:
         for file, version in archives:

@@ -12,7 +12,9 @@ from types import ModuleType
 from typing import Any
 
 from torchfs._client.urls import PREFIX, url_of
+from torchfs._frameworks import checkpoint_paths
 from torchfs._frameworks.mount_saves import save_atomically
+from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import path_on_mount
 
 
@@ -57,6 +59,7 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
 
     @wraps(save)
     def save_or_raise(checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+        refuse_mangled("the checkpoint", filepath)
         path = path_on_mount(filepath)
         if path is None and not os.fspath(filepath).startswith(PREFIX):
             return save(checkpoint, filepath, *args, **kwargs)
@@ -76,23 +79,6 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
     module._atomic_save = save_or_raise  # type: ignore[attr-defined]
 
 
-def _adapt_distributed_saves(module: ModuleType) -> None:
-    """PyTorch's writer for `checkpoint_id=url` overwrites the files of an older checkpoint, and removes them after an error."""
-    choose = getattr(module, "_storage_setup", None)
-    if choose is None:
-        return
-
-    @wraps(choose)
-    def choose_writer(storage: Any, checkpoint_id: Any, *args: Any, **kwargs: Any) -> Any:
-        if storage is None and isinstance(checkpoint_id, str) and checkpoint_id.startswith(PREFIX):
-            from torchfs.checkpoint import CheckpointWriter
-
-            storage = CheckpointWriter(checkpoint_id)
-        return choose(storage, checkpoint_id, *args, **kwargs)
-
-    module._storage_setup = choose_writer  # type: ignore[attr-defined]
-
-
 def _adapt_datasets(module: ModuleType) -> None:
     """`load_dataset` knows a download by its URL alone, and would give the old rows of a file that was replaced."""
     download = module.DownloadManager.download
@@ -107,13 +93,38 @@ def _adapt_datasets(module: ModuleType) -> None:
     module.DownloadManager.download = download_current
 
 
+def _adapt_stateful_loader(module: ModuleType) -> None:
+    """It applies a state only when it starts. A loop that begins at `sampler.epoch` needs the epoch before that."""
+    load = getattr(getattr(module, "StatefulDataLoader", None), "load_state_dict", None)
+    if load is None:
+        return
+
+    @wraps(load)
+    def load_with_epoch(loader: Any, state_dict: Any) -> None:
+        from torchfs.resumable import ResumableSampler
+
+        load(loader, state_dict)
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        if isinstance(sampler, ResumableSampler):
+            sampler._expect_state(state_dict)
+
+    module.StatefulDataLoader.load_state_dict = load_with_epoch
+
+
 _ADAPTERS = {
     "datasets.download.download_manager": _adapt_datasets,
     "lightning.fabric.plugins.io.torch_io": _adapt_lightning_saves,
     "lightning_fabric.plugins.io.torch_io": _adapt_lightning_saves,
     "lightning.pytorch.callbacks.model_checkpoint": _adapt_lightning,
     "pytorch_lightning.callbacks.model_checkpoint": _adapt_lightning,
-    "torch.distributed.checkpoint.state_dict_saver": _adapt_distributed_saves,
+    "safetensors.torch": checkpoint_paths.adapt_safetensors,
+    "torch.distributed.checkpoint._fsspec_filesystem": checkpoint_paths.adapt_fsspec_storage,
+    "torch.distributed.checkpoint.filesystem": checkpoint_paths.adapt_local_storage,
+    "torch.distributed.checkpoint.format_utils": checkpoint_paths.adapt_conversion,
+    "torch.distributed.checkpoint.hf_storage": checkpoint_paths.adapt_hugging_face_reader,
+    "torch.distributed.checkpoint.state_dict_saver": checkpoint_paths.adapt_default_writer,
+    "torch.serialization": checkpoint_paths.adapt_torch_save,
+    "torchdata.stateful_dataloader.stateful_dataloader": _adapt_stateful_loader,
     "webdataset.gopen": _adapt_webdataset,
 }
 

@@ -34,6 +34,15 @@ def refuse_mangled(setting: str, path: Any) -> None:
         raise ValueError(f"torchfs: {setting} is the local path {os.fspath(path)!r}. Pass {url!r} as a str, not as a Path")
 
 
+def refuse_local_save(writer: str, path: Any, advice: str) -> None:
+    """For a writer that takes any form of a URL for a local path."""
+    if not hasattr(path, "write") and (url := intended_url(path)):
+        raise ValueError(
+            f"torchfs: {writer} would write {url} to the local disk. {advice}, "
+            "or save to a local directory and store that with torchfs.upload"
+        )
+
+
 def remove_empty_directories(path: Any) -> None:
     """Removes what `os.makedirs` has made of a URL. Directories with content stay."""
     for directory in (Path(path), *Path(path).parents):
@@ -53,7 +62,7 @@ def _new_file(top: str) -> str | None:
 
 @atexit.register
 def _report() -> None:
-    """Calls such as `save_pretrained(url)` reach no callback, so only their result shows them."""
+    """Calls such as `tokenizer.save_pretrained(url)` reach no adapter, so only their result shows them."""
     if path := _new_file(os.path.join(_first_directory, _NAME)) or _new_file(_NAME):
         warnings.warn(
             f"torchfs: {path!r} is on the local disk, NOT in the cluster: a library took a URL for a local path. "

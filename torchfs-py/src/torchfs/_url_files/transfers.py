@@ -16,6 +16,7 @@ from fsspec import AbstractFileSystem
 from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths
 
+from torchfs._client.patterns import has_braces
 from torchfs._client.urls import path_of
 from torchfs._url_files.target_links import Lookup, local_names, refuse_losses, remote_names
 
@@ -100,7 +101,8 @@ def _pairs(
         raise ValueError(f"maxdepth must be at least 1, not {maxdepth}")
     is_single = isinstance(source, str)
     given = [fs._strip_protocol(each) for each in ([source] if is_single else source)]
-    patterns = {each for each in given if has_magic(each) and not fs.lexists(each)}
+    takes_braces = isinstance(fs, _ListingView)
+    patterns = {each for each in given if (has_magic(each) or (takes_braces and has_braces(each))) and not fs.lexists(each)}
     paths = sorted({path for each in given for path in _expand(fs, each, each in patterns, recursive, maxdepth)})
     if not paths:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source if is_single else given)

@@ -1,0 +1,72 @@
+"""`FileChoice`: which files of a directory an index takes, and the warning if the others look like a part of the data."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from torchfs._datasets.file_formats import is_of_macos
+from torchfs.notices import warn
+
+COMPRESSIONS = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4")
+SHORT_TAR_SUFFIXES = (".tgz", ".tbz2", ".txz", ".tzst")
+
+# Less than this is taken for settings, and for documentation.
+_SIMILAR_BYTES_MIN = 64 << 10
+_OTHER_BYTES_MIN = 1 << 20
+
+
+class FileChoice(NamedTuple):
+    suffixes: tuple[str, ...]
+    # Further suffixes that it takes, which no error suggests.
+    also: tuple[str, ...] = ()
+    # The first characters of names that it does not take.
+    hidden: str = ""
+    # Suffixes that it does not take, although they may have the same format.
+    similar: tuple[str, ...] = ()
+    # Whether the user has chosen the suffixes, and so knows of the other files.
+    is_explicit: bool = False
+    # The subject of the warning. Python shows equal warnings of one line only once.
+    subject: str = "the index"
+
+    def has_suffix(self, name: str) -> bool:
+        return name.lower().endswith(self.suffixes + self.also) and not is_of_macos(name)
+
+    def report(self, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
+        """Files are given by relative paths and sizes. It draws from `others` only until it has a reason to warn."""
+        if not self.is_explicit and (found := self._first_loss(chosen, others)):
+            name, reason = found
+            warn(
+                f"{self.subject} takes only the {' and '.join(self.suffixes)} files of {directory}, and leaves out others "
+                f"such as {os.path.join(directory, name)}. {reason}. If they are no samples, name your files with a pattern"
+            )
+
+    def _first_loss(self, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> tuple[str, str] | None:
+        chosen_bytes = sum(chosen.values())
+        similar_bytes = other_bytes = 0
+        for name, size in others:
+            plain = _decompressed_name(name)
+            if plain in chosen or is_hidden(name, f".{self.hidden}") or is_of_macos(name):
+                continue
+            if plain != name and plain.lower().endswith(self.suffixes + self.similar):
+                return name, "It is compressed, so no record can be read by itself: store it decompressed"
+            if name.lower().endswith(self.similar):
+                similar_bytes += size
+                if similar_bytes >= min(chosen_bytes, _SIMILAR_BYTES_MIN):
+                    return name, "To read them too, add their suffix to suffixes="
+            other_bytes += size
+            if other_bytes > max(chosen_bytes, _OTHER_BYTES_MIN):
+                return name, "They have most of its bytes"
+        return None
+
+
+def is_hidden(path: str, first_characters: str) -> bool:
+    return any(f"/{first}" in f"/{path}" for first in first_characters)
+
+
+def _decompressed_name(name: str) -> str:
+    stem, suffix = os.path.splitext(name)
+    if suffix.lower() in SHORT_TAR_SUFFIXES:
+        return f"{stem}.tar"
+    return stem if suffix.lower() in COMPRESSIONS else name
