@@ -50,6 +50,51 @@ async fn members_and_the_samples_of_webdataset_are_read_from_all_archives_or_fro
     assert!(error.to_string().contains("/d@v1/cut.tar"), "{error}");
     let error = client.dataset(Source::webdataset("/d@v1/mixed")).await.unwrap_err();
     assert!(error.to_string().contains("b.TGZ is compressed"), "{error}");
+
+    assert_eq!(read(Source::webdataset("/d@v1/g*/{a..b}.tar")).await.len(), 2);
+    assert_eq!(read(Source::webdataset("/d@v1/**/[bc].tar")).await[0].name().to_str(), Some("x/2"));
+    for (pattern, reason) in [("{a,c}.tar", "concat"), ("{a..d}.tar", "good/d.tar"), ("a.*", "a.tar.gz")] {
+        let error = client.dataset(Source::webdataset(format!("/d@v1/good/{pattern}"))).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_dataset_names_a_file_that_looks_like_a_part_of_its_data() {
+    let client = TransferRig::new().await.client;
+    // A further file, its size, and whether lines and archives report it.
+    let table = [
+        ("info.json", 10, [false, false]),
+        ("b.json", 200, [true, false]),
+        ("b.json.zst", 1, [true, false]),
+        ("b.txz", 1, [false, true]),
+        ("b.parquet", (1 << 20) + 1, [true, true]),
+        (".b.json", 200, [false, false]),
+    ];
+    for (at, (name, size, _)) in table.into_iter().enumerate() {
+        client.mkdir_all(format!("/d/{at}")).await.unwrap();
+        client.write_file(format!("/d/{at}/a.jsonl"), "1\n".repeat(50)).await.unwrap();
+        client.write_file(format!("/d/{at}/a.tar"), archive(&["0.jpg"])).await.unwrap();
+        client.write_file(format!("/d/{at}/{name}"), "2".repeat(size)).await.unwrap();
+    }
+    client.create_snapshot("/d", "v1").await.unwrap();
+    index_snapshot(&client, "/d@v1", Default::default()).await.unwrap();
+
+    for (at, (name, _, [by_lines, by_archives])) in table.into_iter().enumerate() {
+        for (source, is_reported) in [
+            (Source::lines(format!("/d/{at}")), by_lines),
+            (Source::lines(format!("/d@v1/{at}")), by_lines),
+            (Source::lines(format!("/d/{at}")).suffixes([".jsonl"]), false),
+            (Source::webdataset(format!("/d@v1/{at}")), by_archives),
+        ] {
+            let data = client.dataset(source).await.unwrap();
+            let skipped = data.skipped().first().map(|path| path.file_name().unwrap().to_str().unwrap());
+            assert_eq!(skipped, is_reported.then_some(name), "{name}");
+        }
+    }
+    for pattern in ["/**/0/a.jsonl", "/d*/0/a.jsonl", "/d@*/0/a.jsonl"] {
+        assert_eq!(client.dataset(Source::lines(pattern)).await.unwrap().len(), 50, "{pattern} has one copy");
+    }
 }
 
 #[tokio::test]

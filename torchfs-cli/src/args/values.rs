@@ -27,7 +27,9 @@ Paths:
   torchfs:///runs/a  the same as //runs/a, as in Python
   '/runs/*.ckpt'     all paths that match, with * ? and [a-z] as in a shell. The
                      quotes keep the shell from matching local files. If a file
-                     has this very name, only that one is meant";
+                     has this very name, only that one is meant
+  '/a/**/{0..9}.tar' commands that only read also take **/ for any number of
+                     directories, and braces for a range or a list like {a,b}";
 
 /// Accepts paths that begin with `/`.
 pub fn remote_path() -> impl TypedValueParser<Value = RemotePath> {

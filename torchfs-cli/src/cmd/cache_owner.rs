@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_agent::AgentConnection;
 use torchfs_core::config::{mounted_directories, url_path};
-use torchfs_core::namespace::has_wildcards;
+use torchfs_core::namespace::may_be_pattern;
 
 /// A process on this machine that has a cache.
 #[derive(Clone, Debug)]
@@ -130,7 +130,7 @@ impl CachePath {
                 found.extend(mounted.into_iter().map(|(shown, place)| (shown, place.into())));
                 continue;
             };
-            let places = if has_wildcards(place.path.as_bytes()) {
+            let places = if may_be_pattern(place.path.as_bytes()) {
                 let matching = RemotePaths::expand(global, &[format!("/{}", place.path)], results).await?.paths;
                 matching.iter().map(|path| CachePath::new(place.owner.clone(), path)).collect::<CommandResult<_>>()?
             } else {

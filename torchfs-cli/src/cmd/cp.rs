@@ -1,7 +1,7 @@
 //! `torchfs cp`: copies files and directories inside TorchFS, like cp(1). The copies share the stored data.
 
 use super::get::{check_sources, note_left_out};
-use super::paths::{PatternScope, RemotePaths, expand_all, marked_or_mounted};
+use super::paths::{RemotePaths, expand_sources, marked_or_mounted};
 use super::put::report_tree;
 use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{REPEAT_HINT, Summary, sync_hint};
@@ -58,7 +58,7 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
     };
     let (sources, mut shown) = sources_and_target(&paths)?;
     let sources: Vec<RemotePath> = sources.iter().zip(&args.paths).map(with_final_dot).collect();
-    let sources = expand_all(&client, &sources, PatternScope::Existing, &mut results).await?;
+    let sources = expand_sources(&client, &sources, &mut results).await?;
     if sources.is_empty() {
         return results.finish();
     }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use torchfs_core::config::local_path::{path_without_links, real_path};
 use torchfs_core::config::{self, LocatedPath, mount_of};
 use torchfs_core::meta::FileKind;
+use torchfs_core::namespace::has_source_syntax;
 use torchfs_core::{Client, ErrorKind, IfFound};
 
 /// Deadline for finding a path in a mount. The mount waits for the cluster for longer.
@@ -63,12 +64,51 @@ impl RemotePaths {
         results: &mut BatchResult,
     ) -> CommandResult<RemotePaths> {
         let found = RemotePaths::find(global, args).await?;
+        let paths = expand_sources(&found.client, &found.paths, results).await?;
+        Ok(RemotePaths { paths, ..found })
+    }
+
+    /// Like [`RemotePaths::expand`], for a command that changes its paths.
+    ///
+    /// # Errors
+    /// As [`RemotePaths::find`].
+    pub async fn expand_to_change<S: AsRef<OsStr>>(
+        global: &GlobalArgs,
+        args: &[S],
+        results: &mut BatchResult,
+    ) -> CommandResult<RemotePaths> {
+        let found = RemotePaths::find(global, args).await?;
         let paths = expand_all(&found.client, &found.paths, PatternScope::Existing, results).await?;
         Ok(RemotePaths { paths, ..found })
     }
 }
 
 /// Replaces patterns by the paths that match. Reports patterns without a match.
+///
+/// # Errors
+/// If stdout is closed.
+pub async fn expand_sources(
+    client: &Client,
+    paths: &[RemotePath],
+    results: &mut BatchResult,
+) -> CommandResult<Vec<RemotePath>> {
+    let mut found = Vec::with_capacity(paths.len());
+    for path in paths {
+        found.extend(results.check(path, client.expand_sources(path).await)?.unwrap_or_default());
+    }
+    Ok(found)
+}
+
+/// Warns if a pattern means less to this command than to those that read.
+pub async fn note_narrow_pattern(client: &Client, path: &RemotePath) {
+    if has_source_syntax(path.bytes()) && client.lstat(path.bytes()).await.is_err() {
+        note!(
+            "torchfs: warning: {path}: for this command, ** is exactly one directory, and braces are a part of the name"
+        );
+    }
+}
+
+/// Like [`expand_sources`], for commands that remove, restore or change files.
 ///
 /// # Errors
 /// If stdout is closed.
@@ -80,6 +120,7 @@ pub async fn expand_all(
 ) -> CommandResult<Vec<RemotePath>> {
     let mut found = Vec::with_capacity(paths.len());
     for path in paths {
+        note_narrow_pattern(client, path).await;
         found.extend(results.check(path, client.expand_pattern(path, scope).await)?.unwrap_or_default());
     }
     Ok(found)

@@ -47,7 +47,7 @@ async fn change_all(
     command: &'static str,
 ) -> CommandResult {
     let mut results = BatchResult::new(command);
-    let RemotePaths { client, paths, .. } = RemotePaths::expand(global, given, &mut results).await?;
+    let RemotePaths { client, paths, .. } = RemotePaths::expand_to_change(global, given, &mut results).await?;
     for path in &paths {
         results.check(path, change_tree(&client, path, depth, rule).await)?;
     }

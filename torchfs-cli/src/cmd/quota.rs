@@ -32,7 +32,7 @@ type NewLimits = [Option<QuotaLimit>; 3];
 
 async fn set_all(global: &GlobalArgs, given: &[OsString], limits: NewLimits) -> CommandResult {
     let mut results = BatchResult::new("quota");
-    let RemotePaths { client, paths, .. } = RemotePaths::expand(global, given, &mut results).await?;
+    let RemotePaths { client, paths, .. } = RemotePaths::expand_to_change(global, given, &mut results).await?;
     let before = client.quotas().await?;
     let mut changed = Vec::new();
     for path in &paths {

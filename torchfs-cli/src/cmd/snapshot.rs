@@ -131,6 +131,7 @@ async fn remove(global: &GlobalArgs, given: &[OsString], is_json: bool) -> Comma
     let RemotePaths { client, paths: patterns, .. } = RemotePaths::find(global, given).await?;
     let mut paths = Vec::new();
     for pattern in &patterns {
+        super::paths::note_narrow_pattern(&client, pattern).await;
         paths.extend(results.check(pattern, client.expand_snapshot_pattern(pattern).await)?.unwrap_or_default());
     }
     for path in &paths {
@@ -157,7 +158,7 @@ async fn set_protection(
     is_json: bool,
 ) -> CommandResult {
     let (mut results, mut changed) = (BatchResult::new("snapshot"), Vec::new());
-    let RemotePaths { client, paths, .. } = RemotePaths::expand(global, given, &mut results).await?;
+    let RemotePaths { client, paths, .. } = RemotePaths::expand_to_change(global, given, &mut results).await?;
     for path in &paths {
         let outcome = match change {
             ProtectionChange::Protect => client.protect_snapshot(path.bytes()).await,

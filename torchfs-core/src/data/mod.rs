@@ -34,6 +34,7 @@
 mod batches;
 mod concat;
 mod files;
+mod left_out;
 mod lines;
 mod links;
 mod mix;

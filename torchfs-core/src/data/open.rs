@@ -2,6 +2,7 @@
 
 use super::files::{ListedRows, ListedScope};
 use super::invalid;
+use super::left_out::{COMPRESSIONS, decompressed_name, is_hidden, report_left_out};
 use super::lines::LineRows;
 use super::links::LinkedTree;
 use super::ranges::RangeFiles;
@@ -14,6 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::meta::publish::is_staging_name;
 use crate::meta::{FROZEN_VERSION, FileKind};
+use crate::namespace::glob::{PatternUse, SourceMatches};
 use crate::namespace::{TreeRoot, plain, shown};
 use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
@@ -33,8 +35,9 @@ const LISTED_FILES_MAX: u32 = 1 << 22;
 /// The ends of the names of compressed tar archives.
 const COMPRESSED_SUFFIXES: [&str; 6] = [".tgz", ".tar.gz", ".tar.zst", ".tar.xz", ".tar.bz2", ".tar.lz4"];
 
-/// Those of compressed text, after its own.
-const COMPRESSIONS: [&str; 6] = [".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4"];
+const ARCHIVE_RULE: &str = "an archive is an uncompressed file whose name ends with .tar";
+
+const ALL_FILES: Selection = Selection { of: SelectionKind::Files, suffixes: None };
 
 /// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
 const PROBED_ROWS: usize = 64;
@@ -245,37 +248,58 @@ async fn open_paths(client: &Client, paths: PathList) -> Result<SampleTable> {
     Ok(SampleTable::new(rows.len(), SampleRows::Listed(rows)))
 }
 
+/// The files of a pattern, with the lowest directory that has them all. `None` if the path is no pattern.
+async fn matching_files(client: &Client, path: &RemotePath) -> Result<Option<(RemotePath, Vec<RemotePath>)>> {
+    let matches = client.namespace().match_sources(path, PatternUse::Samples).await?;
+    let Some(paths) = matches.map(SourceMatches::complete).transpose().map_err(|error| error.context(path))? else {
+        return Ok(None);
+    };
+    let mut root = paths[0].parent();
+    while !paths.iter().all(|path| path.bytes().starts_with(root.join(b"").bytes())) {
+        root = root.parent();
+    }
+    Ok(Some((root, paths)))
+}
+
+/// Leaves out compressed files that have a decompressed copy among these, and refuses the others.
+fn without_compressed(paths: &[RemotePath]) -> Result<PathList> {
+    let all: BTreeSet<&[u8]> = paths.iter().map(RemotePath::bytes).collect();
+    if let Some(path) = paths.iter().find(|path| !all.contains(&decompressed_name(path.bytes())[..])) {
+        return Err(invalid("it is compressed, so no line can be read by itself: store it decompressed").context(path));
+    }
+    Ok(paths.iter().filter(|path| decompressed_name(path.bytes()) == path.bytes()).collect())
+}
+
 async fn open_lines(
     client: &Client,
     path: RemotePath,
     suffixes: Option<Vec<String>>,
     progress: Option<ScanProgress>,
 ) -> Result<SampleTable> {
-    let (paths, frozen, skipped) = if client.stat(&path).await?.kind == FileKind::Directory {
+    let mut has_default_choice = false;
+    let (paths, frozen, mut skipped) = if let Some((root, paths)) = matching_files(client, &path).await? {
+        (without_compressed(&paths)?, client.open_frozen(root.bytes(), None).await?, Vec::new())
+    } else if client.stat(&path).await?.kind == FileKind::Directory {
+        has_default_choice = suffixes.is_none();
         let mut suffixes = suffixes.unwrap_or_else(|| LINE_SUFFIXES.map(str::to_owned).into());
         let compressed = suffixes.iter().flat_map(|own| COMPRESSIONS.map(|end| format!("{own}{end}")));
         suffixes.extend(compressed.collect::<Vec<_>>());
         let tree =
             open_tree(client, path.clone(), Selection { of: SelectionKind::Files, suffixes: Some(suffixes) }).await?;
         let found = tree.rows.describe(client, &Vec::from_iter(0..tree.used.end as u32)).await?;
-        let mut names: BTreeSet<Vec<u8>> = found.into_iter().map(|row| row.name).collect();
-        // Jupyter keeps copies in `.ipynb_checkpoints`.
-        names.retain(|path| !path.split(|&byte| byte == b'/').any(|name| name.starts_with(b".")));
-        let plain_name =
-            |name: &[u8]| COMPRESSIONS.iter().find_map(|end| name.strip_suffix(end.as_bytes())).map(<[u8]>::to_vec);
-        if let Some(name) = names.iter().find(|name| plain_name(name).is_some_and(|plain| !names.contains(&plain))) {
-            return Err(invalid("it is compressed, so no line can be read by itself: store it decompressed")
-                .context(path.join(name)));
-        }
-        (
-            names.iter().filter(|name| plain_name(name).is_none()).map(|name| path.join(name)).collect(),
-            tree.frozen,
-            tree.skipped,
-        )
+        let mut paths: Vec<_> =
+            found.iter().filter(|row| !is_hidden(&row.name)).map(|row| path.join(&row.name)).collect();
+        paths.sort();
+        (without_compressed(&paths)?, tree.frozen, tree.skipped)
     } else {
         (PathList::from_iter([&path]), client.open_frozen(path.parent().bytes(), None).await?, Vec::new())
     };
-    let rows = LineRows::find(client, RangeFiles::find(client, &paths).await?, frozen.clone(), progress).await?;
+    let files = RangeFiles::find(client, &paths).await?;
+    if has_default_choice {
+        let tree = open_tree(client, path.clone(), ALL_FILES).await?;
+        skipped.extend(report_left_out(client, &path, &tree, &files, ".json").await?);
+    }
+    let rows = LineRows::find(client, files, frozen.clone(), progress).await?;
     match rows.ends.last().copied() {
         Some(count @ 1..) => Ok(SampleTable { skipped, frozen, ..SampleTable::new(count, SampleRows::Lines(rows)) }),
         _ => Err(no_samples("it has no line with text").context(&path)),
@@ -283,11 +307,16 @@ async fn open_lines(
 }
 
 async fn open_archives(client: &Client, path: RemotePath, mut selection: Selection) -> Result<SampleTable> {
-    let root = if client.stat(&path).await?.kind == FileKind::Directory { path.clone() } else { path.parent() };
+    let (root, named) = match matching_files(client, &path).await? {
+        Some(found) => found,
+        None if client.stat(&path).await?.kind == FileKind::Directory => (path.clone(), Vec::new()),
+        None => (path.parent(), vec![path.clone()]),
+    };
     let unsupported = |reason: String| Err(Error::new(ErrorKind::Unsupported, format!("{path}: {reason}")));
     let Some(directory) = client.open_frozen(root.bytes(), None).await? else {
         let command = format!("torchfs snapshot {} LABEL --index", shell_quoted(root.to_string()));
-        let frozen = format!("{root}@LABEL{}", printable(&path.bytes()[root.bytes().len()..]));
+        let below = path.bytes().strip_prefix(root.bytes()).unwrap_or_default();
+        let frozen = format!("{root}@LABEL{}", printable(below));
         return unsupported(format!(
             "archives are read by the index of a snapshot: run `{command}`, and read {frozen}"
         ));
@@ -319,7 +348,7 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
         (root.join(&it.name), DataFile { key: FileKey { ino: it.ino, version: FROZEN_VERSION }, bytes: it.size })
     };
     let files = RangeFiles(groups.iter().map(archive).collect());
-    let chosen: Vec<usize> = (0..groups.len()).filter(|&at| root == path || files.0[at].0 == path).collect();
+    let chosen = archive_numbers(&files, &named).map_err(|error| error.context(&path))?;
     if let Some(&at) = chosen.iter().find(|&&at| groups[at].rows.is_none()) {
         let reason = "which is damaged, is no plain tar file, or has sparse or repeated members; \
                       write it again, or make files of its members with `torchfs unpack`";
@@ -332,14 +361,42 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
         return unsupported(format!("{} {reason}", printable(&name)));
     }
     let (Some(&first), Some(&last)) = (chosen.first(), chosen.last()) else {
-        return Err(no_samples("an archive is an uncompressed file whose name ends with .tar").context(&path));
+        return Err(no_samples(ARCHIVE_RULE).context(&path));
     };
     let used = first.checked_sub(1).map_or(0, |before| ends[before])..ends[last];
     if used.is_empty() {
         return Err(no_samples("no member of its archives has a fitting name").context(&path));
     }
+    let mut skipped = Vec::new();
+    if root == path {
+        let all = IndexedRows { directory: directory.clone(), selection: ALL_FILES };
+        let (count, bytes) = all.view().await?.totals();
+        // Of very many files, only their bytes can matter.
+        if count < INDEXED_FILES_MIN || bytes > 2 * groups.iter().map(|group| group.size).sum::<u64>() {
+            let tree = SampleTable::new(count as usize, SampleRows::Indexed(all));
+            skipped.extend(report_left_out(client, &root, &tree, &files, ".tar").await?);
+        }
+    }
     let rows = SampleRows::Archived(IndexedRows { directory: directory.clone(), selection }, files, ends);
-    Ok(SampleTable { used, frozen: Some(directory), ..SampleTable::new(0, rows) })
+    Ok(SampleTable { used, skipped, frozen: Some(directory), ..SampleTable::new(0, rows) })
+}
+
+/// The numbers of the named archives, or of all if none is named. Their rows must be one range of the index.
+fn archive_numbers(RangeFiles(archives): &RangeFiles, named: &[RemotePath]) -> Result<Vec<usize>> {
+    if named.is_empty() {
+        return Ok((0..archives.len()).collect());
+    }
+    let number = |path: &RemotePath| {
+        let found = archives.binary_search_by(|(archive, _)| archive.bytes().cmp(path.bytes()));
+        found.map_err(|_| no_samples(&format!("{ARCHIVE_RULE}, unlike {path}")))
+    };
+    let numbers: Vec<usize> = named.iter().map(number).collect::<Result<_>>()?;
+    if numbers.windows(2).any(|pair| pair[0] + 1 != pair[1]) {
+        let reason =
+            "these archives do not follow each other by their paths: join several datasets with SampleSet::concat";
+        return Err(Error::new(ErrorKind::Unsupported, reason));
+    }
+    Ok(numbers)
 }
 
 /// The first one below a directory that has no decompressed copy beside it. `archives` are sorted by name.
@@ -351,10 +408,7 @@ async fn compressed_archive(
     let suffixes = Some(COMPRESSED_SUFFIXES.map(|suffix| suffix.trim_start_matches(".tar").to_owned()).into());
     let view = match directory.view(Selection { of: SelectionKind::Files, suffixes }).await? {
         Some(view) => view,
-        None => {
-            let selection = Selection { of: SelectionKind::Files, suffixes: None };
-            IndexedRows { directory: directory.clone(), selection }.view().await?
-        }
+        None => IndexedRows { directory: directory.clone(), selection: ALL_FILES }.view().await?,
     };
     let lacks_copy = |name: &Vec<u8>| {
         let suffix = COMPRESSED_SUFFIXES.iter().find(|suffix| name.to_ascii_lowercase().ends_with(suffix.as_bytes()));

@@ -74,7 +74,8 @@ impl SampleSet {
         &self.table.classes
     }
 
-    /// What is below its directory and cannot be a sample: special files, and links that dangle or loop.
+    /// What is below its directory and cannot be a sample: special files, and links that dangle or loop. For lines and
+    /// archives, it also has one example if other files look like a part of the data, such as large `.json` files.
     #[must_use]
     pub fn skipped(&self) -> &[RemotePath] {
         &self.table.skipped

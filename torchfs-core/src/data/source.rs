@@ -48,6 +48,8 @@ impl Source {
     }
 
     /// The files in an uncompressed `.tar` archive, or in all below a directory. They must be in a snapshot with an index.
+    ///
+    /// A [pattern](crate::Client::glob) such as `train-{000..099}.tar` must name archives that follow each other by their paths.
     pub fn tar_members(path: impl AsRef<[u8]>) -> Source {
         Source::below(path.as_ref(), SelectionKind::Members)
     }
@@ -59,6 +61,7 @@ impl Source {
 
     /// The lines of a text file, or of the `.jsonl` and `.ndjson` files below a directory, without their line ends. Blank lines
     /// and byte order marks are left out, and so are hidden files. [`Sample::json`](super::Sample::json) decodes one.
+    /// A [pattern](crate::Client::glob) names files with any suffix.
     ///
     /// Each file is read once to find them, which keeps 16 bytes for each. A file in the index of its snapshot needs neither.
     /// After a file has changed, its reads fail with `Stale`.

@@ -4,8 +4,11 @@
 
 pub(crate) mod glob;
 
+mod braces;
 mod changes;
 mod frozen;
+#[cfg(test)]
+mod glob_test;
 mod indexed;
 mod listing;
 mod locks;
@@ -28,7 +31,7 @@ pub use locks::{LockEntry, LockWitness};
 pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
 #[doc(hidden)]
-pub use pattern::has_wildcards;
+pub use pattern::{has_source_syntax, has_wildcards, may_be_pattern};
 #[doc(hidden)]
 pub use publication::as_publication;
 pub(crate) use publication::staging_name;

@@ -1,11 +1,25 @@
 //! [`NamePattern`]: a name with `*`, `?` and `[a-z]`, which match as in a shell.
 
+use super::braces::has_braces;
+
 /// The bytes that make a name a pattern.
 const WILDCARDS: &[u8] = b"*?[";
 
 /// Whether a path contains a character that may be a wildcard.
 pub fn has_wildcards(path: &[u8]) -> bool {
     path.iter().any(|byte| WILDCARDS.contains(byte))
+}
+
+/// Whether a path that is read may stand for others.
+#[doc(hidden)]
+pub fn may_be_pattern(path: &[u8]) -> bool {
+    has_wildcards(path) || has_braces(path)
+}
+
+/// Whether a path has `**/` or braces, which only paths that are read take.
+#[doc(hidden)]
+pub fn has_source_syntax(path: &[u8]) -> bool {
+    path.windows(4).any(|part| part == b"/**/") || has_braces(path)
 }
 
 /// A part of a pattern.
@@ -71,6 +85,11 @@ impl NamePattern {
 
     fn prefix_parts(&self) -> usize {
         self.0.iter().take_while(|part| matches!(part, Part::Literal(_))).count()
+    }
+
+    /// Whether it has the `@` of the name of a snapshot.
+    pub(crate) fn names_snapshots(&self) -> bool {
+        self.0.contains(&Part::Literal('@'.into()))
     }
 
     /// Whether a name matches.

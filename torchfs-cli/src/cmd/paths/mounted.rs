@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use torchfs_core::Error;
 use torchfs_core::config::local_path::real_path;
 use torchfs_core::config::{MountedDirectory, mount_of, mounted_directories};
-use torchfs_core::namespace::has_wildcards;
+use torchfs_core::namespace::may_be_pattern;
 use torchfs_core::text::shell_quoted;
 
 /// A path in a mount on this machine.
@@ -60,7 +60,7 @@ impl MountPath {
             let shown = printable(path.as_os_str().as_bytes());
             match MountPath::find(path).await {
                 Ok(place) => found.push((shown, place)),
-                Err(failure) if failure.exit == Exit::NotFound && has_wildcards(path.as_os_str().as_bytes()) => {
+                Err(failure) if failure.exit == Exit::NotFound && may_be_pattern(path.as_os_str().as_bytes()) => {
                     let matching = RemotePaths::expand(global, &[path], results).await?.paths;
                     let local = matching.iter().map(|remote| on_machine(path, remote));
                     for local in local.collect::<CommandResult<Vec<PathBuf>>>()? {

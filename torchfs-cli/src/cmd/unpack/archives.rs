@@ -1,7 +1,7 @@
 //! Decides which archives the arguments of `torchfs unpack` mean. A path that exists on both sides is refused.
 
 use crate::args::{GlobalArgs, RemotePath, UnpackArgs};
-use crate::cmd::paths::{PatternScope, RemotePaths};
+use crate::cmd::paths::RemotePaths;
 use crate::cmd::{blocking, check_stdin, sources_and_target, stat_if_exists};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::printable;
@@ -9,7 +9,7 @@ use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use torchfs_core::namespace::has_wildcards;
+use torchfs_core::namespace::may_be_pattern;
 use torchfs_core::{Client, ErrorKind, config};
 use torchfs_transfer::ArchiveSource;
 
@@ -79,7 +79,7 @@ fn side_of(name: &OsStr, is_local: bool) -> CommandResult<ArchiveSide> {
         _ if path.try_exists().is_ok_and(|exists| !exists) => {
             let hint = match () {
                 () if bytes.windows(3).any(|part| part == b"://") => "copy it into TorchFS first, with `torchfs put`",
-                () if has_wildcards(bytes) => {
+                () if may_be_pattern(bytes) => {
                     "the shell expands patterns for this machine; a path in TorchFS begins with '/'"
                 }
                 () => "a path in TorchFS begins with '/'",
@@ -92,7 +92,7 @@ fn side_of(name: &OsStr, is_local: bool) -> CommandResult<ArchiveSide> {
 
 /// The archives that a path or pattern names.
 async fn stored(client: &Client, path: &RemotePath) -> CommandResult<impl Iterator<Item = ArchiveSource> + use<>> {
-    let found = client.expand_pattern(path, PatternScope::Existing).await.map_err(|error| match error.kind() {
+    let found = client.expand_sources(path).await.map_err(|error| match error.kind() {
         ErrorKind::NotFound => CommandError::from(error).hint("for archives on this machine, leave out the quotes"),
         _ => error.into(),
     });

@@ -3,9 +3,9 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::FileKind;
-use crate::namespace::glob::{PatternMatches, check_matches, unless_missing};
+use crate::namespace::glob::{PatternMatches, PatternUse, check_matches, unless_missing};
 use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
-use crate::namespace::{TreeUsage, UsageCounter, WalkEntry};
+use crate::namespace::{TreeUsage, UsageCounter, WalkEntry, has_source_syntax, may_be_pattern};
 use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
@@ -58,6 +58,8 @@ impl Client {
     /// dot. A backslash makes the next character literal, and a `/` at the end matches only directories and links. If a
     /// file or directory has the very name of a pattern, only that one matches.
     ///
+    /// `**/` is any number of directories, except hidden ones and snapshots. `{a,b}` and `{000..099}` are alternatives.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> torchfs_core::Result<()> {
@@ -76,14 +78,29 @@ impl Client {
     /// `InvalidInput` for more than 100,000 matches; errors of metadata.
     pub async fn glob(&self, pattern: impl AsRef<[u8]>) -> Result<Vec<RemotePath>> {
         let path = RemotePath::new(pattern.as_ref());
-        Ok(match self.namespace().match_pattern(&path).await? {
+        Ok(match self.namespace().match_sources(&path, PatternUse::Read).await? {
+            Some(matches) if has_source_syntax(path.bytes()) => {
+                BTreeSet::from_iter(matches.paths).into_iter().collect()
+            }
             Some(matches) => matches.paths,
             None => self.namespace().exists(&path).await?.then_some(path).into_iter().collect(),
         })
     }
 
-    /// [`Client::glob`] as the commands use it, which also finds deleted files. A path that is no pattern is returned
-    /// unchanged, whether it exists or not. So is one that names an earlier version.
+    /// [`Client::expand_pattern`] for commands that only read. It takes `**/`, and braces in their written order.
+    ///
+    /// # Errors
+    /// As [`Client::glob`], and `NotFound` if the pattern or one of its alternatives matches nothing.
+    #[doc(hidden)]
+    pub async fn expand_sources(&self, path: &RemotePath) -> Result<Vec<RemotePath>> {
+        let is_pattern = may_be_pattern(path.bytes()) && !self.is_version(path, PatternScope::Existing).await?;
+        let matches = if is_pattern { self.namespace().match_sources(path, PatternUse::Read).await? } else { None };
+        let Some(matches) = matches else { return Ok(vec![path.clone()]) };
+        Ok(matches.complete()?.into_iter().map(|found| found.with_trailing_slash(path.has_trailing_slash())).collect())
+    }
+
+    /// [`Client::glob`] for commands that remove or change files: `**` is `*`, and braces are literal. It also finds deleted
+    /// files. A path that is no pattern is returned unchanged, whether it exists or not. So is one that names an earlier version.
     ///
     /// # Errors
     /// As [`Client::glob`], and `NotFound` if nothing matches.

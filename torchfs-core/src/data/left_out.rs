@@ -1,0 +1,76 @@
+//! Finds the files that a directory of lines or archives does not stand for, although they look like a part of the data.
+//! Python has the same rule in `left_out.py`.
+
+use super::ranges::RangeFiles;
+use super::sample_set::SampleTable;
+use crate::client::Client;
+use crate::error::Result;
+use crate::remote_path::RemotePath;
+use crate::snapshot_index::is_of_macos;
+use std::collections::BTreeSet;
+
+/// The ends of the names of compressed files, after their own suffix.
+pub(super) const COMPRESSIONS: [&str; 6] = [".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4"];
+const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzst"];
+
+/// Less than this is taken for settings, and for documentation.
+const SIMILAR_BYTES_MIN: u64 = 64 << 10;
+const OTHER_BYTES_MIN: u64 = 1 << 20;
+
+const ROWS_AT_A_TIME: usize = 1024;
+
+/// Warns of the first such file, and returns it. `tree` has all files below `root`. Those that end with `similar` may have
+/// the format of the chosen ones.
+pub(super) async fn report_left_out(
+    client: &Client,
+    root: &RemotePath,
+    tree: &SampleTable,
+    chosen: &RangeFiles,
+    similar: &str,
+) -> Result<Option<RemotePath>> {
+    let chosen_bytes: u64 = chosen.0.iter().map(|(_, file)| file.bytes).sum();
+    let chosen: BTreeSet<&[u8]> = chosen.0.iter().map(|(path, _)| path.bytes()).collect();
+    let mut similar_bytes = 0;
+    let mut other_bytes = 0;
+    let mut rows = 0..tree.used.end as u32;
+    while !rows.is_empty() {
+        for row in tree.rows.describe(client, &Vec::from_iter(rows.by_ref().take(ROWS_AT_A_TIME))).await? {
+            let plain = decompressed_name(&row.name);
+            if chosen.contains(root.join(&plain).bytes()) || is_hidden(&row.name) || is_of_macos(&row.name) {
+                continue;
+            }
+            let is_similar = plain.to_ascii_lowercase().ends_with(similar.as_bytes());
+            similar_bytes += if is_similar { row.size } else { 0 };
+            other_bytes += row.size;
+
+            let reason = if is_similar && plain != row.name {
+                "it is compressed, so store it decompressed"
+            } else if is_similar && similar_bytes >= chosen_bytes.min(SIMILAR_BYTES_MIN) {
+                "to read them too, add their suffix to Source::suffixes"
+            } else if other_bytes > chosen_bytes.max(OTHER_BYTES_MIN) {
+                "they have most of its bytes"
+            } else {
+                continue;
+            };
+            let path = root.join(&row.name);
+            tracing::warn!("the dataset of {root} leaves out files such as {path}: {reason}");
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+/// Jupyter keeps copies in `.ipynb_checkpoints`.
+pub(super) fn is_hidden(path: &[u8]) -> bool {
+    path.split(|&byte| byte == b'/').any(|name| name.starts_with(b"."))
+}
+
+/// That of a file without compression is its own.
+pub(super) fn decompressed_name(name: &[u8]) -> Vec<u8> {
+    let (stem, suffix) = name.split_at(name.iter().rposition(|&byte| byte == b'.').unwrap_or(0));
+    let is_among = |suffixes: &[&str]| suffixes.iter().any(|known| suffix.eq_ignore_ascii_case(known.as_bytes()));
+    if is_among(&SHORT_TAR_SUFFIXES) {
+        return [stem, b".tar"].concat();
+    }
+    if is_among(&COMPRESSIONS) { stem.to_vec() } else { name.to_vec() }
+}
