@@ -1,4 +1,4 @@
-//! MD5, which S3 uses to verify an upload and to name its content.
+//! Hashes content without blocking the runtime. S3 uses MD5 to verify an upload and to name its content.
 
 use bytes::Bytes;
 use md5::{Digest, Md5};
@@ -9,7 +9,12 @@ use torchfs_protocol::blocking::blocking;
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) async fn md5_of(bytes: Bytes) -> Result<[u8; 16]> {
-    let is_small = bytes.len() <= INLINE_BYTES_MAX;
-    let hash = move || Ok(Md5::digest(&bytes).into());
-    if is_small { hash() } else { blocking(hash).await }
+    hash_bytes(bytes, |bytes| Ok(Md5::digest(bytes).into())).await
+}
+
+pub(crate) async fn hash_bytes<T: Send + 'static>(
+    bytes: Bytes,
+    hash: impl FnOnce(&[u8]) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    if bytes.len() <= INLINE_BYTES_MAX { hash(&bytes) } else { blocking(move || hash(&bytes)).await }
 }

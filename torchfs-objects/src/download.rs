@@ -2,24 +2,33 @@
 //! version, size and offset of every answer, because some servers ignore conditions and ranges.
 
 use crate::object_info::ObjectInfo;
+use crate::provider::checksum_offer::{ChecksumOffer, MODE_HEADER};
 use crate::provider::{self, ObjectProvider, content_length, content_range, is_chunked, is_partial, stated_size};
 use crate::transport::{HttpAnswer, RetryBudget, next_chunk};
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderValue, Method};
+use object_store::client::HttpRequest;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_protocol::{Error, ErrorKind, Result};
 
+const MODE_ENABLED: HeaderValue = HeaderValue::from_static("ENABLED");
+
 pub(crate) struct ObjectDownload {
-    provider: Arc<dyn ObjectProvider>,
-    object: ObjectInfo,
+    pub(crate) provider: Arc<dyn ObjectProvider>,
+    pub(crate) object: ObjectInfo,
     /// What has not been delivered.
     pub(crate) range: Range<u64>,
     body: Option<DownloadBody>,
     budget: RetryBudget,
     /// The id of the version to ask for, instead of the present one.
     version: Option<String>,
+    /// The first checksum that a response has stated.
+    offer: Option<ChecksumOffer>,
+    /// Whether a request had no range. S3 states a checksum only then.
+    has_requested_whole: bool,
 }
 
 struct DownloadBody {
@@ -43,11 +52,59 @@ impl DownloadBody {
 
 impl ObjectDownload {
     pub(crate) fn new(provider: Arc<dyn ObjectProvider>, object: ObjectInfo, range: Range<u64>) -> Self {
-        ObjectDownload { provider, object, range, body: None, budget: RetryBudget::new(), version: None }
+        ObjectDownload {
+            provider,
+            object,
+            range,
+            body: None,
+            budget: RetryBudget::new(),
+            version: None,
+            offer: None,
+            has_requested_whole: false,
+        }
     }
 
     pub(crate) fn of_version(self, id: &str) -> Self {
         ObjectDownload { version: Some(id.to_owned()), ..self }
+    }
+
+    /// A copy without the open response.
+    pub(crate) fn without_body(&self) -> Self {
+        ObjectDownload {
+            version: self.version.clone(),
+            offer: self.offer.clone(),
+            has_requested_whole: self.has_requested_whole,
+            ..Self::new(self.provider.clone(), self.object.clone(), self.range.clone())
+        }
+    }
+
+    /// Begins again, and forgets the checksum, which may have been what was damaged.
+    pub(crate) fn restart(&mut self, range: Range<u64>) {
+        *self = ObjectDownload { range, offer: None, ..self.without_body() };
+    }
+
+    pub(crate) fn is_whole(&self) -> bool {
+        self.range == (0..self.object.size)
+    }
+
+    /// The checksum of the object. After a request for a range, that takes a HEAD request at S3.
+    pub(crate) async fn checksum_offer(&self) -> Result<Option<ChecksumOffer>> {
+        if self.offer.is_some() || self.has_requested_whole || self.checksum_mode().is_none() {
+            return Ok(self.offer.clone());
+        }
+        let mut request = self.object_request().await?;
+        *request.method_mut() = Method::HEAD;
+        request.headers_mut().insert(MODE_HEADER, MODE_ENABLED);
+        let transport = self.provider.transport();
+        let answer = transport.send(&request, &mut RetryBudget::new()).await?;
+        let response = answer.map_err(|refusal| transport.error(&refusal))?.response;
+        self.check_etag(response.headers())?;
+        Ok(self.provider.checksum_offer(&self.object, &response))
+    }
+
+    /// The switch for [`MODE_HEADER`], if it is on.
+    fn checksum_mode(&self) -> Option<&AtomicBool> {
+        Some(&self.provider.checksum_use()?.needs_mode).filter(|needs_mode| needs_mode.load(Ordering::Relaxed))
     }
 
     /// Sends the request. Returns whether the server sends the whole object.
@@ -94,32 +151,68 @@ impl ObjectDownload {
         })
     }
 
-    async fn request(&mut self) -> Result<DownloadBody> {
-        let ObjectInfo { key, size, etag, .. } = &self.object;
-        let mut request = self.provider.object_request(key, Some(etag)).await?;
+    /// A GET request for this version, without a range.
+    pub(crate) async fn object_request(&self) -> Result<HttpRequest> {
+        let mut request = self.provider.object_request(&self.object.key, Some(&self.object.etag)).await?;
         if let Some(id) = &self.version {
             self.provider.select_version(&mut request, id)?;
         }
-        if self.range != (0..*size) {
+        Ok(request)
+    }
+
+    async fn request(&mut self) -> Result<DownloadBody> {
+        let mut request = self.object_request().await?;
+        if !self.is_whole() {
             let range = HeaderValue::try_from(format!("bytes={}-{}", self.range.start, self.range.end - 1));
             request.headers_mut().extend(range.map(|range| (http::header::RANGE, range)));
+        } else if self.checksum_mode().is_some() {
+            request.headers_mut().insert(MODE_HEADER, MODE_ENABLED);
         }
+
+        let mut answer = self.send(&mut request).await;
+        // Some servers refuse all `x-amz-` headers that they do not know.
+        if answer.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported))
+            && request.headers_mut().remove(MODE_HEADER).is_some()
+        {
+            answer = self.send(&mut request).await;
+            if answer.is_ok() && self.checksum_mode().is_some_and(|mode| mode.swap(false, Ordering::Relaxed)) {
+                let url = self.provider.shown(&self.object.key);
+                tracing::warn!("the server of {url} refuses {MODE_HEADER}, so its objects are not verified");
+            }
+        }
+
+        let body = self.checked(answer?)?;
+        self.has_requested_whole |= self.is_whole();
+        if self.offer.is_none() {
+            self.offer = self.provider.checksum_offer(&self.object, &body.answer.response);
+        }
+        Ok(body)
+    }
+
+    async fn send(&mut self, request: &mut HttpRequest) -> Result<HttpAnswer> {
         let transport = self.provider.transport();
-        let answer = provider::send_for_object(&*self.provider, &mut request, Some(*size), &mut self.budget).await?;
-        let answer = answer.map_err(|refusal| transport.error(&refusal)).map_err(|error| match error.kind() {
+        let answer =
+            provider::send_for_object(&*self.provider, request, Some(self.object.size), &mut self.budget).await?;
+        answer.map_err(|refusal| transport.error(&refusal)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => error.with_kind(ErrorKind::Stale).context("the object was deleted"),
             ErrorKind::Stale => error.context("the object has changed"),
             _ => error,
-        })?;
-        self.checked(answer)
+        })
+    }
+
+    fn check_etag(&self, headers: &HeaderMap) -> Result<()> {
+        let etag = &self.object.etag;
+        match self.provider.etag(headers).filter(|present| !etag.is_empty() && present != etag) {
+            Some(present) => Err(changed(format!("its ETag is {present:?}, not {etag:?}"))),
+            None => Ok(()),
+        }
     }
 
     fn checked(&self, mut answer: HttpAnswer) -> Result<DownloadBody> {
-        let (ObjectInfo { key, size, etag, .. }, headers) = (&self.object, answer.response.headers());
+        let ObjectInfo { key, size, .. } = &self.object;
+        let headers = answer.response.headers();
         let part = is_partial(&answer.response).then(|| content_range(headers)).transpose()?.map(|(part, _)| part);
-        if let Some(present) = self.provider.etag(headers).filter(|present| !etag.is_empty() && present != etag) {
-            return Err(changed(format!("its ETag is {present:?}, not {etag:?}")));
-        }
+        self.check_etag(headers)?;
         if let Some(present) = stated_size(&answer.response).filter(|present| present != size) {
             return Err(self.resized(headers, format!("it has {present} bytes, not {size}")));
         }
@@ -184,7 +277,7 @@ impl ObjectDownload {
         Error::new(ErrorKind::Stale, format!("the object has its listed ETag, but {reason}; {cause}"))
     }
 
-    fn describe(&self, error: Error) -> Error {
+    pub(crate) fn describe(&self, error: Error) -> Error {
         error.context(format!("read {}", self.provider.shown(&self.object.key)))
     }
 }

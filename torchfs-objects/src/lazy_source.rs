@@ -7,9 +7,11 @@ use crate::provider::error_page::START_BYTES;
 use crate::provider::object_headers;
 use crate::source::ObjectSource;
 use crate::transport::header;
+use crate::verification::{self, ChecksumCache};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::ops::Range;
+use std::sync::Arc;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// A check holds so many bytes of an object at a time.
@@ -25,6 +27,7 @@ pub struct LazySource {
     source: ObjectSource,
     /// Larger objects are read in parts.
     part_bytes: u64,
+    checksums: Arc<ChecksumCache>,
 }
 
 /// How the server delivers an object.
@@ -41,7 +44,7 @@ impl LazySource {
     #[must_use]
     pub fn new(source: &ObjectSource, part_bytes: u64) -> Self {
         let provider = source.provider.with_version_ids().unwrap_or_else(|| source.provider.clone());
-        LazySource { source: ObjectSource::new(source.url(), provider), part_bytes }
+        LazySource { source: ObjectSource::new(source.url(), provider), part_bytes, checksums: Arc::default() }
     }
 
     /// The source to list.
@@ -50,13 +53,16 @@ impl LazySource {
         &self.source
     }
 
-    /// Like [`ObjectSource::read`].
+    /// Like [`ObjectSource::read`]. In a whole part, it also verifies the parts of a multipart upload that lie inside.
     ///
     /// # Errors
     /// `Stale` if the version is gone, and `Unsupported` if it is archived.
     pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
         self.source.check_range(object, &range)?;
-        self.with_download(object, range, |mut download| async move { download.read(u64::MAX).await }).await
+        let part_end = object.size.min(range.start.saturating_add(self.part_bytes));
+        let is_part = range.start.is_multiple_of(self.part_bytes) && range.end == part_end;
+        let cache = is_part.then_some(&*self.checksums);
+        self.with_download(object, range, |download| verification::read(download, cache)).await
     }
 
     /// Finds out whether reads succeed, by reading one byte. Of a web server, it reads enough to recognize a page.
@@ -169,7 +175,7 @@ fn of_both(present: Error, listed: Error) -> Error {
     match listed.kind() {
         ErrorKind::PermissionDenied if present.kind() == ErrorKind::Stale => listed
             .context("the object has changed, and its imported version is denied (at Amazon: s3:GetObjectVersion)"),
-        kind if kind.is_transient() || kind == ErrorKind::Unsupported => listed,
+        kind if kind.is_transient() || matches!(kind, ErrorKind::Unsupported | ErrorKind::Corrupt) => listed,
         _ => present,
     }
 }

@@ -21,11 +21,14 @@
 //! | kind | cause |
 //! |---|---|
 //! | `Stale` | the object was changed or deleted since it was listed |
+//! | `Corrupt` | the bytes do not have the checksum that the source states |
 //! | `NotFound` | no such bucket, repository or object |
 //! | `PermissionDenied` | credentials are missing or refused |
 //! | `Unavailable`, `Timeout` | the server kept throttling, or did not answer |
 
 mod access;
+#[doc(hidden)]
+pub mod checksum;
 mod credentials;
 mod digest;
 mod download;
@@ -38,6 +41,7 @@ mod target;
 #[cfg(feature = "test-util")]
 pub mod testing;
 mod transport;
+mod verification;
 mod xml;
 
 pub use access::{Access, Environment};
@@ -51,3 +55,5 @@ pub use source::ObjectSource;
 pub use target::ObjectTarget;
 #[doc(hidden)]
 pub use torchfs_protocol::text_file::decode_paths;
+#[doc(hidden)]
+pub use verification::CHECKSUM_ATTEMPTS_MAX;

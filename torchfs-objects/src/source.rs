@@ -10,6 +10,7 @@ use crate::provider::bucket::BucketProvider;
 use crate::provider::hub::HubProvider;
 use crate::provider::web::{WebProvider, no_listing};
 use crate::provider::{self, ObjectPage, ObjectProvider};
+use crate::verification;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -118,17 +119,21 @@ impl ObjectSource {
     }
 
     /// Reads exactly the bytes of `range` of that version, with one request unless it fails. An empty range needs none.
+    /// A whole object is verified with the checksum that its source offers, which can take another request.
     ///
     /// # Errors
-    /// `Stale` if the object was changed or deleted. `InvalidInput` if the range exceeds the object.
+    /// `Stale` if the object was changed or deleted. `InvalidInput` if the range exceeds the object. `Corrupt` if
+    /// each attempt ends with a checksum mismatch.
     pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
         self.check_range(object, &range)?;
-        let mut download = ObjectDownload::new(self.provider.clone(), object.clone(), range);
-        Box::pin(async move { download.read(u64::MAX).await }).await
+        verification::read(ObjectDownload::new(self.provider.clone(), object.clone(), range), None).await
     }
 
     /// Like [`read`](Self::read), in order and in pieces of up to 8 MiB. Eight pieces are fetched in parallel. From a
     /// server without ranges, all pieces come from one request.
+    ///
+    /// A checksum mismatch ends the stream with `Corrupt`, at the latest in place of the last piece. Earlier pieces may
+    /// then be wrong, so discard them.
     #[must_use]
     pub fn stream(&self, object: &ObjectInfo, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
         let (source, object) = (self.clone(), object.clone());
@@ -155,21 +160,28 @@ impl ObjectSource {
         let end = range.end;
         let piece = move |start: u64| start..end.min(start.saturating_add(PIECE_BYTES));
         let mut first = ObjectDownload::new(self.provider.clone(), object.clone(), piece(range.start));
-        if first.start().await? {
+        let ignores_ranges = first.start().await?;
+        let of_whole = (range == (0..object.size)).then(|| first.without_body());
+        let verified = |pieces: BoxStream<'static, Result<Bytes>>| match of_whole {
+            Some(first) => verification::stream(first, pieces),
+            None => pieces,
+        };
+
+        if ignores_ranges {
             first.range.end = end;
             let pieces = stream::try_unfold(first, |mut download| async move {
                 let bytes = download.read(PIECE_BYTES).await?;
                 download.release_permit();
                 Ok((!bytes.is_empty()).then_some((bytes, download)))
             });
-            return Ok(pieces.boxed());
+            return Ok(verified(pieces.boxed()));
         }
         let others = (first.range.end..end).step_by(PIECE_BYTES as usize);
         let others = others.map(move |start| ObjectDownload::new(self.provider.clone(), object.clone(), piece(start)));
         // Tasks receive their pieces while the reader is busy.
         let tasks =
             std::iter::once(first).chain(others).map(|mut next| spawn(async move { next.read(u64::MAX).await }));
-        Ok(stream::iter(tasks).map(join).buffered(PIECES_IN_FLIGHT).boxed())
+        Ok(verified(stream::iter(tasks).map(join).buffered(PIECES_IN_FLIGHT).boxed()))
     }
 
     pub(crate) fn check_range(&self, object: &ObjectInfo, range: &Range<u64>) -> Result<()> {

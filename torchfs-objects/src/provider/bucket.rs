@@ -1,10 +1,12 @@
 //! [`BucketProvider`]: a prefix in a bucket of S3, Google or Azure.
 
-use super::{ObjectPage, ObjectProvider, bare_etag, bucket_page, check_addressable, require_etag};
+use super::checksum_offer::{ChecksumOffer, ChecksumUse};
+use super::{ObjectPage, ObjectProvider, bare_etag, bucket_page, check_addressable, is_partial, require_etag};
 use crate::access::Access;
 use crate::credentials::aws::AwsSigner;
 use crate::credentials::azure::AzureSigner;
 use crate::credentials::google::GoogleSigner;
+use crate::object_info::ObjectInfo;
 use crate::object_url::{Cloud, ObjectUrl, encode_component, encode_path};
 use crate::transport::{Connections, HttpTransport, RequestSigner, header, new_request, parse_uri};
 use async_trait::async_trait;
@@ -25,6 +27,7 @@ pub(crate) struct BucketProvider {
     pub(crate) transport: Arc<HttpTransport>,
     /// Whether listings ask for versions. The first refusal ends that.
     lists_versions: Arc<AtomicBool>,
+    checksum_use: Option<Arc<ChecksumUse>>,
 }
 
 #[derive(Clone)]
@@ -53,6 +56,7 @@ impl BucketProvider {
             }
         };
         let transport = Arc::new(HttpTransport::new(connections, Some(any_signer), access.requests_max));
+        let needs_mode = AtomicBool::new(matches!(cloud, Cloud::S3));
         Ok(BucketProvider {
             url: url.clone(),
             access: access.clone(),
@@ -61,6 +65,7 @@ impl BucketProvider {
             signer,
             transport,
             lists_versions: Arc::default(),
+            checksum_use: ChecksumUse::of(access).map(|usage| Arc::new(ChecksumUse { needs_mode, ..usage })),
         })
     }
 
@@ -161,6 +166,21 @@ impl ObjectProvider for BucketProvider {
 
     fn etag(&self, headers: &HeaderMap) -> Option<String> {
         header(headers, "etag").map(bare_etag)
+    }
+
+    fn checksum_use(&self) -> Option<&ChecksumUse> {
+        self.checksum_use.as_deref()
+    }
+
+    fn checksum_offer(&self, _: &ObjectInfo, response: &reqwest::Response) -> Option<ChecksumOffer> {
+        let headers = response.headers();
+        match (&self.signer, is_partial(response)) {
+            (CloudSigner::Azure(_), false) => ChecksumOffer::of_md5_header(headers, "content-md5"),
+            (CloudSigner::Azure(_), true) => ChecksumOffer::of_md5_header(headers, "x-ms-blob-content-md5"),
+            // Google also serves s3:// URLs.
+            (CloudSigner::S3(_), false) => ChecksumOffer::of_google(headers).or_else(|| ChecksumOffer::of_s3(headers)),
+            _ => ChecksumOffer::of_google(headers),
+        }
     }
 
     async fn portable(&self) -> Result<(ObjectUrl, Access)> {

@@ -1,6 +1,7 @@
 //! [`HubProvider`]: a directory of one commit on the Hugging Face Hub. The Hub limits calls of its API much more than
 //! downloads, so the revision is resolved once, and reads make no calls of the API.
 
+use super::checksum_offer::{ChecksumOffer, ChecksumUse};
 use super::{ObjectPage, ObjectProvider, bare_etag, check_addressable, parse_page, relative_key};
 use crate::access::{Access, read_settings};
 use crate::credentials::renewable::{FoundCredentials, RenewableCredentials};
@@ -26,6 +27,7 @@ pub(crate) struct HubProvider {
     endpoint: String,
     commit: OnceCell<String>,
     transport: HttpTransport,
+    checksum_use: Option<ChecksumUse>,
 }
 
 /// Sends the token to the Hub, and to no other server.
@@ -70,6 +72,7 @@ impl HubProvider {
             endpoint,
             commit: OnceCell::new(),
             transport: HttpTransport::new(Arc::default(), Some(signer), access.requests_max).following_redirects(),
+            checksum_use: ChecksumUse::of(access),
         })
     }
 
@@ -139,6 +142,14 @@ impl ObjectProvider for HubProvider {
     fn etag(&self, headers: &HeaderMap) -> Option<String> {
         let etag = header(headers, LINKED_ETAG).or_else(|| header(headers, "etag"));
         etag.map(bare_etag).filter(|etag| is_hash(etag))
+    }
+
+    fn checksum_use(&self) -> Option<&ChecksumUse> {
+        self.checksum_use.as_ref()
+    }
+
+    fn checksum_offer(&self, object: &ObjectInfo, response: &reqwest::Response) -> Option<ChecksumOffer> {
+        ChecksumOffer::of_hub(&object.etag).or_else(|| ChecksumOffer::of_hub(&self.etag(response.headers())?))
     }
 
     async fn portable(&self) -> Result<(ObjectUrl, Access)> {

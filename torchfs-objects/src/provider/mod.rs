@@ -2,6 +2,7 @@
 
 pub(crate) mod bucket;
 mod bucket_page;
+pub(crate) mod checksum_offer;
 pub(crate) mod error_page;
 pub(crate) mod hub;
 pub(crate) mod url_list;
@@ -13,6 +14,7 @@ use crate::object_info::ObjectInfo;
 use crate::object_url::ObjectUrl;
 use crate::transport::{Answered, HttpAnswer, HttpTransport, RetryBudget, header, http_time, next_chunk};
 use async_trait::async_trait;
+use checksum_offer::{ChecksumOffer, ChecksumUse};
 use error_page::{NamedFormat, START_BYTES};
 use futures::future::BoxFuture;
 use http::header::{ACCEPT_ENCODING, IF_MATCH, RANGE};
@@ -57,6 +59,16 @@ pub(crate) trait ObjectProvider: Send + Sync {
 
     /// The version that an answer names, in the form of [`ObjectInfo::etag`].
     fn etag(&self, headers: &HeaderMap) -> Option<String>;
+
+    /// `None` if its objects are not verified.
+    fn checksum_use(&self) -> Option<&ChecksumUse> {
+        None
+    }
+
+    /// The checksum of the whole object, as far as a response for that version or for a range of it tells.
+    fn checksum_offer(&self, _object: &ObjectInfo, _response: &reqwest::Response) -> Option<ChecksumOffer> {
+        None
+    }
 
     async fn portable(&self) -> Result<(ObjectUrl, Access)>;
 

@@ -2,6 +2,7 @@
 
 use super::mock::{MockRequest, MockResponse, MockServer};
 use crate::access::Access;
+use crate::checksum::ChecksumAlgorithm;
 use crate::object_url::{ObjectUrl, encode_path};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,8 +32,11 @@ pub struct MockHub {
 struct HubHistory {
     commits: usize,
     /// The content of each path from a commit on.
-    changes: BTreeMap<String, Vec<(usize, Option<Bytes>)>>,
+    changes: BTreeMap<String, Vec<(usize, Option<HashedFile>)>>,
 }
+
+/// The hash by which the Hub names a file, and its content.
+type HashedFile = (String, Bytes);
 
 impl MockHub {
     /// Starts the servers on the present runtime.
@@ -89,14 +93,13 @@ impl MockHub {
 impl HubHistory {
     fn commit(&mut self, path: &str, content: Option<Bytes>) {
         self.commits += 1;
-        self.changes.entry(path.to_owned()).or_default().push((self.commits, content));
+        let file = content.map(|content| (hash_of(&content), content));
+        self.changes.entry(path.to_owned()).or_default().push((self.commits, file));
     }
 
-    /// The hash and content of a file in a commit.
-    fn file(&self, commit: usize, path: &str) -> Option<(String, Bytes)> {
-        let (since, content) = self.changes.get(path)?.iter().rfind(|(since, _)| *since <= commit)?;
-        let content = content.clone()?;
-        Some((format!("{since:0digits$x}", digits = if content.len() < LARGE_BYTES_MIN { 40 } else { 64 }), content))
+    fn file(&self, commit: usize, path: &str) -> Option<HashedFile> {
+        let (_, file) = self.changes.get(path)?.iter().rfind(|(since, _)| *since <= commit)?;
+        file.clone()
     }
 
     /// Splits `REVISION/PATH`.
@@ -165,6 +168,14 @@ impl HubHistory {
             _ => MockResponse::new(400, ""),
         }
     }
+}
+
+fn hash_of(content: &[u8]) -> String {
+    let digest = match content.len() {
+        LARGE_BYTES_MIN.. => ChecksumAlgorithm::Sha256.digest(content),
+        size => ChecksumAlgorithm::Sha1.digest(&[format!("blob {size}\0").as_bytes(), content].concat()),
+    };
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn refusal(status: u16, code: &str) -> MockResponse {

@@ -43,6 +43,9 @@ pub enum ProxyFault {
     IgnoreConditions,
     /// The server does not see `Range`. Signatures that cover the header become invalid.
     IgnoreRanges,
+    /// One bit in the middle of the body of the answer is flipped.
+    #[doc(hidden)]
+    FlipBit,
 }
 
 #[derive(Debug, Default)]
@@ -196,6 +199,14 @@ async fn relay(
             let body = if has_body { answer.read_body(&mut server).await? } else { Vec::new() };
             answer.write(client, &body[..body_bytes.min(body.len())]).await?;
             return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        (_, Some(ProxyFault::FlipBit)) if has_body => {
+            let mut body = answer.read_body(&mut server).await?;
+            let middle = body.len() / 2;
+            if let Some(byte) = body.get_mut(middle) {
+                *byte ^= 1;
+            }
+            answer.write(client, &body).await?;
         }
         (Some(length), _) => {
             answer.write(client, &[]).await?;

@@ -5,7 +5,7 @@ use crate::object_url::{Cloud, ObjectUrl, encode_path};
 use crate::provider::bucket::BucketProvider;
 use crate::transport::new_request;
 use bytes::Bytes;
-use http::Method;
+use http::{HeaderMap, Method};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -106,13 +106,27 @@ impl TestServer {
     /// # Errors
     /// The server refuses or does not answer.
     pub async fn send(&self, method: Method, bucket: &str, suffix: &str, body: Bytes) -> Result<Bytes> {
+        Ok(self.send_with(method, bucket, suffix, HeaderMap::new(), body).await?.1)
+    }
+
+    /// Like [`send`](Self::send), with the headers of request and answer.
+    #[doc(hidden)]
+    pub async fn send_with(
+        &self,
+        method: Method,
+        bucket: &str,
+        suffix: &str,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Result<(HeaderMap, Bytes)> {
         let cloud = if self.program == ServerProgram::Azurite { Cloud::Azure } else { Cloud::S3 };
         let bucket = BucketProvider::new(cloud, bucket, &self.url(bucket), &self.access(self.address))?;
         let mut request = new_request(method, &format!("{}{suffix}", bucket.bucket_url))?;
         request.headers_mut().insert(http::header::CONTENT_LENGTH, body.len().into());
         request.headers_mut().insert("x-ms-blob-type", http::HeaderValue::from_static("BlockBlob"));
         *request.body_mut() = body.into();
-        Ok(Box::pin(bucket.transport.document(&request)).await?.1)
+        request.headers_mut().extend(headers);
+        Box::pin(bucket.transport.document(&request)).await
     }
 
     async fn try_create_bucket(&self, name: &str) -> Result<Bytes> {

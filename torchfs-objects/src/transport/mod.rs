@@ -143,6 +143,15 @@ impl HttpTransport {
 
     /// Sends a request until it succeeds or is refused for good, and reads the whole answer.
     pub(crate) fn fetch<'a>(&'a self, request: &'a HttpRequest) -> BoxFuture<'a, Result<Answered<(HeaderMap, Bytes)>>> {
+        self.fetch_at_most(request, DOCUMENT_BYTES_MAX)
+    }
+
+    /// Like `fetch`. A longer body is an error.
+    pub(crate) fn fetch_at_most<'a>(
+        &'a self,
+        request: &'a HttpRequest,
+        bytes_max: usize,
+    ) -> BoxFuture<'a, Result<Answered<(HeaderMap, Bytes)>>> {
         Box::pin(async move {
             let mut budget = RetryBudget::new();
             loop {
@@ -150,7 +159,7 @@ impl HttpTransport {
                     Ok(answer) => answer,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                let body = read_body(&mut answer.response, DOCUMENT_BYTES_MAX).await;
+                let body = read_body(&mut answer.response, bytes_max).await;
                 let headers = std::mem::take(answer.response.headers_mut());
                 drop(answer);
                 // S3 sends status 200 before it joins the parts of an upload, and may then fail.

@@ -1,6 +1,7 @@
 //! Tests of sources and targets. Every server is on loopback, and no test sees the variables of its process.
 
 mod answers;
+mod checksums;
 mod conformance;
 mod credentials;
 mod faults;

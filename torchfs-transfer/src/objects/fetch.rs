@@ -1,6 +1,6 @@
 //! [`ObjectFetcher`]: gets the content of a new file from its object.
 //!
-//! The rule: all bytes of a file come from one version of the object.
+//! The rule: all bytes of a file come from one version of the object, and have the checksum that its source offers.
 
 use super::download::FileMaker;
 use crate::options::{Progress, TreeOptions};
@@ -16,7 +16,7 @@ use torchfs_core::layout::Profile;
 use torchfs_core::meta::{DirEntry, OriginObjectId};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, ErrorKind, Result};
-use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_objects::{CHECKSUM_ATTEMPTS_MAX, ObjectInfo, ObjectSource};
 
 /// Fetches small objects into memory, and stores large ones in stripes of their own.
 #[derive(Debug)]
@@ -36,12 +36,24 @@ impl ObjectFetcher {
         self.progress.bytes_total.fetch_add(object.size, Relaxed);
         let fetched = match object.size {
             ..=PACK_BYTES_MAX => self.source.read(object, 0..object.size).await.map(EntryContent::Memory),
-            _ => Box::pin(self.store(self.source.stream(object, 0..object.size), profile)).await?,
+            _ => Box::pin(self.fetch_large(object, profile)).await?,
         };
         if fetched.is_err() {
             self.progress.bytes_total.fetch_sub(object.size, Relaxed);
         }
         Ok(fetched)
+    }
+
+    /// A stream reveals a checksum mismatch after its bytes, so the whole object is fetched again.
+    async fn fetch_large(&self, object: &ObjectInfo, profile: Profile) -> Result<Result<EntryContent>> {
+        let attempt = || self.store(self.source.stream(object, 0..object.size), profile);
+        for _ in 1..CHECKSUM_ATTEMPTS_MAX {
+            match attempt().await? {
+                Err(error) if error.kind() == ErrorKind::Corrupt => tracing::warn!("fetching again: {error}"),
+                fetched => return Ok(fetched),
+            }
+        }
+        attempt().await
     }
 
     /// Fetches a file of a web server from one answer, and makes `object` the version of that answer. Generated files

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use torchfs_objects::testing::{MockResponse, MockServer};
-use torchfs_objects::{Access, ObjectSource};
+use torchfs_objects::testing::{MockResponse, MockServer, ProxyFault, TestProxy};
+use torchfs_objects::{Access, ObjectInfo, ObjectSource};
 
 fn access() -> Access {
     let mut access = Access::default();
@@ -298,4 +298,30 @@ async fn a_listing_that_is_not_sorted_is_copied_whole() {
         assert_eq!((report.copied.files, report.unchanged, report.deleted), expected, "{report:?}");
     }
     assert_eq!(rig.client.list("/d/b").await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_damaged_download_is_repeated_and_never_stored() {
+    // The CRC32 of so many zeros, from zlib.
+    for (size, crc32) in [(1000, "BgsXgA=="), (1_100_000, "LO39Eg==")] {
+        let rig = TransferRig::new().await;
+        let server = MockServer::start(move |_| {
+            MockResponse::new(200, vec![0; size]).header("etag", "e").header("x-amz-checksum-crc32", crc32)
+        });
+        let proxy = TestProxy::start(server.address()).await;
+        let mut access = access();
+        access.endpoint = Some(format!("http://{}", proxy.address()));
+        let source = ObjectSource::open(&"s3://bucket".parse().unwrap(), &access).unwrap();
+        let put = async |damaged_responses| {
+            proxy.inject("GET", damaged_responses, ProxyFault::FlipBit);
+            let object = ObjectInfo::new("key", size as u64, "e");
+            reasons(&put_object(&rig.client, &source, object, "/file", TreeOptions::default()).await.unwrap()).concat()
+        };
+
+        let reason = put(3).await;
+        assert!(reason.contains("s3://bucket/key: checksum mismatch"), "{reason}");
+        assert!(rig.client.stat("/file").await.is_err());
+        assert_eq!(put(2).await, "");
+        assert!(rig.client.read_file("/file").await.unwrap() == vec![0; size]);
+    }
 }

@@ -26,6 +26,7 @@ _INSTALL = "install the wheel torchfs-bin with pip, or set TORCHFS_BIN to the pa
 _AGENT_VARIABLE = re.compile(
     r"(?!AWS_BATCH_|AWS_OFI_)(AWS_|AZURE_|CLOUDSDK_|GOOGLE_|HF_ENDPOINT|HF_HOME|HF_TOKEN|HUGGING_FACE_HUB_TOKEN"
     r"|STORAGE_EMULATOR_HOST|TORCHFS_(AGENT_|CACHE_|GROUP_|MEMORY|CREDENTIALS|INSTANCE_CREDENTIALS)"
+    r"|TORCHFS_SKIP_IMPORT_CHECKSUMS"
     r"|(?i:HOME|XDG_(CACHE|CONFIG)_HOME|(ALL|HTTPS?|NO)_PROXY|SSL_CERT_(DIR|FILE))$)"
 )
 _latest_variables: tuple[Any, tuple[tuple[str, str], ...]] = None, ()
