@@ -42,6 +42,8 @@ pub enum WriteCondition<'a> {
     Absent,
     /// It has one of these ETags.
     Matches(&'a str),
+    /// It is absent, or has none of these ETags.
+    Differs(&'a str),
 }
 
 impl<'a> WriteCondition<'a> {
@@ -53,7 +55,8 @@ impl<'a> WriteCondition<'a> {
             (None, None) => Ok(WriteCondition::Always),
             (None, Some("*")) => Ok(WriteCondition::Absent),
             (Some(list), None) => Ok(WriteCondition::Matches(list)),
-            _ => Err(S3Error::unsupported("If-None-Match on writes with an ETag, or together with If-Match")),
+            (None, Some(list)) => Ok(WriteCondition::Differs(list)),
+            _ => Err(S3Error::unsupported("If-None-Match on writes together with If-Match")),
         }
     }
 }

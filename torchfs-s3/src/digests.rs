@@ -32,8 +32,7 @@ pub struct ObjectPart {
 
 impl From<StoredDigests> for ObjectDigests {
     fn from(StoredDigests { tag, checksum }: StoredDigests) -> Self {
-        let checksum =
-            checksum.and_then(|(name, value)| decode_checksum(ChecksumAlgorithm::parse(&name).ok()?, &value));
+        let checksum = checksum.and_then(|(name, value)| decode_checksum(ChecksumAlgorithm::named(&name)?, &value));
         ObjectDigests { tag, checksum }
     }
 }

@@ -67,6 +67,14 @@ impl SignedRequest<'_> {
         PayloadDecoder::new(self.head, &self.chain, self.body.length())
     }
 
+    /// For an object or a part. It is streamed, so it needs no length.
+    fn content_decoder(&self) -> S3Result<PayloadDecoder> {
+        match self.body.length() {
+            Some(_) => self.decoder(),
+            None => PayloadDecoder::without_body_length(self.head, &self.chain),
+        }
+    }
+
     async fn has_content(&mut self) -> S3Result<bool> {
         if self.head.header(DECODED_LENGTH)? == Some("0") && self.decoder()?.length() == 0 {
             // Its chunks must be empty.

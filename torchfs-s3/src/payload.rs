@@ -1,7 +1,7 @@
 //! [`PayloadDecoder`]: turns the body of a request into its content, and verifies each length, hash and checksum that the
 //! request names. It does no I/O.
 
-use crate::checksum::{ChecksumAlgorithm, ContentHasher, ObjectChecksum};
+use crate::checksum::{ChecksumAlgorithm, ContentHasher, ObjectChecksum, algorithm_of_header};
 use crate::chunked::ChunkDecoder;
 use crate::digests::ObjectDigests;
 use crate::error::{S3Error, S3Result};
@@ -16,9 +16,14 @@ const CONTENT_SHA256: &str = "x-amz-content-sha256";
 pub const DECODED_LENGTH: &str = "x-amz-decoded-content-length";
 const CONTENT_MD5: &str = "content-md5";
 
+/// The limit of a body without a length. S3 has the same for each put and part.
+const UNSIZED_BYTES_MAX: u64 = 5 << 30;
+
 pub struct PayloadDecoder {
     chunks: Option<ChunkDecoder>,
     length: u64,
+    /// Whether the request states no length, so that `length` is only a limit.
+    is_unsized: bool,
     decoded_bytes: u64,
     /// The name of the checksum after the last chunk.
     trailer: Option<String>,
@@ -62,7 +67,9 @@ impl PayloadDecoder {
             other => return Err(S3Error::invalid(format!("{CONTENT_SHA256} cannot be '{other}'"))),
         };
         let trailer = request.header("x-amz-trailer")?.map(str::to_ascii_lowercase);
-        let is_framed = request.header("content-encoding")?.is_some_and(|codings| codings.contains("aws-chunked"));
+        // The coding alone says nothing: clients copy it from the headers of other objects.
+        let is_framed = request.header("content-encoding")?.is_some_and(|codings| codings.contains("aws-chunked"))
+            && request.headers.contains_key(DECODED_LENGTH);
         if chunks.is_none() && (is_framed || trailer.is_some()) {
             return Err(S3Error::invalid(format!("chunks and trailers need a {CONTENT_SHA256} of STREAMING-...")));
         }
@@ -79,9 +86,23 @@ impl PayloadDecoder {
         }
         let names = claims.iter().map(|(name, _)| name).chain(&trailer);
         let algorithms = names.map(|name| algorithm(name)).collect::<S3Result<Vec<_>>>()?;
-        let decoder =
-            PayloadDecoder { chunks, length, decoded_bytes: 0, trailer, claims, hashers: Vec::new(), wanted: None };
+        let decoder = PayloadDecoder {
+            chunks,
+            length,
+            is_unsized: false,
+            decoded_bytes: 0,
+            trailer,
+            claims,
+            hashers: Vec::new(),
+            wanted: None,
+        };
         Ok(algorithms.into_iter().fold(decoder, PayloadDecoder::computing))
+    }
+
+    /// For a body in the chunked transfer coding of HTTP, which marks its end.
+    pub fn without_body_length(request: &S3Request, chain: &SignatureChain) -> S3Result<Self> {
+        let decoder = Self::new(request, chain, Some(UNSIZED_BYTES_MAX))?;
+        Ok(PayloadDecoder { is_unsized: decoder.chunks.is_none(), ..decoder })
     }
 
     /// Also computes the MD5, and a checksum that the request need not have.
@@ -91,7 +112,7 @@ impl PayloadDecoder {
 
     /// Takes out the checksum in the headers of a completion, which is that of the object and not of the body.
     pub fn take_checksum(&mut self) -> S3Result<Option<ObjectChecksum>> {
-        let mut taken = self.claims.extract_if(.., |(name, _)| ChecksumAlgorithm::of_header(name).is_some());
+        let mut taken = self.claims.extract_if(.., |(name, _)| algorithm_of_header(name).is_some());
         match (taken.next(), taken.next()) {
             (None, _) => Ok(None),
             (Some((name, value)), None) => Ok(Some(ObjectChecksum { algorithm: algorithm(&name)?, value })),
@@ -99,7 +120,11 @@ impl PayloadDecoder {
         }
     }
 
-    /// The length of the content.
+    pub fn stated_length(&self) -> Option<u64> {
+        (!self.is_unsized).then_some(self.length)
+    }
+
+    /// The length of the content, or its limit if the request states none.
     pub fn length(&self) -> u64 {
         self.length
     }
@@ -132,7 +157,7 @@ impl PayloadDecoder {
 
     pub fn finish(mut self) -> S3Result<VerifiedPayload> {
         let trailer = self.chunks.take().map(ChunkDecoder::finish).transpose()?.flatten();
-        if self.decoded_bytes != self.length {
+        if self.stated_length().is_some_and(|length| length != self.decoded_bytes) {
             return Err(self.wrong_length());
         }
         if trailer.as_ref().map(|(name, _)| name) != self.trailer.as_ref() {
@@ -154,7 +179,7 @@ impl PayloadDecoder {
                 ));
             }
         }
-        let claimed = self.claims.iter().filter_map(|(name, _)| ChecksumAlgorithm::of_header(name)?.ok());
+        let claimed = self.claims.iter().filter_map(|(name, _)| algorithm_of_header(name)?.ok());
         let checksum = |algorithm| Some(ObjectChecksum::new(algorithm, digest_for(algorithm)?));
         let checksums = self.wanted.into_iter().chain(claimed).filter_map(checksum).collect();
         Ok(VerifiedPayload {
@@ -171,20 +196,22 @@ impl PayloadDecoder {
     }
 
     fn wrong_length(&self) -> S3Error {
+        if self.is_unsized {
+            let message = format!("a body without a length has at most {} bytes", self.length);
+            return S3Error::bad_request("EntityTooLarge", message);
+        }
         S3Error::bad_request("IncompleteBody", format!("the content does not have its {} bytes", self.length))
     }
 }
 
 fn is_checksum(header: &str) -> bool {
-    header == CONTENT_MD5 || ChecksumAlgorithm::of_header(header).is_some()
+    header == CONTENT_MD5 || algorithm_of_header(header).is_some()
 }
 
 fn algorithm(header: &str) -> S3Result<ChecksumAlgorithm> {
     match header {
         CONTENT_MD5 => Ok(ChecksumAlgorithm::Md5),
         CONTENT_SHA256 => Ok(ChecksumAlgorithm::Sha256),
-        _ => {
-            ChecksumAlgorithm::of_header(header).ok_or_else(|| S3Error::unsupported(format!("the trailer {header}")))?
-        }
+        _ => algorithm_of_header(header).ok_or_else(|| S3Error::unsupported(format!("the trailer {header}")))?,
     }
 }

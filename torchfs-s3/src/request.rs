@@ -1,6 +1,6 @@
 //! [`S3Request`]: the head of a request, with its path and query decoded once.
 
-use crate::checksum::{ALGORITHM_HEADER, ChecksumAlgorithm, ObjectChecksum};
+use crate::checksum::{ALGORITHM_HEADER, ChecksumAlgorithm, ObjectChecksum, algorithm_of_header, parse_algorithm};
 use crate::error::{S3Error, S3Result};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Uri};
@@ -45,7 +45,7 @@ impl S3Request {
     pub fn move_query_to_headers(&mut self) -> S3Result<()> {
         // The SDK for JavaScript signs each URL for a put with the checksum of no bytes, because it has no content yet.
         if self.query.contains_key("x-amz-sdk-checksum-algorithm") {
-            self.query.retain(|name, value| match ChecksumAlgorithm::of_header(name) {
+            self.query.retain(|name, value| match algorithm_of_header(name) {
                 Some(Ok(algorithm)) => ObjectChecksum::new(algorithm, &algorithm.digest(&[])).value != *value,
                 _ => true,
             });
@@ -73,7 +73,7 @@ impl S3Request {
 
     /// The checksum that a copy or a multipart upload asks for.
     pub fn checksum_algorithm(&self) -> S3Result<Option<ChecksumAlgorithm>> {
-        self.header(ALGORITHM_HEADER)?.filter(|name| !name.is_empty()).map(ChecksumAlgorithm::parse).transpose()
+        self.header(ALGORITHM_HEADER)?.filter(|name| !name.is_empty()).map(parse_algorithm).transpose()
     }
 
     /// What it stores with the object of a key.

@@ -42,9 +42,13 @@ impl XmlWriter {
     }
 
     pub fn field(&mut self, name: &'static str, value: impl Display) -> &mut Self {
-        self.open(name);
+        self.open(name).content(value).close()
+    }
+
+    /// Adds text to the open element.
+    pub fn content(&mut self, value: impl Display) -> &mut Self {
         write!(EscapedText(&mut self.text), "{value}").expect("a string takes any text");
-        self.close()
+        self
     }
 
     /// An element that names the owner. Attributes may follow the name in `tag`.

@@ -12,12 +12,21 @@ use futures::TryStreamExt;
 use hyper::StatusCode;
 use std::os::unix::ffi::OsStrExt;
 use torchfs_core::keys::directories::keyless_tree;
+use torchfs_core::keys::object::read_attribute;
 use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{Attr, FileKind};
+use torchfs_core::meta::{Attr, FileKind, XattrMode, XattrName};
 use torchfs_core::{Error, ErrorKind, InodeId, RemotePath, Result};
 
 /// Buckets in one answer. S3 has the same limit.
 const BUCKETS_MAX: u64 = 10_000;
+
+/// The region of a bucket that was created without one.
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
+
+/// Any other region of a bucket, after the version of this format. It is only reported back.
+const REGION_ATTRIBUTE: &str = "user.s3.region";
+
+const REGION_BYTES_MAX: usize = 255;
 
 impl Gateway {
     pub(super) async fn list_buckets(&self, request: &S3Request) -> S3Result<S3Response> {
@@ -55,7 +64,7 @@ impl Gateway {
         Ok(buckets)
     }
 
-    /// Its body can only name a region, and any passes.
+    /// Its body can only name a region, and any passes. As at Amazon, a repetition succeeds only for the default region.
     pub(super) async fn create_bucket(&self, bucket: &BucketName, request: SignedRequest<'_>) -> S3Result<S3Response> {
         let fields = match self.receive_fields(request, "CreateBucketConfiguration").await {
             Err(error) if matches!(error.code, "MalformedXML" | "MaxMessageLengthExceeded") => {
@@ -66,18 +75,40 @@ impl Gateway {
         if let Some((name, _)) = fields.iter().find(|(name, _)| name != "LocationConstraint") {
             return Err(S3Error::unsupported(format!("{name} in CreateBucketConfiguration")));
         }
+        let region = fields.first().and_then(|(_, text)| other_region(text));
+
         match self.client.mkdir(bucket.path()).await {
             Err(error) if error.kind() == ErrorKind::Exists => {
-                let is_bucket = self.find_bucket(bucket).await.is_ok();
-                let code = if is_bucket { "BucketAlreadyOwnedByYou" } else { "BucketAlreadyExists" };
-                Err(S3Error::new(StatusCode::CONFLICT, code, error.to_string()))
+                let conflict = |code| Err(S3Error::new(StatusCode::CONFLICT, code, error.to_string()));
+                let existing = match self.find_bucket(bucket).await {
+                    Err(refusal) if refusal.status.is_client_error() => return conflict("BucketAlreadyExists"),
+                    found => found?,
+                };
+                if region.is_some() || self.region_of(&existing).await?.is_some() {
+                    return conflict("BucketAlreadyOwnedByYou");
+                }
             }
-            made => {
-                made?;
-                let mut response = empty(StatusCode::OK);
-                set_header(&mut response, "location", format!("/{bucket}")).map(|()| response)
+            Err(error) => return Err(error.into()),
+            Ok(made) => {
+                if let Some(region) = region {
+                    let name = XattrName::new(REGION_ATTRIBUTE)?;
+                    let value = format!("1 {region}").into_bytes();
+                    self.client.namespace().set_xattr(made.ino, name, value, XattrMode::Either).await?;
+                }
             }
         }
+        let mut response = empty(StatusCode::OK);
+        set_header(&mut response, "location", format!("/{bucket}")).map(|()| response)
+    }
+
+    /// `None` for the default region.
+    pub(super) async fn region_of(&self, bucket: &Attr) -> Result<Option<String>> {
+        let value = match read_attribute(&self.client, bucket, REGION_ATTRIBUTE).await {
+            // A token whose scope lies below the bucket sees only its name.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
+            value => value?.unwrap_or_default(),
+        };
+        Ok(String::from_utf8_lossy(&value).strip_prefix("1 ").and_then(other_region).map(str::to_owned))
     }
 
     pub(super) async fn delete_bucket(&self, bucket: &BucketName) -> S3Result<S3Response> {
@@ -126,4 +157,11 @@ impl Gateway {
         }
         Ok(())
     }
+}
+
+/// `None` for the default region, and for a text that a header could not report.
+fn other_region(text: &str) -> Option<&str> {
+    let name = text.trim();
+    let is_name = (1..=REGION_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
+    (is_name && name != DEFAULT_REGION).then_some(name)
 }

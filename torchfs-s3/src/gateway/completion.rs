@@ -2,7 +2,7 @@
 
 use super::upload_state::{MultipartUpload, StoredPart, UploadRecord, hash, part_error};
 use super::{ENTRY_MEMORY_BYTES, Gateway, REQUESTS_AT_A_TIME, SignedRequest};
-use crate::checksum::{ChecksumAlgorithm, ChecksumType, ObjectChecksum, TYPE_HEADER};
+use crate::checksum::{ChecksumAlgorithm, ChecksumType, ObjectChecksum, TYPE_HEADER, type_of_upload};
 use crate::digests::{ObjectDigests, ObjectPart, PARTS_MAX};
 use crate::error::{S3Error, S3Result};
 use crate::names::ObjectKey;
@@ -117,7 +117,7 @@ impl Gateway {
 
 fn chosen_parts(items: Vec<XmlItem>) -> S3Result<Vec<ChosenPart>> {
     let checksum = |(name, text): &(String, String)| {
-        let algorithm = ChecksumAlgorithm::parse(name.strip_prefix("Checksum")?).ok()?;
+        let algorithm = ChecksumAlgorithm::named(name.strip_prefix("Checksum")?)?;
         Some(ObjectChecksum { algorithm, value: text.trim().to_owned() }).filter(|it| !it.value.is_empty())
     };
     let part = |item: XmlItem| {
@@ -171,7 +171,7 @@ fn checksum_scheme(
     let wanted = request.header(TYPE_HEADER)?.filter(|kind| !kind.is_empty());
     let Some((algorithm, kind)) = record.scheme else {
         let Some(named) = claimed.or(chosen[0].checksum.as_ref()) else { return Ok(None) };
-        return Ok(Some((named.algorithm, named.algorithm.type_of_upload(wanted)?)));
+        return Ok(Some((named.algorithm, type_of_upload(named.algorithm, wanted)?)));
     };
     if claimed.is_some_and(|it| it.algorithm != algorithm)
         || wanted.is_some_and(|it| !it.eq_ignore_ascii_case(kind.name()))

@@ -1,5 +1,6 @@
-//! The settings that are the same for all buckets and objects. Reading one, or setting it to what it is, gets S3's answer.
+//! The settings of buckets and objects that never change. Reading one, or setting it to what it is, gets S3's answer.
 
+use super::buckets::DEFAULT_REGION;
 use super::{Gateway, SignedRequest};
 use crate::error::{S3Error, S3Result};
 use crate::names::{BucketName, ObjectKey};
@@ -15,9 +16,9 @@ impl Gateway {
         key: Option<&ObjectKey>,
         request: SignedRequest<'_>,
     ) -> S3Result<S3Response> {
-        match key {
-            Some(key) => _ = self.find_object(key).await?,
-            None => _ = self.find_bucket(bucket).await?,
+        let region = self.region_of(&self.find_bucket(bucket).await?).await?;
+        if let Some(key) = key {
+            self.find_object(key).await?;
         }
         let head = request.head;
         let setting = head.query.keys().map(String::as_str).find(|name| !matches!(*name, "x-id" | "versionId"));
@@ -40,10 +41,13 @@ impl Gateway {
                 _ => return Err(S3Error::unsupported("PUT ?tagging with tags")),
             },
             (_, Some("tagging")) if key.is_some() => document(XmlWriter::new("Tagging").open("TagSet")),
+            (_, Some("location")) => {
+                document(XmlWriter::new("LocationConstraint").content(region.as_deref().unwrap_or_default()))
+            }
             (_, Some(setting)) => describe(setting)?,
             (_, None) => empty(StatusCode::OK),
         };
-        set_header(&mut response, "x-amz-bucket-region", "us-east-1")?;
+        set_header(&mut response, "x-amz-bucket-region", region.as_deref().unwrap_or(DEFAULT_REGION))?;
         Ok(response)
     }
 }
@@ -51,8 +55,7 @@ impl Gateway {
 fn describe(setting: &str) -> S3Result<S3Response> {
     let (xml, absent) = (XmlWriter::new, |code| Err(S3Error::not_found(code, format!("buckets have no ?{setting}"))));
     match setting {
-        // Empty documents mean us-east-1, and that a feature was never turned on.
-        "location" => Ok(document(&mut xml("LocationConstraint"))),
+        // An empty document means that a feature was never turned on.
         "versioning" => Ok(document(&mut xml("VersioningConfiguration"))),
         "logging" => Ok(document(&mut xml("BucketLoggingStatus"))),
         "notification" => Ok(document(&mut xml("NotificationConfiguration"))),

@@ -5,7 +5,7 @@ use super::reads::part_number;
 use super::upload_state::{MultipartUpload, StoredPart, UploadRecord, hash, uploads_path};
 use super::writes::{check_room, copy_source, stored};
 use super::{Gateway, REQUESTS_AT_A_TIME, SignedRequest};
-use crate::checksum::{ALGORITHM_HEADER, ChecksumAlgorithm, ChecksumType, TYPE_HEADER};
+use crate::checksum::{ALGORITHM_HEADER, ChecksumAlgorithm, ChecksumType, TYPE_HEADER, type_of_upload};
 use crate::conditions::copied_range;
 use crate::digests::{ObjectDigests, is_id};
 use crate::error::{S3Result, if_present};
@@ -25,7 +25,7 @@ impl Gateway {
         let headers = request.object_headers(key.key())?;
         let kind = request.header(TYPE_HEADER)?.filter(|kind| !kind.is_empty());
         let scheme =
-            request.checksum_algorithm()?.map(|it| it.type_of_upload(kind).map(|kind| (it, kind))).transpose()?;
+            request.checksum_algorithm()?.map(|it| type_of_upload(it, kind).map(|kind| (it, kind))).transpose()?;
         // A key that cannot be written is refused before its parts are sent.
         self.begin_write(key, request).await?;
         let record = UploadRecord { key: key.key().to_owned(), headers, scheme };
@@ -41,9 +41,10 @@ impl Gateway {
     }
 
     pub(super) async fn upload_part(&self, key: &ObjectKey, request: SignedRequest<'_>) -> S3Result<S3Response> {
-        let (decoder, number) = (request.decoder()?, part_number(request.head.number("partNumber")?)?);
+        let decoder = request.content_decoder()?;
+        let number = part_number(request.head.number("partNumber")?)?;
         let (multipart, algorithm, mut upload) = self.begin_part(key, request.head).await?;
-        check_room(&upload, decoder.length()).await?;
+        check_room(&upload, decoder.stated_length()).await?;
         let (payload, _reserved) =
             request.body.receive(decoder.for_storing(algorithm), &mut upload, &self.memory).await?;
         let digests = payload.digests();

@@ -2,7 +2,7 @@
 
 use super::listings::PAGE_ENTRIES_MAX;
 use super::{Gateway, keeps_changing};
-use crate::checksum::{ChecksumAlgorithm, ObjectChecksum, TYPE_HEADER};
+use crate::checksum::{ChecksumAlgorithm, ObjectChecksum, TYPE_HEADER, set_checksum_header};
 use crate::conditions::{check_read, requested_range};
 use crate::digests::{ObjectDigests, ObjectPart, PARTS_MAX};
 use crate::error::{S3Error, S3Result};
@@ -68,7 +68,7 @@ impl Gateway {
         if let (Some(checksum), Some(of_whole)) = (checksum, of_whole)
             && request.header("x-amz-checksum-mode")?.is_some_and(|mode| mode.eq_ignore_ascii_case("enabled"))
         {
-            checksum.set_header(&mut response)?;
+            set_checksum_header(&mut response, &checksum)?;
             set_header(&mut response, TYPE_HEADER, of_whole.kind().name())?;
         }
         if let Some(Range { start, end }) = range.clone().filter(|range| !range.is_empty()) {

@@ -6,7 +6,7 @@
 //! uploads take no part of a quota. Once that is full, it becomes `ID.done`.
 
 use super::{Gateway, REQUESTS_AT_A_TIME};
-use crate::checksum::{ChecksumAlgorithm, ChecksumType, ObjectChecksum};
+use crate::checksum::{ChecksumAlgorithm, ChecksumType, ObjectChecksum, type_of_upload};
 use crate::digests::{ObjectDigests, PARTS_MAX, is_id};
 use crate::error::{S3Error, S3Result, if_present};
 use crate::names::{BucketName, ObjectKey};
@@ -79,8 +79,8 @@ impl UploadRecord {
         let (first, headers) = ObjectHeaders::decode(&record, "");
         let scheme = String::from_utf8_lossy(&record).lines().find_map(|line| {
             let (algorithm, kind) = line.strip_prefix("checksum:")?.split_once(' ')?;
-            let algorithm = ChecksumAlgorithm::parse(algorithm).ok()?;
-            Some((algorithm, algorithm.type_of_upload(Some(kind)).ok()?))
+            let algorithm = ChecksumAlgorithm::named(algorithm)?;
+            Some((algorithm, type_of_upload(algorithm, Some(kind)).ok()?))
         });
         let key = first.strip_prefix("1 ").and_then(|key| percent_decoded(key).ok());
         Ok(key.map(|key| UploadRecord { key, headers, scheme }))

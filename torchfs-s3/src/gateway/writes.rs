@@ -3,7 +3,7 @@
 //! Nothing is changed before the whole content has passed its checks, and the answer follows the durable commit.
 
 use super::{ENTRY_MEMORY_BYTES, Gateway, SignedRequest, keeps_changing};
-use crate::checksum::{ChecksumAlgorithm, ChecksumType, TYPE_HEADER};
+use crate::checksum::{ChecksumAlgorithm, ChecksumType, TYPE_HEADER, set_checksum_header};
 use crate::conditions::{WriteCondition, check_read, has_etag};
 use crate::digests::{ObjectDigests, ObjectPart, PARTS_MAX, part_attributes};
 use crate::error::{S3Error, S3Result, if_present};
@@ -71,7 +71,7 @@ impl ObjectWrite<'_> {
 impl Gateway {
     pub(super) async fn put_object(&self, key: &ObjectKey, request: SignedRequest<'_>) -> S3Result<S3Response> {
         let headers = request.head.object_headers(key.key())?;
-        let decoder = request.decoder()?.for_storing(None);
+        let decoder = request.content_decoder()?.for_storing(None);
         let (payload, digests) = if key.is_directory() && decoder.length() == 0 {
             let payload = request.body.receive_whole(decoder).await?.1;
             let digests = payload.digests();
@@ -79,7 +79,7 @@ impl Gateway {
             (payload, digests)
         } else {
             let mut write = self.begin_write(key, request.head).await?;
-            check_room(&write.upload, decoder.length()).await?;
+            check_room(&write.upload, decoder.stated_length()).await?;
             let (payload, _reserved) = request.body.receive(decoder, &mut write.upload, &self.memory).await?;
             write.describe(payload.digests(), &[])?;
             (payload, self.commit(write, &headers).await?.1)
@@ -182,7 +182,17 @@ impl Gateway {
             WriteCondition::Absent if self.find_object(key).await.is_ok() => {
                 Err(S3Error::precondition_failed("If-None-Match"))
             }
+            WriteCondition::Differs(list) if self.find_if_present(key).await?.is_some_and(|it| has_etag(list, &it)) => {
+                Err(S3Error::precondition_failed("If-None-Match"))
+            }
             _ => Ok(put_directory(&self.client, key.path(), &attributes).await?),
+        }
+    }
+
+    async fn find_if_present(&self, key: &ObjectKey) -> S3Result<Option<ObjectVersion>> {
+        match Box::pin(self.find_object(key)).await {
+            Err(error) if error.code == "NoSuchKey" => Ok(None),
+            found => found.map(Some),
         }
     }
 
@@ -206,9 +216,13 @@ impl Gateway {
                 if !has_etag(list, &object) {
                     return Err(S3Error::precondition_failed("If-Match"));
                 }
-                let Attr { ino, version, .. } = object.attr;
-                publication.condition = PublishCondition::Unchanged(FileKey { ino, version });
+                publication.condition = unchanged(&object.attr);
             }
+            WriteCondition::Differs(list) => match self.find_if_present(key).await? {
+                Some(object) if has_etag(list, &object) => return Err(S3Error::precondition_failed("If-None-Match")),
+                Some(object) => publication.condition = unchanged(&object.attr),
+                None => options.existing = ExistingFile::Refuse,
+            },
         }
         let upload =
             begin_upload(&self.client, key.path(), options).await.map_err(|error| write_error(condition, error))?;
@@ -234,10 +248,19 @@ impl Gateway {
     }
 }
 
+fn unchanged(attr: &Attr) -> PublishCondition {
+    PublishCondition::Unchanged(FileKey { ino: attr.ino, version: attr.version })
+}
+
 fn write_error(condition: WriteCondition<'_>, error: Error) -> S3Error {
     match (error.kind(), condition) {
         (ErrorKind::Exists, WriteCondition::Absent) => S3Error::precondition_failed("If-None-Match"),
         (ErrorKind::Exists, WriteCondition::Matches(_)) => S3Error::precondition_failed("If-Match"),
+        // The condition may hold for the new state too.
+        (ErrorKind::Exists | ErrorKind::NotFound, WriteCondition::Differs(_)) => {
+            let message = "the object has changed since If-None-Match was checked: repeat the request";
+            S3Error::new(StatusCode::CONFLICT, "ConditionalRequestConflict", message)
+        }
         _ => error.into(),
     }
 }
@@ -246,14 +269,17 @@ pub(super) fn copy_source(request: &S3Request) -> S3Result<ObjectKey> {
     ObjectKey::parse_copy_source(request.header("x-amz-copy-source")?.unwrap_or_default())
 }
 
-pub(super) async fn check_room(upload: &Upload, bytes: u64) -> S3Result<()> {
-    if bytes > ROOM_CHECK_BYTES_MIN { Ok(upload.check_room(bytes).await?) } else { Ok(()) }
+pub(super) async fn check_room(upload: &Upload, bytes: Option<u64>) -> S3Result<()> {
+    match bytes {
+        Some(bytes) if bytes > ROOM_CHECK_BYTES_MIN => Ok(upload.check_room(bytes).await?),
+        _ => Ok(()),
+    }
 }
 
 /// The answer to a put of an object or a part.
 pub(super) fn stored(digests: &ObjectDigests, payload: &VerifiedPayload) -> S3Result<S3Response> {
     let mut response = empty(StatusCode::OK);
     set_header(&mut response, "etag", digests.etag())?;
-    payload.checksums.iter().try_for_each(|checksum| checksum.set_header(&mut response))?;
+    payload.checksums.iter().try_for_each(|checksum| set_checksum_header(&mut response, checksum))?;
     Ok(response)
 }

@@ -88,7 +88,7 @@ async fn other_calls_are_refused_by_name_and_change_nothing() {
         ("DELETE /b?acl", "te", "?acl"),
         ("POST /b/k?restore", "te", "?restore"),
         ("DELETE /b/k", "if-match", "conditional deletes"),
-        ("PUT /b/k", "if-none-match", "If-None-Match"),
+        ("PUT /b/k", "if-unmodified-since", "If-Unmodified-Since"),
         ("PUT /b/k", "x-amz-write-offset-bytes", "x-amz-write-offset-bytes"),
         ("PUT /b/k", "x-amz-server-side-encryption", "x-amz-server-side-encryption"),
         ("PUT /b/k", "x-amz-acl", "x-amz-acl"),

@@ -12,7 +12,7 @@ const MD5: &str = "\"25f9e794323b453885f5181f1b624d0b\"";
 const CRC32: &str = "y/Q5Jg==";
 
 fn checksum(algorithm: &str, content: &[u8]) -> String {
-    let algorithm = ChecksumAlgorithm::parse(algorithm).expect("is known");
+    let algorithm = ChecksumAlgorithm::named(algorithm).expect("is known");
     ObjectChecksum::new(algorithm, &algorithm.digest(content)).value
 }
 

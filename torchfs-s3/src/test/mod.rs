@@ -9,6 +9,7 @@ mod listings;
 mod multipart;
 mod objects;
 mod prefixes;
+mod ranges;
 mod requests;
 
 use crate::request::S3Request;

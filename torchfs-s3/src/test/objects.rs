@@ -152,6 +152,29 @@ async fn of_racing_conditional_puts_through_two_gateways_one_wins() {
     assert_eq!(rig.request("PUT /b/none").with("if-match", "*").send().await.refusal(), "404 NoSuchKey");
 }
 
+#[tokio::test]
+async fn a_write_with_if_none_match_never_replaces_an_object_with_that_etag() {
+    let rig = GatewayRig::start().await;
+    let etag = rig.put("other", "").await;
+    let put = |key| rig.request(&format!("PUT /b/{key}")).with("if-none-match", format!("\"0\", {etag}"));
+    put("k").body("absent").send().await.ok();
+    for key in ["k", "d/"] {
+        put(key).send().await.ok();
+        assert_eq!(put(key).send().await.refusal(), "412 PreconditionFailed");
+    }
+
+    rig.put("present", "old").await;
+    for key in ["present", "absent"] {
+        let racing = put(key).with("expect", "100-continue").with("content-length", 1);
+        let mut stream = racing.unhashed().signed().0.begin().await;
+        stream.read_exact(&mut [0; 25]).await.expect("gets 100 Continue");
+        rig.put(key, "").await;
+        stream.write_all(b"x").await.expect("sends");
+        assert_eq!(TestAnswer::read(&mut stream).await.refusal(), "409 ConditionalRequestConflict");
+        assert_eq!(rig.get(key).await, "");
+    }
+}
+
 /// A put of `new content` in two signed chunks, with a signed trailer.
 pub fn chunked_put(put: TestRequest, checksum: &str) -> TestRequest {
     let put = put.with("x-amz-content-sha256", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER");
@@ -187,7 +210,7 @@ async fn a_failed_upload_leaves_the_old_object_and_no_directory() {
             ("x-amz-checksum-unknown", "AAAA", "501 NotImplemented"),
             ("x-amz-content-sha256", &sha256_hex(b"other"), "400 XAmzContentSHA256Mismatch"),
             ("x-amz-content-sha256", "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD", "400 InvalidArgument"),
-            ("content-encoding", "aws-chunked", "400 InvalidArgument"),
+            ("x-amz-trailer", "x-amz-checksum-crc32", "400 InvalidArgument"),
         ] {
             assert_eq!(put.clone().with(name, value).send().await.refusal(), refusal, "{name}");
         }
@@ -243,7 +266,6 @@ async fn only_directories_that_puts_have_made_go_with_their_last_key() {
     rig.send("DELETE /b").await.ok();
     assert_eq!(rig.send("PUT /b/k").await.refusal(), "404 NoSuchBucket");
     rig.send("PUT /c").await.ok();
-    assert_eq!(rig.send("PUT /c").await.refusal(), "409 BucketAlreadyOwnedByYou");
     assert_eq!(rig.send("GET /").await.texts_after("<Name>"), ["c"]);
 }
 

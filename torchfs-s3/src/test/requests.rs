@@ -89,3 +89,62 @@ async fn harmless_headers_pass_and_each_answer_has_its_own_id() {
     assert_eq!(refused.header("x-amz-request-id"), refused.field("RequestId"));
     assert_ne!(refused.header("x-amz-request-id"), stored.header("x-amz-request-id"));
 }
+
+#[tokio::test]
+async fn a_bucket_keeps_its_region_and_can_be_created_again_in_the_default_one() {
+    let rig = GatewayRig::start().await;
+    let create = |bucket, region| {
+        let setting = format!("<LocationConstraint>{region}</LocationConstraint>");
+        let body = format!("<CreateBucketConfiguration>{setting}</CreateBucketConfiguration>");
+        rig.request(&format!("PUT /{bucket}")).body(body).send()
+    };
+    rig.put("k", "kept").await;
+    rig.send("PUT /b").await.ok();
+    create("b", "us-east-1").await.ok();
+    assert_eq!(rig.get("k").await, "kept");
+
+    create("c", "eu-west-1").await.ok();
+    for (bucket, region) in [("b", "eu-west-1"), ("c", "eu-west-1"), ("c", "")] {
+        assert_eq!(create(bucket, region).await.refusal(), "409 BucketAlreadyOwnedByYou");
+    }
+    for (bucket, location, region) in [("b", "", "us-east-1"), ("c", "eu-west-1", "eu-west-1")] {
+        let text = rig.send(&format!("GET /{bucket}?location")).await.text();
+        assert!(text.ends_with(&format!(">{location}</LocationConstraint>")), "{text}");
+        assert_eq!(rig.send(&format!("HEAD /{bucket}")).await.header("x-amz-bucket-region"), region);
+    }
+    rig.send("DELETE /c").await.ok();
+    rig.files.rename("/top/b/k", "/top/file").await.expect("renames");
+    assert_eq!(rig.send("PUT /file").await.refusal(), "409 BucketAlreadyExists");
+}
+
+#[tokio::test]
+async fn content_without_a_length_is_stored_only_with_its_last_chunk() {
+    let rig = GatewayRig::start().await;
+    let part = format!("PUT {}&partNumber=1", rig.create_upload("k").await);
+    let put = |line: &str| rig.request(line).with("transfer-encoding", "chunked").unhashed();
+    for size in [0, 3, 1_100_000] {
+        let content = pattern(size, 1);
+        let frame = |chunk: &[u8]| [format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat();
+        let body = content.chunks(70_001).map(frame).chain([frame(&[])]).collect::<Vec<_>>().concat();
+        let etag = rig.put("sized", content.clone()).await;
+        for line in ["PUT /b/k", &part] {
+            assert_eq!(put(line).body(body.clone()).send().await.ok().header("etag"), etag);
+        }
+
+        let mut cut = put("PUT /b/k").body("1\r\nx\r\n").signed().0.begin().await;
+        cut.shutdown().await.expect("ends");
+        drop(cut.read_to_end(&mut Vec::new()).await);
+        assert!(rig.send("GET /b/k").await.ok().body == content);
+    }
+}
+
+#[tokio::test]
+async fn the_coding_aws_chunked_of_a_plain_body_is_dropped() {
+    let rig = GatewayRig::start().await;
+    let put = rig.request("PUT /b/k").with("content-encoding", "gzip, aws-chunked");
+    put.clone().body("plain").send().await.ok();
+    let framed = put.with("x-amz-decoded-content-length", 1).body("1\r\nx\r\n0\r\n\r\n");
+    assert_eq!(framed.send().await.refusal(), "400 InvalidArgument");
+    let read = rig.send("GET /b/k").await;
+    assert_eq!([read.text(), read.header("content-encoding")], ["plain", "gzip"]);
+}
