@@ -6,6 +6,7 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use std::hint::black_box;
 use torchfs_core::erasure::conformance::{bytes, encoded};
 use torchfs_core::erasure::{ErasureCode, code};
+use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::{Codec, Profile};
 
 const DATA: u8 = 4;
@@ -80,5 +81,30 @@ fn decode(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, encode, decode);
+/// What a reader computes for a stripe with one lost shard. Each case also hashes the shards that it receives.
+fn verify(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("degraded read, 4+2");
+    group.sample_size(20);
+    let case = &SHARD_SIZES[1];
+    group.throughput(Throughput::Bytes((case.shard_bytes * DATA as usize) as u64));
+    let [(_, code), _] = codes();
+    let content = content(case);
+    let data: Vec<&[u8]> = content.iter().map(Vec::as_slice).collect();
+    let parity = encoded(code.as_ref(), &data, case.shard_bytes);
+    let left = [None, Some(data[1]), Some(data[2]), Some(data[3]), Some(parity[0].as_slice()), None];
+    let read = |wanted: &[usize]| {
+        for shard in left.iter().flatten() {
+            black_box(ShardHash::of(shard));
+        }
+        code.reconstruct(black_box(&left), case.shard_bytes, wanted).expect("decode")
+    };
+    group.bench_function("unverified", |bencher| bencher.iter(|| read(&[0])));
+    group.bench_function("by its hash", |bencher| bencher.iter(|| ShardHash::of(&read(&[0])[0])));
+    group.bench_function("by a spare shard", |bencher| {
+        bencher.iter(|| (ShardHash::of(&parity[1]), read(&[0, 5])[1] == parity[1]));
+    });
+    group.finish();
+}
+
+criterion_group!(benches, encode, decode, verify);
 criterion_main!(benches);

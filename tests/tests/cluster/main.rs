@@ -71,3 +71,4 @@ mod warm;
 mod write_back;
 mod write_back_model;
 mod write_back_recalls;
+mod wrong_parity;

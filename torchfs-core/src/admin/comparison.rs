@@ -23,7 +23,7 @@ pub enum CheckDepth {
     /// Asks storage nodes which shards they have, and how long they are. A client with a scope may not, and reads the last
     /// block of each shard instead.
     Lists,
-    /// Reads and verifies all shards.
+    /// Reads and verifies all shards, and compares the parity with the data.
     Data,
 }
 
@@ -85,9 +85,12 @@ impl StorageComparison {
             let records = present_records(&self.client, suspects.into_keys().collect(), some).await?;
             findings.extend(self.compare(&records).await?);
             for record in &records {
-                let found = findings.get_mut(&record.id).map(|finding| &mut finding.redundancy.condition);
-                if let Some(condition @ StripeCondition::Lost) = found {
-                    *condition = condition_by_blocks(&self.client, record).await;
+                // The blocks of wrong parity would count as good.
+                if let Some(finding) = findings.get_mut(&record.id)
+                    && finding.redundancy.condition == StripeCondition::Lost
+                    && finding.faulty.iter().all(|found| found.fault != ShardFault::WrongParity)
+                {
+                    finding.redundancy.condition = condition_by_blocks(&self.client, record).await;
                 }
             }
         }
@@ -96,9 +99,9 @@ impl StorageComparison {
 
     async fn compare(&mut self, stripes: &[Stripe]) -> Result<BTreeMap<StripeId, StripeFinding>> {
         let mut faulty = match self.depth {
-            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes, ExaminedPart::Whole).await,
+            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes, ExaminedPart::Whole).await?,
             CheckDepth::Lists if self.client.is_scoped() => {
-                read_shards(&self.client, &self.progress, stripes, ExaminedPart::LastBlock).await
+                read_shards(&self.client, &self.progress, stripes, ExaminedPart::LastBlock).await?
             }
             CheckDepth::Lists => self.compare_lists(stripes).await,
         };

@@ -3,18 +3,27 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
+use crate::integrity::ShardHash;
 use crate::layout::Stripe;
 use crate::meta::StripeCondition;
 use crate::progress::Progress;
 use crate::settings::BLOCK_BYTES;
+use crate::stripe::{ShardSet, find_wrong_parity};
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::Semaphore;
 
-/// Shards that are read at the same time, each with up to 4 MiB.
-const READS: usize = 16;
+/// Stripes that are read at the same time, and the most content that they have together.
+const STRIPES_IN_FLIGHT: usize = 16;
+const CONTENT_BYTES_MAX: u32 = 48 << 20;
+
+/// What to do about [`ShardFault::WrongParity`]. `cp` would share the same stripes.
+pub(super) const WRONG_PARITY_REMEDY: &str = "it was written with wrong parity: store it again with `torchfs get` and `torchfs put`, and check the machine that wrote it";
 
 /// Why a shard is not good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +37,8 @@ pub enum ShardFault {
     Reported,
     /// The node does not answer.
     Unreachable,
+    /// It is parity that does not fit the data. Its writer has computed it wrongly, so only a new write corrects it.
+    WrongParity,
 }
 
 impl ShardFault {
@@ -48,6 +59,7 @@ impl fmt::Display for ShardFault {
             ShardFault::Missing => "missing",
             ShardFault::Reported => "reported as damaged or missing",
             ShardFault::Unreachable => "unreachable",
+            ShardFault::WrongParity => "with wrong parity",
         })
     }
 }
@@ -63,6 +75,7 @@ pub(super) struct FaultyShard {
 /// How much of a shard is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExaminedPart {
+    /// Parity is also compared with the data.
     Whole,
     /// It shows that the shard exists and is not too short.
     LastBlock,
@@ -74,24 +87,85 @@ pub(super) async fn read_shards(
     progress: &Progress,
     stripes: &[Stripe],
     part: ExaminedPart,
-) -> Vec<FaultyShard> {
+) -> Result<Vec<FaultyShard>> {
+    let memory = &Semaphore::new(CONTENT_BYTES_MAX as usize);
     let mut reads = Vec::new();
     for stripe in stripes {
-        for index in stripe.shape.stored_shards() {
-            let Some(node) = stripe.nodes[index] else { continue };
-            let bytes = if part == ExaminedPart::Whole { stripe.shape.shard_len(index) as u64 } else { 0 };
-            progress.bytes_total.fetch_add(bytes, Relaxed);
-            reads.push(async move {
-                let read = match part {
-                    ExaminedPart::Whole => client.stripes().verify_shard(stripe, index as u8).await,
-                    ExaminedPart::LastBlock => client.stripes().check_shard(stripe, index as u8, u32::MAX).await,
-                };
-                progress.bytes.fetch_add(bytes, Relaxed);
-                Some(FaultyShard { shard: stripe.shard(index), node, fault: ShardFault::of(&read.err()?) })
-            });
+        let placed = stripe.shape.stored_shards().filter(|&index| stripe.nodes[index].is_some());
+        let bytes = match part {
+            ExaminedPart::Whole => placed.map(|index| stripe.shape.shard_len(index) as u32).sum(),
+            ExaminedPart::LastBlock => 0,
+        };
+        progress.bytes_total.fetch_add(bytes.into(), Relaxed);
+        let read = async move {
+            let _memory = memory.acquire_many(stripe.shape.data_bytes.min(bytes).min(CONTENT_BYTES_MAX)).await;
+            let faulty = read_stripe(client, stripe, part).await;
+            progress.bytes.fetch_add(bytes.into(), Relaxed);
+            faulty
+        };
+        reads.push(read.boxed());
+    }
+    stream::iter(reads).buffer_unordered(STRIPES_IN_FLIGHT).try_concat().boxed().await
+}
+
+async fn read_stripe(client: &Client, stripe: &Stripe, part: ExaminedPart) -> Result<Vec<FaultyShard>> {
+    let placed: Vec<(usize, NodeId)> =
+        stripe.shape.stored_shards().filter_map(|index| Some((index, stripe.nodes[index]?))).collect();
+    let mut reads = Vec::new();
+    for &(index, _) in &placed {
+        reads.push(async move {
+            match part {
+                ExaminedPart::Whole => client.stripes().read_stored_shard(stripe, index as u8).await,
+                ExaminedPart::LastBlock => {
+                    client.stripes().check_shard(stripe, index as u8, u32::MAX).await.map(|()| Bytes::new())
+                }
+            }
+        });
+    }
+    let mut faulty = Vec::new();
+    let mut intact = BTreeMap::new();
+    for (&(index, node), read) in placed.iter().zip(join_all(reads).await) {
+        match read {
+            Ok(bytes) => drop(intact.insert(index, bytes)),
+            Err(error) => faulty.push(FaultyShard { shard: stripe.shard(index), node, fault: ShardFault::of(&error) }),
         }
     }
-    stream::iter(reads).buffer_unordered(READS).filter_map(std::future::ready).collect().await
+    if part == ExaminedPart::Whole {
+        let wrong = compare_parity(client, stripe, intact).await?;
+        // Repair cannot restore such a shard, whatever else has happened to it.
+        faulty.retain(|found| !wrong.contains(found.shard.index.into()));
+        for (index, node) in placed.into_iter().filter(|(index, _)| wrong.contains(*index)) {
+            faulty.push(FaultyShard { shard: stripe.shard(index), node, fault: ShardFault::WrongParity });
+        }
+    }
+    Ok(faulty)
+}
+
+/// The parity that does not fit the data. `intact` has the shards that their nodes have returned.
+async fn compare_parity(client: &Client, stripe: &Stripe, mut intact: BTreeMap<usize, Bytes>) -> Result<ShardSet> {
+    // With more faults, nothing can be compared, and the stripe is reported for those.
+    if stripe.shape.stored_shards().count() - intact.len() > stripe.shape.profile.parity.into() {
+        return Ok(ShardSet::default());
+    }
+    let mut readable = stripe.clone();
+    let hash = |index| stripe.hash(index).or_else(|| intact.get(&index).map(|shard| ShardHash::of(shard)));
+    readable.hashes = (0..stripe.nodes.len()).map(hash).collect();
+    readable.nodes =
+        (0..stripe.nodes.len()).map(|index| stripe.nodes[index].filter(|_| intact.contains_key(&index))).collect();
+
+    let parity: ShardSet = intact.split_off(&usize::from(stripe.shape.profile.data)).into_keys().collect();
+    let content: Vec<Bytes> = intact.into_values().collect();
+    if content.iter().map(Bytes::len).sum::<usize>() == stripe.shape.data_bytes as usize {
+        return find_wrong_parity(&readable, content).await;
+    }
+    drop(content);
+    match client.stripes().for_foreign_records().audit_parity(&Arc::new(readable)).await {
+        Ok(wrong) => Ok(wrong),
+        // The parity does not restore the missing data, and without that data, no single shard can be blamed.
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(parity),
+        // A further shard has just failed or moved. The stripe is reported for its missing data anyway.
+        Err(_) => Ok(ShardSet::default()),
+    }
 }
 
 /// Finds out whether a stripe with more bad shards than parity is `Lost`, `Unavailable` or only `Degraded`. All checks

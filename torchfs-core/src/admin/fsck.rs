@@ -3,7 +3,7 @@
 
 use super::assessment::Verdict;
 use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededShards};
-use super::faults::ShardFault;
+use super::faults::{ShardFault, WRONG_PARITY_REMEDY};
 use super::files::StoredFiles;
 use super::repair_status::{self, of_node};
 use crate::client::Client;
@@ -187,6 +187,7 @@ impl FileFinding {
         let remedy = match worst.condition {
             StripeCondition::Lost => "too few shards are left to restore it: replace it by a copy".to_owned(),
             StripeCondition::Unavailable => "start the storage nodes that do not answer".to_owned(),
+            _ if has(ShardFault::WrongParity) => WRONG_PARITY_REMEDY.to_owned(),
             _ if has(ShardFault::Damaged) => format!("{command} restores it"),
             _ if has(ShardFault::Missing) => format!("restored when its node notices, or now by {command}"),
             _ if has(ShardFault::Reported) => "the cluster is restoring it".to_owned(),

@@ -1,6 +1,6 @@
 //! [`FileRepair`]: reads the shards of files, reports bad ones so that the leader restores them, and waits for that.
 
-use super::faults::{ExaminedPart, FaultyShard, ShardFault, confirm_loss, read_shards};
+use super::faults::{ExaminedPart, FaultyShard, ShardFault, WRONG_PARITY_REMEDY, confirm_loss, read_shards};
 use super::files::{StoredFiles, is_affected};
 use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
 use crate::client::Client;
@@ -42,7 +42,7 @@ pub struct RepairReport {
     pub affected_stripes: u64,
     /// Nodes that answer the metadata leader but not this machine, with the number of shards that were not checked.
     pub unchecked: BTreeMap<NodeId, u64>,
-    /// Files that cannot be made whole now: `DataLoss` or `Unavailable`.
+    /// Files that cannot be made whole now: `DataLoss`, `Unavailable`, or `Corrupt` for wrong parity.
     pub failed: BTreeMap<RemotePath, Error>,
 }
 
@@ -54,6 +54,8 @@ pub struct FileRepair {
     seen: HashSet<StripeId>,
     /// Stripes that are not whole, with their files.
     degraded: BTreeMap<StripeId, Vec<RemotePath>>,
+    /// Stripes that no repair can make whole.
+    with_wrong_parity: HashSet<StripeId>,
     report: RepairReport,
 }
 
@@ -75,8 +77,14 @@ impl FileRepair {
                 "install this release on the metadata nodes",
             ));
         }
-        let (seen, degraded, report) = Default::default();
-        Ok(FileRepair { client: client.clone(), progress, seen, degraded, report })
+        Ok(FileRepair {
+            client: client.clone(),
+            progress,
+            seen: HashSet::new(),
+            degraded: BTreeMap::new(),
+            with_wrong_parity: HashSet::new(),
+            report: RepairReport::default(),
+        })
     }
 
     /// Reads a file, or all files below a directory. The cluster begins to restore their bad shards.
@@ -90,7 +98,10 @@ impl FileRepair {
             let mut new: Vec<StripeId> = page.stripes.iter().map(|stripe| stripe.id).collect();
             new.retain(|stripe| self.seen.insert(*stripe));
             let conditions = self.verify(&new).await?;
-            let affected = new.into_iter().zip(conditions).filter(|(_, condition)| is_affected(*condition));
+            let affected = new
+                .into_iter()
+                .zip(conditions)
+                .filter(|(stripe, condition)| is_affected(*condition) || self.with_wrong_parity.contains(stripe));
             self.degraded.extend(affected.map(|(stripe, _)| (stripe, Vec::new())));
             self.report.affected_stripes = self.degraded.len() as u64;
             self.progress.files.fetch_add(page.files.len() as u64, Relaxed);
@@ -121,6 +132,13 @@ impl FileRepair {
             let ids: Vec<StripeId> = degraded.keys().copied().collect();
             let conditions = self.client.meta().stripe_conditions(&ids).await?;
             for (id, mut condition) in ids.iter().zip(conditions) {
+                if self.with_wrong_parity.contains(id) {
+                    progress.files.fetch_add(1, Relaxed);
+                    for path in degraded.remove(id).unwrap_or_default() {
+                        self.report.failed.insert(path, Error::new(ErrorKind::Corrupt, WRONG_PARITY_REMEDY));
+                    }
+                    continue;
+                }
                 if condition == StripeCondition::Whole {
                     // Metadata knows only what storage nodes have reported.
                     condition = self.verify(&[*id]).await?.pop().unwrap_or(condition);
@@ -158,7 +176,7 @@ impl FileRepair {
         for some in stripes.chunks(STRIPES_AT_ONCE) {
             let records = self.client.meta().stripe_records(some.to_vec()).await?;
             let records: Vec<Stripe> = records.into_iter().flatten().collect();
-            let faulty = read_shards(&self.client, &self.progress, &records, ExaminedPart::Whole).await;
+            let faulty = read_shards(&self.client, &self.progress, &records, ExaminedPart::Whole).await?;
             self.report_faults(faulty).await?;
             conditions.extend(self.client.meta().stripe_conditions(some).await?);
         }
@@ -181,6 +199,12 @@ impl FileRepair {
         faulty.retain(|found| is_there(found, records.next().flatten()));
         faulty.iter().for_each(|found| *self.report.faults.entry((found.node, found.fault)).or_default() += 1);
 
+        let wrong = faulty.extract_if(.., |found| found.fault == ShardFault::WrongParity);
+        self.with_wrong_parity.extend(wrong.map(|found| found.shard.stripe));
+        // A node that is down may have the only right copy of their data, so it keeps its shard.
+        faulty.retain(|found| {
+            found.fault != ShardFault::Unreachable || !self.with_wrong_parity.contains(&found.shard.stripe)
+        });
         let (unreachable, bad): (Vec<_>, Vec<_>) =
             faulty.into_iter().partition(|found| found.fault == ShardFault::Unreachable);
         let bad = bad.into_iter().map(|found| found.shard).collect();

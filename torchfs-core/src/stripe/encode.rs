@@ -20,6 +20,17 @@ pub(super) struct EncodedShard {
 
 /// Splits content into shards, and computes parity, checksums and hashes.
 pub(super) fn encode_stripe(codes: &ChosenCodes, shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<EncodedShard>> {
+    let all = encode_shards(codes, shape, pieces)?.into_iter().enumerate();
+    let stored = all.filter(|(_, data)| !data.is_empty());
+    let encoded = |(index, data): (usize, Bytes)| {
+        let (checksums, hash) = (block_checksums(&data), ShardHash::of(&data));
+        EncodedShard { index, data, checksums, hash }
+    };
+    Ok(stored.map(encoded).collect())
+}
+
+/// Returns all k+m shards. Data shards beyond the content are empty.
+pub(super) fn encode_shards(codes: &ChosenCodes, shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<Bytes>> {
     let data: Vec<Bytes> =
         (0..usize::from(shape.profile.data)).map(|index| gather(pieces, shape.data_range(index))).collect();
     let mut parity: Vec<_> =
@@ -27,13 +38,7 @@ pub(super) fn encode_stripe(codes: &ChosenCodes, shape: StripeShape, pieces: &[B
     let inputs: Vec<&[u8]> = data.iter().map(Bytes::as_ref).collect();
     let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
     codes.get(shape.profile)?.encode(&inputs, &mut outputs)?;
-    let all = data.into_iter().chain(parity.into_iter().map(buffer_pool::share)).enumerate();
-    let stored = all.filter(|(_, data)| !data.is_empty());
-    let encoded = |(index, data): (usize, Bytes)| {
-        let (checksums, hash) = (block_checksums(&data), ShardHash::of(&data));
-        EncodedShard { index, data, checksums, hash }
-    };
-    Ok(stored.map(encoded).collect())
+    Ok(data.into_iter().chain(parity.into_iter().map(buffer_pool::share)).collect())
 }
 
 /// Returns the bytes of `range` in the concatenation of `pieces`: a slice if one piece has them all.

@@ -10,10 +10,12 @@
 //! # Too many damaged shards
 //! They are still used block by block: each block is restored from the same block of k others.
 
+use super::decoding::{DecodeRules, ShardPieces, ShardSet, WantedRanges};
 use super::flow::FlowPosition;
 use super::range_read::{DELETED, FailedRead, StripeRangeRead};
-use super::{StripeIo, join, run_as_task};
+use super::{StripeIo, join, offload, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
+use crate::integrity::FileHash;
 use crate::layout::{ShardRange, Stripe};
 use crate::meta::StripeCondition;
 use crate::settings::BLOCK_BYTES;
@@ -34,7 +36,7 @@ impl StripeIo {
     /// # Errors
     /// `Unavailable` if fewer than k shards can be read now, `DataLoss` if fewer than k can exist, `Stale` if the
     /// stripe was deleted, `InvalidInput` for a range outside the stripe. `PermissionDenied` if the token has a scope,
-    /// and the record lacks the right hashes.
+    /// and the record lacks the right hashes. `Corrupt` if a missing shard would have to be restored from wrong parity.
     pub async fn read(&self, stripe: &Arc<Stripe>, range: Range<u32>) -> Result<Bytes> {
         join(self.read_pieces(stripe, range).await?).await
     }
@@ -45,30 +47,78 @@ impl StripeIo {
         stripe: &'a Arc<Stripe>,
         range: Range<u32>,
     ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+        self.read_hashed(stripe, range, None)
+    }
+
+    /// [`StripeIo::read_pieces`] of a range whose hash may be known. With it, decoding needs no spare shard.
+    pub(super) fn read_hashed<'a>(
+        &'a self,
+        stripe: &'a Arc<Stripe>,
+        range: Range<u32>,
+        file_hash: Option<FileHash>,
+    ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
         Box::pin(async move {
             let stripe = self.shared.relocated.locate(stripe);
             check_range(&stripe, &range)?;
             if range.is_empty() {
                 return Ok(Vec::new());
             }
-            let failed = match self.read_shard_ranges(&stripe, stripe.shape.covering(range.clone())).await {
+            let wanted = WantedRanges { ranges: stripe.shape.covering(range.clone()), file_hash };
+            let failed = match self.read_checked(&stripe, &wanted, self.decode_rules(&stripe, &wanted)).await {
                 Ok(pieces) => return Ok(pieces),
                 Err(failed) => failed,
             };
-            let may_have_moved = matches!(
-                failed.error.kind(),
-                ErrorKind::Unavailable | ErrorKind::DataLoss | ErrorKind::PermissionDenied
-            );
-            let moved = if may_have_moved { self.look_up_nodes(&stripe).await? } else { None };
+            let moved = if failed.may_have_moved { self.look_up_nodes(&stripe).await? } else { None };
             let Some(moved) = moved else {
-                return self.read_damaged(&stripe, stripe.shape.covering(range), failed).await;
+                return self.read_after_audit(&stripe, &wanted, failed).await;
             };
             check_range(&moved, &range)?;
-            let wanted = moved.shape.covering(range);
-            match self.read_shard_ranges(&moved, wanted.clone()).await {
-                Ok(pieces) => Ok(pieces),
-                Err(failed) => self.read_damaged(&moved, wanted, failed).await,
-            }
+            self.read_verified(&moved, &WantedRanges { ranges: moved.shape.covering(range), file_hash }).await
+        })
+    }
+
+    /// Reads from the nodes that `stripe` names, with an audit if it needs one.
+    pub(super) async fn read_verified(&self, stripe: &Arc<Stripe>, wanted: &WantedRanges) -> Result<Vec<Bytes>> {
+        match self.read_checked(stripe, wanted, self.decode_rules(stripe, wanted)).await {
+            Ok(pieces) => Ok(pieces),
+            Err(failed) => self.read_after_audit(stripe, wanted, failed).await,
+        }
+    }
+
+    pub(super) fn decode_rules(&self, stripe: &Stripe, wanted: &WantedRanges) -> DecodeRules {
+        wanted.rules(stripe, self.shared.audits.result(stripe.id))
+    }
+
+    /// Repeats a read whose decoded bytes were not verified, with the parity that an audit finds right.
+    async fn read_after_audit(
+        &self,
+        stripe: &Arc<Stripe>,
+        wanted: &WantedRanges,
+        failed: FailedRead,
+    ) -> Result<Vec<Bytes>> {
+        if !failed.is_unverified {
+            return Err(failed.error);
+        }
+        let wrong_parity = self.audit_parity(stripe).await?;
+        // The hashes of shards decide, also if the hash of the file is the one that is wrong.
+        let wanted = WantedRanges { ranges: wanted.ranges.clone(), file_hash: None };
+        let rules = wanted.rules(stripe, Some(wrong_parity));
+        self.read_checked(stripe, &wanted, rules).await.map_err(|failed| failed.error)
+    }
+
+    /// Reads from the nodes that `stripe` names, and checks decoded bytes. The stripe record must be valid.
+    pub(super) fn read_checked<'a>(
+        &'a self,
+        stripe: &'a Arc<Stripe>,
+        wanted: &'a WantedRanges,
+        rules: DecodeRules,
+    ) -> BoxFuture<'a, Result<Vec<Bytes>, FailedRead>> {
+        Box::pin(async move {
+            let read = match self.read_shard_ranges(stripe, wanted.ranges.clone(), rules).await {
+                Ok(read) => read,
+                Err(failed) => self.read_damaged(stripe, &wanted.ranges, rules, failed).await?,
+            };
+            check_decoded(stripe, wanted, read).await
         })
     }
 
@@ -90,33 +140,39 @@ impl StripeIo {
 
     /// Reads ranges of shards again, block by block, after a read for which too many shards were damaged. Each block may
     /// be readable or restorable, because the damage is seldom at the same place in all shards.
-    pub(super) async fn read_damaged(
+    async fn read_damaged(
         &self,
         stripe: &Arc<Stripe>,
-        wanted: Vec<ShardRange>,
+        wanted: &[ShardRange],
+        rules: DecodeRules,
         failed: FailedRead,
-    ) -> Result<Vec<Bytes>> {
+    ) -> Result<ShardPieces, FailedRead> {
         let blocks: Vec<ShardRange> = wanted.iter().flat_map(|piece| split(piece, BLOCK_BYTES as u32)).collect();
         if !failed.is_damaged || blocks.len() <= 1 {
-            return Err(failed.error);
+            return Err(failed);
         }
-        let read = async |block| self.read_shard_ranges(stripe, vec![block]).await.map_err(|failed| failed.error);
-        futures::stream::iter(blocks).map(read).buffered(BLOCKS_AT_ONCE).try_concat().await
+        let read = |block| self.read_shard_ranges(stripe, vec![block], rules);
+        let mut reads = futures::stream::iter(blocks).map(read).buffered(BLOCKS_AT_ONCE);
+        let mut all = ShardPieces::default();
+        while let Some(block) = reads.try_next().await? {
+            all.pieces.extend(block.pieces);
+            all.decoded = all.decoded.union(block.decoded);
+        }
+        Ok(all)
     }
 
-    /// Reads ranges of shards from the nodes that `stripe` names, and returns their pieces in order. The stripe record
-    /// must be valid.
-    pub(super) fn read_shard_ranges<'a>(
+    fn read_shard_ranges<'a>(
         &'a self,
         stripe: &'a Arc<Stripe>,
         wanted: Vec<ShardRange>,
-    ) -> BoxFuture<'a, Result<Vec<Bytes>, FailedRead>> {
+        rules: DecodeRules,
+    ) -> BoxFuture<'a, Result<ShardPieces, FailedRead>> {
         Box::pin(async move {
             let bytes = wanted.iter().map(|piece| piece.range.len() as u64).sum();
             let Some(position) = self.shared.reads.position_for(bytes) else {
-                return StripeRangeRead::new(&self.shared, stripe, wanted, None).run().await;
+                return StripeRangeRead::new(&self.shared, stripe, wanted, rules, None).run().await;
             };
-            run_as_task(self.clone().read_rows(stripe.clone(), wanted, position)).await?
+            run_as_task(self.clone().read_rows(stripe.clone(), wanted, rules, position)).await?
         })
     }
 
@@ -124,8 +180,9 @@ impl StripeIo {
         self,
         stripe: Arc<Stripe>,
         wanted: Vec<ShardRange>,
+        rules: DecodeRules,
         position: FlowPosition,
-    ) -> Result<Vec<Bytes>, FailedRead> {
+    ) -> Result<ShardPieces, FailedRead> {
         let row_bytes = self.shared.reads.request_bytes(stripe.nodes.iter().flatten().copied());
         let mut rows: BTreeMap<u32, Vec<ShardRange>> = BTreeMap::new();
         for piece in wanted.iter().flat_map(|piece| split(piece, row_bytes)) {
@@ -134,15 +191,34 @@ impl StripeIo {
         let mut reads = FuturesUnordered::new();
         for (number, row) in rows {
             let places: Vec<(u8, u32)> = row.iter().map(|piece| (piece.index, number)).collect();
-            let read = StripeRangeRead::new(&self.shared, &stripe, row, Some(&position));
+            let read = StripeRangeRead::new(&self.shared, &stripe, row, rules, Some(&position));
             reads.push(async move { (places, read.run().await) });
         }
         let mut pieces = BTreeMap::new();
+        let mut decoded = ShardSet::default();
         while let Some((places, row)) = reads.next().await {
-            pieces.extend(places.into_iter().zip(row?));
+            let row = row?;
+            pieces.extend(places.into_iter().zip(row.pieces));
+            decoded = decoded.union(row.decoded);
         }
-        Ok(pieces.into_values().collect())
+        Ok(ShardPieces { pieces: pieces.into_values().collect(), decoded })
     }
+}
+
+/// Returns the pieces of a read if the decoded ones match the hashes that cover them.
+pub(super) async fn check_decoded(
+    stripe: &Arc<Stripe>,
+    wanted: &WantedRanges,
+    read: ShardPieces,
+) -> Result<Vec<Bytes>, FailedRead> {
+    if read.decoded.is_empty() {
+        return Ok(read.pieces);
+    }
+    let bytes = read.pieces.iter().map(Bytes::len).sum();
+    let record = stripe.clone();
+    let wanted = wanted.clone();
+    let verified = offload(bytes, move || wanted.match_hashes(&record, &read).then_some(read.pieces)).await?;
+    verified.ok_or_else(|| FailedRead::unverified(stripe))
 }
 
 /// Cuts a range of a shard at the multiples of `unit`.

@@ -97,12 +97,12 @@ async fn a_small_range_is_one_request_to_one_node() {
 #[tokio::test]
 async fn what_is_missing_costs_just_the_shards_to_restore_it() {
     // Lost shards, range, requests. Every lost shard is requested in vain, and k others must arrive. Those without
-    // bytes cost nothing.
+    // bytes cost nothing. A part of a shard also needs a spare one.
     let small = 100;
     let cases: [(usize, &[usize], std::ops::Range<u32>, usize); 6] = [
         (500_000, &[1], 0..500_000, 4 + 1),
         (500_000, &[0, 3], 0..500_000, 4 + 2),
-        (500_000, &[0], 5..6, 1 + 4),
+        (500_000, &[0], 5..6, 1 + 4 + 1),
         (500_000, &[0], 262_000..263_000, 2),
         (500_000, &[4, 5], 0..500_000, 4),
         (small, &[0], 0..100, 1 + 1),

@@ -7,9 +7,10 @@
 //! All pieces of a batch are one array, sorted by location. A read that arrives in one piece has no state of its own.
 
 use super::block_read::BlockRead;
-use super::fetch::check_range;
+use super::decoding::{ShardSet, WantedRanges};
+use super::fetch::{check_decoded, check_range};
 use super::flow::{ReadRoute, RequestSlot};
-use super::range_read::StripeRangeRead;
+use super::range_read::{FailedRead, SPARE_WAIT, StripeRangeRead};
 use super::{StripeIo, StripeRead, join, offload, run_as_task};
 use crate::error::{ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
@@ -79,9 +80,11 @@ impl NodeRequest {
         if self.pieces[run.pieces.start].hash.is_none() {
             return run.block.verify(answer).ok();
         }
-        let matches =
-            |(piece, place): (&RangePart, Range<usize>)| answer.data.get(place).map(FileHash::of) == piece.hash;
-        self.pieces_of(run).all(matches).then_some(answer.data.0)
+        self.match_file_hashes(run, &answer.data).then_some(answer.data.0)
+    }
+
+    fn match_file_hashes(&self, run: &PieceRun, bytes: &[u8]) -> bool {
+        self.pieces_of(run).all(|(piece, place)| bytes.get(place).map(FileHash::of) == piece.hash)
     }
 
     fn cut(&self, answers: &[Option<Bytes>]) -> Vec<ArrivedPiece> {
@@ -117,7 +120,7 @@ impl StripeIo {
         reads: Vec<StripeRead>,
         hashes: Vec<Option<FileHash>>,
     ) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
-        stream::once(async move { Box::new(BatchRead::start(self, reads, &hashes)) }).flat_map(|many| {
+        stream::once(async move { Box::new(BatchRead::start(self, reads, hashes)) }).flat_map(|many| {
             stream::unfold(many, |mut many| async move { many.next().await.map(|answer| (answer, many)) })
         })
     }
@@ -132,7 +135,11 @@ impl StripeIo {
                     |run: &PieceRun| run.block.range.len() as u64 * u64::from(run.stripe.shape.profile.data);
                 slot.late(request.runs.iter().map(restoring).sum()).await;
             }
-            self.restore(&request.runs).await
+            let restored = self.restore(&request).await?;
+            if route != ReadRoute::Bypass && restored.contains(&None) {
+                tokio::time::sleep(SPARE_WAIT).await;
+            }
+            Some(restored)
         };
         if route == ReadRoute::Bypass {
             return restored.await.unwrap_or_default();
@@ -176,16 +183,32 @@ impl StripeIo {
         })
     }
 
-    /// Restores all runs of a request without its node. `None` if one cannot be restored.
-    async fn restore(&self, runs: &[PieceRun]) -> Option<Vec<Option<Bytes>>> {
-        let mut restoring = Vec::new();
-        for PieceRun { stripe, block, .. } in runs {
-            let piece = ShardRange { index: block.shard.index, range: block.range.clone() };
-            restoring.push(StripeRangeRead::from_other_shards(&self.shared, stripe, piece).run().boxed());
+    /// Restores the runs of a request without its node, except those that need an audit. `None` if too few shards are left.
+    async fn restore(&self, request: &Arc<NodeRequest>) -> Option<Vec<Option<Bytes>>> {
+        let restore = |number| async move {
+            match self.restore_run(request.clone(), number).await {
+                Err(failed) if failed.is_unverified => Ok(None),
+                restored => restored,
+            }
+        };
+        stream::iter(0..request.runs.len()).map(restore).buffered(RETRIES_IN_FLIGHT).try_collect().boxed().await.ok()
+    }
+
+    async fn restore_run(&self, request: Arc<NodeRequest>, number: usize) -> Result<Option<Bytes>, FailedRead> {
+        let PieceRun { stripe, block, .. } = &request.runs[number];
+        let piece = ShardRange { index: block.shard.index, range: block.range.clone() };
+        let wanted = WantedRanges { ranges: vec![piece.clone()], file_hash: None };
+        let mut rules = self.decode_rules(stripe, &wanted);
+        if block.is_bare {
+            rules.without_spare = ShardSet::ALL;
         }
-        let restored: Vec<Bytes> =
-            stream::iter(restoring).buffered(RETRIES_IN_FLIGHT).try_concat().boxed().await.ok()?;
-        Some(restored.into_iter().map(Some).collect())
+        let mut read = StripeRangeRead::from_other_shards(&self.shared, stripe, piece, rules).run().boxed().await?;
+        if !block.is_bare {
+            return Ok(check_decoded(stripe, &wanted, read).await?.pop());
+        }
+        let len = block.range.len();
+        let verify = move || read.pieces.pop().filter(|bytes| request.match_file_hashes(&request.runs[number], bytes));
+        Ok(offload(len, verify).await?)
     }
 
     /// Reads a span, and returns one piece for each of its readers.
@@ -205,13 +228,18 @@ impl StripeIo {
     }
 
     /// Joins the pieces of a read, or reads it again if some are missing.
-    async fn finish_read(&self, read: StripeRead, mut pieces: Vec<(u32, Bytes)>) -> Result<Bytes> {
+    async fn finish_read(
+        &self,
+        read: StripeRead,
+        hash: Option<FileHash>,
+        mut pieces: Vec<(u32, Bytes)>,
+    ) -> Result<Bytes> {
         check_range(&read.stripe, &read.range)?;
         pieces.sort_unstable_by_key(|(start, _)| *start);
         let pieces: Vec<Bytes> = pieces.into_iter().map(|(_, bytes)| bytes).collect();
         match pieces.iter().map(Bytes::len).sum::<usize>() == read.range.len() {
             true => join(pieces).await,
-            false => Box::pin(self.read(&read.stripe, read.range)).await,
+            false => join(self.read_hashed(&read.stripe, read.range, hash).await?).await,
         }
     }
 }
@@ -220,6 +248,7 @@ impl StripeIo {
 struct BatchRead<'a> {
     io: &'a StripeIo,
     reads: Vec<StripeRead>,
+    hashes: Vec<Option<FileHash>>,
     /// The number of pieces that each read waits for.
     missing: Vec<u32>,
     in_flight: FuturesUnordered<BoxFuture<'a, Vec<ArrivedPiece>>>,
@@ -232,7 +261,7 @@ struct BatchRead<'a> {
 }
 
 impl<'a> BatchRead<'a> {
-    fn start(io: &'a StripeIo, mut reads: Vec<StripeRead>, hashes: &[Option<FileHash>]) -> Self {
+    fn start(io: &'a StripeIo, mut reads: Vec<StripeRead>, hashes: Vec<Option<FileHash>>) -> Self {
         reads.iter_mut().for_each(|read| read.stripe = io.shared.relocated.locate(&read.stripe));
         let (in_flight, mut missing) = (FuturesUnordered::new(), vec![0; reads.len()]);
         let (spans, others) = find_spans(&reads);
@@ -241,7 +270,7 @@ impl<'a> BatchRead<'a> {
             let readers = readers.into_iter().map(|read| (read, reads[read].range.clone())).collect();
             in_flight.push(io.read_span(span, readers).boxed());
         }
-        let pieces = sorted_pieces(io, &reads, hashes, &others);
+        let pieces = sorted_pieces(io, &reads, &hashes, &others);
         pieces.iter().for_each(|piece| missing[piece.read] += 1);
         for request in plan(io, &reads, &pieces).into_iter().map(Arc::new) {
             let node = pieces[request.runs[0].pieces.start].node;
@@ -251,7 +280,7 @@ impl<'a> BatchRead<'a> {
         }
         let ready = (0..reads.len()).filter(|&read| missing[read] == 0).collect();
         let (arrived, partial, finishing) = Default::default();
-        BatchRead { io, reads, missing, in_flight, arrived, partial, ready, finishing }
+        BatchRead { io, reads, hashes, missing, in_flight, arrived, partial, ready, finishing }
     }
 
     async fn next(&mut self) -> Option<(usize, Result<Bytes>)> {
@@ -268,7 +297,8 @@ impl<'a> BatchRead<'a> {
                 && let Some(number) = self.ready.pop_front()
             {
                 let pieces = self.partial.remove(&number).unwrap_or_default();
-                let finished = self.io.finish_read(self.reads[number].clone(), pieces);
+                let hash = self.hashes.get(number).copied().flatten();
+                let finished = self.io.finish_read(self.reads[number].clone(), hash, pieces);
                 self.finishing.push(finished.map(move |answer| (number, answer)).boxed());
             }
             tokio::select! {

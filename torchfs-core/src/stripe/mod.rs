@@ -8,16 +8,18 @@
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests. With a hash from `file_hashes`, a small file needs no proof.
 //! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no Merkle proofs.
+//! - `decoding` verifies what parity restores. `parity_audit` finds wrong parity.
 //! - `packer` assigns small files to positions in shared stripes.
 //! - `spread` decides which nodes may hold which shards.
 //! - `flow` queues all requests. `window` decides how much a node gets at a time, `latency` when it is late.
 //! - `report` tells metadata about damage, and finds shards that have moved. `relocated` remembers their nodes.
 //!
 //! Every byte that this module returns was checked against the hash in metadata or, without one, the writer's checksum, or
-//! restored from such bytes.
+//! decoded from such bytes and checked again.
 
 mod allocation_pool;
 mod block_read;
+mod decoding;
 mod encode;
 mod fetch;
 mod file_hashes;
@@ -26,6 +28,7 @@ mod latency;
 mod lookups;
 mod many;
 mod packer;
+mod parity_audit;
 mod proof_fallback;
 mod range_read;
 mod release;
@@ -38,6 +41,8 @@ mod uncommitted;
 mod window;
 mod write;
 
+#[cfg(test)]
+mod decoding_test;
 #[cfg(test)]
 mod fetch_test;
 #[cfg(test)]
@@ -55,9 +60,11 @@ mod scope_test;
 #[cfg(test)]
 mod store_test;
 
+pub(crate) use decoding::ShardSet;
 pub(crate) use fetch::check_range;
 pub(crate) use file_hashes::find_file_hashes;
 pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
+pub(crate) use parity_audit::find_wrong_parity;
 
 use crate::blocking::spawn_blocking;
 use crate::erasure::ChosenCodes;
@@ -72,6 +79,7 @@ use crate::traffic::TrafficStats;
 use bytes::{Bytes, BytesMut};
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
 use lookups::StripeLookups;
+use parity_audit::ParityAudits;
 use proof_fallback::{EarlierNodes, ProofFallback};
 use release::ReleaseQueue;
 use relocated::RelocatedStripes;
@@ -113,6 +121,7 @@ struct StripeIoState {
     sends: Arc<FlowControl>,
     relocated: Arc<RelocatedStripes>,
     lookups: StripeLookups,
+    audits: ParityAudits,
     without_bare_ranges: EarlierNodes,
     /// `None` for the records of other clients.
     reporter: Option<DamageReporter>,
@@ -162,6 +171,7 @@ impl StripeIo {
         let shared = StripeIoState {
             codes,
             without_bare_ranges: EarlierNodes::default(),
+            audits: ParityAudits::default(),
             lookups: StripeLookups::new(&meta),
             releases: ReleaseQueue::new(meta.clone(), stores.clone()),
             meta,
@@ -182,7 +192,8 @@ impl StripeIo {
     }
 
     /// A reader of the same nodes for records that other clients have sent, and that may be invented. It reports no damage
-    /// and looks for no moved shards, so use only [`StripeIo::read_shard`]. It shares no queue with this one.
+    /// and looks for no moved shards, so use only [`StripeIo::read_shard`] and [`StripeIo::audit_parity`]. It shares no queue
+    /// with this one.
     pub(crate) fn for_foreign_records(&self) -> StripeIo {
         let own = &*self.shared;
         let shared = StripeIoState {
@@ -197,6 +208,7 @@ impl StripeIo {
             sends: own.sends.clone(),
             relocated: Arc::default(),
             without_bare_ranges: EarlierNodes::default(),
+            audits: ParityAudits::default(),
             lookups: StripeLookups::new(&own.meta),
             reporter: None,
             writes: write::Writes::default(),

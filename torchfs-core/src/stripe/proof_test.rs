@@ -63,7 +63,7 @@ async fn small_reads_receive_little_more_than_their_size() {
     }
     metered.rig.make(Trouble::Lost, &metered.stripe, 0);
     let received = metered.read(&scattered(10, 4096, 39 * 4096)).await;
-    assert!(received < 10 * 5 * 4096, "{received} bytes: four shards restore a range");
+    assert!(received < 10 * 6 * 4096, "{received} bytes: four shards restore a range, and one confirms it");
 }
 
 #[tokio::test(start_paused = true)]

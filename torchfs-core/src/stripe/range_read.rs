@@ -1,7 +1,8 @@
 //! [`StripeRangeRead`]: reads about the same range of some shards, and replaces missing, damaged or late ones.
 //!
 //! Missing bytes are restored from the same range of other shards, and the first answers win. The other requests are
-//! cancelled. Every answer is [verified](super::block_read). A shard with a wrong one is not used at all.
+//! cancelled. Every answer is [verified](super::block_read). A shard with a wrong one is not used at all. A part of a shard
+//! is [decoded](super::decoding) from k others, and confirmed by a spare one.
 //!
 //! A read that needs all data shards can use any k. It stands in the queues of all nodes, and takes those that admit it
 //! first. Idle nodes admit it at once, and then the data shards are preferred. Parity must be decoded, so its requests are
@@ -15,6 +16,7 @@
 //! - `Unavailable`: anything else. A node that does not answer may have the missing shard.
 
 use super::block_read::BlockRead;
+use super::decoding::{DecodeRules, ShardPieces, SpareVerdict, decode_with_spare, wrong_parity_error};
 use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
@@ -29,10 +31,14 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// A read chooses any k shards if that costs at most one part in this many of further bytes.
 const EXCESS_PARTS: usize = 32;
+
+/// How long a read that lacks only a spare shard waits for late nodes. The alternative is an audit of the whole stripe.
+pub(super) const SPARE_WAIT: Duration = Duration::from_millis(500);
 
 /// A read for which too few shards could be used.
 #[derive(Debug)]
@@ -40,11 +46,23 @@ pub(super) struct FailedRead {
     pub(super) error: Error,
     /// Whether some of the shards were damaged.
     pub(super) is_damaged: bool,
+    /// Whether k shards were there, but the decoded bytes have not passed a check. An audit decides then.
+    pub(super) is_unverified: bool,
+    /// Whether a newer record of the stripe may help.
+    pub(super) may_have_moved: bool,
+}
+
+impl FailedRead {
+    pub(super) fn unverified(stripe: &Stripe) -> Self {
+        FailedRead { is_unverified: true, ..wrong_parity_error(stripe).into() }
+    }
 }
 
 impl From<Error> for FailedRead {
     fn from(error: Error) -> Self {
-        FailedRead { error, is_damaged: false }
+        let may_have_moved =
+            matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DataLoss | ErrorKind::PermissionDenied);
+        FailedRead { error, is_damaged: false, is_unverified: false, may_have_moved }
     }
 }
 
@@ -127,6 +145,7 @@ pub(super) struct StripeRangeRead<'a> {
     stripe: &'a Arc<Stripe>,
     shape: StripeShape,
     wanted: Vec<ShardRange>,
+    rules: DecodeRules,
     /// `None` if the requests do not queue.
     position: Option<&'a FlowPosition>,
     shards: Vec<ShardProgress>,
@@ -147,34 +166,59 @@ impl<'a> StripeRangeRead<'a> {
         shared: &'a StripeIoState,
         stripe: &'a Arc<Stripe>,
         wanted: Vec<ShardRange>,
+        rules: DecodeRules,
         position: Option<&'a FlowPosition>,
     ) -> Self {
-        let (shape, requests) = (stripe.shape, FuturesUnordered::new());
+        let shape = stripe.shape;
         let shards = std::iter::repeat_with(ShardProgress::default).take(shape.profile.shards()).collect();
-        StripeRangeRead { shared, stripe, shape, wanted, position, shards, requests }
+        let requests = FuturesUnordered::new();
+        let mut read = StripeRangeRead { shared, stripe, shape, wanted, rules, position, shards, requests };
+        for index in 0..read.shards.len() {
+            if read.is_excluded(index) {
+                read.shards[index].failure = Some(Error::new(ErrorKind::Corrupt, "was written with wrong parity"));
+            }
+        }
+        read
     }
 
     /// Restores a piece from other shards at once, because its node is late.
-    pub(super) fn from_other_shards(shared: &'a StripeIoState, stripe: &'a Arc<Stripe>, piece: ShardRange) -> Self {
+    pub(super) fn from_other_shards(
+        shared: &'a StripeIoState,
+        stripe: &'a Arc<Stripe>,
+        piece: ShardRange,
+        rules: DecodeRules,
+    ) -> Self {
         let index = usize::from(piece.index);
-        let mut read = StripeRangeRead::new(shared, stripe, vec![piece], None);
+        let mut read = StripeRangeRead::new(shared, stripe, vec![piece], rules, None);
         read.shards[index].failure = Some(Error::new(ErrorKind::Timeout, "is late"));
         read
     }
 
-    /// Returns the bytes of each wanted piece.
-    pub(super) async fn run(mut self) -> Result<Vec<Bytes>, FailedRead> {
-        if self.position.is_none() || !self.may_use_any_shards() {
-            for piece in self.wanted.clone() {
+    /// Returns the bytes of each wanted piece. The caller verifies those that the rules decode without a spare shard.
+    pub(super) async fn run(mut self) -> Result<ShardPieces, FailedRead> {
+        let may_use_any = self.position.is_some() && self.may_use_any_shards();
+        for piece in self.wanted.clone() {
+            if !may_use_any || self.needs_spare(&piece) {
                 self.request(piece.index.into(), &piece.range, self.position.map(|_| RequestStage::Queued));
             }
         }
-        while !self.can_finish() {
+        let mut spare_deadline = None;
+        while !self.has_sources(self.sources_needed(self.missing())) {
             self.request_further_shards();
+            let can_decode = self.has_sources(self.shape.profile.data.into());
             if self.pending().next().is_none() {
+                if can_decode {
+                    break;
+                }
                 return Err(self.give_up().await);
             }
-            let check_at = self.next_check();
+            let mut check_at = self.next_check();
+            if can_decode && self.pending().all(|asked| asked.stage == RequestStage::Late) {
+                check_at = Some(*spare_deadline.get_or_insert_with(|| Instant::now() + SPARE_WAIT));
+                if check_at <= Some(Instant::now()) || !self.can_audit() {
+                    break;
+                }
+            }
             tokio::select! {
                 biased;
                 Some(answer) = self.requests.next() => self.note(answer),
@@ -183,7 +227,26 @@ impl<'a> StripeRangeRead<'a> {
             }
         }
         self.report();
-        Ok(self.finish().await?)
+        self.finish().await
+    }
+
+    /// Wrong parity is read only for its own sake, when it moves to another node.
+    fn is_excluded(&self, index: usize) -> bool {
+        self.rules.wrong_parity.contains(index) && !self.is_wanted(index)
+    }
+
+    fn needs_spare(&self, piece: &ShardRange) -> bool {
+        !self.rules.without_spare.contains(piece.index.into())
+    }
+
+    /// The number of shards that restore and confirm these pieces.
+    fn sources_needed<'p>(&self, mut pieces: impl Iterator<Item = &'p ShardRange>) -> usize {
+        usize::from(self.shape.profile.data) + usize::from(pieces.any(|piece| self.needs_spare(piece)))
+    }
+
+    /// Whether the missing shards have hashes. Those of early releases have none until they are scrubbed.
+    fn can_audit(&self) -> bool {
+        self.missing().all(|piece| self.stripe.hash(piece.index.into()).is_some())
     }
 
     /// Bytes of k shards in the range that the wanted pieces span.
@@ -325,6 +388,10 @@ impl<'a> StripeRangeRead<'a> {
         !self.has(piece.index.into(), &piece.range)
     }
 
+    fn missing(&self) -> impl Iterator<Item = &ShardRange> {
+        self.wanted.iter().filter(|piece| self.is_missing(piece))
+    }
+
     /// The blocks that k shards have to provide to restore these pieces.
     fn blocks_around<'p>(&self, pieces: impl Iterator<Item = &'p ShardRange>) -> Option<Range<u32>> {
         let hull = pieces.map(|piece| piece.range.clone()).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))?;
@@ -339,10 +406,10 @@ impl<'a> StripeRangeRead<'a> {
             self.is_missing(piece) && !self.is_coming(index, &piece.range)
         });
         // If nothing is lost, the range is empty, and all shards have it.
-        let range = self.blocks_around(lost).unwrap_or_default();
+        let range = self.blocks_around(lost.clone()).unwrap_or_default();
         let count = self.shards.len();
         let expected = (0..count).filter(|&index| self.has(index, &range) || self.is_coming(index, &range)).count();
-        let mut needed = usize::from(self.shape.profile.data).saturating_sub(expected);
+        let mut needed = self.sources_needed(lost).saturating_sub(expected);
         let is_offered = needed > 0 && self.position.is_some() && !(0..count).any(|index| self.has_late_request(index));
         for index in 0..count {
             let range = self.existing(index, &range);
@@ -388,43 +455,59 @@ impl<'a> StripeRangeRead<'a> {
 
     /// The blocks needed to restore the missing pieces; `None` if nothing is missing.
     fn range_to_restore(&self) -> Option<Range<u32>> {
-        self.blocks_around(self.wanted.iter().filter(|piece| self.is_missing(piece)))
+        self.blocks_around(self.missing())
     }
 
-    fn can_finish(&self) -> bool {
-        match self.range_to_restore() {
-            None => true,
-            Some(range) => {
-                let good = (0..self.shards.len()).filter(|&index| self.has(index, &range)).count();
-                good >= usize::from(self.shape.profile.data)
-            }
-        }
+    /// Whether nothing is missing, or `count` shards have the range that restores it.
+    fn has_sources(&self, count: usize) -> bool {
+        self.range_to_restore()
+            .is_none_or(|range| (0..self.shards.len()).filter(|&index| self.has(index, &range)).count() >= count)
     }
 
-    async fn finish(mut self) -> Result<Vec<Bytes>> {
+    async fn finish(mut self) -> Result<ShardPieces, FailedRead> {
         // Cancels the requests that have lost the race.
         self.requests.clear();
         self.shards.iter_mut().for_each(|shard| shard.asked.clear());
+        let decoded = self.missing().map(|piece| usize::from(piece.index)).collect();
         if let Some(range) = self.range_to_restore() {
             let has_won = |index: &usize| self.shards[*index].is_hedged && self.has(*index, &range);
             self.shared.spares_won.add((0..self.shards.len()).filter(has_won).count() as u64);
             self.restore(range).await?;
         }
-        Ok(self.wanted.iter().filter_map(|piece| self.good(piece.index.into(), &piece.range)).collect())
+        let pieces = self.wanted.iter().filter_map(|piece| self.good(piece.index.into(), &piece.range)).collect();
+        Ok(ShardPieces { pieces, decoded })
     }
 
     /// Restores the blocks of the missing pieces from other shards.
-    async fn restore(&mut self, range: Range<u32>) -> Result<()> {
-        let lost: Vec<usize> =
-            self.wanted.iter().filter(|piece| self.is_missing(piece)).map(|piece| piece.index.into()).collect();
+    async fn restore(&mut self, range: Range<u32>) -> Result<(), FailedRead> {
+        let lost: Vec<usize> = self.missing().map(|piece| piece.index.into()).collect();
         let shards: Vec<Option<Bytes>> = (0..self.shards.len()).map(|index| self.good(index, &range)).collect();
-        let (profile, wanted, len) = (self.shape.profile, lost.clone(), range.len());
+        let needs_spare = self.missing().any(|piece| self.needs_spare(piece));
+        let profile = self.shape.profile;
+        let wanted = lost.clone();
+        let len = range.len();
         let codes = self.shared.codes.clone();
-        let restored = offload(len * (shards.len() + lost.len()), move || {
+        let decoded = offload(len * (shards.len() + lost.len()), move || -> Result<_> {
             let slices: Vec<Option<&[u8]>> = shards.iter().map(|shard| shard.as_deref()).collect();
-            codes.get(profile)?.reconstruct(&slices, len, &wanted)
+            let code = codes.get(profile)?;
+            if needs_spare {
+                decode_with_spare(&*code, &slices, len, &wanted)
+            } else {
+                Ok((code.reconstruct(&slices, len, &wanted)?, SpareVerdict::Inconclusive))
+            }
         });
-        for (index, bytes) in lost.into_iter().zip(restored.await??) {
+        let (restored, verdict) = decoded.await??;
+        if verdict == SpareVerdict::Differs
+            || (verdict == SpareVerdict::Inconclusive && needs_spare && self.can_audit())
+        {
+            let unverified = FailedRead::unverified(self.stripe);
+            return Err(FailedRead {
+                is_damaged: self.is_damaged(),
+                may_have_moved: self.is_shard_missing(),
+                ..unverified
+            });
+        }
+        for (index, bytes) in lost.into_iter().zip(restored) {
             self.shards[index].held.push(VerifiedRange { start: range.start, bytes: bytes.into() });
         }
         Ok(())
@@ -445,7 +528,7 @@ impl<'a> StripeRangeRead<'a> {
             };
             Some(FailedShard { shard: self.stripe.shard(index), node, is_bad: is_bad && may_report() })
         };
-        reporter.report((0..self.shards.len()).filter_map(failed));
+        reporter.report((0..self.shards.len()).filter(|&index| !self.is_excluded(index)).filter_map(failed));
     }
 
     /// Returns the error of a read that cannot succeed any more.
@@ -464,9 +547,13 @@ impl<'a> StripeRangeRead<'a> {
         let reasons: Vec<String> = (0..self.shards.len()).filter_map(|index| self.reason(index)).collect();
         let profile = self.shape.profile;
         let message = format!("stripe {} ({profile}) {meaning}: {}", self.stripe.id, reasons.join("; "));
-        let is_damaged = |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| is_damage(error.kind()));
-        let is_damaged = kind != ErrorKind::Stale && self.shards.iter().any(is_damaged);
-        FailedRead { error: Error::new(kind, message), is_damaged }
+        FailedRead { is_damaged: kind != ErrorKind::Stale && self.is_damaged(), ..Error::new(kind, message).into() }
+    }
+
+    /// Whether a node has sent damaged bytes. Other blocks of its shard may be good.
+    fn is_damaged(&self) -> bool {
+        let mut asked = (0..self.shards.len()).filter(|&index| !self.is_excluded(index));
+        asked.any(|index| self.shards[index].failure.as_ref().is_some_and(|error| is_damage(error.kind())))
     }
 
     /// Whether fewer than k shards can exist.

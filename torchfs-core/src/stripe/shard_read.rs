@@ -1,11 +1,11 @@
 //! Reads whole shards for storage nodes, which restore and check them, and for cache nodes.
 
 use super::block_read::BlockRead;
+use super::decoding::WantedRanges;
 use super::fetch::check_range;
 use super::report::FailedShard;
-use super::{StripeIo, join, offload, run_as_task};
+use super::{StripeIo, join, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
-use crate::integrity::ShardHash;
 use crate::layout::{ShardRange, Stripe};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -41,18 +41,8 @@ impl StripeIo {
     fn read_shard_boxed<'a>(&'a self, stripe: &'a Arc<Stripe>, index: u8) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(async move {
             let len = shard_len(stripe, index)?;
-            let wanted = vec![ShardRange { index, range: 0..len }];
-            let pieces = match self.read_shard_ranges(stripe, wanted.clone()).await {
-                Ok(pieces) => pieces,
-                Err(failed) => self.read_damaged(stripe, wanted, failed).await?,
-            };
-            let shard = join(pieces).await?;
-            let (hash, bytes) = (stripe.hash(index.into()), shard.clone());
-            if offload(shard.len(), move || hash.is_some_and(|hash| hash != ShardHash::of(&bytes))).await? {
-                let message = format!("shard {} was restored with other bytes", stripe.shard(index.into()));
-                return Err(Error::new(ErrorKind::Corrupt, message));
-            }
-            Ok(shard)
+            let wanted = WantedRanges { ranges: vec![ShardRange { index, range: 0..len }], file_hash: None };
+            join(self.read_verified(stripe, &wanted).await?).await
         })
     }
 
@@ -63,7 +53,7 @@ impl StripeIo {
     /// the node does not answer.
     pub async fn check_shard(&self, stripe: &Stripe, index: u8, at: u32) -> Result<()> {
         let at = at.min(shard_len(stripe, index)? - 1);
-        self.check_range(stripe, index, at..at + 1).await
+        self.read_stored_range(stripe, index, at..at + 1).await.map(drop)
     }
 
     /// Checks that the node of a shard has all of it: reads the whole shard, and verifies it.
@@ -71,10 +61,20 @@ impl StripeIo {
     /// # Errors
     /// As [`StripeIo::check_shard`].
     pub async fn verify_shard(&self, stripe: &Stripe, index: u8) -> Result<()> {
-        self.check_range(stripe, index, 0..shard_len(stripe, index)?).await
+        self.read_stored_shard(stripe, index).await.map(drop)
     }
 
-    fn check_range<'a>(&'a self, stripe: &'a Stripe, index: u8, range: Range<u32>) -> BoxFuture<'a, Result<()>> {
+    /// [`StripeIo::verify_shard`] that returns the bytes.
+    pub(crate) async fn read_stored_shard(&self, stripe: &Stripe, index: u8) -> Result<Bytes> {
+        self.read_stored_range(stripe, index, 0..shard_len(stripe, index)?).await
+    }
+
+    fn read_stored_range<'a>(
+        &'a self,
+        stripe: &'a Stripe,
+        index: u8,
+        range: Range<u32>,
+    ) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(async move {
             let Some(node) = stripe.nodes[usize::from(index)] else {
                 let message = format!("shard {} is on no node", stripe.shard(index.into()));
@@ -85,7 +85,7 @@ impl StripeIo {
             let check = run_as_task(async move {
                 slot.admitted().await;
                 slot.send();
-                slot.run(read.run(&stores, node)).await.map(drop)
+                slot.run(read.run(&stores, node)).await
             });
             check.await?
         })

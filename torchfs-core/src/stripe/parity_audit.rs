@@ -1,0 +1,126 @@
+//! An *audit* finds the parity shards of a stripe that do not fit its data.
+//!
+//! It reads or decodes all data shards, verifies them by their hashes, and computes the hashes that the parity should have.
+//! Stripes never change, so the result is remembered. Concurrent reads share one audit.
+
+use super::decoding::{DecodeRules, ShardSet, WantedRanges, wrong_parity_error};
+use super::encode::encode_shards;
+use super::{StripeIo, offload, run_as_task};
+use crate::erasure::ChosenCodes;
+use crate::error::Result;
+use crate::ids::StripeId;
+use crate::integrity::ShardHash;
+use crate::layout::Stripe;
+use crate::recent_map::RecentMap;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, WeakShared};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// Audits whose results are remembered, at least: 1 TiB of stripes with the default erasure code.
+const REMEMBERED: usize = 65_536;
+
+/// Content of the stripes that are audited at a time. A larger stripe is audited alone.
+const AUDITED_BYTES_MAX: u32 = 32 << 20;
+
+/// Most choices of parity that one audit tries. That is all of them for up to four parity shards.
+const ATTEMPTS_MAX: usize = 16;
+
+type RunningAudit = WeakShared<BoxFuture<'static, Result<ShardSet>>>;
+
+/// The audits of one client.
+#[derive(Debug)]
+pub(super) struct ParityAudits {
+    wrong_parity: Mutex<RecentMap<StripeId, ShardSet, REMEMBERED>>,
+    running: Mutex<HashMap<StripeId, RunningAudit>>,
+    memory: Semaphore,
+}
+
+impl Default for ParityAudits {
+    fn default() -> Self {
+        let memory = Semaphore::new(AUDITED_BYTES_MAX as usize);
+        ParityAudits { wrong_parity: Mutex::default(), running: Mutex::default(), memory }
+    }
+}
+
+impl ParityAudits {
+    /// The wrong parity of a stripe, if it was audited.
+    pub(super) fn result(&self, stripe: StripeId) -> Option<ShardSet> {
+        self.wrong_parity.lock().get(stripe).copied()
+    }
+}
+
+impl StripeIo {
+    /// Returns the parity shards that do not fit the data.
+    ///
+    /// # Errors
+    /// `Corrupt` if the parity that can be read does not restore the data. Otherwise as [`StripeIo::read`].
+    pub(crate) fn audit_parity(&self, stripe: &Arc<Stripe>) -> BoxFuture<'static, Result<ShardSet>> {
+        // The record of another client may be invented, so its result holds for no other read.
+        if self.shared.reporter.is_none() {
+            return self.clone().run_audit(stripe.clone()).boxed();
+        }
+        let mut running = self.shared.audits.running.lock();
+        if let Some(wrong) = self.shared.audits.result(stripe.id) {
+            return std::future::ready(Ok(wrong)).boxed();
+        }
+        running.retain(|_, audit| audit.upgrade().is_some_and(|audit| audit.peek().is_none()));
+        if let Some(audit) = running.get(&stripe.id).and_then(WeakShared::upgrade) {
+            return audit.boxed();
+        }
+
+        let io = self.clone();
+        let record = stripe.clone();
+        let task = run_as_task(async move {
+            let wrong = io.clone().run_audit(record.clone()).await?;
+            if !wrong.is_empty() {
+                tracing::warn!(stripe = %record.id, "wrong parity; `torchfs fsck --read-data` names its files");
+            }
+            io.shared.audits.wrong_parity.lock().insert(record.id, wrong);
+            Ok(wrong)
+        });
+        let audit = task.map(Result::flatten).boxed().shared();
+        running.extend(audit.downgrade().map(|audit| (stripe.id, audit)));
+        audit.boxed()
+    }
+
+    async fn run_audit(self, stripe: Arc<Stripe>) -> Result<ShardSet> {
+        let shape = stripe.shape;
+        let _memory = self.shared.audits.memory.acquire_many(shape.data_bytes.min(AUDITED_BYTES_MAX)).await;
+        let wanted = WantedRanges { ranges: shape.covering(0..shape.data_bytes), file_hash: None };
+        let hashed = wanted.rules(&stripe, None).without_spare;
+        for wrong_parity in suspects(&stripe) {
+            match self.read_checked(&stripe, &wanted, DecodeRules { wrong_parity, without_spare: hashed }).await {
+                Ok(content) => return find_wrong_parity(&stripe, content).await,
+                Err(failed) if wrong_parity.is_empty() && !failed.is_unverified => return Err(failed.error),
+                Err(_) => {}
+            }
+        }
+        Err(wrong_parity_error(&stripe))
+    }
+}
+
+/// The sets of parity to do without: none, all, and then the others.
+fn suspects(stripe: &Stripe) -> Vec<ShardSet> {
+    let data = usize::from(stripe.shape.profile.data);
+    let count = usize::from(stripe.shape.profile.parity);
+    let all = (1_u64 << count) - 1;
+    let singles = (0..count).map(|number| 1 << number).filter(|&bits| bits != all);
+    let several = (1..all).filter(|bits| !bits.is_power_of_two());
+    let set = |bits: u64| (0..count).filter(|number| bits & 1 << number != 0).map(|number| data + number).collect();
+    [0, all].into_iter().chain(singles).chain(several).take(ATTEMPTS_MAX).map(set).collect()
+}
+
+/// The parity shards whose hashes are not those that the verified `content` of their stripe gives.
+pub(crate) async fn find_wrong_parity(stripe: &Stripe, content: Vec<Bytes>) -> Result<ShardSet> {
+    let stripe = stripe.clone();
+    offload(stripe.shape.data_bytes as usize, move || {
+        let shards = encode_shards(&ChosenCodes::default(), stripe.shape, &content)?;
+        let parity = shards.into_iter().enumerate().skip(stripe.shape.profile.data.into());
+        let wrong = parity.filter(|(index, shard)| stripe.hash(*index).is_some_and(|it| it != ShardHash::of(shard)));
+        Ok(wrong.map(|(index, _)| index).collect())
+    })
+    .await?
+}
