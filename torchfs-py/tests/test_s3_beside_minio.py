@@ -19,8 +19,10 @@ from xml.etree import ElementTree
 
 import pytest
 from gateway import gateway, minio
+from size_constants import draw_range
 
 STEPS = 160
+RANGES = 60
 # Gateway: keys are paths. So none is the directory of another, none has `//`, `.` or `..`, and markers have no content.
 FILES = ["a-b", "a/x", "a/y z", "a/b/c", "a/b/d+e", "a0", "d/e/f", "ü/%20&=猫"]
 MARKERS = ["a/", "a/b/", "m/"]
@@ -75,6 +77,9 @@ class Comparison:
         # MinIO: it has its own code for a wrong checksum.
         if theirs.get("Code") == "XAmzContentChecksumMismatch":
             theirs["Code"] = "BadDigest"
+        # MinIO: it refuses to create a bucket again, also in us-east-1.
+        if theirs.get("Code") == "BucketAlreadyOwnedByYou":
+            theirs = {"status": 200}
         shown = body.decode() if method == "POST" else f"{len(body)} bytes"
         self.calls.append(f"{len(self.calls)}: {method} {key!r} {query} {headers or {}} {shown} -> {theirs['status']}")
         names = sorted({*ours, *theirs}) if ours["status"] == theirs["status"] else ["status", "Code"]
@@ -144,6 +149,7 @@ class Workload:
                    self.list_keys: 8, self.multipart: 3, self.bucket_call: 2}
         for step in self.random.choices(list(weights), list(weights.values()), k=STEPS):
             step()
+        self.read_ranges()
         for key in list(self.objects):
             self.delete(key)
         for method in ("GET", "DELETE", "HEAD", "GET", "DELETE"):
@@ -171,16 +177,31 @@ class Workload:
         if kind == "condition":
             headers.update(self.read_condition(key))
         elif kind == "range":
-            # MinIO: the suffix or the first part of an empty object has the range `0--1`.
-            span = self.pick("0-0", "2-8", "5-", "1-9999999", "9999999-", "5242870-5242890", "-3" if stored.size else "0-")
-            headers["range"], expect = f"bytes={span}", {}
+            headers["range"], expect = self.range_header(stored.size), {}
             # MinIO: a range has no checksum even if it is the whole object.
-            ignore = ["^x-amz-checksum"] if stored.size <= {"0-0": 1, "-3": 3}.get(span, 0) else []
+            first, _, last = headers["range"].removeprefix("bytes=").partition("-")
+            is_whole = int(last) >= stored.size if not first else first == "0" and int(last or stored.size) + 1 >= stored.size
+            ignore = ["^x-amz-checksum"] if is_whole else []
         elif kind == "part" and stored.size:
             query["partNumber"] = self.pick(1, 1, 2, 3)
             # MinIO: part 1 of a plain put has no checksum, and a part of a FULL_OBJECT upload has one of that type.
             ignore = ["^x-amz-checksum"] if stored.checksum_type == "FULL_OBJECT" else []
         self.call(self.pick("GET", "HEAD"), key, query, headers, ignore=ignore, expect=expect)
+
+    def range_header(self, size):
+        # MinIO: the suffix or the first part of an empty object has the range `0--1`.
+        if not size:
+            return self.pick("bytes=0-", "bytes=0-0")
+        start, end = draw_range(self.random, size)
+        return "bytes=" + self.pick(*[f"{start}-{end - 1}"] * 5, f"{start}-", f"-{end - start}", f"{size}-")
+
+    def read_ranges(self):
+        """Ranges of an object with several shards and stripes."""
+        body = self.random.randbytes((17 << 20) + self.random.randrange(1 << 20))
+        self.call("PUT", "large", {}, self.metadata(), body)
+        for _ in range(RANGES):
+            self.call("GET", "large", {}, {"range": self.range_header(len(body))})
+        self.delete("large")
 
     def attributes(self, key=None):
         key = key or self.any_key()
@@ -297,8 +318,9 @@ class Workload:
         return self.pick({"if-match": etag}, {"if-none-match": etag}, {"if-modified-since": date}, {"if-unmodified-since": date})
 
     def write_condition(self, key):
-        # Gateway: If-None-Match with an ETag gets 501. MinIO: If-Match passes if the key is missing.
-        matches = [{"if-match": etag} for etag in (self.objects[key].etag, OTHER_ETAG)] if key in self.objects else []
+        # MinIO: If-Match passes if the key is missing.
+        etags = (self.objects[key].etag, OTHER_ETAG) if key in self.objects else ()
+        matches = [{name: etag} for name in ("if-match", "if-none-match") for etag in etags]
         return self.pick({"if-none-match": "*"}, *matches)
 
     def metadata(self):

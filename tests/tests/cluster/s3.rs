@@ -4,74 +4,15 @@ use crate::metrics::MetricsPage;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use torchfs_tests::{
-    CREDENTIALS, Cluster, Mount, Noise, fuse_or_skip, random_loopback_address, run, wait_until, write_file,
+    CREDENTIALS, Cluster, GatewayProcess, Mount, Noise, fuse_or_skip, random_loopback_address, run, wait_until,
+    write_file,
 };
 
-/// A running `torchfs s3`, which is killed when this is dropped.
-pub struct GatewayProcess {
-    process: Child,
-    /// What a shell has after it has run the printed lines.
-    variables: Vec<(String, String)>,
-}
-
-impl GatewayProcess {
-    pub fn start(cluster: &Cluster, command: &mut Command) -> Self {
-        let command = command.arg("--keys").arg(cluster.dir().join("s3 keys")).args(["--listen", "127.0.0.1:0"]);
-        let mut process = command.arg("--quiet").stdout(Stdio::piped()).spawn().expect("starts");
-        let lines = BufReader::new(process.stdout.take().expect("is piped")).lines().take(5);
-        let script = lines.map(|line| line.expect("reads") + "\n").collect::<String>() + "env | grep ^AWS_";
-        let mut gateway = GatewayProcess { process, variables: Vec::new() };
-        let set = run(Command::new("sh").args(["-c", &script]).env_clear().env("PATH", "/usr/bin:/bin")).ok();
-        let pairs = set.lines().filter_map(|line| line.split_once('='));
-        gateway.variables = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        assert!(!script.contains(gateway.variable("AWS_SECRET_ACCESS_KEY")), "{script}");
-        gateway
-    }
-
-    fn variable(&self, name: &str) -> &str {
-        &self.variables.iter().find(|(it, _)| it == name).expect("is set").1
-    }
-
-    pub fn curl(&self, method: &str, path: &str) -> Command {
-        let mut curl = Command::new("curl");
-        let user = format!("{}:{}", self.variable("AWS_ACCESS_KEY_ID"), self.variable("AWS_SECRET_ACCESS_KEY"));
-        curl.args(["-q", "--silent", "--noproxy", "*", "--write-out", "%{http_code}", "--request", method]);
-        curl.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user]);
-        curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
-        curl.arg(format!("{}{path}", self.variable("AWS_ENDPOINT_URL")));
-        curl
-    }
-
-    /// The body, followed by the status.
-    fn get(&self, path: &str) -> String {
-        run(&mut self.curl("GET", path)).ok()
-    }
-
-    /// As [`GatewayProcess::get`].
-    fn put(&self, path: &str, content: &str) -> String {
-        run(self.curl("PUT", path).args(["--data-binary", content])).ok()
-    }
-
-    /// Runs a command for which this is the endpoint of `s3://`.
-    fn torchfs(&self, cluster: &Cluster, args: &[&str]) -> String {
-        let mut command = cluster.command(args);
-        command.envs(self.variables.clone()).env("AWS_EC2_METADATA_DISABLED", "true").env("HOME", cluster.dir());
-        run(command.env("AWS_ENDPOINT_URL_S3", self.variable("AWS_ENDPOINT_URL")).env_remove("AWS_PROFILE")).ok()
-    }
-
-    fn etag(&self, prefix: &str) -> String {
-        let listing = self.get(&format!("/b?prefix={prefix}"));
-        listing.split("ETag>").nth(1).unwrap_or_else(|| panic!("{listing}")).to_owned()
-    }
-}
-
-impl Drop for GatewayProcess {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+fn listed_etag(gateway: &GatewayProcess, prefix: &str) -> String {
+    let listing = gateway.get(&format!("/b?prefix={prefix}"));
+    listing.split("ETag>").nth(1).unwrap_or_else(|| panic!("{listing}")).to_owned()
 }
 
 /// A small cluster with the bucket `/top/b`.
@@ -100,9 +41,9 @@ fn sync_and_lazy_imports_work_against_a_gateway_which_also_serves_lazy_files() {
     write_file(&source.join("text"), b"content");
     cluster.torchfs(["put", "-r", text(&source), "/source"]).ok();
     gateway.torchfs(&cluster, &["sync", "//source", "s3://b/t"]);
-    let etag = gateway.etag("t%2Flarge");
+    let etag = listed_etag(&gateway, "t%2Flarge");
     gateway.torchfs(&cluster, &["sync", "//source", "s3://b/t"]);
-    assert_eq!(gateway.etag("t%2Flarge"), etag);
+    assert_eq!(listed_etag(&gateway, "t%2Flarge"), etag);
     gateway.torchfs(&cluster, &["sync", "s3://b/t", "//back"]);
     gateway.torchfs(&cluster, &["import", "--lazy", "s3://b/t", "/top/lazy"]);
 
@@ -188,7 +129,7 @@ fn a_killed_gateway_leaves_the_old_object_and_compaction_keeps_its_etag() {
     for number in 0..20 {
         assert_eq!(gateway.put(&format!("/b/k{number}"), &old), "200");
     }
-    let etag = gateway.etag("k0");
+    let etag = listed_etag(&gateway, "k0");
     let mut curl = gateway.curl("PUT", "/b/k0");
     curl.args(["--upload-file", "-", "--header", "content-length: 30000000", "--header", "transfer-encoding:"]);
     let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("starts");
@@ -202,7 +143,7 @@ fn a_killed_gateway_leaves_the_old_object_and_compaction_keeps_its_etag() {
     cluster.torchfs(["compact", "/top/b"]).ok();
     assert_ne!(stored(), before);
     let gateway = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/top"]));
-    assert_eq!([gateway.get("/b/k0"), gateway.etag("k0")], [old + "200", etag]);
+    assert_eq!([gateway.get("/b/k0"), listed_etag(&gateway, "k0")], [old + "200", etag]);
 }
 
 #[test]

@@ -51,8 +51,13 @@ fn outside_libraries_stay_where_they_belong() {
     assert_eq!(strays("reed_solomon_erasure", &["torchfs-core/src/erasure/gf8"]), none);
     // The benchmark compares the external crate with this repository's code.
     assert_eq!(strays("reed_solomon_novelpoly", &["torchfs-core/src/erasure/novelpoly", "benches/"]), none);
-    let stores =
-        ["torchfs-objects/src/", "torchfs-core/src/cluster_store/", "torchfs-core/src/client/test/", "examples/"];
+    let stores = [
+        "torchfs-objects/src/",
+        "torchfs-core/src/cluster_store/",
+        "torchfs-core/src/client/test/",
+        "tests/tests/bytes/",
+        "examples/",
+    ];
     assert_eq!(strays("object_store", &stores), none);
     assert_eq!(strays("reqwest", &["torchfs-objects/src/", "torchfs-csi/src/api.rs"]), none);
     for library in ["tonic", "prost"] {

@@ -1,0 +1,137 @@
+//! Every reader returns the bytes of a model, for each layout of files and each state of caches and nodes.
+//!
+//! A seed writes files to a new cluster. Each reader then has four rounds, in which it meets each layout, each state of the
+//! cache and each condition. The seed chooses their combinations. `TORCHFS_BYTES_SEEDS` is COUNT or FIRST-LAST, and
+//! `TORCHFS_BYTES_READER` selects the readers that have this text in their name or frontend, without changing their cases.
+
+mod case;
+mod check;
+mod files;
+mod frontends;
+mod library;
+mod request;
+#[path = "../../simulation/tests/search/mod.rs"]
+mod search;
+mod site;
+mod sizes;
+
+use case::{Frontend, ReadCase, ReadUnit, Reader, ReaderState, draw_reads};
+use files::{Layout, ModelFile};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use site::{PARITY_SHARDS, STORAGE_NODES, Site};
+use sizes::Sizes;
+use std::time::{Duration, Instant};
+
+const SEEDS: &str = "TORCHFS_BYTES_SEEDS";
+const READER: &str = "TORCHFS_BYTES_READER";
+
+/// Unless seeds are chosen, no case begins after this time.
+const GATE_TIME: Duration = Duration::from_secs(110);
+
+/// The storage nodes that are down in each round.
+const NODES_DOWN: [usize; 4] = [0, 0, 1, PARITY_SHARDS];
+
+const READERS: &[(Frontend, &str, ReadUnit)] = &[
+    (Frontend::S3, "ranged GET", ReadUnit::Range),
+    (Frontend::S3, "whole GET", ReadUnit::File),
+    (Frontend::Mount, "read", ReadUnit::Range),
+    (Frontend::Mount, "mmap", ReadUnit::Range),
+    (Frontend::Command, "cat", ReadUnit::File),
+    (Frontend::Command, "get", ReadUnit::File),
+    (Frontend::Command, "get -r", ReadUnit::Sample(Layout::Packed)),
+    (Frontend::Rust, "read_file", ReadUnit::File),
+    (Frontend::Rust, "File::read_at", ReadUnit::Range),
+    (Frontend::Rust, "File::reader", ReadUnit::Range),
+    (Frontend::Rust, "sync::FileReader", ReadUnit::Range),
+    (Frontend::Rust, "FileSnapshot::reader", ReadUnit::Range),
+    (Frontend::Rust, "FileSnapshot::read_ranges", ReadUnit::Range),
+    (Frontend::Rust, "FileSnapshot::open_batch", ReadUnit::Range),
+    (Frontend::Rust, "read_batch of files", ReadUnit::File),
+    (Frontend::Rust, "read_batch of records", ReadUnit::Range),
+    (Frontend::Rust, "RangeReader::read_many", ReadUnit::Record),
+    (Frontend::Rust, "RangeReader::read_pieces", ReadUnit::Record),
+    (Frontend::Rust, "ObjectStore::get", ReadUnit::File),
+    (Frontend::Rust, "ObjectStore::get_range", ReadUnit::Range),
+    (Frontend::Rust, "ObjectStore::get_ranges", ReadUnit::Range),
+    (Frontend::Rust, "Source::paths", ReadUnit::File),
+    (Frontend::Rust, "Source::ranges", ReadUnit::Record),
+    (Frontend::Rust, "Source::files", ReadUnit::Sample(Layout::Packed)),
+    (Frontend::Rust, "Source::tar_members", ReadUnit::Sample(Layout::Unpacked)),
+    (Frontend::Rust, "Source::webdataset", ReadUnit::Sample(Layout::Unpacked)),
+    (Frontend::Rust, "Source::lines", ReadUnit::Line),
+    (Frontend::Rust, "SampleSet::ordered", ReadUnit::Record),
+    (Frontend::Python, "read_many of files", ReadUnit::File),
+    (Frontend::Python, "read_many of ranges", ReadUnit::Range),
+    (Frontend::Python, "record_dataset", ReadUnit::Record),
+    (Frontend::Python, "file_dataset", ReadUnit::Sample(Layout::Packed)),
+    (Frontend::Python, "tar_records", ReadUnit::Sample(Layout::Unpacked)),
+    (Frontend::Python, "line_records", ReadUnit::Line),
+    (Frontend::Python, "fsspec open", ReadUnit::Range),
+    (Frontend::Python, "fsspec cat_ranges", ReadUnit::Range),
+];
+
+#[test]
+#[ignore = "long tier"]
+fn every_reader_returns_the_bytes_of_the_model() {
+    if !torchfs_tests::fuse_or_skip() {
+        return;
+    }
+    // The time of a build does not count.
+    torchfs_tests::binary();
+    let deadline = std::env::var_os(SEEDS).is_none().then(|| Instant::now() + GATE_TIME);
+    let sizes = Sizes::of_source_code();
+    for seed in search::chosen_seeds(SEEDS, 1) {
+        run_seed(seed, &sizes, deadline);
+    }
+}
+
+fn run_seed(seed: u64, sizes: &Sizes, deadline: Option<Instant>) {
+    println!("seed {seed}");
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut site = Site::start();
+    let files = files::write_all(&site, sizes, &mut random);
+    let mut nodes_up: Vec<usize> = (0..STORAGE_NODES).collect();
+    nodes_up.shuffle(&mut random);
+    let selected = std::env::var(READER).unwrap_or_default();
+    let is_selected = |case: &ReadCase| format!("{:?} {}", case.reader.frontend, case.reader.name).contains(&selected);
+
+    let mut checked = 0;
+    for (cases, nodes_down) in draw_rounds(&files, sizes, &mut random).into_iter().zip(NODES_DOWN) {
+        nodes_up.drain(STORAGE_NODES - nodes_down..).for_each(|node| site.cluster.kill_store(node));
+        for case in cases.into_iter().filter(is_selected) {
+            let began = Instant::now();
+            if deadline.is_some_and(|deadline| began > deadline) {
+                println!("left out for lack of time: {:?}", case.reader);
+                continue;
+            }
+            if let Err(failure) = check::check(&site, &case) {
+                let (small, failure) = check::shrink(&site, case, failure);
+                let reader = small.reader.name;
+                panic!("{failure}\n{SEEDS}={seed}-{seed} {READER}='{reader}', with {nodes_down} nodes down: {small:?}");
+            }
+            println!("{:.1?}: {:?} {}, {:?}", began.elapsed(), case.reader.frontend, case.reader.name, case.state);
+            checked += 1;
+        }
+    }
+    assert!(checked > 0, "no reader has run");
+    let group = site.group_node.as_async().cache_group_stats().expect("is in a group");
+    assert!(group.served_bytes > 0 || checked < READERS.len(), "no reader has used the cache group");
+}
+
+fn draw_rounds<'a>(files: &'a [ModelFile], sizes: &Sizes, random: &mut StdRng) -> [Vec<ReadCase<'a>>; 4] {
+    use Layout::*;
+    let mut rounds = NODES_DOWN.map(|_| Vec::new());
+    for &(frontend, name, unit) in READERS {
+        let mut layouts =
+            [Packed, Packed, Large, Large, Multipart, Appended, Overwritten, Sparse, Cloned, Unpacked, Lazy, Recoded];
+        layouts.shuffle(random);
+        let states = ReaderState::draw_rounds(random);
+        for ((cases, state), layouts) in rounds.iter_mut().zip(states).zip(layouts.chunks(3)) {
+            let reads = draw_reads(unit, layouts, files, sizes, random);
+            cases.push(ReadCase { reader: Reader { frontend, name, unit }, state, reads });
+        }
+    }
+    rounds
+}
