@@ -27,8 +27,11 @@ HANDLE = "HANDLE"
 # Stands for the digest of the latest `list_files`.
 DIGEST = "DIGEST"
 
-# Stands for the inode of the latest `open_frozen`.
+# Stands for the inode of the latest `open_frozen` or `stage_directory`.
 BOUND = "BOUND"
+
+# Stands for the path of the latest `stage_directory`.
+STAGED = "STAGED"
 
 # The values of these fields are the same in each run.
 CONSTANTS = {"errno", "index", "mode", "more", "protocol", "queued", "size", "target"}
@@ -38,6 +41,8 @@ REPEATABLE = {"orders", "put", "stats"}
 
 ALL_FILES = {"of": "files", "suffixes": None}
 FROZEN_ROWS: Header = {"bound": BOUND, "select": ALL_FILES}
+STAGED_DIRECTORY: Header = {"from": STAGED, "to": "/text", "inode": BOUND}
+ALL_LINES = {"of": "lines", "suffixes": None}
 
 REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "hello", "protocol": 1, "umask": 0o027, "id": "job"}, b""),
@@ -126,6 +131,16 @@ REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "copy", "from": "/data/a", "to": "/data/copy", "mode": 0o600}, b""),
     ({"op": "rename", "from": "/data/copy", "to": "/data/log", "exchange": True}, b""),
     ({"op": "sync", "path": "/write-back"}, b""),
+    ({"op": "stage_directory", "to": "/text"}, b""),
+    ({"op": "abort_directory", **STAGED_DIRECTORY}, b""),
+    ({"op": "stage_directory", "to": "/text"}, b""),
+    ({"op": "mkdir_staged", **STAGED_DIRECTORY, "directory": "below", "mode": 0o750}, b""),
+    ({"op": "put", "files": [[f"{STAGED}/below/a.jsonl", 7]]}, b"{}\n[1]\n"),
+    ({"op": "publish_directory", **STAGED_DIRECTORY, "exclusive": True}, b""),
+    ({"op": "create_snapshot", "path": "/text", "label": "v1", "index": True}, b""),
+    ({"op": "open_frozen", "path": "/text@v1", "select": ALL_LINES}, b""),
+    ({"op": "index_rows", "bound": BOUND, "select": ALL_LINES, "path": "/text@v1", "count": 0}, b""),
+    ({"op": "unpublish", "path": "/text"}, b""),
     ({"op": "stop"}, b""),
 ]
 
@@ -136,11 +151,12 @@ class AgentClient:
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.stream = connection, connection.makefile("rb")
         self.handle, self.digest, self.bound = 0, "", 0
+        self.staged = ""
 
     def exchange(self, request: Header, payload: str) -> tuple[set[str], str]:
         """The fields and the payload of an answer. Of several answers, the last one counts, with the entries of all."""
         text = json.dumps(request).replace(f'"{HANDLE}"', str(self.handle)).replace(DIGEST, self.digest)
-        header = text.replace(f'"{BOUND}"', str(self.bound)).encode()
+        header = text.replace(f'"{BOUND}"', str(self.bound)).replace(STAGED, self.staged).encode()
         self.connection.sendall(struct.pack("<II", len(header), len(payload)) + header + payload.encode("latin-1"))
         entries = set()
         while True:
@@ -150,6 +166,7 @@ class AgentClient:
             if not answer.get("more"):
                 self.handle, self.digest = answer.get("handle", self.handle), answer.get("digest", self.digest)
                 self.bound = answer.get("inode", self.bound)
+                self.staged = answer.get("from", self.staged)
                 return {*entries, *fields(answer), *constants(answer)}, content.decode("latin-1")
 
     def receive(self, length_layout: str) -> bytes:

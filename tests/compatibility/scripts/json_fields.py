@@ -108,6 +108,10 @@ def observe_files(cluster: Cluster, observer: Observer) -> None:
     cluster.run("token", "create", "client")
     for words in ["token ls", "node ls", "meta ls", "connect --list", "fsck", "sim --files 20"]:
         observer.command(words)
+    if observer.is_recording or "node check" in observer.expected:
+        observer.command("node check", "1")
+        cluster.run("meta", "backup", cluster.directory / "backup")
+        cluster.run("repair", "--rate", "50M")
 
 
 def observe_snapshots(cluster: Cluster, observer: Observer) -> None:

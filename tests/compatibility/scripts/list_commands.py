@@ -62,13 +62,14 @@ HIDDEN += ["mount-keeper /a", "chmod -r 755 /a", "chown -r 1:1 /a"]
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}
 REQUIRED |= {"quota set": "/a --bytes 1G", "cp": "/a /b"}
 
-# Without arguments, these print their help.
-ONLY_HELP = {"snapshot"}
+# Without further arguments, these print their help or are refused.
+ONLY_HELP = {"snapshot", "repair", "node hold 1"}
 
 # Flags that need another one.
 COMPANIONS = {"sim --group-size": "--machines 2", "sim --same-data": "--machines 2"}
 COMPANIONS |= {"s3 --cache-size": "--cache-dir 1", "s3 --tls-cert": "--tls-key 1", "s3 --tls-key": "--tls-cert 1"}
 COMPANIONS |= {f"snapshot {flag}": "/a v1" for flag in ["--index", "--no-index", "--protect", "--message", "-m"]}
+COMPANIONS |= {"tls --force": "--finish-rotation"}
 
 ENTRY = re.compile(r"^ {2,6}(?:(-\w)(?:, )?)?(--[\w-]+)?(\[=)? ?(?:[<\[]([^>\]]+)[>\]])?")
 

@@ -179,6 +179,21 @@ def put_object(cluster: Cluster) -> None:
     keys.unlink()
 
 
+def write_hashed_files_and_lines(cluster: Cluster) -> None:
+    """Small files with hashes in a recoded stripe, an index of their lines, a backup, and a rate of repair."""
+    text = cluster.directory / "text"
+    text.mkdir()
+    for number in range(3):
+        (text / f"{number}.jsonl").write_bytes(b"".join(b'"%s"\n' % content(f"{number} {line}", 100_000) for line in range(4)))
+    cluster.run("put", "-r", text, "/text")
+    shutil.rmtree(text)
+    cluster.run("policy", "set", "/text", "--ec", "2+2")
+    cluster.run("compact", "--recode", "/text")
+    cluster.run("snapshot", "/text", "v1", "--index")
+    cluster.run("repair", "--rate", "50M")
+    cluster.run("meta", "backup", cluster.directory / "backup")
+
+
 def origin_addr(stem: str) -> str:
     """upgrade.rs serves the same address. It has the format level in it, so that tests of releases can run together."""
     return f"127.252.0.{Path(stem).name.split('-')[1]}:7300"
@@ -197,6 +212,7 @@ def main(program: str, stem: str) -> None:
             write_indexed_snapshot(cluster)
             fill_segment_cache(cluster)
             put_object(cluster)
+            write_hashed_files_and_lines(cluster)
             cluster.run("pin", cluster.mountpoint / "data/images")
             cluster.run("warm", cluster.mountpoint / "data/large.bin")
             # Listed while it is closed: a mount shows times of open files that it has not stored.

@@ -18,3 +18,7 @@ mod release_0_3 {
 mod release_0_4 {
     include!("../5e6ab2dd/rust.rs");
 }
+
+mod release_0_5 {
+    include!("../35e6f473/rust.rs");
+}

@@ -5,7 +5,6 @@
 //! archive lists its contents. `tests/compatibility` has the script that makes one.
 
 use crate::quotas::assert_usage_equals_a_walk;
-use crate::s3::GatewayProcess;
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
@@ -14,9 +13,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::cache::Cache;
+use torchfs_core::data::Source;
 use torchfs_core::meta::{Attr, FileKind, XattrName};
 use torchfs_core::{Client, EpochOrder, InodeId};
-use torchfs_tests::{Cluster, ClusterOptions, Mount, binary, exit, fuse_or_skip, run, wait_until};
+use torchfs_tests::{Cluster, ClusterOptions, GatewayProcess, Mount, binary, exit, fuse_or_skip, run, wait_until};
 
 /// A cluster of the first format level.
 const FIXTURE: &str = "format-1-d9b5c61.tar.gz";
@@ -58,6 +58,14 @@ const RELEASE_0_4: RecordedRelease = RecordedRelease {
     archive: "format-10-5e6ab2dd.tar.gz",
     listing: include_str!("../../fixtures/format-10-5e6ab2dd.txt"),
     cached_files: 36,
+    unsaved_name: "",
+};
+
+/// Also has recoded small files with hashes, an index of lines, a backup, and a rate of repair.
+const RELEASE_0_5: RecordedRelease = RecordedRelease {
+    archive: "format-11-35e6f473.tar.gz",
+    listing: include_str!("../../fixtures/format-11-35e6f473.txt"),
+    cached_files: 42,
     unsaved_name: "",
 };
 
@@ -163,8 +171,29 @@ async fn everything_that_0_3_stored_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_that_0_4_stored_is_there() {
-    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_4, "127.252.0.10:7300").await;
+    assert_index_and_object_are_whole(&assert_release_with_origin_is_whole(&RELEASE_0_4, "127.252.0.10:7300").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_that_0_5_stored_is_there() {
+    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_5, "127.252.0.11:7300").await;
+    assert_index_and_object_are_whole(&cluster);
+    let status = cluster.status();
+    assert!(status["repair_rate"] == 50 << 20 && status["backup"].is_object(), "{status}");
+
+    let client = cluster.client_builder().connect().await.expect("connects");
+    let lines = client.dataset(Source::lines("/text@v1")).await.expect("opens");
+    let files = client.dataset(Source::files("/text@v1")).await.expect("opens");
+    let last = client.read_file("/text/2.jsonl").await.expect("reads");
+    assert!(files.get(2).await.expect("reads").bytes() == &last);
+    assert_eq!(lines.len(), 12);
+    assert!(lines.get(8).await.expect("reads").bytes() == &last[..100_002]);
+}
+
+/// What releases have from 0.4 on.
+fn assert_index_and_object_are_whole(cluster: &Cluster) {
     let snapshot = &json(&mut cluster.command(["snapshot", "ls", "/indexed"]))["snapshots"][0];
     assert!(snapshot["protected"] == true && snapshot["message"] == "with an index", "{snapshot}");
     let index = json(&mut cluster.command(["snapshot", "index", "/indexed@v1"]));
@@ -172,9 +201,9 @@ async fn everything_that_0_4_stored_is_there() {
     let quota = &json(&mut cluster.command(["quota", "ls"]))[0];
     assert!(quota["path"] == "/indexed" && quota["quota_snapshot_bytes"] == 2 << 20, "{quota}");
     cluster.torchfs(["quota", "rm", "/indexed"]).ok();
-    assert_team_is_whole(&cluster);
+    assert_team_is_whole(cluster);
 
-    let gateway = GatewayProcess::start(&cluster, &mut cluster.command(["s3", "/buckets"]));
+    let gateway = GatewayProcess::start(cluster, &mut cluster.command(["s3", "/buckets"]));
     let answer = run(gateway.curl("GET", "/b/below/object").arg("--include")).ok();
     let etag = format!("etag: {}", std::fs::read_to_string(cluster.dir().join("etag")).expect("reads"));
     for line in ["content-type: text/csv", "x-amz-meta-split: train", &etag, "a,b200"] {
@@ -249,16 +278,19 @@ async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedReleas
 #[ignore = "long tier"]
 fn the_caches_of_the_releases_have_their_files_and_pins() {
     if fuse_or_skip() {
-        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4].iter().for_each(assert_cache_is_whole);
+        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5].iter().for_each(assert_cache_is_whole);
     }
 }
 
 #[test]
 #[ignore = "long tier"]
-fn the_segment_that_an_agent_of_0_4_cached_has_its_files() {
-    if fuse_or_skip() {
-        let cluster = cluster(RELEASE_0_4.archive);
-        let listing: Vec<_> = RELEASE_0_4.listing.lines().filter(|line| line.starts_with("/indexed/")).collect();
+fn the_segments_that_the_agents_of_the_releases_cached_have_their_files() {
+    if !fuse_or_skip() {
+        return;
+    }
+    for release in [RELEASE_0_4, RELEASE_0_5] {
+        let cluster = cluster(release.archive);
+        let listing: Vec<_> = release.listing.lines().filter(|line| line.starts_with("/indexed/")).collect();
         assert_read_from_cache(&Mount::start(&cluster, "segment"), &listing.join("\n"), 3);
     }
 }
@@ -309,6 +341,7 @@ fn the_json_fields_of_the_releases_are_there() {
             "babc8cd3/json.txt",
             "8caee39a/json.txt",
             "5e6ab2dd/json.txt",
+            "35e6f473/json.txt",
         ]))
         .ok();
     }
