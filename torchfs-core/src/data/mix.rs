@@ -21,6 +21,9 @@ pub(super) struct MixState {
     /// The epoch and the consumed samples since which these weights apply.
     since: (u64, usize),
     sources: Vec<MixSource>,
+    /// The sources that a resume has left out. They keep their positions, in case they return.
+    #[serde(default)]
+    absent: Vec<MixSource>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,13 +62,19 @@ impl MixState {
             let share = ((weight / largest / sum * f64::from(SHARES) + 0.5) as u32).max((weight > 0.0).into());
             MixSource { id: id.clone(), samples: *samples, key, share, taken: 0 }
         };
-        Ok(MixState { since: (0, 0), sources: (0..).zip(sources.iter().zip(weights)).map(source).collect() })
+        let sources = (0..).zip(sources.iter().zip(weights)).map(source).collect();
+        Ok(MixState { since: (0, 0), sources, absent: Vec::new() })
     }
 
     /// The place of a sample of an epoch.
     pub fn place(&self, epoch: u64, consumed: usize, epoch_samples: usize) -> u64 {
         let of_epochs = epoch.wrapping_sub(self.since.0).wrapping_mul(epoch_samples as u64);
         of_epochs.wrapping_add(consumed as u64).wrapping_sub(self.since.1 as u64) % (1 << PLACE_BITS)
+    }
+
+    /// Moves the first sample with these weights to the beginning of the next epoch.
+    pub fn postpone(&mut self, epoch_samples: usize) {
+        self.since.1 = epoch_samples;
     }
 
     pub fn has_weights_of(&self, other: &MixState) -> bool {
@@ -79,24 +88,40 @@ impl MixState {
         if !(1..2 * u64::from(SHARES)).contains(&order.shares[saved.sources.len()]) {
             return Err("its weights are damaged".to_owned());
         }
-        let mut earlier: Vec<_> = saved.sources.iter().zip(order.counts(0..saved.sources.len(), place)).collect();
-        let mut keys = (0..=u16::MAX).filter(|key| saved.sources.iter().all(|it| it.key != *key));
-        let (mut sources, mut added) = (self.sources.clone(), None);
+        let mut earlier = saved.sources.clone();
+        for (source, count) in earlier.iter_mut().zip(order.counts(0..saved.sources.len(), place)) {
+            source.taken = source.taken.wrapping_add(count);
+        }
+
+        let mut absent = saved.absent.clone();
+        let mut keys = (0..=u16::MAX).filter(|key| saved.sources.iter().chain(&saved.absent).all(|it| it.key != *key));
+        let mut sources = self.sources.clone();
+        let mut added = None;
         for (number, source) in sources.iter_mut().enumerate() {
-            match earlier.iter().position(|(it, _)| it.id == source.id).map(|at| earlier.remove(at)) {
-                Some((found, count)) => (source.key, source.taken) = (found.key, found.taken.wrapping_add(count)),
-                None => (source.key, source.taken, added) = (keys.next().unwrap_or(0), 0, Some(number)),
+            if let Some(found) = take_source(&mut earlier, &source.id).or_else(|| take_source(&mut absent, &source.id))
+            {
+                source.key = found.key;
+                source.taken = found.taken;
+            } else {
+                source.key = keys.next().unwrap_or(0);
+                source.taken = 0;
+                added = Some(number);
             }
         }
         match (earlier.first(), added) {
-            (Some((lost, _)), Some(number)) => Err(format!(
+            (Some(lost), Some(number)) => Err(format!(
                 "source {number} is new and a saved source with {} samples is absent, so data or a snapshot may have \
                  changed; to replace a source, keep the old one with the weight 0",
                 lost.samples
             )),
-            _ => Ok(MixState { since, sources }),
+            _ => Ok(MixState { since, sources, absent: [earlier, absent].concat() }),
         }
     }
+}
+
+fn take_source(sources: &mut Vec<MixSource>, id: &str) -> Option<MixSource> {
+    let position = sources.iter().position(|source| source.id == id)?;
+    Some(sources.remove(position))
 }
 
 /// Computes the samples of a mix.

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The order in which one rank reads a dataset. It is computed, so it takes no memory and begins anywhere at once.
 ///
@@ -26,6 +27,9 @@ pub struct Sampler {
     end_epoch: Option<u64>,
     /// The identity and the length of each concatenated dataset, or of the only one.
     sources: Arc<[(String, usize)]>,
+    has_epoch_samples: bool,
+    /// If a resume has extended the present epoch after its end: whether this sampler or a clone has begun to read that.
+    is_extension_read: Option<Arc<AtomicBool>>,
 }
 
 /// What happens to the last samples of an epoch if the ranks cannot share them equally.
@@ -109,7 +113,16 @@ impl Sampler {
             _ => [(data.identity(), data.len())].into(),
         };
         let start = SamplerState::new(data, order, seed);
-        Sampler { start, rank: 0, world_size: 1, remainder: Remainder::default(), end_epoch: None, sources }
+        Sampler {
+            start,
+            rank: 0,
+            world_size: 1,
+            remainder: Remainder::default(),
+            end_epoch: None,
+            sources,
+            has_epoch_samples: false,
+            is_extension_read: None,
+        }
     }
 
     /// Mixes [concatenated](SampleSet::concat) datasets. Each stretch of the order has the proportions of these weights,
@@ -151,6 +164,7 @@ impl Sampler {
             return Err(invalid("an epoch has 1 to 2^48 samples, which are set after `weights` and before `resume`"));
         }
         self.start.samples = samples;
+        self.has_epoch_samples = true;
         Ok(self)
     }
 
@@ -192,14 +206,23 @@ impl Sampler {
     /// Selects the epoch. A resumed position stays if it is in this epoch.
     pub fn set_epoch(&mut self, epoch: u64) {
         if epoch != self.start.epoch {
-            (self.start.epoch, self.start.consumed) = (epoch, 0);
+            // If the program does not read an extension, the next epoch gets its samples.
+            if let Some(is_read) = self.is_extension_read.take()
+                && !is_read.load(Ordering::Relaxed)
+                && let Some(mix) = &mut self.start.mix
+            {
+                mix.postpone(self.start.samples);
+            }
+            self.start.epoch = epoch;
+            self.start.consumed = 0;
         }
     }
 
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
     /// batches may have changed. Behind the last batch of an epoch, it is still in that epoch, with no samples left.
     ///
-    /// A mix may have other weights, and further or fewer sources. Each source goes on at its place.
+    /// A mix may have other weights, and further or fewer sources. Each source resumes at its saved position.
+    /// More [`epoch_samples`](Sampler::epoch_samples) extend the saved epoch, even a finished one.
     ///
     /// # Errors
     /// `InvalidInput` for the state of other samples, of another snapshot, or of another kind of order.
@@ -213,8 +236,10 @@ impl Sampler {
             format!("it was saved {} weights", if state.mix.is_some() { "with" } else { "without" })
         } else if let (Some(saved), Some(mix), true) = (&state.mix, &own.mix, state.consumed <= state.samples) {
             let SamplerState { seed, epoch, .. } = &state;
-            // An epoch that has ended stays so, also if epochs are longer now.
-            let consumed = if state.consumed == state.samples { own.samples } else { state.consumed.min(own.samples) };
+            let has_ended = state.consumed == state.samples;
+            // A further source makes the default epoch longer, which is no reason to return to a finished one.
+            let consumed =
+                if has_ended && !self.has_epoch_samples { own.samples } else { state.consumed.min(own.samples) };
             let continued = match mix.has_weights_of(saved) && state.samples == own.samples {
                 true => Ok(saved.clone()),
                 false => {
@@ -223,6 +248,7 @@ impl Sampler {
             };
             match continued {
                 Ok(mix) => {
+                    self.is_extension_read = (has_ended && consumed < own.samples).then(Arc::default);
                     self.start = SamplerState { seed: *seed, epoch: *epoch, consumed, mix: Some(mix), ..own.clone() };
                     return Ok(());
                 }
@@ -258,7 +284,18 @@ impl Sampler {
         };
         let shuffle = (order == OrderKind::Shuffled).then(|| KeyedPermutation::new(samples as u64, seed, epoch));
         let mut mix = self.start.mix.clone().map(|mix| MixOrder::new(mix, seed));
+        let is_extension_read = self.is_extension_read.clone();
+        let mark_read = move || {
+            if let Some(is_read) = &is_extension_read {
+                is_read.store(true, Ordering::Relaxed);
+            }
+        };
+        // A rank without a share must agree with the others.
+        if count == 0 {
+            mark_read();
+        }
         (part.start..part.end.min(count)).map(move |turn| {
+            mark_read();
             let place = (consumed + turn * world_size + rank) % samples;
             match (&mut mix, &shuffle) {
                 (Some(mix), Some(_)) => mix.shuffled(mix.state.place(epoch, place, samples)),

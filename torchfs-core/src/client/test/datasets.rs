@@ -172,6 +172,34 @@ async fn a_job_resumes_with_other_ranks_and_batches_and_reads_each_sample_once()
 }
 
 #[tokio::test]
+async fn a_finished_mix_is_extended_and_a_returning_source_repeats_nothing() {
+    let (_rig, client) = start().await;
+    write_named(&client, numbered(90)).await;
+    let first = client.dataset(Source::files("/d/c0")).await.unwrap();
+    let second = client.dataset(Source::files("/d/c1")).await.unwrap();
+    let both = SampleSet::concat([&first, &second]).unwrap();
+    let mix = |samples| Sampler::sequential(&both).weights([1, 0]).unwrap().epoch_samples(samples).unwrap();
+    let finished = read(&both, &mix(10), 10).await[0].state();
+
+    let mut longer = mix(15);
+    longer.resume(finished.clone()).unwrap();
+    assert_eq!(indices(&read(&both, &longer, 5).await), Vec::from_iter(10..15));
+    longer.set_epoch(1);
+    assert!(longer.indices().eq(15..30));
+    longer.resume(finished.clone()).unwrap();
+    assert_eq!(longer.indices().len(), 5);
+    longer.set_epoch(1);
+    assert!(longer.indices().eq(10..25), "the next epoch has the samples of an unread extension");
+
+    let mut without = Sampler::sequential(&second).weights([1]).unwrap().epoch_samples(20).unwrap();
+    without.resume(finished).unwrap();
+    let saved = serde_json::to_string(&read(&second, &without, 10).await[0].state()).unwrap();
+    let mut returned = mix(25);
+    returned.resume(serde_json::from_str(&saved).unwrap()).unwrap();
+    assert!(returned.indices().eq(10..15));
+}
+
+#[tokio::test]
 async fn a_state_fits_only_its_own_samples_with_or_without_an_index() {
     let (rig, client) = start().await;
     write_named(&client, numbered(120)).await;
