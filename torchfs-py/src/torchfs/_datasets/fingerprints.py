@@ -73,7 +73,7 @@ def _description(node: Node, *, probed: bool) -> list[bytes]:
         return []
     with suppress(TypeError):
         # Further files of a sample may come and go, as those of a cache do.
-        rows = node.rows(positions) if probed else node.all_rows
+        rows = node.rows(positions) if probed else node.sampled_rows
         return [*length, _relative_names(entry_path(row[0]) for row in rows if row)]
     return [b""]
 

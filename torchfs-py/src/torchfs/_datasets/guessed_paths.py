@@ -111,4 +111,4 @@ def _are_indices(column: Sequence[int], length: int) -> bool:
 def _shares_large_files(leaf: Leaf, count: int, search: FileSearch) -> bool:
     (first,) = leaf.rows([0])
     large = [at for at, path in enumerate(first) if isinstance(path, str) and search.look_up(path)[1] > _SHARED_BYTES_MAX]
-    return any(2 * len({row[at : at + 1] for row in leaf.all_rows}) < count for at in large)
+    return any(2 * len({row[at : at + 1] for row in leaf.rows(range(len(leaf)))}) < count for at in large)

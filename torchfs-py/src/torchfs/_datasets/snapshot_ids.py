@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 
 from torchfs._client.agent import Agent, agent_for
 from torchfs._client.mount_table import MountTable
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.indexed_files import CANDIDATES_MAX
-from torchfs._datasets.tree import Leaf, Node, entry_path
+from torchfs._datasets.tree import Leaf, Node, entry_path, spread
 from torchfs.notices import warn
 
 
@@ -54,15 +55,17 @@ def leaf_directories(leaf: Leaf) -> set[str]:
         return _directories_of(leaf.records.files)
     if leaf.listed is not None:
         return {leaf.listed.prefix}
-    try:
-        if not leaf.read_rows:
-            return set() if leaf.obstacle else _directories_of(leaf.paths())
-        # The datasets that it holds may be huge, and have their own leaves.
-        rows = leaf.rows([0, len(leaf) - 1]) if leaf.held and len(leaf) else leaf.all_rows
-        return _directories_of(entry_path(file) for row in rows for file in row)
-    except TypeError:
-        # Only its first entries look like paths.
-        return set()
+    found: set[str] = set()
+    # It may declare no paths, or only its first entries may look like paths.
+    with suppress(TypeError):
+        if not leaf.obstacle:
+            found |= _directories_of(leaf.paths())
+    with suppress(TypeError):
+        if leaf.read_rows:
+            # The datasets that it holds have their own leaves, and each of their names may cost a request.
+            rows = leaf.rows(spread(len(leaf), 2)) if leaf.held else leaf.sampled_rows
+            found |= _directories_of(entry_path(file) for row in rows for file in row)
+    return found
 
 
 def _directories_of(paths: Iterable[str]) -> set[str]:

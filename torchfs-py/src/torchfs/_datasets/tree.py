@@ -24,6 +24,9 @@ _Result = TypeVar("_Result")
 Row = tuple[Any, ...]
 RowReader = Callable[[Sequence[int]], list[Row]]
 
+# A guessed row takes microseconds, so a sampler looks at no more. Saved states depend on this number.
+_SAMPLED_ROWS = 4096
+
 
 class Node:
     def __len__(self) -> int:
@@ -136,8 +139,8 @@ class Leaf(Node):
         return list(zip(self.paths_at(indices)))
 
     @cached_property
-    def all_rows(self) -> Sequence[Row]:
-        return self.rows(range(self.length))
+    def sampled_rows(self) -> Sequence[Row]:
+        return self.rows(spread(self.length, _SAMPLED_ROWS))
 
     def paths(self) -> Iterable[str]:
         return map(entry_path, self._declared()) if self.listed is None else self.listed
