@@ -62,6 +62,13 @@ def local(tmp_path_factory):
         "array.json": b' [{"text": "a"}, {"text": "b"}]\n',
         "megatron.bin": TOKENS.tobytes(),
         "megatron.idx": struct.pack("<9sQBQQi3q", b"MMIDIDX", 1, 4, 1, 2, 4, 0, 0, 1),
+        "fairseq.bin": TOKENS.tobytes(),
+        "fairseq.idx": struct.pack("<9sQBQiq", b"MMIDIDX", 1, 9, 1, 4, 0),
+        "small/b.json": b'\xef\xbb\xbf\n{"text": "a"}\r\n{"text": "b"}',
+        "small/settings/a.jsonl": b"1\n" * 100,
+        "small/settings/dataset_info.json": json.dumps({"splits": {"train": 1}}, indent=2).encode(),
+        "small/settings/state.json": b'{"shards": 1}\n\n',
+        "small/settings/wrapped.json": b'{"a": {"b": 1}\n}',
         "gpt2.bin": llmc(20240520, 1, numpy.array([50256, 1, 2, 3], "<u2")),
         "llama.bin": llmc(20240801, 7, TOKENS),
         "cut.bin": llmc(20240801, 7, TOKENS)[:-4],
@@ -137,6 +144,7 @@ def test_fsspec_reads_by_braces_and_removes_nothing_by_them(url, tmp_path):
         assert [Path(each).name for each in found] == ["08.tar", "09.tar"]
     with pytest.raises(FileNotFoundError, match="07.tar"):
         fs.cat(url + "/shards/{07..09}.tar")
+    assert list(fs.get_mapper(url).getitems(["gpt2.bin", "key{1,2}"], on_error="omit")) == ["gpt2.bin"]
     with pytest.warns(RuntimeWarning, match="to exclude"):
         fs.glob(url + "/shards/[^0]*")
 
@@ -163,6 +171,12 @@ def test_files_that_look_like_a_part_of_the_data_are_reported(root, at):
     assert list(records) == list(make(f"{root}/{at}/*{Path(records.files[0]).suffix}"))
 
 
+def test_a_few_json_lines_are_reported_and_settings_are_not(root):
+    assert len(torchfs.jsonl_records(f"{root}/small/settings")) == 100
+    with pytest.warns(RuntimeWarning, match="small/b.json.*suffixes="):
+        assert len(torchfs.jsonl_records(f"{root}/small")) == 100
+
+
 def test_an_array_on_one_line_is_reported(root):
     with pytest.warns(RuntimeWarning, match="array.json is one JSON array"):
         torchfs.jsonl_records(f"{root}/array.json")
@@ -181,3 +195,5 @@ def test_tokens_have_the_layout_that_their_files_state(root):
         read("gpt2", header_bytes=256)
     with pytest.raises(ValueError, match="describes 1040"):
         read("cut")
+    with pytest.warns(RuntimeWarning, match="not checked.*fairseq.idx"):
+        assert read("fairseq", "uint32") == [TOKENS.tolist()]

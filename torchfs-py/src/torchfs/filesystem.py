@@ -328,7 +328,8 @@ class TorchFileSystem(AbstractFileSystem):
         """The bytes of one file, or a dictionary for a list, a pattern or a tree. It has no directories that were only found."""
         paths: list[str] = []
         for each in _as_list(path):
-            is_pattern = (has_magic(each) or has_braces(each)) and not self.lexists(each)
+            # A name with braces that match nothing is a missing file, to which `on_error` applies.
+            is_pattern = self._is_pattern(each) or (has_braces(each) and not self.lexists(each) and self.glob(each))
             found = _required(self._sources(each, maxdepth), each) if is_pattern else {path_of(each): None}
             for name, details in found.items():
                 if recursive and (self.isdir(name) if details is None else details["type"] == "directory"):

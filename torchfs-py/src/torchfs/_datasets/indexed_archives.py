@@ -58,7 +58,8 @@ class IndexedArchives:
             if below not in numbers and not WILDCARD.search(below):
                 prefix = os.path.join(below, "")
                 sizes = {it.name[len(prefix) :]: it.size for it in groups if it.name.startswith(prefix)}
-                if not _report_others(TAR_FILES[of], FrozenDirectory.open(agent, "/".join(names)) if below else directory, sizes):
+                named = FrozenDirectory.open(agent, "/".join(names)) if below else directory
+                if not _report_others(agent, TAR_FILES[of], named, sizes):
                     return None
         distinct = {each: number for number, each in enumerate(dict.fromkeys(chosen))}
         archives, ends = [groups[each] for each in distinct], list(accumulate(groups[each].rows or 0 for each in chosen))
@@ -79,7 +80,7 @@ class IndexedArchives:
         return list(zip(numbers, found.offsets, found.sizes))
 
 
-def _report_others(choice: FileChoice, directory: FrozenDirectory | None, archives: dict[str, int]) -> bool:
+def _report_others(agent: Agent, choice: FileChoice, directory: FrozenDirectory | None, archives: dict[str, int]) -> bool:
     """Warns as a scan would. False if the index cannot tell the other files of the directory."""
     if directory is None or (found := directory.select("files", None)) is None:
         return False
@@ -90,7 +91,7 @@ def _report_others(choice: FileChoice, directory: FrozenDirectory | None, archiv
         found = directory.select("files", COMPRESSIONS + SHORT_TAR_SUFFIXES) or found
     listing = found[0]
     pages = (listing.rows(range(len(listing))[span]) for span in spans(len(listing)))
-    choice.report(url_of(directory.path), archives, (each for page in pages for each in zip(page.names(), page.sizes)))
+    choice.report(agent, url_of(directory.path), archives, (each for page in pages for each in zip(page.names(), page.sizes)))
     return True
 
 

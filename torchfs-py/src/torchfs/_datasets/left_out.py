@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from torchfs._client.agent import Agent
 from torchfs._datasets.file_formats import is_of_macos
+from torchfs._datasets.file_starts import starts_of
 from torchfs.notices import warn
 
 COMPRESSIONS = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4")
@@ -15,6 +18,11 @@ SHORT_TAR_SUFFIXES = (".tgz", ".tbz2", ".txz", ".tzst")
 # Less than this is taken for settings, and for documentation.
 _SIMILAR_BYTES_MIN = 64 << 10
 _OTHER_BYTES_MIN = 1 << 20
+
+# So many smaller files are examined for JSON lines.
+_LINE_PROBES = 64
+
+_SIMILAR_ADVICE = "To read them too, add their suffix to suffixes="
 
 
 class FileChoice(NamedTuple):
@@ -33,18 +41,21 @@ class FileChoice(NamedTuple):
     def has_suffix(self, name: str) -> bool:
         return name.lower().endswith(self.suffixes + self.also) and not is_of_macos(name)
 
-    def report(self, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
+    def report(self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
         """Files are given by relative paths and sizes. It draws from `others` only until it has a reason to warn."""
-        if not self.is_explicit and (found := self._first_loss(chosen, others)):
+        if not self.is_explicit and (found := self._first_loss(agent, directory, chosen, others)):
             name, reason = found
             warn(
                 f"{self.subject} takes only the {' and '.join(self.suffixes)} files of {directory}, and leaves out others "
                 f"such as {os.path.join(directory, name)}. {reason}. If they are no samples, name your files with a pattern"
             )
 
-    def _first_loss(self, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> tuple[str, str] | None:
+    def _first_loss(
+        self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]
+    ) -> tuple[str, str] | None:
         chosen_bytes = sum(chosen.values())
         similar_bytes = other_bytes = 0
+        probes = 0
         for name, size in others:
             plain = _decompressed_name(name)
             if plain in chosen or is_hidden(name, f".{self.hidden}") or is_of_macos(name):
@@ -54,7 +65,10 @@ class FileChoice(NamedTuple):
             if name.lower().endswith(self.similar):
                 similar_bytes += size
                 if similar_bytes >= min(chosen_bytes, _SIMILAR_BYTES_MIN):
-                    return name, "To read them too, add their suffix to suffixes="
+                    return name, _SIMILAR_ADVICE
+                probes += 1
+                if probes <= _LINE_PROBES and _has_json_lines(agent, os.path.join(directory, name)):
+                    return name, _SIMILAR_ADVICE
             other_bytes += size
             if other_bytes > max(chosen_bytes, _OTHER_BYTES_MIN):
                 return name, "They have most of its bytes"
@@ -63,6 +77,18 @@ class FileChoice(NamedTuple):
 
 def is_hidden(path: str, first_characters: str) -> bool:
     return any(f"/{first}" in f"/{path}" for first in first_characters)
+
+
+def _has_json_lines(agent: Agent, file: str) -> bool:
+    """Settings are one value. Here, the first line is a whole value, and more follows."""
+    try:
+        content = starts_of(agent, [file], _SIMILAR_BYTES_MIN).get(file, b"")
+        first, _, rest = content.decode("utf-8-sig", "replace").strip().partition("\n")
+        json.loads(first)
+    except (OSError, RecursionError, ValueError):
+        # The index does not need this file, which may be private.
+        return False
+    return bool(rest)
 
 
 def _decompressed_name(name: str) -> str:

@@ -6,12 +6,13 @@ import struct
 from collections.abc import Iterable
 from typing import Any
 
-from torchfs._client.agent import Agent, Content, agent_for
-from torchfs._client.urls import is_url, path_of
+from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.file_formats import START_BYTES, foreign_format
+from torchfs._datasets.file_starts import starts_of
 from torchfs._datasets.indexed_files import IndexedFile, file_version
 from torchfs._datasets.left_out import FileChoice
 from torchfs._datasets.record_files import FileRunsIndex, Files, exists, indexed_files, named_paths, pieces_of
+from torchfs.notices import warn
 from torchfs.records import RECORD_BYTES_MAX, Range
 
 # The magic, the version, the type of a token, and the numbers of sequences and of bounds of documents.
@@ -57,27 +58,18 @@ def megatron_records(files: Files, *, meta: str | None = None) -> FileRunsIndex:
 def token_types(agent: Agent, files: Iterable[str]) -> dict[str, Any]:
     """The types of the tokens in those `.bin` files that have an index of Megatron beside them."""
     indexes = {f"{file[:-4]}.idx": file for file in files if file.endswith(".bin")}
-    urls = list(filter(is_url, indexes))
-    starts = {index: _local_start(index) for index in indexes if not is_url(index)}
-    if urls:
-        starts.update(zip(urls, agent.read(list(map(path_of, urls)), [0] * len(urls), [_HEADER.size] * len(urls))))
-
     types = {}
-    for index, start in starts.items():
-        if isinstance(start, OSError):
-            if not isinstance(start, (FileNotFoundError, IsADirectoryError)):
-                raise start
-        elif start.startswith(_MAGIC):
-            types[indexes[index]] = _token_type(index, start)
+    unknown = None
+    for index, start in starts_of(agent, list(indexes), _HEADER.size).items():
+        if start.startswith(_MAGIC):
+            try:
+                types[indexes[index]] = _token_type(index, start)
+            except ValueError as error:
+                # Other libraries, such as fairseq, use the same magic with further types.
+                unknown = unknown or error
+    if unknown:
+        warn(f"the type of the tokens is not checked, because {unknown}")
     return types
-
-
-def _local_start(path: str) -> Content:
-    try:
-        with open(path, "rb") as file:
-            return file.read(_HEADER.size)
-    except OSError as error:
-        return error
 
 
 def _token_type(file: str, header: bytes) -> Any:

@@ -173,7 +173,8 @@ def _below(agent: Agent, directory: str, choice: FileChoice) -> list[tuple[str, 
         raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {reason}", directory)
 
     found = _with_versions(agent, walk, shown)
-    choice.report(directory, {entry.path: version.size for entry, (_, version) in zip(shown, found)}, _sizes(walk, others))
+    sizes = {entry.path: version.size for entry, (_, version) in zip(shown, found)}
+    choice.report(agent, directory, sizes, _sizes(walk, others))
     return found
 
 
