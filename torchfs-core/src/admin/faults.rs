@@ -160,7 +160,7 @@ async fn compare_parity(client: &Client, stripe: &Stripe, mut intact: BTreeMap<u
     }
     drop(content);
     match client.stripes().for_foreign_records().audit_parity(&Arc::new(readable)).await {
-        Ok(wrong) => Ok(wrong),
+        Ok(wrong) => Ok(wrong.unwrap_or_default()),
         // The parity does not restore the missing data, and without that data, no single shard can be blamed.
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(parity),
         // A further shard has just failed or moved. The stripe is reported for its missing data anyway.

@@ -48,6 +48,8 @@ pub(super) struct DecodeRules {
     pub wrong_parity: ShardSet,
     /// Shards that are decoded without a spare one, because a hash or an audit covers them.
     pub without_spare: ShardSet,
+    /// Whether an audit has had its turn. Then only a spare shard that differs fails the read.
+    pub is_after_audit: bool,
 }
 
 /// Ranges of shards, in the order of their indices.
@@ -70,15 +72,19 @@ impl WantedRanges {
     /// `wrong_parity` is the result of an audit, if there was one.
     pub fn rules(&self, stripe: &Stripe, wrong_parity: Option<ShardSet>) -> DecodeRules {
         // An audit cannot judge shards without hashes.
-        let is_audited = wrong_parity.is_some()
-            && stripe.shape.stored_shards().all(|index| stripe.nodes[index].is_none() || stripe.hash(index).is_some());
+        let is_audited =
+            wrong_parity.is_some() && stripe.shape.stored_shards().all(|index| stripe.hash(index).is_some());
         let without_spare = if is_audited || self.file_hash.is_some() {
             ShardSet::ALL
         } else {
             let hashed = self.ranges.iter().filter(|range| hash_of_whole(stripe, range).is_some());
             hashed.map(|range| usize::from(range.index)).collect()
         };
-        DecodeRules { wrong_parity: wrong_parity.unwrap_or_default(), without_spare }
+        DecodeRules {
+            wrong_parity: wrong_parity.unwrap_or_default(),
+            without_spare,
+            is_after_audit: wrong_parity.is_some(),
+        }
     }
 
     /// Whether the decoded bytes that have a hash match it.

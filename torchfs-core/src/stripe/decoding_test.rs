@@ -113,3 +113,19 @@ async fn without_a_spare_shard_a_stripe_is_audited_once_and_hashes_need_no_audit
         assert_eq!(carried_mib(), 8);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn right_parity_is_used_beside_a_lost_block_and_with_any_hashes_missing() {
+    let rig = StripeRig::new(6);
+    let (stripe, content) = rig.write(Profile::DEFAULT, 500_000, 1).await;
+    [0, 5].into_iter().for_each(|index| rig.make(Trouble::Down, &stripe, index));
+    for unhashed in 0..6 {
+        let mut old = Stripe::clone(&stripe);
+        old.hashes[unhashed] = None;
+        let io = StripeIo::new(MetaSession::new(rig.meta.clone()), rig.stores.clone());
+        assert!(io.read(&Arc::new(old), 70_000..80_000).await.expect("reads") == content[70_000..80_000]);
+    }
+    rig.make(Trouble::Flipped, &stripe, 1);
+    rig.assert_reads(&stripe, 70_000..80_000, &content).await;
+    rig.io.read(&stripe, 0..10).await.expect_err("is in the lost block");
+}

@@ -100,9 +100,14 @@ impl StripeIo {
             return Err(failed.error);
         }
         let wrong_parity = self.audit_parity(stripe).await?;
-        // The hashes of shards decide, also if the hash of the file is the one that is wrong.
-        let wanted = WantedRanges { ranges: wanted.ranges.clone(), file_hash: None };
-        let rules = wanted.rules(stripe, Some(wrong_parity));
+        if wrong_parity.is_none() {
+            // Refusing would turn the loss of one block into that of a whole shard.
+            tracing::warn!(stripe = %stripe.id, "a part of the stripe is lost, so its parity is used without an audit");
+        }
+        // After an audit, the hashes of shards decide, also if the hash of the file is the one that is wrong.
+        let file_hash = wanted.file_hash.filter(|_| wrong_parity.is_none());
+        let wanted = WantedRanges { ranges: wanted.ranges.clone(), file_hash };
+        let rules = DecodeRules { is_after_audit: true, ..wanted.rules(stripe, wrong_parity) };
         self.read_checked(stripe, &wanted, rules).await.map_err(|failed| failed.error)
     }
 

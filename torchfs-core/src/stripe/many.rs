@@ -136,7 +136,7 @@ impl StripeIo {
                 slot.late(request.runs.iter().map(restoring).sum()).await;
             }
             let restored = self.restore(&request).await?;
-            if route != ReadRoute::Bypass && restored.contains(&None) {
+            if route == ReadRoute::Send && restored.contains(&None) {
                 tokio::time::sleep(SPARE_WAIT).await;
             }
             Some(restored)

@@ -7,7 +7,7 @@ use super::decoding::{DecodeRules, ShardSet, WantedRanges, wrong_parity_error};
 use super::encode::encode_shards;
 use super::{StripeIo, offload, run_as_task};
 use crate::erasure::ChosenCodes;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::integrity::ShardHash;
 use crate::layout::Stripe;
@@ -28,7 +28,7 @@ const AUDITED_BYTES_MAX: u32 = 32 << 20;
 /// Most choices of parity that one audit tries. That is all of them for up to four parity shards.
 const ATTEMPTS_MAX: usize = 16;
 
-type RunningAudit = WeakShared<BoxFuture<'static, Result<ShardSet>>>;
+type RunningAudit = WeakShared<BoxFuture<'static, Result<Option<ShardSet>>>>;
 
 /// The audits of one client.
 #[derive(Debug)]
@@ -53,18 +53,19 @@ impl ParityAudits {
 }
 
 impl StripeIo {
-    /// Returns the parity shards that do not fit the data.
+    /// Returns the parity shards that do not fit the data. `None` if damage has cost the stripe a block, so that no hash
+    /// can be computed.
     ///
     /// # Errors
     /// `Corrupt` if the parity that can be read does not restore the data. Otherwise as [`StripeIo::read`].
-    pub(crate) fn audit_parity(&self, stripe: &Arc<Stripe>) -> BoxFuture<'static, Result<ShardSet>> {
+    pub(crate) fn audit_parity(&self, stripe: &Arc<Stripe>) -> BoxFuture<'static, Result<Option<ShardSet>>> {
         // The record of another client may be invented, so its result holds for no other read.
         if self.shared.reporter.is_none() {
             return self.clone().run_audit(stripe.clone()).boxed();
         }
         let mut running = self.shared.audits.running.lock();
         if let Some(wrong) = self.shared.audits.result(stripe.id) {
-            return std::future::ready(Ok(wrong)).boxed();
+            return std::future::ready(Ok(Some(wrong))).boxed();
         }
         running.retain(|_, audit| audit.upgrade().is_some_and(|audit| audit.peek().is_none()));
         if let Some(audit) = running.get(&stripe.id).and_then(WeakShared::upgrade) {
@@ -74,35 +75,37 @@ impl StripeIo {
         let io = self.clone();
         let record = stripe.clone();
         let task = run_as_task(async move {
-            let wrong = io.clone().run_audit(record.clone()).await?;
+            let Some(wrong) = io.clone().run_audit(record.clone()).await? else { return Ok(None) };
             if !wrong.is_empty() {
                 tracing::warn!(stripe = %record.id, "wrong parity; `torchfs fsck --read-data` names its files");
             }
             io.shared.audits.wrong_parity.lock().insert(record.id, wrong);
-            Ok(wrong)
+            Ok(Some(wrong))
         });
         let audit = task.map(Result::flatten).boxed().shared();
         running.extend(audit.downgrade().map(|audit| (stripe.id, audit)));
         audit.boxed()
     }
 
-    async fn run_audit(self, stripe: Arc<Stripe>) -> Result<ShardSet> {
+    async fn run_audit(self, stripe: Arc<Stripe>) -> Result<Option<ShardSet>> {
         let shape = stripe.shape;
         let _memory = self.shared.audits.memory.acquire_many(shape.data_bytes.min(AUDITED_BYTES_MAX)).await;
         let wanted = WantedRanges { ranges: shape.covering(0..shape.data_bytes), file_hash: None };
-        let hashed = wanted.rules(&stripe, None).without_spare;
+        let rules = wanted.rules(&stripe, None);
         for wrong_parity in suspects(&stripe) {
-            match self.read_checked(&stripe, &wanted, DecodeRules { wrong_parity, without_spare: hashed }).await {
-                Ok(content) => return find_wrong_parity(&stripe, content).await,
-                Err(failed) if wrong_parity.is_empty() && !failed.is_unverified => return Err(failed.error),
-                Err(_) => {}
+            match self.read_checked(&stripe, &wanted, DecodeRules { wrong_parity, ..rules }).await {
+                Ok(content) => return find_wrong_parity(&stripe, content).await.map(Some),
+                Err(failed) if failed.error.kind() == ErrorKind::Stale => return Err(failed.error),
+                Err(failed) if failed.is_unverified || !wrong_parity.is_empty() => {}
+                Err(failed) if failed.is_damaged => return Ok(None),
+                Err(failed) => return Err(failed.error),
             }
         }
         Err(wrong_parity_error(&stripe))
     }
 }
 
-/// The sets of parity to do without: none, all, and then the others.
+/// The sets of parity to do without: none, some, and all. Only hashes can tell which of the others is right.
 fn suspects(stripe: &Stripe) -> Vec<ShardSet> {
     let data = usize::from(stripe.shape.profile.data);
     let count = usize::from(stripe.shape.profile.parity);
@@ -110,7 +113,9 @@ fn suspects(stripe: &Stripe) -> Vec<ShardSet> {
     let singles = (0..count).map(|number| 1 << number).filter(|&bits| bits != all);
     let several = (1..all).filter(|bits| !bits.is_power_of_two());
     let set = |bits: u64| (0..count).filter(|number| bits & 1 << number != 0).map(|number| data + number).collect();
-    [0, all].into_iter().chain(singles).chain(several).take(ATTEMPTS_MAX).map(set).collect()
+    let has_hashes = stripe.shape.stored_shards().all(|index| index >= data || stripe.hash(index).is_some());
+    let some = singles.chain(several).take(if has_hashes { ATTEMPTS_MAX - 2 } else { 0 });
+    std::iter::once(0).chain(some).chain([all]).map(set).collect()
 }
 
 /// The parity shards whose hashes are not those that the verified `content` of their stripe gives.

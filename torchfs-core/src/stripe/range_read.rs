@@ -244,9 +244,9 @@ impl<'a> StripeRangeRead<'a> {
         usize::from(self.shape.profile.data) + usize::from(pieces.any(|piece| self.needs_spare(piece)))
     }
 
-    /// Whether the missing shards have hashes. Those of early releases have none until they are scrubbed.
+    /// An audit needs the hashes of the missing shards. Those of early releases have none until they are scrubbed.
     fn can_audit(&self) -> bool {
-        self.missing().all(|piece| self.stripe.hash(piece.index.into()).is_some())
+        !self.rules.is_after_audit && self.missing().all(|piece| self.stripe.hash(piece.index.into()).is_some())
     }
 
     /// Bytes of k shards in the range that the wanted pieces span.
