@@ -22,12 +22,16 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use site::{PARITY_SHARDS, STORAGE_NODES, Site};
 use sizes::Sizes;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 const SEEDS: &str = "TORCHFS_BYTES_SEEDS";
 const READER: &str = "TORCHFS_BYTES_READER";
 
-/// Unless seeds are chosen, no case begins after this time.
+/// Cases that run at a time. Each of them also waits for processes to start and end.
+const WORKERS: usize = 3;
+
+/// Unless seeds are chosen, the rounds share this time, and a slow machine leaves out their last cases.
 const GATE_TIME: Duration = Duration::from_secs(110);
 
 /// The storage nodes that are down in each round.
@@ -98,26 +102,52 @@ fn run_seed(seed: u64, sizes: &Sizes, deadline: Option<Instant>) {
     let is_selected = |case: &ReadCase| format!("{:?} {}", case.reader.frontend, case.reader.name).contains(&selected);
 
     let mut checked = 0;
-    for (cases, nodes_down) in draw_rounds(&files, sizes, &mut random).into_iter().zip(NODES_DOWN) {
+    for (round, mut cases) in draw_rounds(&files, sizes, &mut random).into_iter().enumerate() {
+        let nodes_down = NODES_DOWN[round];
         nodes_up.drain(STORAGE_NODES - nodes_down..).for_each(|node| site.cluster.kill_store(node));
-        for case in cases.into_iter().filter(is_selected) {
-            let began = Instant::now();
-            if deadline.is_some_and(|deadline| began > deadline) {
-                println!("left out for lack of time: {:?}", case.reader);
-                continue;
-            }
-            if let Err(failure) = check::check(&site, &case) {
-                let (small, failure) = check::shrink(&site, case, failure);
-                let reader = small.reader.name;
-                panic!("{failure}\n{SEEDS}={seed}-{seed} {READER}='{reader}', with {nodes_down} nodes down: {small:?}");
-            }
-            println!("{:.1?}: {:?} {}, {:?}", began.elapsed(), case.reader.frontend, case.reader.name, case.state);
-            checked += 1;
+        // Each round would leave out other readers.
+        cases.rotate_left(round * READERS.len() / NODES_DOWN.len());
+        cases.retain(is_selected);
+        let rounds_left = (NODES_DOWN.len() - round) as u32;
+        let time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()) / rounds_left);
+
+        let results = run_round(&site, &cases, time);
+        println!("{} of {} cases have run with {nodes_down} nodes down", results.len(), cases.len());
+        checked += results.len();
+        if let Some((case, Err(failure))) = results.into_iter().find(|(_, result)| result.is_err()) {
+            let (small, failure) = check::shrink(&site, case, failure);
+            let reader = small.reader.name;
+            panic!("{failure}\n{SEEDS}={seed}-{seed} {READER}='{reader}', with {nodes_down} nodes down: {small:?}");
         }
     }
     assert!(checked > 0, "no reader has run");
     let group = site.group_node.as_async().cache_group_stats().expect("is in a group");
     assert!(group.served_bytes > 0 || checked < READERS.len(), "no reader has used the cache group");
+}
+
+/// Each worker runs at least one case. No further one begins after a failure, or after `time`.
+fn run_round<'a>(
+    site: &Site,
+    cases: &[ReadCase<'a>],
+    time: Option<Duration>,
+) -> Vec<(ReadCase<'a>, Result<(), String>)> {
+    let began = Instant::now();
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let mut results = Vec::new();
+        while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let result = check::check(site, case);
+            if result.is_err() || time.is_some_and(|time| began.elapsed() > time) {
+                next.store(cases.len(), Ordering::Relaxed);
+            }
+            results.push((case.clone(), result));
+        }
+        results
+    };
+    std::thread::scope(|scope| {
+        let workers = [(); WORKERS].map(|()| scope.spawn(work));
+        workers.into_iter().flat_map(|worker| worker.join().expect("does not panic")).collect()
+    })
 }
 
 fn draw_rounds<'a>(files: &'a [ModelFile], sizes: &Sizes, random: &mut StdRng) -> [Vec<ReadCase<'a>>; 4] {

@@ -171,6 +171,11 @@ impl TestServer {
             self.run_garage(&["key", "import", "--yes", KEY_ID, SECRET]).await?;
             self.run_garage(&["key", "allow", "--create-bucket", KEY_ID]).await?;
         }
+        if self.program == ServerProgram::Minio {
+            // While it initialises, it asks clients to retry after a minute. Any other response shows that it is ready.
+            let probe = Box::pin(self.send(Method::GET, "bucket", "", Bytes::new()));
+            drop(tokio::time::timeout(Duration::from_secs(2), probe).await.map_err(|_| "it is initialising")?);
+        }
         self.try_create_bucket("bucket").await.map(drop).map_err(|error| error.to_string())
     }
 
