@@ -95,6 +95,8 @@ async fn a_dataset_names_a_file_that_looks_like_a_part_of_its_data() {
     for pattern in ["/**/0/a.jsonl", "/d*/0/a.jsonl", "/d@*/0/a.jsonl"] {
         assert_eq!(client.dataset(Source::lines(pattern)).await.unwrap().len(), 50, "{pattern} has one copy");
     }
+    client.write_file("/d/0/few.json", "{}\n{}\n").await.unwrap();
+    assert_eq!(client.dataset(Source::lines("/d/0")).await.unwrap().skipped()[0].to_string(), "/d/0/few.json");
 }
 
 #[tokio::test]

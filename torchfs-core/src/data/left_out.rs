@@ -17,6 +17,9 @@ const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzst"];
 const SIMILAR_BYTES_MIN: u64 = 64 << 10;
 const OTHER_BYTES_MIN: u64 = 1 << 20;
 
+/// So many smaller files are examined for JSON lines.
+const LINE_PROBES: usize = 64;
+
 const ROWS_AT_A_TIME: usize = 1024;
 
 /// Warns of the first such file, and returns it. `tree` has all files below `root`. Those that end with `similar` may have
@@ -31,6 +34,7 @@ pub(super) async fn report_left_out(
     let chosen_bytes: u64 = chosen.0.iter().map(|(_, file)| file.bytes).sum();
     let chosen: BTreeSet<&[u8]> = chosen.0.iter().map(|(path, _)| path.bytes()).collect();
     let mut similar_bytes = 0;
+    let mut similar_files = 0;
     let mut other_bytes = 0;
     let mut rows = 0..tree.used.end as u32;
     while !rows.is_empty() {
@@ -42,22 +46,35 @@ pub(super) async fn report_left_out(
             let is_similar = plain.to_ascii_lowercase().ends_with(similar.as_bytes());
             similar_bytes += if is_similar { row.size } else { 0 };
             other_bytes += row.size;
+            similar_files += usize::from(is_similar);
 
+            let path = root.join(&row.name);
             let reason = if is_similar && plain != row.name {
                 "it is compressed, so store it decompressed"
-            } else if is_similar && similar_bytes >= chosen_bytes.min(SIMILAR_BYTES_MIN) {
+            } else if is_similar
+                && (similar_bytes >= chosen_bytes.min(SIMILAR_BYTES_MIN)
+                    || (similar_files <= LINE_PROBES && has_json_lines(client, &path).await))
+            {
                 "to read them too, add their suffix to Source::suffixes"
             } else if other_bytes > chosen_bytes.max(OTHER_BYTES_MIN) {
                 "they have most of its bytes"
             } else {
                 continue;
             };
-            let path = root.join(&row.name);
             tracing::warn!("the dataset of {root} leaves out files such as {path}: {reason}");
             return Ok(Some(path));
         }
     }
     Ok(None)
+}
+
+/// Settings are one value. Here, the first line is a whole value, and more follows.
+async fn has_json_lines(client: &Client, path: &RemotePath) -> bool {
+    // The dataset does not need this file, which may be private.
+    let Ok(content) = Box::pin(client.read_file(path.bytes())).await else { return false };
+    let text = String::from_utf8_lossy(&content);
+    let lines = text.trim_start_matches('\u{feff}').trim().split_once('\n');
+    lines.is_some_and(|(first, _)| serde_json::from_str::<serde::de::IgnoredAny>(first).is_ok())
 }
 
 /// Jupyter keeps copies in `.ipynb_checkpoints`.

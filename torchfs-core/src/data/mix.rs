@@ -17,13 +17,37 @@ const SHARES: u32 = 1 << 30;
 const PLACE_BITS: u32 = 48;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "SavedMix", into = "SavedMix")]
 pub(super) struct MixState {
     /// The epoch and the consumed samples since which these weights apply.
     since: (u64, usize),
     sources: Vec<MixSource>,
     /// The sources that a resume has left out. They keep their positions, in case they return.
-    #[serde(default)]
     absent: Vec<MixSource>,
+}
+
+/// It has the fields of release 0.5, because formats such as bincode cannot load a state that lacks one.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "MixState")]
+struct SavedMix {
+    since: (u64, usize),
+    sources: Vec<MixSource>,
+}
+
+/// Marks an absent source.
+const ABSENT_SHARE: u32 = u32::MAX;
+
+impl From<MixState> for SavedMix {
+    fn from(MixState { since, sources, absent }: MixState) -> Self {
+        SavedMix { since, sources: [sources, absent].concat() }
+    }
+}
+
+impl From<SavedMix> for MixState {
+    fn from(SavedMix { since, sources }: SavedMix) -> Self {
+        let (absent, sources) = sources.into_iter().partition(|source| source.share == ABSENT_SHARE);
+        MixState { since, sources, absent }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +101,17 @@ impl MixState {
         self.since.1 = epoch_samples;
     }
 
+    /// Takes each source that `present` lacks for the new one at its position there, if their lengths are equal.
+    pub fn rename_sources(&mut self, present: &MixState) {
+        let saved = self.sources.clone();
+        let has = |sources: &[MixSource], id: &str| sources.iter().any(|source| source.id == id);
+        for (old, new) in self.sources.iter_mut().zip(&present.sources) {
+            if old.samples == new.samples && !has(&present.sources, &old.id) && !has(&saved, &new.id) {
+                old.id.clone_from(&new.id);
+            }
+        }
+    }
+
     pub fn has_weights_of(&self, other: &MixState) -> bool {
         let facts = |it: &MixSource| (it.id.clone(), it.samples, it.share);
         self.sources.iter().map(facts).eq(other.sources.iter().map(facts))
@@ -111,10 +146,13 @@ impl MixState {
         match (earlier.first(), added) {
             (Some(lost), Some(number)) => Err(format!(
                 "source {number} is new and a saved source with {} samples is absent, so data or a snapshot may have \
-                 changed; to replace a source, keep the old one with the weight 0",
+                 changed; if the data is unchanged, use resume_unchanged; to replace a source, keep the old one with the weight 0",
                 lost.samples
             )),
-            _ => Ok(MixState { since, sources, absent: [earlier, absent].concat() }),
+            _ => {
+                absent.extend(earlier.into_iter().map(|source| MixSource { share: ABSENT_SHARE, ..source }));
+                Ok(MixState { since, sources, absent })
+            }
         }
     }
 }

@@ -13,6 +13,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+const UNCHANGED_ADVICE: &str = "if the data is unchanged, use resume_unchanged";
+
 /// The order in which one rank reads a dataset. It is computed, so it takes no memory and begins anywhere at once.
 ///
 /// Reading does not change it: call [`Sampler::set_epoch`] for each epoch, or cover several with [`Sampler::epochs`].
@@ -255,11 +257,11 @@ impl Sampler {
                 Err(reason) => reason,
             }
         } else if state.snapshot != own.snapshot {
-            format!("it is of {}, and the dataset is of {}", source(&state), source(own))
+            format!("it is of {}, and the dataset is of {}; {UNCHANGED_ADVICE}", source(&state), source(own))
         } else if state.samples != own.samples {
             format!("it is of {} samples, and the dataset has {}", state.samples, own.samples)
         } else if state.fingerprint != own.fingerprint {
-            "the dataset has other samples now, or has them in another order".to_owned()
+            format!("the dataset has other samples now, or has them in another order or place; {UNCHANGED_ADVICE}")
         } else if state.consumed > own.samples {
             format!("it has consumed {} of {} samples", state.consumed, own.samples)
         } else {
@@ -267,6 +269,20 @@ impl Sampler {
             return Ok(());
         };
         Err(invalid(format!("the state does not fit this sampler: {reason}; set_epoch begins a new epoch without it")))
+    }
+
+    /// As [`Sampler::resume`], for the same samples in a later snapshot or a copy. The caller vouches for that: only their
+    /// number is compared. The sources of a mix must keep their positions.
+    ///
+    /// # Errors
+    /// `InvalidInput` for another number of samples, or another kind of order.
+    pub fn resume_unchanged(&mut self, mut state: SamplerState) -> Result<()> {
+        state.snapshot.clone_from(&self.start.snapshot);
+        state.fingerprint.clone_from(&self.start.fingerprint);
+        if let (Some(saved), Some(present)) = (&mut state.mix, &self.start.mix) {
+            saved.rename_sources(present);
+        }
+        self.resume(state)
     }
 
     /// The indices that this rank has left of the present epoch.

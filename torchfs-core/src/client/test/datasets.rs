@@ -200,6 +200,29 @@ async fn a_finished_mix_is_extended_and_a_returning_source_repeats_nothing() {
 }
 
 #[tokio::test]
+async fn unchanged_data_resumes_in_a_later_snapshot_and_live() {
+    let (_rig, client) = start().await;
+    write_named(&client, numbered(120)).await;
+    client.create_snapshot("/d", "v1").await.unwrap();
+    client.create_snapshot("/d", "v2").await.unwrap();
+    let first = client.dataset(Source::files("/d@v1")).await.unwrap();
+    let samplers: [fn(&SampleSet) -> Sampler; 2] =
+        [|data| Sampler::shuffled(data, 1), |data| Sampler::shuffled(data, 1).weights([1]).unwrap()];
+    for sampler_of in samplers {
+        let saved = postcard::to_stdvec(&read(&first, &sampler_of(&first), 50).await[0].state()).unwrap();
+        let state = || postcard::from_bytes(&saved).unwrap();
+        for path in ["/d@v2", "/d"] {
+            let later = client.dataset(Source::files(path)).await.unwrap();
+            let mut sampler = sampler_of(&later);
+            assert!(sampler.resume(state()).unwrap_err().to_string().contains("resume_unchanged"));
+            sampler.resume_unchanged(state()).unwrap();
+            assert!(sampler.indices().eq(sampler_of(&first).indices().skip(50)));
+            sampler_of(&later.subset(0..119).unwrap()).resume_unchanged(state()).unwrap_err();
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_state_fits_only_its_own_samples_with_or_without_an_index() {
     let (rig, client) = start().await;
     write_named(&client, numbered(120)).await;
