@@ -2,7 +2,7 @@
 
 /// The highest format level that this release supports. Each change of the log's content, or of the effect of applying
 /// it, takes the next level. A level is used only once every metadata node supports it.
-pub const FORMAT_LEVEL: u32 = 11;
+pub const FORMAT_LEVEL: u32 = 12;
 
 /// The format level of everything that release 0.4 adds.
 #[doc(hidden)]
@@ -11,3 +11,7 @@ pub const FORMAT_LEVEL_0_4: u32 = 10;
 /// The format level of everything that release 0.5 adds.
 #[doc(hidden)]
 pub const FORMAT_LEVEL_0_5: u32 = 11;
+
+/// The format level of everything that release 0.6 adds.
+#[doc(hidden)]
+pub const FORMAT_LEVEL_0_6: u32 = 12;
