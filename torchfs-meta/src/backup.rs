@@ -13,6 +13,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind as IoErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use torchfs_protocol::meta::maintenance::confirming_transfer;
 use torchfs_protocol::meta::{BackupPart, MembersReply, MembersRequest, MetaStore, RestoredBackup};
 use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::security::{AuthorityPem, CertificateAuthority};
@@ -54,12 +55,11 @@ pub struct RestoredNode {
 }
 
 /// Saves a backup of a running cluster to a file, which only the user can read. The file appears when it is complete and
-/// on disk.
+/// on disk. Only then does the cluster count it as the latest backup.
 ///
 /// # Errors
 /// `PermissionDenied` without an administrator's access; errors of the cluster and of the disk.
 pub async fn save(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
-    // After the transfer, the cluster would count it as the latest backup.
     if path.is_dir() {
         return Err(Error::new(
             ErrorKind::IsDirectory,
@@ -77,10 +77,10 @@ pub async fn save(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup
 }
 
 async fn save_once(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
-    let transfer = rand::random();
+    let mut file = NewFile::create(path)?;
+    let transfer = confirming_transfer(rand::random());
     let mut part = read_first_part(cluster, transfer).await?;
     let (backup, total_bytes) = (part.backup, part.total_bytes);
-    let mut file = NewFile::create(path)?;
     file.write(&header_bytes(&BackupHeader { backup, authority: part.authority.take() })?)?;
     let mut offset = 0;
     loop {
@@ -88,6 +88,8 @@ async fn save_once(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBacku
         offset += part.bytes.len() as u64;
         if offset >= total_bytes {
             file.publish()?;
+            let unconfirmed = format!("{} is written, but the cluster has not recorded it", path.display());
+            read_part(cluster, transfer, total_bytes).await.map_err(|error| error.context(unconfirmed))?;
             return Ok(backup);
         }
         part = read_part(cluster, transfer, offset).await?;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
 use torchfs_protocol::meta::{
     DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_QUOTAS, InternalOp, MetaOp, NodeRecord, NodeState, Timestamp,
 };
@@ -347,7 +348,11 @@ impl LeaderTasks {
             None => *self.client_expiry.insert(self.choose_client_expiry().await?),
         };
         let are_clients_done = self.forget_clients(now.minus(client_expiry)).await?;
-        if self.collect_orphans(before).await? && are_clients_done {
+        let has_forwards = state::has_expired_forwards(&*self.server.state.view()?, now)?;
+        if has_forwards {
+            self.server.proposer.propose_own(ExtendedOp::Maintenance(MaintenanceOp::ExpireForwards).into()).await?;
+        }
+        if self.collect_orphans(before).await? && are_clients_done && !has_forwards {
             if self.knows_open_files() {
                 self.dropped_upto.clear();
             }

@@ -2,9 +2,10 @@
 
 use crate::service::MetadataServer;
 use crate::state;
-use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp};
+use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp, is_confirming_transfer};
 use torchfs_protocol::meta::{
-    BackupPart, ExtendedOp, FORMAT_LEVEL_0_5, FORMAT_LEVEL_VERSIONS, InternalOp, MembersReply, MembersRequest, MetaOp,
+    BackupPart, ExtendedOp, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_VERSIONS, InternalOp, MembersReply,
+    MembersRequest, MetaOp,
 };
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::AuthorityPem;
@@ -95,9 +96,12 @@ impl MetadataServer {
             self.note_backup(BackupStep::Seal).await?;
             self.node_tracker.lock().stripes.skip_reserved();
         }
-        let part = part?;
-        if offset.saturating_add(part.bytes.len() as u64) == part.total_bytes {
-            self.note_backup(BackupStep::Finish).await?;
+        let (part, confirmation) = part?;
+        // Clients before release 0.6 confirm nothing, so their last part must do.
+        let unconfirmed_bytes = if is_confirming_transfer(transfer) { 0 } else { part.bytes.len() as u64 };
+        if let Some(step) = confirmation.filter(|_| offset.saturating_add(unconfirmed_bytes) == part.total_bytes) {
+            self.note_backup(if self.state.format_level() < FORMAT_LEVEL_0_6 { BackupStep::Finish } else { step })
+                .await?;
         }
         Ok(part)
     }

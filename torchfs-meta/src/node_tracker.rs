@@ -215,16 +215,13 @@ impl NodeTracker {
     /// than it has data shards. With two parity shards that node is not needed, if the others take two shards.
     #[must_use]
     pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {
-        let is_compaction = request.avoid.contains(&FOR_COMPACTION);
-        let candidates = if is_compaction { self.with_reserve(nodes) } else { self.candidates(nodes, &[], usize::MAX) };
+        let candidates = self.candidates(nodes, &[], usize::MAX);
         let (data, parity) = (usize::from(request.profile.data), request.profile.parity);
         let with_room = |shards: u64| {
             candidates.iter().filter(|node| node.free_bytes() >= shards * u64::from(request.shard_bytes)).count()
         };
         let fits = with_room(1) >= data + usize::from(parity > 0) || parity >= 2 && with_room(2) >= data;
         let writable = candidates.iter().filter(|node| node.capacity_bytes > 0).count();
-        // Data that moves must not lose redundancy.
-        let fits = if is_compaction { with_room(1) >= writable.min(request.profile.shards()) } else { fits };
         writable >= data + usize::from(parity == 1) && !fits
     }
 

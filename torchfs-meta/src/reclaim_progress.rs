@@ -12,6 +12,8 @@ pub(crate) struct ReclaimProgress {
     pub(crate) refused_at: Option<Timestamp>,
     /// The first and the last write of the latest series that found no space.
     pub(crate) shortage: Option<(Instant, Instant)>,
+    /// When a recode or a compaction was last short of space.
+    pub(crate) last_tight_move: Option<Instant>,
     /// When the leader last compared the free space.
     pub(crate) last_step: Option<Instant>,
     /// When it last dropped inodes.

@@ -37,6 +37,7 @@ impl MetadataServer {
             return Err(Error::new(ErrorKind::InvalidInput, message).into());
         }
         self.require_nothing_lost(node).await?;
+        self.require_backup_without(node).await?;
         self.proposer.propose_internal(InternalOp::SetRemoval { node, has_begun: true }).await?;
         self.drop_shards(node).await?;
         // Other nodes may have failed in the meantime.

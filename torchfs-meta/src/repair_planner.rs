@@ -206,6 +206,16 @@ impl RepairPlanner {
                 homeless += 1;
                 continue;
             };
+            // A good shard of a node that is being drained can wait for space.
+            let is_running = stripe.nodes[usize::from(index)].is_some_and(|from| !targets.topology.is_down(from));
+            if is_running
+                && !bad.contains(&index)
+                && !stripe.is_under_spread()
+                && targets.would_crowd(&stripe, &holders, node)
+            {
+                homeless += 1;
+                continue;
+            }
             holders.push(node);
             self.queues.entry(node).or_default().push_back(ShardMove { stripe: stripe.clone(), index });
         }
@@ -332,6 +342,7 @@ mod tests {
     use crate::topology::Topology;
     use crate::topology::tests::{candidates, records};
     use torchfs_protocol::layout::{Profile, Stripe, StripeShape};
+    use torchfs_protocol::meta::NodeState;
     use torchfs_protocol::placement::LeastLoaded;
 
     fn targets(count: usize) -> RepairTargets {
@@ -406,6 +417,24 @@ mod tests {
         targets.reliable.retain(|candidate| candidate.node != NodeId(2));
         targets.all.clone_from(&targets.reliable);
         assert_eq!(plan(&mut RepairPlanner::default(), damaged(&[1, 3]), targets), [(4, 3)]);
+    }
+
+    #[test]
+    fn a_drain_waits_for_space_instead_of_crowding_a_machine_and_a_repair_does_not() {
+        for (state, is_full, expected) in [
+            (NodeState::Draining, false, vec![(8, 5)]),
+            (NodeState::Draining, true, vec![]),
+            (NodeState::Down, true, vec![(7, 5)]),
+        ] {
+            let mut nodes = records("aabbccac");
+            nodes[5].state = state;
+            let mut free = candidates(&nodes);
+            free.retain(|one| one.node == NodeId(7) || one.node == NodeId(8) && !is_full);
+            let targets = RepairTargets::new(Topology::new(&nodes), free.clone(), free, 0);
+            let mut leaving = survey(&[]);
+            leaving.urgent[0].shards = vec![5];
+            assert_eq!(plan(&mut RepairPlanner::default(), leaving, targets), expected, "{state:?}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! [`RepairTargets`]: chooses the nodes for the shards of one plan, so that stripes are spread and all disks take part.
 
-use crate::topology::{Crowding, Spreading, Topology};
+use crate::topology::{Crowding, Spreading, Tolerance, Topology};
 use std::collections::{BTreeMap, HashMap};
 use torchfs_protocol::NodeId;
 use torchfs_protocol::layout::{Profile, Stripe};
@@ -19,12 +19,12 @@ pub struct RepairTargets {
     /// Varies the choices, so that a shard does not wait for the same slow node in each plan.
     round: u32,
     assigned_bytes: BTreeMap<NodeId, u64>,
-    spreadings: HashMap<Profile, Spreading>,
+    ideals: HashMap<Profile, (Tolerance, Spreading)>,
 }
 
 impl RepairTargets {
     pub(crate) fn new(topology: Topology, reliable: Vec<Candidate>, all: Vec<Candidate>, round: u32) -> Self {
-        RepairTargets { topology, reliable, all, round, assigned_bytes: BTreeMap::new(), spreadings: HashMap::new() }
+        RepairTargets { topology, reliable, all, round, assigned_bytes: BTreeMap::new(), ideals: HashMap::new() }
     }
 
     /// Whether a node has few bad shards, and space for another shard.
@@ -36,8 +36,21 @@ impl RepairTargets {
         self.all.iter().any(|candidate| candidate.node == node)
     }
 
-    fn spreading(&mut self, profile: Profile) -> Spreading {
-        *self.spreadings.entry(profile).or_insert_with(|| self.topology.ideal(profile).1)
+    fn ideal(&mut self, profile: Profile) -> (Tolerance, Spreading) {
+        *self.ideals.entry(profile).or_insert_with(|| self.topology.ideal(profile))
+    }
+
+    /// Whether a shard on `to`, beside those on `holders`, lets a stripe survive fewer machine or rack failures than it
+    /// does now, and than it would with space on all nodes.
+    pub(crate) fn would_crowd(&mut self, stripe: &Stripe, holders: &[NodeId], to: NodeId) -> bool {
+        let (ideal, _) = self.ideal(stripe.shape.profile);
+        let spare = stripe.shape.profile.parity.into();
+        let before = self.topology.tolerance(&stripe.nodes.iter().flatten().copied().collect::<Vec<_>>(), spare);
+        // Shards that have no new node yet count as well spread.
+        let unplaced = (holders.len() + 1..stripe.shape.stored_shards().count()).map(|at| NodeId(u32::MAX - at as u32));
+        let after =
+            self.topology.tolerance(&holders.iter().copied().chain([to]).chain(unplaced).collect::<Vec<_>>(), spare);
+        after.machines < before.machines.min(ideal.machines) || after.racks < before.racks.min(ideal.racks)
     }
 
     /// Chooses a node for a shard that shares the fewest failure domains with the holders of the others. The policy picks
@@ -50,7 +63,7 @@ impl RepairTargets {
         is_excluded: impl Fn(NodeId, Crowding) -> bool,
     ) -> Option<NodeId> {
         let (shard_bytes, key) = (stripe.shape.shard_len(index) as u64, stable_hash(stripe.id.0, NodeId(self.round)));
-        let spreading = self.spreading(stripe.shape.profile);
+        let (_, spreading) = self.ideal(stripe.shape.profile);
         let crowding = self.topology.crowding(holders, spreading);
         let choose = |candidates: &[Candidate]| {
             let free = candidates.iter().filter(|one| one.free_bytes() >= shard_bytes && !holders.contains(&one.node));
@@ -73,7 +86,7 @@ impl RepairTargets {
     /// Moves the shard that shares most failure domains with the others to a node that shares fewer. So each move is a
     /// gain, and the moves of a stripe end.
     pub(crate) fn spread(&mut self, policy: &dyn PlacementPolicy, stripe: &Stripe) -> Option<(NodeId, ShardMove)> {
-        let spreading = self.spreading(stripe.shape.profile);
+        let (_, spreading) = self.ideal(stripe.shape.profile);
         let judge = |(index, node): (usize, &Option<NodeId>)| {
             let others: Vec<NodeId> = stripe.nodes.iter().filter(|other| *other != node).flatten().copied().collect();
             Some((self.topology.crowding(&others, spreading)((*node)?), index, others))

@@ -45,7 +45,9 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
-use torchfs_protocol::meta::maintenance::{ChangeAuthor, FOR_COMPACTION, MaintenanceAnswer, MaintenanceQuery};
+use torchfs_protocol::meta::maintenance::{
+    ChangeAuthor, FOR_COMPACTION, FOR_RECODING, MaintenanceAnswer, MaintenanceQuery,
+};
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_REPAIR,
     Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest,
@@ -67,7 +69,7 @@ use torchfs_protocol::{ClientId, Error, ErrorKind, NodeId, NodeUuid, Result, Sha
 const DELETE_MAX: usize = 512;
 
 /// A shard takes up to this much more on a disk: its header, its block hashes, and the rest of its last block.
-const SHARD_OVERHEAD_BYTES: u32 = 8 << 10;
+pub(crate) const SHARD_OVERHEAD_BYTES: u32 = 8 << 10;
 
 /// Maximum number of stripes that `torchfs status` checks for missing shards.
 const SUSPECTS_MAX: usize = 256;
@@ -214,6 +216,7 @@ impl MetadataServer {
     /// - A storage node may not take the address of another one that runs.
     /// - A client may change only its own locks.
     /// - Before a node is removed, its stripes must be readable without it.
+    /// - Drains: see [`MetadataServer::admit_drain`].
     /// - Changes of access: see [`MetadataServer::prepare_security_change`].
     async fn check_admissible(&self, command: &Command) -> Result<(), MetaFault> {
         let request = &command.op;
@@ -229,6 +232,10 @@ impl MetadataServer {
                 && state::restored_backup(&*self.state.view()?)?.is_none()
             {
                 self.repairs.lock().check_assigned(*shard, *to)?;
+            }
+            if let MetaOp::SetDraining { node, is_draining: true } = op {
+                self.read_barrier().await?;
+                Box::pin(self.admit_drain(*node)).await?;
             }
             if let MetaOp::Security(op) = op {
                 self.prepare_security_change(op).await?;
@@ -573,6 +580,9 @@ impl MetaService for MetadataServer {
         let term = self.read_barrier().await?;
         // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
         let ids = self.stripe_ids(term, request.stripes).await?;
+        if request.avoid.contains(&FOR_COMPACTION) || request.avoid.contains(&FOR_RECODING) {
+            return Ok(Box::pin(self.allocate_for_move(term, &request, ids)).await?);
+        }
         let (records, machines) = self.located_nodes(term)?;
         let policy =
             MachineSafePlacement { policy: &*self.policy, topology: &machines.topology, profile: request.profile };
@@ -587,10 +597,7 @@ impl MetaService for MetadataServer {
         if self.note_refused_write(on_disk).await? {
             return Err(space_is_being_freed().into());
         }
-        if request.avoid.contains(&FOR_COMPACTION) {
-            let message = "no space: too few storage nodes have room to store moved data with full redundancy";
-            return Err(Error::new(ErrorKind::NoSpace, message).into());
-        }
+        self.blame_backup()?;
         Ok(self.node_tracker.lock().for_term(term).allocate(&policy, &records, &request, ids)?)
     }
 
@@ -609,7 +616,8 @@ impl MetaService for MetadataServer {
         if !beat.damaged.is_empty() {
             self.proposer.propose_internal(InternalOp::Damaged(beat.damaged)).await?;
         }
-        let (node, (before, kept_before)) = (beat.node, self.garbage_before(term, beat.node)?);
+        let node = beat.node;
+        let deletable = self.deletable_garbage(term, node)?;
         let reply = move |view: &dyn KvRead| {
             let map = state::map_version(view)?;
             if state::restored_backup(view)?.is_some() {
@@ -617,11 +625,13 @@ impl MetaService for MetadataServer {
                 return Ok(HeartbeatReply { map, delete: Vec::new(), horizon: StripeId(0) });
             }
             let mut delete = state::given_up_shards(view, node, DELETE_MAX)?;
-            let mut garbage = state::garbage_shards(view, node, before, DELETE_MAX)?;
-            if let Some(time) = kept_before.filter(|_| garbage.is_empty()) {
-                garbage = state::garbage_within(view, node, state::kept_before(time), DELETE_MAX)?;
+            for times in deletable {
+                let garbage = state::garbage_within(view, node, times, DELETE_MAX)?;
+                if !garbage.is_empty() {
+                    delete.extend(garbage);
+                    break;
+                }
             }
-            delete.extend(garbage);
             Ok(HeartbeatReply { map, delete, horizon: state::horizon(view)? })
         };
         Ok(self.read(reply).await?)

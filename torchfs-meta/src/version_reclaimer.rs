@@ -4,6 +4,7 @@
 //! garbage. If a write finds no space, the grace period ends too: only files that are reported as open stay.
 
 mod full_nodes;
+mod moves;
 mod sweep;
 
 use crate::reclaim_progress::{SpaceNeed, Sweep};
@@ -96,7 +97,7 @@ impl MetadataServer {
         if refused_at.is_none() {
             // A step reads many versions, and one that found none old enough is not repeated at once.
             let is_due = knows_open_files && !is_within(self.reclaim.lock().last_empty_step, STEP_PAUSE_MAX);
-            let excess = if is_due { self.needed_bytes(term)? } else { 0 };
+            let excess = if is_due && !self.are_moves_tight() { self.needed_bytes(term)? } else { 0 };
             if excess == 0 || !self.has_versions(self.grace_start(), excess).await? {
                 return Ok(None);
             }
@@ -229,23 +230,30 @@ impl MetadataServer {
         Ok(may_drop || is_sweeping || is_within(progress.last_drop, STEP_EFFECT_MAX))
     }
 
-    /// A node deletes the garbage from before the first time: all of it while files find no space. Of the stripes that
-    /// backups keep, it deletes those that were freed before the second one.
-    pub(crate) fn garbage_before(&self, term: u64, node: NodeId) -> Result<(Timestamp, Option<Timestamp>)> {
+    /// The times of the garbage that a node may delete: ordinary garbage, and then what backups have pinned and kept. There
+    /// is no grace period while files or moves find no space.
+    pub(crate) fn deletable_garbage(&self, term: u64, node: NodeId) -> Result<Vec<Range<Timestamp>>> {
         let (need, shortage) = {
             let progress = self.reclaim.lock();
             (progress.nodes.get(&node).copied(), progress.shortage)
         };
         let is_urgent = self.are_writes_refused() || need == Some(SpaceNeed::Now);
-        let before = if is_urgent { self.proposer.cluster_time().plus(BACKUP_HOLD) } else { self.grace_start() };
+        let now = self.proposer.cluster_time();
+        let before = match () {
+            () if is_urgent => now.plus(BACKUP_HOLD),
+            () if self.are_moves_tight() => now,
+            () => self.grace_start(),
+        };
+        let ordinary = Timestamp { seconds: i64::MIN, nanos: 0 }..before;
         let Some(hold) = BackupHold::read(&*self.state.view()?)?.filter(|hold| hold.kept_bytes > 0) else {
-            return Ok((before, None));
+            return Ok(Vec::from([ordinary]));
         };
         // Other garbage has had its time.
         let is_lasting =
             self.are_writes_refused() && shortage.is_some_and(|(first, last)| last >= first + DELETION_TIME);
         let gives_way = is_lasting || need.is_some() || self.is_backup_in_the_way(term, hold.kept_bytes)?;
-        Ok((before, Some(if gives_way { before } else { before.min(hold.needed_from()) })))
+        let kept = state::kept_before(if gives_way { before } else { before.min(hold.needed_from()) });
+        Ok(vec![ordinary, state::pinned_before(before.min(hold.pinned_from(now))), kept])
     }
 
     /// Whether the data that backups keep fills the cluster above the limit. That reads all nodes, so heartbeats share a
@@ -270,6 +278,11 @@ impl MetadataServer {
     /// Whether a write has found no space a moment ago.
     fn are_writes_refused(&self) -> bool {
         is_within(self.reclaim.lock().shortage.map(|(_, last)| last), SHORTAGE_PAUSE)
+    }
+
+    /// Whether a move was short of space a moment ago. Its data is briefly stored twice, which must displace no version.
+    fn are_moves_tight(&self) -> bool {
+        is_within(self.reclaim.lock().last_tight_move, SHORTAGE_PAUSE)
     }
 
     fn grace_start(&self) -> Timestamp {

@@ -14,8 +14,10 @@
 mod compact_test;
 mod ledger;
 mod recode;
+mod recode_batch;
 #[cfg(test)]
 mod recode_test;
+mod recode_walk;
 mod recoder;
 mod source_file;
 
@@ -40,7 +42,7 @@ use torchfs_core::meta::{
 use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result, StripeId};
+use torchfs_core::{Client, Error, ErrorKind, FileKey, IfFound, InodeId, RemotePath, Result, StripeId};
 
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;
@@ -185,6 +187,8 @@ struct Compactor<'a> {
     report: CompactReport,
     /// Whether not even a small stripe has found space.
     is_full: bool,
+    /// Whether a move was refused because it would lose redundancy. Further ones would be, too.
+    is_refused: bool,
 }
 
 impl<'a> Compactor<'a> {
@@ -205,6 +209,7 @@ impl<'a> Compactor<'a> {
             ledger,
             report,
             is_full: false,
+            is_refused: false,
         }
     }
 
@@ -328,7 +333,7 @@ impl<'a> Compactor<'a> {
             }
             return self.ledger.survey(&file);
         }
-        if !file.extents().iter().any(|(extent, source)| self.ledger.can_empty(extent, source)) {
+        if self.is_refused || !file.extents().iter().any(|(extent, source)| self.ledger.can_empty(extent, source)) {
             return;
         }
         let len = file.data_bytes();
@@ -338,8 +343,13 @@ impl<'a> Compactor<'a> {
                 self.move_files(packed).await;
             }
         } else if let Err(error) = self.move_parts(&file, profile).await {
-            self.report.failed.push((path, error));
+            self.note_failed_move(path, error);
         }
+    }
+
+    fn note_failed_move(&mut self, what: String, error: Error) {
+        self.is_refused |= error.kind() == ErrorKind::Conflict;
+        self.report.failed.push((what, error));
     }
 
     /// Moves the wasteful extents of a large file.
@@ -421,7 +431,7 @@ impl<'a> Compactor<'a> {
                 self.report.changed += count - moved.len() as u64;
                 self.report.stored_bytes += if moved.is_empty() { 0 } else { after };
             }
-            Err(error) => self.report.failed.push(("some small files".to_owned(), error)),
+            Err(error) => self.note_failed_move("some small files".to_owned(), error),
         }
     }
 
@@ -453,13 +463,19 @@ impl<'a> Compactor<'a> {
 
     /// Replaces extents by their copy at an offset of a stripe.
     async fn commit(&self, file: &SourceFile, stripe: &Stripe, offset: u32) -> Result<bool> {
-        move_extents(self.client, &file.attr, file.extents_in(stripe.id, offset), stripe).await
+        move_extents(
+            self.client,
+            FileKey { ino: file.attr.ino, version: file.attr.version },
+            file.extents_in(stripe.id, offset),
+            stripe,
+        )
+        .await
     }
 }
 
 /// Lets a file read the same bytes from a stripe. Returns `false` if the file was changed or removed meanwhile.
-async fn move_extents(client: &Client, file: &Attr, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
-    let Attr { ino, version, .. } = *file;
+async fn move_extents(client: &Client, file: FileKey, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
+    let FileKey { ino, version } = file;
     let change = ContentChange { extents, stripes: vec![stripe.clone()], ..ContentChange::nothing() };
     match client.namespace().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
         // A client is not notified of its own changes, and may have the file open.

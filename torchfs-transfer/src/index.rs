@@ -8,7 +8,7 @@ use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::SnapshotInfo;
-use torchfs_core::{Client, Context, Error, RemotePath, Result};
+use torchfs_core::{Client, Context, Error, InodeId, RemotePath, Result};
 
 /// A snapshot with so many files is large.
 const LARGE_FILES: u64 = 10_000;
@@ -51,7 +51,7 @@ pub struct IndexReport {
 /// - `Unsupported` below format level 10
 pub async fn index_snapshot(client: &Client, path: impl AsRef<[u8]>, progress: Arc<Progress>) -> Result<IndexReport> {
     let path = RemotePath::new(path.as_ref());
-    build(client, &path, progress, |_| true).await.map(Option::unwrap_or_default).context(|| &path)
+    build(client, &path, None, progress, |_| true).await.map(Option::unwrap_or_default).context(|| &path)
 }
 
 /// As [`index_snapshot`], if the snapshot has 10,000 files, or 1 GiB in tar archives and text files. Otherwise `None`.
@@ -66,9 +66,9 @@ pub async fn index_large_snapshot(
 ) -> Result<Option<IndexReport>> {
     let path = RemotePath::new(&snapshot.path);
     match snapshot.files {
-        LARGE_FILES.. => build(client, &path, progress, |_| true).await,
+        LARGE_FILES.. => build(client, &path, None, progress, |_| true).await,
         _ if snapshot.bytes < LARGE_ARCHIVE_BYTES => Ok(None),
-        _ => build(client, &path, progress, |archive_bytes| archive_bytes >= LARGE_ARCHIVE_BYTES).await,
+        _ => build(client, &path, None, progress, |archive_bytes| archive_bytes >= LARGE_ARCHIVE_BYTES).await,
     }
 }
 
@@ -82,16 +82,22 @@ pub async fn remove_snapshot_index(client: &Client, path: impl AsRef<[u8]>) -> R
     client.remove_index(&path).await.context(|| &path)
 }
 
+/// Replaces the index of a snapshot whose files have moved. Its readers continue.
+pub(crate) async fn renew_index(client: &Client, path: &RemotePath, outdated: InodeId) -> Result<()> {
+    build(client, path, Some(outdated), Arc::default(), |_| true).await.map(drop)
+}
+
 /// `is_wanted` gets the bytes of all archives and text files.
 fn build<'a>(
     client: &'a Client,
     path: &'a RemotePath,
+    outdated: Option<InodeId>,
     progress: Arc<Progress>,
     is_wanted: fn(u64) -> bool,
 ) -> BoxFuture<'a, Result<Option<IndexReport>>> {
     Box::pin(async move {
         let mut report = IndexReport::default();
-        let Some(mut index) = client.begin_index(path).await? else { return Ok(Some(report)) };
+        let Some(mut index) = client.begin_index_replacing(path, outdated).await? else { return Ok(Some(report)) };
         let count_file = || _ = progress.files_total.fetch_max(progress.files.fetch_add(1, Relaxed) + 1, Relaxed);
         let archives = index.add_tree(&count_file).await?;
         let archive_bytes = archives.iter().map(|(_, _, size)| *size).fold(index.text_bytes(), u64::saturating_add);

@@ -146,7 +146,12 @@ impl ClientWorkload {
     async fn compact(&self) -> Result<()> {
         let report = compact_tree(&self.client, "/", CompactOptions::default(), &Progress::default()).await?;
         tracing::debug!(report.moved, report.changed, "compacted");
-        report.failed.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
+        // A move is refused while faults would leave it less redundancy.
+        report
+            .failed
+            .into_iter()
+            .find(|(_, error)| error.kind() != ErrorKind::Conflict)
+            .map_or(Ok(()), |(_, error)| Err(error))
     }
 
     /// Reads a file that all clients write.

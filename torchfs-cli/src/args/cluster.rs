@@ -267,7 +267,7 @@ A small file that was written by itself takes up to three times its size, and 1.
 They are then also read faster. Files from `torchfs put -r` are stored together already, but their space is only freed \
 when all files that are stored together are deleted, or when this command has moved the remaining ones. Contents and \
 modification times stay, and files can be used meanwhile. Caches stay valid. The space is free after ten \
-minutes. If the metadata was backed up, it is free after the next backup, or when it is needed.
+minutes. If the metadata was backed up, it is free after the next backup.
 
 Large files are compacted too, when parts of them were overwritten or cut off.
 

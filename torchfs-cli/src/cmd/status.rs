@@ -352,7 +352,7 @@ pub fn write_deleted(
     if kept_bytes > 0 {
         writeln!(
             out,
-            "backups keep {} of deleted data, until a later one or until space is short",
+            "backups keep {} of deleted and moved data, until the next `torchfs meta backup`",
             size_text(kept_bytes)
         )?;
     }

@@ -185,8 +185,10 @@ impl GroupReader {
 
     fn start(self: &Arc<Self>, reads: Vec<StripeRead>, intent: ReadIntent) -> Vec<PendingGroupRead> {
         let (mut work, mut receivers) = (RemainingReads::default(), Vec::with_capacity(reads.len()));
-        for (number, read) in reads.into_iter().enumerate() {
-            let (stripe, mut of_read) = (self.stripes.located(&read.stripe), Vec::new());
+        for (number, mut read) in reads.into_iter().enumerate() {
+            self.stripes.locate(&mut read);
+            let stripe = read.stripe.clone();
+            let mut of_read = Vec::new();
             let mut piece = |range: Range<u32>| {
                 let (sender, receiver) = oneshot::channel();
                 of_read.push(receiver);

@@ -5,12 +5,13 @@
 //! # Moved shards
 //! Shards may have moved since the caller got the record of the stripe. Its [present nodes](super::relocated) are asked,
 //! as far as they are known. After a failed shard they are looked up in the background, and after a failed read before
-//! it is repeated.
+//! it is repeated. The bytes of a deleted stripe are read from the stripes that they have [moved](super::forwarded) to.
 //!
 //! # Too many damaged shards
 //! They are still used block by block: each block is restored from the same block of k others.
 
 use super::flow::FlowPosition;
+use super::forwarded::MOVES_MAX;
 use super::range_read::{DELETED, FailedRead, StripeRangeRead};
 use super::{StripeIo, join, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
@@ -45,6 +46,33 @@ impl StripeIo {
         stripe: &'a Arc<Stripe>,
         range: Range<u32>,
     ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+        self.read_following(stripe, range, MOVES_MAX)
+    }
+
+    fn read_following<'a>(
+        &'a self,
+        stripe: &'a Arc<Stripe>,
+        range: Range<u32>,
+        moves_left: usize,
+    ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+        Box::pin(async move {
+            let moved = || self.shared.lookups.forwarded.replacements(stripe.id, &range).filter(|_| moves_left > 0);
+            let reads = match moved() {
+                Some(reads) => reads,
+                None => match self.read_in_place(stripe, range.clone()).await {
+                    Err(error) if error.kind() == ErrorKind::Stale => moved().ok_or(error)?,
+                    pieces => return pieces,
+                },
+            };
+            let mut pieces = Vec::new();
+            for read in reads {
+                pieces.extend(self.read_following(&read.stripe, read.range, moves_left - 1).await?);
+            }
+            Ok(pieces)
+        })
+    }
+
+    fn read_in_place<'a>(&'a self, stripe: &'a Arc<Stripe>, range: Range<u32>) -> BoxFuture<'a, Result<Vec<Bytes>>> {
         Box::pin(async move {
             let stripe = self.shared.relocated.locate(stripe);
             check_range(&stripe, &range)?;
@@ -81,7 +109,7 @@ impl StripeIo {
                 self.shared.relocated.insert(record);
                 Ok(Some(self.shared.relocated.locate(stripe)))
             }
-            Ok(None) if lookups.condition(stripe.id).await == Some(StripeCondition::Deleted) => {
+            Ok(None) if lookups.condition(stripe).await == Some(StripeCondition::Deleted) => {
                 Err(Error::new(DELETED.0, format!("stripe {} {}", stripe.id, DELETED.1)))
             }
             _ => Ok(None),

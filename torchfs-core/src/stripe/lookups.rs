@@ -1,10 +1,14 @@
 //! [`StripeLookups`]: what failed reads ask metadata about their stripes. Reads that fail together share a request.
 
-use crate::error::Result;
+use super::forwarded::ForwardedStripes;
+use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::StripeId;
+use crate::integrity::ShardHash;
 use crate::layout::Stripe;
 use crate::meta::{MetaSession, StripeCondition};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -14,7 +18,9 @@ const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct StripeLookups {
     records: Batcher<StripeId, Option<Stripe>>,
-    conditions: Batcher<StripeId, StripeCondition>,
+    conditions: Batcher<(StripeId, Option<ShardHash>), StripeCondition>,
+    /// What the lookups of conditions have found.
+    pub forwarded: Arc<ForwardedStripes>,
 }
 
 impl StripeLookups {
@@ -24,11 +30,12 @@ impl StripeLookups {
             let meta = of_records.clone();
             async move { one_by_one(meta.stripe_records(stripes)).await }
         });
-        let conditions = Batcher::new(LOOKUP_DEADLINE, move |stripes: Vec<StripeId>| {
-            let meta = of_conditions.clone();
-            async move { one_by_one(meta.stripe_conditions(&stripes)).await }
+        let forwarded = Arc::<ForwardedStripes>::default();
+        let found = forwarded.clone();
+        let conditions = Batcher::new(LOOKUP_DEADLINE, move |stripes| {
+            one_by_one(conditions(of_conditions.clone(), found.clone(), stripes))
         });
-        StripeLookups { records, conditions }
+        StripeLookups { records, conditions, forwarded }
     }
 
     /// `None` if no file uses the stripe.
@@ -37,9 +44,33 @@ impl StripeLookups {
     }
 
     /// `None` if metadata does not answer.
-    pub async fn condition(&self, stripe: StripeId) -> Option<StripeCondition> {
-        self.conditions.ask(stripe).await.ok()
+    pub async fn condition(&self, stripe: &Stripe) -> Option<StripeCondition> {
+        self.conditions.ask((stripe.id, stripe.hash(0))).await.ok()
     }
+}
+
+/// Asks for the stripes that are not known to have moved, and remembers those that have.
+async fn conditions(
+    meta: MetaSession,
+    forwarded: Arc<ForwardedStripes>,
+    stripes: Vec<(StripeId, Option<ShardHash>)>,
+) -> Result<Vec<StripeCondition>> {
+    let mut unknown: Vec<_> = stripes.iter().copied().filter(|(id, _)| !forwarded.contains(*id)).collect();
+    unknown.sort_by_key(|(id, _)| *id);
+    unknown.dedup_by_key(|(id, _)| *id);
+
+    let mut found = BTreeMap::new();
+    while !unknown.is_empty() {
+        let fates = meta.stripe_fates(unknown.clone()).await?;
+        if !(1..=unknown.len()).contains(&fates.len()) {
+            return Err(Error::new(ErrorKind::Protocol, "metadata has answered for other stripes"));
+        }
+        for ((id, _), fate) in unknown.drain(..fates.len()).zip(fates) {
+            found.insert(id, fate.condition);
+            forwarded.insert(id, fate);
+        }
+    }
+    Ok(stripes.iter().map(|(id, _)| found.get(id).copied().unwrap_or(StripeCondition::Deleted)).collect())
 }
 
 /// The answers of a request. If it has none, all its callers fail.

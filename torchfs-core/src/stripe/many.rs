@@ -233,7 +233,7 @@ struct BatchRead<'a> {
 
 impl<'a> BatchRead<'a> {
     fn start(io: &'a StripeIo, mut reads: Vec<StripeRead>, hashes: &[Option<FileHash>]) -> Self {
-        reads.iter_mut().for_each(|read| read.stripe = io.shared.relocated.locate(&read.stripe));
+        reads.iter_mut().for_each(|read| io.locate(read));
         let (in_flight, mut missing) = (FuturesUnordered::new(), vec![0; reads.len()]);
         let (spans, others) = find_spans(&reads);
         for (span, readers) in spans {

@@ -12,6 +12,7 @@
 //! - `spread` decides which nodes may hold which shards.
 //! - `flow` queues all requests. `window` decides how much a node gets at a time, `latency` when it is late.
 //! - `report` tells metadata about damage, and finds shards that have moved. `relocated` remembers their nodes.
+//! - `forwarded` remembers where the content of deleted stripes has moved.
 //!
 //! Every byte that this module returns was checked against the hash in metadata or, without one, the writer's checksum, or
 //! restored from such bytes.
@@ -22,6 +23,7 @@ mod encode;
 mod fetch;
 mod file_hashes;
 mod flow;
+mod forwarded;
 mod latency;
 mod lookups;
 mod many;
@@ -62,6 +64,7 @@ pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_strip
 use crate::blocking::spawn_blocking;
 use crate::erasure::ChosenCodes;
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe};
 use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::MetaSession;
@@ -97,8 +100,8 @@ pub struct StripeIo {
     shared: Arc<StripeIoState>,
     /// See [`StripeIo::with_new_owner`].
     owner: Option<Arc<StripeOwner>>,
-    /// See [`StripeIo::for_compaction`].
-    uses_reserve: bool,
+    /// Marks the allocations of [`StripeIo::for_compaction`] and [`StripeIo::for_recoding`].
+    move_marker: Option<NodeId>,
 }
 
 #[derive(Debug)]
@@ -178,7 +181,7 @@ impl StripeIo {
             spares_won,
             used_bytes,
         };
-        StripeIo { shared: Arc::new(shared), owner: None, uses_reserve: false }
+        StripeIo { shared: Arc::new(shared), owner: None, move_marker: None }
     }
 
     /// A reader of the same nodes for records that other clients have sent, and that may be invented. It reports no damage
@@ -205,7 +208,7 @@ impl StripeIo {
             spares_won: InstanceCounter::new(&CLIENT_SPARES_WON),
             used_bytes: InstanceCounter::new(&CLIENT_USED_BYTES),
         };
-        StripeIo { shared: Arc::new(shared), owner: None, uses_reserve: false }
+        StripeIo { shared: Arc::new(shared), owner: None, move_marker: None }
     }
 
     /// The number of storage nodes that reads have asked so far.
@@ -213,9 +216,10 @@ impl StripeIo {
         self.shared.reads.known_nodes()
     }
 
-    /// The stripe with its present nodes, as far as they are known.
-    pub(crate) fn located(&self, stripe: &Arc<Stripe>) -> Arc<Stripe> {
-        self.shared.relocated.locate(stripe)
+    /// Gives a read its present stripe and nodes, as far as they are known.
+    pub(crate) fn locate(&self, read: &mut StripeRead) {
+        self.shared.lookups.forwarded.redirect(read);
+        read.stripe = self.shared.relocated.locate(&read.stripe);
     }
 
     /// Whether the present credentials have a scope.

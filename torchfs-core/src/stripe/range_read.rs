@@ -19,7 +19,6 @@ use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::StripeId;
 use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
 use crate::meta::StripeCondition;
 use bytes::Bytes;
@@ -452,7 +451,7 @@ impl<'a> StripeRangeRead<'a> {
     async fn give_up(self) -> FailedRead {
         let is_lost = self.is_lost();
         let (kind, meaning) = match (self.is_shard_missing(), is_lost) {
-            (true, _) => tell_loss_from_deletion(self.shared, self.stripe.id, is_lost).await,
+            (true, _) => tell_loss_from_deletion(self.shared, self.stripe, is_lost).await,
             (false, true) => LOST,
             (false, false) => UNAVAILABLE,
         };
@@ -501,7 +500,7 @@ impl<'a> StripeRangeRead<'a> {
 }
 
 /// Asks metadata whether a stripe with missing shards was deleted.
-async fn tell_loss_from_deletion(shared: &StripeIoState, stripe: StripeId, is_lost: bool) -> (ErrorKind, &'static str) {
+async fn tell_loss_from_deletion(shared: &StripeIoState, stripe: &Stripe, is_lost: bool) -> (ErrorKind, &'static str) {
     match shared.lookups.condition(stripe).await {
         Some(StripeCondition::Deleted) => DELETED,
         Some(_) if is_lost => LOST,

@@ -13,7 +13,7 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::meta::maintenance::FOR_COMPACTION;
+use crate::meta::maintenance::{FOR_COMPACTION, FOR_RECODING};
 use crate::meta::{Allocate, NodeState};
 use crate::settings::HEARTBEAT_INTERVAL;
 use bytes::Bytes;
@@ -97,7 +97,14 @@ impl StripeIo {
     #[doc(hidden)]
     #[must_use]
     pub fn for_compaction(&self) -> StripeIo {
-        StripeIo { uses_reserve: true, ..self.clone() }
+        StripeIo { move_marker: Some(FOR_COMPACTION), ..self.clone() }
+    }
+
+    /// Returns a writer that gets no space unless all shards fit, and ample space is left for others.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_recoding(&self) -> StripeIo {
+        StripeIo { move_marker: Some(FOR_RECODING), ..self.clone() }
     }
 
     /// Writes one stripe and returns its record. A file contains the stripe only after a commit names it. `data` is
@@ -232,14 +239,14 @@ impl StripeIo {
     }
 
     async fn allocate(&self, shape: StripeShape, avoid: &[NodeId]) -> Result<UnusedStripe> {
-        if avoid.is_empty() && !self.uses_reserve {
+        if avoid.is_empty() && self.move_marker.is_none() {
             return self.shared.writes.allocations.place(&self.shared.releases, shape).await;
         }
         // Earlier allocations may be on these nodes.
         self.shared.writes.allocations.forget();
         let mut request =
             Allocate { profile: shape.profile, stripes: 1, shard_bytes: shape.shard_bytes, avoid: avoid.to_vec() };
-        request.avoid.extend(self.uses_reserve.then_some(FOR_COMPACTION));
+        request.avoid.extend(self.move_marker);
         let mut answer = self.shared.releases.allocate(request.clone()).await;
         if answer.is_err() && !avoid.is_empty() {
             request.avoid.drain(..avoid.len());

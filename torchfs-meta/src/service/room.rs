@@ -25,8 +25,11 @@ impl MetadataServer {
         let lacks = |request: &Allocate| self.node_tracker.lock().for_term(term).is_full(&nodes, request);
         let needed = request(stored, shape.shard_bytes + SHARD_OVERHEAD_BYTES);
         if lacks(&needed) {
-            let full = || Error::new(ErrorKind::NoSpace, "the storage nodes are full");
-            return self.note_refused_write(needed).await?.then_some(StorageRoom::BeingFreed).ok_or_else(full);
+            if self.note_refused_write(needed).await? {
+                return Ok(StorageRoom::BeingFreed);
+            }
+            self.blame_backup()?;
+            return Err(Error::new(ErrorKind::NoSpace, "the storage nodes are full"));
         }
         let is_short = lacks(&request(profile, SPARE_SHARDS * SHARD_BYTES_MAX as u32));
         Ok(if is_short { StorageRoom::Short } else { StorageRoom::Ample })

@@ -2,6 +2,9 @@
 //!
 //! Such a stripe becomes garbage as of a time that lies [`DROPPED_AGE`] ahead. So it waits behind all other garbage of its
 //! nodes, until a later backup is complete or the space is needed.
+//!
+//! From level 12 on, a stripe is *pinned* if files have moved out of it since the backup. The backup needs it for files that
+//! still exist, so only a later backup releases it. Its time lies twice as far ahead.
 
 use super::inode::counters;
 use super::record::StripeRecord;
@@ -10,15 +13,18 @@ use super::{EntryTimes, keys};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::meta::maintenance::{BackupStep, LatestBackup};
-use torchfs_protocol::meta::{DROPPED_AGE, Timestamp};
-use torchfs_protocol::{Result, StripeId};
+use torchfs_protocol::meta::{BACKUP_HOLD, DROPPED_AGE, FORMAT_LEVEL_0_6, Redundancy, StripeCondition, Timestamp};
+use torchfs_protocol::{InodeId, NodeId, Result, StripeId};
+
+/// The garbage shards that one scan reads.
+const PAGE: usize = 1024;
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct BackupHold {
     /// Stripes with lower ids are kept.
     below: u64,
     /// The cluster time and the wall time at which the last attempt began, and the last complete backup.
-    begun: (Timestamp, Timestamp),
+    pub begun: (Timestamp, Timestamp),
     latest: Option<(Timestamp, Timestamp)>,
     pub kept_bytes: u64,
     /// The latest cluster time at which a stripe was freed that is deleted by now.
@@ -42,6 +48,12 @@ impl BackupHold {
     pub(crate) fn needed_from(&self) -> Timestamp {
         self.latest.unwrap_or(self.begun).0
     }
+
+    /// The same for pinned stripes. A first attempt that was never confirmed pins nothing in the end.
+    pub(crate) fn pinned_from(&self, now: Timestamp) -> Timestamp {
+        let is_given_up = self.latest.is_none() && now.since(self.needed_from()) > BACKUP_HOLD;
+        if is_given_up { now } else { self.needed_from() }
+    }
 }
 
 /// The times of the kept garbage that was freed before a time.
@@ -49,12 +61,62 @@ pub(crate) fn kept_before(time: Timestamp) -> std::ops::Range<Timestamp> {
     Timestamp::default().plus(DROPPED_AGE)..time.plus(DROPPED_AGE)
 }
 
+/// The same for pinned garbage.
+pub(crate) fn pinned_before(time: Timestamp) -> std::ops::Range<Timestamp> {
+    Timestamp::default().plus(2 * DROPPED_AGE)..time.plus(2 * DROPPED_AGE)
+}
+
+/// Whether a node has a shard of a pinned stripe that cannot be read from the nodes that `stays` names.
+pub(crate) fn does_backup_need(
+    view: &dyn KvRead,
+    node: NodeId,
+    now: Timestamp,
+    stays: impl Fn(NodeId) -> bool,
+) -> Result<bool> {
+    let Some(hold) = BackupHold::read(view)? else { return Ok(false) };
+    let tx = Tx::new(view);
+    let first = keys::garbage_before(node, pinned_before(hold.pinned_from(now)).end);
+    for entry in tx.entries(&first, &keys::end_of(&keys::garbage_of(node)), PAGE) {
+        let (key, _) = entry?;
+        // The last byte is the index of the shard.
+        let id = StripeId(keys::last_number(&key[..key.len() - 1]).unwrap_or_default());
+        let Some(record) = tx.get::<StripeRecord>(&keys::stripe(id))? else { continue };
+        if Redundancy::of(&record.stripe, |index| record.bad & 1 << index == 0, &stays).condition
+            > StripeCondition::Degraded
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Stripes with lower ids may be in a backup.
+pub(super) fn boundary(tx: &Tx<'_>) -> TxResult<StripeId> {
+    Ok(StripeId(tx.get::<BackupHold>(&keys::backup_hold())?.map_or(0, |hold| hold.below)))
+}
+
+/// Whether an inode is old enough to be in a backup.
+pub(super) fn may_have(tx: &Tx<'_>, ino: InodeId) -> TxResult<bool> {
+    Ok(tx.get::<u64>(&keys::backup_inodes())?.is_none_or(|below| ino.0 < below))
+}
+
 pub(super) fn step(tx: &mut Tx<'_>, times: EntryTimes, step: BackupStep) -> TxResult<()> {
     let mut hold: BackupHold = tx.get(&keys::backup_hold())?.unwrap_or_default();
     match step {
-        BackupStep::Begin => (hold.below, hold.begun) = (u64::MAX, (times.cluster, times.wall)),
-        BackupStep::Seal => hold.below = counters(tx)?.next_stripe.0,
+        BackupStep::Begin => {
+            hold.below = u64::MAX;
+            hold.begun = (times.cluster, times.wall);
+            tx.delete_if_present(keys::backup_inodes())?;
+        }
+        BackupStep::Seal => {
+            let counters = counters(tx)?;
+            hold.below = counters.next_stripe.0;
+            if tx.format_level()? >= FORMAT_LEVEL_0_6 {
+                tx.put(keys::backup_inodes(), &counters.next_inode)?;
+            }
+        }
         BackupStep::Finish => hold.latest = Some(hold.begun),
+        BackupStep::Confirm(cluster, wall) => hold.latest = hold.latest.max(Some((cluster, wall))),
     }
     tx.put(keys::backup_hold(), &hold)
 }
@@ -65,13 +127,19 @@ pub(super) fn restore(tx: &mut Tx<'_>) -> TxResult<()> {
     tx.put(keys::backup_hold(), &BackupHold { below: counters(tx)?.next_stripe.0, latest: Some(hold.begun), ..hold })
 }
 
-/// Returns the time of a stripe that becomes garbage now, if a backup keeps it.
-pub(super) fn keep(tx: &mut Tx<'_>, id: StripeId, bytes: u64) -> TxResult<Option<Timestamp>> {
+/// Returns the time of a stripe that becomes garbage now, if a backup keeps it. A file has last moved out of it at `moved_at`.
+pub(super) fn keep(
+    tx: &mut Tx<'_>,
+    id: StripeId,
+    bytes: u64,
+    moved_at: Option<Timestamp>,
+) -> TxResult<Option<Timestamp>> {
     let Some(hold) = tx.get::<BackupHold>(&keys::backup_hold())?.filter(|hold| id.0 < hold.below) else {
         return Ok(None);
     };
     tx.put(keys::backup_hold(), &BackupHold { kept_bytes: hold.kept_bytes + bytes, ..hold })?;
-    Ok(Some(kept_before(tx.now).end))
+    let is_pinned = moved_at >= Some(hold.needed_from());
+    Ok(Some(if is_pinned { pinned_before(tx.now).end } else { kept_before(tx.now).end }))
 }
 
 /// Notes that garbage has lost a shard of this size.
@@ -81,7 +149,8 @@ pub(super) fn note_deleted(tx: &mut Tx<'_>, record: &StripeRecord, bytes: u64) -
     let (stripe, shape) = (&record.stripe, record.stripe.shape);
     hold.kept_bytes = hold.kept_bytes.saturating_sub(bytes);
     if stripe.nodes.iter().flatten().count() + usize::from(shape.profile.parity) < shape.stored_shards().count() {
-        hold.deleted_upto = hold.deleted_upto.max(Some(since.minus(DROPPED_AGE)));
+        let lead = if since >= pinned_before(since).start { 2 * DROPPED_AGE } else { DROPPED_AGE };
+        hold.deleted_upto = hold.deleted_upto.max(Some(since.minus(lead)));
     }
     tx.put(keys::backup_hold(), &hold)
 }

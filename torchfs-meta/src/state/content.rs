@@ -2,6 +2,7 @@
 
 use super::EntryTimes;
 use super::extent::{self, ExtentRewrite, LiveChange};
+use super::extent_move::ExtentMove;
 use super::inode::{self, edit_counters};
 use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
@@ -10,7 +11,7 @@ use super::version::{self, EndedVersion};
 use super::{charges, directory_setting, failed_save, frozen, lock, members, origin, quota, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::{Attr, ContentChange, OriginObjectId, SetTime, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{Attr, ContentChange, DROPPED_AGE, OriginObjectId, SetTime, Timestamp, VersionEnd};
 use torchfs_protocol::settings::FILE_BYTES_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result, Version};
 
@@ -80,13 +81,16 @@ pub(super) fn move_extents(
         return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
     }
     let before = (inode.size, inode.allocated);
-    // A backup may still refer to the old stripes.
-    let times = EntryTimes { cluster: members::backup_hold_end(tx, times.cluster)?, ..times };
+    let moved = ExtentMove::begin(tx, ino, content)?;
+    // A backup may still refer to the old stripes. Otherwise a recode frees them at once, which bounds its space.
+    let held_until = members::backup_hold_end(tx, times.cluster)?;
+    let skips_grace = moved.is_recode() && held_until == times.cluster;
+    let times = EntryTimes { cluster: if skips_grace { held_until.minus(DROPPED_AGE) } else { held_until }, ..times };
     charges::reweigh(tx, ino, &mut inode, |tx, inode| change(tx, times, ino, inode, content))?;
     if content.keep_bytes.is_some() || !content.holes.is_empty() || (inode.size, inode.allocated) != before {
         return fail(ErrorKind::InvalidInput, format!("a move must not change the size or the holes of inode {ino}"));
     }
-    Ok(())
+    moved.check_safety(tx)
 }
 
 /// Whether a commit stores the same content elsewhere. Compaction by earlier releases truncates the file for it.

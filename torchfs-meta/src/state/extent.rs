@@ -50,6 +50,12 @@ pub(super) fn write_first(tx: &mut Tx<'_>, ino: InodeId, change: &ContentChange)
     rewrite_with(tx, ino, change, |_, _, _| Ok(Vec::new()))
 }
 
+/// The extents that a change replaces and some of their neighbours, in file order.
+pub(super) fn around(tx: &Tx<'_>, ino: InodeId, change: &ContentChange) -> TxResult<Vec<Extent>> {
+    let runs = read_runs(tx, ino, &removed_ranges(change), load)?;
+    Ok(runs.into_iter().flat_map(|run| run.chunks).flat_map(|(_, chunk)| chunk).collect())
+}
+
 /// A function like [`load`].
 type ChunkLoader = fn(&Tx<'_>, InodeId, Range<u64>) -> TxResult<Vec<(Vec<u8>, Vec<Extent>)>>;
 

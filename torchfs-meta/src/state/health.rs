@@ -198,7 +198,7 @@ fn stripes_of_node(
     Ok(ids.map(|id| stripe::get_named(&tx, StripeId(id))).collect::<TxResult<Vec<_>>>()?)
 }
 
-fn condition(tx: &Tx<'_>, id: StripeId, down: &BTreeSet<NodeId>) -> TxResult<StripeCondition> {
+pub(super) fn condition(tx: &Tx<'_>, id: StripeId, down: &BTreeSet<NodeId>) -> TxResult<StripeCondition> {
     Ok(match stripe::find(tx, id)? {
         Some(record) if record.garbage_since.is_some() => StripeCondition::Deleted,
         Some(record) => redundancy(&record, down).condition,
@@ -211,7 +211,7 @@ fn redundancy(record: &StripeRecord, down: &BTreeSet<NodeId>) -> Redundancy {
     Redundancy::of(&record.stripe, |index| record.bad & 1 << index == 0, |node| !down.contains(&node))
 }
 
-fn down_nodes(tx: &Tx<'_>) -> TxResult<BTreeSet<NodeId>> {
+pub(super) fn down_nodes(tx: &Tx<'_>) -> TxResult<BTreeSet<NodeId>> {
     let nodes = node_records(tx)?;
     Ok(nodes.iter().filter(|node| node.state == NodeState::Down).map(|node| node.id).collect())
 }

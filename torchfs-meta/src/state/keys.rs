@@ -129,6 +129,10 @@ pub(super) fn backup_hold() -> Key {
     Key::of(&[&[META, 22]])
 }
 
+pub(super) fn backup_inodes() -> Key {
+    Key::of(&[&[META, 23]])
+}
+
 pub(super) fn count_progress() -> Key {
     Key::of(&[&[META, 15]])
 }
@@ -176,6 +180,9 @@ pub(super) enum TreeTable {
     VersionAuthors,
     FileHashes,
     UncommittedFileHashes,
+    MovedStripes,
+    Forwards,
+    ForwardExpiries,
 }
 
 impl TreeTable {
@@ -206,6 +213,14 @@ pub(super) fn frozen_names_in(ino: InodeId, directory: InodeId) -> Key {
 
 pub(super) fn failed_save_below(directory: InodeId, file: InodeId) -> Key {
     Key::of(&[&TreeTable::FailedSavesBelow.key(directory.0), &file.0.to_be_bytes()])
+}
+
+pub(super) fn forward(source: StripeId, offset: u32) -> Key {
+    Key::of(&[&TreeTable::Forwards.key(source.0), &offset.to_be_bytes()])
+}
+
+pub(super) fn forward_expiry(emptied: Timestamp, source: StripeId) -> Key {
+    Key::of(&[&TreeTable::ForwardExpiries.start(), &time_bytes(emptied), &source.0.to_be_bytes()])
 }
 
 pub(super) fn build_copy(snapshot: u64, source: InodeId) -> Key {

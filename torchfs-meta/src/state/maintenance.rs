@@ -4,16 +4,18 @@ use super::keys::{self, TreeTable};
 use super::record::InodeBody;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
-use super::{EntryTimes, ancestry, backup_hold, charges, frozen, health, inode, scope, stripe};
+use super::{EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, scope, stripe};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::maintenance::{
     ChangeAuthor, HOLD_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, REPAIR_BYTES_PER_SECOND_MIN,
 };
-use torchfs_protocol::meta::{NodeRecord, Timestamp};
+use torchfs_protocol::meta::moves::StripeFate;
+use torchfs_protocol::meta::{NodeRecord, StripeCondition, Timestamp};
 use torchfs_protocol::settings::SHARDS_MAX;
 use torchfs_protocol::{ErrorKind, InodeId, NodeId, Result, StripeId};
 
@@ -59,6 +61,7 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MaintenanceOp) -> TxR
         MaintenanceOp::SetRepairRate(rate) => settings.bytes_per_second = rate,
         MaintenanceOp::NoteCopy { of, offset, profile, copy } => return note_copy(tx, of, (offset, profile, copy)),
         MaintenanceOp::Backup(step) => return backup_hold::step(tx, times, step),
+        MaintenanceOp::ExpireForwards => return forwarding::expire(tx),
     }
     tx.put(keys::repair_settings(), &settings)
 }
@@ -67,7 +70,7 @@ fn in_use(tx: &Tx<'_>, id: StripeId) -> TxResult<Option<Stripe>> {
     Ok(stripe::find(tx, id)?.filter(|record| record.garbage_since.is_none()).map(|record| record.stripe))
 }
 
-fn copies(tx: &Tx<'_>, of: StripeId) -> TxResult<Vec<(u32, Profile, StripeId)>> {
+pub(super) fn copies(tx: &Tx<'_>, of: StripeId) -> TxResult<Vec<(u32, Profile, StripeId)>> {
     Ok(tx.get(&TreeTable::StripeCopies.key(of.0))?.unwrap_or_default())
 }
 
@@ -77,6 +80,40 @@ fn note_copy(tx: &mut Tx<'_>, of: StripeId, copy: (u32, Profile, StripeId)) -> T
     }
     let others = copies(tx, of)?.into_iter().filter(|other| (other.0, other.1) != (copy.0, copy.1));
     tx.put(TreeTable::StripeCopies.key(of.0), &[copy].into_iter().chain(others).take(COPIES_MAX).collect::<Vec<_>>())
+}
+
+/// The copies that the users of a stripe may move to, with their offsets.
+fn safe_copies(tx: &Tx<'_>, of: StripeId) -> TxResult<Vec<(u32, Stripe)>> {
+    let mut safe = Vec::new();
+    for (offset, _, id) in copies(tx, of)? {
+        if let Some(copy) = in_use(tx, id)?
+            && stripe::safety(tx, of)?.check_move_to(&stripe::safety(tx, id)?).is_ok()
+        {
+            safe.push((offset, copy));
+        }
+    }
+    Ok(safe)
+}
+
+fn fates(tx: &Tx<'_>, stripes: &[(StripeId, Option<ShardHash>)]) -> TxResult<Vec<StripeFate>> {
+    health::check_count(stripes.len())?;
+    let down = health::down_nodes(tx)?;
+    let mut fates = Vec::new();
+    let mut forwards = 0;
+    let mut targets = 0;
+    for &(id, hash) in stripes {
+        let fate = match health::condition(tx, id, &down)? {
+            StripeCondition::Deleted => forwarding::of_deleted(tx, id, hash)?,
+            condition => StripeFate { condition, forwards: Vec::new(), targets: Vec::new() },
+        };
+        forwards += fate.forwards.len();
+        targets += fate.targets.len();
+        fates.push(fate);
+        if forwards >= forwarding::FORWARDS_MAX || targets >= forwarding::TARGETS_MAX {
+            break;
+        }
+    }
+    Ok(fates)
 }
 
 pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<MaintenanceAnswer> {
@@ -92,10 +129,10 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
         }
         MaintenanceQuery::StripeCopies(stripes) => {
             health::check_count(stripes.len())?;
-            let found = |(offset, _, copy)| in_use(tx, copy).map(|copy| Some(offset).zip(copy)).transpose();
-            let of = |id: &StripeId| copies(tx, *id)?.into_iter().filter_map(found).collect();
-            MaintenanceAnswer::StripeCopies(stripes.iter().map(of).collect::<TxResult<_>>()?)
+            MaintenanceAnswer::StripeCopies(stripes.iter().map(|id| safe_copies(tx, *id)).collect::<TxResult<_>>()?)
         }
+        MaintenanceQuery::StripeFates(stripes) => MaintenanceAnswer::StripeFates(fates(tx, stripes)?),
+        MaintenanceQuery::BackupBoundary => MaintenanceAnswer::BackupBoundary(backup_hold::boundary(tx)?),
         MaintenanceQuery::Authors(versions) => {
             health::check_count(versions.len())?;
             let of = |ino: &InodeId| {
@@ -144,7 +181,7 @@ pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
     let numbers = |table: TreeTable| {
         tx.read_range(&table.start(), &table.end(), usize::MAX, |key, _| Ok(keys::last_number(key).unwrap_or_default()))
     };
-    let mut faults = Vec::new();
+    let mut faults = forwarding::faults(tx)?;
     for id in numbers(TreeTable::StripeCopies)? {
         faults.extend(in_use(tx, StripeId(id))?.is_none().then(|| format!("stripe {id} has copies and is not in use")));
     }

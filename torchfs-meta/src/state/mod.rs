@@ -32,9 +32,13 @@ mod dir;
 mod directory_setting;
 mod entry_owners;
 mod extent;
+mod extent_move;
+#[cfg(test)]
+mod extent_move_test;
 mod failed_save;
 mod file_hashes;
 mod format;
+mod forwarding;
 mod frozen;
 mod fsck;
 mod health;
@@ -104,7 +108,7 @@ mod xattr;
 pub(crate) use allocation::{
     AllocationExpiry, allocatable, expired_allocations, finished_deletions, given_up_shards, saved_in_the_way,
 };
-pub(crate) use backup_hold::{BackupHold, kept_before};
+pub(crate) use backup_hold::{BackupHold, does_backup_need, kept_before, pinned_before};
 pub(crate) use balance::NodeBalance;
 pub use balance::{BalancePlan, balance_plan, is_rebalancing};
 pub(crate) use census::{StripeCensus, StripeChange, stripe_changes};
@@ -113,6 +117,7 @@ pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
 pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations, holders_of_appends};
 pub use format::format_level;
+pub(crate) use forwarding::has_expired_forwards;
 pub use fsck::fsck;
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub(crate) use health::{nodes_missed_by_new, root_profile};

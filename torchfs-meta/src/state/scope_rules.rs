@@ -160,6 +160,7 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
         ExtendedOp::Added(AddedOp::CreateOrigin(_) | AddedOp::RecallDelegation { .. })
         | ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))
         | ExtendedOp::Snapshot(SnapshotOp::SetProtection { is_protected: false, .. })
+        | ExtendedOp::Snapshot(SnapshotOp::RenewIndex { .. })
         | ExtendedOp::SetQuota { .. }
         | ExtendedOp::SetSnapshotQuota { .. }
         | ExtendedOp::CountEntries(_)
@@ -227,13 +228,13 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         ExtendedQuery::FormatLevel => Ok(()),
         ExtendedQuery::Maintenance(query) => match query {
             MaintenanceQuery::ContentProfile(ino) => require(tx, *ino, Pass),
-            MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::NodeOrders(_) => {
+            MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::BackupBoundary | MaintenanceQuery::NodeOrders(_) => {
                 refuse(tx, "list shards or their hashes")
             }
             // Its answer is empty.
             MaintenanceQuery::Uncommitted(_) => Ok(()),
             // Its answer leaves out the files of other scopes.
-            MaintenanceQuery::FileProfiles(_) => Ok(()),
+            MaintenanceQuery::FileProfiles(_) | MaintenanceQuery::StripeFates(_) => Ok(()),
             // Their answers leave out other tokens.
             MaintenanceQuery::Authors(_) | MaintenanceQuery::Peers | MaintenanceQuery::Report(_) => Ok(()),
             // Numbers about the whole cluster.

@@ -4,7 +4,10 @@ use super::state_test::{Machine, create, file, name, one_stripe, time};
 use super::*;
 use crate::kv::{Durability, Kv};
 use std::time::Duration;
+use torchfs_protocol::StripeId;
 use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
 use torchfs_protocol::meta::{ContentChange, ExtendedAnswer, ExtendedQuery, IfExists, MetaQuery, NewInode, NewKind};
 use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 
@@ -117,4 +120,36 @@ fn a_drop_passes_over_links_and_files_that_have_a_name_outside() {
     assert_eq!(team.batch([&unlinks[..], &[MetaOp::DropVersions(vec![link, ino])]].concat()), [Ok(()); 3]);
     team.machine.made(MetaOp::Unlink { parent: team.secret, name: name("f") });
     assert_eq!(team.batch(vec![MetaOp::DropVersions(vec![ino])]), [Err(ErrorKind::PermissionDenied)]);
+}
+
+#[test]
+fn a_token_follows_only_copies_of_stripes_that_it_could_read_and_redirects_nobody() {
+    let mut team = Team::new();
+    let hash = ShardHash::of(b"shard");
+    let hashed = |id| {
+        let mut change = one_stripe(id, 0, 100);
+        let shape = change.stripes[0].shape;
+        shape.stored_shards().for_each(|index| change.stripes[0].set_hash(index, hash));
+        change
+    };
+    let [recoded, compacted, own] = [1, 2, 3].map(|id| team.machine.stored(team.team, &id.to_string(), hashed(id)));
+    team.machine.maintain(MaintenanceOp::NoteCopy {
+        of: StripeId(1),
+        offset: 0,
+        profile: Profile::DEFAULT,
+        copy: StripeId(11),
+    });
+    team.machine.move_to(&recoded, hashed(11)).expect("moves");
+    team.machine.move_to(&compacted, hashed(12)).expect("moves");
+    assert_eq!(
+        team.batch(vec![MetaOp::MoveExtents { ino: own.ino, version: own.version, change: hashed(13) }]),
+        [Ok(())]
+    );
+
+    let followed = |token, hash| [1, 2, 3].map(|id| team.machine.fate(token, id, hash).targets.len());
+    assert_eq!(followed(None, None), [1, 1, 0]);
+    assert_eq!(followed(Some(team.token), Some(hash)), [1, 0, 0]);
+    for wrong in [None, Some(ShardHash::of(b"other"))] {
+        assert_eq!(followed(Some(team.token), wrong), [0, 0, 0]);
+    }
 }

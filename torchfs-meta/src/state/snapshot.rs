@@ -82,6 +82,9 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResu
             tx.put(TreeTable::Snapshots.key(number), &record)?;
         }
         SnapshotOp::Build { number, attempt, step } => build(tx, times, *number, *attempt, step)?,
+        SnapshotOp::RenewIndex { root, outdated, content } => {
+            index::renew(tx, times, of_root(tx, *root)?.0, *outdated, content)?
+        }
         SnapshotOp::AddIndex { root, content } => index::add(tx, times, of_root(tx, *root)?.0, content)?,
         SnapshotOp::RemoveIndex { root } => index::remove(tx, times, of_root(tx, *root)?.0, tx.scoped_token())?,
         SnapshotOp::Clean => clean::step(tx, times)?,

@@ -8,11 +8,12 @@ use super::inode::{counters, edit_counters};
 use super::keys::TreeTable;
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{allocation, backup_hold, frozen, keys, origin, parity, unhashed};
+use super::{allocation, backup_hold, forwarding, frozen, keys, origin, parity, unhashed};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
+use torchfs_protocol::meta::moves::StripeSafety;
 use torchfs_protocol::meta::{
-    ContentChange, FORMAT_LEVEL_REPAIR, NodeRecord, OriginObjectId, Redundancy, StripeCondition, Timestamp,
+    ContentChange, FORMAT_LEVEL_REPAIR, NodeRecord, NodeState, OriginObjectId, Redundancy, StripeCondition, Timestamp,
 };
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
@@ -26,6 +27,18 @@ pub(super) fn get_named(tx: &Tx<'_>, id: StripeId) -> TxResult<StripeRecord> {
         Some(record) => Ok(record),
         None => broken(format!("stripe {id} is named and not there")),
     }
+}
+
+/// What a stripe survives. It must exist.
+pub(super) fn safety(tx: &Tx<'_>, id: StripeId) -> TxResult<StripeSafety> {
+    let record = get_named(tx, id)?;
+    let mut up = Vec::new();
+    for node in distinct_nodes(&record.stripe) {
+        if tx.get::<NodeRecord>(&keys::node(node))?.is_some_and(|found| found.state != NodeState::Down) {
+            up.push(node);
+        }
+    }
+    Ok(StripeSafety::of(&record.stripe, |index| record.bad & 1 << index == 0, |node| up.contains(&node)))
 }
 
 /// Checks everything that depends only on the stripe itself: its shape, one node per shard, no node for empty shards,
@@ -248,7 +261,8 @@ fn edit_garbage_bytes(tx: &mut Tx<'_>, edit: impl FnOnce(u64) -> u64) -> TxResul
 
 fn become_garbage(tx: &mut Tx<'_>, time: Timestamp, record: &mut StripeRecord) -> TxResult<()> {
     let stripe = &record.stripe;
-    let time = backup_hold::keep(tx, stripe.id, record.stored_bytes())?.unwrap_or(time);
+    let moved_at = forwarding::note_emptied(tx, stripe.id)?;
+    let time = backup_hold::keep(tx, stripe.id, record.stored_bytes(), moved_at)?.unwrap_or(time);
     tx.delete_if_present(TreeTable::StripeCopies.key(stripe.id.0))?;
     record.garbage_since = Some(time);
     for node in distinct_nodes(stripe) {

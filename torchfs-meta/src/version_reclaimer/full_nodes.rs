@@ -63,7 +63,8 @@ impl MetadataServer {
             in_use.saturating_sub(limit_bytes(node))
         };
         let excess: u64 = with_reserve.iter().filter(|node| tight.contains(&node.node)).map(excess).sum();
-        let is_due = !full.is_empty() || excess > 0 && !is_resting && self.excess_bytes(term)? == 0;
+        let is_due =
+            !full.is_empty() || excess > 0 && !is_resting && !self.are_moves_tight() && self.excess_bytes(term)? == 0;
         if !is_due || self.are_writes_refused() || self.is_deletion_suspended()? {
             return Ok(());
         }

@@ -1,9 +1,11 @@
-//! The operations and queries with which a cluster is looked after. All need format level 11.
+//! The operations and queries with which a cluster is looked after. All need format level 11 or later.
 //!
 //! The encodings depend on the order of the variants, so append new ones.
 
+use super::moves::StripeFate;
 use super::types::Timestamp;
 use crate::ids::{InodeId, NodeId, NodeUuid, ShardId, StripeId};
+use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::security::{AuthorityFingerprint, TlsCredentials, TokenId};
 use serde::{Deserialize, Serialize};
@@ -11,6 +13,23 @@ use std::time::Duration;
 
 /// Among the nodes to avoid, it marks the allocation of a compaction, which may use the reserve. No node has this number.
 pub const FOR_COMPACTION: NodeId = NodeId(0);
+
+/// Likewise for a recode, which gets only nodes with ample space.
+pub const FOR_RECODING: NodeId = NodeId(u32::MAX);
+
+/// The upper half of the id of a backup whose client confirms it. Earlier releases choose all bits at random.
+const CONFIRMING_TRANSFER: u64 = 0x434f_4e46;
+
+/// The id of a backup that counts only once its client has requested the empty part at its end.
+#[must_use]
+pub fn confirming_transfer(random: u32) -> u64 {
+    CONFIRMING_TRANSFER << 32 | u64::from(random)
+}
+
+#[must_use]
+pub fn is_confirming_transfer(transfer: u64) -> bool {
+    transfer >> 32 == CONFIRMING_TRANSFER
+}
 
 /// Repair can be held for at most this long at a time.
 pub const HOLD_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -54,6 +73,8 @@ pub enum MaintenanceOp {
     NoteCopy { of: StripeId, offset: u32, profile: Profile, copy: StripeId },
     /// Only the leader proposes it.
     Backup(BackupStep),
+    /// Forgets some forwards of stripes that were emptied long ago. Only the leader proposes it.
+    ExpireForwards,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,8 +83,10 @@ pub enum BackupStep {
     Begin,
     /// The state is copied, so no stripe with a later id is.
     Seal,
-    /// The last part is sent. The backup before it is no longer the latest.
+    /// Below format level 12: the attempt that began last is the latest backup.
     Finish,
+    /// The file of the attempt that began at this cluster time and wall time is durable.
+    Confirm(Timestamp, Timestamp),
 }
 
 /// Each is answered with the [`MaintenanceAnswer`] of the same name.
@@ -90,6 +113,11 @@ pub enum MaintenanceQuery {
     FileProfiles(Vec<InodeId>),
     /// Tells the leader where the stripes are that the sender may still commit, at most [`LAYOUTS_MAX`] at a time.
     Uncommitted(Vec<StripeLayout>),
+    /// What has become of stripes whose reads have failed, each with the hash of its first shard. A long answer covers
+    /// only the first ones.
+    StripeFates(Vec<(StripeId, Option<ShardHash>)>),
+    /// Stripes with lower ids may be in the latest backup.
+    BackupBoundary,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +133,8 @@ pub enum MaintenanceAnswer {
     Authors(Vec<Option<ChangeAuthor>>),
     FileProfiles(Vec<Option<Profile>>),
     Uncommitted,
+    StripeFates(Vec<StripeFate>),
+    BackupBoundary(StripeId),
 }
 
 pub const LAYOUTS_MAX: usize = 4096;
@@ -163,7 +193,7 @@ impl ClusterOverview {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatestBackup {
     pub age_seconds: u64,
-    /// The deleted data that stays for it.
+    /// The deleted and moved data that stays for it.
     pub kept_bytes: u64,
     /// Whether some of that had to give way.
     pub has_lost_data: bool,

@@ -30,6 +30,8 @@ pub mod maintenance;
 mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
+#[doc(hidden)]
+pub mod moves;
 mod name;
 mod nested_batch;
 mod old_encodings;

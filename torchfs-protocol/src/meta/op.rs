@@ -8,10 +8,10 @@ use super::added_op::AddedOp;
 use super::delegation::FORMAT_LEVEL_WRITE_BACK;
 use super::extended_op::ExtendedOp;
 use super::feed::ChangedObject;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6};
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
-use super::maintenance::MaintenanceOp;
+use super::maintenance::{BackupStep, MaintenanceOp};
 use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
 use super::origin::FORMAT_LEVEL_ORIGINS;
@@ -480,7 +480,9 @@ impl MetaOp {
                     PublishedContent::Stored(change) => Some(change),
                     PublishedContent::Lazy(_) => None,
                 },
-                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. }) => Some(content),
+                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. } | SnapshotOp::RenewIndex { content, .. }) => {
+                    Some(content)
+                }
                 _ => None,
             },
         }
@@ -497,7 +499,9 @@ impl MetaOp {
                     PublishedContent::Stored(change) => Some(change),
                     PublishedContent::Lazy(_) => None,
                 },
-                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. }) => Some(content),
+                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. } | SnapshotOp::RenewIndex { content, .. }) => {
+                    Some(content)
+                }
                 _ => None,
             },
             _ => None,
@@ -622,6 +626,7 @@ impl ExtendedOp {
                         | SnapshotOp::BeginWith { .. }
                         | SnapshotOp::SetHashes(_)
                         | SnapshotOp::AddIndex { .. }
+                        | SnapshotOp::RenewIndex { .. }
                 );
                 let usual = if op.is_for_administrators() { cluster } else { file };
                 OpRules { format_level: op.format_level(), is_batched: false, adds_records, ..usual }
@@ -630,6 +635,9 @@ impl ExtendedOp {
             ExtendedOp::CreateToken(..) => OpRules { format_level: FORMAT_LEVEL_SCOPES, ..cluster },
             ExtendedOp::Maintenance(MaintenanceOp::NoteCopy { .. }) => {
                 OpRules { format_level: FORMAT_LEVEL_0_5, adds_records: true, ..file }
+            }
+            ExtendedOp::Maintenance(MaintenanceOp::ExpireForwards | MaintenanceOp::Backup(BackupStep::Confirm(..))) => {
+                OpRules { format_level: FORMAT_LEVEL_0_6, ..cluster }
             }
             ExtendedOp::Maintenance(_) => OpRules { format_level: FORMAT_LEVEL_0_5, ..cluster },
             ExtendedOp::RecoverScope(..) => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
@@ -649,7 +657,7 @@ impl ExtendedOp {
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
             ExtendedOp::RecordFileHashes(..) => true,
-            ExtendedOp::Maintenance(op) => !matches!(op, MaintenanceOp::Backup(_)),
+            ExtendedOp::Maintenance(op) => !matches!(op, MaintenanceOp::Backup(_) | MaintenanceOp::ExpireForwards),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
         }
     }

@@ -4,10 +4,12 @@ use super::maintenance::{
     ChangeAuthor, ClusterOverview, LAYOUTS_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, NodeOrders,
     PeerLoad, PeerUsage, StopEffects,
 };
+use super::moves::StripeFate;
 use super::session::{expect_variant, unexpected};
 use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
 use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeUuid, StripeId};
+use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe};
 use crate::security::AuthorityFingerprint;
 
@@ -61,6 +63,28 @@ impl MetaSession {
     pub async fn stripe_copies(&self, stripes: Vec<StripeId>) -> Result<Vec<Vec<(u32, Stripe)>>> {
         let answer = self.inquire(MaintenanceQuery::StripeCopies(stripes)).await?;
         expect_variant!(answer, MaintenanceAnswer::StripeCopies(copies) => copies)
+    }
+
+    /// Below format level 12, no stripe has forwards.
+    pub async fn stripe_fates(&self, stripes: Vec<(StripeId, Option<ShardHash>)>) -> Result<Vec<StripeFate>> {
+        let ids: Vec<StripeId> = stripes.iter().map(|(id, _)| *id).collect();
+        match self.inquire(MaintenanceQuery::StripeFates(stripes)).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                let fate = |condition| StripeFate { condition, forwards: Vec::new(), targets: Vec::new() };
+                Ok(self.stripe_conditions(&ids).await?.into_iter().map(fate).collect())
+            }
+            answer => expect_variant!(answer?, MaintenanceAnswer::StripeFates(fates) => fates),
+        }
+    }
+
+    /// Below format level 12, any stripe counts as part of a backup, if there is one.
+    pub async fn backup_boundary(&self) -> Result<StripeId> {
+        match self.inquire(MaintenanceQuery::BackupBoundary).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                Ok(StripeId(self.overview().await?.backup.map_or(0, |_| u64::MAX)))
+            }
+            answer => expect_variant!(answer?, MaintenanceAnswer::BackupBoundary(boundary) => boundary),
+        }
     }
 
     pub async fn content_profile(&self, ino: InodeId) -> Result<Profile> {

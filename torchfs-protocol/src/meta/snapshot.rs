@@ -3,7 +3,7 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::feed::ChangedObject;
-use super::format_level::FORMAT_LEVEL_0_4;
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_6};
 use super::name::{Name, XattrName};
 use super::types::{Attr, Content, ContentChange, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
@@ -230,6 +230,9 @@ pub enum SnapshotOp {
     AddIndex { root: InodeId, content: ContentChange },
     /// Removes the indexes of the snapshot with this root. A token with a scope removes only its own.
     RemoveIndex { root: InodeId },
+    /// Replaces the index that is for all tokens. The old one stays readable for a week. Fails with `Exists` if the
+    /// snapshot has another one by now.
+    RenewIndex { root: InodeId, outdated: InodeId, content: ContentChange },
 }
 
 /// A step of the build of a snapshot.
@@ -300,6 +303,7 @@ impl SnapshotOp {
             | SnapshotOp::AddIndex { .. }
             | SnapshotOp::RemoveIndex { .. }
             | SnapshotOp::Clear(_) => FORMAT_LEVEL_0_4,
+            SnapshotOp::RenewIndex { .. } => FORMAT_LEVEL_0_6,
         }
     }
 
@@ -330,7 +334,7 @@ impl SnapshotOp {
                 Vec::new()
             }
             SnapshotOp::Cancel(_) | SnapshotOp::SetProtection { .. } | SnapshotOp::Clear(_) => Vec::new(),
-            SnapshotOp::AddIndex { .. } | SnapshotOp::RemoveIndex { .. } => Vec::new(),
+            SnapshotOp::AddIndex { .. } | SnapshotOp::RemoveIndex { .. } | SnapshotOp::RenewIndex { .. } => Vec::new(),
         }
     }
 
@@ -341,6 +345,7 @@ impl SnapshotOp {
             | SnapshotOp::BeginWith { parent: ino, .. }
             | SnapshotOp::SetProtection { root: ino, .. }
             | SnapshotOp::AddIndex { root: ino, .. }
+            | SnapshotOp::RenewIndex { root: ino, .. }
             | SnapshotOp::RemoveIndex { root: ino }
             | SnapshotOp::SetDigest { root: ino, .. } => vec![ino],
             SnapshotOp::Cancel(_) | SnapshotOp::Clear(_) => Vec::new(),

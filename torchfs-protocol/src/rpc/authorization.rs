@@ -218,6 +218,8 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             | MaintenanceQuery::Authors(_)
             | MaintenanceQuery::FileProfiles(_) => Permission::ReadFiles,
             MaintenanceQuery::Overview
+            | MaintenanceQuery::StripeFates(_)
+            | MaintenanceQuery::BackupBoundary
             | MaintenanceQuery::WritableBytes(_)
             | MaintenanceQuery::Stop(_)
             | MaintenanceQuery::Report(_)

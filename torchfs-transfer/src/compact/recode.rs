@@ -1,49 +1,68 @@
-//! [`recode_tree`]: gives old files the present erasure code of their directory.
+//! [`recode_tree`]: gives old files the present erasure code of their directory, in bounded extra space.
 
-use super::recoder::Recoder;
-use super::{CompactOptions, CompactReport, check_moves_allowed};
+use super::recode_batch::{BATCH_EXTENTS_MAX, OutdatedStripe, RecodeBatch};
+use super::recode_walk::RecodeWalk;
+use super::recoder::{RecodeMode, RecodedStripe, Recoder, ends_recode};
+use super::{CompactOptions, CompactReport, check_moves_allowed, stored_bytes};
 use crate::Progress;
+use crate::index::renew_index;
+use crate::tasks::stripes_in_flight;
 use futures::future::BoxFuture;
-use std::collections::HashMap;
-use std::sync::Arc;
-use torchfs_core::content::{FileContent, ListedStripes};
-use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, FileKind, NodeState, SnapshotState};
-use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
+use futures::{FutureExt, StreamExt, stream};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::content::FileContent;
+use torchfs_core::layout::{Profile, StripeShape};
+use torchfs_core::meta::{FileKind, NodeState, STRIPE_CONDITIONS_MAX};
+use torchfs_core::stripe::content_bytes_per_stripe;
+use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result, StripeId};
 
-/// The result of [`recode_tree`].
+/// The stripes in flight take at most this part of the capacity, unless a single one is larger.
+const IN_FLIGHT_PART: u64 = 64;
+
+/// The result of [`recode_tree`]. All sizes include parity.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct RecodeReport {
     /// What has moved. The bytes are those of the stripes that were copied, and of their copies.
     pub moves: CompactReport,
-    /// Snapshots whose index names the old places of files. Each read of one asks metadata until the index is built again.
+    /// The most extra space that the recode needs at one time. It includes the next two.
+    pub peak_bytes: u64,
+    /// The old stripes that stay, because files elsewhere or earlier versions use them too.
+    pub shared_bytes: u64,
+    /// The old stripes that stay until the next backup of the metadata.
+    pub backup_bytes: u64,
+    /// Snapshots that have got a new index.
+    pub renewed_indexes: Vec<RemotePath>,
+    /// Snapshots whose index still names the old places of files: in a dry run, or because it could not be renewed.
     pub outdated_indexes: Vec<RemotePath>,
 }
 
-/// Moves the files below a directory, and those of its snapshots, to the erasure code that their directory has now. They can
-/// be used meanwhile. Contents, times, versions and digests stay the same, and so does what files share. After an
-/// interruption, another call does the rest. Of the options, only `is_dry_run` counts.
+/// Moves the files below a directory, also in snapshots, to the erasure code that their directory has now, and renews the
+/// indexes of these snapshots. They can be used meanwhile. Contents, times, versions and digests stay the same, and so does
+/// what files share. After an interruption, another call does the rest. Of the options, only `is_dry_run` counts.
 ///
 /// # Errors
-/// `NotFound` or `NotDirectory` for `path`; `PermissionDenied` for a token with a scope; `NoSpace`; `Conflict` if the new
-/// stripes would have too few nodes. Other errors are in the report.
+/// - `NotFound` or `NotDirectory` for `path`; `PermissionDenied` for a token with a scope
+/// - `NoSpace` before it would displace writes, earlier versions or the latest backup
+/// - `Conflict` if the new stripes would have too few nodes
+///
+/// Other errors are in the report.
 pub async fn recode_tree(
     client: &Client,
     path: impl AsRef<[u8]>,
     options: CompactOptions,
     progress: &Progress,
 ) -> Result<RecodeReport> {
-    recode_boxed(client, RemotePath::new(path.as_ref()), Recoder::new(client, progress, options.is_dry_run), options)
-        .await
+    recode_in_batches(client, RemotePath::new(path.as_ref()), options, progress, BATCH_EXTENTS_MAX).await
 }
 
-fn recode_boxed<'a>(
+pub(super) fn recode_in_batches<'a>(
     client: &'a Client,
     path: RemotePath,
-    recoder: Recoder<'a>,
     options: CompactOptions,
+    progress: &'a Progress,
+    extents_max: usize,
 ) -> BoxFuture<'a, Result<RecodeReport>> {
     Box::pin(async move {
         let root = client.stat(&path).await?;
@@ -57,103 +76,199 @@ fn recode_boxed<'a>(
         if !options.is_dry_run {
             check_moves_allowed(client, &root).await?;
         }
-        let mut walk = RecodeWalk { client, recoder, snapshots: Vec::new() };
-        for snapshot in client.snapshots().await?.iter().filter(|snapshot| snapshot.state == SnapshotState::Ready) {
-            let Some(attr) = client.stat(&snapshot.path).await.if_found()? else { continue };
-            if attr.ino == root.ino || client.meta().snapshot_source(attr.ino).await.if_found()? == Some(root.ino) {
-                walk.snapshots.push((RemotePath::new(&snapshot.path), attr));
+
+        let mut walk = RecodeWalk::new(client, path, &root).await?;
+        let mut run = RecodeRun {
+            client,
+            mode: if options.is_dry_run { RecodeMode::DryRun } else { RecodeMode::Maintenance },
+            backup_boundary: client.meta().backup_boundary().await?,
+            report: RecodeReport::default(),
+            extra_bytes: 0,
+            failed: HashMap::new(),
+            changed: HashSet::new(),
+        };
+        match run.recode_all(&mut walk, progress, extents_max).await {
+            Err(error) if run.report.moves.moved > 0 && !options.is_dry_run => {
+                let CompactReport { moved, examined, .. } = run.report.moves;
+                Err(error.context(format!("stopped after {moved} of {examined} files")))
             }
+            ended => ended.map(|()| run.report),
         }
-        if walk.snapshots.iter().all(|(_, attr)| attr.ino != root.ino) {
-            walk.add_tree(path, &root).await?;
-        }
-        let (mut snapshots, mut outdated_indexes) = (std::mem::take(&mut walk.snapshots), Vec::new());
-        snapshots.sort_by_key(|(_, attr)| attr.ino);
-        snapshots.dedup_by_key(|(_, attr)| attr.ino);
-        for (path, attr) in snapshots {
-            let before = walk.recoder.report.moved;
-            walk.add_tree(path.clone(), &attr).await?;
-            let moved = walk.recoder.report.moved;
-            let index = client.meta().snapshot_index(attr.ino).await.if_found()?.and_then(|index| index.file);
-            let Some((index, content)) = index else { continue };
-            let profile = client.meta().content_profile(attr.ino).await?;
-            let failed = walk.recoder.recode(&[Arc::new(FileContent::new(index, content))], profile).await?;
-            walk.recoder
-                .report
-                .failed
-                .extend(failed.into_values().map(|error| (format!("the index of {path}"), error)));
-            // An index is no file.
-            outdated_indexes
-                .extend((std::mem::replace(&mut walk.recoder.report.moved, moved) > before).then_some(path));
-        }
-        Ok(RecodeReport { moves: walk.recoder.report, outdated_indexes })
     })
 }
 
-struct RecodeWalk<'a> {
+struct RecodeRun<'a> {
     client: &'a Client,
-    recoder: Recoder<'a>,
-    /// The snapshots that were met, and are still to be walked.
-    snapshots: Vec<(RemotePath, Attr)>,
+    mode: RecodeMode,
+    /// Stripes with lower ids stay for the latest backup.
+    backup_boundary: StripeId,
+    report: RecodeReport,
+    /// What it has written, less what it has freed.
+    extra_bytes: i64,
+    failed: HashMap<InodeId, Error>,
+    changed: HashSet<InodeId>,
 }
 
-impl RecodeWalk<'_> {
-    async fn add_tree(&mut self, path: RemotePath, root: &Attr) -> Result<()> {
-        let is_snapshot = |attr: &Attr| attr.is_frozen() && !root.is_frozen();
-        let enters = |_: &RemotePath, attr: &Attr| !is_snapshot(attr);
-        let mut tree = TreePages::with_extents(self.client.namespace(), TreeRoot::whole(root.ino), path)
-            .depth_first()
-            .one_at_a_time();
-        while let Some(page) = tree.next_page_entering(&enters).await {
-            match page {
-                Ok(page) => {
-                    for entry in page.listing.entries.iter().filter(|entry| is_snapshot(&entry.attr)) {
-                        self.snapshots.push((page.directory.join(entry.name.as_bytes()), entry.attr.clone()));
-                    }
-                    self.add_page(page).await.if_found()?;
+impl RecodeRun<'_> {
+    async fn recode_all(&mut self, walk: &mut RecodeWalk<'_>, progress: &Progress, extents_max: usize) -> Result<()> {
+        // The newest stripe of each snapshot. An older index is outdated, also after an interrupted run.
+        let mut newest = BTreeMap::<InodeId, StripeId>::new();
+        let mut next = Some(RecodeBatch::new(extents_max));
+        while let Some(mut batch) = next {
+            self.report.moves.examined = 0;
+            walk.run(&mut |file| {
+                self.report.moves.examined += 1;
+                let will_move = batch.add(&file.content, file.profile)?;
+                let stripes = file.content.stripe_extents()?.into_iter().map(|(extent, _)| extent.stripe);
+                let latest = if will_move { Some(StripeId(u64::MAX)) } else { stripes.max() };
+                if let Some((snapshot, latest)) = file.snapshot.zip(latest) {
+                    newest.entry(snapshot).and_modify(|known| *known = latest.max(*known)).or_insert(latest);
                 }
-                Err((directory, error)) => self.recoder.report.failed.push((directory.to_string(), error)),
+                Ok(())
+            })
+            .await?;
+            self.recode_batch(&batch, progress).await?;
+            next = batch.rest();
+        }
+
+        self.report.moves.changed = self.changed.len() as u64;
+        // Batches have no room for paths.
+        if !self.failed.is_empty() {
+            walk.run(&mut |file| {
+                if let Some(error) = self.failed.remove(&file.content.attr().ino) {
+                    self.report.moves.failed.push((file.directory.join(file.name.as_bytes()).to_string(), error));
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        for (root, path) in &walk.snapshots {
+            self.update_index(*root, path, newest.get(root).copied()).await.if_found()?;
+        }
+        self.report.moves.failed.extend(std::mem::take(&mut walk.failed));
+        self.report.moves.failed.extend(self.failed.drain().map(|(ino, error)| (format!("inode {ino}"), error)));
+        Ok(())
+    }
+
+    async fn update_index(&mut self, root: InodeId, path: &RemotePath, newest: Option<StripeId>) -> Result<()> {
+        let Some((attr, content)) = self.client.meta().snapshot_index(root).await?.file else { return Ok(()) };
+        let index = attr.ino;
+        let profile = self.client.meta().content_profile(root).await?;
+        let mut failure = None;
+        if content.stripes.iter().map(|stripe| stripe.id).max() < newest {
+            self.note_written(stored_size(attr.size, profile));
+            let renewed = match self.mode {
+                RecodeMode::DryRun => Ok(false),
+                _ => renew_index(self.client, path, index).await.map(|()| true),
+            };
+            let list =
+                if renewed == Ok(true) { &mut self.report.renewed_indexes } else { &mut self.report.outdated_indexes };
+            list.push(path.clone());
+            failure = renewed.err().filter(|error| error.kind() != ErrorKind::Unsupported);
+        }
+
+        // Running jobs go on reading the old index. After a failure, its age must tell the next run to renew it.
+        if failure.is_none() {
+            let mut batch = RecodeBatch::new(usize::MAX);
+            batch.add(&FileContent::new(attr, content), profile)?;
+            let files = self.report.moves.moved;
+            self.recode_batch(&batch, &Progress::default()).await?;
+            self.report.moves.moved = files;
+            failure = self.failed.remove(&index);
+        }
+        self.report.moves.failed.extend(failure.map(|error| (format!("the index of {path}"), error)));
+        Ok(())
+    }
+
+    async fn recode_batch(&mut self, batch: &RecodeBatch, progress: &Progress) -> Result<()> {
+        let sources: Vec<&OutdatedStripe> = batch.stripes.values().collect();
+        let in_flight = self.concurrency(&sources).await?;
+        for source in &sources {
+            progress.files_total.fetch_add(source.finished_files().count() as u64, Relaxed);
+            progress.bytes_total.fetch_add(source.used_bytes(), Relaxed);
+        }
+
+        for some in sources.chunks(STRIPE_CONDITIONS_MAX) {
+            let usage = self.client.namespace().stripe_usage(some.iter().map(|it| it.stripe.id).collect()).await?;
+            let mut moves = Vec::new();
+            for (&source, usage) in some.iter().zip(usage) {
+                let empties_source = usage.is_none_or(|usage| usage.live_bytes <= source.used_bytes());
+                let recoder = Recoder { client: self.client, mode: self.mode, source, empties_source };
+                moves.push(recoder.run().map(move |done| (source, empties_source, done)).boxed());
             }
+
+            // What each of the stripes frees that may be in flight together.
+            let mut freeing = VecDeque::new();
+            let mut moves = stream::iter(moves).buffered(in_flight);
+            while let Some((source, empties_source, done)) = moves.next().await {
+                match done {
+                    Ok(done) => {
+                        self.note_moved(source, done);
+                        freeing.push_back(self.note_left(source, empties_source));
+                    }
+                    Err(error) if ends_recode(&error) => return Err(error),
+                    Err(error) => self.failed.extend(source.files().map(|file| (file.ino, error.clone()))),
+                }
+                if freeing.len() == in_flight {
+                    self.extra_bytes -= freeing.pop_front().unwrap_or(0);
+                }
+                progress.files.fetch_add(source.finished_files().count() as u64, Relaxed);
+                progress.bytes.fetch_add(source.used_bytes(), Relaxed);
+            }
+            self.extra_bytes -= freeing.iter().sum::<i64>();
         }
         Ok(())
     }
 
-    async fn add_page(&mut self, TreePage { ino, directory, listing, .. }: TreePage) -> Result<()> {
-        let (meta, stripes) = (self.client.meta(), ListedStripes::new(listing.stripes));
-        let (profile, mut by_profile) = (meta.content_profile(ino).await?, HashMap::<_, (Vec<_>, Vec<_>)>::new());
-        for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File) {
-            // Of several directories, always the same one decides.
-            let is_linked = entry.attr.nlink > 1 && !entry.attr.is_frozen();
-            let own = if is_linked { meta.content_profile(entry.attr.ino).await.if_found()? } else { None };
-            let (names, files) = by_profile.entry(own.unwrap_or(profile)).or_default();
-            names.push(&entry.name);
-            files.push(Arc::new(FileContent::of_entry(entry, &stripes)));
-            self.recoder.report.examined += 1;
+    /// The number of stripes that move at a time.
+    ///
+    /// # Errors
+    /// For a code with more shards than nodes, also in a dry run. Each write would wait for nodes first.
+    async fn concurrency(&self, sources: &[&OutdatedStripe]) -> Result<usize> {
+        let profiles = sources.iter().flat_map(|source| source.profiles());
+        let Some(widest) = profiles.max_by_key(|profile: &Profile| profile.shards()) else { return Ok(1) };
+        let mut nodes = self.client.meta().map().await?.nodes;
+        nodes.retain(|node| node.state == NodeState::Up);
+        if nodes.len() < widest.shards() {
+            let message =
+                format!("{widest} needs {} running storage nodes, and there are {}", widest.shards(), nodes.len());
+            return Err(Error::new(ErrorKind::Conflict, message));
         }
-        for (profile, (names, files)) in by_profile {
-            check_nodes(self.client, &files, profile).await?;
-            for (file, error) in self.recoder.recode(&files, profile).await? {
-                self.recoder.report.failed.push((directory.join(names[file].as_bytes()).to_string(), error));
-            }
+
+        let room_bytes: u64 = nodes.iter().map(|node| node.capacity_bytes / IN_FLIGHT_PART).sum();
+        let largest_bytes = sources.iter().map(|source| stored_bytes(&source.stripe.shape)).fold(1, u64::max);
+        Ok(((room_bytes / largest_bytes) as usize).clamp(1, stripes_in_flight(self.client, widest)))
+    }
+
+    fn note_written(&mut self, bytes: u64) {
+        self.extra_bytes += bytes as i64;
+        self.report.peak_bytes = self.report.peak_bytes.max(self.extra_bytes.max(0) as u64);
+    }
+
+    fn note_moved(&mut self, source: &OutdatedStripe, done: RecodedStripe) {
+        self.note_written(done.written_bytes);
+        self.report.moves.stored_before_bytes += done.copied_bytes;
+        self.report.moves.stored_bytes += done.written_bytes;
+        self.changed.extend(done.changed.iter().map(|file| file.ino));
+        let is_moved = |ino: &InodeId| !self.changed.contains(ino) && !self.failed.contains_key(ino);
+        self.report.moves.moved += source.finished_files().filter(|file| is_moved(&file.ino)).count() as u64;
+    }
+
+    /// Notes what becomes of an old stripe. Returns the bytes that are freed.
+    fn note_left(&mut self, source: &OutdatedStripe, is_empty: bool) -> i64 {
+        let bytes = stored_bytes(&source.stripe.shape);
+        match () {
+            () if !is_empty => self.report.shared_bytes += bytes,
+            () if source.stripe.id < self.backup_boundary => self.report.backup_bytes += bytes,
+            () => return bytes as i64,
         }
-        Ok(())
+        0
     }
 }
 
-/// Refuses a code with more shards than nodes at once, also in a dry run. Each write would wait for nodes first.
-async fn check_nodes(client: &Client, files: &[Arc<FileContent>], profile: Profile) -> Result<()> {
-    if files
-        .iter()
-        .filter_map(|file| file.stripe_extents().ok())
-        .flatten()
-        .all(|(_, stripe)| stripe.shape.profile == profile)
-    {
-        return Ok(());
-    }
-    let up = client.meta().map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count();
-    if up >= profile.shards() {
-        return Ok(());
-    }
-    let message = format!("{profile} needs {} running storage nodes, and there are {up}", profile.shards());
-    Err(Error::new(ErrorKind::Conflict, message))
+/// The space that a new file takes.
+fn stored_size(bytes: u64, profile: Profile) -> u64 {
+    let stripe_bytes = content_bytes_per_stripe(profile);
+    let lengths = (0..bytes).step_by(stripe_bytes as usize).map(|start| stripe_bytes.min(bytes - start));
+    lengths.map(|len| stored_bytes(&StripeShape::for_content(profile, len))).sum()
 }

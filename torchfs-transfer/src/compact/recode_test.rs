@@ -79,3 +79,37 @@ async fn each_way_in_gives_content_the_present_code_of_its_directory() {
     overwrite(client, "/work/z", "again").await;
     assert_code(client, "/work/z", "2+2").await;
 }
+
+/// Regression: the snapshots of directories above kept the old stripes for good.
+#[tokio::test]
+async fn all_users_of_a_stripe_move_together_in_batches_of_any_size() {
+    for extents_max in [1, 40, 1000] {
+        let rig = TransferRig::new().await;
+        let client = &rig.client;
+        client.mkdir_all("/data/train").await.expect("creates");
+        for number in 0..20 {
+            client.write_file(format!("/data/train/{number}"), bytes(number, 1000)).await.expect("writes");
+        }
+        for (path, label) in [("/data", "v1"), ("/data", "v2"), ("/data/train", "v3")] {
+            client.create_snapshot(path, label).await.expect("snapshots");
+        }
+        copy_tree(client, "/data/train/7", "/elsewhere", TreeOptions::default()).await.expect("copies");
+        set_code(client, "/data/train", "2+2").await;
+
+        for is_dry_run in [true, false] {
+            let options = CompactOptions { is_dry_run, ..CompactOptions::default() };
+            let progress = Progress::default();
+            let recode =
+                recode::recode_in_batches(client, RemotePath::new(b"/data/train"), options, &progress, extents_max);
+            let report = recode.await.expect("recodes");
+            assert_eq!((report.moves.examined, report.moves.stored_bytes, report.shared_bytes), (80, 60_000, 3000));
+            assert!((6000..=27_000).contains(&report.peak_bytes), "{report:?}");
+        }
+        assert_eq!(client.snapshot_totals().await.expect("answers").kept_bytes, 0);
+        for number in 0..20 {
+            let path = format!("/data@v1/train/{number}");
+            assert_code(client, &path, "2+2").await;
+            assert!(client.read_file(&path).await.expect("reads") == bytes(number, 1000));
+        }
+    }
+}

@@ -1,91 +1,160 @@
-//! [`Recoder`]: moves files to another erasure code, stripe by stripe.
+//! [`Recoder`]: moves the users of one stripe to another erasure code.
 //!
 //! A stripe is copied once, and metadata remembers the copy. All its users then move to the same places in that copy,
 //! also in a later run. So files, their copies and their snapshots go on sharing their bytes.
 
-use super::{CompactReport, FILES_AT_ONCE, move_extents, stored_bytes};
-use crate::Progress;
+use super::recode_batch::{OutdatedStripe, RecodeBatch, StripePart};
+use super::{FILES_AT_ONCE, move_extents, stored_bytes};
 use crate::tasks::stripes_in_flight;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::write_packed;
-use torchfs_core::content::FileContent;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::layout::{Extent, Profile, Stripe};
 use torchfs_core::meta::maintenance::MaintenanceOp;
-use torchfs_core::meta::{Attr, FileKind, Name, Redundancy};
-use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, Result, StripeId};
+use torchfs_core::meta::moves::StripeSafety;
+use torchfs_core::meta::{Attr, FileKind, Name};
+use torchfs_core::{Client, Error, ErrorKind, FileKey, IfFound, InodeId, Result};
 
 /// Maximum number of extents that one commit replaces.
 const EXTENTS_MAX: usize = 1024;
 
-/// A dry run remembers so many stripes. It counts further ones again for each page of their users.
-const COUNTED_MAX: usize = 4 << 20;
-
-/// The part of a stripe that fits one of the new code.
-struct StripePart {
-    source: Arc<Stripe>,
-    offset: u32,
-    shape: StripeShape,
-    /// By the number of their file, with offsets in the part.
-    extents: BTreeMap<usize, Vec<Extent>>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RecodeMode {
+    DryRun,
+    /// The copies displace nothing.
+    Maintenance,
+    /// The files are new, so their copies are ordinary writes.
+    NewFiles,
 }
 
-pub(crate) struct Recoder<'a> {
-    client: &'a Client,
-    progress: &'a Progress,
-    /// The parts that a dry run has counted. `None` if this is none.
-    counted: Option<HashSet<(StripeId, u32)>>,
-    pub report: CompactReport,
+pub(super) struct Recoder<'a> {
+    pub client: &'a Client,
+    pub mode: RecodeMode,
+    pub source: &'a OutdatedStripe,
+    /// Whether the stripe has no other users.
+    pub empties_source: bool,
+}
+
+/// What the recode of one stripe has done.
+#[derive(Debug, Default)]
+pub(super) struct RecodedStripe {
+    /// The stored size of the parts that were copied, and that of their copies.
+    pub copied_bytes: u64,
+    pub written_bytes: u64,
+    /// The files that have changed meanwhile.
+    pub changed: Vec<FileKey>,
 }
 
 impl<'a> Recoder<'a> {
-    pub fn new(client: &'a Client, progress: &'a Progress, is_dry_run: bool) -> Self {
-        Recoder { client, progress, counted: is_dry_run.then(HashSet::new), report: CompactReport::default() }
+    pub fn run(self) -> BoxFuture<'a, Result<RecodedStripe>> {
+        Box::pin(async move {
+            let old = self.source.stripe.shape;
+            let copies = match self.client.meta().stripe_copies(vec![self.source.stripe.id]).await {
+                // Nobody can trust the copy of a token with a scope, and earlier releases remember none.
+                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => None,
+                copies => copies?.pop(),
+            };
+            let mut done = RecodedStripe::default();
+            for part in self.source.parts() {
+                let known = copies.iter().flatten().find(|(at, copy)| (*at, copy.shape) == (part.offset, part.shape));
+                if let Some((_, copy)) = known
+                    && let Some(changed) = self.share_copy(&part, copy).await?
+                {
+                    done.changed.extend(changed);
+                    continue;
+                }
+                if self.mode != RecodeMode::DryRun {
+                    let writer = self.client.for_upload();
+                    let copy = match self.write_copy(&writer, &part).await {
+                        Err(error) if error.kind() == ErrorKind::Stale => {
+                            done.changed.extend(part.extents.keys());
+                            continue;
+                        }
+                        copy => copy?,
+                    };
+                    if copies.is_some() {
+                        let of = self.source.stripe.id;
+                        let note = MaintenanceOp::NoteCopy {
+                            of,
+                            offset: part.offset,
+                            profile: part.shape.profile,
+                            copy: copy.id,
+                        };
+                        writer.meta().maintain(note).await?;
+                    }
+                    done.changed.extend(self.move_users(&part, &copy).await?);
+                }
+                done.copied_bytes += stored_bytes(&old) * u64::from(part.shape.data_bytes) / u64::from(old.data_bytes);
+                done.written_bytes += stored_bytes(&part.shape);
+            }
+            Ok(done)
+        })
     }
 
-    /// Moves all extents of these files that have another code. Returns the files that failed, by their numbers.
-    ///
-    /// # Errors
-    /// If the cluster is full, or lacks nodes for the code.
-    pub async fn recode(&mut self, files: &[Arc<FileContent>], profile: Profile) -> Result<BTreeMap<usize, Error>> {
-        let parts = parts_of(files, profile)?;
-        let mut moved: BTreeSet<usize> = parts.iter().flat_map(|part| part.extents.keys().copied()).collect();
-        let (count, mut failed) = (moved.len() as u64, BTreeMap::new());
-        self.progress.files_total.fetch_add(count, Relaxed);
-        self.progress.bytes_total.fetch_add(parts.iter().map(StripePart::used_bytes).sum(), Relaxed);
-        let mut moves = Vec::new();
-        for part in &parts {
-            moves.push(match &mut self.counted {
-                Some(counted) => {
-                    let key = (part.source.id, part.offset);
-                    let is_new =
-                        if counted.len() < COUNTED_MAX { counted.insert(key) } else { !counted.contains(&key) };
-                    std::future::ready((part, Ok((is_new, Vec::new())))).boxed()
-                }
-                None => part.move_users(self.client, files).map(move |done| (part, done)).boxed(),
-            });
+    /// As [`Recoder::move_users`], for the copy of an earlier run. `None` if that is not safe enough.
+    async fn share_copy(&self, part: &StripePart, copy: &Stripe) -> Result<Option<Vec<FileKey>>> {
+        if self.mode == RecodeMode::DryRun {
+            return Ok(Some(Vec::new()));
         }
-        let mut moves = stream::iter(moves).buffer_unordered(stripes_in_flight(self.client, profile));
-        while let Some((part, done)) = moves.next().await {
-            self.progress.bytes.fetch_add(part.used_bytes(), Relaxed);
-            match done {
-                Ok((is_new, changed)) => {
-                    let (old, bytes) = (&part.source.shape, u64::from(is_new) * u64::from(part.shape.data_bytes));
-                    self.report.stored_before_bytes += stored_bytes(old) * bytes / u64::from(old.data_bytes);
-                    self.report.stored_bytes += u64::from(is_new) * stored_bytes(&part.shape);
-                    self.report.changed += changed.iter().filter(|file| moved.remove(file)).count() as u64;
-                }
-                Err(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Conflict) => return Err(error),
-                Err(error) => failed.extend(part.extents.keys().map(|file| (*file, error.clone()))),
+        // Metadata knows only the damage that somebody has found.
+        if self.client.stripes().read(&Arc::new(copy.clone()), 0..copy.shape.data_bytes).await.is_err() {
+            return Ok(None);
+        }
+        match self.move_users(part, copy).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
+            changed => changed.map(Some),
+        }
+    }
+
+    /// Returns the files that have changed meanwhile.
+    async fn move_users(&self, part: &StripePart, copy: &Stripe) -> Result<Vec<FileKey>> {
+        let mut moves = Vec::new();
+        for (&file, extents) in &part.extents {
+            for some in extents.chunks(EXTENTS_MAX) {
+                let extents = some.iter().map(|extent| Extent { stripe: copy.id, ..*extent }).collect();
+                let moved = async move {
+                    Ok((!Box::pin(move_extents(self.client, file, extents, copy)).await?).then_some(file))
+                };
+                moves.push(moved.boxed());
             }
         }
-        self.progress.files.fetch_add(count, Relaxed);
-        self.report.moved += moved.iter().filter(|file| !failed.contains_key(file)).count() as u64;
-        Ok(failed)
+        let changed: Result<Vec<_>> = stream::iter(moves).buffer_unordered(FILES_AT_ONCE).try_collect().await;
+        Ok(changed?.into_iter().flatten().collect())
+    }
+
+    async fn write_copy(&self, writer: &Client, part: &StripePart) -> Result<Stripe> {
+        let StripePart { offset, shape, .. } = *part;
+        let stripes = writer.stripes();
+        let data = stripes.read(&self.source.stripe, offset..offset + shape.data_bytes).await?;
+
+        // All bytes are kept, and each small file gets its hash again.
+        let extents = part.extents.values().flatten();
+        let mut cuts: Vec<u32> =
+            extents.flat_map(|it| [it.stripe_offset, it.stripe_offset + it.len]).chain([0, shape.data_bytes]).collect();
+        cuts.sort_unstable();
+        cuts.dedup();
+        let contents = || cuts.windows(2).map(|cut| (cut[0], data.slice(cut[0] as usize..cut[1] as usize))).collect();
+
+        let copy = match self.mode {
+            RecodeMode::NewFiles => write_packed(stripes, shape, contents()).await?,
+            _ => match write_packed(&stripes.for_recoding(), shape, contents()).await {
+                Err(error) if error.kind() == ErrorKind::NoSpace && self.returns_its_space() => {
+                    write_packed(&stripes.for_compaction(), shape, contents()).await?
+                }
+                copy => copy?,
+            },
+        };
+        // Below format level 12, metadata does not check this.
+        let safety = |stripe| StripeSafety::of(stripe, |_| true, |_| true);
+        safety(&self.source.stripe).check_move_to(&safety(&copy))?;
+        Ok(copy)
+    }
+
+    /// Whether the move frees as much as it writes. Then it may use the reserve, like a compaction.
+    fn returns_its_space(&self) -> bool {
+        let written_bytes: u64 = self.source.parts().iter().map(|part| stored_bytes(&part.shape)).sum();
+        self.empties_source && written_bytes <= stored_bytes(&self.source.stripe.shape)
     }
 }
 
@@ -109,86 +178,28 @@ pub(crate) fn recode_entries(
         };
         let opens: Vec<_> = entries.into_iter().map(open).collect();
         let files: Vec<_> = stream::iter(opens).buffered(FILES_AT_ONCE).try_collect().await?;
-        let (files, progress) = (files.into_iter().flatten().map(Arc::new).collect::<Vec<_>>(), Progress::default());
-        let failed = Recoder::new(client, &progress, false).recode(&files, profile).await;
-        let outcome = failed.and_then(|mut failed| failed.pop_first().map_or(Ok(()), |(_, error)| Err(error)));
-        outcome.map_err(|error| error.context(format!("give new files the erasure code {profile}")))
+        let mut batch = RecodeBatch::new(usize::MAX);
+        for file in files.iter().flatten() {
+            batch.add(file, profile)?;
+        }
+
+        let recode = |source| Recoder { client, mode: RecodeMode::NewFiles, source, empties_source: false }.run();
+        let moves: Vec<_> = batch.stripes.values().map(recode).collect();
+        let mut moves = stream::iter(moves).buffer_unordered(stripes_in_flight(client, profile));
+        let mut failure = None;
+        while let Some(done) = moves.next().await {
+            let Err(error) = done else { continue };
+            let is_final = ends_recode(&error);
+            failure.get_or_insert(error);
+            if is_final {
+                break;
+            }
+        }
+        failure.map_or(Ok(()), |error| Err(error.context(format!("give new files the erasure code {profile}"))))
     })
 }
 
-fn parts_of(files: &[Arc<FileContent>], profile: Profile) -> Result<Vec<StripePart>> {
-    let (part_bytes, mut parts) = (content_bytes_per_stripe(profile) as u32, BTreeMap::new());
-    for (number, file) in files.iter().enumerate() {
-        for (mut rest, source) in file.stripe_extents()? {
-            while rest.len > 0 && source.shape.profile != profile {
-                let stripe_offset = rest.stripe_offset % part_bytes;
-                let (offset, len) = (rest.stripe_offset - stripe_offset, rest.len.min(part_bytes - stripe_offset));
-                let shape = StripeShape::for_content(profile, part_bytes.min(source.shape.data_bytes - offset).into());
-                let new = || StripePart { source: source.clone(), offset, shape, extents: BTreeMap::new() };
-                let part: &mut StripePart = parts.entry((source.id, offset)).or_insert_with(new);
-                part.extents.entry(number).or_default().push(Extent { stripe_offset, len, ..rest });
-                (rest.offset, rest.stripe_offset, rest.len) =
-                    (rest.offset + u64::from(len), rest.stripe_offset + len, rest.len - len);
-            }
-        }
-    }
-    Ok(parts.into_values().collect())
-}
-
-impl StripePart {
-    fn used_bytes(&self) -> u64 {
-        self.extents.values().flatten().map(|extent| u64::from(extent.len)).sum()
-    }
-
-    /// Returns whether it has made the copy, and the files that have changed meanwhile.
-    async fn move_users(&self, client: &Client, files: &[Arc<FileContent>]) -> Result<(bool, Vec<usize>)> {
-        let writer = client.for_upload();
-        let (copy, is_new) = match self.copy(&writer).await {
-            Err(error) if error.kind() == ErrorKind::Stale => {
-                return Ok((false, self.extents.keys().copied().collect()));
-            }
-            copy => copy?,
-        };
-        let mut moves = Vec::new();
-        for (&file, extents) in &self.extents {
-            for some in extents.chunks(EXTENTS_MAX) {
-                let extents = some.iter().map(|extent| Extent { stripe: copy.id, ..*extent }).collect();
-                let moved = move_extents(client, files[file].attr(), extents, &copy);
-                moves.push(moved.map(move |moved| moved.map(|is_moved| (!is_moved).then_some(file))).boxed());
-            }
-        }
-        let changed: Vec<_> = stream::iter(moves).buffer_unordered(FILES_AT_ONCE).try_collect().await?;
-        Ok((is_new, changed.into_iter().flatten().collect()))
-    }
-
-    /// The stripe with the bytes of this part, and whether it is new.
-    async fn copy(&self, writer: &Client) -> Result<(Stripe, bool)> {
-        let (of, offset, shape, profile) = (self.source.id, self.offset, self.shape, self.shape.profile);
-        let known = match writer.meta().stripe_copies(vec![of]).await {
-            // Nobody can trust the copy of a token with a scope, and earlier releases remember none.
-            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => None,
-            known => known?.pop(),
-        };
-        if let Some((_, copy)) = known.iter().flatten().find(|(at, copy)| (*at, copy.shape) == (offset, shape)) {
-            return Ok((copy.clone(), false));
-        }
-        let data = writer.stripes().read(&self.source, offset..offset + shape.data_bytes).await?;
-        // All bytes are kept, and each small file gets its hash again.
-        let extents = self.extents.values().flatten();
-        let mut cuts: Vec<u32> =
-            extents.flat_map(|it| [it.stripe_offset, it.stripe_offset + it.len]).chain([0, shape.data_bytes]).collect();
-        cuts.sort_unstable();
-        cuts.dedup();
-        let contents = cuts.windows(2).map(|cut| (cut[0], data.slice(cut[0] as usize..cut[1] as usize))).collect();
-        let copy = write_packed(writer.stripes(), shape, contents).await?;
-        let tolerated = |stripe| Redundancy::of(stripe, |_| true, |_| true).failures_tolerated;
-        if tolerated(&copy) < tolerated(&self.source).min(profile.parity.into()) {
-            let message = format!("{profile} needs {} running storage nodes with free space", profile.shards());
-            return Err(Error::new(ErrorKind::Conflict, message));
-        }
-        if known.is_some() {
-            writer.meta().maintain(MaintenanceOp::NoteCopy { of, offset, profile, copy: copy.id }).await?;
-        }
-        Ok((copy, true))
-    }
+/// Whether the other stripes would fail in the same way.
+pub(super) fn ends_recode(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Conflict) || error.is_busy()
 }

@@ -324,7 +324,6 @@ async fn a_cache_group_fetches_an_index_once() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "long tier"]
 async fn a_snapshot_keeps_its_digest_and_its_readers_under_a_new_code() {
     let short = Duration::from_secs(1);
     let settings = MetaSettings { garbage_grace: short, collect_interval: short, ..MetaSettings::default() };
@@ -336,13 +335,48 @@ async fn a_snapshot_keeps_its_digest_and_its_readers_under_a_new_code() {
     admin.set_profile("/data", code).await.expect("sets");
     let recode = torchfs_transfer::recode_tree(&admin, "/data", CompactOptions::default(), &progress);
     let (report, read) = tokio::join!(recode, reader.read(&all[..100]));
-    assert_eq!(read.and(report).expect("recodes").outdated_indexes, [RemotePath::new(ROOT)]);
+    assert_eq!(read.and(report).expect("recodes").renewed_indexes, [RemotePath::new(ROOT)]);
     sleep(10 * short).await;
     let codes = admin.meta().overview().await.expect("answers").codes;
     assert!(codes.iter().map(|(profile, _)| *profile).eq([code]), "{codes:?}");
-    reader.read(&all).await.expect("reads");
+    // The files had two stripes and the index one. Another request checks the path.
+    for most in [4, 0] {
+        let before = queries(&reader.client);
+        reader.read(&all).await.expect("reads");
+        assert!(queries(&reader.client) - before <= most, "{} requests", queries(&reader.client) - before);
+    }
+    let later = BoundReader::open(cluster.file_client().await).await;
+    let before = queries(&later.client);
+    later.read(&all).await.expect("reads");
+    assert_eq!(queries(&later.client), before);
+    let again = torchfs_transfer::recode_tree(&admin, "/data", CompactOptions::default(), &progress).await;
+    assert_eq!(again.expect("has nothing to do").renewed_indexes, []);
     BoundReader::open(cluster.file_client().await).await.read_listed().await.expect("reads");
     let mut options = torchfs_core::DigestOptions::default();
     options.verifies = true;
     assert_eq!(admin.snapshot_digest_with(ROOT, options, |_, _| {}, |_| {}).await.expect("reads").digest, digest);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_changes_to_the_new_index_when_its_own_is_deleted() {
+    let short = Duration::from_secs(1);
+    let settings = MetaSettings {
+        garbage_grace: short,
+        collect_interval: short,
+        open_files_expiry: short,
+        ..MetaSettings::default()
+    };
+    let (cluster, admin) = start(1, settings).await;
+    index_snapshot(&admin, ROOT, Arc::default()).await.expect("indexes");
+    let reader = BoundReader::open(cluster.file_client().await).await;
+    let stored_bytes = admin.status().await.expect("answers").stored_bytes;
+
+    remove_snapshot_index(&admin, ROOT).await.expect("removes");
+    until("the index is deleted", async || {
+        let status = admin.status().await.expect("answers");
+        status.stored_bytes < stored_bytes && status.deleted_bytes == 0
+    })
+    .await;
+    index_snapshot(&admin, ROOT, Arc::default()).await.expect("indexes");
+    reader.read(&Vec::from_iter(0..FILES)).await.expect("reads");
 }

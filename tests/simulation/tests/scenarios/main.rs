@@ -17,6 +17,7 @@ mod indexes;
 mod lock_expiry;
 mod maintenance;
 mod members;
+mod moves;
 mod network;
 mod restore;
 #[path = "../search/mod.rs"]

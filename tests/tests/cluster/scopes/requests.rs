@@ -328,6 +328,8 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (READ, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(file))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
+            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::BackupBoundary)),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
             (FILTERED, ExtendedQuery::Maintenance(MaintenanceQuery::FileProfiles(vec![file]))),
         ],
@@ -516,6 +518,9 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         Snapshot(SnapshotOp::SetDigest { .. }) => [(WRITE, Snapshot(SnapshotOp::SetDigest { root, digest: HASH }))],
         Snapshot(SnapshotOp::AddIndex { .. }) => [
             ([INVALID, NO, NO, NO], Snapshot(SnapshotOp::AddIndex { root, content: ContentChange::nothing() })),
+        ],
+        Snapshot(SnapshotOp::RenewIndex { .. }) => [
+            (NOWHERE, Snapshot(SnapshotOp::RenewIndex { root, outdated: root, content: ContentChange::nothing() })),
         ],
         Snapshot(SnapshotOp::RemoveIndex { .. }) => [(WRITE, Snapshot(SnapshotOp::RemoveIndex { root }))],
         Snapshot(SnapshotOp::Cancel(_)) => [([INVALID, NO, NO, NO], Snapshot(SnapshotOp::Cancel(at.snapshot)))],

@@ -30,6 +30,8 @@ type FoundArchive = (Vec<u8>, InodeId, u64);
 pub struct IndexBuild {
     client: Client,
     root: InodeId,
+    /// The index that it replaces.
+    outdated: Option<InodeId>,
     writer: IndexWriter,
     sender: StripeSender,
     stripe_bytes: usize,
@@ -42,11 +44,20 @@ pub struct IndexBuild {
 impl Client {
     /// Begins the index of a whole snapshot. `None` if this client has one already.
     pub fn begin_index<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<Option<IndexBuild>>> {
+        self.begin_index_replacing(path, None)
+    }
+
+    /// As [`Client::begin_index`], but the snapshot may have the index `outdated`.
+    pub fn begin_index_replacing<'a>(
+        &'a self,
+        path: &'a RemotePath,
+        outdated: Option<InodeId>,
+    ) -> BoxFuture<'a, Result<Option<IndexBuild>>> {
         Box::pin(async move {
             let resolved = self.namespace().resolve(path.bytes()).await?;
             let root = self.root_of_snapshot(&resolved).await?;
             // An empty index is refused last, so this meets all other refusals before the work.
-            let probe = SnapshotOp::AddIndex { root, content: ContentChange::nothing() };
+            let probe = commit_op(root, outdated, ContentChange::nothing());
             match self.meta().apply_for_done(ExtendedOp::Snapshot(probe).into()).await {
                 Err(error) if error.kind() == ErrorKind::Exists => return Ok(None),
                 Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error),
@@ -58,6 +69,7 @@ impl Client {
             Ok(Some(IndexBuild {
                 client,
                 root,
+                outdated,
                 writer: IndexWriter::new(root),
                 sender,
                 stripe_bytes,
@@ -190,7 +202,7 @@ impl IndexBuild {
     /// Gives the snapshot the index, and returns its size. `None` if another client was faster.
     pub fn commit(self) -> BoxFuture<'static, Result<Option<u64>>> {
         Box::pin(async move {
-            let IndexBuild { client, root, writer, mut sender, stripe_bytes, _retention, .. } = self;
+            let IndexBuild { client, root, outdated, writer, mut sender, stripe_bytes, _retention, .. } = self;
             let mut rest = Bytes::from(blocking(move || writer.finish()).await?);
             while !rest.is_empty() {
                 send(&mut sender, rest.split_to(stripe_bytes.min(rest.len()))).await?;
@@ -198,15 +210,18 @@ impl IndexBuild {
             sender.wait(0).await?;
             let size = sender.sent_bytes();
             let content = std::mem::take(&mut sender.written).into_file(size, None);
-            match client
-                .meta()
-                .apply_for_done(ExtendedOp::Snapshot(SnapshotOp::AddIndex { root, content }).into())
-                .await
-            {
+            match client.meta().apply_for_done(ExtendedOp::Snapshot(commit_op(root, outdated, content)).into()).await {
                 Err(error) if error.kind() == ErrorKind::Exists => Ok(None),
                 added => added.map(|()| Some(size)),
             }
         })
+    }
+}
+
+fn commit_op(root: InodeId, outdated: Option<InodeId>, content: ContentChange) -> SnapshotOp {
+    match outdated {
+        Some(outdated) => SnapshotOp::RenewIndex { root, outdated, content },
+        None => SnapshotOp::AddIndex { root, content },
     }
 }
 

@@ -12,12 +12,16 @@ use crate::state::tx::{Tx, TxResult, decode, fail};
 use crate::state::{EntryTimes, content, extent, inode, scope, stripe};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::meta::{Content, ContentChange, FROZEN_VERSION, SnapshotIndex};
+use std::time::Duration;
+use torchfs_protocol::meta::{Content, ContentChange, FROZEN_VERSION, SnapshotIndex, Timestamp};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Maximum number of indexes of one snapshot that are for one token each.
 const SCOPED_INDEXES_MAX: usize = 8;
+
+/// An index stays this long after its renewal, because readers before release 0.6 fail when theirs is deleted.
+const RENEWED_INDEX_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotIndexRecord {
@@ -71,6 +75,31 @@ pub(super) fn add(tx: &mut Tx<'_>, times: EntryTimes, number: u64, change: &Cont
     tx.put(TreeTable::SnapshotIndexes.key(number), &indexes)
 }
 
+/// See [`SnapshotOp::RenewIndex`](torchfs_protocol::meta::SnapshotOp::RenewIndex).
+pub(super) fn renew(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    number: u64,
+    outdated: InodeId,
+    change: &ContentChange,
+) -> TxResult<()> {
+    let mut indexes = of_snapshot(tx, number)?;
+    if trusted(tx, &indexes) == Some(outdated) {
+        retire(tx, number, outdated, times.cluster.plus(RENEWED_INDEX_KEPT))?;
+        indexes.retain(|index| index.ino != outdated);
+        tx.put(TreeTable::SnapshotIndexes.key(number), &indexes)?;
+    }
+    add(tx, times, number, change)
+}
+
+/// Makes an index a file that counts as deleted from a time on.
+fn retire(tx: &mut Tx<'_>, number: u64, ino: InodeId, since: Timestamp) -> TxResult<()> {
+    let file = InodeRecord { nlink: 0, orphan_since: Some(since), ..inode::get_named(tx, ino)? };
+    AccountId::of_snapshot(tx, number)?.map_or(Ok(()), |account| account.add_bytes(tx, -i128::from(file.allocated)))?;
+    inode::put_any(tx, ino, &file)?;
+    tx.put(keys::orphan(since, ino), &())
+}
+
 /// Queues the index of one token for collection, or all. Their readers can go on until then.
 pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, number: u64, of_token: Option<TokenId>) -> TxResult<()> {
     let is_removed = |index: &SnapshotIndexRecord| of_token.is_none() || index.only_for == of_token;
@@ -85,11 +114,7 @@ pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, number: u64, of_token: 
         return Ok(());
     }
     for SnapshotIndexRecord { ino, .. } in removed {
-        let file = InodeRecord { nlink: 0, orphan_since: Some(times.cluster), ..inode::get_named(tx, ino)? };
-        AccountId::of_snapshot(tx, number)?
-            .map_or(Ok(()), |account| account.add_bytes(tx, -i128::from(file.allocated)))?;
-        inode::put_any(tx, ino, &file)?;
-        tx.put(keys::orphan(times.cluster, ino), &())?;
+        retire(tx, number, ino, times.cluster)?;
     }
     if kept.is_empty() {
         tx.delete(TreeTable::SnapshotIndexes.key(number));

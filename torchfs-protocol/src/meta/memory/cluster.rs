@@ -232,7 +232,7 @@ impl NamespaceModel {
         }
     }
 
-    fn is_up(&self, node: NodeId) -> bool {
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
         self.nodes.iter().any(|record| record.id == node && record.state != NodeState::Down)
     }
 

@@ -5,6 +5,7 @@ use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeId, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::{Extent, Stripe};
+use crate::meta::moves::StripeSafety;
 use crate::meta::{
     Attr, Content, ContentChange, FileKind, NodeShard, OriginObjectId, QueryReply, Redundancy, SetTime,
     StripeCondition, StripeUsage, Timestamp,
@@ -138,6 +139,12 @@ impl NamespaceModel {
                 format!("a move must not change the size or the holes of inode {ino}"),
             );
         }
+        for new in &change.extents {
+            let Some(target) = self.safety(new.stripe, change) else { continue };
+            let mut sources =
+                inode.extents.within(new.offset..new.end()).filter_map(|old| self.safety(old.stripe, change));
+            sources.try_for_each(|source| source.check_move_to(&target))?;
+        }
         let kept = (inode.version, inode.mtime, inode.ctime);
         // Emptied stripes become garbage as of the time of the change.
         let now = self.now;
@@ -148,6 +155,16 @@ impl NamespaceModel {
         let inode = self.inode_mut(ino)?;
         (inode.version, inode.mtime, inode.ctime) = kept;
         Ok(())
+    }
+
+    /// Of a stripe that is known, or new in a change. `None` for an object at an origin.
+    fn safety(&self, id: StripeId, change: &ContentChange) -> Option<StripeSafety> {
+        let is_up = |node| self.is_up(node);
+        if let Some(known) = self.stripes.get(&id) {
+            return Some(StripeSafety::of(&known.stripe, |index| !known.bad.contains(&index), is_up));
+        }
+        let given = change.stripes.iter().find(|stripe| stripe.id == id)?;
+        Some(StripeSafety::of(&self.without_removed_nodes(given), |_| true, is_up))
     }
 
     pub(super) fn require_file(&self, ino: InodeId) -> Result<()> {

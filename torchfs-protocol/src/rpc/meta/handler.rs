@@ -164,7 +164,10 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::ScopeDirectories
         | ExtendedQuery::Machines
         | ExtendedQuery::Maintenance(
-            MaintenanceQuery::Peers | MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::Authors(_),
+            MaintenanceQuery::Peers
+            | MaintenanceQuery::StripeCopies(_)
+            | MaintenanceQuery::StripeFates(_)
+            | MaintenanceQuery::Authors(_),
         )
         | ExtendedQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_) | SnapshotQuery::Index(_))
         | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,

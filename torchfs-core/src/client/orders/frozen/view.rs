@@ -14,6 +14,7 @@ use crate::snapshot_index::{IndexRow, IndexView, RowGroup, RowPlace, SelectionKi
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
+use tokio::sync::OnceCell;
 
 /// Blocks that are in memory at a time for one request.
 const BLOCKS_AT_A_TIME: usize = 2048;
@@ -37,6 +38,8 @@ pub struct DatasetView {
     pub(super) view: IndexView,
     /// The parts that orders still have, the latest last.
     parts: Mutex<Vec<ViewPart>>,
+    /// The same rows in the index that has replaced this one.
+    successor: OnceCell<Arc<DatasetView>>,
 }
 
 #[derive(Debug)]
@@ -69,7 +72,7 @@ fn number_of(distinct: &[u32], position: u32) -> usize {
 
 impl DatasetView {
     pub(super) fn new(directory: (InodeId, Vec<u8>), index: Arc<OpenIndex>, view: IndexView) -> Self {
-        DatasetView { directory, index, view, parts: Mutex::default() }
+        DatasetView { directory, index, view, parts: Mutex::default(), successor: OnceCell::new() }
     }
 
     /// The number of rows, and their bytes.
@@ -118,8 +121,47 @@ impl DatasetView {
         if self.has_archives() { Err(Error::new(ErrorKind::InvalidInput, message)) } else { Ok(()) }
     }
 
+    /// The view that has replaced this one, as far as that is known.
+    fn latest(self: &Arc<Self>) -> &Arc<Self> {
+        self.successor.get().map_or(self, DatasetView::latest)
+    }
+
+    /// The same rows in a new index, if a read has failed because this one is deleted. Otherwise returns `error`.
+    fn renewed<'a>(&'a self, client: &'a Client, error: Error) -> BoxFuture<'a, Result<&'a Arc<DatasetView>>> {
+        let open = move || async move {
+            if error.kind() != ErrorKind::Stale {
+                return Err(error);
+            }
+            let (ino, path) = self.directory.clone();
+            let found = match client.meta().snapshot_index(ino).await {
+                Err(failure) if failure.kind().is_transient() => return Err(failure),
+                found => found.ok().and_then(|found| found.file),
+            };
+            let Some((attr, content)) = found.filter(|(attr, _)| attr.ino != self.index.ino()) else {
+                return Err(error);
+            };
+            let index = OpenIndex::open(client, &path, attr, content).await?.with_directory(ino)?;
+
+            let head = index.head.clone();
+            let selection = self.view.selection.clone();
+            let view = blocking(move || Ok(IndexView::new(head, ino, selection))).await?;
+            // Another release may index other rows.
+            let same = view.filter(|view| (view.count, view.bytes) == self.totals() && view.groups == self.view.groups);
+            Ok(Arc::new(DatasetView::new((ino, path), index, same.ok_or(error)?)))
+        };
+        Box::pin(self.successor.get_or_try_init(open))
+    }
+
     /// Reads the rows at [`distinct`] positions.
     pub(super) async fn read_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
+        let view = self.latest();
+        match view.read_own_rows(client, positions).await {
+            Err(error) => view.renewed(client, error).await?.read_own_rows(client, positions).await,
+            rows => rows,
+        }
+    }
+
+    async fn read_own_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
         let locate = |(number, &position)| self.view.locate(position).map(|(block, offset)| (block, offset, number));
         let mut wanted: Vec<(u32, u32, usize)> = positions.iter().enumerate().map(locate).collect::<Result<_>>()?;
         wanted.sort_unstable();
@@ -171,7 +213,15 @@ impl DatasetView {
         Ok(found.into_iter().zip(positions).map(complete).collect())
     }
 
-    async fn lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<ViewRow>> {
+    async fn lines(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<ViewRow>> {
+        let view = self.latest();
+        match view.own_lines(client, positions).await {
+            Err(error) => view.renewed(client, error).await?.own_lines(client, positions).await,
+            lines => lines,
+        }
+    }
+
+    async fn own_lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<ViewRow>> {
         let (files, offsets): (Vec<_>, Vec<_>) =
             positions.iter().map(|&at| self.view.locate_line(at)).collect::<Result<_>>()?;
         let lines = self.index.lines(client, &offsets).await.map_err(|error| self.index.failed(error))?;

@@ -1,0 +1,186 @@
+//! Admits the moves of recoding, compaction and draining. Unlike a write, a move displaces nothing but garbage: it stops
+//! before it costs a write, an earlier version, redundancy or the latest backup.
+
+use super::{DELETION_TIME, FULLNESS_MAX_PERCENT, is_within};
+use crate::service::{MetadataServer, SHARD_OVERHEAD_BYTES};
+use crate::state::{self, BackupHold};
+use crate::topology::{MachineSafePlacement, Tolerance, Topology};
+use tokio::time::Instant;
+use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, reserve_bytes};
+use torchfs_protocol::meta::{Allocate, Allocation, NodeRecord, NodeState};
+use torchfs_protocol::placement::Candidate;
+use torchfs_protocol::shard::space_is_being_freed;
+use torchfs_protocol::{Error, ErrorKind, NodeId, Result, StripeId};
+
+/// Only a move that frees space fills a node beyond this. It leaves a margin below [`FULLNESS_MAX_PERCENT`].
+const MOVE_FULLNESS_MAX_PERCENT: u64 = 85;
+
+const BACKUP_ADVICE: &str =
+    "the latest backup still needs the old copies of moved files: make a new one with `torchfs meta backup`";
+
+/// The nodes that the stripes of a move need.
+struct MoveDemand<'a> {
+    topology: &'a Topology,
+    request: &'a Allocate,
+    nodes: usize,
+    tolerance: Tolerance,
+}
+
+impl MoveDemand<'_> {
+    fn is_met_by(&self, nodes: &[NodeId]) -> bool {
+        nodes.len() >= self.nodes && !self.topology.best(nodes, self.request.profile).0.is_below(self.tolerance)
+    }
+
+    /// The nodes that a shard would fill beyond a percentage. `None` if the others do not suffice.
+    fn too_full(&self, nodes: &[Candidate], percent: u64, used: impl Fn(&Candidate) -> u64) -> Option<Vec<NodeId>> {
+        let bytes = u128::from(self.request.shard_bytes + SHARD_OVERHEAD_BYTES);
+        let fits = |node: &&Candidate| {
+            (u128::from(used(node)) + bytes) * 100 <= u128::from(node.capacity_bytes) * u128::from(percent)
+        };
+        let with_room: Vec<NodeId> = nodes.iter().filter(fits).map(|node| node.node).collect();
+        self.is_met_by(&with_room).then(|| nodes.iter().filter(|node| !fits(node)).map(|node| node.node).collect())
+    }
+}
+
+impl MetadataServer {
+    /// Allocates stripes for a recode or a compaction.
+    ///
+    /// # Errors
+    /// Busy while garbage is in the way. `NoSpace` and `Conflict` say how to continue.
+    pub(crate) async fn allocate_for_move(
+        &self,
+        term: u64,
+        request: &Allocate,
+        ids: Vec<StripeId>,
+    ) -> Result<Vec<Allocation>> {
+        let (records, machines) = self.located_nodes(term)?;
+        let topology = &machines.topology;
+        let up = topology.nodes_in(NodeState::Up);
+        // The old stripes may be spread over machines that are down now. The state machine compares only nodes.
+        let (spread, _) = topology.best(&[up.clone(), topology.nodes_in(NodeState::Down)].concat(), request.profile);
+        let tolerance = Tolerance { nodes: 0, ..spread };
+        let demand = MoveDemand { topology, request, nodes: up.len().min(request.profile.shards()), tolerance };
+        if !demand.is_met_by(&up) {
+            let message = "moved files would survive fewer machine failures while storage nodes are down: start them or \
+                           remove them, and run the command again";
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+
+        let policy = MachineSafePlacement { policy: &*self.policy, topology, profile: request.profile };
+        let allocate_upto = |percent| {
+            let mut tracker = self.node_tracker.lock();
+            let nodes = tracker.for_term(term).with_reserve(&records);
+            let mut avoid = demand.too_full(&nodes, percent, |node| node.used_bytes)?;
+            avoid.extend(&request.avoid);
+            Some(tracker.allocate(&policy, &records, &Allocate { avoid, ..request.clone() }, ids.clone()))
+        };
+        if let Some(allocated) = allocate_upto(MOVE_FULLNESS_MAX_PERCENT) {
+            return allocated;
+        }
+
+        self.reclaim.lock().last_tight_move = Some(Instant::now());
+        let has_pins = self.has_pinned_stripes()?;
+        // What a backup pins is not freed, so it may take only a part of the reserve.
+        let reserve: u64 = records.iter().map(|node| reserve_bytes(node.capacity_bytes)).sum();
+        let kept_bytes = BackupHold::read(&*self.state.view()?)?.map_or(0, |hold| hold.kept_bytes);
+        let uses_reserve = request.avoid.contains(&FOR_COMPACTION) && (!has_pins || kept_bytes < reserve / 2);
+        if uses_reserve && let Some(allocated) = allocate_upto(100) {
+            return allocated;
+        }
+
+        let percent = if request.avoid.contains(&FOR_COMPACTION) { 100 } else { MOVE_FULLNESS_MAX_PERCENT };
+        let nodes = self.node_tracker.lock().for_term(term).with_reserve(&records);
+        let in_use = self.with_census(|_, cluster| Ok(cluster.census.tally.nodes)).await?;
+        let without_garbage = |node: &Candidate| in_use.get(&node.node).map_or(0, |shards| shards.all.bytes);
+        let could_fit = demand.too_full(&nodes, percent, without_garbage).is_some();
+        if self.may_space_return(term, &nodes)? && could_fit {
+            return Err(space_is_being_freed());
+        }
+        let advice = if has_pins && could_fit { BACKUP_ADVICE } else { "free space or add a storage node" };
+        let message = format!(
+            "no space to move more files without displacing writes or redundancy; {advice}, and run the command again"
+        );
+        Err(Error::new(ErrorKind::NoSpace, message))
+    }
+
+    /// Whether nodes are deleting garbage, or have allocations that may count twice until their next reports.
+    fn may_space_return(&self, term: u64, nodes: &[Candidate]) -> Result<bool> {
+        let view = self.state.view()?;
+        let may_delete = !self.is_deletion_suspended()?;
+        for Candidate { node, used_bytes, .. } in nodes {
+            if self.node_tracker.lock().for_term(term).load(*node).is_some_and(|load| load.used_bytes != *used_bytes) {
+                return Ok(true);
+            }
+            for times in self.deletable_garbage(term, *node)? {
+                if may_delete && !state::garbage_within(&*view, *node, times, 1)?.is_empty() {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(is_within(self.reclaim.lock().last_deletion, DELETION_TIME))
+    }
+
+    fn has_pinned_stripes(&self) -> Result<bool> {
+        let view = self.state.view()?;
+        for node in state::nodes(&*view)? {
+            if state::does_backup_need(&*view, node.id, self.proposer.cluster_time(), |_| false)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Fails for a write that has found no space, if a new backup would free some.
+    pub(crate) fn blame_backup(&self) -> Result<()> {
+        if self.has_pinned_stripes()? {
+            return Err(Error::new(ErrorKind::NoSpace, format!("the storage nodes are full; {BACKUP_ADVICE}")));
+        }
+        Ok(())
+    }
+
+    /// Refuses to let a node leave without which the latest backup would lose files that still exist.
+    pub(crate) async fn require_backup_without(&self, node: NodeId) -> Result<()> {
+        let now = self.proposer.cluster_time();
+        let is_needed = self.read(move |view| {
+            let nodes = state::nodes(view)?;
+            let staying: Vec<NodeId> = nodes.iter().filter(|other| stays(other, node)).map(|other| other.id).collect();
+            state::does_backup_need(view, node, now, |other| staying.contains(&other))
+        });
+        if is_needed.await? {
+            return Err(Error::new(
+                ErrorKind::Conflict,
+                format!("storage node {node} cannot leave yet; {BACKUP_ADVICE}"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses to begin a drain that would cost the backup files, or fill the other nodes until versions are dropped.
+    pub(crate) async fn admit_drain(&self, node: NodeId) -> Result<()> {
+        if state::node_record(&*self.state.view()?, node)?.is_none_or(|record| record.state != NodeState::Up) {
+            return Ok(());
+        }
+        self.require_backup_without(node).await?;
+
+        let cluster = self.with_census(|_, cluster| Ok(cluster)).await?;
+        let used = |id| cluster.census.tally.nodes.get(&id).map_or(0, |shards| u128::from(shards.all.bytes));
+        let running = cluster.nodes.iter().filter(|other| other.state != NodeState::Down);
+        let needed: u128 = running.clone().map(|other| used(other.id)).sum();
+        let capacity: u128 =
+            running.filter(|other| stays(other, node)).map(|other| u128::from(other.capacity_bytes)).sum();
+        // Without other nodes, the drain waits for some.
+        if used(node) > 0 && capacity > 0 && needed * 100 > capacity * FULLNESS_MAX_PERCENT {
+            let message = format!(
+                "without storage node {node}, the others would be {} % full, and deleted files expire early above \
+                 {FULLNESS_MAX_PERCENT} %: add a storage node or free space first",
+                (needed * 100).div_ceil(capacity)
+            );
+            return Err(Error::new(ErrorKind::NoSpace, message));
+        }
+        Ok(())
+    }
+}
+
+fn stays(node: &NodeRecord, leaving: NodeId) -> bool {
+    node.id != leaving && node.state == NodeState::Up
+}
