@@ -69,7 +69,7 @@ fn a_file_without_a_name_grows_only_as_far_as_it_would_fit_with_one() {
         MetaOp::Commit { ino, change }
     };
     assert_eq!(team.batch((1..=2).map(append).collect()), [Ok(()), Ok(())]);
-    let query = ExtendedQuery::WriteRoom { ino, profile: torchfs_protocol::layout::Profile::DEFAULT, bytes: 1 };
+    let query = ExtendedQuery::WriteRoom { ino, profile: Profile::DEFAULT, bytes: 1 };
     let answer = query_extended(&team.machine.kv, Some(team.token), &query).expect("answers");
     assert!(matches!(answer, ExtendedAnswer::WriteRoom(room) if room.quota.is_some_and(|it| it.free == MIB.into())));
     assert_eq!(team.batch((3..=4).map(append).collect()), [Ok(()), Err(ErrorKind::NoSpace)]);

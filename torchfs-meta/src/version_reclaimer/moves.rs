@@ -18,6 +18,8 @@ const MOVE_FULLNESS_MAX_PERCENT: u64 = 85;
 const BACKUP_ADVICE: &str =
     "the latest backup still needs the old copies of moved files: make a new one with `torchfs meta backup`";
 
+const SPACE_ADVICE: &str = "free space, add a storage node, or level uneven nodes with `torchfs rebalance`";
+
 /// The nodes that the stripes of a move need.
 struct MoveDemand<'a> {
     topology: &'a Topology,
@@ -96,7 +98,7 @@ impl MetadataServer {
         if self.may_space_return(term, &nodes)? && could_fit {
             return Err(space_is_being_freed());
         }
-        let advice = if has_pins && could_fit { BACKUP_ADVICE } else { "free space or add a storage node" };
+        let advice = if has_pins && could_fit { BACKUP_ADVICE } else { SPACE_ADVICE };
         let message = format!(
             "no space to move more files without displacing writes or redundancy; {advice}, and run the command again"
         );

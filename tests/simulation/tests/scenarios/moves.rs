@@ -13,8 +13,8 @@ use torchfs_transfer::{CompactOptions, Progress, RecodeReport, TreeOptions, comp
 
 const FILE_BYTES: usize = 256 << 10;
 
-/// So many files fill the cluster to 60 %.
-const FILES: usize = 19;
+/// So many files fill half of the cluster.
+const FILES: usize = 16;
 
 /// Six nodes with files in 2+1 below `/data`, and a deleted file that can be restored. The code is 4+2 by now.
 struct MoveRig {
@@ -99,7 +99,10 @@ async fn moves_that_do_not_fit_stop_early() {
     let stop = rig.recode(false).await.expect_err("needs twice the space").to_string();
     assert!(stop.contains("stopped after") && stop.contains("add a storage node"), "{stop}");
     rig.assert_nothing_is_displaced().await;
-    let drain = rig.client.meta().set_draining(NodeId(1), true).await;
+    let mut drain = Ok(());
+    for node in (1..=3).map(NodeId) {
+        drain = drain.and(rig.client.meta().set_draining(node, true).await);
+    }
     assert_eq!(drain.expect_err("would fill the others").kind(), ErrorKind::NoSpace);
 }
 
@@ -116,7 +119,7 @@ async fn a_recode_asks_for_new_backups_and_the_latest_one_survives_a_full_cluste
     for round in 0.. {
         file = rig.back_up().await;
         let Err(stop) = rig.recode(false).await else { break };
-        assert!(round < 5, "{stop}");
+        assert!(round < FILES, "{stop}");
     }
     let refused = rig.client.write_file("/large", content(0, 6 << 20)).await.expect_err("does not fit").to_string();
     assert!(refused.contains("torchfs meta backup"), "{refused}");
