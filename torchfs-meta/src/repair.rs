@@ -192,8 +192,6 @@ impl MetadataServer {
     }
 }
 
-/// Whether a node is down and a newer one runs at its address, as after `torchfs store --new` on an empty disk.
 fn is_replaced(node: NodeId, nodes: &[NodeRecord]) -> bool {
-    let old = nodes.iter().find(|old| old.id == node && old.state == NodeState::Down);
-    old.is_some_and(|old| nodes.iter().any(|new| new.id > old.id && new.addr == old.addr && new.state == NodeState::Up))
+    nodes.iter().any(|old| old.id == node && old.is_replaced(nodes))
 }

@@ -22,6 +22,7 @@ struct NodePlace {
     domains: [NodeId; LEVELS.len()],
     machine: NodeId,
     state: NodeState,
+    is_replaced: bool,
 }
 
 /// What fails as one.
@@ -59,21 +60,22 @@ impl Topology {
     /// The records are ordered by number, and name their machines as hosts.
     pub(crate) fn new(records: &[NodeRecord]) -> Self {
         let (mut domains, mut machines, mut nodes) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        for NodeRecord { id, domain, state, .. } in records {
+        for record @ NodeRecord { id, domain, state, .. } in records {
             let mut above = NodeId(0);
             let domains = LEVELS.map(|level| {
                 above = *domains.entry((above, level, domain.at(level))).or_insert(*id);
                 above
             });
             let machine = *machines.entry(domain.at(LEVELS[HOST])).or_insert(*id);
-            nodes.insert(*id, NodePlace { domains, machine, state: *state });
+            nodes.insert(*id, NodePlace { domains, machine, state: *state, is_replaced: record.is_replaced(records) });
         }
         Topology(nodes)
     }
 
     /// A node that has registered since is up, and alone.
     fn place(&self, node: NodeId) -> NodePlace {
-        let alone = NodePlace { domains: [node; LEVELS.len()], machine: node, state: NodeState::Up };
+        let alone =
+            NodePlace { domains: [node; LEVELS.len()], machine: node, state: NodeState::Up, is_replaced: false };
         self.0.get(&node).copied().unwrap_or(alone)
     }
 
@@ -89,6 +91,10 @@ impl Topology {
         self.place(node).state == NodeState::Down
     }
 
+    pub(crate) fn is_replaced(&self, node: NodeId) -> bool {
+        self.place(node).is_replaced
+    }
+
     pub(crate) fn nodes_in(&self, state: NodeState) -> Vec<NodeId> {
         self.0.iter().filter(|(_, place)| place.state == state).map(|(node, _)| *node).collect()
     }
@@ -99,7 +105,8 @@ impl Topology {
 
     /// The nodes whose stripes may have another tolerance than before.
     pub(crate) fn changes_since(&self, before: &Topology) -> Vec<NodeId> {
-        let facts = |place: NodePlace| (place.machine, place.domains[RACK], place.state == NodeState::Down);
+        let facts =
+            |place: NodePlace| (place.machine, place.domains[RACK], place.state == NodeState::Down, place.is_replaced);
         self.0.keys().copied().filter(|&node| facts(self.place(node)) != facts(before.place(node))).collect()
     }
 

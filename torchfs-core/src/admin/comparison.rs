@@ -155,7 +155,9 @@ impl StorageComparison {
         for (node, shards, faults) in join_all(lists).await {
             let faults = faults.unwrap_or_else(|| {
                 self.stores.remove(&node);
-                shards.into_iter().map(|(shard, _)| (shard, ShardFault::Unreachable)).collect()
+                let is_replaced = self.nodes.iter().any(|record| record.id == node && record.is_replaced(&self.nodes));
+                let fault = if is_replaced { ShardFault::Missing } else { ShardFault::Unreachable };
+                shards.into_iter().map(|(shard, _)| (shard, fault)).collect()
             });
             faulty.extend(faults.into_iter().map(|(shard, fault)| FaultyShard { shard, node, fault }));
         }

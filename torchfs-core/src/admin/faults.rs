@@ -35,7 +35,7 @@ impl ShardFault {
         match error.kind() {
             // A copy that is too short fails with `InvalidInput`.
             ErrorKind::Corrupt | ErrorKind::InvalidInput => ShardFault::Damaged,
-            ErrorKind::NotFound => ShardFault::Missing,
+            ErrorKind::NotFound | ErrorKind::DataLoss => ShardFault::Missing,
             _ => ShardFault::Unreachable,
         }
     }

@@ -470,7 +470,7 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Whether fewer than k shards can exist.
     fn is_lost(&self) -> bool {
-        self.have_too_many_failed(|kind| kind == ErrorKind::NotFound || is_damage(kind))
+        self.have_too_many_failed(|kind| is_absence(kind) || is_damage(kind))
     }
 
     /// Whether a client with a scope can use fewer than k shards, however long it waits for nodes.
@@ -487,8 +487,7 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Whether a node has answered that it does not have its shard.
     fn is_shard_missing(&self) -> bool {
-        let is_missing =
-            |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::NotFound);
+        let is_missing = |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| is_absence(error.kind()));
         self.shards.iter().zip(&self.stripe.nodes).any(|(shard, node)| node.is_some() && is_missing(shard))
     }
 
@@ -497,6 +496,11 @@ impl<'a> StripeRangeRead<'a> {
         let node = self.stripe.nodes[index].map_or(String::new(), |node| format!(" on node {node}"));
         Some(format!("shard {index}{node}: {why}"))
     }
+}
+
+/// Whether a node lacks a shard, or its disk was replaced.
+fn is_absence(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::NotFound | ErrorKind::DataLoss)
 }
 
 /// Asks metadata whether a stripe with missing shards was deleted.

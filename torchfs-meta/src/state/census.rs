@@ -38,7 +38,9 @@ pub(crate) struct StripeClass {
 impl StripeClass {
     /// Also returns the nodes of the shards that can be read, and how many of those may be lost.
     pub(super) fn of(stripe: &Stripe, bad: u64, topology: &Topology) -> (Self, Vec<NodeId>, usize) {
-        let (is_good, is_up) = (|index: usize| bad & 1 << index == 0, |node| !topology.is_down(node));
+        let is_replaced = |index: usize| stripe.nodes[index].is_some_and(|node| topology.is_replaced(node));
+        let is_good = |index: usize| bad & 1 << index == 0 && !is_replaced(index);
+        let is_up = |node| !topology.is_down(node);
         let good = stripe.nodes.iter().enumerate().filter_map(|(index, node)| node.filter(|_| is_good(index)));
         let (holders, profile) = (good.filter(|node| is_up(*node)).collect::<Vec<_>>(), stripe.shape.profile);
         let spare = (holders.len() + usize::from(profile.parity)).saturating_sub(stripe.shape.stored_shards().count());

@@ -27,7 +27,7 @@ const DROPPED_AT_A_TIME: usize = 512;
 pub fn health(view: &dyn KvRead) -> Result<(Totals, Profile, StorageHealth)> {
     let tx = Tx::new(view);
     let down = down_nodes(&tx)?;
-    let (totals, degraded, mut parity_counts) = totals::totals_and_stripes(&tx, &down)?;
+    let (totals, degraded, mut parity_counts) = totals::totals_and_stripes(&tx, &down.all)?;
     let profile = root_profile(view)?;
     let mut storage = StorageHealth::whole(profile.parity);
     for id in degraded {
@@ -80,11 +80,12 @@ pub(crate) fn root_profile(view: &dyn KvRead) -> Result<Profile> {
 /// # Errors
 /// If the store fails.
 pub fn suspect_stripes(view: &dyn KvRead, limit: usize) -> Result<Vec<StripeId>> {
-    let (tx, no_node) = (Tx::new(view), BTreeSet::new());
+    let tx = Tx::new(view);
+    let down = down_nodes(&tx)?;
     let mut suspects = Vec::new();
-    for id in totals::totals_and_stripes(&tx, &no_node)?.1 {
+    for id in totals::totals_and_stripes(&tx, &down.replaced)?.1 {
         let record = stripe::get_named(&tx, StripeId(id))?;
-        if redundancy(&record, &no_node).condition == StripeCondition::Lost {
+        if redundancy(&record, &down).condition == StripeCondition::Lost {
             suspects.push(record.stripe.id);
         }
         if suspects.len() == limit {
@@ -198,7 +199,7 @@ fn stripes_of_node(
     Ok(ids.map(|id| stripe::get_named(&tx, StripeId(id))).collect::<TxResult<Vec<_>>>()?)
 }
 
-pub(super) fn condition(tx: &Tx<'_>, id: StripeId, down: &BTreeSet<NodeId>) -> TxResult<StripeCondition> {
+pub(super) fn condition(tx: &Tx<'_>, id: StripeId, down: &DownNodes) -> TxResult<StripeCondition> {
     Ok(match stripe::find(tx, id)? {
         Some(record) if record.garbage_since.is_some() => StripeCondition::Deleted,
         Some(record) => redundancy(&record, down).condition,
@@ -207,11 +208,22 @@ pub(super) fn condition(tx: &Tx<'_>, id: StripeId, down: &BTreeSet<NodeId>) -> T
     })
 }
 
-fn redundancy(record: &StripeRecord, down: &BTreeSet<NodeId>) -> Redundancy {
-    Redundancy::of(&record.stripe, |index| record.bad & 1 << index == 0, |node| !down.contains(&node))
+fn redundancy(record: &StripeRecord, down: &DownNodes) -> Redundancy {
+    let is_replaced = |index: usize| record.stripe.nodes[index].is_some_and(|node| down.replaced.contains(&node));
+    let is_good = |index: usize| record.bad & 1 << index == 0 && !is_replaced(index);
+    Redundancy::of(&record.stripe, is_good, |node| !down.all.contains(&node))
 }
 
-pub(super) fn down_nodes(tx: &Tx<'_>) -> TxResult<BTreeSet<NodeId>> {
+pub(super) struct DownNodes {
+    all: BTreeSet<NodeId>,
+    /// Their shards count as missing.
+    replaced: BTreeSet<NodeId>,
+}
+
+pub(super) fn down_nodes(tx: &Tx<'_>) -> TxResult<DownNodes> {
     let nodes = node_records(tx)?;
-    Ok(nodes.iter().filter(|node| node.state == NodeState::Down).map(|node| node.id).collect())
+    Ok(DownNodes {
+        all: nodes.iter().filter(|node| node.state == NodeState::Down).map(|node| node.id).collect(),
+        replaced: nodes.iter().filter(|node| node.is_replaced(&nodes)).map(|node| node.id).collect(),
+    })
 }

@@ -398,6 +398,17 @@ pub struct NodeRecord {
     pub state: NodeState,
 }
 
+impl NodeRecord {
+    /// Whether it is down and a newer one of `nodes` runs at its address, as after `torchfs store --new` on an empty
+    /// disk. Its shards then count as missing, unless it registers again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_replaced(&self, nodes: &[NodeRecord]) -> bool {
+        let is_successor = |new: &NodeRecord| new.id > self.id && new.addr == self.addr && new.state != NodeState::Down;
+        self.state == NodeState::Down && nodes.iter().any(is_successor)
+    }
+}
+
 /// The storage nodes of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMap {

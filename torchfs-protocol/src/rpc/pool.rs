@@ -21,7 +21,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Connects to storage nodes over the network. The cluster map is requested on first use, and again when a node is
 /// unknown or unreachable, because its address may have changed. Nodes that the map calls down are contacted too,
-/// because only their heartbeats may be late.
+/// because only their heartbeats may be late. The error for a node whose disk was replaced is `DataLoss`.
 #[derive(Debug)]
 pub struct StorePool {
     meta: Arc<dyn MetaStore>,
@@ -43,6 +43,7 @@ struct KnownNodes {
 #[derive(Debug)]
 struct KnownNode {
     state: NodeState,
+    is_replaced: bool,
     client: Arc<StoreClient>,
 }
 
@@ -100,16 +101,19 @@ impl StorePool {
         let mut known = self.known.lock();
         known.asked = Some(Instant::now());
         let mut before = std::mem::take(&mut known.nodes);
-        for record in map.nodes {
+        for record in &map.nodes {
             let same = before.remove(&record.id).filter(|member| member.client.addr() == record.addr);
             let client = match same {
                 Some(member) => member.client,
                 None => {
                     let client = StoreClient::new(&record.addr, self.endpoint.clone());
-                    Arc::new(client.of_node(&record).counting(&self.received_bytes))
+                    Arc::new(client.of_node(record).counting(&self.received_bytes))
                 }
             };
-            known.nodes.insert(record.id, KnownNode { state: record.state, client });
+            known.nodes.insert(
+                record.id,
+                KnownNode { state: record.state, is_replaced: record.is_replaced(&map.nodes), client },
+            );
         }
     }
 }
@@ -150,6 +154,10 @@ impl ShardStores for StorePool {
             })?;
             match client.connect().await {
                 Ok(()) => Ok(client as Arc<dyn ShardStore>),
+                Err(_) if self.known.lock().nodes.get(&node).is_some_and(|known| known.is_replaced) => {
+                    let message = format!("the disk of storage node {node} ({}) was replaced", client.addr());
+                    Err(Error::new(ErrorKind::DataLoss, message))
+                }
                 Err(_) if state == NodeState::Down => {
                     let message = format!("storage node {node} ({}) is down", client.addr());
                     Err(Error::new(ErrorKind::Unavailable, message))

@@ -237,7 +237,9 @@ impl NamespaceModel {
     }
 
     fn redundancy(&self, known: &StripeState) -> Redundancy {
-        Redundancy::of(&known.stripe, |index| !known.bad.contains(&index), |node| self.is_up(node))
+        let is_replaced = |node| self.nodes.iter().any(|record| record.id == node && record.is_replaced(&self.nodes));
+        let is_good = |index: usize| !known.bad.contains(&index) && !known.stripe.nodes[index].is_some_and(is_replaced);
+        Redundancy::of(&known.stripe, is_good, |node| self.is_up(node))
     }
 
     pub(super) fn condition(&self, stripe: StripeId) -> StripeCondition {
