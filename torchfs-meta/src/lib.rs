@@ -22,6 +22,7 @@ mod identity;
 pub mod kv;
 mod leader_tasks;
 mod log_compactor;
+mod machine_report;
 mod machines;
 mod member_requests;
 pub mod node;

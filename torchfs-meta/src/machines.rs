@@ -2,12 +2,14 @@
 //!
 //! Nodes are on one machine if they share the host of their address, or their name. The name of a node is its `host=`
 //! label, or else the host name that it reports. So labels tell apart machines with equal host names, but never nodes at
-//! one address.
+//! one address. A metadata node is found by its address, or else by the host name that it reports.
 
+use crate::machine_report::MachineReport;
 use crate::topology::{FailureUnit, Topology, survivable_losses};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{MetaStatus, NodeRecord, NodeState, StorageMachine};
+use torchfs_protocol::meta::{NodeRecord, NodeState, StorageMachine};
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result};
 
@@ -22,7 +24,29 @@ pub(crate) struct MachineMap {
     by_key: BTreeMap<String, NodeId>,
     /// A machine is known by its node with the lowest number.
     names: BTreeMap<NodeId, String>,
+    /// The host names that storage nodes have reported, with their machines.
+    host_names: BTreeSet<(String, NodeId)>,
     pub topology: Topology,
+}
+
+/// What the leader knows about a metadata node.
+#[derive(Clone, Debug)]
+pub(crate) struct MetaLocation {
+    pub addr: String,
+    /// Whether it runs and votes.
+    pub is_voting: bool,
+    pub machine: Option<MachineReport>,
+}
+
+impl MetaLocation {
+    /// The same for metadata nodes that share a machine, as far as they report it.
+    fn machine_id(&self) -> String {
+        self.machine.as_ref().map_or_else(|| host_of(&self.addr), |machine| machine.boot_id.clone())
+    }
+
+    fn is_named(&self, host: &str) -> bool {
+        host_of(&self.addr) == host || self.machine.as_ref().is_some_and(|machine| machine.host_name == host)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -63,7 +87,9 @@ impl MachineMap {
             }
         }
         let by_key = by_key.into_iter().map(|(key, first)| (key, records[first].id)).collect();
-        let (map, mut located) = (MachineMap { nodes, by_key, names, topology: Topology::default() }, records.to_vec());
+        let host_names = records.iter().filter_map(|node| Some((host_name(node)?, nodes[&node.id].machine))).collect();
+        let map = MachineMap { nodes, by_key, names, host_names, topology: Topology::default() };
+        let mut located = records.to_vec();
         map.locate(&mut located);
         MachineMap { topology: Topology::new(&located), ..map }
     }
@@ -97,25 +123,47 @@ impl MachineMap {
         profiles.find(|one| one.shards() <= up && self.topology.ideal(*one).0.machines > 0)
     }
 
-    /// The machine or rack of each running voter, and how many a quorum can spare. Only their addresses are known, so one
-    /// on a machine without storage nodes has just its host.
-    fn voters(&self, unit: FailureUnit, metas: &[MetaStatus]) -> (Vec<Result<NodeId, String>>, usize) {
-        let voters = metas.iter().filter(|meta| matches!(meta.state.as_str(), "leader" | "follower"));
-        let place = |host: String| self.by_key.get(&host).map(|node| self.topology.unit_of(unit, *node)).ok_or(host);
-        let voters: Vec<_> = voters.map(|meta| place(host_of(&meta.addr))).collect();
-        let spare = voters.len().saturating_sub(metas.len() / 2 + 1);
-        (voters, spare)
+    fn machine_by_address(&self, meta: &MetaLocation) -> Option<NodeId> {
+        let listening = || self.by_key.get(&host_of(&SocketAddr::new(meta.machine.as_ref()?.ip, 0).to_string()));
+        self.by_key.get(&host_of(&meta.addr)).or_else(listening).copied()
+    }
+
+    fn machines_by_host_name(&self, meta: &MetaLocation) -> BTreeSet<NodeId> {
+        let Some(MachineReport { host_name, .. }) = &meta.machine else { return BTreeSet::new() };
+        let reported = self.host_names.iter().filter(|(name, _)| name == host_name).map(|(_, machine)| machine);
+        reported.chain(self.by_key.get(host_name)).copied().collect()
+    }
+
+    /// `None` if the machine has no storage nodes, or is unknown.
+    fn machine_of(&self, meta: &MetaLocation) -> Option<NodeId> {
+        let named = self.machines_by_host_name(meta);
+        self.machine_by_address(meta).or(named.first().copied().filter(|_| named.len() == 1))
+    }
+
+    /// Whether a metadata node stops with a machine or rack. `None` if nothing tells.
+    fn stops_with(&self, meta: &MetaLocation, (unit, id): (FailureUnit, NodeId)) -> Option<bool> {
+        if let Some(machine) = self.machine_of(meta) {
+            return Some(self.topology.unit_of(unit, machine) == id);
+        }
+        // Only storage nodes have racks.
+        let has_other_name = unit == FailureUnit::Machine
+            && meta.machine.as_ref().is_some_and(|machine| !machine.is_in_container)
+            && self.host_names.iter().any(|(_, machine)| *machine == id)
+            && !self.machines_by_host_name(meta).contains(&id);
+        has_other_name.then_some(false)
     }
 
     /// The failures of machines or racks that leave a quorum of the metadata nodes.
-    pub(crate) fn metadata_failures_tolerated(&self, unit: FailureUnit, metas: &[MetaStatus]) -> u32 {
-        let (voters, spare) = self.voters(unit, metas);
-        survivable_losses(voters.into_iter(), spare)
+    pub(crate) fn metadata_failures_tolerated(&self, unit: FailureUnit, metas: &[MetaLocation]) -> u32 {
+        let place = |meta: &MetaLocation| {
+            self.machine_of(meta).map(|machine| self.topology.unit_of(unit, machine)).ok_or_else(|| host_of(&meta.addr))
+        };
+        survivable_losses(metas.iter().filter(|meta| meta.is_voting).map(place), spare_voters(metas))
     }
 
-    /// Finds what an operator names, and whether metadata has a quorum without it. A machine with only metadata nodes is
-    /// no unit.
-    pub(crate) fn find(&self, name: &str, metas: &[MetaStatus]) -> Result<(Option<(FailureUnit, NodeId)>, bool)> {
+    /// Finds what an operator names, and whether metadata is certain to have a quorum without it. A machine with only
+    /// metadata nodes is no unit.
+    pub(crate) fn find(&self, name: &str, metas: &[MetaLocation]) -> Result<(Option<(FailureUnit, NodeId)>, bool)> {
         let name = name.trim();
         let host = name.strip_prefix("host=").unwrap_or(name).to_lowercase();
         let named = self.names.iter().filter(|(_, known)| **known == host).map(|(machine, _)| *machine);
@@ -131,19 +179,46 @@ impl MachineMap {
             let nodes = self.nodes.iter().filter(|(_, node)| is_in(node));
             found.extend(nodes.map(|(id, _)| (FailureUnit::Rack, self.topology.unit_of(FailureUnit::Rack, *id))));
         }
+        if found.is_empty() {
+            let machines = metas.iter().filter(|meta| meta.is_named(&host)).filter_map(|meta| self.machine_of(meta));
+            found.extend(machines.map(|machine| (FailureUnit::Machine, machine)));
+        }
         if found.len() > 1 {
             let message =
                 format!("'{name}' names several machines or racks: use an address, or all labels of one rack");
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         let unit = found.pop_first();
-        if unit.is_none() && metas.iter().all(|meta| host_of(&meta.addr) != host) {
+        if unit.is_none() && !metas.iter().any(|meta| meta.is_named(&host)) {
             return Err(Error::new(ErrorKind::NotFound, format!("there is no machine, rack or storage node '{name}'")));
         }
-        let (kind, place) = unit.map_or((FailureUnit::Machine, Err(host)), |(kind, id)| (kind, Ok(id)));
-        let (voters, spare) = self.voters(kind, metas);
-        Ok((unit, kind == FailureUnit::Node || voters.iter().filter(|voter| **voter == place).count() <= spare))
+        let stopping = match unit {
+            Some((FailureUnit::Node, _)) => 0,
+            Some(rack @ (FailureUnit::Rack, _)) => {
+                metas.iter().filter(|meta| meta.is_voting && self.stops_with(meta, rack) != Some(false)).count()
+            }
+            Some(machine) => most_voters_on_machine(metas, |meta| self.stops_with(meta, machine)),
+            None => most_voters_on_machine(metas, |meta| meta.is_named(&host).then_some(true)),
+        };
+        Ok((unit, stopping <= spare_voters(metas)))
     }
+}
+
+/// How many running voters a quorum can do without.
+fn spare_voters(metas: &[MetaLocation]) -> usize {
+    metas.iter().filter(|meta| meta.is_voting).count().saturating_sub(metas.len() / 2 + 1)
+}
+
+/// The running voters on one machine, in the worst case for those of which `is_there` cannot tell.
+fn most_voters_on_machine(metas: &[MetaLocation], is_there: impl Fn(&MetaLocation) -> Option<bool>) -> usize {
+    let machine_ids = |answer| -> Vec<String> {
+        metas.iter().filter(|meta| meta.is_voting && is_there(meta) == answer).map(MetaLocation::machine_id).collect()
+    };
+    let certain = machine_ids(Some(true));
+    let doubtful = machine_ids(None);
+    let candidates = if certain.is_empty() { &doubtful } else { &certain };
+    let together = candidates.iter().map(|id| doubtful.iter().filter(|other| *other == id).count());
+    certain.len() + together.max().unwrap_or(0)
 }
 
 /// The host of `HOST:PORT`.
@@ -174,8 +249,8 @@ fn group(items: impl Iterator<Item = impl Iterator<Item = String>>) -> (Vec<usiz
 #[cfg(test)]
 mod tests {
     use super::*;
+    use torchfs_protocol::NodeUuid;
     use torchfs_protocol::placement::{Candidate, LeastLoaded, PlacementPolicy, Placing};
-    use torchfs_protocol::{MetaId, NodeUuid};
 
     /// Nodes from 1 on, each as `ADDRESS[ HOST_NAME[ DOMAIN]]`.
     fn map(nodes: &[&str]) -> MachineMap {
@@ -194,6 +269,38 @@ mod tests {
     /// Nodes from 1 on. Each letter is the address of one.
     fn at_addresses(letters: &str) -> MachineMap {
         map(&letters.split("").filter(|letter| !letter.is_empty()).collect::<Vec<_>>())
+    }
+
+    /// A voter as `ADDRESS[ HOST_NAME BOOT_ID]`. A host name that begins with `pod` is that of a container.
+    fn meta(text: &str) -> MetaLocation {
+        let parts: Vec<&str> = text.split(' ').collect();
+        let machine = parts.get(1).map(|name| MachineReport {
+            ip: [0; 4].into(),
+            host_name: (*name).to_owned(),
+            is_in_container: name.starts_with("pod"),
+            boot_id: parts[2].to_owned(),
+        });
+        MetaLocation { addr: format!("{}:1", parts[0]), is_voting: parts[0] != "down", machine }
+    }
+
+    #[test]
+    fn a_machine_may_stop_only_if_the_quorum_is_certain() {
+        let map = map(&["a n1 rack=r1", "b n2 rack=r2", "c n3 rack=r3", "silent"]);
+        for (metas, permitted) in [
+            (&["n1.org n1 1", "n2.org n2 2", "down"][..], "n3 silent r3"),
+            (&["n1.org n1 1", "n2.org n2 2", "n3.org n3 3"], "n1 n2 n3 silent r3 n1.org"),
+            (&["x", "y", "down"], ""),
+            (&["x pod1 1", "y pod2 2", "z pod3 3"], "n1 n2 n3 silent"),
+            (&["x pod1 1", "y pod2 1", "z pod3 3"], ""),
+            (&["x pod1 1", "y pod2 2", "down"], ""),
+            (&["a n1 1", "y pod2 1", "c n3 3"], "n2 n3 silent"),
+            (&["x dedicated 9"], "n1 n2 n3"),
+        ] {
+            let metas: Vec<_> = metas.iter().copied().map(meta).collect();
+            let mut names = vec!["n1", "n2", "n3", "silent", "r3", "n1.org"];
+            names.retain(|name| map.find(name, &metas).is_ok_and(|(_, keeps_quorum)| keeps_quorum));
+            assert_eq!(names.join(" "), permitted, "{metas:?}");
+        }
     }
 
     fn machines(nodes: &[&str]) -> String {
@@ -245,7 +352,6 @@ mod tests {
     #[test]
     fn an_operator_names_machines_racks_and_nodes() {
         let map = map(&["a gpu1 zone=z,rack=r1", "a gpu1", "b gpu2 zone=z,rack=r1", "c gpu3 zone=z,rack=r2"]);
-        let meta = |host| MetaStatus { id: MetaId(1), addr: format!("{host}:1"), state: "follower".to_owned() };
         let find = |name| map.find(name, &["a", "b", "d"].map(meta)).map_err(|error| error.kind());
         for name in ["GPU1", "a", "host=gpu1"] {
             assert_eq!(find(name), Ok((Some((FailureUnit::Machine, NodeId(1))), true)));
@@ -275,11 +381,7 @@ mod tests {
     #[test]
     fn metadata_nodes_that_share_a_machine_fail_together() {
         let tolerated = |hosts: &[&str], down: usize| {
-            let meta = |(at, host): (usize, &&str)| MetaStatus {
-                id: MetaId(at as u64),
-                addr: format!("{host}:{at}"),
-                state: if at < down { "down" } else { "follower" }.to_owned(),
-            };
+            let meta = |(at, host): (usize, &&str)| MetaLocation { is_voting: at >= down, ..meta(host) };
             map(&["a x", "b x"]).metadata_failures_tolerated(
                 FailureUnit::Machine,
                 &hosts.iter().enumerate().map(meta).collect::<Vec<_>>(),

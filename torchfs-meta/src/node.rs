@@ -6,6 +6,7 @@ use crate::disk_reserve::DiskReserve;
 use crate::identity::{self, DirectoryLock, Incarnations};
 use crate::kv::{ClosedSignal, DamagePolicy, FjallEngine, KvEngine, KvStore};
 use crate::leader_tasks::LeaderTasks;
+use crate::machine_report::MachineReport;
 use crate::node_security::NodeSecurity;
 use crate::raft::{Consensus, JoinOptions, LogId, LogStore, NodeReports, OwnDirectory, RaftPeers, StateStore};
 use crate::service::MetadataServer;
@@ -157,6 +158,7 @@ impl MetaNode {
                 expected_cluster: expected_cluster.clone(),
             };
             let reports = NodeReports::new(DiskReserve::new(&config.data), own, settings.format_level);
+            reports.note_machine(config.id, MachineReport::of_this_process(addr.ip()));
             let started =
                 Consensus::start(config.id, peers, log, state.clone(), incarnations, reports, settings.compaction)
                     .await;

@@ -136,6 +136,11 @@ impl OperatedCluster {
                 self.cluster.torchfs(&words).stdout.starts_with(command.output.as_bytes())
             }),
             ["token", ..] => self.token = self.cluster.torchfs(&words).ok().trim().to_owned(),
+            // The whole cluster of this test is on one machine.
+            ["node", "check", _] => {
+                let machine = self.cluster.status()["machines"][0]["name"].as_str().expect("a name").to_owned();
+                assert_eq!(self.cluster.torchfs(["node", "check", &machine]).code, Some(11));
+            }
             ["node", "rm", node] => {
                 self.stop(node.parse().expect("a number"));
                 self.cluster.torchfs(&words).ok();

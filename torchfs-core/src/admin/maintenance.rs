@@ -38,7 +38,12 @@ pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
     let (_, health, _) = Box::pin(super::health::fetch_settled_health(client, &client.endpoint()?)).await?;
     let StopEffects { nodes, unreadable_stripes, blocks_commits, keeps_quorum, nodes_left } =
         effects(client, name).await?;
+    let unreadable_now = health.as_ref().map_or(0, |it| it.storage.unavailable_stripes + it.storage.lost_stripes);
     let of_files = match unreadable_stripes {
+        Some(1..) if unreadable_now > 0 => Some(format!(
+            "{} unreadable already: `torchfs status --files` lists the files",
+            counted(unreadable_now, "stripe is", "stripes are")
+        )),
         Some(0) if blocks_commits => {
             Some("files that are still being written would be unreadable: wait until they are closed".to_owned())
         }
@@ -46,7 +51,8 @@ pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
         Some(stripes) => Some(format!("{} would be unreadable", counted(stripes, "stripe", "stripes"))),
         None => Some("the leader still counts the stripes, after its start or a change of nodes".to_owned()),
     };
-    let of_metadata = (!keeps_quorum).then(|| "the metadata nodes would have no quorum".to_owned());
+    let of_metadata = (!keeps_quorum)
+        .then(|| "the metadata nodes would have no quorum; one that may be running there counts as stopped".to_owned());
     let needed = health.map_or(0, |health| nodes_for_large_writes(health.profile));
     let writes =
         format!("large files need {needed} running storage nodes to be written, and {nodes_left} would be left");

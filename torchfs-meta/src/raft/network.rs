@@ -8,6 +8,7 @@ use super::snapshot::SnapshotFile;
 use super::wire::{AppendReply, VoteCall};
 use super::{LogId, StateStore, TypeConfig, Vote, decode, encode};
 use crate::identity::{Incarnations, Introduction, PeerMatch};
+use crate::machine_report::MachineReport;
 use futures::future::BoxFuture;
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -140,7 +141,7 @@ pub(super) enum PeerResponse {
     Start(u128),
     /// `None` if the node does not lead, or cannot confirm that it leads.
     Committed(Option<u64>),
-    Report(NodeReport),
+    Report(NodeReport, #[serde(deserialize_with = "MachineReport::if_sent")] Option<MachineReport>),
     Members(Members),
 }
 

@@ -121,7 +121,7 @@ impl PeerService {
             PeerRequest::Report => {
                 let reports = self.reports.clone();
                 let own = blocking(move || reports.own()).await;
-                own.map(PeerResponse::Report)
+                own.map(|own| PeerResponse::Report(own, self.reports.machines().remove(&self.id)))
             }
         }
     }

@@ -7,6 +7,7 @@ use super::{LogEnd, LogId};
 use crate::clock::{ClockReading, WallClock};
 use crate::disk_reserve::{DiskReserve, DiskUsage};
 use crate::identity::Incarnations;
+use crate::machine_report::MachineReport;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -70,6 +71,8 @@ pub struct NodeReports {
     peers: Mutex<BTreeMap<MetaId, ReceivedReport>>,
     /// The format level in the last answer of each peer, however old it is.
     last_levels: Mutex<BTreeMap<MetaId, u32>>,
+    /// The machine of this node, and that in the last answer of each peer.
+    machines: Mutex<BTreeMap<MetaId, MachineReport>>,
     /// The leader that this node knew when it requested these reports.
     leader_at_request: Mutex<Option<MetaId>>,
     /// Why the cluster cannot store more, if that is the case.
@@ -92,6 +95,7 @@ impl NodeReports {
             format_level,
             peers,
             last_levels,
+            machines: Mutex::default(),
             leader_at_request,
             shortage,
             clock,
@@ -126,6 +130,18 @@ impl NodeReports {
             damaged_log_end: self.own.damaged_log_end.filter(|_| damage.is_some()),
             damage,
         }
+    }
+
+    pub(crate) fn note_machine(&self, node: MetaId, machine: Option<MachineReport>) {
+        let mut machines = self.machines.lock();
+        match machine {
+            Some(machine) => machines.insert(node, machine),
+            None => machines.remove(&node),
+        };
+    }
+
+    pub(crate) fn machines(&self) -> BTreeMap<MetaId, MachineReport> {
+        self.machines.lock().clone()
     }
 
     pub(super) fn note_leader(&self) {

@@ -75,7 +75,7 @@ impl Consensus {
     }
 
     /// Requests a report from every node now, including this one.
-    pub(super) async fn ask_reports(&self) -> BTreeMap<MetaId, Result<NodeReport>> {
+    pub(crate) async fn ask_reports(&self) -> BTreeMap<MetaId, Result<NodeReport>> {
         let peers: Vec<MetaId> = self.peers.others().collect();
         let answers = join_all(peers.iter().map(|peer| async { (*peer, self.ask_report(*peer).await.report) })).await;
         let reports = self.reports.clone();
@@ -111,7 +111,8 @@ impl Consensus {
         let (asked, start) = (Instant::now(), self.incarnations.start_of(peer));
         let answer = self.peers.ask(peer, PeerRequest::Report, REPORT_DEADLINE).await;
         let report = match answer {
-            Ok(PeerResponse::Report(report)) => {
+            Ok(PeerResponse::Report(report, machine)) => {
+                self.reports.note_machine(peer, machine);
                 start.iter().for_each(|start| self.peers.levels.note(peer, *start, report.format_level));
                 Ok(report)
             }

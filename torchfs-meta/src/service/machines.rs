@@ -1,7 +1,7 @@
 //! Answers what operators ask about machines: how many may fail, and whether one may stop.
 
 use super::MetadataServer;
-use crate::machines::MachineMap;
+use crate::machines::{MachineMap, MetaLocation};
 use crate::state::{self, BackupHold, RepairSettings};
 use crate::topology::FailureUnit;
 use std::collections::BTreeMap;
@@ -18,8 +18,24 @@ impl MetadataServer {
         Ok((nodes, machines))
     }
 
-    fn metas(&self) -> Vec<MetaStatus> {
-        self.consensus.member_list().into_iter().map(|member| member.status).collect()
+    fn metas(&self) -> Vec<MetaLocation> {
+        let mut machines = self.consensus.reports().machines();
+        let locate = |MetaStatus { id, addr, state }| MetaLocation {
+            addr,
+            is_voting: matches!(state.as_str(), "leader" | "follower"),
+            machine: machines.remove(&id),
+        };
+        self.consensus.member_list().into_iter().map(|member| member.status).map(locate).collect()
+    }
+
+    /// [`Self::metas`], in which a node that has just stopped does not vote.
+    async fn responding_metas(&self) -> Vec<MetaLocation> {
+        let reports = self.consensus.ask_reports().await;
+        let mut members = self.consensus.members().addrs;
+        members.retain(|id, _| reports.get(id).is_some_and(Result::is_ok));
+        let mut metas = self.metas();
+        metas.iter_mut().for_each(|meta| meta.is_voting &= members.values().any(|addr| *addr == meta.addr));
+        metas
     }
 
     /// The answer to [`ExtendedQuery::Machines`](torchfs_protocol::meta::ExtendedQuery::Machines).
@@ -69,14 +85,16 @@ impl MetadataServer {
     }
 
     pub(super) async fn stop_effects(&self, name: &str) -> Result<StopEffects> {
-        let (survey, metas) = (self.fresh_survey().await?, self.metas());
+        let metas = Box::pin(self.responding_metas()).await;
+        let survey = self.fresh_survey().await?;
         let (census, machines) = (&survey.files.census, &survey.files.machines);
         let (unit, keeps_quorum) = machines.find(name, &metas)?;
         let stops = |node: &NodeId| unit.is_some_and(|(unit, id)| machines.topology.unit_of(unit, *node) == id);
-        let dependent = unit.and_then(|unit| census.tally.dependent.get(&unit));
+        let dependent = unit.and_then(|unit| census.tally.dependent.get(&unit)).map_or(0, |stripes| stripes.count);
+        let unreadable = census.tally.stripes(|class| !class.is_readable());
         Ok(StopEffects {
             nodes: survey.files.nodes.iter().map(|node| node.id).filter(stops).collect(),
-            unreadable_stripes: (!census.is_counting()).then(|| dependent.map_or(0, |stripes| stripes.count)),
+            unreadable_stripes: (!census.is_counting()).then_some(dependent + unreadable),
             blocks_commits: unit.is_some_and(|unit| self.is_needed_by_writers(unit)),
             keeps_quorum,
             nodes_left: machines.topology.nodes_in(NodeState::Up).iter().filter(|node| !stops(node)).count() as u32,
