@@ -68,11 +68,12 @@ def test_an_upload_follows_links_and_removes_what_a_killed_one_has_left(agent, f
     (new / "linked").symlink_to("more")
     parent = os.path.dirname(url).removeprefix("torchfs://")
     for name in ("killed", "running"):
-        fs.pipe(f"{parent}/.torchfs-upload-{name}/part", b"")
-    agent.touch(f"{parent}/.torchfs-upload-killed", 1)
+        fs.pipe(f"{parent}/.torchfs-upload-{name}-{0:016}/part", b"")
+    for below in ("/part", ""):
+        agent.touch(f"{parent}/.torchfs-upload-killed-{0:016}{below}", 1)
     torchfs.upload(new, url)
     assert files_in(torchfs.download(url)) == {**NEW, "link": NEW["weights"], "linked/shard": b"2"}
-    assert names_beside(fs, url) == [".torchfs-upload-running", "model"]
+    assert names_beside(fs, url) == [f".torchfs-upload-running-{0:016}", "model"]
 
 
 def test_ranks_upload_and_download_at_once(agent, fs, url, new):

@@ -60,7 +60,7 @@ impl TreeRemoval<'_> {
     }
 
     /// Removes everything that a walk finds.
-    pub(super) async fn remove_pages(&mut self, tree: TreePages) -> Result<u64> {
+    pub(in crate::client) async fn remove_pages(&mut self, tree: TreePages) -> Result<u64> {
         let (mut tree, is_kept) = (tree.depth_first(), self.is_kept);
         // The size of a directory is the number of its entries.
         let enters =

@@ -10,7 +10,7 @@ use crate::namespace::{TreePages, shown};
 use crate::settings::BATCH_OPS_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 /// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
@@ -77,7 +77,20 @@ struct TreeUndelete {
     since: Timestamp,
     /// The directories that are back and still empty, as they were when they were deleted.
     emptied: HashMap<InodeId, FileVersion>,
+    /// The directories that a publication has exchanged, by their paths. They have the deleted files of their successors.
+    exchanged: HashMap<RemotePath, Vec<FileVersion>>,
     report: UndeleteReport,
+}
+
+impl TreeUndelete {
+    /// Notes the directories among some versions in the directory at `path`.
+    fn note_exchanged<'a>(&mut self, path: &RemotePath, versions: impl Iterator<Item = &'a FileVersion>) {
+        for version in versions.filter(|it| it.attr.kind == FileKind::Directory && it.ended >= self.since) {
+            if let Some(name) = &version.name {
+                self.exchanged.entry(path.join(name.as_bytes())).or_default().push(version.clone());
+            }
+        }
+    }
 }
 
 /// An earlier version and its path.
@@ -217,7 +230,8 @@ impl Client {
         let listed = |version| ListedVersion::new(path.clone(), version);
         let mut found: Vec<ListedVersion> = self.versions(path.bytes()).await?.into_iter().map(listed).collect();
         let mut directories: Vec<_> = existing.map(|attr| (attr.ino, path.clone())).into_iter().collect();
-        let deleted = found.iter().filter(|found| is_recursive && found.version.attr.kind == FileKind::Directory);
+        let is_entered = |it: &FileVersion| is_exchanged(it) || (is_recursive && it.attr.kind == FileKind::Directory);
+        let deleted = found.iter().filter(|found| is_entered(&found.version));
         directories.extend(deleted.map(|found| (found.version.attr.ino, path.clone())));
         while let Some((directory, path)) = directories.pop() {
             let deleted =
@@ -335,6 +349,8 @@ impl Client {
     pub async fn undelete_contents(&self, path: &[u8]) -> Result<UndeleteReport> {
         let restore = async {
             let (root, mut tree) = (self.existing(path).await?, TreeUndelete::default());
+            let top = RemotePath::new(path);
+            tree.exchanged.insert(top.clone(), Box::pin(self.exchanged_at(&top)).await?);
             self.restore_below(&root, path, &mut tree).await?;
             if self.namespace().retention(root.ino).await?.0.is_zero() {
                 tree.report.doubt(&RemotePath::new(path), KEEPS_NOTHING);
@@ -342,6 +358,48 @@ impl Client {
             Ok(tree.report)
         };
         restore.await.context(|| shown(path))
+    }
+
+    /// The earlier directories at a path that were exchanged, or were in one that was.
+    async fn exchanged_at(&self, path: &RemotePath) -> Result<Vec<FileVersion>> {
+        let mut found: Vec<FileVersion> = Vec::new();
+        let mut above = RemotePath::new(b"/");
+        for name in path.bytes().split(|&byte| byte == b'/').filter(|name| !name.is_empty()) {
+            above = above.join(name);
+            let place = self.namespace().resolve_no_follow(above.bytes()).await?;
+            for earlier in std::mem::take(&mut found) {
+                found.extend(self.versions_of(&Resolved { parent: earlier.attr.ino, ..place.clone() }).await?);
+            }
+            found.retain(|version| version.attr.kind == FileKind::Directory);
+            found.extend(self.versions_of(&place).await?.into_iter().filter(is_exchanged));
+        }
+        Ok(found)
+    }
+
+    /// Restores the names that a directory lacks from those that it was exchanged for, the latest first.
+    async fn restore_exchanged(
+        &self,
+        directory: InodeId,
+        path: &RemotePath,
+        undelete: &mut TreeUndelete,
+    ) -> Result<()> {
+        let mut earlier = undelete.exchanged.remove(path).unwrap_or_default();
+        earlier.retain(|version| version.attr.ino != directory);
+        earlier.sort_by_key(|version| version.ended);
+        while let Some(exchanged) = earlier.pop() {
+            let taken: HashSet<Name> =
+                self.namespace().list(directory).entries().map_ok(|it| it.name).try_collect().await?;
+            let mut pages = self.version_pages(exchanged.attr.ino);
+            while let Some(page) = pages.try_next().await? {
+                undelete.note_exchanged(path, page.iter());
+                let mut wanted = deleted_names(&page);
+                wanted.retain(|(name, version)| !taken.contains(*name) && version.ended >= undelete.since);
+                for batch in wanted.chunks(BATCH_OPS_MAX) {
+                    self.restore_names(directory, path, batch, undelete).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// When the deletion of a directory began: deletions below it belong together if there is no long pause between them.
@@ -386,10 +444,8 @@ impl Client {
         let (mut pages, mut last_end, mut has_files) = (self.version_pages(directory.ino), None, false);
         while let Some(page) = pages.try_next().await? {
             last_end = last_end.max(page.iter().map(|version| version.ended).max());
-            let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
-            let deleted = latest.filter(|version| version.end == VersionEnd::Deleted);
-            let named = deleted.filter_map(|version| Some((version.name.as_ref()?, version)));
-            let named = named.filter(|(name, _)| !is_staging_name(name.as_bytes()));
+            undelete.note_exchanged(path, page.iter().filter(|version| is_exchanged(version)));
+            let named = deleted_names(&page).into_iter();
             let (wanted, others): (Vec<_>, Vec<_>) = named.partition(|(_, version)| version.ended >= undelete.since);
             undelete.report.files.left += others.len() as u64;
             has_files |= wanted.iter().any(|(_, version)| version.attr.kind != FileKind::Directory);
@@ -397,6 +453,7 @@ impl Client {
                 self.restore_names(directory.ino, path, batch, undelete).await?;
             }
         }
+        Box::pin(self.restore_exchanged(directory.ino, path, undelete)).await?;
         let Some(deleted) = undelete.emptied.remove(&directory.ino) else { return Ok(()) };
         // The time of a directory is that of the last removal in it. A new one has the same time of access.
         let emptied = deleted.attr.mtime;
@@ -512,6 +569,19 @@ impl Client {
         }
         Ok(self.versions(file).await.if_found()?.into_iter().flatten().find(|known| known.id() == version))
     }
+}
+
+/// The names whose latest version was deleted, without unfinished work.
+fn deleted_names(page: &[FileVersion]) -> Vec<(&Name, &FileVersion)> {
+    let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
+    let deleted = latest.filter(|version| version.end == VersionEnd::Deleted);
+    let named = deleted.filter_map(|version| Some((version.name.as_ref()?, version)));
+    named.filter(|(name, _)| !is_staging_name(name.as_bytes())).collect()
+}
+
+/// Whether it is a directory whose name another one has taken in one step.
+fn is_exchanged(version: &FileVersion) -> bool {
+    version.attr.kind == FileKind::Directory && version.end == VersionEnd::Replaced
 }
 
 fn is_missing(error: &Error) -> bool {

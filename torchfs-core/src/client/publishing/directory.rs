@@ -1,5 +1,6 @@
 //! [`StagedDirectory`]: a tree that is written under a staging name, and then takes the place of another in one step.
 
+use super::displaced::record_path;
 use super::plan::{
     CHANGED_NAMES_MAX, KeptDirectories, ListedTrees, NamedDirectory, ReplacementPlan, inheritance, rename,
 };
@@ -258,6 +259,9 @@ impl StagedDirectory {
                 let removed = match Box::pin(self.attempt(mode)).await.context(|| &self.target)? {
                     None => continue,
                     Some(0) => client.purge_staged(&staging).await,
+                    Some(_) if client.namespace().can_publish().await.unwrap_or(false) => {
+                        client.discard_staged(&staging).await
+                    }
                     Some(_) => client.remove_all(&staging).await.map(drop),
                 };
                 warn_of_rest(&staging, removed);
@@ -268,7 +272,7 @@ impl StagedDirectory {
     }
 
     /// Returns the number of old trees that are in the staging directory now, or `None` if another client came between.
-    async fn attempt(&self, mode: RenameMode) -> Result<Option<u64>> {
+    pub(in crate::client) async fn attempt(&self, mode: RenameMode) -> Result<Option<u64>> {
         let (client, mut trees) = (&self.client, ListedTrees::default());
         let gone = || Error::new(ErrorKind::Stale, "what was staged for it is published, aborted or expired");
         let (staging, _) = client.named_directory(&self.path.parent()).await?.ok_or_else(gone)?;
@@ -293,7 +297,7 @@ impl StagedDirectory {
         client.apply_all(trees.inheritances(&old_attr, &new_attr)).await?;
         if !client.namespace().can_publish().await? {
             let ops = vec![rename((new.parent, &new.name), (old.parent, &old.name), RenameMode::Exchange)];
-            let plan = ReplacementPlan { ops, expected: Vec::new(), dropped: vec![old], displaced: 1 };
+            let plan = ReplacementPlan { ops, expected: Vec::new(), dropped: vec![old.clone()], displaced: vec![old] };
             self.refuse_losses(&trees, &plan, "the cluster's format level is below 11").await?;
             return self.send(plan).await;
         }
@@ -304,8 +308,13 @@ impl StagedDirectory {
                 _ => format!("one step changes at most {CHANGED_NAMES_MAX} names"),
             };
             self.refuse_losses(&trees, &plan, &reason).await?;
-            match self.send(plan).await {
-                // Metadata also limits the steps towards the root.
+            let records = plan.displaced.iter().map(|tree| record_path(&staging, tree)).collect::<Result<_>>()?;
+            let sent = async {
+                client.apply_all(records).await?;
+                self.send(plan).await
+            };
+            match sent.await {
+                // Metadata also limits the steps towards the root, and the recorded paths.
                 Err(error) if error.kind() == ErrorKind::TooLarge => {}
                 sent => return sent,
             }
@@ -345,6 +354,6 @@ impl StagedDirectory {
             ops.insert(0, PublishOp::Transaction { without_settings: None, expected }.into());
         }
         let replies = namespace.batch(ops).await.and_then(|replies| replies.into_iter().collect::<Result<Vec<_>>>());
-        Ok(unless_disturbed(replies)?.map(|_| displaced))
+        Ok(unless_disturbed(replies)?.map(|_| displaced.len() as u64))
     }
 }

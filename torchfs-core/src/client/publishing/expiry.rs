@@ -4,11 +4,11 @@ use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, ErrorKind, IfFound, Result};
 use crate::meta::publish::{MULTIPART_NAME, is_staging_name};
-use crate::meta::{Attr, FileKind, Name, RenameMode, Timestamp};
+use crate::meta::{Attr, AttrChange, FileKind, Name, RenameMode, Timestamp};
 use crate::namespace::{TreePages, TreeRoot, staging_name};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// After this time without a change, staged work counts as that of a killed process.
 const IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -18,7 +18,8 @@ const MULTIPART_IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Client {
     /// Removes the [unfinished work](crate::StagedDirectory) in a directory that has expired by `now`. Staging a
-    /// directory there does that too, and so does compaction.
+    /// directory there does that too, and so does compaction. `now` is a time of this machine's clock. If that is ahead of
+    /// the cluster's, nothing expires earlier.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`, or other errors of metadata.
@@ -39,6 +40,9 @@ impl Client {
                     && self.is_idle(&entry.attr, idle_since).await.if_found()? == Some(true)
                 {
                     self.discard_staged(&path).await?;
+                    if !is_multipart {
+                        tracing::warn!("removed {path}: it is unfinished work that has expired");
+                    }
                 }
             }
             Ok(())
@@ -54,9 +58,10 @@ impl Client {
         Box::pin(async move { self.remove_all(self.hide(path).await.context(|| path)?).await })
     }
 
-    /// Removes a staging name and its tree for good, if it exists.
+    /// Removes a staging name and its tree for good, if it exists. What a publication has displaced stays as earlier versions.
     pub(super) async fn discard_staged(&self, path: &RemotePath) -> Result<()> {
         let Some(hidden) = self.hide(path).await.if_found()? else { return Ok(()) };
+        self.retire_displaced(&hidden).await?;
         self.purge_staged(&hidden).await
     }
 
@@ -78,15 +83,24 @@ impl Client {
         Ok(path.parent().join(hidden.as_bytes()))
     }
 
-    /// Below the top, programs may have set the times of their source, so the ctime counts there.
+    /// `since` is a time of this machine's clock.
     async fn is_idle(&self, top: &Attr, since: Timestamp) -> Result<bool> {
         if top.mtime >= since || top.is_frozen() {
             return Ok(false);
         }
+        // An empty change reads the clock that has set the times.
+        let cluster_now = self.namespace().set_attr(top.ino, AttrChange::default()).await?.ctime;
+        let since = since.minus(Timestamp::from(SystemTime::now()).since(cluster_now));
+        if top.mtime >= since {
+            return Ok(false);
+        }
+        // Programs may have set the times of their source. A new name changes the ctime of its directory, and a write
+        // both times of its file.
+        let is_active = |it: &Attr| it.ctime >= since && (it.kind == FileKind::Directory || it.mtime >= since);
         let depth = if top.kind == FileKind::Directory { usize::MAX } else { 0 };
         let mut pages = TreePages::new(self.namespace(), TreeRoot::whole(top.ino), RemotePath::new(b"/"), depth);
         while let Some(page) = pages.next_page().await? {
-            if page.listing.entries.iter().any(|it| it.attr.kind == FileKind::Directory && it.attr.ctime >= since) {
+            if page.listing.entries.iter().any(|it| is_active(&it.attr)) {
                 return Ok(false);
             }
         }

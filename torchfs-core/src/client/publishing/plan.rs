@@ -56,8 +56,8 @@ pub(super) struct ReplacementPlan {
     pub expected: Vec<ExpectedDirectory>,
     /// The old trees that lose their inodes.
     pub dropped: Vec<NamedDirectory>,
-    /// How many of them move whole into the staging directory, with numbers before their names.
-    pub displaced: u64,
+    /// Those of them that move whole into the staging directory, with numbers before their names.
+    pub displaced: Vec<NamedDirectory>,
 }
 
 impl NamedDirectory {
@@ -139,7 +139,7 @@ impl ReplacementPlan {
             plan.merge(trees, (new, &old), (staging, kept), &mut pairs)?;
         }
         plan.ops.push(rename((new.parent, &new.name), (moved.parent, &moved.name), RenameMode::NoReplace));
-        let left = plan.displaced + u64::from(moved.parent == staging.ino);
+        let left = plan.displaced.len() as u64 + u64::from(moved.parent == staging.ino);
         plan.expected.extend([moved.with_entries(entries), staging.with_entries(left)]);
         Ok(Some(plan).filter(fits))
     }
@@ -191,13 +191,13 @@ impl ReplacementPlan {
     }
 
     fn displace(&mut self, trees: &ListedTrees, old: NamedDirectory, staging: &NamedDirectory) -> Result<()> {
-        let mut name = [format!("{}-", self.displaced).as_bytes(), old.name.as_bytes()].concat();
+        let mut name = [format!("{}-", self.displaced.len()).as_bytes(), old.name.as_bytes()].concat();
         name.truncate(NAME_BYTES_MAX);
         let moved = staging.child(&Name::new(name)?, old.ino);
         self.ops.push(rename((old.parent, &old.name), (moved.parent, &moved.name), RenameMode::NoReplace));
         self.expected.push(moved.with_entries(trees.entries(old.ino).len() as u64));
-        self.dropped.push(old);
-        self.displaced += 1;
+        self.dropped.push(old.clone());
+        self.displaced.push(old);
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Staged files and directories, on the real state machine.
 
 use crate::meta::publish::TRANSACTION_OPS_MAX;
-use crate::meta::{AttrChange, LockMode, Quota, Timestamp, XattrMode, XattrName};
+use crate::meta::{AttrChange, LockMode, Quota, RenameMode, Timestamp, XattrMode, XattrName};
 use crate::shard::memory::MemoryStores;
 use crate::{
     Client, ErrorKind, FileKey, LinkHandling, OpenOptions, PublishOptions, ReceiptState, RemotePath, StagedDirectory,
@@ -196,4 +196,58 @@ async fn unfinished_work_expires_and_nothing_else() {
         assert_eq!((count("/top").await, count("/top/.torchfs-uploads").await), left, "{hours}");
     }
     assert_eq!(staged.publish().await.expect_err("has expired").kind(), ErrorKind::Stale);
+}
+
+#[tokio::test]
+async fn neither_a_growing_file_nor_a_fast_clock_makes_work_expire() {
+    let meta = Arc::new(StandaloneMetaStore::with_nodes(6));
+    let client =
+        Client::builder().build_with(meta.clone(), Arc::new(MemoryStores::with_nodes(6))).await.expect("builds");
+    let path = stage(&client, &["w"], "").await.path().join(b"w");
+    let file = OpenOptions::new().write(true).open(&client, &path).await.expect("opens");
+    for (hours, is_kept) in [(20, true), (40, true), (65, false)] {
+        meta.set_time(Timestamp { seconds: hours * 3600, nanos: 0 });
+        client.expire_staged(&RemotePath::new(b"/"), SystemTime::now().into()).await.expect("expires");
+        assert_eq!(client.stat(&path).await.is_ok(), is_kept, "after {hours} hours");
+        if is_kept {
+            file.write_at(hours as u64, bytes::Bytes::from("more")).await.expect("writes");
+            file.commit().await.expect("commits");
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn exchanged_directories_keep_their_files_at_their_paths_also_if_the_publisher_is_killed() {
+    let month = Duration::from_secs(30 * 24 * 3600);
+    for is_killed in [false, true] {
+        let (client, other) = clients().await;
+        // One is replaced by a directory, one by a file, and one by nothing.
+        let names = ["sub", "file", "gone"].map(|top| (0..1400).map(move |number| format!("{top}/{number}")));
+        let old: Vec<_> = names.into_iter().flatten().chain(["sub/deep/x".to_owned()]).collect();
+        stage(&client, &old, "").await.publish().await.expect("publishes");
+        client.set_retention("/", Some(Duration::ZERO)).await.expect("sets");
+        client.set_retention("/top/m", Some(month)).await.expect("sets");
+        client.set_quota("/top/m", Quota::new(None, Some(4300))).await.expect("sets");
+
+        let staged = stage(&client, &["sub/0", "sub/deep/y", "file"], "new").await;
+        if is_killed {
+            assert_eq!(Box::pin(staged.attempt(RenameMode::Replace)).await.expect("publishes"), Some(3));
+            let later = Timestamp::from(SystemTime::now()).plus(month);
+            client.expire_staged(&RemotePath::new(b"/top"), later).await.expect("expires");
+        } else {
+            staged.publish().await.expect("publishes");
+        }
+        assert_eq!(tree(&client).await, "m m/file m/sub m/sub/0 m/sub/deep m/sub/deep/y");
+        assert_eq!(other.list("/top").await.expect("lists").len(), 1);
+        for path in ["sub/0", "sub/deep/x", "file/7", "gone/7"] {
+            let versions = other.versions(format!("/top/m/{path}")).await.expect("lists");
+            assert_eq!(Vec::from_iter(versions.iter().map(|it| it.kept_until.since(it.ended))), [month], "{path}");
+        }
+
+        let (path, restored) = if is_killed { ("/top/m/sub/deep", 1) } else { ("/top/m", 2801) };
+        assert_eq!(client.restore_contents(path).await.expect("restores").restored, restored);
+        assert_eq!(other.read_file("/top/m/sub/deep/x").await.expect("reads"), "");
+        assert_eq!(other.read_file("/top/m/sub/0").await.expect("reads"), "new");
+    }
 }
