@@ -52,7 +52,7 @@ pub async fn open(client: &Client, request: AgentRequest) -> RequestResult<(Stri
         "inode": directory.ino().0,
         "snapshot": directory.snapshot_id(),
         "index": summary.clone().and_then(Result::ok).map(|it| {
-            json!({"links": it.links, "special_files": it.special_files, "has_uploads": it.has_uploads})
+            json!({"links": it.links, "special_files": it.special_files, "has_uploads": false})
         }),
         "index_error": summary.and_then(Result::err).map(|error| error.to_string()),
         "count": totals.map(|it| it.0),

@@ -129,7 +129,7 @@ TREES = {
     "in a snapshot": Tree({"a/1": "d/b/0"}, lambda top: link(top / "d/a/1", "../b/0"), ("d",), "d@v1"),
     "links out of a snapshot": Tree(LINKED, make_links, ("d",), "d@v1", "lead out of the snapshot"),
     "hidden": Tree({"a/.1": "d/a/.1", "b/.x/0": "d/b/.x/0"}, lambda top: write(top, "d/a/.1", "d/b/.x/0", "d/a/._0")),
-    "unfinished uploads": Tree(make=lambda top: write(top, "d/.torchfs-upload-1/0", "d/a/.torchfs-upload-2/0")),
+    "unfinished uploads": Tree(make=lambda top: write(top, f"d/.torchfs-upload-{1:032}/0", f"d/a/.torchfs-upload-a-{2:016}/0")),
     "empty": Tree(make=make_empty),
     "lazy": Tree({"lazy/0": "d/lazy/0"}),
 }

@@ -57,7 +57,7 @@ def test_two_ranks_resume_from_the_url_on_an_empty_disk(fs, tmp_path):
     url = f"torchfs://{new_directory(fs)}"
     whole = run_ranks(partial(train, f"{url}/whole", tmp_path / "whole"), 2)
     run_ranks(partial(train, f"{url}/parts", tmp_path / "first", max_steps=4), 2)
-    fs.pipe(f"{url}/parts/.checkpoint-interrupted/trainer_state.json", b"")
+    fs.pipe(f"{url}/parts/.checkpoint-{0:032}/trainer_state.json", b"")
     rest = run_ranks(partial(train, f"{url}/parts", tmp_path / "second", save_total_limit=2), 2)
     assert rest == [(2, weight) for _, weight in whole]
     assert names(fs, f"{url}/parts") == ["checkpoint-4", "checkpoint-6"]

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use tokio::sync::mpsc::Sender;
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
-use torchfs_core::namespace::{Namespace, TreePage, TreePages, TreeRoot};
+use torchfs_core::namespace::{Namespace, TreePage, TreePages, TreeRoot, warn_of_unfinished};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
 /// Walks a tree depth first. Subdirectories are entered after all entries of their parent.
@@ -72,6 +72,9 @@ impl<'a> ClusterWalker<'a> {
                 Ok(TreePage { directory, listing, omitted, .. }) => {
                     self.skip_to(Some(&directory)).await?;
                     for entry in omitted {
+                        if !entry.attr.is_frozen() {
+                            warn_of_unfinished(directory.join(entry.name.as_bytes()));
+                        }
                         self.send(WalkEvent::Omitted(entry.name)).await?;
                     }
                     let page = PageWithXattrs::complete(namespace, listing).await?;
@@ -169,7 +172,7 @@ impl<'a> ClusterWalker<'a> {
 fn is_excluded(exclusions: &Exclusions, root: &RemotePath, path: &RemotePath, attr: &Attr) -> bool {
     let below = path.bytes().strip_prefix(root.bytes()).unwrap_or_default();
     let below = below.strip_prefix(b"/").unwrap_or(below);
-    exclusions.contains(Path::new(OsStr::from_bytes(below)), attr.kind == FileKind::Directory)
+    exclusions.contains_entry(Path::new(OsStr::from_bytes(below)), attr)
 }
 
 /// A path of the cluster as reports have it.

@@ -150,6 +150,9 @@ impl TreeDiff {
             };
             let old = if order.is_le() { self.old.entries.pop_front() } else { None };
             let new = if order.is_ge() { self.new.entries.pop_front() } else { None };
+            if old.iter().chain(&new).all(DiffEntry::is_unfinished) {
+                continue;
+            }
             let Some(found) = new.as_ref().or(old.as_ref()) else { unreachable!("one side has the next entry") };
             if found.entry.attr.kind != FileKind::Directory {
                 let files = self.progress.files.fetch_add(1, Relaxed) + 1;

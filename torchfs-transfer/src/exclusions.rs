@@ -3,6 +3,7 @@
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use std::path::Path;
 use torchfs_core::meta::publish::is_staging_name;
+use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Error, ErrorKind, Result};
 
 /// Patterns like those of a `.gitignore` file. They apply to paths relative to the directory that is synchronized.
@@ -49,6 +50,11 @@ impl Exclusions {
     /// Unfinished work always is.
     pub(crate) fn contains(&self, path: &Path, is_directory: bool) -> bool {
         is_unfinished(path) || self.matches(path, is_directory)
+    }
+
+    /// [`Exclusions::contains`] for an entry of the cluster. Nothing in a snapshot is unfinished.
+    pub(crate) fn contains_entry(&self, path: &Path, attr: &Attr) -> bool {
+        (is_unfinished(path) && !attr.is_frozen()) || self.matches(path, attr.kind == FileKind::Directory)
     }
 
     /// Whether a pattern excludes an entry.

@@ -8,7 +8,10 @@ use crate::{sync_from_cluster, sync_from_objects, sync_to_cluster, sync_within_c
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::meta::{AttrChange, Quota, SetTime, Timestamp, XattrMode, XattrName};
+use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, ErrorKind, RemotePath};
+use torchfs_meta::kv::{Durability, WriteBatch};
+use torchfs_meta::state::StandaloneMetaStore;
 use torchfs_objects::ObjectSource;
 use torchfs_objects::testing::MockHub;
 
@@ -343,4 +346,32 @@ async fn shared_content_has_the_hashes_of_exactly_its_stripes() {
         assert_eq!(shared.stripes.iter().map(|stripe| stripe.id).collect::<Vec<_>>(), named);
         assert!(shared.stripes.iter().all(|stripe| !stripe.hashes.is_empty()));
     }
+}
+
+#[tokio::test]
+async fn copies_of_a_snapshot_have_all_its_names() {
+    let meta = Arc::new(StandaloneMetaStore::with_nodes(6));
+    let client = Client::builder().build_with(meta.clone(), Arc::new(MemoryStores::with_nodes(6))).await.unwrap();
+    let staging = format!(".checkpoint-{:032}", 0);
+    write_all(&client, &[(&format!("/run/{staging}~/model"), "1"), ("/run/.torchfs-upload-2025.log", "2")]).await;
+    client.create_snapshot("/run", "v1").await.unwrap();
+    // Only release 0.4 took staging names into snapshots, so the entries lose their `~` in the store.
+    for (key, value) in meta.kv().scan(&[0], &[0xff], 1 << 16).unwrap() {
+        if key.ends_with(b"0000~") {
+            let changes = vec![(key[..key.len() - 1].to_vec(), Some(value)), (key, None)];
+            meta.kv().write(WriteBatch { changes }, Durability::Process).unwrap();
+        }
+    }
+
+    let local = tempfile::tempdir().unwrap();
+    for files in [2, 0] {
+        assert_eq!(restore(&client, "/run@v1", "/clone", false).await.copied.files, files);
+        let synced =
+            Box::pin(sync_from_cluster(&client, "/run@v1", local.path(), SyncOptions::default())).await.unwrap();
+        assert_eq!((synced.copied.files, synced.copied.failed.len()), (files, 0));
+    }
+    assert_eq!(diff(&client, "/run@v1", "/clone").await, "");
+    assert_eq!(copy_tree(&client, "/run", "/live", exact()).await.unwrap().files, 1);
+    assert_eq!(diff(&client, "/run", "/live").await, "");
+    assert_eq!(diff(&client, "/run@v1", "/live").await, format!("Removed {staging}, Removed {staging}/model"));
 }

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Timestamp};
+use torchfs_core::namespace::warn_of_unfinished;
 use torchfs_core::{Client, ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
@@ -374,6 +375,9 @@ impl Walker {
         let is_followed = kind == FileType::Symlink && self.links.is_followed();
         let kind = if is_followed && entry_ref.path.is_dir() { FileType::Directory } else { kind };
         if self.is_excluded(&at.below, kind) {
+            if is_unfinished(&at.below) {
+                warn_of_unfinished(torchfs_core::text::printable(at.below.as_os_str().as_bytes()));
+            }
             return Ok(None);
         }
         if !is_followed {

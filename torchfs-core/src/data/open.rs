@@ -137,7 +137,10 @@ async fn open_tree(client: &Client, root: RemotePath, selection: Selection) -> R
     if let Some(first) = skipped.first() {
         tracing::warn!("special files and links that dangle or loop are left out ({}, such as {first})", skipped.len());
     }
-    let table = blocking(move || select(rows, &selection, classes).map_err(|error| error.context(root))).await?;
+    // Nothing in a snapshot is unfinished.
+    let is_unfinished: fn(&[u8]) -> bool = if frozen.is_some() { |_| false } else { is_staging_name };
+    let table =
+        blocking(move || select(rows, &selection, classes, is_unfinished).map_err(|error| error.context(root))).await?;
     Ok(SampleTable { skipped, frozen, ..table })
 }
 
@@ -168,7 +171,12 @@ fn ends_of(groups: &[RowGroup]) -> Vec<usize> {
 }
 
 /// Chooses and sorts the files of a listing. `classes` are the sorted names of its subdirectories.
-fn select(mut rows: ListedRows, selection: &Selection, mut classes: Vec<Vec<u8>>) -> Result<SampleTable> {
+fn select(
+    mut rows: ListedRows,
+    selection: &Selection,
+    mut classes: Vec<Vec<u8>>,
+    is_unfinished: fn(&[u8]) -> bool,
+) -> Result<SampleTable> {
     classes.retain(|name| is_class(name, selection));
     let (has_classes, skipped) =
         (selection.of == SelectionKind::Classes, rows.name_start - 1 - rows.listing.root().len());
@@ -177,7 +185,7 @@ fn select(mut rows: ListedRows, selection: &Selection, mut classes: Vec<Vec<u8>>
             let text = String::from_utf8_lossy(path).to_lowercase();
             suffixes.iter().any(|suffix| text.ends_with(suffix)) && !is_of_macos(path)
         };
-        !path.split(|&byte| byte == b'/').any(is_staging_name) && selection.suffixes.as_ref().is_none_or(has_suffix)
+        !path.split(|&byte| byte == b'/').any(is_unfinished) && selection.suffixes.as_ref().is_none_or(has_suffix)
     };
     let mut positions: Vec<u32> = (0..rows.len() as u32)
         .filter(|&row| is_chosen(&rows.describe(row).name))
@@ -310,9 +318,7 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
         .filter(|it| !it.is_empty() && !it.contains('.'))
         .for_each(|it| it.insert(0, '.'));
     let Some(view) = directory.view(selection.clone()).await? else {
-        let reason =
-            if summary.has_uploads { "it has unfinished uploads" } else { "a suffix must be one extension, like .jpg" };
-        return unsupported(format!("the index cannot tell its members: {reason}"));
+        return unsupported("the index cannot tell its members: a suffix must be one extension, like .jpg".to_owned());
     };
     let (groups, ends) = (view.groups(), ends_of(view.groups()));
     let archive = |it: &RowGroup| {

@@ -36,7 +36,7 @@ pub(crate) use usage::origin_bytes;
 pub use usage::{TreeUsage, UsageCounter};
 pub use walk::WalkEntry;
 #[doc(hidden)]
-pub use walk::{TreePage, TreePages, TreeRoot};
+pub use walk::{TreePage, TreePages, TreeRoot, warn_of_unfinished};
 pub use watch::ChangeSubscription;
 
 use crate::error::Result;

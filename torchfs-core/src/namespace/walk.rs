@@ -65,13 +65,24 @@ impl TreeRoot {
 
     #[must_use]
     pub fn includes(self, entry: &DirEntry) -> bool {
-        (self.has_frozen || !entry.attr.is_frozen()) && (self.has_staged || !is_staging_name(entry.name.as_bytes()))
+        // Nothing in a snapshot is unfinished, whatever its name.
+        if entry.attr.is_frozen() {
+            self.has_frozen
+        } else {
+            self.has_staged || !is_staging_name(entry.name.as_bytes())
+        }
     }
 
     /// Takes the entries out of a page that are no part of the tree.
     pub fn omit(self, listing: &mut Listing) -> Vec<DirEntry> {
         listing.entries.extract_if(.., |entry| !self.includes(entry)).collect()
     }
+}
+
+/// Tells the user that a copy lacks an entry with a staging name.
+#[doc(hidden)]
+pub fn warn_of_unfinished(path: impl std::fmt::Display) {
+    tracing::warn!("skipped {path}: it is unfinished work");
 }
 
 /// Some entries of a directory.

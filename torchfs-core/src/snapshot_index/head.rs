@@ -61,7 +61,7 @@ pub(super) struct IndexedDirectory {
     pub special_files: u64,
     /// Whether a name is not UTF-8.
     pub has_raw_names: bool,
-    /// Whether a name is that of an unfinished upload. Only indexes of release 0.4 have such names.
+    /// Release 0.4 sets it for a staging name. Readers ignore it.
     pub has_uploads: bool,
     /// The lowest and the highest inode of its files.
     pub inodes: Option<(u64, u64)>,

@@ -9,7 +9,6 @@ use super::lines::TextLine;
 use super::{BLOCK_ROWS, damaged};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::is_staging_name;
 use serde::Deserialize;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -60,7 +59,6 @@ pub struct RowGroup {
 pub struct TreeSummary {
     pub links: u64,
     pub special_files: u64,
-    pub has_uploads: bool,
 }
 
 #[derive(Debug)]
@@ -111,10 +109,7 @@ impl IndexHead {
     pub(crate) fn summary(&self, directory: InodeId) -> TreeSummary {
         let below = &self.directories[self.below(directory).unwrap_or_default()];
         let sum = |count: fn(&IndexedDirectory) -> u64| below.iter().map(count).fold(0, u64::saturating_add);
-        let is_staged =
-            |it: &IndexedDirectory| it.prefix.rsplit(|&byte| byte == b'/').nth(1).is_some_and(is_staging_name);
-        let has_uploads = below.iter().any(|it| it.has_uploads) || below.iter().skip(1).any(is_staged);
-        TreeSummary { links: sum(|it| it.links), special_files: sum(|it| it.special_files), has_uploads }
+        TreeSummary { links: sum(|it| it.links), special_files: sum(|it| it.special_files) }
     }
 }
 
@@ -130,9 +125,6 @@ impl IndexView {
             Some(suffixes) => table.kinds.ending_with(suffixes)?,
             None => KindSet::ALL,
         };
-        if head.summary(directory).has_uploads {
-            return None;
-        }
         // Python sorts such names in another order than their bytes.
         if of == SelectionKind::Classes && head.directories[directories.clone()].iter().any(|it| it.has_raw_names) {
             return None;

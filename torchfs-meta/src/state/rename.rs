@@ -7,7 +7,7 @@ use super::failed_save;
 use super::inode;
 use super::record::{EntryRecord, InodeBody};
 use super::tx::{Tx, TxResult, fail};
-use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::publish::{STAGING_PREFIX, is_staging_name};
 use torchfs_protocol::meta::{Attr, FileKind, OpReply, RenameMode, VersionEnd};
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -37,8 +37,10 @@ pub(super) fn rename(
     }
     let exchanged = target.filter(|_| mode == RenameMode::Exchange).map(|target| (target, to.1, from.1));
     for (entry, name, new_name) in exchanged.into_iter().chain([(source, from.1, to.1)]) {
-        // What is to be removed gets a staging name first.
-        if from.0 != to.0 || !is_staging_name(new_name.as_bytes()) {
+        // What is to be removed gets a staging name first. The prefix suffices, so that nodes of 0.5 get the same result.
+        let is_hidden =
+            new_name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) || is_staging_name(new_name.as_bytes());
+        if from.0 != to.0 || !is_hidden {
             failed_save::require_none(tx, times.wall, entry, Some(name))?;
         }
     }

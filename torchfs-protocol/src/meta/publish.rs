@@ -34,17 +34,20 @@ pub const RECEIPT_ATTRIBUTE: &str = "user.torchfs.published";
 /// After this time, a rename is no longer part of that save, and moves the old content.
 pub const OLD_CONTENT_TIME: Duration = Duration::from_secs(60);
 
-/// Whether a name is that of unfinished work, also of an earlier release.
+/// Whether a name has a form that TorchFS generates for unfinished work, or that an earlier release did.
 #[must_use]
 pub fn is_staging_name(name: &[u8]) -> bool {
-    let is_random = |(prefix, digits): (&str, usize)| {
-        let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        name.strip_prefix(prefix.as_bytes()).is_some_and(|rest| rest.len() == digits && rest.iter().all(is_digit))
-    };
+    let is_hex =
+        |text: &[u8], digits| text.len() == digits && text.iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
+    let is_random =
+        |(prefix, digits): (&str, usize)| name.strip_prefix(prefix.as_bytes()).is_some_and(|it| is_hex(it, digits));
+    let is_labelled =
+        |rest: &[u8]| rest.iter().rposition(|&it| it == b'-').is_some_and(|at| is_hex(&rest[at + 1..], 16));
+    let earlier = [(STAGING_PREFIX, 32), (".checkpoint-", 32), (".torchfs-unnamed-", 32), (".torchfs-", 16)];
     name.starts_with(b".")
-        && (name.starts_with(STAGING_PREFIX.as_bytes())
+        && (name.strip_prefix(STAGING_PREFIX.as_bytes()).is_some_and(is_labelled)
             || name == MULTIPART_NAME.as_bytes()
-            || [(".checkpoint-", 32), (".torchfs-unnamed-", 32), (".torchfs-", 16)].into_iter().any(is_random))
+            || earlier.into_iter().any(is_random))
 }
 
 /// Whether an extended attribute ends with the content of its file. `user.s3` is older than the prefix.

@@ -212,7 +212,7 @@ class TorchFileSystem(AbstractFileSystem):
         """A link that is not followed, leads nowhere, or to a directory above itself, has the type "link"."""
         entries = self._agent.entries(directory) if depth == 1 else tree_entries(self._agent, directory, depth)
         if depth == 1 and not with_staged:
-            entries = [entry for entry in entries if not is_staging_name(entry.path)]
+            entries = [entry for entry in entries if entry.version == FROZEN_VERSION or not is_staging_name(entry.path)]
         may_have_snapshots = reach != _ALL and any(entry.version == FROZEN_VERSION for entry in entries)
         has_snapshots = may_have_snapshots and self._agent.stat(directory)["version"] != FROZEN_VERSION
         for entry in entries:

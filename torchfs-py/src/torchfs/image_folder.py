@@ -126,7 +126,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
             found = sorted(entry.path[:-1] for entry in walk.top_directories())
         if self._has_mixin("find_classes", directory):
             named = super().find_classes(directory)[0]
-            found = [name for name in named if f"{name}/" not in walk.snapshots and not is_staging_name(name)]
+            found = [name for name in named if f"{name}/" not in walk.snapshots and (not is_staging_name(name) or name in found)]
         classes = [name for name in found if not (self._skips_macos and is_of_macos(f"{name}/"))]
         if not classes:
             reason = ", and snapshots are left out" if walk.snapshots else ""

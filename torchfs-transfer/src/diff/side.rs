@@ -9,8 +9,9 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::content::ListedStripes;
+use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, DirEntry, Listing, Name};
-use torchfs_core::namespace::{Namespace, TreePage, TreePages};
+use torchfs_core::namespace::{Namespace, TreePage, TreePages, TreeRoot};
 use torchfs_core::{Context, RemotePath, Result};
 
 /// Pages that wait for the comparison. As many as a walk requests at a time, so that it can request the next ones.
@@ -36,6 +37,12 @@ impl DiffEntry {
     /// The key by which a walk is sorted. Paths compare name by name.
     pub fn position(&self) -> (&Path, &[u8]) {
         (&*self.directory, self.entry.name.as_bytes())
+    }
+
+    /// Whether it is unfinished work, or in such. Nothing in a snapshot is.
+    pub fn is_unfinished(&self) -> bool {
+        let mut names = self.directory.iter().map(OsStr::as_bytes).chain([self.entry.name.as_bytes()]);
+        !self.entry.attr.is_frozen() && names.any(is_staging_name)
     }
 
     /// Its path below the root of the tree.
@@ -88,10 +95,11 @@ async fn send_pages(
     has_extents: bool,
     sender: mpsc::Sender<VecDeque<DiffEntry>>,
 ) -> Result<()> {
+    let top = TreeRoot::from(&root).with_staged();
     let pages = if has_extents {
-        TreePages::with_extents(&namespace, &root, path.clone())
+        TreePages::with_extents(&namespace, top, path.clone())
     } else {
-        TreePages::new(&namespace, &root, path.clone(), usize::MAX)
+        TreePages::new(&namespace, top, path.clone(), usize::MAX)
     };
     let mut pages = pages.depth_first();
     while let Some(TreePage { directory, listing: Listing { entries, stripes, .. }, .. }) = pages.next_page().await? {

@@ -76,7 +76,7 @@ impl ClusterEntries {
                 entry,
                 stripes: Arc::clone(&stripes),
             });
-            self.page = located.filter(|there| !exclusions.contains(&there.path, there.is_directory())).collect();
+            self.page = located.filter(|there| !exclusions.contains_entry(&there.path, &there.entry.attr)).collect();
         }
         let is_due = self.page.front().is_some_and(|there| last.is_none_or(|last| there.entry.name <= *last));
         Ok(if is_due { self.page.pop_front() } else { None })

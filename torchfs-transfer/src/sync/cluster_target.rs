@@ -11,6 +11,7 @@ use super::options::SyncOptions;
 use super::plan::{EntryChange, ListedEntry, ReplacedEntry, SyncPlanner};
 use super::report::{PlannedAction, SyncReport, frozen_target, in_the_way};
 use crate::cluster_page::listed;
+use crate::exclusions::is_unfinished;
 use crate::op_queue::is_of_the_cluster;
 use crate::report::CopyOutcome;
 use crate::walk::{EntryContent, SharedContent, SourceEntry, TARGET_PARENT, WalkEvent};
@@ -162,8 +163,12 @@ impl<'a> ClusterTarget<'a> {
         let mut there = directory.target.take_through(last.as_ref()).await.context(|| shown(&directory.path))?;
         there.retain(|(entry, _)| {
             let is_directory = entry.attr.kind == FileKind::Directory;
+            // A snapshot may have a staging name, and then its copy is compared.
+            let is_in_source = || entries.binary_search_by(|source| source.name.cmp(&entry.name)).is_ok();
+            let path = directory.below(&entry.name);
             !directory.unreadable.contains(entry.name.as_bytes())
-                && !self.options.exclusions.contains(&directory.below(&entry.name), is_directory)
+                && !self.options.exclusions.matches(&path, is_directory)
+                && (!is_unfinished(&path) || is_in_source())
         });
         let source: Vec<ListedEntry> = entries.iter().map(SourceEntry::listed).collect();
         let target = there.iter().map(|(entry, xattrs)| listed(entry, xattrs.as_ref()));

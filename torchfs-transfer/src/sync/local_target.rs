@@ -19,6 +19,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Name, NewKind};
 use torchfs_core::{Client, Error, InodeId, Result};
 
@@ -248,7 +249,11 @@ impl LocalTarget {
         }
         let is_compared = |entry: &LocalEntry| {
             let ListedEntry { name, inode, .. } = &entry.listed;
-            !untouched.contains(name) && !self.is_excluded(directory, name, inode.kind == NewKind::Directory)
+            // A snapshot may have a staging name, and then its copy is compared.
+            let is_unfinished = is_staging_name(name.as_bytes()) && source.iter().all(|it| it.name != *name);
+            !is_unfinished
+                && !untouched.contains(name)
+                && !self.is_excluded(directory, name, inode.kind == NewKind::Directory)
         };
         let local: Vec<LocalEntry> = local.into_iter().filter(is_compared).collect();
         let listings = source.iter().map(|entry| self.listed(entry, page));
@@ -281,7 +286,7 @@ impl LocalTarget {
 
     fn is_excluded(&self, directory: &Path, name: &Name, is_directory: bool) -> bool {
         let path = below(directory, name);
-        self.options.exclusions.contains(path.strip_prefix(&self.root).unwrap_or(&path), is_directory)
+        self.options.exclusions.matches(path.strip_prefix(&self.root).unwrap_or(&path), is_directory)
     }
 
     /// The entry as its copy would be.

@@ -8,7 +8,7 @@ import re
 STAGING_PREFIX = ".torchfs-upload-"
 
 _STAGING_NAME = re.compile(
-    r"\.(torchfs-upload-.*|torchfs-uploads|(checkpoint|torchfs-unnamed)-[0-9a-f]{32}|torchfs-[0-9a-f]{16})", re.DOTALL
+    r"\.(torchfs-uploads|(checkpoint|torchfs-unnamed|torchfs-upload)-[0-9a-f]{32}|torchfs(-upload-.*)?-[0-9a-f]{16})", re.DOTALL
 )
 
 

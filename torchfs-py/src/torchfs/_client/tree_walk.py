@@ -165,7 +165,7 @@ class TreeWalk:
             found = []
             for entry, is_link, is_usable in listed:
                 name = entry.path[len(parent.path) :].rstrip("/")
-                if is_staging_name(name) or (selects and not selects(name)):
+                if (is_staging_name(name) and not parent.is_frozen) or (selects and not selects(name)):
                     continue
                 if not self._follows_links and (is_link or not is_usable):
                     continue

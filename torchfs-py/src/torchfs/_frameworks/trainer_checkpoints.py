@@ -16,7 +16,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from torchfs._client.staged import StagedDirectory, unpublish
-from torchfs._client.staging_names import staging_prefix
+from torchfs._client.staging_names import is_staging_name, staging_prefix
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
 from torchfs._frameworks.write_checks import check_writable
@@ -57,7 +57,8 @@ class CheckpointCallback(TrainerCallback):
         if args.process_index == 0:
             # What a killed job has left may fill the quota. If it cannot be removed, the check tells why.
             with suppress(OSError):
-                self._fs.rm([f"{self.url}/{name}" for name in self._names() if name.startswith(_UNFINISHED)], recursive=True)
+                left = [name for name in self._names() if name.startswith(_UNFINISHED) and is_staging_name(name)]
+                self._fs.rm([f"{self.url}/{name}" for name in left], recursive=True)
         _gather(None)
         with _failing_together():
             if args.local_process_index == 0:
