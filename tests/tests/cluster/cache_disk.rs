@@ -1,7 +1,8 @@
-//! The disk of a mount's cache: how the environment chooses it, and what commands say when it is full.
+//! The disk of a mount's cache: how the environment chooses it, and what commands say when it is full or hangs.
 
 use std::fs;
-use torchfs_tests::{Cluster, Mount, SmallDisk, exit, fuse_or_skip, run, write_small_files};
+use std::os::unix::fs::FileExt;
+use torchfs_tests::{Cluster, Mount, Noise, SmallDisk, exit, fuse_or_skip, run, wait_until, write_small_files};
 
 #[test]
 #[ignore = "long tier"]
@@ -41,4 +42,45 @@ fn warm_and_pin_name_a_full_disk() {
         assert!(error.contains("the disk of the cache is full"), "{error}");
     }
     mount.unmount();
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_program_reads_and_saves_while_the_disk_of_the_cache_and_its_log_hangs() {
+    let Some(cluster) = fuse_or_skip().then(Cluster::start_small) else { return };
+    let Some(disk) = SmallDisk::mount(&cluster.dir().join("disk"), 64) else { return };
+    let [source, point] = ["source", "mnt"].map(|name| cluster.dir().join(name));
+    let content = |number: u64| Noise::new(number + 1).bytes(6_000);
+    for directory in [&source, &point] {
+        fs::create_dir(directory).expect("creates");
+    }
+    (0..80).for_each(|number| fs::write(source.join(number.to_string()), content(number)).expect("writes"));
+    run(cluster.command(["put", "-r"]).arg(&source).arg("/data")).ok();
+    let torchfs = |words: &[&str]| {
+        run(cluster.command(words).arg(&point).env("TORCHFS_CACHE_DIR", cluster.dir().join("disk"))).ok()
+    };
+    torchfs(&["mount", "--background"]);
+
+    // Writes in reverse order are staged on the disk.
+    let saved = Noise::new(99).bytes(4 << 20);
+    let file = fs::File::create(point.join("saved")).expect("creates");
+    let write = |part: usize| file.write_all_at(&saved[part << 20..][..1 << 20], (part as u64) << 20).expect("writes");
+    [3, 2].into_iter().for_each(write);
+    std::thread::scope(|scope| {
+        let Some(_hanging) = disk.hang() else { return };
+        let reader = scope.spawn(|| {
+            (0..80).for_each(|number| {
+                assert!(fs::read(point.join(format!("data/{number}"))).expect("reads") == content(number))
+            });
+        });
+        let writer = scope.spawn(|| {
+            [1, 0].into_iter().for_each(write);
+            file.sync_all().expect("stores");
+        });
+        wait_until("the program has ended", || reader.is_finished() && writer.is_finished());
+        wait_until("the statistics name the disk", || torchfs(&["stats"]).contains("has not responded"));
+        assert!(cluster.torchfs(["cat", "/saved"]).stdout == saved);
+    });
+    drop(file);
+    torchfs(&["umount"]);
 }

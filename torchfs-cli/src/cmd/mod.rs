@@ -229,7 +229,7 @@ fn start_logging(cli: &Cli) -> CommandResult {
         _ => None,
     };
     match file {
-        Some(file) => log.with_writer(Mutex::new(file)).init(),
+        Some(file) => log.with_writer(Mutex::new(file.start().io(|| "start the log")?)).init(),
         None => log.with_writer(|| StderrLog).init(),
     }
     Ok(())

@@ -147,10 +147,8 @@ impl PendingFetch {
     }
 
     async fn accept(&mut self, data: Bytes) {
-        let units = super::unwritten_units(data.len());
-        // The semaphore is never closed. If a sender is dropped, readers fetch that part.
-        let permit = self.shared.unwritten.clone().acquire_many_owned(units).await;
-        if let (Some(part), Ok(permit)) = (self.parts.pop_front(), permit) {
+        let permit = self.shared.write_permit(data.len()).await;
+        if let Some(part) = self.parts.pop_front() {
             part.sender.send(Ok(FetchedPart { data, permit })).ok();
         }
     }
@@ -332,17 +330,22 @@ impl Cache {
             }
             return Vec::new();
         };
-        // The task fails only when the runtime ends.
-        let begin = move || shared.begin_batch(first, limits, FetchCause::Order);
-        tokio::task::spawn_blocking(begin).await.unwrap_or_default()
+        self.start_batch(first, limits, FetchCause::Order).await
     }
 
     /// Starts to fetch files that are [warmed](Cache::warm).
     pub async fn start_warm_fetches(&self, limits: BatchLimits) -> Vec<PendingFetch> {
         let shared = self.shared.clone();
         let Some(first) = shared.index().next_warm_fetch(&shared) else { return Vec::new() };
-        let begin = move || shared.begin_batch(first, limits, FetchCause::Warming);
-        tokio::task::spawn_blocking(begin).await.unwrap_or_default()
+        self.start_batch(first, limits, FetchCause::Warming).await
+    }
+
+    async fn start_batch(&self, first: ReservedFetch, limits: BatchLimits, cause: FetchCause) -> Vec<PendingFetch> {
+        let shared = self.shared.clone();
+        // The task fails only when the runtime ends.
+        let batch = tokio::task::spawn_blocking(move || shared.begin_batch(first, limits, cause)).await;
+        self.shared.remove_evicted().await;
+        batch.unwrap_or_default()
     }
 }
 
@@ -358,7 +361,7 @@ impl Shared {
         }
     }
 
-    /// Starts a batch, and deletes the evicted files. Blocks on the disk.
+    /// Starts a batch. Readers wait for its files from now on, so it does not touch the disk.
     fn begin_batch(
         self: &Arc<Self>,
         first: ReservedFetch,
@@ -383,7 +386,7 @@ impl Shared {
                 index.pace.took(is_full);
             }
         }
-        self.remove(&evicted);
+        self.remove_later(evicted);
         coming
     }
 }

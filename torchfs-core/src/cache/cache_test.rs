@@ -382,3 +382,29 @@ async fn a_file_of_any_length_is_read_by_its_key() {
     let cached = rig.cache().read_file(FileKey::new(5, 1000), 1000, failing()).await.expect("it is cached");
     assert!(cached == content(5, 0..1000));
 }
+
+#[tokio::test]
+async fn readers_pass_a_disk_that_hangs() {
+    let rig = CacheRig::new(MIB);
+    let health = rig.cache().disk_health();
+    // A write that does not return, and a full queue behind it.
+    let call = health.begin_call();
+    let _queue = rig.cache().shared.unwritten.acquire_many(UNWRITTEN_UNITS_MAX as u32).await;
+    let read = async {
+        for ino in 1..100 {
+            let read = rig.cache().read_file(FileKey::new(ino, 1), 100, Source { ino, ..Source::default() });
+            assert_eq!(read.await.expect("reads"), content(ino, 0..100));
+        }
+    };
+    let pass_time = async {
+        while health.tick() && !health.hangs() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), futures::future::join(read, pass_time)).await.expect("in time");
+    assert_eq!(rig.cache().stats().used_bytes, 0);
+
+    drop(call);
+    health.tick();
+    assert!(!health.hangs() && rig.cache().disk_stats().set_aside.is_some_and(|why| why.contains("not responded")));
+}

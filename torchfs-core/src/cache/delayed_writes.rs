@@ -5,7 +5,7 @@
 
 use super::budget::{BufferBudget, BufferUse};
 use super::entry::PendingWrite;
-use super::{Cache, Shared, unwritten_units};
+use super::{Cache, Shared};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl DelayedWrites {
 
 impl Shared {
     /// Writes content later. `permit` bounds what is being written, and serves for the older content that frees space.
-    pub(super) fn write_later(self: &Arc<Self>, write: PendingWrite, permit: OwnedSemaphorePermit) {
+    pub(super) fn write_later(self: &Arc<Self>, write: PendingWrite, permit: Option<OwnedSemaphorePermit>) {
         let (due, permit) = (self.delayed_writes.push(write), Arc::new(permit));
         due.into_iter().for_each(|write| write.start(self, permit.clone()));
     }
@@ -105,15 +105,12 @@ impl Cache {
         while self.shared.delayed_writes.oldest().is_some() {
             self.write_oldest().await;
         }
-        drop(self.shared.unwritten.acquire_many(super::UNWRITTEN_UNITS_MAX as u32).await);
+        drop(self.shared.write_permit(super::UNWRITTEN_UNITS_MAX * super::CHUNK_BYTES as usize).await);
     }
 
     async fn write_oldest(&self) {
         let Some(write) = self.shared.delayed_writes.queue.lock().pop() else { return };
-        let units = unwritten_units(write.bytes() as usize);
-        // The semaphore is never closed.
-        if let Ok(permit) = self.shared.unwritten.clone().acquire_many_owned(units).await {
-            write.start(&self.shared, permit);
-        }
+        let permit = self.shared.write_permit(write.bytes() as usize).await;
+        write.start(&self.shared, permit);
     }
 }

@@ -1,7 +1,9 @@
 //! [`DiskHealth`]: counts the failures of the disk that a client's cache, staged writes and cache group share.
 //!
 //! A disk that keeps failing is *set aside*: it gets no new content until it has passed a probe. What it has is still read,
-//! because each read is verified.
+//! because each read is verified. A disk that hangs is set aside too, and is not read until it responds.
+
+mod watchdog;
 
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::metrics::{CACHE_DISK_FAILURES, CACHE_DISK_SET_ASIDE, InstanceCounter};
@@ -16,6 +18,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use watchdog::RunningCalls;
 
 /// So many failures within this time set a disk aside.
 const FAILURES_MAX: usize = 16;
@@ -44,6 +48,8 @@ pub(crate) struct DiskHealth {
     dir: PathBuf,
     failures: InstanceCounter,
     state: Mutex<DiskVerdict>,
+    calls: Mutex<RunningCalls>,
+    hanging: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -83,7 +89,13 @@ impl DiskHealth {
     pub fn new(dir: PathBuf) -> Arc<Self> {
         // The series exists before the first failure.
         CACHE_DISK_SET_ASIDE.increment(0);
-        Arc::new(DiskHealth { dir, failures: InstanceCounter::new(&CACHE_DISK_FAILURES), state: Mutex::default() })
+        Arc::new(DiskHealth {
+            dir,
+            failures: InstanceCounter::new(&CACHE_DISK_FAILURES),
+            state: Mutex::default(),
+            calls: Mutex::default(),
+            hanging: watch::Sender::new(false),
+        })
     }
 
     /// For a directory that this process could not open. No probe brings it back.
@@ -141,18 +153,21 @@ impl DiskHealth {
     }
 
     pub fn is_set_aside(&self) -> bool {
-        self.state.lock().cause.is_some()
+        self.hangs() || self.state.lock().cause.is_some()
     }
 
     /// Fails with `Io` while the disk is set aside.
     pub fn require_in_use(&self) -> Result<()> {
+        if self.hangs() {
+            return Err(self.hang_error());
+        }
         let refusal = |cause| Error::new(ErrorKind::Io, format!("the disk of the cache is set aside: {cause}"));
         self.state.lock().cause.as_ref().map(refusal).map_or(Ok(()), Err)
     }
 
     /// Uses the disk again if its pause is over and it keeps what is written. Blocks on the disk.
     pub fn probe_when_due(&self) {
-        if self.state.lock().probe_at.take_if(|at| *at <= Instant::now()).is_none() {
+        if self.hangs() || self.state.lock().probe_at.take_if(|at| *at <= Instant::now()).is_none() {
             return;
         }
         if self.probe().is_ok_and(|has_passed| has_passed) {

@@ -8,7 +8,7 @@ use super::fetched_part::{FetchedPart, part_result};
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::{FetchSender, FetchedRange, InflightFetches, SharedFetch};
 use super::readahead::{FetchRequest, Readahead};
-use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared, unwritten_units};
+use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
@@ -248,7 +248,7 @@ impl EntryHold {
                 Err(error) => return guard.failed(sender, error),
             };
             // Readers go on while the bytes are written. The semaphore bounds how much waits for the disk.
-            let mut turn = pin!(shared.unwritten.clone().acquire_many_owned(unwritten_units(fetched.bytes() as usize)));
+            let mut turn = pin!(shared.write_permit(fetched.bytes() as usize));
             let mut unwritten = turn.as_mut().now_or_never();
             if unwritten.is_none() && (!is_stream || !is_for_program || shared.is_named(entry.key)) {
                 unwritten = Some(turn.as_mut().await);
@@ -319,10 +319,19 @@ impl EntryHold {
     /// stream pass the page cache: new pages cost more than receiving them, and their reader has them from memory.
     fn store(self, fetched: FetchedRange, purpose: RoomFor, is_stream: bool, held: impl Send + 'static) {
         let (bytes, writers) = (fetched.bytes(), self.shared.writers.clone());
+        if self.shared.disk.health.hangs() {
+            if purpose == RoomFor::Prefetch {
+                self.shared.release(self.entry.key, bytes);
+            }
+            // An entry without content is forgotten only if its fetch has ended before its last hold.
+            drop(held);
+            return self.shared.counters.unkept_bytes.add(bytes);
+        }
         // Prefetched bytes have their space already.
         let search = (purpose != RoomFor::Prefetch).then(|| self.shared.reserve(self.entry.key, bytes, purpose));
         writers.run(bytes, move || {
             let EntryHold { shared, entry } = &self;
+            let _call = shared.disk.health.begin_call();
             if search.is_none_or(|search| shared.finish_reserve(search, || shared.reserve(entry.key, bytes, purpose))) {
                 let new_bytes = self.write_with_room(&fetched, purpose, is_stream).unwrap_or_else(|error| {
                     tracing::debug!(%error, "fetched bytes are not cached");
@@ -398,7 +407,7 @@ impl Shared {
             let wanted = (range.start - chunks.start) as usize..(range.end - chunks.start) as usize;
             Some(if chunks == range { data } else { Bytes::copy_from_slice(&data[wanted]) })
         };
-        let data = tokio::task::spawn_blocking(read).await.ok()??;
+        let data = self.disk.health.run(move || Ok(read())).await.ok()??;
         self.counters.sibling_bytes.add(data.len() as u64);
         Some(data)
     }

@@ -53,7 +53,7 @@ impl EntryHold {
         } else {
             drop(out);
             let hold = self.clone();
-            tokio::task::spawn_blocking(move || hold.read_blocking(range)).await.unwrap_or(DiskRead::Unavailable)
+            self.shared.disk.health.run(move || Ok(hold.read_blocking(range))).await.unwrap_or(DiskRead::Unavailable)
         };
         if let DiskRead::Bytes(bytes) = &read {
             self.shared.counters.cache_bytes.add(bytes.len() as u64);

@@ -8,8 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 #[derive(Debug)]
 pub(super) struct FetchedPart {
     pub data: Bytes,
-    /// Bounds the bytes that are not written yet.
-    pub permit: OwnedSemaphorePermit,
+    /// Bounds the bytes that are not written yet. `None` while the disk hangs.
+    pub permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The result of a part, or `Cancelled` if it was never delivered.

@@ -44,6 +44,7 @@
 //! - Parts of open files are evicted, too. So a file may be larger than the cache.
 //! - Bytes that have no space, or cannot be written, are read through.
 //! - Each read from the disk is verified, and damaged bytes are fetched again. A disk that keeps failing gets no new content.
+//! - No reader waits longer than 16 s for a disk that hangs.
 //! - Several processes can use one directory. Each has its own limit, and copies complete files of the others instead
 //!   of fetching them.
 
@@ -110,6 +111,7 @@ pub(crate) use reading::UncachedFile;
 pub use unnamed::called_by;
 pub(crate) use unnamed::{EpochReads, with_caller};
 pub use warm::{CacheCoverage, Warming};
+pub(crate) use writers::Writers;
 
 use crate::error::Result;
 use crate::ids::{ClusterId, FileKey};
@@ -138,9 +140,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warm::Warmings;
-use writers::Writers;
 
 /// Unit of eviction and of checksums. Part of the index format.
 pub const CHUNK_BYTES: u64 = 1024 * 1024;
@@ -245,6 +246,8 @@ struct Shared {
     unwritten: Arc<Semaphore>,
     writers: Arc<Writers>,
     delayed_writes: DelayedWrites,
+    /// Entries that prefetches have evicted, and whose files are still to be deleted.
+    evicted: Mutex<Vec<Arc<CacheEntry>>>,
     /// Held while disk space is reserved.
     making_room: Mutex<()>,
     /// When a writer last found the disk full.
@@ -367,6 +370,7 @@ impl Cache {
             writers: Arc::default(),
             delayed_writes: DelayedWrites::new(limit_bytes, buffers.budget.clone()),
             buffers,
+            evicted: Mutex::default(),
             making_room: Mutex::default(),
             writer_starved: Mutex::default(),
             incoming_bytes: AtomicU64::new(0),
@@ -493,6 +497,33 @@ impl Cache {
 impl Shared {
     fn index(&self) -> SerialGuard<'_, Index> {
         self.index.lock()
+    }
+
+    /// Waits until so many further bytes may be on their way to the disk. `None` if that hangs.
+    async fn write_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let permit = self.unwritten.clone().acquire_many_owned(unwritten_units(bytes));
+        self.disk.health.unless_hanging(permit).await.ok()?.ok()
+    }
+
+    /// Leaves evicted entries to [`Shared::remove_evicted`].
+    fn remove_later(&self, evicted: Vec<Arc<CacheEntry>>) {
+        let (stored, unwritten): (Vec<_>, Vec<_>) = evicted.into_iter().partition(|entry| entry.state().has_file);
+        self.counters.evictions.add(unwritten.len() as u64);
+        self.evicted.lock().extend(stored);
+    }
+
+    async fn remove_evicted(self: &Arc<Self>) {
+        if self.evicted.lock().is_empty() {
+            return;
+        }
+        let shared = self.clone();
+        let remove = move || {
+            let evicted = std::mem::take(&mut *shared.evicted.lock());
+            shared.remove(&evicted);
+            Ok(())
+        };
+        // While the disk hangs, they wait for a later call.
+        self.disk.health.run(remove).await.ok();
     }
 
     /// Deletes the content of evicted entries, or leaves it to be reused. Blocks on the disk.

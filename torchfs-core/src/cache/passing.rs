@@ -7,7 +7,7 @@
 use super::entry::{CacheEntry, EntryHold, FetchGuard};
 use super::index_file::MEMBER_BYTES_MAX;
 use super::inflight::{FetchSender, FetchedRange};
-use super::{ByteSource, Cache, CachedFile, Index, RoomFor, Shared, unwritten_units};
+use super::{ByteSource, Cache, CachedFile, Index, RoomFor, Shared};
 use crate::blocking::blocking;
 use crate::error::Result;
 use crate::ids::FileKey;
@@ -48,10 +48,8 @@ pub(crate) trait PassingSource: Sync {
 struct FileSources {
     /// The cache has an entry, which is held.
     cached: Vec<(usize, EntryHold)>,
-    /// Another process has it in its cache.
-    copied: Vec<(usize, Bytes)>,
     missing: Vec<usize>,
-    /// Those that the cache will keep, of the copied and the missing ones.
+    /// Those that the cache will keep, of the missing ones.
     kept: Vec<(usize, KeptFile, FetchSender)>,
 }
 
@@ -81,12 +79,17 @@ impl Cache {
         source: &dyn PassingSource,
     ) -> Vec<Option<Bytes>> {
         let (shared, mut contents) = (self.shared.clone(), vec![None; files.len()]);
-        let Ok(FileSources { cached, copied, missing, kept }) =
-            blocking(move || Ok(shared.choose_sources(&files, &worth))).await
+        let Ok((FileSources { cached, mut missing, kept }, files)) =
+            blocking(move || Ok((shared.choose_sources(&files, &worth), files))).await
         else {
             return contents;
         };
-        copied.into_iter().for_each(|(number, bytes)| contents[number] = Some(bytes));
+        self.shared.remove_evicted().await;
+        let wanted = missing.iter().map(|&number| (number, files[number].0)).collect();
+        for (number, bytes) in self.shared.copy_files_from_peers(wanted).await {
+            contents[number] = Some(bytes);
+        }
+        missing.retain(|&number| contents[number].is_none());
         // Neither waits for the other: another group may be waiting for the kept files, and this one for its files.
         let fetch = async {
             let mut fetched_bytes = 0;
@@ -121,6 +124,7 @@ async fn read_cached(
     if cached.is_empty() {
         return Vec::new();
     }
+    let health = shared.disk.health.clone();
     let read_complete = move || {
         let (mut read, mut others) = (Vec::with_capacity(cached.len()), Vec::new());
         let members = shared.read_members(&cached.iter().map(|(_, hold)| hold).collect::<Vec<_>>());
@@ -132,7 +136,7 @@ async fn read_cached(
         }
         Ok((read, others))
     };
-    let (mut read, others) = blocking(read_complete).await.unwrap_or_default();
+    let (mut read, others) = health.run(read_complete).await.unwrap_or_default();
     let wait = async |(number, hold): (usize, EntryHold)| {
         let whole = 0..hold.entry.len;
         let Ok(source) = source.source_of(number).await else { return (number, None) };
@@ -153,8 +157,11 @@ impl Shared {
             return;
         }
         let (shared, bytes) = (self.clone(), files.iter().map(|(_, content)| content.len()).sum());
-        let unwritten = self.unwritten.clone().acquire_many_owned(unwritten_units(bytes)).await;
+        let Some(unwritten) = self.write_permit(bytes).await else {
+            return self.counters.unkept_bytes.add(bytes as u64);
+        };
         self.writers.run(bytes as u64, move || {
+            let _call = shared.disk.health.begin_call();
             shared.write_kept(files);
             drop((shared, unwritten));
         });
@@ -189,12 +196,15 @@ impl Shared {
         }
     }
 
-    /// Holds the cached files, and frees space for those to keep, all under one lock. Blocks on the disk.
+    /// Holds the cached files, and frees space for those to keep, all under one lock.
     fn choose_sources(
         self: &Arc<Self>,
         files: &[(DataFile, FileWorth)],
         worth: &dyn Fn(FileKey, u64) -> FileWorth,
     ) -> FileSources {
+        if self.disk.health.hangs() {
+            return FileSources { missing: (0..files.len()).collect(), ..FileSources::default() };
+        }
         let (mut sources, mut evicted) = (FileSources::default(), Vec::new());
         let mut index = self.index();
         for (number, (file, _)) in files.iter().enumerate() {
@@ -230,17 +240,22 @@ impl Shared {
         }
         index.prefetched_files.add(sources.missing.len() as u64);
         drop(index);
-        self.remove(&evicted);
-        if !self.peers.are_absent() {
-            sources.missing.retain(|&number| {
-                let DataFile { key, bytes } = files[number].0;
-                let Some(content) = self.peers.read(key, bytes, &(0..bytes)) else { return true };
-                self.counters.sibling_bytes.add(bytes);
-                sources.copied.push((number, content));
-                false
-            });
-        }
+        self.remove_later(evicted);
         sources
+    }
+
+    /// Returns those files that another process has in its cache, each with its index.
+    async fn copy_files_from_peers(self: &Arc<Self>, files: Vec<(usize, DataFile)>) -> Vec<(usize, Bytes)> {
+        if files.is_empty() || self.peers.are_absent() {
+            return Vec::new();
+        }
+        let shared = self.clone();
+        let copy = move |(number, DataFile { key, bytes }): (usize, DataFile)| {
+            let content = shared.peers.read(key, bytes, &(0..bytes))?;
+            shared.counters.sibling_bytes.add(bytes);
+            Some((number, content))
+        };
+        self.disk.health.run(move || Ok(files.into_iter().filter_map(copy).collect())).await.unwrap_or_default()
     }
 }
 

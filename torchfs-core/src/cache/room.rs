@@ -78,8 +78,8 @@ impl Cache {
             let Some(entry) = index.oldest_open(u64::MAX, may_leave) else { return false };
             (entry, bytes)
         };
-        let evict = move || shared.evict_parts(&entry, bytes, u64::MAX) > 0;
-        tokio::task::spawn_blocking(evict).await.unwrap_or(false)
+        let evict = move || Ok(shared.evict_parts(&entry, bytes, u64::MAX) > 0);
+        self.disk_health().run(evict).await.unwrap_or(false)
     }
 }
 

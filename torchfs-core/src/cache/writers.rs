@@ -19,7 +19,7 @@ type WriterTask = Box<dyn FnOnce() + Send>;
 
 /// Runs write jobs on blocking threads of the runtime. The callers bound the queue.
 #[derive(Debug, Default)]
-pub(super) struct Writers {
+pub(crate) struct Writers {
     queue: Mutex<JobQueue>,
 }
 
@@ -62,7 +62,7 @@ impl Writers {
             })
         };
         if let Some(thread) = thread {
-            tokio::task::spawn_blocking(move || thread.work());
+            crate::blocking::spawn_blocking(move || thread.work());
         }
     }
 }

@@ -270,16 +270,18 @@ impl ShardOwner {
             return Ok(steps.into_iter().map(OwnerStep::into_answer).collect());
         };
         let owner = self.clone();
-        blocking(move || {
-            let finish = |step: OwnerStep| match step {
-                OwnerStep::Disk(read) => owner.read_from_disk(&read),
-                step => step.into_answer(),
-            };
-            let answers: Vec<GroupAnswer> = steps.into_iter().map(finish).collect();
-            drop(memory);
-            Ok(answers)
-        })
-        .await
+        self.files
+            .health()
+            .run(move || {
+                let finish = |step: OwnerStep| match step {
+                    OwnerStep::Disk(read) => owner.read_from_disk(&read),
+                    step => step.into_answer(),
+                };
+                let answers: Vec<GroupAnswer> = steps.into_iter().map(finish).collect();
+                drop(memory);
+                Ok(answers)
+            })
+            .await
     }
 
     fn answer_while_fetching(&self) -> GroupAnswer {
@@ -423,7 +425,7 @@ impl ShardOwner {
     /// The outer error is that of storage, the inner one that of the disk.
     async fn fetch_and_store(self: &Arc<Self>, shard: ShardChunks, evicted: Vec<ShardKey>) -> Result<Result<()>> {
         let (owner, key) = (self.clone(), shard.key());
-        let made_room = blocking(move || {
+        let made_room = self.files.health().run(move || {
             owner.files.remove(&evicted);
             owner.files.check_space(key)
         });
@@ -433,7 +435,7 @@ impl ShardOwner {
         // The semaphore is never closed, and has space for any shard. Each holder has deadlines.
         let _memory = self.fetch_memory.acquire_many(key.len.max(FETCH_BYTES_MIN)).await;
         let (owner, bytes) = (self.clone(), self.fetch(&shard).await?);
-        Ok(blocking(move || owner.files.write(key, &bytes)).await)
+        Ok(self.files.health().run(move || owner.files.write(key, &bytes)).await)
     }
 
     /// Returns a whole, verified shard: from an earlier owner, or else from storage.

@@ -6,7 +6,7 @@
 //! ```
 //! Shards are not synced. Each read verifies its blocks against the hash, so a damaged file is only a missing shard.
 
-use crate::cache::{Cache, GROUP_DIRECTORY};
+use crate::cache::{Cache, DiskHealth, GROUP_DIRECTORY};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::group::CacheNodeId;
 use crate::integrity::{ShardHash, block_hashes, block_hashes_len};
@@ -17,6 +17,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The format of the directory, at the beginning of the file `id`.
 const ID_PREFIX: &str = "torchfs-cache-node 1 ";
@@ -89,6 +90,10 @@ impl ShardFiles {
         }
         found.sort_unstable();
         Ok((ShardFiles { dir, cache, id }, found.into_iter().map(|(_, key)| key).collect()))
+    }
+
+    pub fn health(&self) -> &Arc<DiskHealth> {
+        self.cache.disk_health()
     }
 
     /// Fails with `NoSpace` if a shard would take space that the cache leaves free, and `Io` if the disk is set aside.

@@ -10,7 +10,7 @@ use super::recovery::store::RecoveryStore;
 use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner, MarkMirror};
-use crate::blocking::{blocking, spawn_blocking};
+use crate::blocking::blocking;
 use crate::cache::{CACHE_BYTES_DEFAULT, Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
 use crate::cache_group::{CacheGroup, CacheGroupOptions, remove_group_shards};
 use crate::config::addrs::metadata_addrs;
@@ -483,7 +483,12 @@ async fn retry(client: Arc<Inner>) {
     let health = client.writing.staging.health.clone();
     Client::of(client).vfs().send_marks().await;
     if health.is_set_aside() {
-        // The task fails only when the runtime ends.
-        spawn_blocking(move || health.probe_when_due()).await.ok();
+        let probed = health.clone();
+        let probe = move || {
+            probed.probe_when_due();
+            Ok(())
+        };
+        // A disk that hangs stays set aside.
+        health.run(probe).await.ok();
     }
 }

@@ -3,7 +3,6 @@
 
 use super::File;
 use super::shared::{BackgroundUploads, SharedFile};
-use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::staging::{Block, ROOM_BYTES_MIN};
@@ -69,7 +68,8 @@ impl File {
             return true;
         }
         let Some(cache) = self.client.inner.cache.clone().filter(|_| !is_memory) else { return false };
-        blocking(move || Ok(Cache::free_disk_of_pins(&cache, ROOM_BYTES_MIN))).await.unwrap_or(false)
+        let health = cache.disk_health().clone();
+        health.run(move || Ok(Cache::free_disk_of_pins(&cache, ROOM_BYTES_MIN))).await.unwrap_or(false)
     }
 
     /// Sends staged bytes of a file, although they are less than a stripe or not adjacent. Returns whether it does.

@@ -65,7 +65,7 @@ impl File {
             block.write(at, &piece)?;
         } else {
             let block = block.clone();
-            blocking(move || block.write(at, &piece)).await?;
+            self.client.inner.writing.staging.health.run(move || block.write(at, &piece)).await?;
         }
         self.open.state().record_write(offset, len, block, at);
         Ok(())

@@ -162,13 +162,20 @@ impl QueueMark {
             keys.iter().for_each(|key| *wanted.holds.entry(*key).or_default() += 1);
         }
         let holds = keys.into_iter().map(|key| MarkHold { mark: self.clone(), key }).collect();
-        let Err(error) = self.update().await else { return Some(holds) };
+        let Err(error) = self.health.unless_hanging(self.update()).await.and_then(|updated| updated) else {
+            return Some(holds);
+        };
         self.warning.call_once(|| tracing::warn!("changes are not queued while this fails: {error}"));
         None
     }
 
     /// Removes the keys that are not held.
     pub async fn settle(self: &Arc<Self>) {
+        // If the disk hangs, `maintain` does it later.
+        self.health.unless_hanging(self.remove_released()).await.ok();
+    }
+
+    async fn remove_released(self: &Arc<Self>) {
         let is_clear = self.file.try_lock().is_some_and(|file| file.as_ref().is_none_or(|file| file.record.is_none()));
         let is_clear = is_clear && !self.is_mirror_set.load(Ordering::Relaxed);
         if !is_clear && let Err(error) = self.update().await {
@@ -204,7 +211,7 @@ impl QueueMark {
         let clear = async {
             loop {
                 self.released.notified().await;
-                self.settle().await;
+                self.remove_released().await;
             }
         };
         let make_durable = async {
@@ -232,6 +239,7 @@ impl QueueMark {
     async fn update(self: &Arc<Self>) -> Result<()> {
         let mark = self.clone();
         blocking(move || {
+            let _call = mark.health.begin_call();
             let mut slot = mark.file.lock();
             let record = mark.record(|_| true);
             let written = mark.write(&mut slot, record.clone());

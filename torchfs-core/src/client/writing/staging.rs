@@ -15,7 +15,7 @@
 mod checksums;
 
 use crate::buffer_pool::{self, PooledBuffer};
-use crate::cache::{CHUNK_BYTES, Cache, DiskHealth, ReadCheck, UNWRITTEN_UNITS_MAX, nameless_file};
+use crate::cache::{CHUNK_BYTES, Cache, DiskHealth, ReadCheck, UNWRITTEN_UNITS_MAX, Writers, nameless_file};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
 use crate::layout::Profile;
 use crate::private_dir;
@@ -61,7 +61,9 @@ pub(in crate::client) struct Staging {
     shard_bytes: AtomicU64,
     /// Beyond its first stripe, a sequential writer gets no buffer that would raise the staged memory above this.
     sequential_bytes_max: AtomicU64,
-    spool: Mutex<Option<StagingSpool>>,
+    spool: Arc<Mutex<Option<StagingSpool>>>,
+    /// Releases the space of dropped blocks, so that a disk that hangs stops no thread of the runtime.
+    releases: Arc<Writers>,
 }
 
 /// The file without a name.
@@ -70,6 +72,8 @@ struct StagingSpool {
     file: Arc<File>,
     end: u64,
     live_bytes: u64,
+    /// Whether a dropped block still takes space.
+    has_dead_bytes: bool,
 }
 
 /// Staging space of a fixed length.
@@ -120,7 +124,8 @@ impl Staging {
             share_bytes,
             shard_bytes: AtomicU64::new(0),
             sequential_bytes_max: AtomicU64::new(MEMORY_BYTES_MAX),
-            spool: Mutex::default(),
+            spool: Arc::default(),
+            releases: Arc::default(),
         })
     }
 
@@ -220,7 +225,7 @@ impl Staging {
                     nameless_file(&self.dir)
                 };
                 let file = self.with_room(BLOCK_BYTES, open).context(|| "open a staging file")?;
-                none.insert(StagingSpool { file: Arc::new(file), end: 0, live_bytes: 0 })
+                none.insert(StagingSpool { file: Arc::new(file), end: 0, live_bytes: 0, has_dead_bytes: false })
             }
         };
         let at = spool.end;
@@ -230,18 +235,28 @@ impl Staging {
         Ok(BlockStorage::Disk { file: spool.file.clone(), at, checksums: Mutex::default() })
     }
 
-    /// Releases the space of a block. On file systems without hole punching, space is released when no block is left.
-    fn release(&self, file: &File, at: u64, len: u64) {
-        let mut spool = self.spool.lock();
-        let Some(spool) = spool.as_mut() else { return };
-        spool.live_bytes -= len;
-        if spool.live_bytes == 0 && file.set_len(0).is_ok() {
-            spool.end = 0;
-            return;
-        }
-        let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
-        // A failure wastes disk space until the file is emptied or closed, but has no other effect.
-        let _ = rustix::fs::fallocate(file, flags, at, len.next_multiple_of(4096));
+    fn release(&self, file: Arc<File>, at: u64, len: u64) {
+        let spool = self.spool.clone();
+        let health = self.health.clone();
+        let release = move || {
+            let _call = health.begin_call();
+            free_space(&spool, &file, at, len);
+        };
+        if tokio::runtime::Handle::try_current().is_ok() { self.releases.run(1, release) } else { release() }
+    }
+}
+
+/// Frees the space of a block. On file systems without hole punching, space is freed when no block is left.
+fn free_space(spool: &Mutex<Option<StagingSpool>>, file: &File, at: u64, len: u64) {
+    let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+    let is_freed = rustix::fs::fallocate(file, flags, at, len.next_multiple_of(4096)).is_ok();
+    let mut spool = spool.lock();
+    let Some(spool) = spool.as_mut() else { return };
+    spool.live_bytes -= len;
+    spool.has_dead_bytes |= !is_freed;
+    if spool.live_bytes == 0 && (!spool.has_dead_bytes || file.set_len(0).is_ok()) {
+        spool.end = 0;
+        spool.has_dead_bytes = false;
     }
 }
 
@@ -352,7 +367,8 @@ impl Drop for Block {
                 self.staging.memory_bytes.fetch_sub(u64::from(self.len), Ordering::Relaxed);
             }
             BlockStorage::Shard(_) => _ = self.staging.shard_bytes.fetch_sub(SHARD_BYTES_MAX as u64, Ordering::Relaxed),
-            BlockStorage::Disk { file, at, .. } => self.staging.release(file, *at, u64::from(self.len)),
+            BlockStorage::Disk { .. } if self.len == 0 => {}
+            BlockStorage::Disk { file, at, .. } => self.staging.release(file.clone(), *at, u64::from(self.len)),
         }
     }
 }
@@ -401,7 +417,7 @@ mod tests {
         blocks.truncate(2);
         assert!(file.metadata().expect("metadata").blocks() <= full / 2, "space of dropped blocks comes back");
         drop(blocks);
-        assert_eq!(file.metadata().expect("metadata").len(), 0);
+        assert!(file.metadata().expect("metadata").blocks() < full / 100);
         assert_eq!(std::fs::read_dir(dir.path().join("staging")).expect("directory").count(), 0, "it has no name");
     }
 
