@@ -21,7 +21,6 @@ use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::StripeId;
 use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
 use crate::meta::StripeCondition;
 use bytes::Bytes;
@@ -535,7 +534,7 @@ impl<'a> StripeRangeRead<'a> {
     async fn give_up(self) -> FailedRead {
         let is_lost = self.is_lost();
         let (kind, meaning) = match (self.is_shard_missing(), is_lost) {
-            (true, _) => tell_loss_from_deletion(self.shared, self.stripe.id, is_lost).await,
+            (true, _) => tell_loss_from_deletion(self.shared, self.stripe, is_lost).await,
             (false, true) => LOST,
             (false, false) => UNAVAILABLE,
         };
@@ -558,7 +557,7 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Whether fewer than k shards can exist.
     fn is_lost(&self) -> bool {
-        self.have_too_many_failed(|kind| kind == ErrorKind::NotFound || is_damage(kind))
+        self.have_too_many_failed(|kind| is_absence(kind) || is_damage(kind))
     }
 
     /// Whether a client with a scope can use fewer than k shards, however long it waits for nodes.
@@ -575,8 +574,7 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Whether a node has answered that it does not have its shard.
     fn is_shard_missing(&self) -> bool {
-        let is_missing =
-            |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::NotFound);
+        let is_missing = |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| is_absence(error.kind()));
         self.shards.iter().zip(&self.stripe.nodes).any(|(shard, node)| node.is_some() && is_missing(shard))
     }
 
@@ -587,8 +585,13 @@ impl<'a> StripeRangeRead<'a> {
     }
 }
 
+/// Whether a node lacks a shard, or its disk was replaced.
+fn is_absence(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::NotFound | ErrorKind::DataLoss)
+}
+
 /// Asks metadata whether a stripe with missing shards was deleted.
-async fn tell_loss_from_deletion(shared: &StripeIoState, stripe: StripeId, is_lost: bool) -> (ErrorKind, &'static str) {
+async fn tell_loss_from_deletion(shared: &StripeIoState, stripe: &Stripe, is_lost: bool) -> (ErrorKind, &'static str) {
     match shared.lookups.condition(stripe).await {
         Some(StripeCondition::Deleted) => DELETED,
         Some(_) if is_lost => LOST,

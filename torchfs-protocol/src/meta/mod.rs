@@ -30,6 +30,8 @@ pub mod maintenance;
 mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
+#[doc(hidden)]
+pub mod moves;
 mod name;
 mod nested_batch;
 mod old_encodings;
@@ -82,7 +84,7 @@ pub use feed::ChangeObserver;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use format_level::FORMAT_LEVEL;
 #[doc(hidden)]
-pub use format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5};
+pub use format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
 };
