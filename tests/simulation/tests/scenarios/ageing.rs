@@ -1,5 +1,10 @@
 //! A cluster grows, changes its code, reboots, loses disks and fills up. What `status` says it tolerates loses nothing.
 
+mod commands;
+mod failures;
+mod restored;
+mod rules;
+
 use crate::cluster::{content, until};
 use crate::fleet::{Fleet, FleetDisk, rack_of};
 use crate::search::chosen_seeds;

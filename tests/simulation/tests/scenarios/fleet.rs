@@ -42,9 +42,14 @@ fn addr_on(machine: u8) -> SocketAddr {
 impl Fleet {
     /// Three machines, each with a metadata node and two disks of this size.
     pub async fn start(disk_bytes: u64) -> Fleet {
-        let settings = MetaSettings { repair_after: REPAIR_AFTER, ..MetaSettings::default() };
+        Fleet::start_with(disk_bytes, MetaSettings::default(), [1, 2, 3]).await
+    }
+
+    /// `meta_hosts` are the last bytes of the metadata nodes' addresses. That of a storage node is its machine.
+    pub async fn start_with(disk_bytes: u64, settings: MetaSettings, meta_hosts: [u8; 3]) -> Fleet {
+        let settings = MetaSettings { repair_after: REPAIR_AFTER, ..settings };
         let mut cluster = TestCluster { is_insecure: true, ..TestCluster::new(3, settings) };
-        cluster.peers.iter_mut().for_each(|(id, addr)| *addr = addr_on(id.0 as u8).to_string());
+        cluster.peers.values_mut().zip(meta_hosts).for_each(|(addr, host)| *addr = addr_on(host).to_string());
         let cluster = cluster.started().await;
         cluster.wait_for_format_level(FORMAT_LEVEL).await;
         let mut fleet = Fleet { disks: Vec::new(), client: cluster.file_client().await, cluster };
@@ -64,6 +69,16 @@ impl Fleet {
         };
         let node = StoreNode::start(config.clone(), MemoryListener::bind(addr)).await.expect("starts");
         self.disks.push(FleetDisk { id: node.id(), machine, node: Some(node), addr, config });
+    }
+
+    /// Starts a stopped node with an empty disk, as `torchfs store --new` does.
+    pub async fn start_empty(&mut self, id: NodeId) {
+        let disk = self.disks.iter_mut().find(|disk| disk.id == id).expect("is a disk");
+        disk.config.data.set_extension(format!("after-{id}"));
+        let config = StoreConfig { replaces_node: true, ..disk.config.clone() };
+        let node = StoreNode::start(config, MemoryListener::bind(disk.addr)).await.expect("starts");
+        disk.id = node.id();
+        disk.node = Some(node);
     }
 
     /// Stops the disks that `is_off` picks, and starts the others. Returns when the leader knows.
