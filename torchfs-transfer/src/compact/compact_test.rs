@@ -221,9 +221,9 @@ async fn a_single_short_stripe_at_the_end_of_a_large_file_stays() {
 /// Regression: a slow reader of `torchfs cat` got an error although the file had not changed.
 #[tokio::test]
 #[ignore = "long tier"]
-async fn a_download_continues_after_a_compaction_but_not_after_a_change() {
+async fn a_download_continues_after_a_compaction_until_its_version_is_deleted() {
     use tokio::io::AsyncReadExt;
-    for is_changed in [false, true] {
+    for (overwritten, is_deleted) in [(0, false), (1, false), (100, true)] {
         let stores = Arc::new(MemoryStores::with_nodes(6));
         let client = Client::builder().build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), stores.clone());
         let client = client.await.expect("builds");
@@ -241,16 +241,20 @@ async fn a_download_continues_after_a_compaction_but_not_after_a_change() {
             for stripe in &old {
                 delete_shards(&stores, stripe).await;
             }
-            if is_changed {
-                file.write_at(29_700_000, "new".into()).await.expect("writes");
-                file.commit().await.expect("commits");
+            let compacted = client.meta().open(file.ino()).await.expect("opens").1.stripes;
+            for number in (0..100).rev().take(overwritten) {
+                file.write_at(number * 300_000, vec![255; 20_000].into()).await.expect("writes");
+            }
+            file.commit().await.expect("commits");
+            for stripe in compacted.iter().filter(|_| is_deleted) {
+                delete_shards(&stores, stripe).await;
             }
             reader.read_to_end(&mut bytes).await.expect("ends");
             bytes
         };
         let (result, bytes) = tokio::join!(crate::get_stream(&client, "/f", writer), read);
-        assert_eq!(result.err().map(|error| error.kind()), is_changed.then_some(ErrorKind::Stale));
-        assert!(expected.starts_with(&bytes) && (bytes.len() < expected.len()) == is_changed);
+        assert_eq!(result.err().map(|error| error.kind()), is_deleted.then_some(ErrorKind::Stale));
+        assert!(expected.starts_with(&bytes) && (bytes.len() < expected.len()) == is_deleted);
     }
 }
 
