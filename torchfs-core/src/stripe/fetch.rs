@@ -87,7 +87,12 @@ impl StripeIo {
         })
     }
 
-    fn read_in_place<'a>(&'a self, stripe: &'a Arc<Stripe>, range: Range<u32>, file_hash: Option<FileHash>) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+    fn read_in_place<'a>(
+        &'a self,
+        stripe: &'a Arc<Stripe>,
+        range: Range<u32>,
+        file_hash: Option<FileHash>,
+    ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
         Box::pin(async move {
             let stripe = self.shared.relocated.locate(stripe);
             check_range(&stripe, &range)?;
