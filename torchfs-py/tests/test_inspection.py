@@ -3,7 +3,7 @@
 import pickle
 import sys
 import tracemalloc
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import pytest
 import torch
@@ -40,6 +40,19 @@ def test_no_lazy_attribute_runs(kind, wrap, root, mount):
     sampler = ResumableSampler(dataset, window="1MiB")
     sampler.load_state_dict(sampler.state_dict())
     assert flat(announce(DataLoader(dataset, 4, sampler=sampler, collate_fn=list))) == announced(mount)
+
+
+def retried(function):
+    return lambda *arguments: function(*arguments)
+
+
+@pytest.mark.parametrize("decorate", [retried, lru_cache])
+def test_a_wrapper_with_a_decorated_getitem_refuses_other_samples(decorate, root):
+    kind = type("Decorated", (), {**vars(Wrapper), "__getitem__": decorate(Wrapper.__getitem__)})
+    first, same, other = (ResumableSampler(kind(Subset(Private(root), [0, last]))) for last in (1, 1, 2))
+    same.load_state_dict(first.state_dict())
+    with pytest.raises(ValueError, match="other samples"):
+        other.load_state_dict(first.state_dict())
 
 
 def test_a_helper_that_opens_its_file_for_its_length_is_not_measured(root):

@@ -12,7 +12,7 @@ import numpy
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset
+from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, DistributedSampler, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
@@ -144,6 +144,33 @@ def test_a_stateful_loader_goes_on_after_a_complete_epoch(workers, steps):
     resumed.set_epoch(1)
     sampler.set_epoch(1)
     assert flat(loader) == list(sampler)
+
+
+@pytest.mark.parametrize(("steps", "epoch", "batches"), [(None, 0, 0), (3, 0, 10), (3, 1, 13)])
+def test_a_save_directly_after_a_load_changes_no_sample(steps, epoch, batches):
+    _, loader = stateful(1, 0)
+    list(islice(loader, steps))
+    first = stateful(1, 0, loader.state_dict())
+    for sampler, resumed in first, stateful(1, 0, first[1].state_dict()):
+        sampler.set_epoch(epoch)
+        assert len(list(resumed)) == batches
+
+
+def test_a_loader_state_without_that_of_the_sampler_is_reported():
+    loader = StatefulDataLoader(range(8), batch_sampler=BatchSampler(ResumableSampler(range(8)), 2, False))
+    with pytest.warns(RuntimeWarning, match="lacks that of its ResumableSampler"):
+        loader.load_state_dict(loader.state_dict())
+
+
+@pytest.mark.parametrize("options", [{}, {"use_stateful_dataloader": True}], ids=str)
+def test_the_batch_that_accelerate_fetches_ahead_is_not_counted(options):
+    from accelerate.data_loader import DataLoaderShard
+
+    sampler = ResumableSampler(range(10))
+    loader = DataLoaderShard(range(10), batch_sampler=BatchSampler(sampler, 4, False), **options)
+    for _ in range(2):
+        assert [sampler.state_dict()["consumed"] for _ in loader] == [4, 8, 10]
+        assert sampler.state_dict()["consumed"] == 10
 
 
 def test_a_loop_that_begins_before_the_loaded_epoch_is_reported():

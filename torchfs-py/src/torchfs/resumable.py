@@ -21,7 +21,7 @@ from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.snapshot_ids import snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
-from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, stateful_iterator
+from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, prepared_loader, stateful_iterator
 from torchfs._samplers.lookahead import DRAWING, Deferred
 from torchfs._samplers.mix import PLACES, Mix, listed_weights, source_ids, sources_of
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
@@ -37,6 +37,8 @@ _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 # By sampler: the iterator of the StatefulDataLoader whose workers read the present pass.
 _stateful_iterators: IdentityMap[weakref.ref[Any] | None] = IdentityMap()
+# By sampler: the loader of Accelerate that reads the present pass.
+_prepared_loaders: IdentityMap[weakref.ref[Any] | None] = IdentityMap()
 
 # `shuffle` in a state with a window. `torch.distributed.checkpoint.load` drops the keys that the loading sampler lacks.
 _SHUFFLE_IN_WINDOWS = 3
@@ -231,6 +233,17 @@ class ResumableSampler(DistributedSampler):
 
     def _untracked_samples(self) -> int | None:
         """The samples of this pass that the program has received without `track`, if that is known."""
+        yielded = self._yielded_samples()
+        reference = _prepared_loaders.get(self)
+        loader = reference() if reference else None
+        if not yielded or loader is None or loader.end_of_dataloader or stateful_iterator() is not None:
+            return yielded
+        # Accelerate holds the last batch back.
+        step = loader.batch_sampler.batch_size
+        return (yielded - 1) // step * step
+
+    def _yielded_samples(self) -> int | None:
+        """Those that PyTorch's loader has yielded."""
         if self._drawn_for_workers:
             return None
         reference = _stateful_iterators.get(self)
@@ -314,18 +327,18 @@ class ResumableSampler(DistributedSampler):
                     return saved.find_sources(source_ids(sources), any_snapshot=any_snapshot)
         return saved.find_sources(ids, any_snapshot=any_snapshot)
 
-    def _expect_state(self, loader_state: Any) -> None:
-        """Takes the epoch from the state of a StatefulDataLoader, which applies the rest only when it starts."""
+    def _expect_state(self, loader_state: Any) -> bool:
+        """Takes the epoch from the state of a StatefulDataLoader, which applies the rest when it starts. False if it has none."""
         if not isinstance(loader_state, Mapping):
-            return
+            return False
         if "consumed" in loader_state and "epoch" in loader_state:
             # A program may have selected a later epoch already.
             if self._requested_epoch is None or self._requested_epoch < loader_state["epoch"]:
                 self._move(_plain(loader_state["epoch"]), 0)
                 self._requested_epoch = None
-            return
-        for key in ("_snapshot", "_main_snapshot", "_sampler_iter_state", "sampler_iter_state"):
-            self._expect_state(loader_state.get(key))
+            return True
+        keys = ("_snapshot", "_main_snapshot", "_sampler_iter_state", "sampler_iter_state")
+        return any(self._expect_state(loader_state.get(key)) for key in keys)
 
     def _length(self) -> int:
         """The samples of an epoch."""
@@ -458,6 +471,8 @@ class ResumableSampler(DistributedSampler):
         # The sampler of an iterable dataset runs in the worker, which has inherited the stack.
         has_workers = getattr(iterator, "_num_workers", 0) and get_worker_info() is None
         _stateful_iterators[self] = weakref.ref(iterator) if has_workers else None
+        prepared = prepared_loader(self)
+        _prepared_loaders[self] = None if prepared is None else weakref.ref(prepared)
         if self._window_order:
             if not self._is_identified():
                 self._identify()

@@ -9,7 +9,7 @@ from inspect import getattr_static, unwrap
 from types import ModuleType
 from typing import Any
 
-from torchfs._datasets.attributes import codes_in, function_of, stored
+from torchfs._datasets.attributes import codes_in, function_of, stored, used_by_length
 from torchfs._datasets.column_views import arrow_dataset_columns, columns_of, is_arrow_dataset, is_table
 from torchfs.notices import package_of
 
@@ -42,9 +42,12 @@ class Holdings:
         self._seen = {id(dataset): dataset}
         if is_arrow_dataset(dataset):
             self.columns = arrow_dataset_columns(dataset)
-        else:
-            computed = ["paths"] if function_of(getattr_static(dataset, "paths", None)) else []
-            self._add_object(dataset, ["__getitem__", "__getitems__", *computed], 0)
+            return
+        computed = ["paths"] if function_of(getattr_static(dataset, "paths", None)) else []
+        self._add_object(dataset, ["__getitem__", "__getitems__", *computed], 0)
+        if not self.datasets and not self.columns:
+            # A decorator or a helper function may hide what a wrapper reads.
+            self.datasets = list(filter(_is_dataset, used_by_length(dataset)))
 
     def _add_object(self, holder: Any, used: list[str], depth: int) -> None:
         names = list(used)
@@ -86,3 +89,8 @@ class Holdings:
         if len(container) <= _PARTS_MAX:
             for part in container.values() if isinstance(container, dict) else container:
                 self._add(part, holder, names, depth + 1)
+
+
+def _is_dataset(value: Any) -> bool:
+    is_plain = isinstance(value, (str, bytes, list, tuple, range, dict)) or is_table(value)
+    return not is_plain and hasattr(type(value), "__getitem__") and hasattr(type(value), "__len__")

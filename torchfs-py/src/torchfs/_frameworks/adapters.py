@@ -6,6 +6,7 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from copy import deepcopy
 from functools import wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
@@ -16,6 +17,7 @@ from torchfs._frameworks import checkpoint_paths
 from torchfs._frameworks.mount_saves import save_atomically
 from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import path_on_mount
+from torchfs.notices import warn
 
 
 def install() -> None:
@@ -99,16 +101,35 @@ def _adapt_stateful_loader(module: ModuleType) -> None:
     if load is None:
         return
 
+    save = module.StatefulDataLoader.state_dict
+
     @wraps(load)
     def load_with_epoch(loader: Any, state_dict: Any) -> None:
-        from torchfs.resumable import ResumableSampler
-
         load(loader, state_dict)
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        if isinstance(sampler, ResumableSampler):
-            sampler._expect_state(state_dict)
+        sampler = _resumable_sampler(loader)
+        if sampler is None or not state_dict or sampler._expect_state(state_dict):
+            return
+        if loader.batch_sampler is not None and not hasattr(loader.batch_sampler, "state_dict"):
+            warn(
+                "the state of this loader lacks that of its ResumableSampler, so it resumes exactly only with the same ranks, "
+                "after set_epoch of the saved epoch. Give the StatefulDataLoader sampler= and batch_size=, not batch_sampler="
+            )
+
+    @wraps(save)
+    def save_without_starting(loader: Any) -> Any:
+        # The original would begin the pass before the program has selected its epoch.
+        loaded = getattr(loader, "next_iter_state", None)
+        return deepcopy(loaded) if loaded and _resumable_sampler(loader) is not None else save(loader)
 
     module.StatefulDataLoader.load_state_dict = load_with_epoch
+    module.StatefulDataLoader.state_dict = save_without_starting
+
+
+def _resumable_sampler(loader: Any) -> Any:
+    from torchfs.resumable import ResumableSampler
+
+    sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+    return sampler if isinstance(sampler, ResumableSampler) else None
 
 
 _ADAPTERS = {

@@ -20,6 +20,16 @@ def stateful_iterator() -> Any:
     return next((frame.f_locals.get("self") for frame in _frames_of(_STATEFUL)), None)
 
 
+def prepared_loader(sampler: Any) -> Any:
+    """The loader of Accelerate that is calling, if it takes batches of one size directly from `sampler`. Otherwise None."""
+    for frame in _frames_of("accelerate.data_loader"):
+        loader: Any = frame.f_locals.get("self")
+        if type(loader).__name__ == "DataLoaderShard":
+            batches = loader.batch_sampler
+            return loader if getattr(batches, "sampler", None) is sampler and getattr(batches, "batch_size", None) else None
+    return None
+
+
 def loads_finished_pass() -> bool:
     """Whether a StatefulDataLoader loads a state from after its loop. It then drops that iterator, and starts another."""
     return any((frame.f_locals.get("next_iter_state") or {}).get("_iterator_finished") for frame in _frames_of(_STATEFUL))
