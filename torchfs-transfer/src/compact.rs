@@ -187,7 +187,7 @@ struct Compactor<'a> {
     report: CompactReport,
     /// Whether not even a small stripe has found space.
     is_full: bool,
-    /// Whether a move was refused because it would lose redundancy. Further ones would be, too.
+    /// Whether a move was refused because it would lose redundancy, or has waited for space in vain. Further ones would be, too.
     is_refused: bool,
 }
 
@@ -348,7 +348,7 @@ impl<'a> Compactor<'a> {
     }
 
     fn note_failed_move(&mut self, what: String, error: Error) {
-        self.is_refused |= error.kind() == ErrorKind::Conflict;
+        self.is_refused |= error.kind() == ErrorKind::Conflict || error.is_busy();
         self.report.failed.push((what, error));
     }
 

@@ -91,7 +91,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The latest backup names deleted files whose space was needed.
+          summary: The latest backup names deleted files or old copies that have lost shards.
           description: Run `torchfs meta backup`. If this returns, back up more often or add storage nodes.
       - alert: TorchFSCertificateExpires
         expr: torchfs_certificate_expiry_timestamp_seconds - time() < 30 * 86400

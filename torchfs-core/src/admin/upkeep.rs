@@ -13,7 +13,7 @@ pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
     let backup = overview.backup.and_then(|backup| {
         let age = Duration::from_secs(backup.age_seconds);
         let fault = match backup.has_lost_data {
-            true => "names deleted files whose space was needed".to_owned(),
+            true => "names deleted files or old copies that have lost shards".to_owned(),
             false => format!("is {} old", duration_text(Some(age).filter(|age| *age > BACKUP_HOLD)?)),
         };
         Some(format!("the latest backup {fault}: make a new one with `torchfs meta backup`"))

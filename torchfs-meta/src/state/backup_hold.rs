@@ -148,8 +148,11 @@ pub(super) fn note_deleted(tx: &mut Tx<'_>, record: &StripeRecord, bytes: u64) -
     let Some(mut hold) = tx.get::<BackupHold>(&keys::backup_hold())? else { return Ok(()) };
     let (stripe, shape) = (&record.stripe, record.stripe.shape);
     hold.kept_bytes = hold.kept_bytes.saturating_sub(bytes);
-    if stripe.nodes.iter().flatten().count() + usize::from(shape.profile.parity) < shape.stored_shards().count() {
-        let lead = if since >= pinned_before(since).start { 2 * DROPPED_AGE } else { DROPPED_AGE };
+    // Nothing repairs a pinned stripe, so its first loss already asks for a new backup.
+    let is_pinned = since >= pinned_before(since).start;
+    let spare = if is_pinned { 0 } else { usize::from(shape.profile.parity) };
+    if stripe.nodes.iter().flatten().count() + spare < shape.stored_shards().count() {
+        let lead = if is_pinned { 2 * DROPPED_AGE } else { DROPPED_AGE };
         hold.deleted_upto = hold.deleted_upto.max(Some(since.minus(lead)));
     }
     tx.put(keys::backup_hold(), &hold)

@@ -6,6 +6,7 @@ use crate::service::{MetadataServer, SHARD_OVERHEAD_BYTES};
 use crate::state::{self, BackupHold};
 use crate::topology::{MachineSafePlacement, Tolerance, Topology};
 use tokio::time::Instant;
+use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, reserve_bytes};
 use torchfs_protocol::meta::{Allocate, Allocation, NodeRecord, NodeState};
 use torchfs_protocol::placement::Candidate;
@@ -68,6 +69,17 @@ impl MetadataServer {
             return Err(Error::new(ErrorKind::Conflict, message));
         }
 
+        // Small files are plain copies, which survive a machine where a wide stripe does not.
+        let (copies, _) = topology.best(&up, Profile { data: 1, ..request.profile });
+        if spread.machines == 0 && copies.machines > 0 {
+            let message = format!(
+                "with the code {}, moved files would survive no machine failure: add machines, or set the code that \
+                 `torchfs status` names and use `compact --recode`",
+                request.profile
+            );
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+
         let policy = MachineSafePlacement { policy: &*self.policy, topology, profile: request.profile };
         let allocate_upto = |percent| {
             let mut tracker = self.node_tracker.lock();
@@ -95,7 +107,13 @@ impl MetadataServer {
         let in_use = self.with_census(|_, cluster| Ok(cluster.census.tally.nodes)).await?;
         let without_garbage = |node: &Candidate| in_use.get(&node.node).map_or(0, |shards| shards.all.bytes);
         let could_fit = demand.too_full(&nodes, percent, without_garbage).is_some();
-        if self.may_space_return(term, &nodes)? && could_fit {
+        // Allocations count twice until the next report of their node. While jobs write, there always are some.
+        let loads = self.node_tracker.lock().for_term(term).loads();
+        let reported = |node: &Candidate| loads.get(&node.node).map_or(node.used_bytes, |load| load.used_bytes);
+        let is_unsettled = nodes.iter().any(|node| reported(node) != node.used_bytes);
+        let allowed = if uses_reserve { 100 } else { MOVE_FULLNESS_MAX_PERCENT };
+        let may_settle = is_unsettled && (!has_pins || demand.too_full(&nodes, allowed, reported).is_some());
+        if could_fit && (may_settle || self.may_space_return(term, &nodes)?) {
             return Err(space_is_being_freed());
         }
         let advice = if has_pins && could_fit { BACKUP_ADVICE } else { SPACE_ADVICE };
@@ -105,14 +123,11 @@ impl MetadataServer {
         Err(Error::new(ErrorKind::NoSpace, message))
     }
 
-    /// Whether nodes are deleting garbage, or have allocations that may count twice until their next reports.
+    /// Whether nodes are deleting garbage.
     fn may_space_return(&self, term: u64, nodes: &[Candidate]) -> Result<bool> {
         let view = self.state.view()?;
         let may_delete = !self.is_deletion_suspended()?;
-        for Candidate { node, used_bytes, .. } in nodes {
-            if self.node_tracker.lock().for_term(term).load(*node).is_some_and(|load| load.used_bytes != *used_bytes) {
-                return Ok(true);
-            }
+        for Candidate { node, .. } in nodes {
             for times in self.deletable_garbage(term, *node)? {
                 if may_delete && !state::garbage_within(&*view, *node, times, 1)?.is_empty() {
                     return Ok(true);

@@ -195,7 +195,7 @@ pub struct LatestBackup {
     pub age_seconds: u64,
     /// The deleted and moved data that stays for it.
     pub kept_bytes: u64,
-    /// Whether some of that had to give way.
+    /// Whether some of that had to give way, or has lost shards.
     pub has_lost_data: bool,
 }
 

@@ -153,6 +153,24 @@ async fn nodes_that_the_backup_needs_leave_only_after_a_new_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_lost_shard_of_an_old_copy_asks_for_a_new_backup() {
+    let mut rig = MoveRig::start(1).await;
+    let ino = rig.client.stat("/data/0").await.expect("exists").ino;
+    let (_, stored) = rig.client.meta().open(ino).await.expect("opens");
+    let holder = stored.stripes[0].nodes[0].expect("a whole stripe");
+    rig.back_up().await;
+    rig.recode(false).await.expect("recodes");
+
+    drop(rig.cluster.stores.remove(holder.0 as usize - 1));
+    sleep(Duration::from_secs(5)).await;
+    admin::remove_node(&rig.client, holder, |_| {}).await.expect("leaves two of three shards");
+    let backup = async || rig.client.meta().overview().await.expect("answers").backup.expect("a backup");
+    assert!(backup().await.has_lost_data);
+    rig.back_up().await;
+    assert!(!backup().await.has_lost_data);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_backup_counts_once_its_client_has_confirmed_it() {
     let rig = MoveRig::start(0).await;
     let age = async || rig.client.meta().overview().await.expect("answers").backup.map(|backup| backup.age_seconds);
@@ -192,4 +210,26 @@ async fn compaction_waits_for_a_node_that_is_down() {
     sleep(Duration::from_secs(5)).await;
     let report = compact_tree(&rig.client, "/", CompactOptions::default(), &Progress::default()).await.expect("ends");
     assert_eq!((report.moved, report.failed[0].1.kind()), (0, ErrorKind::Conflict));
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_files_still_survive_one_of_two_machines_after_compaction() {
+    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
+    cluster.wait_for_format_level(FORMAT_LEVEL).await;
+    for host in ["a", "a", "a", "b", "b", "b"] {
+        cluster.add_store_on(host).await;
+    }
+    cluster.wait_for_stores().await;
+    let client = cluster.file_client().await;
+    for number in 0..10 {
+        client.write_file(format!("/{number}"), content(number, 50_000)).await.expect("writes");
+    }
+
+    let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("ends");
+    assert!(report.failed[0].1.to_string().contains("no machine failure"), "{report:?}");
+    cluster.stores.truncate(3);
+    let client = cluster.file_client().await;
+    for number in 0..10 {
+        assert!(client.read_file(format!("/{number}")).await.expect("reads") == content(number, 50_000));
+    }
 }

@@ -139,7 +139,8 @@ class CheckpointCallback(TrainerCallback):
         """Replaces single files, because other machines may be doing the same on a shared disk."""
         target = Path(output_dir, f"checkpoint-{step}")
         os.makedirs(output_dir, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=staging_prefix("checkpoint"), dir=output_dir) as temporary:
+        prefix, suffix = staging_prefix("checkpoint"), f"-{os.urandom(8).hex()}"
+        with tempfile.TemporaryDirectory(suffix=suffix, prefix=prefix, dir=output_dir) as temporary:
             self._fs.get(self._path(step) + "/", temporary, recursive=True)
             names = _files_below(Path(temporary)) - {_SEQUENCE}
             for name in names:
