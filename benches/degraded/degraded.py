@@ -85,7 +85,7 @@ def main() -> None:
         compare([os.path.abspath(program) for program in options.programs])
         return
     READS[options.read]()
-    traffic = torchfs.stats("torchfs:///")["traffic"]
+    traffic = torchfs.stats("torchfs:///")["traffic"]  # type: ignore[no-untyped-call]
     print(traffic["received_bytes"] / traffic["used_bytes"])
 
 

@@ -378,3 +378,22 @@ def test_bad_input_is_explained(monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(ValueError, match="no process group"):
         ResumableSampler(range(10))
+
+
+class SamplerStream(torch.utils.data.IterableDataset):
+    def __init__(self, sampler):
+        self.sampler = sampler
+
+    def __iter__(self):
+        return iter(self.sampler)
+
+
+@pytest.mark.parametrize("start", ["fork", "spawn"])
+def test_a_sampler_whose_copy_a_worker_reads_has_no_state(start):
+    sampler = ResumableSampler(range(10))
+    next(iter(DataLoader(SamplerStream(sampler), num_workers=1, multiprocessing_context=start)))
+    with pytest.raises(RuntimeError, match="copies of this sampler"):
+        sampler.state_dict()
+
+    sampler.set_epoch(1)
+    assert (sampler.state_dict()["epoch"], sampler.state_dict()["consumed"]) == (1, 0)

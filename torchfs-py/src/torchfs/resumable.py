@@ -21,6 +21,7 @@ from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.snapshot_ids import snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
+from torchfs._samplers import worker_copies
 from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, prepared_loader, stateful_iterator
 from torchfs._samplers.lookahead import DRAWING, Deferred
 from torchfs._samplers.mix import PLACES, Mix, listed_weights, source_ids, sources_of
@@ -180,8 +181,13 @@ class ResumableSampler(DistributedSampler):
         self._drawn_for_workers = False
         # The argument of `set_epoch` since the last pass began.
         self._requested_epoch = None
+        worker_copies.watch(self, {})
+
+    def __getstate__(self) -> dict[str, Any]:
+        return worker_copies.pickled_attributes(self)
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
+        worker_copies.watch(self, attributes)
         self.__dict__.update({"_loads": 0, **attributes})
         if self._identity.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
             self._identity, self._fixed_deal_epoch = {**self._identity, "shuffle": _SHUFFLE_IN_WINDOWS}, self.epoch
@@ -223,6 +229,11 @@ class ResumableSampler(DistributedSampler):
 
         Raises RuntimeError if that is unknown, because a DataLoader with workers is used without `track`.
         """
+        if not self._drawn and worker_copies.is_left_behind(self):
+            raise RuntimeError(
+                "the workers of the DataLoader read copies of this sampler: "
+                "return its state from state_dict of the dataset, use a StatefulDataLoader, and save the state of that"
+            )
         received = self._untracked_samples() if self._received is None else self._received
         if received is None:
             raise RuntimeError(
@@ -434,6 +445,7 @@ class ResumableSampler(DistributedSampler):
     def _move(self, epoch: int, consumed: int) -> None:
         self.epoch, self._start, self._resumes = epoch, consumed, consumed > 0
         self._drawn, self._received, self._drawn_for_workers = 0, None, False
+        worker_copies.note_move(self)
 
     def _state(self, own_samples: int) -> dict[str, Any]:
         consumed = min(self._start + own_samples * self.num_replicas, self._length())
