@@ -11,6 +11,7 @@ The code has a line for each module, function, constant, type and trait. It is n
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -241,7 +242,7 @@ class Crate:
                     yield f"const _: {self.type(item['inner']['assoc_const']['type'])} = {path};"
         for number, ((type, parameters, clause), bounds) in enumerate(traits.items()):
             type = type.replace("'_", "'static")
-            bound = " + ".join(bounds).replace("'_", "'static")
+            bound = re.sub("&(?!')", "&'static ", " + ".join(bounds).replace("'_", "'static"))
             yield f"fn has_{number}{parameters}(x: {type}) -> impl {bound}{clause} {{ x }}"
 
     def is_nameable(self, value: Json) -> bool:

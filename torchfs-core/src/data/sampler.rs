@@ -328,7 +328,7 @@ impl Sampler {
 
     /// These positions of each of its epochs.
     pub(crate) fn part(&self, part: Range<usize>) -> SampleOrder {
-        SampleOrder(OrderSource::Sampler(self.clone(), part))
+        SampleOrder(OrderSource::Sampler(Box::new(self.clone()), part))
     }
 }
 
@@ -342,7 +342,7 @@ pub struct SampleOrder(OrderSource);
 pub(super) type IndexIterator = Box<dyn Iterator<Item = usize> + Send>;
 
 enum OrderSource {
-    Sampler(Sampler, Range<usize>),
+    Sampler(Box<Sampler>, Range<usize>),
     Indices(IndexIterator),
 }
 
