@@ -9,6 +9,7 @@ import random
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -41,7 +42,7 @@ def read_records(share: float) -> None:
         torchfs.read_many([("torchfs:///data/large", offset, SAMPLE_BYTES) for offset in chosen[start : start + BATCH]])
 
 
-READS = {
+READS: dict[str, Callable[[], None]] = {
     "a file of 96 MiB": read_large_file,
     "5 % of 4,000 files of 12 KB, announced": read_small_files,
     "25 % of that file, as records of 12 KB": lambda: read_records(0.25),
@@ -85,7 +86,7 @@ def main() -> None:
         compare([os.path.abspath(program) for program in options.programs])
         return
     READS[options.read]()
-    traffic = torchfs.stats("torchfs:///")["traffic"]  # type: ignore[no-untyped-call]
+    traffic = torchfs.stats("torchfs:///")["traffic"]
     print(traffic["received_bytes"] / traffic["used_bytes"])
 
 
