@@ -88,15 +88,9 @@ impl TestCluster {
     /// Starts and registers storage nodes.
     pub async fn add_stores(&mut self, count: usize) {
         for _ in 0..count {
-            self.add_store_on(&format!("store-{}", self.stores.len() + 1)).await;
+            let config = self.store_config(&format!("store-{}", self.stores.len() + 1));
+            self.stores.push(StoreNode::start(config, MemoryListener::bind(new_addr())).await.expect("starts"));
         }
-    }
-
-    /// Starts and registers a storage node that may share its machine.
-    pub async fn add_store_on(&mut self, host: &str) {
-        let mut config = self.store_config(&format!("store-{}", self.stores.len() + 1));
-        config.domain = format!("host={host}").parse().expect("a domain");
-        self.stores.push(StoreNode::start(config, MemoryListener::bind(new_addr())).await.expect("starts"));
     }
 
     pub fn store_config(&self, name: &str) -> StoreConfig {

@@ -1,6 +1,7 @@
 //! Recoding, compaction and draining cost no write, no earlier version, no redundancy and no file of the latest backup.
 
 use crate::cluster::{TestCluster, content};
+use crate::network::{MemoryListener, new_addr};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -9,6 +10,7 @@ use torchfs_core::meta::maintenance::confirming_transfer;
 use torchfs_core::meta::{FORMAT_LEVEL, MembersRequest};
 use torchfs_core::{Client, ErrorKind, InodeId, MetaId, NodeId, Result, admin};
 use torchfs_meta::{MetaSettings, backup};
+use torchfs_store::StoreNode;
 use torchfs_transfer::{CompactOptions, Progress, RecodeReport, TreeOptions, compact_tree, copy_tree, recode_tree};
 
 const FILE_BYTES: usize = 256 << 10;
@@ -216,8 +218,10 @@ async fn compaction_waits_for_a_node_that_is_down() {
 async fn small_files_still_survive_one_of_two_machines_after_compaction() {
     let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
     cluster.wait_for_format_level(FORMAT_LEVEL).await;
-    for host in ["a", "a", "a", "b", "b", "b"] {
-        cluster.add_store_on(host).await;
+    for number in 0..6 {
+        let listener = MemoryListener::bind(([127, 0, 1, 1 + number / 3], new_addr().port()).into());
+        let config = cluster.store_config(&format!("store-{number}"));
+        cluster.stores.push(StoreNode::start(config, listener).await.expect("starts"));
     }
     cluster.wait_for_stores().await;
     let client = cluster.file_client().await;
