@@ -56,6 +56,7 @@ fn outside_libraries_stay_where_they_belong() {
         "torchfs-core/src/cluster_store/",
         "torchfs-core/src/client/test/",
         "tests/tests/bytes/",
+        "tests/compatibility/",
         "examples/",
     ];
     assert_eq!(strays("object_store", &stores), none);
