@@ -51,7 +51,7 @@ impl<'a> Recoder<'a> {
         Box::pin(async move {
             let old = self.source.stripe.shape;
             let copies = match self.client.meta().stripe_copies(vec![self.source.stripe.id]).await {
-                // Nobody can trust the copy of a token with a scope, and earlier releases remember none.
+                // Metadata does not trust the copy of a scoped token, and earlier releases remember none.
                 Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => None,
                 copies => copies?.pop(),
             };
@@ -97,7 +97,7 @@ impl<'a> Recoder<'a> {
         if self.mode == RecodeMode::DryRun {
             return Ok(Some(Vec::new()));
         }
-        // Metadata knows only the damage that somebody has found.
+        // Metadata knows only the damage that has been reported.
         if self.client.stripes().read(&Arc::new(copy.clone()), 0..copy.shape.data_bytes).await.is_err() {
             return Ok(None);
         }

@@ -1,4 +1,4 @@
-//! Finds out that a disk hangs, and releases those who wait for it.
+//! Detects a disk that hangs, and releases the tasks that wait for it.
 //!
 //! A call to the disk cannot be cancelled, so its thread stays behind. The watchdog is a thread too, because a cache also
 //! works in a runtime without timers. It runs only while there are calls.

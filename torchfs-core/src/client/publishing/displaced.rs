@@ -1,7 +1,7 @@
 //! Turns the old trees that a publication has moved into its staging directory into earlier versions, with the paths and
 //! the retention that they had.
 //!
-//! The staging directory records each path before the move. So whoever removes it finishes the work of a killed client.
+//! The staging directory records each path before the move. So its removal finishes the work of a killed client.
 
 use super::plan::{NamedDirectory, rename};
 use crate::RemotePath;
