@@ -118,7 +118,8 @@ def test_bad_text_is_named(root):
     for index, text in (1, "line 3 of .*/bad.jsonl is no JSON"), (-1, "line 4 of .*/bad.jsonl is no UTF-8"):
         with pytest.raises(ValueError, match=text):
             dataset[index]
-    refused = {"packed": "1.jsonl.gz .* store it", "renamed.jsonl": "gzip", "wide.jsonl": "UTF-16", "rows.parquet": "Parquet"}
+    refused = {"packed": "1.jsonl.gz .* unpack .*packed", "renamed.jsonl": "gzip", "wide.jsonl": "UTF-16"}
+    refused["rows.parquet"] = "Parquet"
     for name, text in refused.items():
         with pytest.raises(ValueError, match=text):
             torchfs.jsonl_records(f"{root}/{name}")
@@ -143,9 +144,9 @@ def test_only_chosen_columns_are_fetched_and_announced(agent, url, local):
     dataset = torchfs.concat_dataset([torchfs.jsonl_records(f"{url}@v1/saved"), torchfs.parquet_records(url, ["id", "tags"])])
     with counted(agent) as counts:
         assert sum(map(len, torchfs.announce(DataLoader(dataset, 8, shuffle=True, collate_fn=list), name="columns"))) == 70
-    assert counts["bytes_read"] < 9000
+    assert counts["bytes_read"] < 9000 + pyarrow.parquet.read_metadata(local / "rows.parquet").serialized_size
     row = next(row for row in torchfs.stats(url)["epochs"] if str(row["name"]).startswith("columns "))
-    assert row["opens"] == row["entries"] == 60 + 2 * 10
+    assert row["opens"] == row["entries"] == 60 + 3 * 10
 
 
 def test_bad_parquet_is_named(local, tmp_path):

@@ -33,13 +33,19 @@ if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
     from torchfs._orders.iterables import announce_order
     from torchfs._orders.loaders import announce as announce
+    from torchfs._orders.packing import PackedLoader as PackedLoader
     from torchfs.resumable import ResumableSampler as ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
 __version__ = "0.6.0"
 
 # Names that need PyTorch, and their modules.
-_LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "_orders.loaders"}
+_LAZY = {
+    "PackedLoader": "_orders.packing",
+    "ResumableSampler": "resumable",
+    "ScheduledSampler": "sampler",
+    "announce": "_orders.loaders",
+}
 
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [

@@ -23,6 +23,7 @@ from torchfs._datasets.snapshot_ids import snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers import worker_copies
 from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, prepared_loader, stateful_iterator
+from torchfs._samplers.group_order import GroupOrder, row_indexes
 from torchfs._samplers.lookahead import DRAWING, Deferred
 from torchfs._samplers.mix import PLACES, Mix, listed_weights, source_ids, sources_of
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
@@ -51,6 +52,11 @@ _SHUFFLE_OF_MIX = {True: 5, False: 6}
 # Up to this length, a full shuffle is that of DistributedSampler, which is stored.
 _STORED_SAMPLES_MAX = 1 << 21
 
+_OVERLAP = (
+    "neighbouring records overlap by more than half, so a window would repeat the same bytes: "
+    "use a longer stride, or window=None"
+)
+
 
 def _check_loads(sampler: ResumableSampler, loads: int) -> int:
     if sampler._loads > loads:
@@ -70,12 +76,16 @@ class ResumableSampler(DistributedSampler):
     All ranks take their samples in turn from one permutation, so the consumed samples are its beginning. After
     `load_state_dict`, the ranks share the rest. The length stays that of a whole epoch, because frameworks ask for it once.
 
+    Rows of Parquet have another order: their row groups are shuffled fully, and the rows within windows of some groups. Each
+    rank reads a contiguous part of that, also with `shuffle=False`.
+
     The arguments are those of DistributedSampler. Without a process group, there is one rank.
     pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
         surplus instead. With neither, each sample is seen exactly once, and some ranks get one sample less.
     window: bytes, or a text such as "256MiB". The sampler then has another order, which is cheaper to read and mixes less.
         It shuffles runs of neighbouring samples, and then the samples within windows of this size. All ranks of the job
         share a window, and each reads its own runs. So no machine needs more than this size at a time.
+        With `weights`, each rank has a window of this size for each source, except for rows of Parquet, which have their own.
     sample_bytes: the mean size of a sample, for `window`. By default, it is found from the files or records of the dataset.
     weights: one for each dataset of a `concat_dataset` or ConcatDataset. Each stretch of the order then has these proportions,
         and a source repeats no sample before it has given all. The next epoch goes on where one ends. A state can be loaded
@@ -109,6 +119,8 @@ class ResumableSampler(DistributedSampler):
     # With `window`: the keys that it adds to the state, and the order.
     _window_sizes: Mapping[str, int] = {}
     _window_order: WindowOrder | None = None
+    # For each source of a mix.
+    _group_orders: Sequence[GroupOrder | None] = ()
     # The epoch that release 0.3 began. It keeps that order.
     _fixed_deal_epoch: int | None = None
     # The full shuffle of the loaded state. A sampler from an earlier release's pickle has this value.
@@ -143,26 +155,25 @@ class ResumableSampler(DistributedSampler):
         self._has_epoch_samples = epoch_samples is not None
         self._inspection = Inspection.FULL
         tree = inspect_dataset(dataset)
+        if window is not None and not shuffle:
+            raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
+        if sample_bytes is not None and window is None:
+            raise ValueError("sample_bytes= has no effect without window=")
         if weights is not None:
-            if window is not None:
-                raise ValueError("weights= shuffles each source fully, so it does not go with window=")
             if epoch_samples is not None and not (hasattr(epoch_samples, "__index__") and 0 < epoch_samples <= PLACES):
                 raise ValueError(f"epoch_samples is a whole number from 1 to 2**48, not {epoch_samples!r}")
             weights = listed_weights(weights)
             # A wrapper around a concatenation may be one source.
             is_single = len(weights) == 1 and not isinstance(inspect_dataset(dataset, Inspection.DECLARED), Concatenation)
             sources = sources_of(tree, len(dataset), is_single=is_single)
-            self._mix = Mix.of(sources, weights, epoch_samples and int(epoch_samples))
-            self.num_samples = (self._length() + (0 if drop_last else self.num_replicas - 1)) // self.num_replicas
-            self.total_size = self.num_samples * self.num_replicas
+            self._use_mix(Mix.of(sources, weights, epoch_samples and int(epoch_samples)), sources, window, sample_bytes)
         elif epoch_samples is not None:
             raise ValueError("epoch_samples= has no effect without weights=")
-        if window is not None:
-            if not shuffle:
-                raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
+        elif row_indexes(tree) and len(dataset):
+            sources = [(tree, len(dataset))]
+            self._use_mix(Mix.of(sources, [1], None), sources, window, sample_bytes)
+        elif window is not None:
             self._window_sizes = _window_sizes(dataset, tree, window, sample_bytes)
-        elif sample_bytes is not None:
-            raise ValueError("sample_bytes= has no effect without window=")
         self._identify(tree)
         self._snapshot_roots = snapshot_roots(tree)
         bind_loaders(dataset, self._snapshot_roots)
@@ -182,6 +193,16 @@ class ResumableSampler(DistributedSampler):
         # The argument of `set_epoch` since the last pass began.
         self._requested_epoch = None
         worker_copies.watch(self, {})
+
+    def _use_mix(
+        self, mix: Mix, sources: list[tuple[Node, int]], window: int | str | None, sample_bytes: int | str | None
+    ) -> None:
+        if window is not None and all(row_indexes(tree) for tree, _ in sources):
+            raise ValueError("window= has no effect on rows of Parquet: pass window_groups= to parquet_records")
+        self._group_orders = [_group_order(tree, window, sample_bytes) for tree, _ in sources]
+        self._mix = mix.with_windows(self._group_orders, int(self.num_replicas))
+        self.num_samples = (self._length() + (0 if self.drop_last else self.num_replicas - 1)) // self.num_replicas
+        self.total_size = self.num_samples * self.num_replicas
 
     def __getstate__(self) -> dict[str, Any]:
         return worker_copies.pickled_attributes(self)
@@ -305,13 +326,14 @@ class ResumableSampler(DistributedSampler):
     def _load_mix(self, state: Mapping[str, Any]) -> None:
         try:
             if not self._mix or state.get("shuffle") not in _SHUFFLE_OF_MIX.values():
-                raise ValueError(f"it was saved {'without' if self._mix else 'with'} weights")
+                raise ValueError(f"it was saved {'without' if self._mix else 'with'} weights or rows of Parquet")
             if state["shuffle"] != self._identity["shuffle"]:
                 raise ValueError(f"it was saved with shuffle={not self.shuffle}")
             saved = Mix.parse(state.get("mix"), state.get("samples"))
             if not 0 <= state["consumed"] <= saved.epoch_samples:
                 raise ValueError(f"it has consumed {state['consumed']} of {saved.epoch_samples} samples")
             found = self._find_sources(saved, state)
+            self._mix.check_windows(saved, found)
         except ValueError as error:
             raise ValueError(f"the state does not fit this sampler: {error}") from None
         self.seed = state["seed"]
@@ -495,7 +517,7 @@ class ResumableSampler(DistributedSampler):
         if self._mix:
             first = self._mix.place(int(self.epoch), 0)
             in_mix = ((first + place % length) % PLACES for place in places)
-            return self._mix.samples(int(self.seed), in_mix, shuffle=self.shuffle)
+            return self._mix.samples(int(self.seed), in_mix, shuffle=self.shuffle, orders=self._group_orders)
         if not self.shuffle or not places:
             return (place % length for place in places)
         if self._is_computed():
@@ -624,22 +646,35 @@ def _mean_bytes(dataset: Any, tree: Node) -> int:
 def _window_sizes(dataset: Any, tree: Node, window: int | str, sample_bytes: int | str | None) -> dict[str, int]:
     window_bytes = size_in_bytes("window", window)
     if has_near_copies(tree):
-        overlap = (
-            "neighbouring records overlap by more than half, so a window would repeat the same bytes: "
-            "use a longer stride, or window=None"
-        )
         if has_near_copies(inspect_dataset(dataset, Inspection.DECLARED)):
-            raise ValueError(overlap)
+            raise ValueError(_OVERLAP)
         # What a wrapper reads is a guess, and earlier releases accepted it.
-        warn(overlap)
+        warn(_OVERLAP)
     mean = _mean_bytes(dataset, tree) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
+    _check_window(window, mean, sample_bytes)
+    return {"window": window_bytes, "sample_bytes": mean}
+
+
+def _group_order(source: Node, window: int | str | None, sample_bytes: int | str | None) -> GroupOrder | None:
+    if row_indexes(source):
+        return GroupOrder.of_rows(source)
+    if window is None:
+        return None
+    if has_near_copies(source):
+        raise ValueError(_OVERLAP)
+    mean = mean_sample_bytes(source, len(source)) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
+    _check_window(window, mean, sample_bytes)
+    return GroupOrder.of_runs(source, size_in_bytes("window", window), mean)
+
+
+def _check_window(window: int | str, mean: int, sample_bytes: int | str | None) -> None:
+    window_bytes = size_in_bytes("window", window)
     if window_bytes < RUNS_MIN * mean:
         estimate = " (an estimate of their mean, which sample_bytes= replaces)" if sample_bytes is None else ""
         raise ValueError(
             f"window={window!r} is {window_bytes} bytes, and must hold at least {RUNS_MIN} samples of {mean} bytes{estimate}: "
             f'pass "{-(-RUNS_MIN * mean // 2**20)}MiB" or more, or window=None'
         )
-    return {"window": window_bytes, "sample_bytes": mean}
 
 
 def _check_in_order(in_order: bool) -> None:

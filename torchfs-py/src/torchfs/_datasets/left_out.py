@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -61,7 +62,7 @@ class FileChoice(NamedTuple):
             if plain in chosen or is_hidden(name, f".{self.hidden}") or is_of_macos(name):
                 continue
             if plain != name and plain.lower().endswith(self.suffixes + self.similar):
-                return name, "It is compressed, so no record can be read by itself: store it decompressed"
+                return name, f"It is compressed, so no record can be read by itself: {unpack_advice(directory)}"
             if name.lower().endswith(self.similar):
                 similar_bytes += size
                 if similar_bytes >= min(chosen_bytes, _SIMILAR_BYTES_MIN):
@@ -89,6 +90,10 @@ def _has_json_lines(agent: Agent, file: str) -> bool:
         # The index does not need this file, which may be private.
         return False
     return bool(rest)
+
+
+def unpack_advice(directory: str) -> str:
+    return f"store it decompressed, with `torchfs unpack {shlex.quote(directory)} /NEWDIR`"
 
 
 def _decompressed_name(name: str) -> str:

@@ -15,8 +15,8 @@ from torchfs._client.frozen import StaleFileError
 from torchfs._client.indexes import FrozenDirectory, IndexedListing
 from torchfs._client.urls import path_of
 from torchfs._datasets.indexed_files import IndexedFile
-from torchfs._datasets.left_out import COMPRESSIONS, FileChoice
-from torchfs._datasets.line_scan import COMPRESSED_ADVICE, ScannedLines, ScanProgress, scan_lines
+from torchfs._datasets.left_out import COMPRESSIONS, FileChoice, unpack_advice
+from torchfs._datasets.line_scan import ScannedLines, ScanProgress, scan_lines
 from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files, pieces_of
 from torchfs.files import Suffixes, lower_suffixes
 from torchfs.notices import warn
@@ -134,13 +134,15 @@ def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[st
         found = indexed_files(agent, files, FileChoice(own, compressed, hidden=".", similar=(".json",), is_explicit=is_explicit))
     except FileNotFoundError as error:
         if "some have" in str(error.strerror):
-            error.strerror = f"{error.strerror}. suffixes= chooses others, which must be stored decompressed"
+            advice = f"suffixes= chooses others. If the data is compressed, {unpack_advice(error.filename)}"
+            error.strerror = f"{error.strerror}. {advice}"
         raise
     plain = [each for each in found if not each[0].lower().endswith(COMPRESSIONS)]
     names = {file for file, _ in plain}
     for file, _ in found:
         if file not in names and file.rpartition(".")[0] not in names:
-            raise ValueError(f"{file} is compressed, {COMPRESSED_ADVICE}")
+            top = os.path.commonprefix([path for path, _ in found]).rpartition("/")[0]
+            raise ValueError(f"{file} is compressed, so no line can be read by itself: {unpack_advice(f'{top}/')}")
     return plain
 
 

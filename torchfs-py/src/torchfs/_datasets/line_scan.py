@@ -70,7 +70,8 @@ def _check_start(file: str, start: bytes) -> None:
 class ScanProgress:
     """A bar on a terminal, and otherwise a line every ten seconds. A scan of less than a second shows nothing."""
 
-    def __init__(self, total_bytes: int) -> None:
+    def __init__(self, total_bytes: int, action: str = "finding lines") -> None:
+        self._action = action
         self._total, self._done, self._began = total_bytes, 0, time.monotonic()
         self._due, self._is_shown = self._began + 1, False
         self._is_terminal = bool(sys.stderr) and sys.stderr.isatty()
@@ -81,7 +82,7 @@ class ScanProgress:
             self._due, self._is_shown = now + (0.2 if self._is_terminal else 10), True
             share = self._done / self._total
             left = (now - self._began) * (1 / share - 1)
-            text = f"torchfs: finding lines [{'#' * int(20 * share):20}] {share:4.0%} of {self._total / 1e6:,.0f} MB"
+            text = f"torchfs: {self._action} [{'#' * int(20 * share):20}] {share:4.0%} of {self._total / 1e6:,.0f} MB"
             sys.stderr.write(("\r{}\x1b[K" if self._is_terminal else "{}\n").format(f"{text}, {left:.0f} s left"))
         return piece
 

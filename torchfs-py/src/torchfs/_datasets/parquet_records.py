@@ -5,49 +5,77 @@ from __future__ import annotations
 import io
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import lru_cache, partial
+from contextlib import closing, contextmanager
+from functools import cache, partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 from torchfs._client.agent import Agent, agent_for
+from torchfs._datasets.derived_index import DerivedIndex, IndexWriter, derived_index, index_name
 from torchfs._datasets.file_formats import START_BYTES, foreign_format
+from torchfs._datasets.grouped_rows import GroupedRows
 from torchfs._datasets.indexed_files import IndexedFile, read_indexed
 from torchfs._datasets.left_out import FileChoice
+from torchfs._datasets.line_scan import ScanProgress
+from torchfs._datasets.parquet_footer import MAGIC, TRAILER_BYTES, parsed, split, with_one_group
 from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files
-from torchfs.records import RECORD_BYTES_MAX, Range
+from torchfs.records import RECORD_BYTES_MAX, Range, RecordIndex
 
-# A file ends with the length of its footer, and this.
-_MAGIC, _TRAILER_BYTES = b"PAR1", 8
+_FOOTER_BYTES_AT_ONCE = 16 << 20
+
+# The default window. Saved states depend on these numbers.
+_WINDOW_BYTES = 256 << 20
+_WINDOW_GROUPS_MIN = 4
+_WINDOW_GROUPS_MAX = 16
+_WINDOWS_MIN = 64
+
+
+class _FileSummary(NamedTuple):
+    """From `position` on, the index has the head and the tail of the footer, and then `width` ranges for each group."""
+
+    position: int
+    head_bytes: int
+    tail_bytes: int
+    groups: int
+    width: int
+    uncompressed_bytes: int
 
 
 class _RowGroupIndex(FileRunsIndex):
-    """A record has a range for each run of chosen columns. As a `Record`, it shows the first."""
+    """A record has a range for each run of chosen columns, and one for its part of the footer. A `Record` shows the first."""
 
-    def __init__(self, agent: Agent, files: list[tuple[str, IndexedFile]], columns: list[str] | None) -> None:
-        self._columns, self._footers, counts = columns, _read_footers(agent, files), []
-        # The offset and length of each range, and where those of each record begin.
-        self._spans, self._firsts = array("q"), array("q", [0])
-        for (file, version), footer in zip(files, self._footers):
-            with _naming(f"the footer of {file}"):
-                metadata = _parsed(footer)
-            leaves = _chosen_leaves(file, metadata.schema, columns)
-            counts.append(metadata.num_row_groups)
-            for group in map(metadata.row_group, range(metadata.num_row_groups)):
-                spans = _spans_of(map(group.column, leaves))
-                if not all(at >= 0 and 0 <= size <= min(version.size - at, RECORD_BYTES_MAX) for at, size in spans):
-                    raise ValueError(f"{file} is damaged, or the columns of one of its row groups have 4 GiB or more")
-                self._spans.extend(chain.from_iterable(spans))
-                self._firsts.append(len(self._spans))
-                self._ranges_per_record = max(self._ranges_per_record, len(spans))
-        super().__init__(agent, files, counts)
+    def __init__(self, agent: Agent, files: list[tuple[str, IndexedFile]], columns: list[str] | None, index: DerivedIndex):
+        self._columns = columns
+        self._use(index)
+        super().__init__(agent, files, (each.groups for each in self._summaries))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__({name: state[name] for name in state.keys() - {"_footers", "_spans", "_firsts"}})
+        if "_footers" in state:
+            # A pickle of release 0.5.
+            files = [(file, self._versions[number]) for number, file in enumerate(self.files)]
+            footers = (footer[:-TRAILER_BYTES] for footer in state["_footers"])
+            self._use(DerivedIndex.in_memory(partial(_write_index, files, footers, self._columns)))
+
+    def _use(self, index: DerivedIndex) -> None:
+        summary = index.summary()
+        self._index = index
+        self._summaries = [_FileSummary(*each) for each in summary["files"]]
+        self._row_starts_position = summary["row_starts"]
+        self._ranges_per_record = max([1, *(each.width for each in self._summaries)])
+
+    def _rows(self, window_groups: int | None) -> GroupedRows:
+        fitting = _WINDOW_BYTES * len(self) // max(sum(each.uncompressed_bytes for each in self._summaries), 1)
+        default = max(min(fitting, len(self) // _WINDOWS_MIN, _WINDOW_GROUPS_MAX), _WINDOW_GROUPS_MIN)
+        return GroupedRows(self, self._index.numbers(self._row_starts_position, len(self) + 1), int(window_groups or default))
 
     def _all_ranges(self, positions: Iterable[int]) -> list[list[Range]]:
         found = []
         for number, group in self._locate(positions):
-            place = self._starts[number] + group
-            values = iter(self._spans[self._firsts[place] : self._firsts[place + 1]])
-            found.append([(number, offset, length) for offset, length in zip(values, values)])
+            its = self._summaries[number]
+            position = its.position + its.head_bytes + its.tail_bytes + 16 * its.width * group
+            values = iter(self._index.numbers(position, 2 * its.width))
+            found.append([(number, offset, length) for offset, length in zip(values, values) if offset >= 0])
         return found
 
     def _ranges(self, positions: Iterable[int]) -> list[Range]:
@@ -56,14 +84,18 @@ class _RowGroupIndex(FileRunsIndex):
     def _samples(self, positions: Sequence[int]) -> list[Any]:
         from pyarrow.parquet import ParquetFile
 
-        wanted, tables = self._all_ranges(positions), []
+        wanted = self._all_ranges(positions)
         contents = iter(self._read(list(chain.from_iterable(wanted))))
+        tables = []
         for (number, group), ranges in zip(self._locate(positions), wanted):
-            fetched = {offset: next(contents) for _, offset, _ in ranges}
+            fetched = {offset: next(contents) for _, offset, _ in ranges[:-1]}
             source = _FetchedFile(self._versions[number].size, fetched, partial(self._read_one, number))
+            its = self._summaries[number]
+            frame = bytes(self._index.read(its.position, its.head_bytes + its.tail_bytes))
+            footer = with_one_group(frame[: its.head_bytes], next(contents), frame[its.head_bytes :])
             with _naming(f"row group {group} of {self.files[number]}"):
-                file = ParquetFile(source, metadata=_parsed(self._footers[number]), pre_buffer=False)
-                tables.append(file.read_row_group(group, self._columns, use_threads=False))
+                file = ParquetFile(source, metadata=parsed(footer), pre_buffer=False)
+                tables.append(file.read_row_group(0, self._columns, use_threads=False))
         return tables
 
     def _read_one(self, number: int, offset: int, length: int) -> bytes:
@@ -91,42 +123,95 @@ class _FetchedFile(io.IOBase):
         return self._read_other(start, end - start)
 
 
-def parquet_records(files: Files, columns: str | Iterable[str] | None = None, *, meta: str | None = None) -> FileRunsIndex:
-    """The row groups of Parquet files. A sample is a `pyarrow.Table`, as from `ParquetFile.read_row_group`. It needs pyarrow.
+def parquet_records(
+    files: Files,
+    columns: str | Iterable[str] | None = None,
+    *,
+    rows: bool = False,
+    window_groups: int | None = None,
+    index_dir: str | None = None,
+    meta: str | None = None,
+) -> RecordIndex:
+    """The rows or row groups of Parquet files. It needs pyarrow. The first use on a machine builds an index of the footers.
 
     files: a file, a directory of `.parquet` files, a pattern such as `train-*.parquet`, or a list of these.
     columns: only these are fetched. `"meta.url"` names a field of a struct. By default, all.
+    rows: a sample is a dict, as from `Table.to_pylist`. Shuffle these with `ResumableSampler`, which decodes a group once.
+        By default, a sample is a `pyarrow.Table`, as from `ParquetFile.read_row_group`.
+    window_groups: the row groups whose rows are shuffled together. A rank keeps twice as many. By default, 4 to 16.
+    index_dir: the URL of a directory through which machines share the index.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     chosen = None if columns is None else [columns] if isinstance(columns, str) else list(columns)
     if chosen == []:
         raise ValueError("columns= is empty: name at least one, or pass None for all")
+    if window_groups is not None and not (rows and hasattr(window_groups, "__index__") and window_groups > 0):
+        raise ValueError(f"window_groups={window_groups!r} must be a whole number above 0, and needs rows=True")
     agent = agent_for(meta)
-    return _RowGroupIndex(agent, indexed_files(agent, files, FileChoice((".parquet",), hidden="._")), chosen)
+    found = indexed_files(agent, files, FileChoice((".parquet",), hidden="._"))
+    lengths = cache(partial(_footer_lengths, agent, found))
+
+    def build(writer: IndexWriter) -> Any:
+        with closing(ScanProgress(sum(lengths()), "indexing footers")) as progress:
+            return _write_index(found, map(progress.add, _read_footers(agent, found, lengths())), chosen, writer)
+
+    index = derived_index(agent, index_name(["parquet", chosen], found), index_dir, lambda: sum(lengths()), build)
+    groups = _RowGroupIndex(agent, found, chosen, index)
+    return groups._rows(window_groups) if rows else groups
 
 
-def _read_footers(agent: Agent, files: list[tuple[str, IndexedFile]]) -> list[bytes]:
-    paths, versions = [file for file, _ in files], [version for _, version in files]
+def _read_ends(agent: Agent, files: list[tuple[str, IndexedFile]], lengths: list[int], skipped: int) -> list[bytes]:
+    versions = [version for _, version in files]
+    offsets = [max(version.size - skipped - length, 0) for version, length in zip(versions, lengths)]
+    return read_indexed(agent, [file for file, _ in files], versions, offsets, lengths) if files else []
 
-    def read_ends(lengths: list[int]) -> list[bytes]:
-        return read_indexed(agent, paths, versions, [max(it.size - each, 0) for it, each in zip(versions, lengths)], lengths)
 
-    trailers = read_ends([_TRAILER_BYTES] * len(files))
-    lengths = [int.from_bytes(trailer[:4], "little") + _TRAILER_BYTES for trailer in trailers]
+def _footer_lengths(agent: Agent, files: list[tuple[str, IndexedFile]]) -> list[int]:
+    trailers = _read_ends(agent, files, [TRAILER_BYTES] * len(files), 0)
+    lengths = [int.from_bytes(trailer[:4], "little") for trailer in trailers]
     for (file, version), trailer, length in zip(files, trailers, lengths):
-        if not trailer.endswith(_MAGIC) or length > version.size:
+        if not trailer.endswith(MAGIC) or not 0 < length <= version.size - TRAILER_BYTES:
             (start,) = read_indexed(agent, [file], [version], [0], [START_BYTES])
             kind = "truncated, damaged or encrypted" if start.startswith(b"PAR") else foreign_format(start)
             raise ValueError(f"{file} has no footer of Parquet" + (f": it is {kind}" if kind else ""))
-    return read_ends(lengths)
+    return lengths
 
 
-@lru_cache(maxsize=32)
-def _parsed(footer: bytes) -> Any:
-    """It takes several times the memory of its bytes."""
-    from pyarrow.parquet import read_metadata
+def _read_footers(agent: Agent, files: list[tuple[str, IndexedFile]], lengths: list[int]) -> Iterator[bytes]:
+    step = max(_FOOTER_BYTES_AT_ONCE // max(lengths, default=1), 1)
+    for first in range(0, len(files), step):
+        yield from _read_ends(agent, files[first : first + step], lengths[first : first + step], TRAILER_BYTES)
 
-    return read_metadata(io.BytesIO(_MAGIC + footer))
+
+def _write_index(
+    files: list[tuple[str, IndexedFile]], footers: Iterable[bytes], columns: list[str] | None, writer: IndexWriter
+) -> dict[str, Any]:
+    summaries = []
+    row_starts = array("q", [0])
+    for (file, version), footer in zip(files, footers):
+        with _naming(f"the footer of {file}"):
+            metadata = parsed(footer)
+            head, tail, bounds = split(footer)
+        leaves = _chosen_leaves(file, metadata.schema, columns)
+        footer_offset = version.size - TRAILER_BYTES - len(footer)
+
+        groups = []
+        uncompressed_bytes = 0
+        for group, start, end in zip(map(metadata.row_group, range(metadata.num_row_groups)), bounds, bounds[1:]):
+            chunks = list(map(group.column, leaves))
+            spans = _spans_of(chunks)
+            is_inside = all(at >= 0 and 0 <= size <= min(version.size - at, RECORD_BYTES_MAX) for at, size in spans)
+            if not is_inside or group.num_rows < 0:
+                raise ValueError(f"{file} is damaged, or the columns of one of its row groups have 4 GiB or more")
+            groups.append([*chain.from_iterable(spans), footer_offset + start, end - start])
+            row_starts.append(row_starts[-1] + group.num_rows)
+            uncompressed_bytes += sum(chunk.total_uncompressed_size for chunk in chunks)
+
+        width = max(map(len, groups), default=0) // 2
+        padded = array("q", chain.from_iterable(each + [-1] * (2 * width - len(each)) for each in groups))
+        position = writer.append(head + tail + padded.tobytes())
+        summaries.append(_FileSummary(position, len(head), len(tail), len(groups), width, uncompressed_bytes))
+    return {"files": summaries, "row_starts": writer.append(row_starts.tobytes())}
 
 
 def _chosen_leaves(file: str, schema: Any, columns: list[str] | None) -> list[int]:

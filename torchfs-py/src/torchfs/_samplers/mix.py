@@ -1,5 +1,8 @@
 """`Mix`: an endless order that takes from several sources by weight. `data/mix.rs` of the library has the same, and explains it.
 
+With windows, which only Python has, a round of places belongs to one source, and each rank gets one place of it. So a rank
+has every n-th sample of a source, which `RankPartition` turns into a contiguous part of its `GroupOrder`.
+
 Saved states refer to this order, so its constants and its arithmetic must not change.
 """
 
@@ -7,7 +10,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, count
@@ -16,6 +19,8 @@ from typing import Any, NamedTuple
 from torchfs._datasets.fingerprints import fingerprint
 from torchfs._datasets.snapshot_ids import snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
+from torchfs._samplers.group_order import GroupOrder
+from torchfs._samplers.partition import RankPartition
 from torchfs._samplers.permutation import KeyedPermutation, _hashed
 
 # Weights become whole numbers with about this sum.
@@ -34,6 +39,27 @@ class MixSource(NamedTuple):
     share: int
     # What it had given before.
     taken: int = 0
+    # With a `GroupOrder`: its description, and what the source had given when each number of ranks began.
+    window: str = ""
+    ranks: tuple[tuple[int, int], ...] = ()
+
+    def saved(self) -> dict[str, Any]:
+        return {name: value for name, value in self._asdict().items() if self.window or name not in ("window", "ranks")}
+
+    @staticmethod
+    def parse(fields: dict[str, Any]) -> MixSource:
+        source = MixSource(**fields)
+        history = tuple((int(taken), int(ranks)) for taken, ranks in source.ranks)
+        if source.window and (not history or history[0][0] or min(ranks for _, ranks in history) < 1):
+            raise ValueError
+        return source._replace(ranks=history)
+
+    def read_by(self, ranks: int) -> MixSource:
+        """The source when so many ranks read its further samples."""
+        if not self.window:
+            return self
+        history = tuple(each for each in self.ranks if each[0] < self.taken)
+        return self._replace(ranks=history if history and history[-1][1] == ranks else (*history, (self.taken, ranks)))
 
 
 @dataclass(frozen=True)
@@ -46,6 +72,8 @@ class Mix:
     absent: tuple[MixSource, ...] = ()
     # 0 in release 0.5, whose ids do not see through wrappers, and whose states lack the key `snapshot`.
     version: int = 0
+    # The places of a round: the number of ranks if any source has a window.
+    round: int = 1
 
     @staticmethod
     def of(sources: list[tuple[Node, int]], weights: list[float], epoch_samples: int | None) -> Mix:
@@ -53,12 +81,17 @@ class Mix:
         shares = shares_of(weights, lengths)
         return Mix(tuple(map(MixSource, source_ids(sources), lengths, count(), shares)), epoch_samples or sum(lengths), version=1)
 
+    def with_windows(self, orders: Sequence[GroupOrder | None], ranks: int) -> Mix:
+        sources = (source._replace(window=order.description) if order else source for source, order in zip(self.sources, orders))
+        return replace(self, sources=tuple(each.read_by(ranks) for each in sources), round=ranks if any(orders) else 1)
+
     @cached_property
     def text(self) -> str:
         """One value of a state, because `torch.distributed.checkpoint.load` needs the same keys for any sources."""
-        sources = [each._asdict() for each in self.sources]
-        absent = [each._asdict() for each in self.absent]
-        return json.dumps({"since": self.since, "sources": sources, "absent": absent, "version": self.version})
+        sources = [each.saved() for each in self.sources]
+        absent = [each.saved() for each in self.absent]
+        fields = {"since": self.since, "sources": sources, "absent": absent, "version": self.version}
+        return json.dumps(fields if self.round == 1 else {**fields, "round": self.round})
 
     @property
     def snapshots(self) -> str:
@@ -70,12 +103,14 @@ class Mix:
         try:
             fields = json.loads(text)
             epoch, consumed = fields["since"]
-            sources = tuple(MixSource(**each) for each in fields["sources"])
-            absent = tuple(MixSource(**each) for each in fields.get("absent", ()))
-            numbers = [epoch_samples, consumed, *(number for each in sources + absent for number in each[1:])]
+            sources = tuple(MixSource.parse(each) for each in fields["sources"])
+            absent = tuple(MixSource.parse(each) for each in fields.get("absent", ()))
+            places = fields.get("round", 1)
+            numbers = [epoch_samples, consumed, places - 1]
+            numbers += (number for its in sources + absent for number in (its.samples, its.key, its.share, its.taken))
             has_ids = sources and all(isinstance(each.id, str) for each in sources + absent)
             if type(epoch) is int and has_ids and all(type(each) is int and each >= 0 for each in numbers):
-                return Mix(sources, epoch_samples, (epoch, consumed), absent, fields.get("version", 0))
+                return Mix(sources, epoch_samples, (epoch, consumed), absent, fields.get("version", 0), places)
         except (KeyError, TypeError, ValueError):
             pass
         raise ValueError("its 'mix' or 'samples' is missing or damaged")
@@ -108,14 +143,27 @@ class Mix:
             )
         return found
 
+    def check_windows(self, saved: Mix, found: list[int | None]) -> None:
+        """Raises ValueError if a source would resume in another order."""
+        for number, (at, source) in enumerate(zip(found, self.sources)):
+            if at is not None and (window := (saved.sources + saved.absent)[at].window) != source.window:
+                raise ValueError(f"the window of source {number} was {window or 'none'}, and is {source.window or 'none'}")
+
+    def continues(self, saved: Mix) -> bool:
+        """Whether each place has the sample that it has in `saved`."""
+        ours, theirs = ([source._replace(id="") for source in mix.sources] for mix in (self, saved))
+        return (ours, self.since, self.epoch_samples) == (theirs, saved.since, saved.epoch_samples)
+
     def continuing(self, saved: Mix, found: list[int | None], counts: list[int], since: tuple[int, int]) -> Mix:
         """These weights, where each source resumes after its `counts` in `saved`. `found` is from `saved.find_sources`."""
         weights = [(at, source.share) for at, source in zip(found, self.sources)]
-        if self.epoch_samples == saved.epoch_samples and weights == list(enumerate(each.share for each in saved.sources)):
+        has_same_places = self.epoch_samples == saved.epoch_samples and self.round == saved.round
+        if has_same_places and weights == list(enumerate(each.share for each in saved.sources)):
             renamed = tuple(old._replace(id=new.id) for old, new in zip(saved.sources, self.sources))
             return replace(saved, sources=renamed, version=self.version)
 
-        earlier = [*(source._replace(taken=source.taken + given) for source, given in zip(saved.sources, counts)), *saved.absent]
+        earlier = [source._replace(taken=(source.taken + given) % PLACES) for source, given in zip(saved.sources, counts)]
+        earlier += saved.absent
         used = {each.key for each in earlier}
         keys = (key for key in count() if key not in used)
         sources = tuple(
@@ -123,7 +171,7 @@ class Mix:
             for source, at in zip(self.sources, found)
         )
         absent = tuple(source for at, source in enumerate(earlier) if at not in found)
-        return replace(self, sources=sources, since=since, absent=absent)
+        return replace(self, sources=tuple(each.read_by(self.round) for each in sources), since=since, absent=absent)
 
     def counts(self, seed: int, places: int) -> list[int]:
         """What each source gets of the first places."""
@@ -134,25 +182,29 @@ class Mix:
             first, _ = node.divide(places)
             return below(node.first, first) + below(node.second, places - first)
 
-        return below(self._tree(seed, 0, len(self.sources)), places)
+        root = self._tree(seed, 0, len(self.sources))
+        rounds, rest = divmod(places, self.round)
+        return [done * self.round + (begun - done) * rest for done, begun in zip(below(root, rounds), below(root, rounds + 1))]
 
-    def samples(self, seed: int, places: Iterable[int], *, shuffle: bool) -> Iterator[int]:
-        """The indices at `places`."""
-        root, starts = self._tree(seed, 0, len(self.sources)), [0, *accumulate(each.samples for each in self.sources)]
+    def samples(
+        self, seed: int, places: Iterable[int], *, shuffle: bool, orders: Sequence[GroupOrder | None] = ()
+    ) -> Iterator[int]:
+        """The indices at `places`. `orders` are those of `with_windows`."""
+        root = self._tree(seed, 0, len(self.sources))
+        starts = [0, *accumulate(each.samples for each in self.sources)]
         # The latest pass of each source.
-        shuffles: dict[int, tuple[int, KeyedPermutation]] = {}
+        latest: dict[int, tuple[int, Callable[[int], int]]] = {}
         for place in places:
+            rounds, rest = divmod(place, self.round)
             node = root
             while not isinstance(node, int):
-                first, is_first = node.divide(place)
-                node, place = (node.first, first) if is_first else (node.second, place - first)
-            _, samples, key, _, taken = self.sources[node]
-            passes, at = divmod((taken + place) % PLACES, samples)
-            if shuffle:
-                if node not in shuffles or shuffles[node][0] != passes:
-                    shuffles[node] = passes, KeyedPermutation(samples, seed, key * PLACES + passes)
-                at = shuffles[node][1].at_one(at)
-            yield starts[node] + at
+                first, is_first = node.divide(rounds)
+                node, rounds = (node.first, first) if is_first else (node.second, rounds - first)
+            source = self.sources[node]
+            passes, at = divmod((source.taken + rounds * self.round + rest) % PLACES, source.samples)
+            if node not in latest or latest[node][0] != passes:
+                latest[node] = passes, _pass_of(source, passes, seed if shuffle else None, orders[node] if orders else None)
+            yield starts[node] + latest[node][1](at)
 
     def _tree(self, seed: int, start: int, end: int) -> _Fork | int:
         if end - start == 1:
@@ -183,6 +235,18 @@ class _Fork(NamedTuple):
             chosen = start + _hashed((stratum ^ key) & _WORD) % (end - start)
             before, is_light = stratum + (chosen < place), chosen == place
         return (before, is_light) if is_first_light else (place - before, not is_light)
+
+
+def _pass_of(source: MixSource, passes: int, seed: int | None, order: GroupOrder | None) -> Callable[[int], int]:
+    """Maps the places of one pass to samples. Without a seed, it does not shuffle."""
+    number = source.key * PLACES + passes
+    if order is None:
+        return int if seed is None else KeyedPermutation(source.samples, seed, number).at_one
+    partition = RankPartition(source.samples, [(taken - passes * source.samples, ranks) for taken, ranks in source.ranks])
+    if seed is None:
+        return partition.position
+    shuffled = order.shuffled(seed, number)
+    return lambda place: shuffled.at_one(partition.position(place))
 
 
 def sources_of(tree: Node, length: int, *, is_single: bool) -> list[tuple[Node, int]]:

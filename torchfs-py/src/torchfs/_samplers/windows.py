@@ -13,7 +13,7 @@ from torchfs._datasets.column_views import LazySequence
 from torchfs._datasets.tree import Leaf, Node, Selection
 
 # Longer runs save few requests, and fewer of them fit into a window.
-_RUN_BYTES_MAX = 1 << 20
+RUN_BYTES_MAX = 1 << 20
 RUNS_MIN = 64
 
 # So many samples are Python objects at a time.
@@ -31,7 +31,7 @@ class WindowOrder:
         self._samples = samples
         self._windows = max(-(-self._samples // (window_bytes // sample_bytes)), 1)
         window_samples = self._samples // self._windows
-        self._run_samples = max(min(_RUN_BYTES_MAX // sample_bytes, window_samples // RUNS_MIN), 1)
+        self._run_samples = max(min(RUN_BYTES_MAX // sample_bytes, window_samples // RUNS_MIN), 1)
         self._sections = window_samples // self._run_samples
         positions = None if all(map(_is_ascending, tree.walk())) else _positions(tree)
         self._by_position = None if positions is None else positions.argsort(stable=True)

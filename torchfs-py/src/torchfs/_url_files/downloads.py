@@ -15,13 +15,14 @@ import os
 import shutil
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Any
 
 from torchfs._client.agent import Agent, Entry, agent_for, contents
 from torchfs._client.handles import OpenFile
+from torchfs._client.local_cache import cache_directory, locked
 from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs.mount import PathLike
@@ -55,25 +56,25 @@ def download(url: PathLike, *, meta: str | None = None) -> str:
         raise ValueError(f"download takes a URL such as 'torchfs:///models/bert', not {url!r}")
     agent, url = agent_for(meta), url_of(url)
     with closing(agent.connect()) as connection:
-        place = _cache() / _digest([connection.cluster, url])
+        place = cache_directory("downloads") / _digest([connection.cluster, url])
     # A wrong URL leaves nothing in the cache.
     if agent.stat(path_of(url))["type"] != "directory":
         raise OSError(errno.ENOTDIR, "download takes a directory: read a file with fsspec.open", url)
     place.mkdir(exist_ok=True)
-    with _locked(place / "lock", fcntl.LOCK_EX):
+    with locked(place / "lock", fcntl.LOCK_EX):
         copy = _current_copy(agent, url, place, _is_unchanged)
         _hold(copy)
         _remove_copies(place, _OUTDATED_SECONDS)
     # Without the lock, so that ranks verify at the same time.
     if not _is_intact(copy):
         warn(f"the copy of {url} in {place} is damaged, and is fetched again")
-        with _locked(place / "lock", fcntl.LOCK_EX):
+        with locked(place / "lock", fcntl.LOCK_EX):
             copy = _current_copy(agent, url, place, _is_intact)
             _hold(copy)
             if not _is_intact(copy):
                 raise OSError(errno.EIO, "this disk damages downloads: TORCHFS_CACHE_DIR chooses another one", str(place))
     for other in place.parent.iterdir():
-        with suppress(BlockingIOError, NotADirectoryError), _locked(other / "lock", fcntl.LOCK_EX | fcntl.LOCK_NB):
+        with suppress(BlockingIOError, NotADirectoryError), locked(other / "lock", fcntl.LOCK_EX | fcntl.LOCK_NB):
             _remove_copies(other, _UNUSED_SECONDS)
     return str(copy)
 
@@ -205,7 +206,7 @@ def _remove_copies(place: Path, unused_seconds: float) -> None:
     shutil.rmtree(place / "partial", ignore_errors=True)
     for manifest in place.glob("*.json"):
         if time.time() - manifest.stat().st_mtime > unused_seconds:
-            with suppress(BlockingIOError), _locked(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            with suppress(BlockingIOError), locked(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB):
                 _remove(manifest.with_suffix(""))
                 manifest.with_suffix(".crc").unlink(missing_ok=True)
                 manifest.unlink()
@@ -214,30 +215,3 @@ def _remove_copies(place: Path, unused_seconds: float) -> None:
 def _remove(copy: Path) -> None:
     with suppress(FileNotFoundError):
         shutil.rmtree(copy)
-
-
-@contextmanager
-def _locked(path: Path, operation: int) -> Iterator[None]:
-    with path.open("a") as file:
-        fcntl.flock(file, operation)
-        try:
-            yield
-        finally:
-            # A child that another thread has forked shares the lock.
-            fcntl.flock(file, fcntl.LOCK_UN)
-
-
-def _cache() -> Path:
-    """The program has the same default in `cache_dir.rs`. Several users may share TORCHFS_CACHE_DIR."""
-    user, base = os.geteuid(), os.environ.get("XDG_CACHE_HOME", "")
-    usual = "/var/cache" if user == 0 else base if os.path.isabs(base) else os.path.expanduser("~/.cache")
-    cache = Path(os.path.abspath(os.environ.get("TORCHFS_CACHE_DIR") or f"{usual}/torchfs"), f"downloads.{user}")
-    try:
-        cache.parent.mkdir(0o700, parents=True, exist_ok=True)
-        cache.mkdir(0o700, exist_ok=True)
-        if cache.lstat().st_uid != user:
-            raise OSError(errno.EACCES, "it belongs to another user")
-    except OSError as error:
-        reason = f"downloads cannot be kept here ({error.strerror}): TORCHFS_CACHE_DIR chooses another directory"
-        raise OSError(error.errno, reason, str(cache)) from None
-    return cache

@@ -1,0 +1,91 @@
+"""`GroupedRows`: an index whose samples are the rows of tables, each of which is fetched and decoded whole."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from torchfs._datasets.row_cache import RowCache, worker_count
+from torchfs.notices import warn
+from torchfs.records import Range, RecordIndex
+
+# A process warns if it has decoded so many windows, and so many rows for each one that it has returned.
+_WASTED_WINDOWS_MIN = 16
+_WASTE_FACTOR_MIN = 16
+
+
+class GroupedRows(RecordIndex):
+    """As a `Record`, a row shows the first range of its group.
+
+    row_starts: the first row of each group, and the number of all rows.
+    window_groups: the groups whose rows a sampler shuffles together. A rank keeps two such windows.
+    """
+
+    def __init__(self, groups: RecordIndex, row_starts: array[int], window_groups: int) -> None:
+        self._groups = groups
+        self.files = groups.files
+        self._agent = groups._agent
+        self._versions = groups._versions
+        self.row_starts = row_starts
+        self.window_groups = window_groups
+        self._cache = RowCache()
+        # The latest groups of the announced order, which the cache will have when it gets there.
+        self._announced: dict[int, None] = {}
+        self._decoded_groups = self._decoded_rows = self._returned_rows = 0
+
+    def __len__(self) -> int:
+        return self.row_starts[-1]
+
+    def _locate(self, positions: Iterable[int]) -> list[tuple[int, int]]:
+        """The group of each row, and the rows before it there."""
+        starts = self.row_starts
+        rows = map(range(len(self)).__getitem__, positions)
+        return [(group := bisect_right(starts, row) - 1, row - starts[group]) for row in rows]
+
+    def _ranges(self, positions: Iterable[int]) -> list[Range]:
+        return self._groups._ranges(group for group, _ in self._locate(positions))
+
+    def _all_ranges(self, positions: Iterable[int]) -> Sequence[Range | list[Range]]:
+        """Successive calls continue one order, in which only the first row of a group reads. A single row is a lookup."""
+        located = self._locate(positions)
+        recent = self._announced if len(located) > 1 else {}
+        found: list[Range | list[Range]] = []
+        for group, _ in located:
+            found.append((0, 0, 0) if group in recent else self._groups._all_ranges([group])[0])
+            recent[group] = recent.pop(group, None)
+            if len(recent) > 2 * self.window_groups:
+                recent.pop(next(iter(recent)), None)
+        return found
+
+    def _samples(self, positions: Sequence[int]) -> list[Any]:
+        located = self._locate(positions)
+        wanted: dict[int, list[int]] = {}
+        for group, row in located:
+            wanted.setdefault(group, []).append(row)
+        self._returned_rows += len(located)
+
+        # Workers can be two batches each apart.
+        in_flight = 2 * worker_count() * len(located) * len(self._groups) // max(len(self), 1)
+        found = self._cache.rows(wanted, 2 * self.window_groups + in_flight, self._table)
+        rows = {group: iter(its) for group, its in found.items()}
+        return [next(rows[group]) for group, _ in located]
+
+    def _table(self, group: int) -> Any:
+        (table,) = self._groups._samples([group])
+        if len(table) != (expected := self.row_starts[group + 1] - self.row_starts[group]):
+            raise ValueError(f"{self._groups[group].file} is damaged: a row group has {len(table)} of {expected} rows")
+
+        self._decoded_groups += 1
+        self._decoded_rows += len(table)
+        is_due = self._decoded_groups == _WASTED_WINDOWS_MIN * self.window_groups
+        if is_due and self._decoded_rows > _WASTE_FACTOR_MIN * self._returned_rows:
+            warn(
+                f"{self._decoded_rows} rows of Parquet were decoded for {self._returned_rows} samples: "
+                "ResumableSampler shuffles so that each row group is decoded once"
+            )
+        return table
+
+    def _layout(self) -> list[bytes]:
+        return [self.row_starts.tobytes()]

@@ -1,0 +1,159 @@
+"""Rows of Parquet as samples: their values, their order, and how often their groups are fetched."""
+
+import datetime
+import decimal
+import json
+import os
+import pickle
+import random
+from itertools import chain, islice
+
+import fsspec
+import pytest
+import torch
+from torch.utils.data import DataLoader, Subset
+from urls import counted, new_directory
+
+# isort: split
+import datasets
+import pyarrow
+import pyarrow.parquet
+from PIL import Image
+
+import torchfs
+from torchfs import ResumableSampler
+from torchfs._datasets import parquet_footer
+
+
+def write_groups(path, sizes, row_bytes=0):
+    ids = range(sum(sizes))
+    groups = [group for group, size in enumerate(sizes) for _ in range(size)]
+    table = pyarrow.table({"id": ids, "group": groups, "text": [os.urandom(row_bytes) for _ in ids]})
+    with pyarrow.parquet.ParquetWriter(path, table.schema, write_statistics=False) as writer:
+        for group, size in enumerate(sizes):
+            writer.write_table(table.slice(sum(sizes[:group]), size))
+    return path
+
+
+def rows_of(files, **options):
+    return torchfs.record_dataset(torchfs.parquet_records(files, rows=True, **options))
+
+
+def all_of(dataset):
+    return dataset.__getitems__(range(len(dataset)))
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "zstd", "data_page_version": "2.0", "write_page_index": True}], ids=str)
+@pytest.mark.parametrize("further_columns", [0, 20])
+def test_rows_are_those_of_pyarrow(options, further_columns, tmp_path):
+    path = tmp_path / "0.parquet"
+    row = {"time": datetime.datetime(2020, 1, 2, tzinfo=datetime.timezone.utc), "price": decimal.Decimal("1.5")}
+    row |= {f"column{number}": number / 2 for number in range(further_columns)}
+    bait = b""
+    # The second file has the first bytes of a row group in its statistics.
+    for _ in range(2):
+        rows = [{**row, "bait": bait, "nested": {"tags": [at] * (at % 3) or None}} for at in range(50)]
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path, row_group_size=3, **options)
+        dataset = pickle.loads(pickle.dumps(rows_of(path)))
+        assert all_of(dataset) == rows and dataset[-1] == rows[-1]
+        footer = path.read_bytes()[-8 - pyarrow.parquet.read_metadata(path).serialized_size : -8]
+        bait = footer[parquet_footer.split(footer).bounds[1] - 1 :][:8]
+
+
+def test_images_of_the_hub_are_decoded_by_its_library(tmp_path):
+    images = [Image.new("RGB", (4, 3), (shade, 0, 0)) for shade in range(9)]
+    datasets.Dataset.from_dict({"image": images}).to_parquet(tmp_path / "0.parquet", batch_size=2)
+    decoded = [datasets.Image().decode_example(row["image"]) for row in all_of(rows_of(tmp_path))]
+    assert [each.tobytes() for each in decoded] == [each.tobytes() for each in images]
+
+
+def test_groups_are_shuffled_fully_and_rows_within_windows(tmp_path):
+    dataset = rows_of(write_groups(tmp_path / "0.parquet", [20] * 40), window_groups=4)
+    sampler = ResumableSampler(dataset)
+    windows = set()
+    for epoch in range(2):
+        sampler.set_epoch(epoch)
+        for rows in torch.tensor(list(sampler)).split(80):
+            windows.add(frozenset((rows // 20).tolist()))
+            assert (rows // 20).diff().count_nonzero() > 40 and 25 < (rows.diff() > 0).sum() < 55
+    assert len(windows) == 20 and set(map(len, windows)) == {4}
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_source_repeats_a_sample_before_it_has_given_all(seed, tmp_path):
+    """Ranks and weights change at each resume."""
+    choose = random.Random(seed)
+    rows = rows_of(write_groups(tmp_path / "0.parquet", [9, *choose.choices([0, 1, 5, 30], k=12)]), window_groups=3)
+    chosen = choose.choice([range(2, len(rows), 3), choose.sample(range(len(rows)), len(rows) // 2)])
+    dataset = torchfs.concat_dataset([rows, Subset(rows, chosen), range(choose.randint(1, 300))])
+    options = choose.choice([{}, {"shuffle": False}, {"window": 128, "sample_bytes": 1}])
+    state = None
+    seen = []
+    for _ in range(12):
+        ranks = choose.randint(1, 5)
+        weights = [choose.randint(1, 3), choose.randint(0, 2), 2]
+        steps = choose.choice([0, 1, 7, 40, 90])
+        shares = []
+        for rank in range(ranks):
+            sampler = ResumableSampler(dataset, ranks, rank, seed=seed, weights=weights, epoch_samples=10**6, **options)
+            sampler.load_state_dict(state or sampler.state_dict())
+            shares.append(list(islice(sampler, steps)))
+            assert abs(sum(index < len(rows) for index in shares[-1]) - steps * weights[0] / sum(weights)) <= 2
+        state = json.loads(json.dumps(sampler.state_dict()))
+        seen += chain.from_iterable(zip(*shares))
+
+    for source in map(range, [0, *dataset.cumulative_sizes], dataset.cumulative_sizes):
+        own = [index for index in seen if index in source]
+        passes = [own[start : start + len(source)] for start in range(0, len(own), len(source))]
+        assert all(len(set(each)) == len(each) for each in passes)
+
+
+@pytest.mark.parametrize("kind", ["plain", "mix", "split", "resumed", "spawned"])
+def test_ranks_and_workers_read_each_group_about_once(kind, agent, tmp_path):
+    path = write_groups(tmp_path / "0.parquet", [50] * 80, 500)
+    url = f"torchfs://{new_directory(fsspec.filesystem('torchfs'))}/0.parquet"
+    fsspec.filesystem("torchfs").put_file(str(path), url)
+    ranks = 1 if kind == "spawned" else 2
+    ids = []
+    read_bytes = 0
+    for rank in range(ranks):
+        dataset = rows_of(url)
+        if kind == "mix":
+            dataset = torchfs.concat_dataset([Subset(dataset, range(3000)), Subset(rows_of(url), range(3000, 4000))])
+        elif kind == "split":
+            dataset = Subset(dataset, random.Random(0).sample(range(4000), 4000))
+        sampler = ResumableSampler(dataset, ranks, rank, weights=[3, 1] if kind == "mix" else None)
+        if kind == "resumed":
+            earlier = [ResumableSampler(dataset, 4, each) for each in (rank, rank + 2)]
+            ids += chain.from_iterable(islice(each, 30) for each in earlier)
+            sampler.load_state_dict(earlier[0].state_dict())
+
+        options = {"num_workers": 1, "multiprocessing_context": "spawn"} if kind == "spawned" else {"num_workers": 2}
+        loader = torchfs.announce(DataLoader(dataset, 16, sampler=sampler, collate_fn=list, **options), name=f"{kind}{rank}")
+        with counted(agent) as counts:
+            ids += (row["id"] for batch in loader for row in batch)
+        read_bytes += counts["bytes_read"]
+        epoch = next(row for row in torchfs.stats(url)["epochs"] if str(row["name"]).startswith(f"{kind}{rank} "))
+        assert epoch["opens"] == epoch["entries"] >= 40
+        with counted(agent) as counts:
+            assert kind not in ("plain", "spawned") or dataset[ids[-1]]["id"] == ids[-1]
+        assert counts["bytes_read"] == 0
+    assert sorted(ids) == list(range(4000))
+    assert read_bytes < 1.2 * path.stat().st_size
+
+
+def test_a_full_shuffle_gets_right_rows_and_a_warning(tmp_path):
+    dataset = rows_of(write_groups(tmp_path / "0.parquet", [100] * 40), window_groups=1)
+    indices = random.Random(0).sample(range(4000), 50)
+    with pytest.warns(RuntimeWarning, match="ResumableSampler shuffles"):
+        assert [row["id"] for row in dataset.__getitems__(indices)] == indices
+
+
+def test_other_windows_are_refused(tmp_path):
+    path = write_groups(tmp_path / "0.parquet", [5] * 9)
+    with pytest.raises(ValueError, match="was 4 of 9 groups, and is 2 of 9"):
+        ResumableSampler(rows_of(path, window_groups=2)).load_state_dict(ResumableSampler(rows_of(path)).state_dict())
+    with pytest.raises(ValueError, match="pass window_groups="):
+        ResumableSampler(rows_of(path), window="1GiB")
+    with pytest.raises(ValueError, match="above 0"):
+        rows_of(path, window_groups=0)
