@@ -4,18 +4,22 @@
 //! [`ResidencyEngine::next_fetch`](crate::policy::ResidencyEngine::next_fetch). So fetches in flight cannot evict files
 //! that are needed sooner. If a prefetch fails, the reader of the file fetches it.
 
+mod streaming;
+
+use super::budget::MemoryPermit;
 use super::chunks::cut;
 use super::entry::{CacheEntry, EntryHold};
-use super::fetched_part::FetchedPart;
-use super::readers::ScheduledTime;
+use super::fetched_part::{FetchedPart, PartWrite};
+use super::inflight::FetchedRange;
 use super::{
-    AnsweredRequest, Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
-    Shared,
+    Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
+    SMALL_FILE_BYTES_MAX, Shared,
 };
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::ids::FileKey;
 use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
 use crate::policy::{AffectedFiles, EpochProgress, Fetch, InsertCause, OrderName, PreparedSchedule, Timeline};
+use crate::waits::ReadPriority;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -65,6 +69,16 @@ enum FetchCause {
 struct PendingPart {
     range: Range<u64>,
     sender: oneshot::Sender<Result<FetchedPart>>,
+    /// A reader that waits for the part raises it.
+    priority: ReadPriority,
+    /// Set when a part of a large file may be requested.
+    memory: Option<MemoryPermit>,
+}
+
+impl PendingPart {
+    fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
 }
 
 impl PendingFetch {
@@ -88,7 +102,7 @@ impl PendingFetch {
     /// Whether the whole file is still to be delivered.
     #[must_use]
     pub fn is_untouched(&self) -> bool {
-        self.parts.iter().map(|part| part.range.end - part.range.start).sum::<u64>() == self.len
+        self.parts.iter().map(PendingPart::bytes).sum::<u64>() == self.len
     }
 
     /// The range to deliver next, at most 16 MiB. `None` if nothing is left.
@@ -97,24 +111,26 @@ impl PendingFetch {
         self.parts.front().map(|part| part.range.clone())
     }
 
-    /// Delivers the bytes of [`PendingFetch::next_range`]. Waits while too much other data is not written to the disk yet.
+    /// Delivers the bytes of [`PendingFetch::next_range`]. Then waits until the next range has memory, unless a reader
+    /// takes over the rest. Only a file that is warmed or pinned waits for the disk.
     ///
     /// # Errors
     /// `Io` if the number of bytes is wrong. Readers then fetch the rest.
     pub async fn deliver(&mut self, data: Bytes) -> Result<()> {
-        let Some(part) = self.parts.front() else { return Ok(()) };
-        let expected = part.range.end - part.range.start;
-        if data.len() as u64 != expected {
-            let error = Error::new(ErrorKind::Io, format!("received {} bytes, expected {expected}", data.len()));
-            self.give_up(&error);
-            return Err(error);
-        }
+        self.deliver_pieces(vec![data]).await?;
+        self.admit_next().await;
+        Ok(())
+    }
+
+    async fn deliver_pieces(&mut self, pieces: Vec<Bytes>) -> Result<()> {
+        let Some(range) = self.next_range() else { return Ok(()) };
+        let fetched = FetchedRange::new(range, pieces).inspect_err(|error| self.give_up(error))?;
         match self.cause {
-            FetchCause::Order => self.shared.count_fetched(expected),
+            FetchCause::Order => self.shared.count_fetched(fetched.bytes()),
             // It belongs to no epoch.
-            FetchCause::Warming => self.shared.counters.storage_bytes.add(expected),
+            FetchCause::Warming => self.shared.counters.storage_bytes.add(fetched.bytes()),
         }
-        self.accept(data).await;
+        self.accept(fetched).await;
         Ok(())
     }
 
@@ -123,10 +139,7 @@ impl PendingFetch {
     /// # Errors
     /// What the source reports. Try again, or drop this: then readers fetch the rest.
     pub async fn deliver_from(&mut self, source: &dyn ByteSource) -> Result<()> {
-        while let Some(range) = self.next_range() {
-            self.deliver(source.fetch(range).await?).await?;
-        }
-        Ok(())
+        self.stream_from(source, &|| 0).await
     }
 
     /// Leaves the remaining bytes to the readers. `error` is the reason.
@@ -140,16 +153,21 @@ impl PendingFetch {
     /// missing.
     pub async fn copy_from_peers(&mut self) -> bool {
         while let Some(range) = self.next_range() {
-            let Some(data) = self.shared.copy_from_peer(self.key, self.len, range).await else { return true };
-            self.accept(data).await;
+            let copied = self.shared.copy_from_peer(self.key, self.len, range.clone()).await;
+            let Some(Ok(fetched)) = copied.map(|data| FetchedRange::new(range, vec![data])) else { return true };
+            self.accept(fetched).await;
+            self.admit_next().await;
         }
         false
     }
 
-    async fn accept(&mut self, data: Bytes) {
-        let permit = self.shared.write_permit(data.len()).await;
+    async fn accept(&mut self, fetched: FetchedRange) {
+        let write = match self.cause {
+            FetchCause::Order => PartWrite::Later(self.shared.delayed_writes.expect(fetched.bytes())),
+            FetchCause::Warming => PartWrite::Now(self.shared.write_permit(fetched.bytes() as usize).await),
+        };
         if let Some(part) = self.parts.pop_front() {
-            part.sender.send(Ok(FetchedPart { data, permit })).ok();
+            part.sender.send(Ok(FetchedPart { fetched, write })).ok();
         }
     }
 }
@@ -185,7 +203,7 @@ impl Cache {
     pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
         self.change_orders(|index| {
             index.residency.forget_epochs(&is_forgotten);
-            index.epochs.forgotten(None, &is_forgotten);
+            index.epochs.lock().forgotten(None, &is_forgotten);
         });
     }
 
@@ -193,7 +211,7 @@ impl Cache {
     pub fn forget_named(&self, name: &OrderName) {
         self.change_orders(|index| {
             index.residency.forget_named(name, |_| true);
-            index.epochs.forgotten(Some(name), |_| true);
+            index.epochs.lock().forgotten(Some(name), |_| true);
         });
     }
 
@@ -233,7 +251,12 @@ impl Cache {
             let announced = timeline.announced_open(file.key).filter(|announced| announced.epoch < PREDICTED_EPOCHS);
             let of = |number| timeline.progress().find(|epoch| epoch.epoch == number);
             let epoch = announced.map(|announced| announced.epoch);
-            epochs.opened((name, epoch), file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
+            epochs.lock().opened(
+                (name, epoch),
+                file.key.ino,
+                |number| of(number).map_or(0, |epoch| epoch.entries),
+                found,
+            );
             let changed = residency.opened_in((order, file));
             (changed, index.may_have_work(), announced)
         };
@@ -281,18 +304,7 @@ impl Cache {
     /// As [`Cache::epochs`], with the names of their orders.
     #[must_use]
     pub fn epoch_rows(&self) -> Vec<EpochRow> {
-        self.shared.index().epochs.stats()
-    }
-
-    /// Records a request of a program to the mount, and its answer.
-    pub(crate) fn request_answered(&self, request: &AnsweredRequest) {
-        let mut index = self.shared.index();
-        if !index.epochs.readers.needs_wait(request) {
-            return index.epochs.request_answered(request, None);
-        }
-        drop(index);
-        let wait = ScheduledTime::of(request.thread);
-        self.shared.index().epochs.request_answered(request, Some(wait));
+        self.shared.epochs.lock().stats()
     }
 
     /// Returns when there may be something to prefetch, or to [write](Cache::write_due).
@@ -307,7 +319,18 @@ impl Cache {
 
     /// Starts to prefetch the next files, if they are worth the requests.
     pub async fn start_prefetches(&self, limits: BatchLimits) -> Vec<PendingFetch> {
+        let batch = self.reserve_prefetches(limits).await;
+        self.shared.remove_evicted().await;
+        batch
+    }
+
+    /// As [`Cache::start_prefetches`], but the caller deletes the evicted files.
+    pub(super) async fn reserve_prefetches(&self, limits: BatchLimits) -> Vec<PendingFetch> {
         let shared = self.shared.clone();
+        shared.start_due_writes();
+        if shared.delayed_writes.pause_if_full() {
+            return Vec::new();
+        }
         let mut limits = BatchLimits { ahead_bytes: limits.ahead_bytes.min(shared.limit_bytes / AHEAD_PART), ..limits };
         if shared.disk.health.is_set_aside() {
             limits.ahead_bytes = limits.ahead_bytes.min(shared.delayed_writes.ahead_bytes_max());
@@ -337,14 +360,15 @@ impl Cache {
     pub async fn start_warm_fetches(&self, limits: BatchLimits) -> Vec<PendingFetch> {
         let shared = self.shared.clone();
         let Some(first) = shared.index().next_warm_fetch(&shared) else { return Vec::new() };
-        self.start_batch(first, limits, FetchCause::Warming).await
+        let batch = self.start_batch(first, limits, FetchCause::Warming).await;
+        shared.remove_evicted().await;
+        batch
     }
 
     async fn start_batch(&self, first: ReservedFetch, limits: BatchLimits, cause: FetchCause) -> Vec<PendingFetch> {
         let shared = self.shared.clone();
         // The task fails only when the runtime ends.
         let batch = tokio::task::spawn_blocking(move || shared.begin_batch(first, limits, cause)).await;
-        self.shared.remove_evicted().await;
         batch.unwrap_or_default()
     }
 }
@@ -401,13 +425,17 @@ impl PendingFetch {
     ) -> PendingFetch {
         let hold = EntryHold::new(shared.clone(), entry.clone());
         // Warmed files count when they are on the disk. Other processes copy files from there, too.
-        let is_written_later =
+        entry.state().is_written_later |=
             cause == FetchCause::Order && (!shared.peers.are_present() || shared.disk.health.is_set_aside());
         let mut parts = VecDeque::new();
         for (hold, run) in std::iter::repeat_n(hold, runs.len()).zip(runs) {
             let (sender, receiver) = oneshot::channel();
-            parts.push_back(PendingPart { range: run.clone(), sender });
-            hold.expect(run, receiver, is_written_later);
+            let priority = ReadPriority::prefetch();
+            // The batch has found memory for the first part of each file.
+            let is_admitted = cause == FetchCause::Order && parts.is_empty() && entry.len > SMALL_FILE_BYTES_MAX;
+            let memory = is_admitted.then(|| shared.delayed_writes.expect(run.end - run.start));
+            hold.expect(run.clone(), priority.clone(), receiver);
+            parts.push_back(PendingPart { range: run, sender, priority, memory });
         }
         PendingFetch { shared: shared.clone(), key: entry.key, len: entry.len, parts, cause }
     }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::cache::index_file::{IndexFile, StoredIndex};
 use crate::cache::{ByteSource, CachedFile, EpochStats};
+use crate::error::ErrorKind;
 use crate::ids::{ClusterId, InodeId, Version};
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{Dataset, Schedule};

@@ -52,6 +52,12 @@ impl BufferBudget {
         }
     }
 
+    /// Counts bytes, also beyond the limit.
+    pub fn overdraw(&self, bytes: u64) -> MemoryPermit {
+        self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        MemoryPermit { used_bytes: self.used_bytes.clone(), bytes }
+    }
+
     /// `None` if the budget has no space.
     pub fn take(&self, bytes: u64, purpose: BufferUse) -> Option<MemoryPermit> {
         let before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);

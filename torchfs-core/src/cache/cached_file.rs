@@ -92,7 +92,7 @@ impl CachedFile {
             if state.chunks.is_complete() { None } else { Some(state.fetches.get(0)?.ended()?.ok()?) }
         };
         let in_memory = match fetched {
-            Some(fetched) => Some(fetched.slices(0..len).next().filter(|bytes| bytes.len() as u64 == len)?),
+            Some(fetched) => Some(fetched.read(0..len).next().filter(|bytes| bytes.len() as u64 == len)?),
             None => None,
         };
         let used = read(in_memory, len as usize)?;

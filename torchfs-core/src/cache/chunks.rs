@@ -8,7 +8,7 @@ use super::checksums::{CheckedSpan, ReadCheck, SECTION_BYTES, SectionChecksums};
 use std::ops::Range;
 
 /// Unit of presence: a page of the kernel, and a block of most file systems.
-pub(super) const PAGE_BYTES: u64 = 4096;
+pub(crate) const PAGE_BYTES: u64 = 4096;
 
 /// If a range has more gaps than this, stored bytes between close gaps are fetched again. That saves requests.
 const GAPS_MAX: usize = 16;

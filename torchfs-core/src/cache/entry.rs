@@ -4,9 +4,9 @@
 use super::budget::MemoryPermit;
 use super::chunks::{ChunkMap, widen};
 use super::disk;
-use super::fetched_part::{FetchedPart, part_result};
+use super::fetched_part::{FetchedPart, PartWrite, part_result};
 use super::index_file::{IndexRecord, SegmentPlace};
-use super::inflight::{FetchSender, FetchedRange, InflightFetches, SharedFetch};
+use super::inflight::{FetchNumber, FetchSender, FetchedRange, InflightFetches, SharedFetch};
 use super::readahead::{FetchRequest, Readahead};
 use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::{Error, ErrorKind, Result};
@@ -15,12 +15,14 @@ use crate::policy::eviction::NextUse;
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::task::unconstrained;
+use tokio_util::sync::CancellationToken;
 
 /// A file in the cache.
 #[derive(Debug)]
@@ -173,7 +175,7 @@ impl Drop for IncomingBytes {
 #[derive(Debug)]
 pub(super) struct FetchGuard {
     pub entry: Arc<CacheEntry>,
-    pub number: u64,
+    pub number: FetchNumber,
 }
 
 impl FetchGuard {
@@ -195,8 +197,6 @@ impl Drop for FetchGuard {
 pub(super) struct PendingWrite {
     fetched: FetchedRange,
     guard: FetchGuard,
-    /// Its part of the budget, while it waits in memory.
-    pub memory: Option<MemoryPermit>,
 }
 
 impl PendingWrite {
@@ -204,12 +204,65 @@ impl PendingWrite {
         self.fetched.bytes()
     }
 
+    pub fn key(&self) -> FileKey {
+        self.guard.entry.key
+    }
+
+    pub fn is_of_large_file(&self) -> bool {
+        self.guard.entry.len > SMALL_FILE_BYTES_MAX
+    }
+
+    pub fn is_evicted(&self, shared: &Shared) -> bool {
+        !shared.index().has(&self.guard.entry)
+    }
+
+    /// Whether readers have taken all of the bytes, or have taken some and closed the file.
+    pub fn is_read(&self) -> bool {
+        let read_bytes = self.fetched.read_bytes();
+        read_bytes >= self.bytes() || (read_bytes > 0 && self.guard.entry.state().readahead.strong_count() == 0)
+    }
+
+    /// Whether earlier parts of the file are on the disk, and no program reads it.
+    pub fn continues_unopened_file(&self) -> bool {
+        let state = self.guard.entry.state();
+        state.has_file && state.readahead.strong_count() == 0
+    }
+
     /// Writes the bytes, unless their file has left the cache. Then drops `permit`.
     pub fn start(self, shared: &Arc<Shared>, permit: impl Send + 'static) {
-        let PendingWrite { fetched, guard, .. } = self;
+        let is_stream = self.is_of_large_file();
+        let PendingWrite { fetched, guard } = self;
         if let Some(hold) = EntryHold::again(shared, &guard.entry) {
             let incoming = hold.incoming_bytes();
-            hold.store(fetched, RoomFor::Prefetch, false, (incoming, guard, permit));
+            hold.store(fetched, RoomFor::Prefetch, is_stream, (incoming, guard, permit));
+        }
+    }
+
+    /// As [`PendingWrite::start`], after the writes that wait already. Holds `memory` until then.
+    pub fn start_in_turn(self, shared: &Arc<Shared>, memory: impl Send + 'static) {
+        let turn = shared.queue_for_disk(self.bytes());
+        let shared = shared.clone();
+        // Dropping the write locks the entry, and a runtime that has ended drops a task at once. So the write is sent later.
+        let entry = self.guard.entry.clone();
+        let (sender, receiver) = oneshot::channel::<PendingWrite>();
+        entry.state().fetches.spawn(async move {
+            let permit = turn.await;
+            drop(memory);
+            if let Ok(write) = receiver.await {
+                write.start(&shared, permit);
+            }
+        });
+        drop(sender.send(self));
+    }
+
+    /// Drops the bytes, and frees their space.
+    pub fn discard(self, shared: &Arc<Shared>) {
+        if let Some(hold) = EntryHold::again(shared, &self.guard.entry) {
+            shared.release(self.key(), self.bytes());
+            shared.counters.unkept_bytes.add(self.bytes());
+            // An entry without content is forgotten only if its fetch has ended before its last hold.
+            drop(self);
+            drop(hold);
         }
     }
 }
@@ -233,12 +286,10 @@ impl EntryHold {
         // when it stores the bytes. Nothing is stored for an entry that was removed by then.
         let (shared, entry, source) = (self.shared.clone(), self.entry.clone(), source.clone());
         let is_stream = entry.len > SMALL_FILE_BYTES_MAX && source.readahead_bytes().is_some();
-        // Prefetches and kept records are fetched for the sake of the disk.
-        let is_for_program = state.readahead.strong_count() > 0 && !ReadPriority::current().is_prefetch();
         state.fetches.spawn(async move {
             let guard = FetchGuard { entry: entry.clone(), number };
             let fetching = priority.scope(fetch_range(&shared, &entry, &*source, range));
-            let fetched = match cancel {
+            let fetched = match &cancel {
                 Some(cancel) => cancel.run_until_cancelled(fetching).await,
                 None => Some(fetching.await),
             };
@@ -247,20 +298,12 @@ impl EntryHold {
                 Ok(fetched) => fetched,
                 Err(error) => return guard.failed(sender, error),
             };
-            // Readers go on while the bytes are written. The semaphore bounds how much waits for the disk.
-            let mut turn = pin!(shared.write_permit(fetched.bytes() as usize));
-            let mut unwritten = turn.as_mut().now_or_never();
-            if unwritten.is_none() && (!is_stream || !is_for_program || shared.is_named(entry.key)) {
-                unwritten = Some(turn.as_mut().await);
-            }
-            drop(sender.send(Ok(fetched.clone())));
-            // A stream never waits for the disk. Its bursts wait in memory, and what exceeds that is not cached.
-            if unwritten.is_none() {
-                let Some(_memory) = shared.buffers.take_for_backlog(fetched.bytes()) else {
-                    return shared.counters.unkept_bytes.add(fetched.bytes());
-                };
-                unwritten = Some(turn.await);
-            }
+            let Some(unwritten) = shared.send_and_queue(entry.key, &fetched, sender, cancel).await else {
+                shared.counters.unkept_bytes.add(fetched.bytes());
+                // The last hold forgets an entry that has neither content nor fetches.
+                drop(guard);
+                return drop(EntryHold::again(&shared, &entry));
+            };
             let Some(hold) = EntryHold::again(&shared, &entry) else {
                 return shared.counters.unkept_bytes.add(fetched.bytes());
             };
@@ -270,26 +313,26 @@ impl EntryHold {
         fetch
     }
 
-    /// Makes readers wait for whole pages, which have their space, until they are delivered. With `is_written_later`, they
-    /// first stay in memory.
-    pub fn expect(self, range: Range<u64>, delivery: oneshot::Receiver<Result<FetchedPart>>, is_written_later: bool) {
-        let (shared, entry, incoming) = (self.shared.clone(), self.entry.clone(), self.incoming_bytes());
+    /// Makes readers wait for whole pages, which have their space, until they are delivered. They raise `priority`.
+    pub fn expect(self, range: Range<u64>, priority: ReadPriority, delivery: oneshot::Receiver<Result<FetchedPart>>) {
+        let shared = self.shared.clone();
+        let entry = self.entry.clone();
+        let incoming = self.incoming_bytes();
         let mut state = entry.state();
-        state.is_written_later |= is_written_later;
-        let (_, number, sender) = state.fetches.add(range.clone(), ReadPriority::current());
+        let (_, number, sender) = state.fetches.add(range.clone(), priority);
         state.fetches.spawn(async move {
             let guard = FetchGuard { entry: self.entry.clone(), number };
-            let checked = |FetchedPart { data, permit }| Ok((FetchedRange::new(range.clone(), vec![data])?, permit));
-            match part_result(delivery.await).and_then(checked) {
-                Ok((fetched, permit)) => {
+            match part_result(delivery.await) {
+                Ok(FetchedPart { fetched, write: PartWrite::Now(permit) }) => {
                     drop(sender.send(Ok(fetched.clone())));
-                    if is_written_later {
-                        // Not held any more: the entry may be evicted before it is written.
-                        drop((self, incoming));
-                        shared.write_later(PendingWrite { fetched, guard, memory: None }, permit);
-                    } else {
-                        self.store(fetched, RoomFor::Prefetch, false, (incoming, guard, permit));
-                    }
+                    let is_stream = self.entry.len > SMALL_FILE_BYTES_MAX;
+                    self.store(fetched, RoomFor::Prefetch, is_stream, (incoming, guard, permit));
+                }
+                Ok(FetchedPart { fetched, write: PartWrite::Later(expected) }) => {
+                    drop(sender.send(Ok(fetched.clone())));
+                    // Not held any more: the entry may be evicted before it is written.
+                    drop((self, incoming, expected));
+                    shared.write_later(PendingWrite { fetched, guard });
                 }
                 Err(error) => {
                     shared.index().failed(self.entry.key, range.end - range.start, &error);
@@ -386,12 +429,59 @@ async fn fetch_range(
 }
 
 impl Shared {
-    /// Whether an order, a pin or a warming may need the file on the disk.
-    fn is_named(&self, key: FileKey) -> bool {
+    /// Whether a pin or a warming needs the file on the disk.
+    pub(super) fn must_store(&self, key: FileKey) -> bool {
         let index = self.index();
-        index.residency.next_use(key) != NextUse::Unknown
-            || index.residency.is_pinned(key.ino)
-            || index.warmings.has_pending()
+        index.residency.is_pinned(key.ino) || index.warmings.is_selected(key)
+    }
+
+    /// Sends fetched bytes to their readers, and waits until the disk can take them. `None` if they are not cached,
+    /// because the backlog is full or the disk hangs. `buffer` is cancelled when readahead no longer holds the bytes.
+    async fn send_and_queue(
+        self: &Arc<Self>,
+        key: FileKey,
+        fetched: &FetchedRange,
+        sender: FetchSender,
+        buffer: Option<CancellationToken>,
+    ) -> Option<OwnedSemaphorePermit> {
+        let send = || drop(sender.send(Ok(fetched.clone())));
+        if let Some(permit) = self.try_write_permit(fetched.bytes()) {
+            send();
+            return Some(permit);
+        }
+        let mut turn = self.queue_for_disk(fetched.bytes());
+        if self.must_store(key) {
+            let permit = turn.await;
+            send();
+            return permit;
+        }
+
+        send();
+        if let Some(buffer) = buffer
+            && let Some(permit) = buffer.run_until_cancelled(&mut turn).await
+        {
+            return permit;
+        }
+        let Some(_memory) = self.backlog_memory(key, fetched.bytes()) else { return turn.now_or_never()? };
+        turn.await
+    }
+
+    /// Announced bytes go before further prefetches, which may have filled the read buffers.
+    fn backlog_memory(&self, key: FileKey, bytes: u64) -> Option<[MemoryPermit; 2]> {
+        if self.index().residency.next_use(key) == NextUse::Unknown {
+            return self.buffers.take_for_backlog(bytes);
+        }
+        Some([self.buffers.join_backlog(bytes)?, self.delayed_writes.take_memory(bytes)])
+    }
+
+    /// As [`Shared::write_permit`], but enters the queue at once, so that a later `settle` waits for the write.
+    fn queue_for_disk(self: &Arc<Self>, bytes: u64) -> BoxFuture<'static, Option<OwnedSemaphorePermit>> {
+        let shared = self.clone();
+        let mut turn = unconstrained(async move { shared.write_permit(bytes as usize).await }).boxed();
+        match (&mut turn).now_or_never() {
+            Some(permit) => ready(permit).boxed(),
+            None => turn,
+        }
     }
 
     /// Copies bytes from the cache of another process in the same directory.
@@ -400,14 +490,16 @@ impl Shared {
             return None;
         }
         let shared = self.clone();
-        let read = move || {
-            // Only whole chunks have checksums.
-            let chunks = widen(&range, CHUNK_BYTES, len);
-            let data = shared.peers.read(key, len, &chunks)?;
-            let wanted = (range.start - chunks.start) as usize..(range.end - chunks.start) as usize;
-            Some(if chunks == range { data } else { Bytes::copy_from_slice(&data[wanted]) })
-        };
-        let data = self.disk.health.run(move || Ok(read())).await.ok()??;
+        self.disk.health.run(move || Ok(shared.read_from_peer(key, len, range))).await.ok()?
+    }
+
+    /// As [`Shared::copy_from_peer`]. Blocks on the disk.
+    pub(super) fn read_from_peer(&self, key: FileKey, len: u64, range: Range<u64>) -> Option<Bytes> {
+        // Only whole chunks have checksums.
+        let chunks = widen(&range, CHUNK_BYTES, len);
+        let data = self.peers.read(key, len, &chunks)?;
+        let wanted = (range.start - chunks.start) as usize..(range.end - chunks.start) as usize;
+        let data = if chunks == range { data } else { Bytes::copy_from_slice(&data[wanted]) };
         self.counters.sibling_bytes.add(data.len() as u64);
         Some(data)
     }

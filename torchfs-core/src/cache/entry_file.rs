@@ -61,15 +61,6 @@ impl EntryHold {
         read
     }
 
-    /// Reads the file if all of it is stored. Blocks on the disk.
-    pub fn read_whole(&self) -> Option<Bytes> {
-        let len = self.entry.len;
-        self.entry.state().chunks.touch(&(0..len), self.shared.buffers.tick());
-        let DiskRead::Bytes(bytes) = self.read_blocking(0..len) else { return None };
-        self.shared.counters.cache_bytes.add(len);
-        Some(bytes)
-    }
-
     /// Fills `out` with the bytes at `offset`, if they are stored and intact, and the kernel has them in memory.
     pub fn read_nonblocking(&self, out: &mut [u8], offset: u64) -> bool {
         let (EntryHold { shared, entry }, range) = (self, offset..offset + out.len() as u64);
@@ -110,7 +101,7 @@ impl EntryHold {
         &bytes[check.place_of(wanted)]
     }
 
-    fn read_blocking(&self, range: Range<u64>) -> DiskRead {
+    pub fn read_blocking(&self, range: Range<u64>) -> DiskRead {
         let content = self.entry.content.read();
         let Some((check, place)) = self.check(&range) else { return DiskRead::Missing };
         let (file, start) = match place {

@@ -133,7 +133,6 @@ pub(super) struct Epochs {
     announced: u64,
     /// The sequence number of the epoch from which a file was last opened.
     read: u64,
-    pub readers: Readers,
     pub owners: OrderOwners,
     detector: EpochDetector,
     /// How many epochs without an announced order have started.
@@ -198,12 +197,26 @@ impl Cache {
     /// Counts what a client has added to its `total` for the latest epoch. Call it before each open, which may begin
     /// another epoch, and before the statistics are read.
     pub(crate) fn note_traffic(&self, total: TrafficStats) {
-        self.shared.index().epochs.note_traffic(total);
+        self.shared.epochs.lock().note_traffic(total);
+    }
+
+    /// Records a request of a program to the mount, and its answer.
+    pub(crate) fn request_answered(&self, request: &AnsweredRequest) {
+        let readers = &self.shared.readers[request.thread as usize % self.shared.readers.len()];
+        let needs_wait = readers.lock().needs_wait(request);
+        let scheduled = needs_wait.then(|| ScheduledTime::of(request.thread));
+        let mut readers = readers.lock();
+        if request.waits.has_read {
+            self.shared.epochs.lock().read_answered(&mut readers, request, scheduled);
+        } else {
+            // Its time counts for the epoch of the thread's next read.
+            readers.answered(request, scheduled, 0);
+        }
     }
 
     /// Records that so many of the fetched bytes of the latest epoch come from a cache group.
     pub(crate) fn note_group_bytes(&self, bytes: u64) {
-        self.shared.index().epochs.note_group_bytes(bytes);
+        self.shared.epochs.lock().note_group_bytes(bytes);
     }
 }
 
@@ -272,8 +285,10 @@ impl Epochs {
         EpochReads { opens: stats.opens, misses: stats.misses, unnamed: *unnamed, unnamed_examples }
     }
 
-    fn find(&self, epoch: EpochId<'_>) -> Option<usize> {
-        self.all.iter().rposition(|known| (known.name.as_ref(), known.stats.epoch) == epoch && !known.is_forgotten)
+    fn find(&self, (name, number): EpochId<'_>) -> Option<usize> {
+        self.all
+            .iter()
+            .rposition(|known| (known.stats.epoch, known.name.as_ref()) == (number, name) && !known.is_forgotten)
     }
 
     /// Begins an epoch without an announced order when its files are opened again.
@@ -312,12 +327,12 @@ impl Epochs {
         self.all.range(..at).rposition(|known| known.stats.epoch.is_none())
     }
 
-    /// The mount answered a request of a program.
-    pub fn request_answered(&mut self, request: &AnsweredRequest, scheduled: Option<ScheduledTime>) {
+    /// The mount answered a request that has read from a file.
+    fn read_answered(&mut self, readers: &mut Readers, request: &AnsweredRequest, scheduled: Option<ScheduledTime>) {
         let read = self.all.iter_mut().rfind(|epoch| epoch.sequence == self.read);
         // Readers of named orders alternate all the time. They are between two epochs only when one begins.
         let is_named = read.as_ref().is_some_and(|epoch| epoch.name.is_some());
-        let time = self.readers.answered(request, scheduled, if is_named { self.announced } else { self.read });
+        let time = readers.answered(request, scheduled, if is_named { self.announced } else { self.read });
         if let (Some(time), Some(epoch)) = (time, read) {
             epoch.stats.reader_time += time.time;
             epoch.processor_us += time.processor_us;

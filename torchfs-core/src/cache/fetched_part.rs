@@ -1,15 +1,24 @@
 //! [`FetchedPart`]: what a prefetch delivers to the entry of a file.
 
+use super::budget::MemoryPermit;
+use super::inflight::FetchedRange;
 use crate::error::{Error, ErrorKind, Result};
-use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// Bytes on their way to the disk of the cache.
 #[derive(Debug)]
 pub(super) struct FetchedPart {
-    pub data: Bytes,
-    /// Bounds the bytes that are not written yet. `None` while the disk hangs.
-    pub permit: Option<OwnedSemaphorePermit>,
+    pub fetched: FetchedRange,
+    pub write: PartWrite,
+}
+
+/// When a part is written.
+#[derive(Debug)]
+pub(super) enum PartWrite {
+    /// At once. The permit bounds the bytes that are not written yet, and is `None` while the disk hangs.
+    Now(Option<OwnedSemaphorePermit>),
+    /// After its time in [memory](super::delayed_writes). The permit counts it until it is there.
+    Later(MemoryPermit),
 }
 
 /// The result of a part, or `Cancelled` if it was never delivered.

@@ -6,9 +6,11 @@ use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -16,7 +18,13 @@ use tokio::task::JoinSet;
 #[derive(Clone, Debug)]
 pub(super) struct FetchedRange {
     pub range: Range<u64>,
-    pieces: Arc<[Bytes]>,
+    content: Arc<FetchedPieces>,
+}
+
+#[derive(Debug)]
+struct FetchedPieces {
+    pieces: Vec<Bytes>,
+    read_bytes: AtomicU64,
 }
 
 impl FetchedRange {
@@ -27,17 +35,28 @@ impl FetchedRange {
         if bytes != range.end - range.start {
             return Err(Error::new(ErrorKind::Io, format!("received {bytes} bytes for the range {range:?}")));
         }
-        Ok(FetchedRange { range, pieces: pieces.into() })
+        Ok(FetchedRange { range, content: Arc::new(FetchedPieces { pieces, read_bytes: AtomicU64::new(0) }) })
     }
 
     pub fn bytes(&self) -> u64 {
         self.range.end - self.range.start
     }
 
+    /// As [`FetchedRange::slices`], for a reader.
+    pub fn read(&self, range: Range<u64>) -> impl Iterator<Item = Bytes> {
+        self.content.read_bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
+        self.slices(range)
+    }
+
+    /// How many bytes readers have taken.
+    pub fn read_bytes(&self) -> u64 {
+        self.content.read_bytes.load(Ordering::Relaxed)
+    }
+
     /// The bytes of it that are in `range`, in order.
     pub fn slices(&self, range: Range<u64>) -> impl Iterator<Item = Bytes> {
         let mut end = self.range.start;
-        self.pieces.iter().filter_map(move |piece| {
+        self.content.pieces.iter().filter_map(move |piece| {
             let start = end;
             end += piece.len() as u64;
             let (from, to) = (range.start.max(start), range.end.min(end));
@@ -82,11 +101,20 @@ impl SharedFetch {
     }
 }
 
+/// Identifies a fetch of one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FetchNumber {
+    start: u64,
+    sequence: u64,
+}
+
 /// The current fetches of one file.
 #[derive(Debug, Default)]
 pub(super) struct InflightFetches {
-    /// With their numbers, sorted by start. Those of readers and of the prefetcher may overlap.
-    fetches: Vec<(u64, SharedFetch)>,
+    /// An order of ranges has thousands. Those of readers and of the prefetcher may overlap.
+    fetches: BTreeMap<FetchNumber, SharedFetch>,
+    /// None of them is longer.
+    bytes_max: u64,
     last: u64,
     tasks: JoinSet<()>,
 }
@@ -94,11 +122,17 @@ pub(super) struct InflightFetches {
 impl InflightFetches {
     /// The fetch of the byte at `at`.
     pub fn get(&self, at: u64) -> Option<&SharedFetch> {
-        self.all().find(|fetch| fetch.range.contains(&at))
+        self.near(&(at..at + 1)).find(|fetch| fetch.range.contains(&at))
     }
 
     fn all(&self) -> impl Iterator<Item = &SharedFetch> {
-        self.fetches.iter().map(|(_, fetch)| fetch)
+        self.fetches.values()
+    }
+
+    /// The fetches that may have bytes of a range, sorted by start.
+    fn near(&self, range: &Range<u64>) -> impl Iterator<Item = &SharedFetch> + use<'_> {
+        let first_at = |start| FetchNumber { start, sequence: 0 };
+        self.fetches.range(first_at(range.start.saturating_sub(self.bytes_max))..first_at(range.end)).map(|(_, it)| it)
     }
 
     /// Whether all bytes of a range were fetched.
@@ -109,7 +143,7 @@ impl InflightFetches {
 
     /// The parts of a range that are not being fetched.
     pub fn idle(&self, range: Range<u64>) -> Vec<Range<u64>> {
-        uncovered(range, self.all().map(|fetch| fetch.range.clone()))
+        uncovered(range.clone(), self.near(&range).map(|fetch| fetch.range.clone()))
     }
 
     /// The bytes of all fetches.
@@ -122,13 +156,14 @@ impl InflightFetches {
     }
 
     /// Adds a fetch. Returns its number for [`InflightFetches::end`], and the sender for the bytes.
-    pub fn add(&mut self, range: Range<u64>, priority: ReadPriority) -> (SharedFetch, u64, FetchSender) {
+    pub fn add(&mut self, range: Range<u64>, priority: ReadPriority) -> (SharedFetch, FetchNumber, FetchSender) {
         self.last += 1;
         let (sender, receiver) = oneshot::channel();
-        let at = self.fetches.partition_point(|(_, other)| other.range.start <= range.start);
+        let number = FetchNumber { start: range.start, sequence: self.last };
+        self.bytes_max = self.bytes_max.max(range.end - range.start);
         let fetch = SharedFetch::new(range, priority, receiver);
-        self.fetches.insert(at, (self.last, fetch.clone()));
-        (fetch, self.last, sender)
+        self.fetches.insert(number, fetch.clone());
+        (fetch, number, sender)
     }
 
     /// Runs the task of a fetch. Readers have the bytes once they are sent, while the task may go on.
@@ -138,10 +173,11 @@ impl InflightFetches {
     }
 
     /// Removes a fetch.
-    pub fn end(&mut self, number: u64) {
-        self.fetches.retain(|(current, _)| *current != number);
+    pub fn end(&mut self, number: FetchNumber) {
+        self.fetches.remove(&number);
         if self.fetches.is_empty() {
-            self.fetches = Vec::new();
+            self.fetches = BTreeMap::new();
+            self.bytes_max = 0;
         }
     }
 }

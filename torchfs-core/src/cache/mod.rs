@@ -42,6 +42,7 @@
 //! - The cache stores no more than its limit, and leaves 5 % of the disk free (at most 1 GiB).
 //! - A random reader fetches the pages that it reads. A sequential one gets readahead, within one budget for all files.
 //! - Parts of open files are evicted, too. So a file may be larger than the cache.
+//! - No reader waits for a write to the disk, unless its file is pinned or being warmed.
 //! - Bytes that have no space, or cannot be written, are read through.
 //! - Each read from the disk is verified, and damaged bytes are fetched again. A disk that keeps failing gets no new content.
 //! - No reader waits longer than 16 s for a disk that hangs.
@@ -89,6 +90,7 @@ pub(crate) use builder::CACHE_BYTES_DEFAULT;
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
 pub(crate) use checksums::{CheckedSpan, ReadCheck};
+pub(crate) use chunks::PAGE_BYTES;
 pub use disk_health::CacheDiskStats;
 #[doc(hidden)]
 pub use disk_health::is_full_or_failed;
@@ -99,7 +101,7 @@ pub use instance_dir::check_entries;
 #[doc(hidden)]
 pub use instance_dir::{CacheLock, root_of_instance};
 pub(crate) use instance_dir::{GROUP_DIRECTORY, instance_dirs};
-pub(crate) use passing::{FileWorth, PassingSource};
+pub(crate) use passing::{AdmissionPriority, DatasetDemand, PassingSource, WantedRange};
 pub(crate) use pins::PinnedPath;
 pub use prefetcher::{BatchSource, Prefetcher};
 pub(crate) use ranges::{RecordMemory, RecordRead};
@@ -131,6 +133,7 @@ use pace::Pace;
 use parking_lot::Mutex;
 use peer_caches::PeerCaches;
 use pins::PinFile;
+use readers::Readers;
 use rustc_hash::FxHashMap;
 use segments::Segments;
 use serde::{Deserialize, Serialize};
@@ -157,6 +160,8 @@ const READAHEAD_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// Most chunks that readers have received and that are not written to the disk yet.
 pub(crate) const UNWRITTEN_UNITS_MAX: usize = 32;
+
+const READER_SHARDS: usize = 32;
 
 /// At most this part of the limit is on the disk in addition to it: files that left the cache and wait to be reused.
 const SPARE_PART: u64 = 16;
@@ -241,6 +246,10 @@ struct Shared {
     policies: (&'static str, Prefetch),
     has_own_policy: bool,
     index: SerialMutex<Index>,
+    /// It is locked after the index.
+    epochs: Arc<SerialMutex<Epochs>>,
+    /// By the numbers of their threads, so that requests share no lock. Each is locked before the epochs.
+    readers: [Mutex<Readers>; READER_SHARDS],
     counters: Counters,
     /// Bounds the bytes that readers have received and that are not on the disk yet.
     unwritten: Arc<Semaphore>,
@@ -320,7 +329,7 @@ struct Index {
     residency: ResidencyEngine<Arc<CacheEntry>>,
     /// The entries that are held, by name.
     open: FxHashMap<u64, Arc<CacheEntry>>,
-    epochs: Epochs,
+    epochs: Arc<SerialMutex<Epochs>>,
     pace: Pace,
     warmings: Warmings,
     prefetched_files: InstanceCounter,
@@ -344,7 +353,7 @@ impl Cache {
         let mut index = Index {
             residency: ResidencyEngine::new(limit_bytes, eviction, prefetch, pin_set),
             open: FxHashMap::default(),
-            epochs: Epochs::default(),
+            epochs: Arc::default(),
             pace: Pace::default(),
             warmings: Warmings::default(),
             prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),
@@ -364,6 +373,8 @@ impl Cache {
             limit_bytes,
             policies,
             has_own_policy,
+            epochs: index.epochs.clone(),
+            readers: Default::default(),
             index: SerialMutex::new(index),
             counters: Counters::default(),
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
@@ -393,7 +404,7 @@ impl Cache {
         self.shared.policies
     }
 
-    /// Whether it has a policy that [passing files](Cache::pass_files) would overrule.
+    /// Whether it has a policy that [passing files](Cache::read_through) would overrule.
     pub(crate) fn has_own_policy(&self) -> bool {
         self.shared.has_own_policy
     }
@@ -505,6 +516,11 @@ impl Shared {
         self.disk.health.unless_hanging(permit).await.ok()?.ok()
     }
 
+    /// As [`Shared::write_permit`], but `None` instead of a wait.
+    fn try_write_permit(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        self.unwritten.clone().try_acquire_many_owned(unwritten_units(bytes as usize)).ok()
+    }
+
     /// Leaves evicted entries to [`Shared::remove_evicted`].
     fn remove_later(&self, evicted: Vec<Arc<CacheEntry>>) {
         let (stored, unwritten): (Vec<_>, Vec<_>) = evicted.into_iter().partition(|entry| entry.state().has_file);
@@ -554,7 +570,7 @@ impl Shared {
     /// Counts bytes that were fetched from storage for a reader or an order.
     fn count_fetched(&self, bytes: u64) {
         self.counters.storage_bytes.add(bytes);
-        self.index().epochs.fetched(bytes);
+        self.epochs.lock().fetched(bytes);
     }
 
     /// Frees space that [`Shared::reserve`] took.
@@ -615,7 +631,7 @@ impl Index {
         for file in files {
             if file.is_unread() {
                 self.wasted_files.add(1);
-                self.epochs.wasted();
+                self.epochs.lock().wasted();
             }
             entries.push(file.content);
         }
@@ -627,3 +643,5 @@ impl Index {
 mod cache_test;
 #[cfg(test)]
 mod parts_test;
+#[cfg(test)]
+mod slow_disk_test;

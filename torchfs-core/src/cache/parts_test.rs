@@ -18,7 +18,7 @@ const MIB: u64 = 1024 * KIB;
 /// Content repeats after this many bytes, which is no multiple of any unit of the cache.
 const PERIOD: u64 = 65_521;
 
-fn content(ino: u64, range: Range<u64>) -> Bytes {
+pub(super) fn content(ino: u64, range: Range<u64>) -> Bytes {
     static BYTES: LazyLock<Bytes> = LazyLock::new(|| {
         let period: Vec<u8> = StdRng::seed_from_u64(1).random_iter().take(PERIOD as usize).collect();
         period.repeat((17 * MIB / PERIOD) as usize).into()

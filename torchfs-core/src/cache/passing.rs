@@ -1,290 +1,219 @@
-//! Small files that a client holds in memory until their turn. The cache provides those that it has, and keeps others only
-//! if that adds hits.
+//! [`Cache::read_through`]: files and ranges that a client holds in memory until their turn. The cache provides the pages
+//! that it has, and keeps others only if that adds hits. No delivery waits for a write to the disk.
 //!
-//! An epoch reads each file once, so any file that the next epoch needs is worth one hit. A full cache of such files
+//! An epoch reads each byte once, so each cached byte saves one fetch, whichever it is. A full cache of such bytes
 //! therefore stays as it is, and the rest of the epoch passes it without an entry, a task or a write.
 
-use super::entry::{CacheEntry, EntryHold, FetchGuard};
-use super::index_file::MEMBER_BYTES_MAX;
-use super::inflight::{FetchSender, FetchedRange};
-use super::{ByteSource, Cache, CachedFile, Index, RoomFor, Shared};
+mod kept;
+mod plan;
+
+pub(crate) use plan::{AdmissionPriority, DatasetDemand, WantedRange};
+
+use super::entry::EntryHold;
+use super::entry_file::DiskRead;
+use super::inflight::{FetchedRange, SharedFetch};
+use super::{Cache, Shared};
 use crate::blocking::blocking;
 use crate::error::Result;
-use crate::ids::FileKey;
-use crate::policy::eviction::NextUse;
-use crate::policy::{DataFile, InsertCause};
-use crate::waits::ReadPriority;
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::{BoxStream, FuturesUnordered};
+use futures::{FutureExt, StreamExt, stream};
+use kept::KeptRanges;
+use parking_lot::Mutex;
+use plan::{GroupPlan, PlannedFetch, WantedPiece};
+use rustc_hash::FxHashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
-/// The search for a file to evict ends after this many in a row that must stay, and one more for four files of the group.
-const STAYING_FILES_MIN: usize = 16;
+/// A piece keeps the buffer of its pages if they are at most this part longer. Otherwise it is copied.
+const SURPLUS_PART: usize = 8;
 
-/// What a place in the cache is worth to a file. A file replaces only files that are worth less.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FileWorth {
-    /// It is in no dataset that is being read, or in a part of one that the readers leave out.
-    Foreign,
-    /// It is in such a dataset, but no order names it again.
-    Idle,
-    /// An order names it again.
-    Needed,
-}
-
-/// Where the files of [`Cache::pass_files`] come from. They are named by their index there.
-#[async_trait]
+/// The other side of [`Cache::read_through`]. It names the wanted ranges by their indices.
 pub(crate) trait PassingSource: Sync {
-    /// Fetches whole files together.
-    async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>>;
+    /// Fetches bytes of the files of wanted ranges. Returns each when it arrives, with its index in `reads`.
+    fn fetch_each(&self, reads: Vec<(usize, Range<u64>)>) -> BoxStream<'_, (usize, Result<Bytes>)>;
 
-    /// A source for parts of one file.
-    async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>>;
-}
-
-/// The files of a group by their source, each with its index.
-#[derive(Default)]
-struct FileSources {
-    /// The cache has an entry, which is held.
-    cached: Vec<(usize, EntryHold)>,
-    missing: Vec<usize>,
-    /// Those that the cache will keep, of the missing ones.
-    kept: Vec<(usize, KeptFile, FetchSender)>,
-}
-
-/// A file that has its space. Its readers wait for the fetch, and get the bytes from memory until this is dropped.
-struct KeptFile {
-    /// The part of its space that it has not filled.
-    unused_bytes: u64,
-    _fetch: FetchGuard,
-    hold: EntryHold,
-}
-
-impl Drop for KeptFile {
-    fn drop(&mut self) {
-        if self.unused_bytes > 0 {
-            self.hold.shared.release(self.hold.entry.key, self.unused_bytes);
-        }
-    }
+    /// Takes the content of a wanted range, or `None` if it could not be fetched. The first call for a range counts.
+    fn deliver(&self, number: usize, content: Option<Bytes>);
 }
 
 impl Cache {
-    /// Returns the content of files, or `None` for those that could not be read. `worth` judges the files in the cache,
-    /// each with the tick of its last use.
-    pub(crate) async fn pass_files(
+    /// Delivers the content of each range as soon as it is complete. Returns the writes that a slow disk has not accepted
+    /// yet. Dropping these only leaves their bytes uncached.
+    pub(crate) async fn read_through(
         &self,
-        files: Vec<(DataFile, FileWorth)>,
-        worth: impl Fn(FileKey, u64) -> FileWorth + Send + 'static,
+        wanted: Arc<[WantedRange]>,
+        demand: Arc<dyn DatasetDemand>,
         source: &dyn PassingSource,
-    ) -> Vec<Option<Bytes>> {
-        let (shared, mut contents) = (self.shared.clone(), vec![None; files.len()]);
-        let Ok((FileSources { cached, mut missing, kept }, files)) =
-            blocking(move || Ok((shared.choose_sources(&files, &worth), files))).await
-        else {
-            return contents;
+    ) -> BoxFuture<'static, ()> {
+        let group = PassingGroup {
+            shared: &self.shared,
+            wanted: &wanted,
+            source,
+            partial: Mutex::default(),
+            lost: Mutex::default(),
         };
-        self.shared.remove_evicted().await;
-        let wanted = missing.iter().map(|&number| (number, files[number].0)).collect();
-        for (number, bytes) in self.shared.copy_files_from_peers(wanted).await {
-            contents[number] = Some(bytes);
+        let whole = |(number, wanted): (usize, &WantedRange)| WantedPiece { number, range: wanted.range.clone() };
+        let all = wanted.iter().enumerate().map(whole).collect();
+        let mut writes = Vec::from_iter(group.read(all, demand.clone()).await);
+
+        let lost = std::mem::take(&mut *group.lost.lock());
+        if !lost.is_empty() {
+            writes.extend(group.read(lost, demand).await);
         }
-        missing.retain(|&number| contents[number].is_none());
-        // Neither waits for the other: another group may be waiting for the kept files, and this one for its files.
-        let fetch = async {
-            let mut fetched_bytes = 0;
-            for (&number, bytes) in missing.iter().zip(source.fetch_files(&missing).await) {
-                fetched_bytes += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
-                contents[number] = bytes.ok();
-            }
-            self.shared.count_fetched(fetched_bytes);
-            let mut written = Vec::with_capacity(kept.len());
-            for (number, file, sender) in kept {
-                let Some(content) = contents[number].clone() else { continue };
-                let Ok(fetched) = FetchedRange::new(0..file.hold.entry.len, vec![content.clone()]) else { continue };
-                fetched_bytes -= if missing.binary_search(&number).is_ok() { content.len() as u64 } else { 0 };
-                drop(sender.send(Ok(fetched)));
-                written.push((file, content));
-            }
-            self.shared.counters.unkept_bytes.add(fetched_bytes);
-            self.shared.keep(written).await;
-        };
-        let ((), read) = tokio::join!(fetch, read_cached(self.shared.clone(), cached, source));
-        read.into_iter().for_each(|(number, bytes)| contents[number] = bytes);
-        contents
+        join_all(writes).map(drop).boxed()
     }
 }
 
-/// Reads all complete files on one thread, and then waits for the others.
-async fn read_cached(
-    shared: Arc<Shared>,
-    cached: Vec<(usize, EntryHold)>,
-    source: &dyn PassingSource,
-) -> Vec<(usize, Option<Bytes>)> {
-    if cached.is_empty() {
-        return Vec::new();
+/// One call of [`Cache::read_through`].
+struct PassingGroup<'a> {
+    shared: &'a Arc<Shared>,
+    wanted: &'a Arc<[WantedRange]>,
+    source: &'a dyn PassingSource,
+    /// The pieces of incomplete ranges, each with its offset.
+    partial: Mutex<FxHashMap<usize, Vec<(u64, Bytes)>>>,
+    /// Pieces that were damaged or evicted, or whose fetch for another reader has failed.
+    lost: Mutex<Vec<WantedPiece>>,
+}
+
+impl PassingGroup<'_> {
+    async fn read(&self, pieces: Vec<WantedPiece>, demand: Arc<dyn DatasetDemand>) -> Option<BoxFuture<'static, ()>> {
+        let shared = self.shared.clone();
+        let wanted = self.wanted.clone();
+        let plan = blocking(move || Ok(GroupPlan::new(&shared, &wanted, pieces, &*demand))).await.ok()?;
+
+        // None waits for another: a second group may be waiting for the fetches of this one, and this one for its fetches.
+        let GroupPlan { stored, awaited, fetches, kept } = plan;
+        let (write, (), ()) = tokio::join!(self.fetch(fetches, kept), self.read_stored(stored), self.wait_for(awaited));
+        write
     }
-    let health = shared.disk.health.clone();
-    let read_complete = move || {
-        let (mut read, mut others) = (Vec::with_capacity(cached.len()), Vec::new());
-        let members = shared.read_members(&cached.iter().map(|(_, hold)| hold).collect::<Vec<_>>());
-        for ((number, hold), member) in cached.into_iter().zip(members) {
-            match member.or_else(|| hold.read_whole()) {
-                Some(bytes) => read.push((number, Some(bytes))),
-                None => others.push((number, hold)),
+
+    async fn fetch(&self, fetches: Vec<PlannedFetch>, mut kept: KeptRanges) -> Option<BoxFuture<'static, ()>> {
+        let copies = self.copy_from_peers(&fetches).await;
+        let missing: Vec<usize> = (0..fetches.len()).filter(|at| !copies.contains_key(at)).collect();
+        let reads = missing.iter().map(|&at| (fetches[at].piece.number, fetches[at].range.clone())).collect();
+        let fetched = self.source.fetch_each(reads).map(|(read, answer)| (missing[read], answer.ok()));
+        let copied = stream::iter(copies).map(|(at, bytes)| (at, Some(bytes)));
+
+        // The task may be aborted after its last delivery, so no wait lies between that and the write.
+        let mut fetches: Vec<Option<PlannedFetch>> = fetches.into_iter().map(Some).collect();
+        let mut arrivals = copied.chain(fetched).take(fetches.len()).ready_chunks(fetches.len().max(1));
+        while let Some(arrived) = arrivals.next().await {
+            let from_storage = arrived.iter().filter(|(at, _)| missing.binary_search(at).is_ok());
+            self.shared.count_fetched(from_storage.flat_map(|(_, bytes)| bytes).map(|it| it.len() as u64).sum());
+            for (at, bytes) in arrived {
+                if let Some(fetch) = fetches[at].take() {
+                    self.accept(fetch, bytes, &mut kept);
+                }
             }
         }
-        Ok((read, others))
-    };
-    let (mut read, others) = health.run(read_complete).await.unwrap_or_default();
-    let wait = async |(number, hold): (usize, EntryHold)| {
-        let whole = 0..hold.entry.len;
-        let Ok(source) = source.source_of(number).await else { return (number, None) };
-        (number, CachedFile::held(hold).read(&source, whole).await.ok())
-    };
-    let mut waiting = Vec::with_capacity(others.len());
-    for other in others {
-        waiting.push(wait(other));
+        kept.write(self.shared)
     }
-    read.extend(join_all(waiting).await);
-    read
+
+    fn accept(&self, fetch: PlannedFetch, bytes: Option<Bytes>, kept: &mut KeptRanges) {
+        let PlannedFetch { piece, range, admission } = fetch;
+        let Some(bytes) = bytes.filter(|bytes| bytes.len() as u64 == range.end - range.start) else {
+            return self.source.deliver(piece.number, None);
+        };
+        let Some(admission) = admission else {
+            self.shared.counters.unkept_bytes.add(bytes.len() as u64);
+            return self.add(piece, Some(bytes));
+        };
+        let Ok(fetched) = FetchedRange::new(range, vec![bytes]) else { return };
+        let content = cut_out(&fetched, &piece.range);
+        kept.add(admission, fetched);
+        self.add(piece, Some(content));
+    }
+
+    /// The bytes that other processes have in their caches, by the indices of their fetches. Only whole chunks have
+    /// checksums there, which is too much for a range that is not kept.
+    async fn copy_from_peers(&self, fetches: &[PlannedFetch]) -> FxHashMap<usize, Bytes> {
+        if fetches.is_empty() || self.shared.peers.are_absent() {
+            return FxHashMap::default();
+        }
+        let mut reads = Vec::new();
+        for (at, fetch) in fetches.iter().enumerate() {
+            let file = self.wanted[fetch.piece.number].file;
+            if fetch.admission.is_some() || fetch.range == (0..file.bytes) {
+                reads.push((at, file, fetch.range.clone()));
+            }
+        }
+        let shared = self.shared.clone();
+        let copies = reads
+            .into_iter()
+            .filter_map(move |(at, file, range)| Some((at, shared.read_from_peer(file.key, file.bytes, range)?)));
+        self.shared.disk.health.run(move || Ok(copies.collect())).await.unwrap_or_default()
+    }
+
+    /// Reads all pieces on one thread.
+    async fn read_stored(&self, stored: Vec<(WantedPiece, Arc<EntryHold>)>) {
+        if stored.is_empty() {
+            return;
+        }
+        let pieces: Vec<WantedPiece> = stored.iter().map(|(piece, _)| piece.clone()).collect();
+        let shared = self.shared.clone();
+        let contents = self.shared.disk.health.run(move || Ok(shared.read_pieces(&stored))).await;
+        let mut contents = contents.unwrap_or_default().into_iter();
+        for piece in pieces {
+            self.add(piece, contents.next().flatten());
+        }
+    }
+
+    async fn wait_for(&self, awaited: Vec<(WantedPiece, SharedFetch)>) {
+        let mut waits = FuturesUnordered::new();
+        for (piece, fetch) in awaited {
+            waits.push(async move { (piece, fetch.wait().await) });
+        }
+        while let Some((piece, fetched)) = waits.next().await {
+            let content = fetched.ok().map(|fetched| cut_out(&fetched, &piece.range));
+            self.add(piece, content);
+        }
+    }
+
+    /// Delivers the range of a piece if that completes it.
+    fn add(&self, piece: WantedPiece, content: Option<Bytes>) {
+        let Some(content) = content else { return self.lost.lock().push(piece) };
+        let wanted = &self.wanted[piece.number].range;
+        if piece.range == *wanted {
+            return self.source.deliver(piece.number, Some(content));
+        }
+        let mut partial = self.partial.lock();
+        let arrived = partial.entry(piece.number).or_default();
+        arrived.push((piece.range.start, content));
+        if arrived.iter().map(|(_, bytes)| bytes.len() as u64).sum::<u64>() == wanted.end - wanted.start {
+            arrived.sort_unstable_by_key(|(offset, _)| *offset);
+            let pieces: Vec<Bytes> = arrived.drain(..).map(|(_, bytes)| bytes).collect();
+            self.source.deliver(piece.number, Some(pieces.concat().into()));
+        }
+    }
+}
+
+fn cut_out(fetched: &FetchedRange, range: &Range<u64>) -> Bytes {
+    let slices: Vec<Bytes> = fetched.slices(range.clone()).collect();
+    match &slices[..] {
+        [only] if fetched.bytes() as usize - only.len() <= only.len() / SURPLUS_PART => only.clone(),
+        _ => slices.concat().into(),
+    }
 }
 
 impl Shared {
-    /// Writes files on another thread. Waits while too much other data is not written yet.
-    async fn keep(self: &Arc<Self>, files: Vec<(KeptFile, Bytes)>) {
-        if files.is_empty() {
-            return;
-        }
-        let (shared, bytes) = (self.clone(), files.iter().map(|(_, content)| content.len()).sum());
-        let Some(unwritten) = self.write_permit(bytes).await else {
-            return self.counters.unkept_bytes.add(bytes as u64);
+    /// `None` for a piece that is damaged or evicted. Blocks on the disk.
+    fn read_pieces(&self, stored: &[(WantedPiece, Arc<EntryHold>)]) -> Vec<Option<Bytes>> {
+        let is_whole = |(piece, hold): &(WantedPiece, Arc<EntryHold>)| piece.range == (0..hold.entry.len);
+        let whole: Vec<&EntryHold> = stored.iter().filter(|it| is_whole(it)).map(|(_, hold)| &**hold).collect();
+        let mut members = self.read_members(&whole).into_iter();
+        let read = |stored: &(WantedPiece, Arc<EntryHold>)| {
+            if is_whole(stored)
+                && let Some(member) = members.next().flatten()
+            {
+                return Some(member);
+            }
+            let (piece, hold) = stored;
+            let DiskRead::Bytes(bytes) = hold.read_blocking(piece.range.clone()) else { return None };
+            self.counters.cache_bytes.add(bytes.len() as u64);
+            Some(bytes)
         };
-        self.writers.run(bytes as u64, move || {
-            let _call = shared.disk.health.begin_call();
-            shared.write_kept(files);
-            drop((shared, unwritten));
-        });
-    }
-
-    /// Writes the small files as one segment, and each other one by itself. So are all if the segment fails: a disk that is
-    /// nearly full may have space for some. Blocks on the disk.
-    fn write_kept(self: &Arc<Self>, files: Vec<(KeptFile, Bytes)>) {
-        let is_small = |(file, _): &(KeptFile, Bytes)| self.disk.has_holes && file.hold.entry.len <= MEMBER_BYTES_MAX;
-        let (mut members, mut others): (Vec<_>, Vec<_>) = files.into_iter().partition(is_small);
-        if !members.is_empty() {
-            let contents: Vec<_> = members.iter().map(|(file, content)| (&*file.hold.entry, content)).collect();
-            match self.write_segment(&contents) {
-                Ok(stored) => {
-                    members.iter_mut().zip(stored).filter(|it| it.1).for_each(|((it, _), _)| it.unused_bytes = 0)
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "small files are cached one by one");
-                    others.append(&mut members);
-                }
-            }
-        }
-        for (mut file, content) in others {
-            let fetched = FetchedRange::new(0..file.hold.entry.len, vec![content]);
-            match fetched.and_then(|fetched| file.hold.write_with_room(&fetched, RoomFor::Prefetch, false)) {
-                Ok(new_bytes) => file.unused_bytes -= new_bytes,
-                Err(error) => {
-                    tracing::debug!(%error, "fetched bytes are not cached");
-                    self.counters.unkept_bytes.add(file.unused_bytes);
-                }
-            }
-        }
-    }
-
-    /// Holds the cached files, and frees space for those to keep, all under one lock.
-    fn choose_sources(
-        self: &Arc<Self>,
-        files: &[(DataFile, FileWorth)],
-        worth: &dyn Fn(FileKey, u64) -> FileWorth,
-    ) -> FileSources {
-        if self.disk.health.hangs() {
-            return FileSources { missing: (0..files.len()).collect(), ..FileSources::default() };
-        }
-        let (mut sources, mut evicted) = (FileSources::default(), Vec::new());
-        let mut index = self.index();
-        for (number, (file, _)) in files.iter().enumerate() {
-            match index.entry(file.key).filter(|entry| entry.len == file.bytes) {
-                Some(entry) => {
-                    index.residency.used(file.key);
-                    index.hold(&entry);
-                    sources.cached.push((number, EntryHold::new(self.clone(), entry)));
-                }
-                None => sources.missing.push(number),
-            }
-        }
-        // No file that is worth this much or less finds space any more.
-        let mut refused = FileWorth::Foreign;
-        for &number in &sources.missing {
-            let (file, own) = files[number];
-            if own <= refused || file.bytes > self.limit_bytes || index.entry(file.key).is_some() {
-                continue;
-            }
-            if !index.evict_lesser(file.bytes, own, worth, STAYING_FILES_MIN + files.len() / 4, &mut evicted) {
-                refused = own;
-                continue;
-            }
-            let entry = Arc::new(CacheEntry::empty(file.key, file.bytes, self.disk.new_name()));
-            index.residency.insert(file, InsertCause::Read, entry.clone());
-            index.hold(&entry);
-            let older = index.residency.reserve(file.key, file.bytes).unwrap_or_default();
-            evicted.extend(index.evicted(older));
-            let (_, fetch, sender) = entry.state().fetches.add(0..file.bytes, ReadPriority::current());
-            let _fetch = FetchGuard { entry: entry.clone(), number: fetch };
-            let hold = EntryHold::new(self.clone(), entry);
-            sources.kept.push((number, KeptFile { unused_bytes: file.bytes, _fetch, hold }, sender));
-        }
-        index.prefetched_files.add(sources.missing.len() as u64);
-        drop(index);
-        self.remove_later(evicted);
-        sources
-    }
-
-    /// Returns those files that another process has in its cache, each with its index.
-    async fn copy_files_from_peers(self: &Arc<Self>, files: Vec<(usize, DataFile)>) -> Vec<(usize, Bytes)> {
-        if files.is_empty() || self.peers.are_absent() {
-            return Vec::new();
-        }
-        let shared = self.clone();
-        let copy = move |(number, DataFile { key, bytes }): (usize, DataFile)| {
-            let content = shared.peers.read(key, bytes, &(0..bytes))?;
-            shared.counters.sibling_bytes.add(bytes);
-            Some((number, content))
-        };
-        self.disk.health.run(move || Ok(files.into_iter().filter_map(copy).collect())).await.unwrap_or_default()
-    }
-}
-
-impl Index {
-    /// Evicts files that are worth less than `own` until `bytes` fit. Returns whether they do. Files that stay move to
-    /// the end of the line.
-    fn evict_lesser(
-        &mut self,
-        bytes: u64,
-        own: FileWorth,
-        worth: &dyn Fn(FileKey, u64) -> FileWorth,
-        staying_max: usize,
-        evicted: &mut Vec<Arc<CacheEntry>>,
-    ) -> bool {
-        let mut staying = 0;
-        while self.residency.usage().bytes + bytes > self.residency.limit_bytes() {
-            let Some(victim) = self.residency.next_victim().filter(|_| staying < staying_max) else {
-                return false;
-            };
-            let used = self.residency.get(victim).map_or(0, |it| it.content.state().chunks.last_use());
-            if self.residency.next_use(victim) == NextUse::Unknown && worth(victim, used) < own {
-                let removed = self.residency.remove(victim);
-                evicted.extend(self.evicted(removed));
-                staying = 0;
-            } else {
-                self.residency.touch(victim);
-                staying += 1;
-            }
-        }
-        true
+        stored.iter().map(read).collect()
     }
 }

@@ -64,11 +64,10 @@ async fn run(cache: Cache, source: Arc<dyn BatchSource>) {
     let mut batches = JoinSet::new();
     let batches_max = || (source.window_bytes() / BATCH_BYTES_MAX).max(BATCHES_MIN) as usize;
     loop {
-        cache.write_due().await;
         while batches.len() >= batches_max() {
             batches.join_next().await;
         }
-        let mut batch = cache.start_prefetches(limits).await;
+        let mut batch = cache.reserve_prefetches(limits).await;
         // Warming leaves one batch to announced orders, so that they do not have to wait for it.
         if batch.is_empty() && batches.len() + 1 < batches_max() {
             batch = cache.start_warm_fetches(limits).await;
@@ -82,6 +81,8 @@ async fn run(cache: Cache, source: Arc<dyn BatchSource>) {
             continue;
         }
         let source = source.clone();
-        batches.spawn(async move { source.fetch_batch(batch).await });
+        let shared = cache.shared.clone();
+        // Readers wait for the batch, so its fetch does not wait until the evicted files are deleted.
+        batches.spawn(async move { tokio::join!(shared.remove_evicted(), source.fetch_batch(batch)) });
     }
 }

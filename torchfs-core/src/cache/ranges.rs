@@ -4,13 +4,12 @@ use super::budget::{BufferUse, MemoryPermit};
 use super::chunks::{PAGE_BYTES, widen};
 use super::epochs::Availability;
 use super::readahead::ReadBuffers;
-use super::{ByteSource, Cache, CachedFile};
-use crate::error::Result;
-use crate::ids::InodeId;
+use super::{Cache, CachedFile};
+use crate::ids::{FileKey, InodeId};
+use crate::policy::eviction::NextUse;
+use crate::policy::prefetch::PREDICTED_EPOCHS;
 use crate::policy::{DataFile, OrderName};
-use bytes::Bytes;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Prefetched records take at most this part of the read buffers.
@@ -22,8 +21,8 @@ pub(crate) struct RecordMemory(#[expect(dead_code, reason = "it is only dropped"
 
 /// A read that an order of records or of listed files has expected.
 #[derive(Debug)]
-pub(crate) struct RecordRead {
-    pub name: OrderName,
+pub(crate) struct RecordRead<'a> {
+    pub name: &'a OrderName,
     /// The number of its epoch, and the entries of that.
     pub epoch: (u64, u64),
     pub file: InodeId,
@@ -62,27 +61,27 @@ impl Cache {
         limit.saturating_sub(self.shared.index().residency.pins_bytes())
     }
 
-    /// Reads a range, and keeps its pages. This does not count as an open.
-    pub(crate) async fn keep_range(
-        &self,
-        file: DataFile,
-        range: Range<u64>,
-        from: Arc<dyn ByteSource>,
-    ) -> Result<Bytes> {
-        match self.open_file(file.key, file.bytes) {
-            Some(cached) => cached.without_readahead().read(&from, range).await,
-            None => from.fetch(range).await,
-        }
+    /// Whether a timeline has the orders of this name.
+    pub(crate) fn has_order(&self, name: &OrderName) -> bool {
+        self.named_progress().iter().any(|(other, _)| other == name)
+    }
+
+    /// Whether an announced order on a timeline will read this file.
+    pub(crate) fn is_announced(&self, key: FileKey) -> bool {
+        self.shared.index().residency.timelines().any(|(_, timeline)| {
+            timeline.epoch().is_some_and(|epoch| epoch < PREDICTED_EPOCHS)
+                && matches!(timeline.next_use(key), NextUse::At(_))
+        })
     }
 
     /// Counts each read like an opened file of its epoch.
-    pub(crate) fn records_read(&self, reads: &[RecordRead]) {
+    pub(crate) fn records_read(&self, reads: &[RecordRead<'_>]) {
         let count = |found| reads.iter().filter(|read| read.is_prefetched && read.found == found).count() as u64;
         self.shared.counters.hits.add(count(Availability::Complete));
         self.shared.counters.misses.add(count(Availability::InFlight));
-        let mut index = self.shared.index();
+        let mut epochs = self.shared.epochs.lock();
         for RecordRead { name, epoch: (epoch, entries), file, found, .. } in reads {
-            index.epochs.opened((Some(name), Some(*epoch)), *file, |_| *entries, *found);
+            epochs.opened((Some(name), Some(*epoch)), *file, |_| *entries, *found);
         }
     }
 
@@ -94,6 +93,6 @@ impl Cache {
 
     /// Counts the time that a reader waited for ranges.
     pub(crate) fn ranges_awaited(&self, time: Duration) {
-        self.shared.index().epochs.stalled(time);
+        self.shared.epochs.lock().stalled(time);
     }
 }

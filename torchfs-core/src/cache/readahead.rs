@@ -23,6 +23,9 @@ pub const READ_BUFFER_BYTES_DEFAULT: u64 = 256 << 20;
 /// At most this part of the read buffers waits for the disk of the cache.
 const BACKLOG_PART: u64 = 3;
 
+/// A write counts as at least this much in that backlog, which bounds their number.
+const BACKLOG_WRITE_BYTES_MIN: u64 = 8 << 10;
+
 /// Most streams of one file. All programs that read a file on a mount share them.
 const STREAMS_MAX: usize = 64;
 
@@ -39,7 +42,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct ReadBuffers {
     pub(super) budget: BufferBudget,
-    /// The part of the budget for bytes that streams have read, and that wait for the disk.
+    /// The part of the budget for fetched bytes that wait for the disk.
     backlog: BufferBudget,
     ticks: AtomicU64,
     /// Whether the last reader that began at the start of a large file went on elsewhere, as for a clip of a recording.
@@ -161,7 +164,12 @@ impl ReadBuffers {
 
     /// `None` if too much waits for the disk.
     pub(super) fn take_for_backlog(&self, bytes: u64) -> Option<[MemoryPermit; 2]> {
-        Some([self.backlog.take(bytes, BufferUse::Prefetch)?, self.budget.take(bytes, BufferUse::Prefetch)?])
+        Some([self.join_backlog(bytes)?, self.budget.take(bytes, BufferUse::Prefetch)?])
+    }
+
+    /// As [`ReadBuffers::take_for_backlog`], for bytes whose memory is counted already.
+    pub(super) fn join_backlog(&self, bytes: u64) -> Option<MemoryPermit> {
+        self.backlog.take(bytes.max(BACKLOG_WRITE_BYTES_MIN), BufferUse::Prefetch)
     }
 
     /// A number that is higher than all earlier ones. It orders reads.

@@ -106,7 +106,7 @@ impl Reading<'_> {
                 let fetched = if let Some(ended) = ended { ended } else { self.wait_for(&fetch, stream).await };
                 match fetched {
                     Ok(fetched) => {
-                        out.extend(fetched.slices(range));
+                        out.extend(fetched.read(range));
                         continue;
                     }
                     // A prefetch was cancelled, or the shards have moved since, or the nodes of another reader failed.
@@ -138,7 +138,7 @@ impl Reading<'_> {
         };
         let fetched = waiting_for(WaitCause::Storage, wait).await;
         if let Some(shared) = self.counting() {
-            shared.index().epochs.stalled(began.elapsed());
+            shared.epochs.lock().stalled(began.elapsed());
         }
         fetched
     }

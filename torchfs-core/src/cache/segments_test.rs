@@ -1,11 +1,12 @@
 //! Small files that pass a cache in groups: what they cost, and what stays of them after evictions, restarts and damage.
 
 use super::super::index_file::MEMBER_BYTES_MAX;
-use super::super::{ByteSource, Cache, FileWorth, PassingSource};
+use super::super::{AdmissionPriority, ByteSource, Cache, DatasetDemand, PassingSource, WantedRange};
 use super::*;
 use crate::ids::FileKey;
 use crate::policy::DataFile;
 use async_trait::async_trait;
+use futures::stream::{self, BoxStream, StreamExt};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -33,23 +34,52 @@ impl ByteSource for CountedFile {
     }
 }
 
-/// The fetches of files with these inodes fail.
-struct CountedGroup<'a>(&'a [DataFile], Arc<AtomicU64>, Range<u64>);
+struct CountedGroup<'a> {
+    files: &'a [DataFile],
+    fetches: AtomicU64,
+    /// The fetches of files with these inodes fail.
+    failing: Range<u64>,
+    delivered: Mutex<Vec<Option<Bytes>>>,
+}
 
-#[async_trait]
 impl PassingSource for CountedGroup<'_> {
-    async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>> {
-        self.1.fetch_add(numbers.len() as u64, Relaxed);
-        let fetch = |file: DataFile| match self.2.contains(&file.key.ino.0) {
+    fn fetch_each(&self, reads: Vec<(usize, Range<u64>)>) -> BoxStream<'_, (usize, Result<Bytes>)> {
+        self.fetches.fetch_add(reads.len() as u64, Relaxed);
+        let fetch = |(number, range): (usize, Range<u64>)| match self.failing.contains(&self.files[number].key.ino.0) {
             true => Err(Error::new(ErrorKind::Unavailable, "no node answers")),
-            false => Ok(content(file)),
+            false => Ok(content(self.files[number]).slice(range.start as usize..range.end as usize)),
         };
-        numbers.iter().map(|&number| fetch(self.0[number])).collect()
+        stream::iter(reads).map(fetch).enumerate().boxed()
     }
 
-    async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>> {
-        Ok(Arc::new(CountedFile(self.0[number], self.1.clone())))
+    fn deliver(&self, number: usize, content: Option<Bytes>) {
+        self.delivered.lock()[number] = content;
     }
+}
+
+struct ReplacedInodes(Range<u64>);
+
+impl DatasetDemand for ReplacedInodes {
+    fn priority(&self, file: FileKey, _: u64) -> AdmissionPriority {
+        if self.0.contains(&file.ino.0) { AdmissionPriority::Foreign } else { AdmissionPriority::Needed }
+    }
+
+    fn used_since(&self) -> u64 {
+        0
+    }
+}
+
+/// Returns the contents, and how many files were fetched.
+async fn read_through(
+    cache: &Cache,
+    files: &[DataFile],
+    replaced: Range<u64>,
+    failing: Range<u64>,
+) -> (Vec<Option<Bytes>>, u64) {
+    let source = CountedGroup { files, fetches: 0.into(), failing, delivered: vec![None; files.len()].into() };
+    let wanted = |&file: &DataFile| WantedRange { file, range: 0..file.bytes, priority: AdmissionPriority::Needed };
+    cache.read_through(files.iter().map(wanted).collect(), Arc::new(ReplacedInodes(replaced)), &source).await.await;
+    (source.delivered.into_inner(), source.fetches.into_inner())
 }
 
 fn open(dir: &Path, files: u64) -> Cache {
@@ -58,13 +88,10 @@ fn open(dir: &Path, files: u64) -> Cache {
 
 /// Reads a group, which replaces the cached files with these inodes. Returns how many files were fetched.
 async fn pass(cache: &Cache, group: &[DataFile], replaced: Range<u64>) -> u64 {
-    let source = CountedGroup(group, Arc::default(), 0..0);
-    let worth =
-        move |key: FileKey, _| if replaced.contains(&key.ino.0) { FileWorth::Foreign } else { FileWorth::Needed };
-    let read = cache.pass_files(group.iter().map(|&file| (file, FileWorth::Needed)).collect(), worth, &source).await;
+    let (read, fetches) = read_through(cache, group, replaced, 0..0).await;
     assert!(read.into_iter().eq(group.iter().map(|&file| Some(content(file)))));
     cache.settle().await;
-    source.1.load(Relaxed)
+    fetches
 }
 
 async fn fetched_alone(cache: &Cache, file: DataFile) -> u64 {
@@ -193,8 +220,7 @@ async fn failed_fetches_return_their_room_and_files_of_any_size_are_kept() {
     let cache = open(dir.path(), 1000);
     let sizes = [1, 500, PAGE_BYTES, MEMBER_BYTES_MAX, MEMBER_BYTES_MAX + 1, 7, 700];
     let group: Vec<_> = (0..).zip(sizes).map(|(ino, bytes)| DataFile { key: FileKey::new(ino, 1), bytes }).collect();
-    let judged = group.iter().map(|&file| (file, FileWorth::Needed)).collect();
-    let read = cache.pass_files(judged, |_, _| FileWorth::Needed, &CountedGroup(&group, Arc::default(), 5..7)).await;
+    let (read, _) = read_through(&cache, &group, 0..0, 5..7).await;
     assert_eq!(read.iter().flatten().count(), 5);
     cache.settle().await;
     assert_eq!((cache.stats().files, cache.stats().used_bytes), (5, sizes[..5].iter().sum()));

@@ -87,7 +87,7 @@ pub(super) struct BegunEpoch {
 impl Cache {
     pub(super) fn note_owner(&self, name: &OrderName, epoch: u64) {
         let (process, _) = process_of(caller());
-        let owners = &mut self.shared.index().epochs.owners;
+        let owners = &mut self.shared.epochs.lock().owners;
         owners.begun.retain(|other| other.name != *name);
         owners.begun.push(BegunEpoch { name: name.clone(), epoch, process });
         // The numbers of threads are used again.
@@ -96,23 +96,24 @@ impl Cache {
 
     /// Counts a read that no order names, if the caller's job is in an epoch.
     pub(crate) fn note_unnamed(&self, file: InodeId, is_range: bool, path: impl FnOnce() -> Option<String>) {
-        let (thread, mut index) = (caller(), self.shared.index());
-        if index.epochs.owners.begun.is_empty() {
+        let thread = caller();
+        let mut epochs = self.shared.epochs.lock();
+        if epochs.owners.begun.is_empty() {
             return;
         }
-        let mut family = index.epochs.owners.families.get(thread).copied().unwrap_or_default();
+        let mut family = epochs.owners.families.get(thread).copied().unwrap_or_default();
         if family[0].is_none() {
-            drop(index);
+            drop(epochs);
             let (process, parent) = process_of(thread);
             family = [Some(process), parent, parent.and_then(|parent| process_of(parent).1)];
-            index = self.shared.index();
-            index.epochs.owners.families.insert(thread, family);
+            epochs = self.shared.epochs.lock();
+            epochs.owners.families.insert(thread, family);
         }
-        let begun = &index.epochs.owners.begun;
+        let begun = &epochs.owners.begun;
         let owner = family.into_iter().flatten().find(|&process| begun.iter().any(|it| it.process == process));
-        let running = begun.iter().rfind(|it| Some(it.process) == owner && !index.epochs.has_ended(it));
+        let running = begun.iter().rfind(|it| Some(it.process) == owner && !epochs.has_ended(it));
         let Some(running) = running.cloned() else { return };
-        let examples = index.epochs.unnamed_read(&running);
+        let examples = epochs.unnamed_read(&running);
         if is_range || !examples.inodes.contains(&file) {
             examples.inodes.truncate(EXAMPLES_MAX - 1);
             examples.inodes.push_front(file);
@@ -121,6 +122,6 @@ impl Cache {
     }
 
     pub(crate) fn epoch_reads(&self, name: Option<&OrderName>, epoch: u64) -> EpochReads {
-        self.shared.index().epochs.reads((name, Some(epoch)))
+        self.shared.epochs.lock().reads((name, Some(epoch)))
     }
 }

@@ -423,7 +423,7 @@ impl Warmings {
     }
 
     /// Whether any request has selected this file. Such a file is not evicted for another one.
-    fn is_selected(&self, key: FileKey) -> bool {
+    pub fn is_selected(&self, key: FileKey) -> bool {
         self.lists.values().any(|list| list.selected_index(key).is_some())
     }
 

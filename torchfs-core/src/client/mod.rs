@@ -52,6 +52,8 @@ pub use files::{File, OpenMode};
 #[doc(hidden)]
 pub use files::{copy::CopyRecord, witness::CommitWitness};
 pub use lazy::FillReport;
+#[doc(hidden)]
+pub use orders::entries::OrderPlace;
 pub use orders::entries::{AnnouncedOrder, PathList};
 pub use orders::epochs::EpochOrder;
 #[doc(hidden)]
@@ -60,6 +62,7 @@ pub use orders::file_listing::DatasetListing;
 pub use orders::frozen::{DatasetView, FrozenDirectory, ViewRow};
 #[doc(hidden)]
 pub use orders::indices::IndexOrder;
+pub(crate) use orders::indices::ListedEntry;
 pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};

@@ -142,12 +142,12 @@ impl Vfs<'_> {
     /// one of an order](File::next_announced). It does not count as an open.
     #[must_use]
     pub fn with_content<T>(self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        self.client
-            .inner
-            .cache
-            .as_ref()?
-            .with_content(file, use_content)
-            .inspect(|_| self.client.stripes().note_used(file.bytes))
+        let inner = &self.client.inner;
+        let used = match inner.orders.records.peek_file(file).filter(|_| file.bytes <= crate::cache::CHUNK_BYTES) {
+            Some(content) => Some(use_content(&content)),
+            None => inner.cache.as_ref()?.with_content(file, use_content),
+        };
+        used.inspect(|_| self.client.stripes().note_used(file.bytes))
     }
 
     /// Records an answered request of this client.

@@ -65,6 +65,10 @@ impl FileRange {
         FileRange { key, range: range.clone(), parts: vec![(range, location)], hash: None }
     }
 
+    pub(crate) fn key(&self) -> FileKey {
+        self.key
+    }
+
     pub(crate) fn with_hash(self, hash: Option<FileHash>) -> Self {
         FileRange { hash, ..self }
     }

@@ -16,15 +16,18 @@
 //! # }
 //! ```
 
+mod coalescing;
 mod file_content;
 mod indexed;
 mod location;
 #[cfg_attr(not(feature = "client"), path = "no_origins.rs")]
 mod origin_objects;
 mod origin_parts;
+mod origin_runs;
 mod reader;
 mod sharing;
 
+pub(crate) use coalescing::{RecordSite, STORED_GAP_BYTES_MAX};
 pub(crate) use file_content::Provenance;
 pub use file_content::{FileContent, ListedStripes};
 pub use location::FileRange;

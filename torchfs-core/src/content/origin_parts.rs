@@ -216,6 +216,12 @@ impl OriginParts {
         (Arc::new(OriginParts { shared, policy, memory, window_bytes, fetches: Mutex::default() }), fetched)
     }
 
+    /// Stores nothing from now on, as after a refusal.
+    #[cfg(test)]
+    pub fn refuse_fills(&self) {
+        self.shared.table.lock().failure = Some((Instant::now(), Error::new(ErrorKind::PermissionDenied, "refused")));
+    }
+
     pub fn stats(&self) -> OriginStats {
         self.shared.table.lock().stats
     }

@@ -2,8 +2,9 @@
 
 use super::file_content::FileContent;
 use super::indexed::{IndexedExtents, is_plausible};
-use super::location::{FileRange, Location, OriginPart, stripe_range};
+use super::location::{FileRange, Location, stripe_range};
 use super::origin_parts::{OriginParts, PartContent};
+use super::origin_runs::OriginRun;
 use crate::cache::ByteSource;
 use crate::cache_group::{GroupReader, ReadIntent};
 use crate::error::{Error, ErrorKind, Result};
@@ -13,15 +14,21 @@ use crate::namespace::Namespace;
 use crate::stripe::{StripeIo, StripeRead};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use futures::future::{BoxFuture, Either, ready};
+use futures::future::{BoxFuture, Either, join_all, ready};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Ranges that are read again at a time after their content has moved.
 const MOVED_RANGES_MAX: usize = 16;
+
+/// The parts of a range are not joined if they have this length on average. Shorter ones are better fetched in one batch.
+const PIECE_BYTES_MIN: u64 = 1 << 20;
+
+/// The index of a range, and an offset in it.
+type RangeTarget = (usize, usize);
 
 /// Reads ranges of committed files, past the cache. A client with a cache group reads through it. Cheap to clone.
 ///
@@ -244,7 +251,7 @@ impl RangeReader {
     }
 
     /// Reads a range again if its stripe was deleted and the file still has its version. Otherwise returns `error`.
-    async fn read_moved(&self, key: FileKey, offsets: Range<u64>, error: Error) -> Result<Bytes> {
+    pub(crate) async fn read_moved(&self, key: FileKey, offsets: Range<u64>, error: Error) -> Result<Bytes> {
         if error.kind() != ErrorKind::Stale {
             return Err(error);
         }
@@ -280,15 +287,25 @@ impl RangeReader {
                     None => self.stripes.read_pieces(stripe, range).await,
                 }
             }
+            parts if parts.len() > 1 && range.bytes() >= parts.len() as u64 * PIECE_BYTES_MIN => {
+                self.fetch_parts(range).await
+            }
             _ => Ok(vec![self.fetch(range).await?]),
         }
+    }
+
+    fn fetch_parts(&self, range: FileRange) -> BoxFuture<'_, Result<Vec<Bytes>>> {
+        let parts = range.parts.into_iter().map(|(part, location)| FileRange::at(range.key, part, location));
+        let fetches = join_all(parts.map(|part| self.fetch_pieces(part)));
+        Box::pin(async move { Ok(fetches.await.into_iter().collect::<Result<Vec<_>>>()?.concat()) })
     }
 
     /// [`RangeReader::read_each`] from the locations that the ranges have. Each kind of location gets its source here.
     pub(crate) fn fetch_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
         // Each read has a target: the index of its range, and its offset in that range.
         let (mut reads, mut targets, mut partial, mut holes) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (at_origins, mut hashes) = (FuturesUnordered::new(), Vec::new());
+        let mut at_origins = Vec::new();
+        let mut hashes = Vec::new();
         for (number, range) in ranges.into_iter().enumerate() {
             let (len, parts_before) = (range.bytes() as usize, reads.len() + at_origins.len());
             for (part, location) in range.parts {
@@ -300,13 +317,16 @@ impl RangeReader {
                         targets.push(target);
                         hashes.push(range.hash);
                     }
-                    Location::Origin(whole) => at_origins.push(self.fetch_lazy(whole, part, target)),
+                    Location::Origin(whole) => at_origins.push(OriginRun::new(whole, part, target)),
                 }
             }
             let parts = reads.len() + at_origins.len() - parts_before;
             partial.push(PartialRange { len, parts, arrived: Vec::new() });
             holes.extend((parts == 0).then_some((number, len)));
         }
+        let runs: FuturesUnordered<_> =
+            OriginRun::coalesce(at_origins).into_iter().map(|run| self.fetch_lazy(run)).collect();
+        let at_origins = runs.flat_map(stream::iter);
         let in_stripes = match self.usable_group() {
             Some(group) => Either::Left(group.read_each(reads, self.intent)),
             None => Either::Right(self.stripes.read_each_hashed(reads, hashes)),
@@ -318,23 +338,32 @@ impl RangeReader {
         stream::iter(holes).map(|(number, len)| (number, Ok(BytesMut::zeroed(len).freeze()))).chain(stored)
     }
 
-    /// Reads bytes of a part that was at its origin, and returns them with `target`. A task does it, because a read
-    /// that is not polled would hold up the queue of the origin.
-    fn fetch_lazy(
-        &self,
-        part: OriginPart,
-        wanted: Range<u64>,
-        target: (usize, usize),
-    ) -> BoxFuture<'static, ((usize, usize), Result<Bytes>)> {
+    /// Reads a run of a part that was at its origin, and returns the bytes for each target. A task does it, because a
+    /// read that is not polled would hold up the queue of the origin.
+    fn fetch_lazy(&self, run: OriginRun<RangeTarget>) -> BoxFuture<'static, Vec<(RangeTarget, Result<Bytes>)>> {
         let reader = self.clone();
-        let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            match reader.origins.read(&part, wanted).await? {
-                PartContent::Fetched(bytes) => Ok(bytes),
-                PartContent::Stored(range) => reader.fetch(range).await,
+        let targets: Vec<RangeTarget> = run.reads.iter().map(|(target, _)| *target).collect();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move { reader.fetch_run(run).await }));
+        Box::pin(async move {
+            let ended = |error| Err(Error::caused(ErrorKind::Cancelled, "read from an origin", error));
+            match task.await.unwrap_or_else(ended) {
+                Ok(answers) => answers.into_iter().map(|(read, answer)| (targets[read], answer)).collect(),
+                Err(error) => targets.into_iter().map(|target| (target, Err(error.clone()))).collect(),
             }
-        }));
-        let ended = |error| Err(Error::caused(ErrorKind::Cancelled, "read from an origin", error));
-        task.map(move |read| (target, read.unwrap_or_else(ended))).boxed()
+        })
+    }
+
+    /// Returns the answers with the indices of their reads.
+    async fn fetch_run(&self, run: OriginRun<RangeTarget>) -> Result<Vec<(usize, Result<Bytes>)>> {
+        Ok(match self.origins.read(&run.part, run.range.clone()).await? {
+            PartContent::Fetched(bytes) => {
+                run.reads.iter().map(|(_, read)| Ok(run.cut(&bytes, read))).enumerate().collect()
+            }
+            PartContent::Stored(stored) => {
+                let ranges = run.reads.into_iter().map(|(_, read)| stored.slice(read)).collect();
+                self.fetch_each(ranges).boxed().collect().await
+            }
+        })
     }
 }
 

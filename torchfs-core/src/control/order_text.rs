@@ -1,12 +1,14 @@
 //! Parses the text of an order, as written to `.torchfs/schedule` or stored in a file. docs/schedule.md defines it.
 
 use super::named_orders::Until;
+use crate::cache::PAGE_BYTES;
 use crate::client::{EpochOrder, PathList};
 use crate::policy::OrderName;
 use crate::remote_path::without_scheme;
 use crate::{Error, ErrorKind, Result};
 use serde::Deserialize;
 use std::borrow::Cow;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -23,6 +25,7 @@ struct OrderHeader {
     name: Option<OrderName>,
     begins: bool,
     continues: bool,
+    ranges: bool,
     until: Option<Until>,
 }
 
@@ -89,6 +92,9 @@ fn parse_header(line: &str, number: usize) -> Result<OrderHeader> {
     if header.continues && (header.name.is_none() || header.epoch.is_none()) {
         return Err(wrong(number, r#"has "continues", which needs a "name" and an "epoch""#));
     }
+    if header.ranges && (header.name.is_none() || header.folder.is_some()) {
+        return Err(wrong(number, r#"has "ranges", which needs a "name" and no "folder""#));
+    }
     Ok(header)
 }
 
@@ -107,10 +113,18 @@ fn parse_entries<'a>(
         }
         None => {
             let mut paths = PathList::default();
-            for line in lines.filter(|(line, _)| !line.trim().is_empty()) {
-                paths.push(within(path(line)?.as_bytes(), mountpoint));
+            let mut ranges = Vec::new();
+            for (line, number) in lines.filter(|(line, _)| !line.trim().is_empty()) {
+                if header.ranges && line.trim_start().starts_with('[') {
+                    let (path, range) = path_with_range(line, number)?;
+                    paths.push(within(path.as_bytes(), mountpoint));
+                    ranges.push(Some(if mountpoint.is_some() { pages_of(range) } else { range }));
+                } else {
+                    paths.push(within(path((line, number))?.as_bytes(), mountpoint));
+                    ranges.extend(header.ranges.then_some(None));
+                }
             }
-            EpochOrder::paths(epoch, paths)
+            EpochOrder::paths(epoch, paths).with_ranges(ranges)
         }
     };
     let order = order.with_rank(header.rank, header.world_size.unwrap_or(1))?;
@@ -148,6 +162,20 @@ fn path((line, number): (&str, usize)) -> Result<Cow<'_, str>> {
         b'{' => Err(wrong(number, "begins with { but is not the first line; write such a path as a JSON string")),
         _ => Ok(Cow::Borrowed(line)),
     }
+}
+
+fn path_with_range(line: &str, number: usize) -> Result<(String, Range<u64>)> {
+    let invalid = |error| wrong(number, &format!(r#"is no range of the form ["path", offset, length]: {error}"#));
+    let (path, offset, len): (String, u64, u64) = serde_json::from_str(line).map_err(invalid)?;
+    Ok((path, offset..offset.saturating_add(len)))
+}
+
+/// The kernel reads whole pages.
+fn pages_of(range: Range<u64>) -> Range<u64> {
+    if range.is_empty() {
+        return range;
+    }
+    range.start / PAGE_BYTES * PAGE_BYTES..range.end.checked_next_multiple_of(PAGE_BYTES).unwrap_or(u64::MAX)
 }
 
 /// Removes the mountpoint from a path below it, or the scheme from a URL.

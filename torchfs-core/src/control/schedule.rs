@@ -85,6 +85,8 @@ pub struct OrderTerms {
 struct ScheduleStatus {
     epochs: Vec<EpochStatus>,
     names: usize,
+    /// Tells programs that texts may have ranges.
+    ranges: bool,
     error: Option<String>,
 }
 
@@ -363,14 +365,24 @@ impl ScheduleFile {
                 reads,
             }
         });
-        json(&ScheduleStatus { epochs: shown.collect(), names: self.named.count(), error: orders.error_for(user) })
+        json(&ScheduleStatus {
+            epochs: shown.collect(),
+            names: self.named.count(),
+            ranges: true,
+            error: orders.error_for(user),
+        })
     }
 }
 
 /// The number after the last announced epoch of a name, or of those without one.
 fn next_epoch(client: &Client, name: Option<&OrderName>) -> u64 {
     let last = match name {
-        Some(name) => client.announced_named().into_iter().rfind(|(other, _)| other == name).map(|(_, last)| last),
+        Some(name) => client
+            .announced_named()
+            .into_iter()
+            .filter(|(other, _)| other == name)
+            .map(|(_, it)| it)
+            .max_by_key(|it| it.epoch),
         None => client.announced().pop(),
     };
     last.map_or(0, |last| last.epoch + 1)

@@ -1,12 +1,12 @@
 //! [`Batches`]: reads an order. A task announces it in parts, two ahead of the reader, and withdraws it when the reader ends.
 
 use super::invalid;
-use super::reader_orders::ReaderOrders;
 use super::rows::SampleRows;
 use super::sample::Sample;
 use super::sample_set::SampleSet;
 use super::sampler::{EpochStart, SampleOrder, SamplerState};
 use crate::blocking::spawn_blocking;
+use crate::client::OrderPlace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
 use futures::future::BoxFuture;
@@ -16,6 +16,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 
@@ -26,6 +27,9 @@ const PART_SAMPLES: usize = 4 * FIRST_PART_SAMPLES;
 
 /// Parts of a listing cost little. With whole epochs, the cache of a rank keeps what that rank reads next.
 const LISTED_PART_SAMPLES: usize = 128 * FIRST_PART_SAMPLES;
+
+/// Makes the names of orders distinct.
+static NAMES: AtomicU64 = AtomicU64::new(0);
 
 /// The batches of an order, from [`SampleSet::batches`]. Dropping it ends the prefetching.
 ///
@@ -44,7 +48,7 @@ pub struct Batch {
 
 /// Whole batches of one epoch.
 struct AnnouncedPart {
-    names: Vec<OrderName>,
+    name: OrderName,
     start: Arc<EpochStart>,
     /// The samples of the epoch's earlier parts.
     earlier: usize,
@@ -99,9 +103,7 @@ async fn read_batch(data: SampleSet, part: Arc<AnnouncedPart>, start: usize, bat
     if part.earlier + start == 0 {
         // Reads of files that have changed do not move the order.
         let (client, part) = (data.client.clone(), part.clone());
-        spawn_blocking(move || part.names.iter().for_each(|name| client.begin_epoch(name, part.start.state.epoch())))
-            .await
-            .ok();
+        spawn_blocking(move || client.begin_epoch(&part.name, part.start.state.epoch())).await.ok();
     }
     // Prefetched batches never wait, and the next fetches may need this thread.
     tokio::task::yield_now().await;
@@ -111,19 +113,22 @@ async fn read_batch(data: SampleSet, part: Arc<AnnouncedPart>, start: usize, bat
 }
 
 async fn announce(data: SampleSet, order: SampleOrder, batch_size: usize, sender: PartSender) {
-    let mut orders = ReaderOrders::default();
-    let outcome = announce_parts(&data, order, &mut orders, batch_size, &sender).await;
+    let name = match OrderName::new(&format!("batches {}", NAMES.fetch_add(1, Relaxed))) {
+        Ok(name) => name,
+        Err(error) => return drop(sender.send(Err(error)).await),
+    };
+    let outcome = announce_parts(&data, order, &name, batch_size, &sender).await;
     if sender.send(outcome.map(|()| None)).await.is_ok() {
         sender.closed().await;
     }
     // All files in the cache are examined. The task fails only when the runtime ends.
-    spawn_blocking(move || orders.names().iter().for_each(|name| data.client.forget_named(name))).await.ok();
+    spawn_blocking(move || data.client.forget_named(&name)).await.ok();
 }
 
 async fn announce_parts(
     data: &SampleSet,
     order: SampleOrder,
-    orders: &mut ReaderOrders,
+    name: &OrderName,
     batch_size: usize,
     sender: &PartSender,
 ) -> Result<()> {
@@ -135,23 +140,30 @@ async fn announce_parts(
         let is_listed = matches!(data.table.rows, SampleRows::Listed(_)) && data.table.ends.is_none();
         let later_samples = if is_listed && start.world_size.is_some() { LISTED_PART_SAMPLES } else { PART_SAMPLES };
         let (start, mut rest, mut earlier) = (Arc::new(start), Some(indices.peekable()), 0);
+        let mut place =
+            OrderPlace { name: name.clone(), epoch: start.state.epoch(), workers: 1, batch_size, continues: false };
         while let Some(mut unread) = rest.take() {
-            let (of_part, count) = (data.clone(), part_samples.next_multiple_of(batch_size));
+            let count = part_samples.next_multiple_of(batch_size);
             let take = move || {
                 let indices: Vec<usize> = unread.by_ref().take(count).collect();
-                // The batch of a wrong index reports it.
-                let rows = of_part.rows_by_table(indices.iter().copied().enumerate().collect());
-                (indices, rows, unread.peek().is_some().then_some(unread))
+                (indices, unread.peek().is_some().then_some(unread))
             };
-            let (indices, rows);
+            let indices;
             let failed = |error| Error::caused(ErrorKind::Cancelled, "take the next indices of the order", error);
-            (indices, rows, rest) = spawn_blocking(take).await.map_err(failed)?;
+            (indices, rest) = spawn_blocking(take).await.map_err(failed)?;
             if !indices.is_empty() {
-                orders.announce(&data.client, start.state.epoch(), indices.len().div_ceil(batch_size), rows).await?;
+                match data.announce_samples(place.clone(), indices.clone()).await {
+                    Ok(_) => place.continues = true,
+                    Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::TooLarge) => {
+                        return Err(error);
+                    }
+                    // Either the cause is over by their turn, or their batches report it.
+                    Err(error) => tracing::warn!("{} samples are not prefetched: {error}", indices.len()),
+                }
                 part_samples = later_samples;
             }
             let part = AnnouncedPart {
-                names: orders.names(),
+                name: name.clone(),
                 start: start.clone(),
                 earlier,
                 indices,

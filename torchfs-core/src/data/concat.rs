@@ -29,8 +29,10 @@ impl SampleSet {
         if u32::try_from(count).is_err() {
             return Err(Error::new(ErrorKind::TooLarge, format!("a dataset has at most {} samples", u32::MAX)));
         }
-        let table =
-            SampleTable { sources, ..SampleTable::new(count, SampleRows::Ranges(RangeFiles(Vec::new()), Vec::new())) };
+        let table = SampleTable {
+            sources,
+            ..SampleTable::new(count, SampleRows::Ranges(RangeFiles::new(Vec::new()), Vec::new()))
+        };
         Ok(SampleSet { fingerprint: hasher.finalize().into(), ..SampleSet::new(&client, table) })
     }
 

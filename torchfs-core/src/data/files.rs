@@ -81,7 +81,7 @@ impl ListedRows {
         Ok(())
     }
 
-    /// The latest listing, and the positions of the rows that it still has.
+    /// The latest listing, and the positions of the rows. That of a deleted file is past its end.
     pub async fn order(&self, mut rows: Vec<u32>) -> Result<(DatasetListing, Vec<u32>)> {
         if let Some(positions) = &self.positions {
             rows.iter_mut().for_each(|row| *row = positions[*row as usize]);
@@ -91,8 +91,10 @@ impl ListedRows {
             return Ok((latest, rows));
         }
         blocking(move || {
-            let moved =
-                rows.into_iter().filter_map(|at| latest.position_of(&first.get(at as usize).1.concat())).collect();
+            let moved = rows
+                .into_iter()
+                .map(|at| latest.position_of(&first.get(at as usize).1.concat()).unwrap_or(u32::MAX))
+                .collect();
             Ok((latest, moved))
         })
         .await

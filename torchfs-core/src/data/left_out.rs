@@ -31,8 +31,8 @@ pub(super) async fn report_left_out(
     chosen: &RangeFiles,
     similar: &str,
 ) -> Result<Option<RemotePath>> {
-    let chosen_bytes: u64 = chosen.0.iter().map(|(_, file)| file.bytes).sum();
-    let chosen: BTreeSet<&[u8]> = chosen.0.iter().map(|(path, _)| path.bytes()).collect();
+    let chosen_bytes: u64 = chosen.versions.iter().map(|(_, file)| file.bytes).sum();
+    let chosen: BTreeSet<&[u8]> = chosen.versions.iter().map(|(path, _)| path.bytes()).collect();
     let mut similar_bytes = 0;
     let mut similar_files = 0;
     let mut other_bytes = 0;
@@ -50,7 +50,7 @@ pub(super) async fn report_left_out(
 
             let path = root.join(&row.name);
             let reason = if is_similar && plain != row.name {
-                "it is compressed, so store it decompressed"
+                "it is compressed, so store it decompressed with `torchfs unpack DIR NEWDIR`"
             } else if is_similar
                 && (similar_bytes >= chosen_bytes.min(SIMILAR_BYTES_MIN)
                     || (similar_files <= LINE_PROBES && has_json_lines(client, &path).await))

@@ -44,9 +44,10 @@ impl LineRows {
                 first += group.rows.unwrap_or(0);
             }
         }
-        let total = files.0.iter().filter(|(_, it)| !indexed.contains_key(&it.key.ino)).map(|(_, it)| it.bytes).sum();
+        let total =
+            files.versions.iter().filter(|(_, it)| !indexed.contains_key(&it.key.ino)).map(|(_, it)| it.bytes).sum();
         let (mut lines, mut ends, mut done) = (Vec::new(), Vec::new(), 0);
-        for (path, file) in &mut files.0 {
+        for (path, file) in &mut files.versions {
             let (count, found) = match indexed.get(&file.key.ino) {
                 Some(&(first, count)) => (count, FileLines::Indexed(first)),
                 None => {
@@ -91,7 +92,7 @@ impl LineRows {
             None => Vec::new().into_iter(),
         };
         let describe = |(file, at): (usize, u32)| {
-            let (path, DataFile { key, .. }) = &self.files.0[file];
+            let (path, DataFile { key, .. }) = &self.files.versions[file];
             let name = |number: &[u8]| [path.bytes(), b":", number].concat();
             match &self.lines[file] {
                 FileLines::Scanned(lines) => {

@@ -39,23 +39,21 @@ mod lines;
 mod links;
 mod mix;
 mod open;
+mod order;
 mod permutation;
 mod ranges;
-mod reader_orders;
 mod rows;
 mod sample;
 mod sample_set;
 mod sampler;
 mod source;
 
+#[doc(hidden)]
+pub use crate::client::OrderPlace;
 #[doc(no_inline)]
 pub use crate::client::RecordRange;
 pub use batches::{Batch, Batches};
-#[doc(hidden)]
-pub use rows::OrderPlace;
 pub use sample::Sample;
-#[doc(hidden)]
-pub use sample::webdataset_field;
 pub use sample_set::SampleSet;
 pub use sampler::{Remainder, SampleOrder, Sampler, SamplerState};
 pub use source::Source;

@@ -273,7 +273,8 @@ async fn matching_files(client: &Client, path: &RemotePath) -> Result<Option<(Re
 fn without_compressed(paths: &[RemotePath]) -> Result<PathList> {
     let all: BTreeSet<&[u8]> = paths.iter().map(RemotePath::bytes).collect();
     if let Some(path) = paths.iter().find(|path| !all.contains(&decompressed_name(path.bytes())[..])) {
-        return Err(invalid("it is compressed, so no line can be read by itself: store it decompressed").context(path));
+        let advice = "it is compressed, so store it decompressed with `torchfs unpack DIR NEWDIR`";
+        return Err(invalid(advice).context(path));
     }
     Ok(paths.iter().filter(|path| decompressed_name(path.bytes()) == path.bytes()).collect())
 }
@@ -353,12 +354,12 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
     let archive = |it: &RowGroup| {
         (root.join(&it.name), DataFile { key: FileKey { ino: it.ino, version: FROZEN_VERSION }, bytes: it.size })
     };
-    let files = RangeFiles(groups.iter().map(archive).collect());
+    let files = RangeFiles::new(groups.iter().map(archive).collect());
     let chosen = archive_numbers(&files, &named).map_err(|error| error.context(&path))?;
     if let Some(&at) = chosen.iter().find(|&&at| groups[at].rows.is_none()) {
         let reason = "which is damaged, is no plain tar file, or has sparse or repeated members; \
                       write it again, or make files of its members with `torchfs unpack`";
-        return unsupported(format!("the index lacks the members of {}, {reason}", files.0[at].0));
+        return unsupported(format!("the index lacks the members of {}, {reason}", files.versions[at].0));
     }
     if root == path
         && let Some(name) = compressed_archive(client, &directory, groups).await?
@@ -388,7 +389,7 @@ async fn open_archives(client: &Client, path: RemotePath, mut selection: Selecti
 }
 
 /// The numbers of the named archives, or of all if none is named. Their rows must be one range of the index.
-fn archive_numbers(RangeFiles(archives): &RangeFiles, named: &[RemotePath]) -> Result<Vec<usize>> {
+fn archive_numbers(RangeFiles { versions: archives, .. }: &RangeFiles, named: &[RemotePath]) -> Result<Vec<usize>> {
     if named.is_empty() {
         return Ok((0..archives.len()).collect());
     }

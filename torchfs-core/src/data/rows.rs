@@ -1,14 +1,10 @@
-//! [`SampleRows`]: the files or ranges of a dataset by their numbers. It reads them, and announces their orders.
+//! [`SampleRows`]: the files or ranges of a dataset by their numbers. It reads them, and locates them for orders.
 
 use super::files::ListedRows;
 use super::lines::LineRows;
 use super::ranges::RangeFiles;
-use crate::client::{
-    AnnouncedOrder, BatchReader, Client, DatasetView, FrozenDirectory, IndexOrder, PathList, RecordOrder, RecordRange,
-    ViewRow,
-};
+use crate::client::{BatchReader, Client, DatasetListing, DatasetView, FrozenDirectory, RecordRange, ViewRow};
 use crate::error::{Error, ErrorKind, Result};
-use crate::policy::OrderName;
 use crate::snapshot_index::Selection;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -28,17 +24,6 @@ pub(super) enum SampleRows {
 pub(super) struct IndexedRows {
     pub directory: Arc<FrozenDirectory>,
     pub selection: Selection,
-}
-
-/// The reader and the epoch that a part of an order belongs to. See [`IndexOrder`].
-#[doc(hidden)]
-#[derive(Clone, Debug)]
-pub struct OrderPlace {
-    pub name: OrderName,
-    pub epoch: u64,
-    pub workers: usize,
-    pub batch_size: usize,
-    pub continues: bool,
 }
 
 impl IndexedRows {
@@ -61,7 +46,7 @@ impl SampleRows {
                 SampleRows::Ranges(files, ranges) => {
                     let describe = |&row: &u32| {
                         let RecordRange { file, offset, len } = ranges[row as usize];
-                        ViewRow { name: files.0[file as usize].0.bytes().to_vec(), offset, size: len.into() }
+                        ViewRow { name: files.versions[file as usize].0.bytes().to_vec(), offset, size: len.into() }
                     };
                     Ok(rows.iter().map(describe).collect())
                 }
@@ -92,54 +77,41 @@ impl SampleRows {
         })
     }
 
-    pub fn are_files(&self) -> bool {
-        matches!(self, SampleRows::Listed(_) | SampleRows::Indexed(_))
-    }
-
-    pub async fn announce(&self, client: &Client, place: OrderPlace, rows: Vec<u32>) -> Result<AnnouncedOrder> {
-        let (listing, indices) = match self {
+    /// The files of rows as an order names them. `begins_epoch` looks for changed files first.
+    pub async fn locate(&self, client: &Client, rows: Vec<u32>, begins_epoch: bool) -> Result<LocatedRows> {
+        let (files, ranges) = match self {
             SampleRows::Listed(listed) => {
-                if !place.continues {
+                if begins_epoch {
                     listed.refresh(client).await?;
                 }
-                listed.order(rows).await?
+                let (listing, positions) = listed.order(rows).await?;
+                return Ok(LocatedRows { listing, positions, ranges: Vec::new() });
             }
-            SampleRows::Indexed(indexed) => indexed.view().await?.part(client, rows).await?,
-            SampleRows::Archived(..) | SampleRows::Ranges(..) | SampleRows::Lines(_) => {
-                return announce_ranges(client, place, vec![(self, rows.into_iter().enumerate().collect())]).await;
+            SampleRows::Indexed(indexed) => {
+                let (listing, positions) = indexed.view().await?.part(client, rows).await?;
+                return Ok(LocatedRows { listing, positions, ranges: Vec::new() });
+            }
+            SampleRows::Ranges(files, ranges) => (files, chosen(ranges, &rows)),
+            SampleRows::Archived(_, files, ends) | SampleRows::Lines(LineRows { files, ends, .. }) => {
+                (files, in_archives(ends, &rows, &self.describe(client, &rows).await?))
             }
         };
-        let OrderPlace { name, epoch, workers, batch_size, continues } = place;
-        client.announce_indices(IndexOrder { name, epoch, listing, indices, workers, batch_size, continues }).await
+        let positions = ranges.iter().map(|range| range.file).collect();
+        Ok(LocatedRows { listing: files.listing(client).await?, positions, ranges })
     }
+}
+
+/// Rows in a listing.
+pub(super) struct LocatedRows {
+    pub listing: DatasetListing,
+    /// The position of the file of each row.
+    pub positions: Vec<u32>,
+    /// Empty for whole files.
+    pub ranges: Vec<RecordRange>,
 }
 
 /// Rows, each with the place of its sample in an order.
 pub(super) type PlacedRows = Vec<(usize, u32)>;
-
-/// Announces the ranges of any number of datasets as one order.
-pub(super) async fn announce_ranges(
-    client: &Client,
-    OrderPlace { name, epoch, workers, batch_size, continues }: OrderPlace,
-    sources: Vec<(&SampleRows, PlacedRows)>,
-) -> Result<AnnouncedOrder> {
-    let (mut paths, mut placed) = (PathList::default(), Vec::new());
-    for (source, rows) in sources {
-        let (places, rows): (Vec<usize>, Vec<u32>) = rows.into_iter().unzip();
-        let (files, mut ranges) = match source {
-            SampleRows::Listed(_) | SampleRows::Indexed(_) => continue,
-            SampleRows::Ranges(files, ranges) => (files, chosen(ranges, &rows)),
-            SampleRows::Archived(_, files, ends) | SampleRows::Lines(LineRows { files, ends, .. }) => {
-                (files, in_archives(ends, &rows, &source.describe(client, &rows).await?))
-            }
-        };
-        files.renumber(&mut ranges, &mut paths);
-        placed.extend(places.into_iter().zip(ranges));
-    }
-    placed.sort_by_key(|(place, _)| *place);
-    let order = RecordOrder::new(name, epoch, paths, placed.into_iter().map(|(_, range)| range).collect());
-    client.announce_records(order.with_workers(workers, batch_size).continuing(continues)).await
-}
 
 fn chosen(ranges: &[RecordRange], rows: &[u32]) -> Vec<RecordRange> {
     rows.iter().map(|&row| ranges[row as usize]).collect()

@@ -1,10 +1,9 @@
 //! [`Sample`]: the bytes of one sample, with its name and class.
 
+use crate::archive::tar_fields::SampleFields;
 use crate::error::{Error, ErrorKind, Result};
-use crate::snapshot_index::is_of_macos;
 use bytes::Bytes;
 use std::ffi::OsStr;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -87,32 +86,13 @@ impl Sample {
     /// Replaces a range of a tar archive by the fields in it.
     pub(super) fn split_fields(&mut self) -> Result<()> {
         let range = self.parts.remove(0);
-        let mut split = || {
-            for member in tar::Archive::new(&range[..]).entries()? {
-                let member = member?;
-                let is_file = !matches!(member.header().entry_type().as_byte(), b'1'..=b'6' | b'D' | b'V' | b'g');
-                if let Some((_, field)) = webdataset_field(&member.path_bytes()).filter(|_| is_file) {
-                    let rest = range.get(member.raw_file_position() as usize..);
-                    let content = rest.and_then(|rest| rest.get(..member.size() as usize));
-                    self.parts.push(range.slice_ref(content.ok_or(io::ErrorKind::UnexpectedEof)?));
-                    self.fields.push(String::from_utf8_lossy(field).to_lowercase());
-                }
-            }
-            if self.parts.is_empty() { Err(io::Error::other("it has none")) } else { Ok(()) }
-        };
-        split().map_err(|error| {
+        let found = SampleFields::of(&range).map_err(|error| {
             Error::caused(ErrorKind::Corrupt, format!("read the fields of {}", self.name().display()), error)
-        })
+        })?;
+        for (field, bounds) in found.fields {
+            self.parts.push(range.slice(bounds));
+            self.fields.push(String::from_utf8_lossy(&field).to_lowercase());
+        }
+        Ok(())
     }
-}
-
-/// The name of a member before and after the first dot of its last part. `None` if webdataset skips the member.
-#[doc(hidden)]
-#[must_use]
-pub fn webdataset_field(name: &[u8]) -> Option<(&[u8], &[u8])> {
-    let start = name.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
-    let dot = start + name[start..].iter().position(|&byte| byte == b'.').filter(|&dot| dot > 0)?;
-    let top = name.split(|&byte| byte == b'/').next()?;
-    let is_metadata = (top.starts_with(b"__") && top.ends_with(b"__")) || is_of_macos(name);
-    (!is_metadata).then(|| (&name[..dot], &name[dot + 1..]))
 }

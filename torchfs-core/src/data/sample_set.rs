@@ -2,9 +2,9 @@
 
 use super::files::{ListedRows, ListedScope};
 use super::invalid;
-use super::rows::{IndexedRows, OrderPlace, SampleRows};
+use super::rows::{IndexedRows, SampleRows};
 use super::sample::Sample;
-use crate::client::{AnnouncedOrder, BatchReader, Client, DatasetListing, FrozenDirectory, ViewRow};
+use crate::client::{BatchReader, Client, DatasetListing, FrozenDirectory, ViewRow};
 use crate::error::Result;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{Selection, SelectionKind};
@@ -187,10 +187,6 @@ impl SampleSet {
 
     pub fn open_rows<'a>(&'a self, rows: &'a [u32]) -> BoxFuture<'a, Result<BatchReader>> {
         self.table.rows.open(&self.client, rows, None)
-    }
-
-    pub fn announce_rows(&self, place: OrderPlace, rows: Vec<u32>) -> BoxFuture<'_, Result<AnnouncedOrder>> {
-        Box::pin(self.table.rows.announce(&self.client, place, rows))
     }
 }
 

@@ -78,6 +78,8 @@ pub struct ResidencyEngine<C> {
     reopened: ReopenedFiles,
     pins: PinSet,
     usage: Usage,
+    /// The length of all files, with the parts that are not stored.
+    file_bytes: u128,
     limit_bytes: u64,
 }
 
@@ -144,6 +146,7 @@ impl<C> ResidencyEngine<C> {
             reopened: ReopenedFiles::default(),
             pins,
             usage,
+            file_bytes: 0,
             limit_bytes,
         }
     }
@@ -198,6 +201,7 @@ impl<C> ResidencyEngine<C> {
         let is_pinned = self.pins.contains(file.key.ino);
         let resident = Resident { content, cause, file_bytes: file.bytes, reserved_bytes: 0, users: 0, is_pinned };
         self.usage = self.usage.combine(resident.usage(), |sum, part| sum + part);
+        self.file_bytes += u128::from(file.bytes);
         self.files.insert(file.key, resident);
         self.eviction.note(CacheEvent::Added(file.key));
         let next_use = self.orders.next_use(file.key);
@@ -211,6 +215,7 @@ impl<C> ResidencyEngine<C> {
         self.eviction.note(CacheEvent::Removed(key));
         self.orders.removed(key);
         let resident = self.files.remove(&key)?;
+        self.file_bytes -= u128::from(resident.file_bytes);
         self.usage = self.usage.combine(resident.usage(), |sum, part| sum - part);
         Some(resident)
     }
@@ -296,6 +301,10 @@ impl<C> ResidencyEngine<C> {
     /// When a file is read next.
     pub(crate) fn next_use(&self, key: FileKey) -> NextUse {
         self.orders.next_use(key)
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file_bytes.try_into().unwrap_or(u64::MAX)
     }
 
     pub(crate) fn limit_bytes(&self) -> u64 {

@@ -24,12 +24,12 @@ pub const LOOKUPS_AT_A_TIME: usize = 32;
 /// A version of a file. Its extents are requested at most once.
 #[derive(Debug)]
 pub struct BatchFile {
-    path: Box<[u8]>,
+    pub path: Box<[u8]>,
     pub file: DataFile,
     content: OnceCell<Arc<FileContent>>,
     /// Its only stripe and its offset there, if a listing has told them. Then no extents are needed.
-    place: Option<(Arc<Stripe>, u32)>,
-    hash: Option<FileHash>,
+    pub place: Option<(Arc<Stripe>, u32)>,
+    pub hash: Option<FileHash>,
 }
 
 /// A listed file as a source for the cache.
@@ -125,8 +125,13 @@ impl BatchFile {
         self.content.get_or_try_init(open).await
     }
 
+    /// Its extents, if they were requested.
+    pub fn known_content(&self) -> Option<&Arc<FileContent>> {
+        self.content.get()
+    }
+
     /// Locates a range that lies within the file.
-    async fn locate(&self, reader: &RangeReader, range: Range<u64>) -> Result<FileRange> {
+    pub async fn locate(&self, reader: &RangeReader, range: Range<u64>) -> Result<FileRange> {
         match self.locate_known(&range) {
             Some(located) => located,
             None => self.content(reader).await?.range(range),
@@ -134,7 +139,7 @@ impl BatchFile {
     }
 
     /// As [`BatchFile::locate`], unless that takes a request.
-    fn locate_known(&self, range: &Range<u64>) -> Option<Result<FileRange>> {
+    pub fn locate_known(&self, range: &Range<u64>) -> Option<Result<FileRange>> {
         let Some((stripe, at)) = self.place.clone() else { return Some(self.content.get()?.range(range.clone())) };
         let at = at.saturating_add(range.start as u32);
         let hash = self.hash.filter(|_| *range == (0..self.file.bytes));

@@ -281,7 +281,9 @@ impl FileSnapshot {
         note_read();
         let size = self.attr().size;
         let cut = |range: &Range<u64>| range.start.min(range.end).min(size)..range.end.min(size);
-        self.open.client.open_ranges(&self.file, ranges.iter().map(cut))
+        let source = self.open.prefetched(&self.content).map_or(EntrySource::Range, EntrySource::Record);
+        let locate = |range| Ok(LocatedEntry { file: self.file.clone(), range: cut(range), source: source.clone() });
+        BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect())
     }
 
     /// [`File::check_access`]. A caller that outlasts a token calls it before each batch.
@@ -299,8 +301,12 @@ impl FileSnapshot {
     pub fn open_batch(&self, ranges: &[(i64, u64)]) -> BatchReader {
         note_read();
         let cached = self.cached.clone().filter(|_| ranges.len() == 1);
+        let source = match self.open.prefetched(&self.content) {
+            Some(record) => EntrySource::Record(record),
+            None => cached.map_or(EntrySource::Range, EntrySource::Cache),
+        };
         let locate = |&(offset, len): &(i64, u64)| {
-            let source = cached.clone().map_or(EntrySource::Range, EntrySource::Cache);
+            let source = source.clone();
             Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr().size, offset, len), source })
         };
         BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect()).sharing_pieces()

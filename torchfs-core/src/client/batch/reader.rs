@@ -261,7 +261,7 @@ impl LocatedEntry {
         match &self.source {
             _ if self.range.is_empty() => Some(Bytes::new()),
             EntrySource::Cache(cached) if self.len() == self.file.file.bytes => cached.ready_content(),
-            EntrySource::Record(record) => record.ready_bytes(),
+            EntrySource::Record(record) => record.ready_bytes(&self.range),
             _ => None,
         }
     }
@@ -270,7 +270,7 @@ impl LocatedEntry {
     async fn read_prefetched(&self, client: &Client, shared: Option<&Arc<SharedFetches>>) -> Option<Result<Bytes>> {
         match &self.source {
             EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached, shared)).await),
-            EntrySource::Record(record) => record.bytes().await.map(Ok),
+            EntrySource::Record(record) => record.bytes(&self.range).await.map(Ok),
             EntrySource::Piece(claim) => {
                 Some(Box::pin(claim.read(async { fetch_uncached(client, &[self]).await.remove(0) })).await)
             }

@@ -14,6 +14,7 @@ mod holes;
 mod lock;
 pub(super) mod options;
 pub(super) mod periodic;
+mod prefetched;
 mod read;
 pub(super) mod reporter;
 mod room;
@@ -26,7 +27,7 @@ pub(super) mod write;
 
 use super::Client;
 use super::writing::staging::PreferredStorage;
-use crate::cache::{CachedFile, UncachedFile};
+use crate::cache::{CHUNK_BYTES, CachedFile, UncachedFile};
 use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
@@ -39,7 +40,9 @@ use crate::waits::note_read;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use prefetched::OrderedOpen;
 use shared::{OpenLock, OpenWriter, SharedFile};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 /// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
@@ -78,6 +81,9 @@ pub(super) struct ReaderState {
     pub uncached: Mutex<Option<(ContentId, Arc<UncachedFile>)>>,
     /// The cache entry of the version that was read last.
     cache_entry: Mutex<Option<(FileKey, Option<Arc<CachedFile>>)>>,
+    ordered: OnceLock<OrderedOpen>,
+    /// The bytes that were read beside announced ranges, since the last one that was read in its turn.
+    unannounced_bytes: AtomicU64,
     /// It is dropped before the lock, so that the next holder finds no abandoned writes.
     _writer: Option<OpenWriter>,
     pub lock: OnceLock<Arc<OpenLock>>,
@@ -121,13 +127,22 @@ impl File {
     fn begin_reading_at(&self, path: Option<&[u8]>) {
         note_read();
         let base = self.latest();
-        if let Some(cache) = &self.client.inner.cache
-            && base.provenance == Provenance::Cluster
+        if base.provenance != Provenance::Cluster || self.reader.ordered.get().is_some() {
+            return;
+        }
+        let key = base.key();
+        let file = DataFile { key, bytes: base.attr.size };
+        let orders = &self.client.inner.orders;
+        let cache = self.client.inner.cache.as_ref();
+        cache.inspect(|cache| cache.note_traffic(self.client.traffic()));
+        if let Some(expected) = orders.records.take_file(file) {
+            let record = expected.record.map(|record| record.downgrade());
+            self.reader.ordered.get_or_init(|| OrderedOpen { file, record, next: expected.next });
+        } else if let Some(cache) = cache
+            // The ranges of a file count when they are read.
+            && (orders.records.source(file).is_none() || cache.is_announced(key))
         {
-            let key = base.key();
-            self.client.inner.orders.catalogs.note_version(key);
-            let file = DataFile { key, bytes: base.attr.size };
-            cache.note_traffic(self.client.traffic());
+            orders.catalogs.note_version(key);
             let cached = self.reader.cache_entry(key, || cache.opened(file).map(Arc::new));
             if cached.is_some_and(|cached| !cached.is_announced()) {
                 cache.note_unnamed(key.ino, false, || path.map(shown));
@@ -244,13 +259,17 @@ impl File {
     /// Whether an announced order contained the file when [reading began](File::begin_reading).
     #[must_use]
     pub fn is_announced(&self) -> bool {
-        self.cache_entry(&self.latest()).is_some_and(|place| place.is_announced())
+        self.reader.ordered.get().is_some()
+            || self.cache_entry(&self.latest()).is_some_and(|place| place.is_announced())
     }
 
     /// The file that follows this one in an announced order.
     #[must_use]
     pub fn next_announced(&self) -> Option<DataFile> {
-        self.cache_entry(&self.latest())?.next_announced()
+        match self.reader.ordered.get() {
+            Some(open) => open.next,
+            None => self.cache_entry(&self.latest())?.next_announced(),
+        }
     }
 
     /// Calls `use_content` with the whole content of a file of at most 1 MiB. This works only if the cache can return
@@ -264,7 +283,11 @@ impl File {
             }
             state.latest.clone()
         };
-        self.cache_entry(&base)?.with_content(use_content).inspect(|_| self.client.stripes().note_used(base.attr.size))
+        let used = match self.prefetched(&base).filter(|_| base.attr.size <= CHUNK_BYTES) {
+            Some(record) => record.ready_bytes(&(0..base.attr.size)).map(|content| use_content(&content)),
+            None => self.cache_entry(&base)?.with_content(use_content),
+        };
+        used.inspect(|_| self.client.stripes().note_used(base.attr.size))
     }
 
     /// Whether there are uncommitted changes.

@@ -100,6 +100,9 @@ impl File {
             ReadPart::Committed(range) => {
                 let source: Arc<dyn ByteSource> =
                     Arc::new(StoredVersion { file: base.clone(), reader: self.client.content().clone() });
+                if let Some(read) = self.read_prefetched(base, &source, range).await {
+                    return read;
+                }
                 match self.cache_entry(base) {
                     Some(entry) => entry.read(&source, range.clone()).await,
                     None => self.uncached(base).read(&source, range.clone()).await,

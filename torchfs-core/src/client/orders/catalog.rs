@@ -11,7 +11,7 @@ use super::file_table::{FileTable, check_files};
 use super::kept::{TableUse, trim};
 use crate::blocking::blocking;
 use crate::client::Client;
-use crate::content::{FileRange, Location};
+use crate::content::FileRange;
 use crate::credentials::UserCredentials;
 use crate::error::{ErrorKind, Result};
 use crate::ids::FileKey;
@@ -119,16 +119,21 @@ impl Catalog {
         self.index(number).map_or(Named::NotAFile, Named::File)
     }
 
-    fn index(&self, number: u32) -> Option<u32> {
+    /// The number in the table of the file with an index in the dataset.
+    pub fn number(&self, index: u32) -> u32 {
+        let find = |_| self.table.list().index_of(self.dataset.files()[index as usize].key);
+        self.indices.as_ref().and_then(find).unwrap_or(index)
+    }
+
+    /// The reverse of [`Catalog::number`]. `None` for a file that the reader may not read.
+    pub fn index(&self, number: u32) -> Option<u32> {
         Some(self.indices.as_ref().map_or(number, |indices| indices[number as usize])).filter(|&at| at != UNREADABLE)
     }
 
     /// The location of this version of a small file.
     fn read(&self, key: FileKey) -> Option<FileRange> {
         let number = self.table.list().index_of(key)?;
-        let (stripe, at) = self.table.place(number)?;
-        let location = Location::Stripe { stripe: stripe.clone(), at };
-        Some(FileRange::at(key, 0..self.table.file(number).bytes, location).with_hash(self.table.hash(number)))
+        self.table.locate(number, &(0..self.table.file(number).bytes))
     }
 
     /// Whether the directories and a sample of the files are unchanged. Changes of other files are noticed when they

@@ -1,7 +1,7 @@
 //! [`ClusterSource`]: prefetches files from the cluster, a batch with few requests per storage node.
 
 use super::catalog::Catalogs;
-use crate::cache::{BatchSource, ByteSource, PendingFetch};
+use crate::cache::{BatchSource, PendingFetch};
 use crate::cache_group::ReadIntent;
 use crate::content::{FileContent, FileRange, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
@@ -10,7 +10,7 @@ use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{FuturesOrdered, FuturesUnordered};
+use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, stream};
 use std::pin::pin;
 use std::sync::Arc;
@@ -83,9 +83,10 @@ impl ClusterSource {
         })
     }
 
-    /// Locates a file that no cache of this machine has. On failure its readers fetch it themselves.
+    /// Locates a file, unless it is small and in a peer cache. On failure its readers fetch it themselves.
     async fn find(&self, mut coming: PendingFetch) -> Option<(PendingFetch, FileLocation)> {
-        if !coming.copy_from_peers().await {
+        // The copy of a large file may wait for memory, which must not delay the other files of the batch.
+        if coming.size() <= SMALL_BYTES_MAX && !coming.copy_from_peers().await {
             return None;
         }
         let is_small = coming.size() <= SMALL_BYTES_MAX && coming.is_untouched();
@@ -127,6 +128,9 @@ impl ClusterSource {
     }
 
     async fn large(&self, mut coming: PendingFetch, base: FileContent) {
+        if !coming.copy_from_peers().await {
+            return;
+        }
         let delivered = self.deliver_parts(&mut coming, base).await;
         self.finish(coming, delivered).await;
     }
@@ -135,20 +139,8 @@ impl ClusterSource {
     async fn deliver_parts(&self, coming: &mut PendingFetch, base: FileContent) -> Result<()> {
         let _in_flight = self.large_files.clone();
         let version = StoredVersion { file: Arc::new(base), reader: self.reader_for(coming) };
-        let (mut parts, mut requested_end) = (FuturesOrdered::new(), 0);
-        // The parts of a whole file follow each other and have equal lengths, except for the last.
-        let is_whole = coming.is_untouched();
-        while let Some(next) = coming.next_range().filter(|_| is_whole) {
-            let share = self.window_bytes() / (Arc::strong_count(&self.large_files) as u64 - 1);
-            while requested_end < coming.size().min(next.start + share).max(next.end) {
-                let part = requested_end..coming.size().min(requested_end + (next.end - next.start));
-                requested_end = part.end;
-                parts.push_back(version.fetch(part));
-            }
-            let Some(part) = parts.next().await.transpose()? else { break };
-            coming.deliver(part).await?;
-        }
-        coming.deliver_from(&version).await
+        let share_bytes = || self.window_bytes() / (Arc::strong_count(&self.large_files) as u64 - 1);
+        coming.stream_from(&version, &share_bytes).await
     }
 
     /// Ends a prefetch. If its stripe was deleted, tries once more: compaction may have moved the file.

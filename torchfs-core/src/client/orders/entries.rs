@@ -2,6 +2,8 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::plain;
+use crate::policy::OrderName;
+use crate::policy::prefetch::PREDICTED_EPOCHS;
 use rustc_hash::FxHashSet;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -66,6 +68,25 @@ impl From<Vec<String>> for PathList {
     }
 }
 
+/// The reader and the epoch that a part of an order belongs to.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct OrderPlace {
+    pub name: OrderName,
+    pub epoch: u64,
+    pub workers: usize,
+    pub batch_size: usize,
+    /// Whether it is a further part of the name's last epoch.
+    pub continues: bool,
+}
+
+impl OrderPlace {
+    /// Entries that all workers read in one turn.
+    pub(super) fn turn_entries(&self) -> u64 {
+        (self.workers.max(1) as u64).saturating_mul(self.batch_size.max(1) as u64)
+    }
+}
+
 /// The result of announcing an order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncedOrder {
@@ -90,6 +111,11 @@ pub struct AnnouncedOrder {
 }
 
 impl AnnouncedOrder {
+    pub(super) fn add_unknown(&mut self, shown: impl FnOnce() -> String) {
+        self.unknown += 1;
+        self.first_unknown.get_or_insert_with(shown);
+    }
+
     /// Adds the result of a further part of the epoch.
     pub(crate) fn add(&mut self, part: AnnouncedOrder) {
         self.entries += part.entries;
@@ -107,6 +133,12 @@ impl AnnouncedOrder {
     pub fn without_names(self) -> AnnouncedOrder {
         AnnouncedOrder { first_unknown: None, first_not_file: None, first_repeated: None, ..self }
     }
+}
+
+/// Refuses the numbers that are reserved for predicted epochs.
+pub(super) fn check_epoch(epoch: u64) -> Result<()> {
+    let message = || format!("epoch {epoch}: the highest number is {}", PREDICTED_EPOCHS - 1);
+    if epoch < PREDICTED_EPOCHS { Ok(()) } else { Err(Error::new(ErrorKind::InvalidInput, message())) }
 }
 
 pub(super) fn check_rank(rank: u32, world_size: u32) -> Result<()> {

@@ -3,20 +3,21 @@
 //! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
 
 use super::catalog::{Catalog, Named, Scope};
-use super::entries::{AnnouncedOrder, PathList, check_rank, directory_of, rank_share};
+use super::entries::{AnnouncedOrder, OrderPlace, PathList, check_epoch, check_rank, directory_of, rank_share};
 use super::file_listing::DatasetListing;
 use super::file_table::FileTable;
+use super::records::EntryList;
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::Client;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::{plain, shown};
-use crate::policy::prefetch::PREDICTED_EPOCHS;
 use crate::policy::{ENTRIES_MAX, EpochProgress, OrderName, Schedule};
 use crate::waits::note_announced;
 use futures::future::BoxFuture;
 use rustc_hash::FxHashSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The order in which the files of an epoch will be read.
@@ -36,6 +37,8 @@ pub struct EpochOrder {
     name: Option<OrderName>,
     epoch: u64,
     entries: OrderEntries,
+    /// The bytes of each entry, or `None` for its whole file. Empty if all are whole.
+    ranges: Vec<Option<Range<u64>>>,
     rank: u32,
     world_size: u32,
     workers: usize,
@@ -74,6 +77,7 @@ impl EpochOrder {
             name: None,
             epoch,
             entries,
+            ranges: Vec::new(),
             rank: 0,
             world_size: 1,
             workers: 1,
@@ -119,6 +123,11 @@ impl EpochOrder {
         EpochOrder { continues, ..self }
     }
 
+    /// Limits entries to parts of their files. Only an order with a name makes use of that.
+    pub(crate) fn with_ranges(self, ranges: Vec<Option<Range<u64>>>) -> EpochOrder {
+        EpochOrder { ranges, ..self }
+    }
+
     /// Sets the user who announces the order. Entries that this user may not read count as missing.
     #[must_use]
     pub fn readable_by(mut self, reader: UserCredentials) -> EpochOrder {
@@ -142,10 +151,7 @@ impl EpochOrder {
 
     /// Rejects orders with too many entries, and epoch numbers that are reserved for predicted epochs.
     pub(in crate::client) fn check(&self) -> Result<()> {
-        if self.epoch >= PREDICTED_EPOCHS {
-            let message = format!("epoch {}: the highest number is {}", self.epoch, PREDICTED_EPOCHS - 1);
-            return Err(Error::new(ErrorKind::InvalidInput, message));
-        }
+        check_epoch(self.epoch)?;
         let entries = self.share().len();
         if entries <= ENTRIES_MAX {
             return Ok(());
@@ -226,6 +232,24 @@ impl EpochOrder {
         (announced.entries, announced.bytes) = (schedule.order().len() as u64, schedule.bytes());
         Ok((announced, schedule))
     }
+
+    /// As [`EpochOrder::resolve`], with its ranges.
+    fn resolve_entries(&self, catalog: &Catalog) -> Result<EntryList> {
+        let (announced, schedule) = self.resolve(catalog)?;
+        let mut list = EntryList::default();
+        let table = list.add_table(&catalog.table, matches!(self.entries, OrderEntries::Paths(_)));
+        let ranges = self.share().map_while(|at| Some((at, self.ranges.get(at)?)));
+        let mut ranges = ranges.filter(|&(at, _)| matches!(self.named(catalog, at), Named::File(_))).fuse();
+        for &index in schedule.order() {
+            list.push(table, catalog.number(index), ranges.next().and_then(|(_, range)| range.clone()));
+        }
+        if self.ranges.is_empty() {
+            list.announced = announced;
+        } else {
+            list.announced.add(AnnouncedOrder { entries: 0, bytes: 0, repeated: 0, first_repeated: None, ..announced });
+        }
+        Ok(list)
+    }
 }
 
 impl Client {
@@ -247,7 +271,7 @@ impl Client {
     /// - `TooLarge` for more than [`ENTRIES_MAX`] entries or files
     /// - other errors of metadata
     pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
-        self.announce_in(order, None).await
+        self.announce_boxed(order).await
     }
 
     /// The paths that [`EpochOrder::indices`] numbers below a directory. A [dataset](Client::dataset) needs no such list.
@@ -298,12 +322,7 @@ impl Client {
         Ok(())
     }
 
-    /// With a table, the indices of the order are positions in it, and metadata gets no request.
-    pub(super) fn announce_in(
-        &self,
-        order: EpochOrder,
-        table: Option<Arc<FileTable>>,
-    ) -> BoxFuture<'_, Result<AnnouncedOrder>> {
+    fn announce_boxed(&self, order: EpochOrder) -> BoxFuture<'_, Result<AnnouncedOrder>> {
         Box::pin(async move {
             let without =
                 || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
@@ -311,32 +330,27 @@ impl Client {
             self.begin_announcement()?;
             order.check()?;
             let (catalogs, namespace) = (&self.inner.orders.catalogs, self.namespace());
-            if table.is_none() && self.inner.orders.caches_metadata {
+            if self.inner.orders.caches_metadata {
                 namespace.cache_metadata().await;
             }
-            let table = if table.is_some() { table } else { self.table_from_index(&order).await? };
-            let (order, catalog) = if let Some(table) = table {
+            let (order, catalog) = if let Some(table) = self.table_from_index(&order).await? {
                 (order, catalogs.of_table(namespace, table).await?)
             } else {
                 let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
                 let catalog = catalogs.get(self, scope, &order.reader.clone().unwrap_or(UserCredentials::ROOT)).await?;
                 (order, catalog)
             };
-            let client = self.clone();
-            blocking(move || {
-                let (announced, schedule) = order.resolve(&catalog)?;
-                match &order.name {
-                    Some(name) => {
-                        let records = &client.inner.orders.records;
-                        catalog.adopt_dataset_id(records.dataset_id(name, order.epoch, false, catalog.dataset().id()));
-                        cache.announce_named(name, schedule)?;
-                        records.forget_from(name, order.epoch);
-                    }
-                    None => cache.announce(schedule)?,
-                }
-                Ok(announced)
-            })
-            .await
+            let Some(name) = order.name.clone() else {
+                let announce = move || {
+                    let (announced, schedule) = order.resolve(&catalog)?;
+                    cache.announce(schedule).map(|()| announced)
+                };
+                return blocking(announce).await;
+            };
+            let EpochOrder { epoch, workers, batch_size, continues, .. } = order;
+            let place = OrderPlace { name, epoch, workers, batch_size, continues };
+            let (entries, catalog) = blocking(move || Ok((order.resolve_entries(&catalog)?, catalog))).await?;
+            self.announce_entries(place, entries, Some(catalog)).await
         })
     }
 

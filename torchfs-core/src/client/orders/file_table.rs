@@ -7,7 +7,7 @@
 mod indexed;
 
 use crate::client::batch::file::BatchFile;
-use crate::content::{ListedStripes, Location};
+use crate::content::{FileRange, ListedStripes, Location, RecordSite};
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
@@ -229,6 +229,23 @@ impl FileTableBuilder {
 }
 
 impl FileTable {
+    /// A table of files that were found one by one. Their positions are those in `files`, and no path is found.
+    pub fn of_files(files: impl IntoIterator<Item = BatchFile>) -> Result<FileTable> {
+        let mut builder = FileTableBuilder::new(InodeId::ROOT, Vec::new());
+        for file in files {
+            let place = match file.place {
+                Some((stripe, at)) => builder.place_in(stripe, at),
+                None => TablePlace { stripe: NO_STRIPE, at: 0 },
+            };
+            builder.push_hash(builder.count(), file.hash);
+            builder.push(0, &file.path, file.file, place)?;
+        }
+        let sorted = (0..builder.count() as u32).collect();
+        let table = builder.finish_numbers();
+        let bytes = table.list.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
+        Ok(FileTable { sorted, whole: Some((table.list.id()..=table.list.id(), bytes)), ..table })
+    }
+
     /// Each page is sorted. It is cut where a subdirectory belongs between two files, and the pieces are sorted.
     fn sort(&self, pages: Vec<Range<u32>>) -> Vec<u32> {
         let prefixes: BTreeSet<&[u8]> = self.directories.iter().map(|directory| &*directory.prefix).collect();
@@ -314,8 +331,23 @@ impl FileTable {
         self.hashes.get(number as usize)?.if_known()
     }
 
+    /// Locates a range that lies within a file. `None` if metadata must be asked.
+    pub fn locate(&self, number: u32, range: &Range<u64>) -> Option<FileRange> {
+        let (stripe, at) = self.place(number)?;
+        let file = self.file(number);
+        let location = Location::Stripe { stripe: stripe.clone(), at: at.saturating_add(range.start as u32) };
+        let hash = self.hash(number).filter(|_| *range == (0..file.bytes));
+        Some(FileRange::at(file.key, range.clone(), location).with_hash(hash))
+    }
+
+    pub fn site(&self, number: u32, offset: u64) -> RecordSite {
+        RecordSite::new(self.file(number).key.ino, self.place(number).map(|(stripe, at)| (&**stripe, at)), offset)
+    }
+
+    /// In a table without paths, the result has none either.
     pub fn batch_file(&self, number: u32) -> BatchFile {
-        let ([prefix, name], place) = (self.path(number), self.place(number));
+        let [prefix, name] = if self.paths.is_empty() { Default::default() } else { self.path(number) };
+        let place = self.place(number);
         let path = [&self.root, prefix, name].concat().into();
         BatchFile::listed(path, self.file(number), place.map(|(stripe, at)| (stripe.clone(), at)))
             .with_hash(self.hash(number))

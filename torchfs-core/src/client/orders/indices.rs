@@ -1,27 +1,18 @@
 //! Orders of indices into a [`DatasetListing`]: [`Client::list_files`], [`Client::announce_indices`].
-//!
-//! Small files that are read once wait in memory, like records. All other orders go to the timelines of the cache, which
-//! know the next use of each file (docs/decisions/0090-passing-files.md).
 
 use super::catalog::Scope;
-use super::entries::AnnouncedOrder;
-use super::epochs::EpochOrder;
+use super::entries::{AnnouncedOrder, OrderPlace};
 use super::file_listing::DatasetListing;
-use super::records::{ListedOrder, OrderPart, PartEntries};
+use super::records::EntryList;
 use crate::blocking::blocking;
 use crate::client::{BatchReader, Client};
 use crate::credentials::UserCredentials;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::namespace::shown;
 use crate::policy::OrderName;
+use futures::future::BoxFuture;
 use std::collections::BTreeSet;
-use std::sync::Arc;
-
-/// An order waits in memory if at most this part of its entries does not suit that.
-const UNSUITED_PART: u64 = 16;
-
-/// Larger files do not suit it.
-const SMALL_BYTES_MAX: u64 = 1 << 20;
+use std::ops::Range;
 
 /// The order in which one reader will pass the files of a listing to [`Client::read_batch`].
 #[doc(hidden)]
@@ -38,37 +29,30 @@ pub struct IndexOrder {
     pub continues: bool,
 }
 
-impl IndexOrder {
-    /// Resolves the entries. Also returns how many are large, repeated, or not in one stripe.
-    fn resolve(&self) -> Result<(AnnouncedOrder, ListedOrder, u64)> {
-        let table = &self.listing.table;
-        let mut announced = AnnouncedOrder { epoch: self.epoch, ..AnnouncedOrder::default() };
-        let (mut order, mut unsuited) = (ListedOrder::new(table.clone(), self.indices.len()), 0);
-        for &index in &self.indices {
-            let Some(&number) = table.sorted().get(index as usize) else {
-                let entry =
-                    || format!("index {index} of the {} files below {}", table.sorted().len(), shown(table.root()));
-                announced.unknown += 1;
-                announced.first_unknown.get_or_insert_with(entry);
-                continue;
-            };
-            let (bytes, is_repeated) = (table.file(number).bytes, order.push(number));
-            if is_repeated {
-                announced.repeated += 1;
-                let [prefix, name] = table.path(number);
-                announced.first_repeated.get_or_insert_with(|| shown(&[table.root(), prefix, name].concat()));
-            }
-            (announced.entries, announced.bytes) = (announced.entries + 1, announced.bytes.saturating_add(bytes));
-            let is_elsewhere = bytes > 0 && table.place(number).is_none();
-            unsuited += u64::from(is_repeated || bytes > SMALL_BYTES_MAX || is_elsewhere);
+/// An entry of an order over several listings.
+#[derive(Clone, Debug)]
+pub(crate) struct ListedEntry {
+    /// The index of its listing.
+    pub listing: u32,
+    /// The position of its file there.
+    pub position: u32,
+    /// `None` for the whole file.
+    pub range: Option<Range<u64>>,
+}
+
+fn resolve(listings: &[DatasetListing], entries: impl Iterator<Item = ListedEntry>) -> EntryList {
+    let mut list = EntryList::default();
+    let tables: Vec<usize> = listings.iter().map(|listing| list.add_table(&listing.table, false)).collect();
+    for ListedEntry { listing, position, range } in entries {
+        let table = &listings[listing as usize].table;
+        match table.sorted().get(position as usize) {
+            Some(&number) => list.push(tables[listing as usize], number, range),
+            None => list.announced.add_unknown(|| {
+                format!("index {position} of the {} files below {}", table.sorted().len(), shown(table.root()))
+            }),
         }
-        if announced.entries == 0 {
-            let first =
-                announced.first_unknown.map(|first| format!(", the first entry is {first}")).unwrap_or_default();
-            return Err(Error::new(ErrorKind::InvalidInput, format!("epoch {} names no file{first}", self.epoch)));
-        }
-        Ok((announced, order, unsuited))
     }
+    list
 }
 
 #[doc(hidden)]
@@ -102,26 +86,23 @@ impl Client {
 
     /// As [`Client::announce`].
     pub async fn announce_indices(&self, order: IndexOrder) -> Result<AnnouncedOrder> {
-        self.begin_announcement()?;
-        let (order, (announced, listed, unsuited)) = blocking(move || order.resolve().map(|it| (order, it))).await?;
         let IndexOrder { name, epoch, listing, indices, workers, batch_size, continues } = order;
-        // The epochs of a name stay together.
-        let is_in_memory = self.inner.orders.records.has(&name)
-            || self.inner.cache.as_ref().is_none_or(|cache| {
-                let is_planned = cache.named_progress().iter().any(|(other, _)| *other == name);
-                let is_suited = !is_planned && unsuited <= announced.entries / UNSUITED_PART;
-                !cache.has_own_policy() && (is_suited || listing.table.is_part())
-            });
-        if !is_in_memory {
-            let order = EpochOrder::indices(epoch, listing.table.root(), indices).with_name(name);
-            let order = order.with_workers(workers, batch_size).continuing(continues);
-            return self.announce_in(order, Some(listing.table)).await;
-        }
-        let turn_records = (workers.max(1) as u64).saturating_mul(batch_size.max(1) as u64);
-        let part = OrderPart { epoch, continues, turn_records, entries: PartEntries::Files(Arc::new(listed)) };
-        let client = self.clone();
-        blocking(move || client.inner.orders.records.announce(name, part, Vec::new())).await?;
-        self.inner.orders.records.prefetch();
-        Ok(announced)
+        let place = OrderPlace { name, epoch, workers, batch_size, continues };
+        let entries = indices.into_iter().map(|position| ListedEntry { listing: 0, position, range: None });
+        self.announce_listed(place, vec![listing], Box::new(entries)).await
+    }
+
+    /// Announces files and ranges of any number of listings as one order.
+    pub(crate) fn announce_listed(
+        &self,
+        place: OrderPlace,
+        listings: Vec<DatasetListing>,
+        entries: Box<dyn Iterator<Item = ListedEntry> + Send>,
+    ) -> BoxFuture<'_, Result<AnnouncedOrder>> {
+        Box::pin(async move {
+            self.begin_announcement()?;
+            let entries = blocking(move || Ok(resolve(&listings, entries))).await?;
+            self.announce_entries(place, entries, None).await
+        })
     }
 }

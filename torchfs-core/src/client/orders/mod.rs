@@ -1,9 +1,9 @@
-//! What a client fetches before it is read: announced `epochs` of files and of `records`, `warm`ed files, and `pins`.
+//! What a client fetches before it is read: announced `epochs`, `warm`ed files, and `pins`.
 //!
-//! Each lists its files into a `file_table`. A `catalog` makes that the dataset of the cache: the policies in
-//! [`crate::policy`] decide what to fetch and evict, and the cache's prefetcher gets the bytes from `cluster_source`. Readers
-//! of batches take a shorter way: a `file_listing` resolves their paths, and their orders of `indices` wait in memory, like
-//! records.
+//! Each lists its files into a `file_table`. An order names them by paths, by `indices` into a `file_listing`, or with
+//! `ranges`, and `routing` chooses where they wait. Most wait in memory, as `records`. For the others, a `catalog` makes the
+//! table the dataset of the cache: the policies in [`crate::policy`] decide what to fetch and evict, and the cache's
+//! prefetcher gets the bytes from `cluster_source`.
 //! A dataset in a snapshot is `frozen`, and may have an index in place of a listing.
 
 pub(super) mod catalog;
@@ -16,7 +16,9 @@ pub(super) mod frozen;
 pub(super) mod indices;
 mod kept;
 pub(super) mod pins;
+mod ranges;
 pub(super) mod records;
+mod routing;
 pub(super) mod warm;
 
 use crate::cache::{Cache, Prefetcher, ReadBuffers};
@@ -57,10 +59,10 @@ impl Orders {
         let source = Arc::new(ClusterSource::new(content.clone(), catalogs.clone()));
         let further_bytes = memory.sample_bytes();
         Orders {
-            catalogs,
+            catalogs: catalogs.clone(),
             listings: DatasetListings::default(),
             frozen: FrozenDirectories::default(),
-            records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
+            records: RecordOrders::new(content.clone(), catalogs, cache.cloned(), read_buffers, further_bytes),
             _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
             pin_manager,
             caches_metadata,

@@ -1,5 +1,8 @@
 //! Lazily imported files, with a web server on loopback as their origin.
 
+mod coalescing;
+mod datasets;
+
 use super::{ClientRig, open_or_create, pattern};
 use crate::cache::Cache;
 use crate::client::{BatchEntry, Client, ClientBuilder, EpochOrder, PathList};

@@ -1,39 +1,51 @@
-//! [`RecordFetcher`]: fetches groups of records or small files into memory, with one task for each group.
+//! [`RecordFetcher`]: fetches groups of entries into memory, with one task for each group. Each entry is ready when its own
+//! bytes have arrived.
 
-use super::part::ListedOrder;
-use super::planner::{GAP_BYTES_MAX, PREFETCH_DEPTH_RECORDS};
-use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
+use super::demand::{OrderDemand, OrderTable};
+use super::planner::PREFETCH_DEPTH_RECORDS;
+use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, RecordMemory, WantedRange};
 use crate::cache_group::ReadIntent;
-use crate::client::batch::file::{BatchFile, SharingFile, fetch_ranges, shared_fetches};
-use crate::content::RangeReader;
+use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME};
+use crate::client::orders::catalog::Catalogs;
+use crate::client::orders::file_table::FileTable;
+use crate::content::{FileRange, RangeReader};
 use crate::error::{ErrorKind, Result};
-use crate::ids::FileKey;
-use crate::stripe::StripeRead;
 use crate::waits::ReadPriority;
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::future::join_all;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
 use std::ops::Range;
-use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use std::sync::{Arc, Weak};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Most memory beside the read buffers.
 const FURTHER_BYTES_MAX: u64 = 64 << 30;
 
-/// A record that is in memory, or on its way there.
+/// `None` for an entry that could not be fetched.
+type GroupContents = Arc<[SetOnce<Option<Bytes>>]>;
+
+/// An entry that is in memory, or on its way there.
 #[derive(Clone, Debug)]
 pub(in crate::client) struct PrefetchedRecord {
     fetch: Arc<RecordFetch>,
     index: usize,
+    /// Its offset in its file.
+    offset: u64,
 }
 
-/// Records that are fetched together. Their memory is free when all are read.
+/// A [`PrefetchedRecord`] that keeps no memory. A file may stay open for long.
+#[derive(Clone, Debug)]
+pub(in crate::client) struct WeakRecord {
+    fetch: Weak<RecordFetch>,
+    index: usize,
+    offset: u64,
+}
+
+/// Entries that are fetched together. Their memory is free when all are read.
 #[derive(Debug)]
 struct RecordFetch {
-    /// `None` for a record that could not be fetched.
-    records: watch::Receiver<Option<Vec<Option<Bytes>>>>,
+    contents: GroupContents,
     priority: ReadPriority,
     _memory: FetchMemory,
     _task: AbortOnDropHandle<()>,
@@ -49,89 +61,70 @@ pub(super) enum FetchMemory {
 
 impl PrefetchedRecord {
     pub fn has_arrived(&self) -> bool {
-        self.fetch.records.borrow().is_some()
+        self.fetch.contents[self.index].initialized()
     }
 
-    pub fn ready_bytes(&self) -> Option<Bytes> {
-        self.fetch.records.borrow().as_ref()?[self.index].clone()
+    /// A range of the file that lies within the entry, if that has arrived.
+    pub fn ready_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
+        let content = self.fetch.contents[self.index].get()?.as_ref()?;
+        Some(content.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
     }
 
-    /// Waits for the record. `None` if its fetch has failed.
-    pub async fn bytes(&self) -> Option<Bytes> {
+    /// Waits for such a range. `None` if the fetch has failed.
+    pub async fn bytes(&self, range: &Range<u64>) -> Option<Bytes> {
         self.fetch.priority.raise();
-        self.fetch.records.clone().wait_for(Option::is_some).await.ok()?;
-        self.ready_bytes()
+        self.fetch.contents[self.index].wait().await;
+        self.ready_bytes(range)
     }
+
+    pub fn downgrade(&self) -> WeakRecord {
+        WeakRecord { fetch: Arc::downgrade(&self.fetch), index: self.index, offset: self.offset }
+    }
+}
+
+impl WeakRecord {
+    pub fn upgrade(&self) -> Option<PrefetchedRecord> {
+        Some(PrefetchedRecord { fetch: self.fetch.upgrade()?, index: self.index, offset: self.offset })
+    }
+}
+
+/// An entry to fetch.
+pub(super) struct GroupEntry {
+    pub table: Arc<FileTable>,
+    pub number: u32,
+    pub range: Range<u64>,
+    /// Its file, if the order has parts of that.
+    pub ranged_file: Option<Arc<BatchFile>>,
 }
 
 /// The sources and the memory of all groups of a client.
 #[derive(Debug)]
 pub(super) struct RecordFetcher {
     reader: RangeReader,
+    catalogs: Arc<Catalogs>,
     pub cache: Option<Cache>,
     pub buffers: Arc<ReadBuffers>,
     further: Arc<Semaphore>,
-    /// Bounds the files that are being read. The runs of tiny files would otherwise delay the first group for seconds.
-    files_in_progress: Arc<Semaphore>,
+    /// Bounds the entries that are being read. The runs of tiny ones would otherwise delay the first group for seconds.
+    in_progress: Arc<Semaphore>,
     /// The memory of all groups together.
     pub bytes_max: u64,
 }
 
-/// Whole files as the source of a cache.
-struct WholeFiles<'a> {
-    reader: RangeReader,
-    files: &'a [(Arc<ListedOrder>, u32)],
-}
-
-impl WholeFiles<'_> {
-    fn open(&self, number: usize) -> Arc<BatchFile> {
-        let (order, file) = &self.files[number];
-        Arc::new(order.table.batch_file(*file))
-    }
-
-    /// Reads from the places in the tables. `None` for a file that has none, or has moved, and in a cache group.
-    async fn fetch_placed(&self, numbers: &[usize]) -> Vec<Option<Result<Bytes>>> {
-        let mut fetched = vec![None; numbers.len()];
-        let Some(stripes) = self.reader.direct_stripes() else { return fetched };
-        let placed = |(target, &number): (usize, &usize)| {
-            let (table, file) = (&self.files[number].0.table, self.files[number].1);
-            let (stripe, at) = table.place(file)?;
-            let range = at..at.saturating_add(table.file(file).bytes as u32);
-            Some((target, StripeRead { stripe: stripe.clone(), range }, table.hash(file)))
-        };
-        let (targets, reads, hashes): (Vec<_>, _, _) = numbers.iter().enumerate().filter_map(placed).collect();
-        let mut answers = stripes.read_each_hashed(reads, hashes).boxed();
-        while let Some((read, answer)) = answers.next().await {
-            fetched[targets[read]] =
-                Some(answer).filter(|it| !matches!(it, Err(error) if error.kind() == ErrorKind::Stale));
-        }
-        fetched
-    }
-}
-
-#[async_trait]
-impl PassingSource for WholeFiles<'_> {
-    async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>> {
-        let placed = self.fetch_placed(numbers).await;
-        let others = numbers.iter().zip(&placed).filter(|(_, it)| it.is_none()).map(|(&number, _)| self.open(number));
-        let ranges: Vec<_> = others.map(|file| (file.clone(), 0..file.file.bytes)).collect();
-        let mut others = fetch_ranges(&self.reader, &ranges).await.into_iter();
-        placed.into_iter().filter_map(|placed| placed.or_else(|| others.next())).collect()
-    }
-
-    async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>> {
-        self.open(number).source(&self.reader).await
-    }
-}
-
 impl RecordFetcher {
     /// Groups take `further_bytes` of their own, and then a part of the read buffers.
-    pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
+    pub fn new(
+        reader: RangeReader,
+        catalogs: Arc<Catalogs>,
+        cache: Option<Cache>,
+        buffers: Arc<ReadBuffers>,
+        further_bytes: u64,
+    ) -> Self {
         let further_bytes = further_bytes.min(FURTHER_BYTES_MAX);
         let further = Arc::new(Semaphore::new(further_bytes as usize));
-        let files_in_progress = Arc::new(Semaphore::new(PREFETCH_DEPTH_RECORDS as usize));
+        let in_progress = Arc::new(Semaphore::new(PREFETCH_DEPTH_RECORDS as usize));
         let bytes_max = buffers.record_bytes_max() + further_bytes;
-        RecordFetcher { reader, cache, buffers, further, files_in_progress, bytes_max }
+        RecordFetcher { reader, catalogs, cache, buffers, further, in_progress, bytes_max }
     }
 
     /// `None` if there is no room.
@@ -141,92 +134,131 @@ impl RecordFetcher {
         further.map(FetchMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(FetchMemory::ReadBuffers))
     }
 
-    /// Starts to fetch these ranges of the dataset with an id: through the cache if it keeps their files, and else exactly.
-    pub fn fetch_records(
+    /// Starts to read entries of the dataset with an id, from the cache or from storage. `tables` are those of all orders.
+    pub fn fetch_group(
         &self,
-        ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
-        is_kept: &dyn Fn(FileKey) -> bool,
+        entries: Vec<GroupEntry>,
         dataset: u64,
+        tables: Arc<[Weak<OrderTable>]>,
         memory: FetchMemory,
     ) -> Vec<PrefetchedRecord> {
-        let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
-        if let Some(cache) = cache.clone().filter(|_| ranges.iter().all(|(it, _)| is_kept(it.file.key))) {
-            return spawn(ranges.len(), memory, fetch_kept(cache, reader, ranges));
-        }
-        spawn(ranges.len(), memory, async move {
-            let fetched: Vec<_> = fetch_ranges(&reader, &ranges).await.into_iter().map(Result::ok).collect();
-            if let Some(cache) = cache {
-                cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum());
-            }
-            fetched
-        })
-    }
+        let offsets: Vec<u64> = entries.iter().map(|entry| entry.range.start).collect();
+        let contents: GroupContents = entries.iter().map(|_| SetOnce::new()).collect();
+        let turn = self.in_progress.clone().acquire_many_owned(entries.len() as u32);
+        let reader = self.reader.with_intent(ReadIntent::Order(dataset));
+        let group = EntryGroup { reader, catalogs: self.catalogs.clone(), entries, contents: contents.clone() };
+        let cache = self.cache.clone();
+        let read = async move {
+            let turn = turn.await;
+            let Some(cache) = cache else { return group.read_uncached().await };
+            let demand = OrderDemand::new(tables.iter().filter_map(Weak::upgrade).collect());
+            let writes = cache.read_through(group.wanted(&demand), Arc::new(demand), &group).await;
+            drop((turn, group));
+            writes.await;
+        };
 
-    /// Starts to read files of these orders, from the cache or from storage. `all` are the orders of all names.
-    pub fn fetch_files(
-        &self,
-        files: Vec<(Arc<ListedOrder>, u32)>,
-        all: Vec<Arc<ListedOrder>>,
-        memory: FetchMemory,
-    ) -> Vec<PrefetchedRecord> {
-        let dataset = files.first().map_or(0, |(order, _)| order.table.dataset_id());
-        let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
-        let turn =
-            self.files_in_progress.clone().acquire_many_owned((files.len() as u64).min(PREFETCH_DEPTH_RECORDS) as u32);
-        spawn(files.len(), memory, async move {
-            let _turn = turn.await;
-            let source = WholeFiles { reader, files: &files };
-            let Some(cache) = cache else {
-                let numbers: Vec<usize> = (0..files.len()).collect();
-                return source.fetch_files(&numbers).await.into_iter().map(Result::ok).collect();
-            };
-            let mut judged = Vec::with_capacity(files.len());
-            for (order, number) in &files {
-                let file = order.table.file(*number);
-                judged.push((file, ListedOrder::worth(&all, (file.key, u64::MAX), Some((&order.table, *number)))));
-            }
-            cache.pass_files(judged, move |key, used| ListedOrder::worth(&all, (key, used), None), &source).await
-        })
+        let priority = ReadPriority::prefetch();
+        let task = AbortOnDropHandle::new(tokio::spawn(priority.clone().scope(read.boxed())));
+        let fetch = Arc::new(RecordFetch { contents, priority, _memory: memory, _task: task });
+        let record = |(index, offset)| PrefetchedRecord { fetch: fetch.clone(), index, offset };
+        offsets.into_iter().enumerate().map(record).collect()
     }
 }
 
-/// Reads each run of neighbours through the cache. All share their requests.
-async fn fetch_kept(
-    cache: Cache,
+/// The entries of one task. The reader of a failed one tries again, and gets the error.
+struct EntryGroup {
     reader: RangeReader,
-    ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
-) -> Vec<Option<Bytes>> {
-    let (shared, mut sorted) = (shared_fetches(reader), Vec::from_iter(0..ranges.len()));
-    sorted.sort_unstable_by_key(|&at| (ranges[at].0.file.key, ranges[at].1.start));
-    let is_next = |&one: &usize, &next: &usize| {
-        ranges[one].0.file == ranges[next].0.file && ranges[next].1.start <= ranges[one].1.end + GAP_BYTES_MAX
-    };
-    let (runs, mut reads): (Vec<&[usize]>, _) = (sorted.chunk_by(is_next).collect(), Vec::new());
-    for run in &runs {
-        let (file, first) = &ranges[run[0]];
-        let range = first.start..run.iter().fold(0, |end, &at| ranges[at].1.end.max(end));
-        reads.push(cache.keep_range(file.file, range, Arc::new(SharingFile(file.clone(), shared.clone()))));
-    }
-    let (read, mut records) = (join_all(reads).await, vec![None; ranges.len()]);
-    for (run, bytes) in runs.into_iter().zip(read) {
-        let (Ok(bytes), start) = (bytes, ranges[run[0]].1.start) else { continue };
-        for &at in run {
-            // A slice would keep whole pages in memory.
-            let Range { start: from, end } = ranges[at].1;
-            records[at] = Some(Bytes::copy_from_slice(&bytes[(from - start) as usize..(end - start) as usize]));
-        }
-    }
-    records
+    catalogs: Arc<Catalogs>,
+    entries: Vec<GroupEntry>,
+    contents: GroupContents,
 }
 
-/// Runs the fetch of a group. The reader of a failed record tries again, and gets the error.
-fn spawn(
-    count: usize,
-    memory: FetchMemory,
-    fetch: impl Future<Output = Vec<Option<Bytes>>> + Send + 'static,
-) -> Vec<PrefetchedRecord> {
-    let ((sender, records), priority) = (watch::channel(None), ReadPriority::prefetch());
-    let task = tokio::spawn(priority.clone().scope(async move { drop(sender.send_replace(Some(fetch.await))) }));
-    let fetch = Arc::new(RecordFetch { records, priority, _memory: memory, _task: AbortOnDropHandle::new(task) });
-    (0..count).map(|index| PrefetchedRecord { fetch: fetch.clone(), index }).collect()
+impl Drop for EntryGroup {
+    fn drop(&mut self) {
+        for number in 0..self.entries.len() {
+            self.deliver(number, None);
+        }
+    }
+}
+
+impl EntryGroup {
+    fn wanted(&self, demand: &OrderDemand) -> Arc<[WantedRange]> {
+        let wanted = |GroupEntry { table, number, range, ranged_file }: &GroupEntry| WantedRange {
+            file: table.file(*number),
+            range: range.clone(),
+            priority: match ranged_file {
+                Some(_) => AdmissionPriority::Idle,
+                None => demand.priority_of_fetched(table, *number),
+            },
+        };
+        self.entries.iter().map(wanted).collect()
+    }
+
+    async fn read_uncached(&self) {
+        let mut answers = self.fetch_each(self.entries.iter().map(|entry| entry.range.clone()).enumerate().collect());
+        while let Some((number, answer)) = answers.next().await {
+            self.deliver(number, answer.ok());
+        }
+    }
+
+    /// Reads ranges, each with the index of its read.
+    fn fetch_located(&self, located: Vec<(usize, Result<FileRange>)>) -> BoxStream<'_, (usize, Result<Bytes>)> {
+        let mut reads = Vec::with_capacity(located.len());
+        let mut ranges = Vec::with_capacity(located.len());
+        let mut failed = Vec::new();
+        for (read, range) in located {
+            match range {
+                Ok(range) => {
+                    reads.push((read, range.key(), range.offsets()));
+                    ranges.push(range);
+                }
+                Err(error) => failed.push((read, Err(error))),
+            }
+        }
+
+        // Only a range that has moved needs a future of its own. These follow the others.
+        let (moved, repeats) = futures::channel::mpsc::unbounded();
+        let answers = self.reader.fetch_each(ranges).filter_map(move |(at, answer)| {
+            let (read, key, offsets) = reads[at].clone();
+            std::future::ready(match answer {
+                Err(error) if error.kind() == ErrorKind::Stale => {
+                    self.catalogs.note_moved(key);
+                    let repeat = self.reader.read_moved(key, offsets, error).map(move |answer| (read, answer));
+                    moved.unbounded_send(repeat.boxed()).ok();
+                    None
+                }
+                answer => Some((read, answer)),
+            })
+        });
+        stream::iter(failed).chain(answers).chain(repeats.buffer_unordered(LOOKUPS_AT_A_TIME)).boxed()
+    }
+}
+
+impl PassingSource for EntryGroup {
+    fn fetch_each(&self, reads: Vec<(usize, Range<u64>)>) -> BoxStream<'_, (usize, Result<Bytes>)> {
+        let mut located = Vec::with_capacity(reads.len());
+        let mut lookups = Vec::new();
+        // Ranges of one file share a lookup, and stay together to share requests too.
+        let mut together = 2 * LOOKUPS_AT_A_TIME;
+        for (read, (entry, range)) in reads.into_iter().enumerate() {
+            let GroupEntry { table, number, ranged_file, .. } = &self.entries[entry];
+            let known = table.locate(*number, &range).map(Ok).or_else(|| ranged_file.as_ref()?.locate_known(&range));
+            if let Some(known) = known {
+                located.push((read, known));
+                continue;
+            }
+            together += usize::from(ranged_file.is_some());
+            let file = ranged_file.clone().unwrap_or_else(|| Arc::new(table.batch_file(*number)));
+            lookups.push(async move { (read, file.locate(&self.reader, range).await) }.boxed());
+        }
+        if lookups.is_empty() {
+            return self.fetch_located(located);
+        }
+        let later = stream::iter(lookups).buffered(LOOKUPS_AT_A_TIME).chunks(together);
+        stream::iter([located]).chain(later).flat_map_unordered(None, |some| self.fetch_located(some)).boxed()
+    }
+
+    fn deliver(&self, number: usize, content: Option<Bytes>) {
+        self.contents[number].set(content).ok();
+    }
 }

@@ -1,8 +1,9 @@
 //! [`RecordOrder`]: the byte ranges that a reader will read in an epoch.
 
-use crate::client::orders::entries::{PathList, check_rank, rank_share};
+use crate::client::orders::entries::{OrderPlace, PathList, check_rank, rank_share};
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
+use std::ops::Range;
 
 /// A byte range of one of the files of a [`RecordOrder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,18 +19,18 @@ impl RecordRange {
     pub fn new(file: u32, offset: u64, len: u32) -> RecordRange {
         RecordRange { offset, file, len }
     }
+
+    pub(crate) fn offsets(self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.len.into())
+    }
 }
 
 /// The order in which one reader will read samples from large files in an epoch. It takes 16 bytes for each record.
 #[derive(Clone, Debug)]
 pub struct RecordOrder {
-    pub(super) name: OrderName,
-    pub(super) epoch: u64,
-    pub(super) paths: PathList,
-    pub(super) records: Vec<RecordRange>,
-    /// Records that all workers read in one turn.
-    pub(super) turn_records: u64,
-    pub(super) continues: bool,
+    pub(in crate::client) place: OrderPlace,
+    pub(in crate::client) paths: PathList,
+    pub(in crate::client) records: Vec<RecordRange>,
 }
 
 impl RecordOrder {
@@ -39,7 +40,8 @@ impl RecordOrder {
     /// An epoch of the reader with this [name](crate::EpochOrder::with_name). The records refer to `paths`.
     #[must_use]
     pub fn new(name: OrderName, epoch: u64, paths: impl Into<PathList>, records: Vec<RecordRange>) -> RecordOrder {
-        RecordOrder { name, epoch, paths: paths.into(), records, turn_records: 1, continues: false }
+        let place = OrderPlace { name, epoch, workers: 1, batch_size: 1, continues: false };
+        RecordOrder { place, paths: paths.into(), records }
     }
 
     /// Keeps the records of one rank, as [`EpochOrder::with_rank`](crate::EpochOrder::with_rank).
@@ -58,7 +60,8 @@ impl RecordOrder {
     /// Declares that the workers of a data loader read the order, each a whole batch in turn.
     #[must_use]
     pub fn with_workers(mut self, workers: usize, batch_size: usize) -> RecordOrder {
-        self.turn_records = (workers.max(1) as u64).saturating_mul(batch_size.max(1) as u64);
+        self.place.workers = workers;
+        self.place.batch_size = batch_size;
         self
     }
 
@@ -66,23 +69,23 @@ impl RecordOrder {
     /// Parts that are read take no memory, so an epoch can have any length.
     #[must_use]
     pub fn continuing(self, continues: bool) -> RecordOrder {
-        RecordOrder { continues, ..self }
+        RecordOrder { place: OrderPlace { continues, ..self.place }, ..self }
     }
 
     /// The name of its reader.
     #[must_use]
     pub fn name(&self) -> &OrderName {
-        &self.name
+        &self.place.name
     }
 
     pub(crate) fn continues(&self) -> bool {
-        self.continues
+        self.place.continues
     }
 
-    pub(super) fn check(&self) -> Result<()> {
+    pub(in crate::client) fn check(&self) -> Result<()> {
         let files = self.paths.len();
         let message = if self.records.is_empty() {
-            format!("epoch {} has no records", self.epoch)
+            format!("epoch {} has no records", self.place.epoch)
         } else if let Some(record) = self.records.iter().find(|record| record.file as usize >= files) {
             format!("a record is in file {}, but the order has {files} files, counted from 0", record.file)
         } else {

@@ -1,150 +1,165 @@
-//! [`OrderPart`]: an epoch, or a part of one, whose entries wait in memory: records, or the small files of a listing.
+//! [`OrderPart`]: an epoch, or a part of one. Its [`EntryList`] has ranges of the files of any number of tables, and a whole
+//! file is a range.
 
-use super::order::RecordRange;
-use crate::cache::FileWorth;
+use super::demand::OrderTable;
+use crate::client::batch::file::BatchFile;
+use crate::client::orders::entries::AnnouncedOrder;
 use crate::client::orders::file_table::FileTable;
+use crate::content::{RecordSite, STORED_GAP_BYTES_MAX};
 use crate::ids::FileKey;
+use crate::policy::DataFile;
+use rustc_hash::FxHashMap;
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Larger files gain from being prefetched to the disk.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 /// Names the bytes of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordKey {
+    pub file: FileKey,
     pub offset: u64,
     pub len: u32,
-    pub file: FileKey,
 }
 
-/// Where the bytes of an entry begin, as far as that shows its neighbours: in a stripe, or else in its file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RecordSite {
-    pub area: u64,
-    pub at: u64,
+impl RecordKey {
+    /// Of a range of 4 GiB or more, it names the beginning. That is too long to be prefetched.
+    pub fn new(file: FileKey, range: &Range<u64>) -> RecordKey {
+        RecordKey { file, offset: range.start, len: (range.end - range.start).try_into().unwrap_or(u32::MAX) }
+    }
+
+    pub fn range(self) -> Range<u64> {
+        self.offset..self.offset + u64::from(self.len)
+    }
 }
 
 /// Entries that were announced together.
 #[derive(Debug)]
-pub struct OrderPart {
+pub(in crate::client) struct OrderPart {
     pub epoch: u64,
     /// Whether it is a further part of the epoch that was announced last.
     pub continues: bool,
     /// Entries that all workers read in one turn.
     pub turn_records: u64,
-    pub entries: PartEntries,
+    pub entries: EntryList,
 }
 
-#[derive(Debug)]
-pub enum PartEntries {
-    /// Each record has a file.
-    Records {
-        files: Vec<Option<FileKey>>,
-        records: Vec<RecordRange>,
-    },
-    Files(Arc<ListedOrder>),
-}
-
-/// An order of whole files. It takes four bytes for each entry, and one bit for each file of the listing.
-#[derive(Debug)]
-pub struct ListedOrder {
-    pub(in crate::client) table: Arc<FileTable>,
+/// The entries of an order. Each takes four bytes while all are whole files, and otherwise 16.
+#[derive(Debug, Default)]
+pub(in crate::client) struct EntryList {
+    pub(super) tables: Vec<Arc<OrderTable>>,
+    /// Files are numbered through all tables. This has the first number of each.
+    first_numbers: Vec<u32>,
     numbers: Vec<u32>,
-    /// A bit for each file that the order names and has not fetched yet.
-    wanted: Vec<AtomicU64>,
-    /// The length of its files.
-    pub bytes: u64,
-    /// Its reader has no use for the other files of the dataset that were last used before this tick.
-    pub used_since: AtomicU64,
+    /// Both end with the last entry that is not a whole file.
+    offsets: Vec<u64>,
+    lengths: Vec<u32>,
+    /// The files of which it has parts, by their numbers. Each requests its extents once.
+    pub(super) ranged_files: FxHashMap<u32, Arc<BatchFile>>,
+    pub announced: AnnouncedOrder,
+    /// The entries that are large whole files.
+    pub large_files: u64,
 }
 
-impl OrderPart {
-    pub fn count(&self) -> u64 {
-        match &self.entries {
-            PartEntries::Records { records, .. } => records.len() as u64,
-            PartEntries::Files(order) => order.numbers.len() as u64,
+impl EntryList {
+    /// Returns the index of a table. `is_partial` says that other parts of the order may have other files.
+    pub fn add_table(&mut self, files: &Arc<FileTable>, is_partial: bool) -> usize {
+        if let Some(known) = self.tables.iter().position(|table| Arc::ptr_eq(&table.files, files)) {
+            return known;
         }
+        self.first_numbers.push(self.tables().map(|table| table.sorted().len() as u32).sum());
+        self.tables.push(Arc::new(OrderTable::new(files.clone(), is_partial)));
+        self.tables.len() - 1
     }
 
-    pub fn entry(&self, at: usize) -> Option<(RecordKey, RecordSite)> {
-        let in_file = |key: RecordKey| RecordSite { area: key.file.ino.0, at: key.offset };
-        match &self.entries {
-            PartEntries::Records { files, records } => {
-                let record = records.get(at)?;
-                let key = RecordKey { offset: record.offset, len: record.len, file: files[record.file as usize]? };
-                Some((key, in_file(key)))
+    /// Appends a file of a table, or a range that is cut at its end. A range without bytes counts as unknown.
+    pub fn push(&mut self, table: usize, number: u32, range: Option<Range<u64>>) {
+        let own_number = self.first_numbers[table] + number;
+        let table = &self.tables[table];
+        let file = table.files.file(number);
+        let shown = || table.files.batch_file(number).shown();
+        let range = match range.map(|range| range.start..range.end.min(file.bytes)) {
+            Some(range) if range.is_empty() => {
+                return self.announced.add_unknown(|| format!("{} at byte {}", shown(), range.start));
             }
-            PartEntries::Files(order) => {
-                let number = *order.numbers.get(at)?;
-                let file = order.table.file(number);
-                let key = RecordKey { offset: 0, len: file.bytes.try_into().ok()?, file: file.key };
-                let place = order.table.place(number);
-                Some((key, place.map_or(in_file(key), |(stripe, at)| RecordSite { area: stripe.id.0, at: at.into() })))
-            }
-        }
-    }
-
-    pub fn listed(&self) -> Option<&Arc<ListedOrder>> {
-        match &self.entries {
-            PartEntries::Records { .. } => None,
-            PartEntries::Files(order) => Some(order),
-        }
-    }
-
-    /// The files of its records.
-    pub fn record_files(&self) -> impl Iterator<Item = FileKey> {
-        let files = match &self.entries {
-            PartEntries::Records { files, .. } => &files[..],
-            PartEntries::Files(_) => &[],
+            range => range.unwrap_or(0..file.bytes),
         };
-        files.iter().flatten().copied()
-    }
-}
 
-impl ListedOrder {
-    pub(in crate::client) fn new(table: Arc<FileTable>, entries: usize) -> Self {
-        let wanted = (0..table.sorted().len().div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
-        ListedOrder { table, numbers: Vec::with_capacity(entries), wanted, bytes: 0, used_since: 0.into() }
-    }
-
-    /// Appends a file. Returns whether the order had it already.
-    pub fn push(&mut self, number: u32) -> bool {
-        self.numbers.push(number);
-        self.bytes = self.bytes.saturating_add(self.table.file(number).bytes);
-        let (word, bit) = (self.wanted[number as usize / 64].get_mut(), 1 << (number % 64));
-        std::mem::replace(word, *word | bit) & bit != 0
-    }
-
-    /// Notes that an entry is being fetched, and returns the number of its file.
-    pub fn fetched(&self, at: usize) -> u32 {
-        let number = self.numbers[at];
-        self.wanted[number as usize / 64].fetch_and(!(1 << (number % 64)), Relaxed);
-        number
-    }
-
-    fn wants(&self, number: u32) -> bool {
-        self.wanted[number as usize / 64].load(Relaxed) & (1 << (number % 64)) != 0
-    }
-
-    /// What a version of a file is worth to all orders, if it was last `used` at that tick. `known` is its number in one
-    /// table, which saves a search.
-    pub(in crate::client) fn worth<'a>(
-        orders: &'a [Arc<ListedOrder>],
-        (key, used): (FileKey, u64),
-        known: Option<(&'a Arc<FileTable>, u32)>,
-    ) -> FileWorth {
-        let (mut found, mut worth) = (known.map(|(table, number)| (table, Some(number))), FileWorth::Foreign);
-        for order in orders {
-            let table = &order.table;
-            let find = || table.find_inode(key.ino).filter(|&number| table.file(number).key == key);
-            let number = found.filter(|(other, _)| Arc::ptr_eq(other, table)).map_or_else(find, |(_, number)| number);
-            found = Some((table, number));
-            match number {
-                Some(number) if order.wants(number) => return FileWorth::Needed,
-                _ if used < order.used_since.load(Relaxed) => {}
-                Some(_) => worth = FileWorth::Idle,
-                None if table.may_lack(key) => worth = FileWorth::Idle,
-                None => {}
-            }
+        let is_repeated = table.want(number);
+        if range != (0..file.bytes) {
+            self.offsets.resize(self.numbers.len(), 0);
+            self.lengths.resize(self.numbers.len(), u32::MAX);
+            self.offsets.push(range.start);
+            self.lengths.push(RecordKey::new(file.key, &range).len);
+            self.ranged_files.entry(own_number).or_insert_with(|| Arc::new(table.files.batch_file(number)));
+        } else if is_repeated {
+            self.announced.repeated += 1;
+            self.announced.first_repeated.get_or_insert_with(shown);
+        } else if file.bytes > SMALL_BYTES_MAX {
+            self.large_files += 1;
         }
-        worth
+        self.numbers.push(own_number);
+        self.announced.entries += 1;
+        self.announced.bytes = self.announced.bytes.saturating_add(range.end - range.start);
+    }
+
+    pub fn count(&self) -> u64 {
+        self.numbers.len() as u64
+    }
+
+    pub fn has_ranges(&self) -> bool {
+        !self.offsets.is_empty()
+    }
+
+    pub fn tables(&self) -> impl Iterator<Item = &Arc<FileTable>> {
+        self.tables.iter().map(|table| &table.files)
+    }
+
+    /// The table of an entry, and the number of its file there.
+    pub(super) fn file(&self, at: usize) -> (&Arc<OrderTable>, u32) {
+        let number = self.numbers[at];
+        let table = self.first_numbers.partition_point(|&first| first <= number) - 1;
+        (&self.tables[table], number - self.first_numbers[table])
+    }
+
+    pub fn entry(&self, at: usize) -> (RecordKey, RecordSite) {
+        let (table, number) = self.file(at);
+        let file = table.files.file(number);
+        let offset = self.offsets.get(at).copied().unwrap_or(0);
+        let end = self.lengths.get(at).map_or(file.bytes, |&len| file.bytes.min(offset + u64::from(len)));
+        (RecordKey::new(file.key, &(offset..end)), table.files.site(number, offset))
+    }
+
+    /// The file of an entry, unless the order has parts of it.
+    pub fn whole_file(&self, at: usize) -> Option<DataFile> {
+        let (table, number) = self.file(at);
+        self.ranged_file(at).is_none().then(|| table.files.file(number))
+    }
+
+    /// The file of an entry, if the order has parts of it.
+    pub fn ranged_file(&self, at: usize) -> Option<&Arc<BatchFile>> {
+        self.ranged_files.get(&self.numbers[at])
+    }
+
+    /// How far from an entry another one may be, to share its request.
+    pub fn gap_bytes_max(&self, at: usize) -> u64 {
+        let content = self.ranged_file(at).and_then(|file| file.known_content());
+        content.zip(self.offsets.get(at)).map_or(STORED_GAP_BYTES_MAX, |(file, &offset)| file.gap_bytes_max(offset))
+    }
+
+    /// What it knows of the length of its dataset, beyond its own entries.
+    pub fn dataset_bytes_min(&self) -> u64 {
+        let of_tables = self.tables().filter_map(|table| table.whole_bytes()).fold(0, u64::saturating_add);
+        self.ranged_files.values().map(|it| it.file.bytes).fold(0, u64::saturating_add).max(of_tables)
+    }
+
+    /// One table with the files of all entries, and the number of each entry there.
+    pub fn into_one_table(self) -> crate::error::Result<(Arc<FileTable>, Vec<u32>)> {
+        if let [only] = &self.tables[..] {
+            return Ok((only.files.clone(), self.numbers));
+        }
+        let files = (0..self.numbers.len()).map(|at| self.file(at)).map(|(table, it)| table.files.batch_file(it));
+        Ok((Arc::new(FileTable::of_files(files)?), (0..self.numbers.len() as u32).collect()))
     }
 }

@@ -7,14 +7,16 @@
 //! records that are stored next to it and are needed within the *coalescing distance*. So a reader that shuffles within
 //! a window gets whole shards.
 
-use super::part::{OrderPart, RecordKey, RecordSite};
+use super::part::{OrderPart, RecordKey};
+use crate::content::RecordSite;
 use crate::error::Result;
+use crate::ids::FileKey;
 use crate::policy::EpochProgress;
 use crate::policy::follower::{EntryIndex, FollowerRules, OrderFollower, PartHeader, PlacedPart};
 use rustc_hash::FxHashMap;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 /// The prefetch depth in places: what a fast reader takes in a tenth of a second.
 pub(super) const PREFETCH_DEPTH_RECORDS: u64 = 8192;
@@ -35,8 +37,8 @@ const GROUPS_AHEAD: u64 = 8;
 /// Most records of a group, with their runs. The reader of the first waits for all.
 const GROUP_RECORDS: u64 = PREFETCH_DEPTH_RECORDS / GROUPS_AHEAD;
 
-/// Records count as neighbours if at most so many bytes lie between them, such as the headers of a tar file.
-pub(super) const GAP_BYTES_MAX: u64 = 2048;
+/// A read is compared with at most so many records that begin before its end.
+const OVERLAPPING_MAX: usize = 1024;
 
 /// A worker may be this many turns behind or ahead of the others.
 const DRIFT_TURNS: u64 = 8;
@@ -49,7 +51,7 @@ const RULES: FollowerRules = FollowerRules { cursor_run: 1, is_lasting: true };
 
 /// The epochs of one name. `T` is the content of a fetched record.
 #[derive(Debug)]
-pub struct RecordPlanner<T> {
+pub(super) struct RecordPlanner<T> {
     follower: OrderFollower<RecordSlots<T>>,
     /// All places before this one were offered.
     offered_end: u64,
@@ -77,6 +79,9 @@ struct RecordSlots<T> {
 struct UnreadPlaces {
     first: FxHashMap<RecordKey, u64>,
     further: BTreeSet<(RecordKey, u64)>,
+    /// The keys of `first`, from the first search for overlapping ones on. Readers of batches need none.
+    sorted: Option<BTreeSet<RecordKey>>,
+    len_max: u32,
 }
 
 #[derive(Debug)]
@@ -84,7 +89,7 @@ struct RecordSlot<T> {
     /// The bytes of all places before it.
     start_bytes: u64,
     is_read: bool,
-    /// `None` if it was read, or is too large to be a record.
+    /// `None` if it was read.
     record: Option<(RecordKey, RecordSite)>,
     content: Option<T>,
 }
@@ -102,7 +107,7 @@ impl<T: Clone> RecordPlanner<T> {
     /// As [`OrderFollower::announce`].
     pub fn announce(&mut self, part: OrderPart) -> Result<()> {
         let drift = part.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1);
-        let header = PartHeader { epoch: part.epoch, continues: part.continues, count: part.count(), drift };
+        let header = PartHeader { epoch: part.epoch, continues: part.continues, count: part.entries.count(), drift };
         self.follower.announce(header, part)?;
         self.cut(self.follower.end() - header.count);
         Ok(())
@@ -130,6 +135,33 @@ impl<T: Clone> RecordPlanner<T> {
     /// The first unread place of a record, and how far it is from the reader.
     pub fn find(&self, key: RecordKey) -> Option<(u64, u64)> {
         self.follower.find(key).map(|place| (place, self.follower.distance(place)))
+    }
+
+    /// The unread records with bytes of a range, by their offsets.
+    pub fn overlapping(&mut self, file: FileKey, range: &Range<u64>) -> Vec<RecordKey> {
+        let UnreadPlaces { first, sorted, len_max, .. } = &mut self.follower.index.unread;
+        let sorted = sorted.get_or_insert_with(|| first.keys().copied().collect());
+        let at = |offset| RecordKey { file, offset, len: 0 };
+        let near = sorted.range(at(range.start.saturating_sub((*len_max).into()))..at(range.end)).rev();
+        let mut found: Vec<RecordKey> =
+            near.take(OVERLAPPING_MAX).filter(|key| key.range().end > range.start).copied().collect();
+        found.reverse();
+        found
+    }
+
+    /// The content of a place from [`RecordPlanner::find`], if it was fetched.
+    pub fn content(&self, place: u64) -> Option<&T> {
+        self.follower.index.slot(place).content.as_ref()
+    }
+
+    /// As [`OrderFollower::is_repeated`].
+    pub fn is_repeated(&self, key: RecordKey, place: u64) -> bool {
+        self.follower.is_repeated(key, place)
+    }
+
+    /// How many places a worker may be behind or ahead of the others.
+    pub fn drift(&self) -> u64 {
+        self.follower.drift()
     }
 
     /// Records the read of a place from [`RecordPlanner::find`]. Returns the number and the length of its epoch, and its
@@ -181,6 +213,7 @@ impl<T: Clone> RecordPlanner<T> {
     /// Adds the neighbours on both sides of a record, while there is room.
     fn add_run(&mut self, first: (RecordSite, u64), len: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
         let (area, mut run) = (first.0.area, first.0.at..first.0.at + len);
+        let gap = self.part_at(first.1).map_or(0, |(part, at)| part.entries.gap_bytes_max(at));
         for is_forward in [true, false] {
             while (group.len() as u64) < GROUP_RECORDS {
                 let index = &self.follower.index;
@@ -191,7 +224,7 @@ impl<T: Clone> RecordPlanner<T> {
                 let Some(&(site, place)) = next.filter(|(site, _)| site.area == area) else { break };
                 let Some((key, _)) = index.slot(place).record else { break };
                 let (len, end) = (u64::from(key.len), site.at + u64::from(key.len));
-                let is_near = site.at <= run.end + GAP_BYTES_MAX && run.start <= end + GAP_BYTES_MAX;
+                let is_near = site.at <= run.end + gap && run.start <= end + gap;
                 if !is_near || len > *room || self.distance_bytes(place) >= self.coalescing_bytes() {
                     break;
                 }
@@ -273,7 +306,7 @@ impl<T: Clone> RecordPlanner<T> {
             if place >= near_end && self.distance_bytes(place) >= self.coalescing_bytes() {
                 break;
             }
-            let record = self.part_at(place).and_then(|(part, at)| part.entry(at));
+            let record = self.part_at(place).map(|(part, at)| part.entries.entry(at));
             self.follower.index.push(record);
         }
     }
@@ -324,13 +357,21 @@ impl UnreadPlaces {
     fn push(&mut self, key: RecordKey, place: u64) {
         if *self.first.entry(key).or_insert(place) != place {
             self.further.insert((key, place));
+        } else if let Some(sorted) = &mut self.sorted {
+            sorted.insert(key);
         }
+        self.len_max = self.len_max.max(key.len);
     }
 
     fn remove(&mut self, key: RecordKey, place: u64) {
         let next = self.find_further(key, 0);
         match (self.first.entry(key), next) {
-            (Entry::Occupied(first), None) if *first.get() == place => _ = first.remove(),
+            (Entry::Occupied(first), None) if *first.get() == place => {
+                first.remove();
+                if let Some(sorted) = &mut self.sorted {
+                    sorted.remove(&key);
+                }
+            }
             (Entry::Occupied(mut first), Some(next)) if *first.get() == place => {
                 first.insert(next);
                 self.further.remove(&(key, next));

@@ -1,10 +1,12 @@
 //! Tests of [`RecordPlanner`], whose records have their offset as content.
 
 use super::*;
-use crate::client::orders::records::order::RecordRange;
-use crate::client::orders::records::part::PartEntries;
+use crate::client::batch::file::BatchFile;
+use crate::client::orders::file_table::FileTable;
+use crate::client::orders::records::part::EntryList;
 use crate::error::ErrorKind;
 use crate::ids::FileKey;
+use crate::policy::DataFile;
 use crate::policy::follower::UNBEGUN_PLACES;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
@@ -14,8 +16,10 @@ use rand::{Rng, SeedableRng};
 const FILE: FileKey = FileKey::new(7, 1);
 
 fn part(epoch: u64, len: u32, offsets: impl IntoIterator<Item = u64>) -> OrderPart {
-    let records = offsets.into_iter().map(|offset| RecordRange::new(0, offset, len)).collect();
-    let entries = PartEntries::Records { files: vec![Some(FILE)], records };
+    let file = BatchFile::listed(Box::default(), DataFile { key: FILE, bytes: 1 << 50 }, None);
+    let mut entries = EntryList::default();
+    let table = entries.add_table(&FileTable::of_files([file]).unwrap().into(), false);
+    offsets.into_iter().for_each(|offset| entries.push(table, 0, Some(offset..offset + u64::from(len))));
     OrderPart { epoch, continues: false, turn_records: 1, entries }
 }
 
@@ -31,7 +35,7 @@ fn with_share(bytes: u64) -> RecordPlanner<u64> {
 }
 
 fn unread(planner: &RecordPlanner<u64>) -> Vec<(RecordKey, u64)> {
-    let UnreadPlaces { first, further } = &planner.follower.index.unread;
+    let UnreadPlaces { first, further, .. } = &planner.follower.index.unread;
     assert!(further.iter().all(|(key, place)| first[key] < *place));
     first.iter().map(|(key, place)| (*key, *place)).chain(further.iter().copied()).collect()
 }

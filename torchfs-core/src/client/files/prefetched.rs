@@ -1,0 +1,133 @@
+//! Reads of an open file from the entries that orders hold in memory.
+
+use super::File;
+use crate::cache::ByteSource;
+use crate::client::orders::records::{PrefetchedRecord, ReadTurn, WeakRecord};
+use crate::content::{FileContent, Provenance};
+use crate::error::Result;
+use crate::policy::DataFile;
+use crate::waits::{WaitCause, waiting_for};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::time::Instant;
+
+/// After so many bytes that no order has prefetched, the reader gets readahead again: it copies the file, or a long range.
+const UNANNOUNCED_BYTES_MAX: u64 = 4 << 20;
+
+/// An open that has counted for an order in memory.
+#[derive(Debug)]
+pub(super) struct OrderedOpen {
+    pub file: DataFile,
+    pub record: Option<WeakRecord>,
+    pub next: Option<DataFile>,
+}
+
+fn data_file(base: &FileContent) -> Option<DataFile> {
+    (base.provenance == Provenance::Cluster).then(|| DataFile { key: base.key(), bytes: base.attr.size })
+}
+
+impl File {
+    /// The whole content of a version, while the order that has expected this open keeps it.
+    pub(in crate::client) fn prefetched(&self, base: &FileContent) -> Option<PrefetchedRecord> {
+        self.reader.ordered.get().filter(|open| Some(open.file) == data_file(base))?.record.as_ref()?.upgrade()
+    }
+
+    /// `None` leaves the read to the cache and its readahead.
+    pub(super) async fn read_prefetched(
+        &self,
+        base: &FileContent,
+        source: &Arc<dyn ByteSource>,
+        range: &Range<u64>,
+    ) -> Option<Result<Bytes>> {
+        if let Some(record) = self.prefetched(base) {
+            return self.wait_for(&record, range).await.map(Ok);
+        }
+        let file = data_file(base)?;
+        let found = self.client.inner.orders.records.take_overlapping(file, range)?;
+        let pieces = split(range.clone(), found.records);
+        let gaps = pieces.iter().filter(|(_, record)| record.is_none());
+        let gap_bytes: u64 = gaps.map(|(gap, _)| gap.end - gap.start).sum();
+
+        let cache = self.client.inner.cache.as_ref();
+        if found.turn == ReadTurn::Due {
+            self.reader.unannounced_bytes.store(0, Relaxed);
+            cache.inspect(|cache| cache.note_traffic(self.client.traffic()));
+        }
+        if gap_bytes > 0 {
+            if found.turn == ReadTurn::Unexpected {
+                cache?.note_unnamed(file.key.ino, true, || None);
+                return None;
+            }
+            if self.reader.unannounced_bytes.fetch_add(gap_bytes, Relaxed) + gap_bytes > UNANNOUNCED_BYTES_MAX {
+                return None;
+            }
+        }
+        let mut reads = Vec::with_capacity(pieces.len());
+        for (range, record) in pieces {
+            reads.push(self.read_exactly(file, source, range, record));
+        }
+        let join = |mut pieces: Vec<Bytes>| if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
+        Some(try_join_all(reads).await.map(join))
+    }
+
+    /// Bytes beside an announced range are not cached, because they would evict announced ones.
+    async fn read_exactly(
+        &self,
+        file: DataFile,
+        source: &Arc<dyn ByteSource>,
+        range: Range<u64>,
+        record: Option<PrefetchedRecord>,
+    ) -> Result<Bytes> {
+        if let Some(record) = record
+            && let Some(bytes) = self.wait_for(&record, &range).await
+        {
+            return Ok(bytes);
+        }
+        let cache = self.client.inner.cache.as_ref();
+        if let Some(cached) = cache.and_then(|cache| cache.open_range(file, &range)) {
+            return cached.read(source, range).await;
+        }
+        let bytes = self.stall(source.fetch(range)).await?;
+        cache.inspect(|cache| cache.ranges_fetched(bytes.len() as u64));
+        Ok(bytes)
+    }
+
+    async fn wait_for(&self, record: &PrefetchedRecord, range: &Range<u64>) -> Option<Bytes> {
+        if record.has_arrived() { record.ready_bytes(range) } else { self.stall(record.bytes(range)).await }
+    }
+
+    async fn stall<T>(&self, read: impl Future<Output = T>) -> T {
+        let began = Instant::now();
+        let result = waiting_for(WaitCause::Storage, read).await;
+        if let Some(cache) = &self.client.inner.cache {
+            cache.ranges_awaited(began.elapsed());
+        }
+        result
+    }
+}
+
+/// Cuts a range into the pieces that sorted records have, and the gaps between them.
+fn split(
+    mut rest: Range<u64>,
+    records: Vec<(Range<u64>, PrefetchedRecord)>,
+) -> Vec<(Range<u64>, Option<PrefetchedRecord>)> {
+    let mut pieces = Vec::new();
+    for (range, record) in records {
+        let piece = range.start.max(rest.start)..range.end.min(rest.end);
+        if piece.is_empty() {
+            continue;
+        }
+        if rest.start < piece.start {
+            pieces.push((rest.start..piece.start, None));
+        }
+        rest.start = piece.end;
+        pieces.push((piece, Some(record)));
+    }
+    if !rest.is_empty() {
+        pieces.push((rest, None));
+    }
+    pieces
+}

@@ -1,0 +1,145 @@
+//! [`OrderDemand`]: which files the orders of a client still need. It decides what the disk cache keeps.
+
+use crate::cache::{AdmissionPriority, DatasetDemand};
+use crate::client::orders::file_table::FileTable;
+use crate::ids::FileKey;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// A table as one part of an order uses it. It takes one bit for each file.
+#[derive(Debug)]
+pub(super) struct OrderTable {
+    pub files: Arc<FileTable>,
+    /// Whether other parts of the order may have other files.
+    pub is_partial: bool,
+    /// A bit for each file that the part names, and has not fetched whole yet.
+    wanted: Vec<AtomicU64>,
+    /// Its reader has no use for the other files of the dataset that were last used before this tick.
+    used_since: AtomicU64,
+    /// If it is partial, any file that was used since this tick may belong to its dataset.
+    reading_since: AtomicU64,
+}
+
+impl OrderTable {
+    pub fn new(files: Arc<FileTable>, is_partial: bool) -> Self {
+        let wanted = (0..files.sorted().len().div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
+        OrderTable { files, is_partial, wanted, used_since: 0.into(), reading_since: 0.into() }
+    }
+
+    /// Returns whether the file was wanted already.
+    pub fn want(&self, number: u32) -> bool {
+        let (word, bit) = self.bit(number);
+        word.fetch_or(bit, Relaxed) & bit != 0
+    }
+
+    pub fn note_fetched(&self, number: u32) {
+        let (word, bit) = self.bit(number);
+        word.fetch_and(!bit, Relaxed);
+    }
+
+    fn wants(&self, number: u32) -> bool {
+        let (word, bit) = self.bit(number);
+        word.load(Relaxed) & bit != 0
+    }
+
+    fn bit(&self, number: u32) -> (&AtomicU64, u64) {
+        (&self.wanted[number as usize / 64], 1 << (number % 64))
+    }
+}
+
+/// What the reader of one name has announced so far.
+#[derive(Debug, Default)]
+pub(super) struct Footprint {
+    epoch: Option<u64>,
+    /// The tick of the first part of that epoch.
+    began: u64,
+    /// The same for the epoch before.
+    previous: Option<u64>,
+    /// The length of the entries of that epoch.
+    bytes: u64,
+}
+
+impl Footprint {
+    /// Notes a part at the tick `now`. Returns the bytes of its epoch so far.
+    pub fn add(&mut self, epoch: u64, bytes: u64, now: u64) -> u64 {
+        if self.epoch != Some(epoch) {
+            let previous = self.epoch.is_some_and(|latest| latest < epoch).then_some(self.began);
+            *self = Footprint { epoch: Some(epoch), began: now, previous, bytes: 0 };
+        }
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.bytes
+    }
+
+    /// Content is useless if a whole epoch has left it out. A first epoch cannot know that. If its dataset `fits` into the
+    /// cache, it may still replace all that it has not used: nothing is fetched twice then.
+    pub fn apply_to(&self, table: &OrderTable, fits: bool) {
+        let reading_since = self.previous.unwrap_or(self.began);
+        table.reading_since.store(reading_since, Relaxed);
+        table.used_since.store(if fits || self.previous.is_some() { reading_since } else { 0 }, Relaxed);
+    }
+}
+
+/// The tables of all parts of all orders.
+#[derive(Debug)]
+pub(super) struct OrderDemand {
+    /// Sorted by their roots. Those with the same files follow each other.
+    tables: Vec<Arc<OrderTable>>,
+    used_since: u64,
+}
+
+impl OrderDemand {
+    pub fn new(mut tables: Vec<Arc<OrderTable>>) -> Self {
+        tables.sort_by(|one, other| {
+            let by_root = one.files.root().cmp(other.files.root());
+            by_root.then(Arc::as_ptr(&one.files).cmp(&Arc::as_ptr(&other.files)))
+        });
+        let used_since = tables.iter().map(|table| table.used_since.load(Relaxed)).min().unwrap_or(0);
+        OrderDemand { tables, used_since }
+    }
+
+    /// The priority of a whole file that is being fetched. Only orders of its directory are asked, as a mix may have hundreds.
+    pub fn priority_of_fetched(&self, files: &Arc<FileTable>, number: u32) -> AdmissionPriority {
+        let first = self.tables.partition_point(|table| table.files.root() < files.root());
+        let end = self.tables.partition_point(|table| table.files.root() <= files.root());
+        let is_needed = |same: &[Arc<OrderTable>]| {
+            let other = &same[0].files;
+            let number =
+                if Arc::ptr_eq(other, files) { Some(number) } else { other.list().index_of(files.file(number).key) };
+            number.is_some_and(|number| same.iter().any(|table| table.wants(number)))
+        };
+        if by_files(&self.tables[first..end]).any(is_needed) {
+            AdmissionPriority::Needed
+        } else {
+            AdmissionPriority::Idle
+        }
+    }
+}
+
+fn by_files(tables: &[Arc<OrderTable>]) -> impl Iterator<Item = &[Arc<OrderTable>]> {
+    tables.chunk_by(|one, next| Arc::ptr_eq(&one.files, &next.files))
+}
+
+impl DatasetDemand for OrderDemand {
+    fn priority(&self, file: FileKey, used: u64) -> AdmissionPriority {
+        let mut priority = AdmissionPriority::Foreign;
+        for same in by_files(&self.tables) {
+            let number = same[0].files.list().index_of(file);
+            for table in same {
+                if number.is_some_and(|number| table.wants(number)) {
+                    return AdmissionPriority::Needed;
+                }
+                let is_member = number.is_some()
+                    || table.files.may_lack(file)
+                    || (table.is_partial && used >= table.reading_since.load(Relaxed));
+                if is_member && used >= table.used_since.load(Relaxed) {
+                    priority = AdmissionPriority::Idle;
+                }
+            }
+        }
+        priority
+    }
+
+    fn used_since(&self) -> u64 {
+        self.used_since
+    }
+}

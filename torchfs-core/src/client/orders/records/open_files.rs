@@ -1,0 +1,183 @@
+//! Follows readers that open files, as on a mount. A whole file counts when it is opened, and a range at its first read.
+//!
+//! Such a reader takes an entry in several reads, or opens it again. So the latest entries of each order stay in memory.
+
+use super::fetch::PrefetchedRecord;
+use super::part::RecordKey;
+use super::{FollowedOrder, RecordOrders, TakenEntry};
+use crate::policy::{DataFile, OrderName};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// The latest entries that stay: one for each worker, and those that a read-only mount opens ahead.
+const RECENT_ENTRIES_MAX: usize = 256;
+
+/// They take at most this part of an order's memory.
+const RECENT_PART: u64 = 8;
+
+/// A range within so many places of a worker is in its turn.
+const TURN_PLACES: u64 = 16;
+
+/// The kernel reads up to so far beyond the end of a range. That says nothing about the reader's position in its order.
+const OVERHANG_BYTES: u64 = 256 << 10;
+
+/// Such a read follows one of so many latest entries.
+const OVERHANG_ENTRIES: usize = 8;
+
+/// The entries that were taken last with their places, the latest first.
+#[derive(Debug, Default)]
+pub(super) struct RecentEntries {
+    entries: VecDeque<(u64, TakenEntry)>,
+    bytes: u64,
+}
+
+impl RecentEntries {
+    pub fn trim(&mut self, share_bytes: u64) {
+        while self.entries.len() > if self.bytes > share_bytes / RECENT_PART { 1 } else { RECENT_ENTRIES_MAX }
+            && let Some((_, oldest)) = self.entries.pop_back()
+        {
+            self.bytes -= u64::from(oldest.key.len);
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &TakenEntry> {
+        self.entries.iter().map(|(_, entry)| entry)
+    }
+}
+
+/// A whole file that an order has expected.
+#[derive(Debug)]
+pub(in crate::client) struct ExpectedOpen {
+    pub record: Option<PrefetchedRecord>,
+    /// The whole file that follows it.
+    pub next: Option<DataFile>,
+}
+
+/// How a read relates to the ranges of the orders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::client) enum ReadTurn {
+    Unexpected,
+    /// It continues a range, or begins one that is far from all workers.
+    Related,
+    /// It begins a range in its turn.
+    Due,
+}
+
+/// What the orders have of a read.
+#[derive(Debug)]
+pub(in crate::client) struct OverlappingRecords {
+    pub turn: ReadTurn,
+    /// Each with its range in the file, sorted by their starts.
+    pub records: Vec<(Range<u64>, PrefetchedRecord)>,
+}
+
+impl FollowedOrder {
+    fn take_and_keep(&mut self, name: &OrderName, key: RecordKey, place: u64) -> Option<TakenEntry> {
+        let taken = self.take(name, key, place)?;
+        self.recent.bytes += u64::from(key.len);
+        self.recent.entries.push_front((place, taken.clone()));
+        Some(taken)
+    }
+}
+
+impl RecordOrders {
+    /// Counts an open for the order that expects the whole file soonest.
+    pub fn take_file(&self, file: DataFile) -> Option<ExpectedOpen> {
+        let key = RecordKey::new(file.key, &(0..file.bytes));
+        let registry = self.registry.read();
+        let mut expecting = Vec::new();
+        for (name, order) in &registry.orders {
+            let planner = &order.lock().planner;
+            if let Some((place, distance)) = planner.find(key) {
+                let is_out_of_turn = distance > planner.drift() || planner.is_repeated(key, place);
+                expecting.push((is_out_of_turn, distance, name, order));
+            }
+        }
+        expecting.sort_by_key(|&(is_out_of_turn, distance, ..)| (is_out_of_turn, distance));
+
+        if expecting.first().is_none_or(|&(is_out_of_turn, ..)| is_out_of_turn) {
+            let again =
+                registry.orders.values().find_map(|it| it.lock().recent.iter().find(|it| it.key == key).cloned());
+            if (again.is_none() && expecting.is_empty()) || self.is_on_timeline(file) {
+                return None;
+            }
+            if let Some(taken) = again {
+                self.count([(file, &taken)]);
+                return Some(ExpectedOpen { record: taken.record, next: None });
+            }
+        }
+        expecting.into_iter().find_map(|(.., name, order)| {
+            let mut order = order.lock();
+            let (place, _) = order.planner.find(key)?;
+            let next = order.planner.part_at(place + 1).and_then(|(part, at)| part.entries.whole_file(at));
+            let taken = order.take_and_keep(name, key, place)?;
+            self.prefetch_in(&registry, &mut order);
+            drop(order);
+            self.count([(file, &taken)]);
+            Some(ExpectedOpen { record: taken.record, next })
+        })
+    }
+
+    /// The content of a whole file that waits for its turn.
+    pub fn peek_file(&self, file: DataFile) -> Option<Bytes> {
+        let whole = 0..file.bytes;
+        self.registry.read().orders.values().find_map(|order| {
+            let planner = &order.lock().planner;
+            let (place, _) = planner.find(RecordKey::new(file.key, &whole))?;
+            planner.content(place)?.ready_bytes(&whole)
+        })
+    }
+
+    /// Counts a read for the ranges that it begins. `None` if no order has ranges of the file.
+    ///
+    /// It counts for each order in whose turn it is, because the page cache hides the same read of a second job.
+    pub fn take_overlapping(&self, file: DataFile, read: &Range<u64>) -> Option<OverlappingRecords> {
+        let registry = self.registry.read();
+        registry.ranged_file(file)?;
+        let reaches = |key: RecordKey, beyond| {
+            key.file == file.key && key.offset < read.end && read.start < key.range().end + beyond
+        };
+        let mut turn = ReadTurn::Unexpected;
+        let mut records = Vec::new();
+        let mut taken = Vec::new();
+        let mut distant = Vec::new();
+        for (name, lock) in &registry.orders {
+            let mut order = lock.lock();
+            for (age, recent) in order.recent.iter().enumerate() {
+                if reaches(recent.key, 0) {
+                    records.extend(recent.record.clone().map(|record| (recent.key.range(), record)));
+                }
+                let has_start = reaches(recent.key, 0) && recent.key.offset < read.start;
+                if has_start || (age < OVERHANG_ENTRIES && reaches(recent.key, OVERHANG_BYTES)) {
+                    turn = turn.max(ReadTurn::Related);
+                }
+            }
+            for key in order.planner.overlapping(file.key, read) {
+                let Some((place, distance)) = order.planner.find(key) else { continue };
+                records.extend(order.planner.content(place).map(|record| (key.range(), record.clone())));
+                if order.recent.entries.iter().any(|(other, _)| *other == place) {
+                    turn = turn.max(ReadTurn::Related);
+                } else if distance <= TURN_PLACES {
+                    turn = ReadTurn::Due;
+                    taken.extend(order.take_and_keep(name, key, place));
+                } else {
+                    distant.push((distance, key, name, lock));
+                }
+            }
+            self.prefetch_in(&registry, &mut order);
+        }
+
+        if turn == ReadTurn::Unexpected
+            && let Some((_, key, name, lock)) = distant.into_iter().min_by_key(|(distance, ..)| *distance)
+        {
+            turn = ReadTurn::Related;
+            let mut order = lock.lock();
+            taken.extend(order.planner.find(key).and_then(|(place, _)| order.take_and_keep(name, key, place)));
+            self.prefetch_in(&registry, &mut order);
+        }
+        self.count(taken.iter().map(|taken| (file, taken)));
+        records.sort_by_key(|(range, _)| range.start);
+        Some(OverlappingRecords { turn, records })
+    }
+}
