@@ -46,6 +46,9 @@ pub enum ProxyFault {
     /// One bit in the middle of the body of the answer is flipped.
     #[doc(hidden)]
     FlipBit,
+    /// The request gets no answer, and the connection stays open.
+    #[doc(hidden)]
+    Stall,
 }
 
 #[derive(Debug, Default)]
@@ -150,6 +153,7 @@ async fn serve(mut client: HttpStream, upstream: SocketAddr, state: Arc<Mutex<Pr
                 answer.write(&mut client, head.word(0)).await?;
                 continue;
             }
+            Some(ProxyFault::Stall) => continue,
             Some(ProxyFault::IgnoreConditions) => head.remove("if-match"),
             Some(ProxyFault::IgnoreRanges) => head.remove("range"),
             _ => (),
