@@ -99,8 +99,16 @@ impl<'a> RunningFrontend<'a> {
             FrontendServer::Mount(mount) => {
                 if request.is_announced && self.has_cache {
                     let mut schedule = std::fs::File::create(mount.join(".torchfs/schedule"))?;
-                    writeln!(schedule, "{}", serde_json::json!({ "name": request.order }))?;
-                    request.reads.iter().try_for_each(|read| writeln!(schedule, "{}", &read.path[1..]))?;
+                    writeln!(schedule, "{}", serde_json::json!({ "name": request.order, "ranges": true }))?;
+                    // About half of the orders name exact ranges.
+                    let has_ranges = request.reads.iter().map(|read| read.length).sum::<u64>() % 2 == 1;
+                    for read in &request.reads {
+                        if has_ranges && read.length > 0 {
+                            writeln!(schedule, "{}", serde_json::json!([read.path, read.offset, read.length]))?;
+                        } else {
+                            writeln!(schedule, "{}", &read.path[1..])?;
+                        }
+                    }
                     schedule.sync_all()?;
                 }
                 self.read_in_python(request, Some(mount.path()))

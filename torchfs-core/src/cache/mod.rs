@@ -330,6 +330,8 @@ struct Index {
     /// The entries that are held, by name.
     open: FxHashMap<u64, Arc<CacheEntry>>,
     epochs: Arc<SerialMutex<Epochs>>,
+    /// What the orders need that wait in memory, and have no timeline.
+    demand: Option<Arc<dyn DatasetDemand>>,
     pace: Pace,
     warmings: Warmings,
     prefetched_files: InstanceCounter,
@@ -354,6 +356,7 @@ impl Cache {
             residency: ResidencyEngine::new(limit_bytes, eviction, prefetch, pin_set),
             open: FxHashMap::default(),
             epochs: Arc::default(),
+            demand: None,
             pace: Pace::default(),
             warmings: Warmings::default(),
             prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),

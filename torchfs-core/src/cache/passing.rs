@@ -39,6 +39,12 @@ pub(crate) trait PassingSource: Sync {
 }
 
 impl Cache {
+    /// Makes warming and other readers spare the files that these orders need.
+    pub(crate) fn set_demand(&self, demand: Arc<dyn DatasetDemand>) {
+        // It is dropped after the lock.
+        let _earlier = self.shared.index().demand.replace(demand);
+    }
+
     /// Delivers the content of each range as soon as it is complete. Returns the writes that a slow disk has not accepted
     /// yet. Dropping these only leaves their bytes uncached.
     pub(crate) async fn read_through(

@@ -23,6 +23,9 @@ const LARGE_PART: u64 = 8;
 /// writes have to look for the oldest part.
 const STEP_PART: u64 = 256;
 
+/// So many files that orders in memory need are passed over for one victim.
+const SPARED_FILES_MAX: usize = 16;
+
 /// After a writer has found the disk full, readers store nothing for this long.
 const WRITER_PRIORITY: Duration = Duration::from_secs(2);
 
@@ -195,14 +198,19 @@ impl Index {
     /// 2. A part of any open file that no order names.
     /// 3. A closed file that an order needs.
     /// 4. For a writer, a part of any open file.
-    fn victim(&self, purpose: RoomFor) -> Option<Victim> {
+    fn victim(&mut self, purpose: RoomFor) -> Option<Victim> {
         let since = match purpose {
             RoomFor::Prefetch => 0,
             RoomFor::Reader { since, .. } => since,
             RoomFor::Writer => u64::MAX,
         };
+        for _ in 0..SPARED_FILES_MAX {
+            let Some(needed) = self.residency.next_victim().filter(|&key| self.is_demanded(key)) else { break };
+            self.residency.touch(needed);
+        }
         let closed = self.residency.next_victim().and_then(|key| self.entry(key));
         let unneeded = closed.as_ref().filter(|entry| !matches!(self.residency.next_use(entry.key), NextUse::At(_)));
+        let unneeded = unneeded.filter(|entry| !self.is_demanded(entry.key));
         let before = unneeded.map_or(since, |entry| since.min(entry.state().chunks.last_use()));
         let may_leave = |entry: &CacheEntry| {
             let is_older = || entry.len > SMALL_FILE_BYTES_MAX && entry.state().opened < before;
@@ -219,6 +227,10 @@ impl Index {
             None if purpose == RoomFor::Writer => Some(Victim::Parts(self.oldest_open(since, |_| true)?, since)),
             None => None,
         }
+    }
+
+    fn is_demanded(&self, key: FileKey) -> bool {
+        self.demand.as_ref().is_some_and(|demand| demand.needs(key))
     }
 
     /// Whether the file was not prefetched for its reader: no order names it, or it is too large for that.

@@ -57,6 +57,7 @@ impl PassingSource for CountedGroup<'_> {
     }
 }
 
+#[derive(Debug)]
 struct ReplacedInodes(Range<u64>);
 
 impl DatasetDemand for ReplacedInodes {
@@ -78,7 +79,7 @@ async fn read_through(
 ) -> (Vec<Option<Bytes>>, u64) {
     let source = CountedGroup { files, fetches: 0.into(), failing, delivered: vec![None; files.len()].into() };
     let wanted = |&file: &DataFile| WantedRange { file, range: 0..file.bytes, priority: AdmissionPriority::Needed };
-    cache.read_through(files.iter().map(wanted).collect(), Arc::new(ReplacedInodes(replaced)), &source).await.await;
+    drop(cache.read_through(files.iter().map(wanted).collect(), Arc::new(ReplacedInodes(replaced)), &source).await);
     (source.delivered.into_inner(), source.fetches.into_inner())
 }
 
@@ -249,5 +250,21 @@ async fn members_that_were_read_before_are_verified_again() {
         let fetched = pass(&cache, &files(1..11), 0..0).await;
         assert!(fetched > 0 && cache.disk_stats().failures == fetched, "{kind}: {fetched}");
         assert_eq!(pass(&cache, &files(1..11), 0..0).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_group_is_delivered_while_the_disk_takes_no_write() {
+    // With read buffers, the writes wait in the backlog. Without, they end with their group.
+    for (buffer_bytes, kept) in [(1 << 20, 10), (0, 0)] {
+        let dir = tempfile::tempdir().expect("directory");
+        let cache = Cache::builder(dir.path()).read_buffer_bytes(buffer_bytes).open().expect("opened");
+        let stalled = cache.shared.write_permit(1 << 30).await;
+        let (read, _) = read_through(&cache, &files(0..10), 0..0, 0..0).await;
+        assert!(read.into_iter().eq(files(0..10).into_iter().map(|file| Some(content(file)))));
+        tokio::task::yield_now().await;
+        drop(stalled);
+        cache.settle().await;
+        assert_eq!((cache.stats().files, cache.stats().unkept_bytes), (kept, (10 - kept) * FILE_BYTES));
     }
 }

@@ -509,7 +509,9 @@ impl Index {
         let known = self.entry(file.key);
         let is_new = known.is_none();
         let entry = known.unwrap_or_else(|| Arc::new(CacheEntry::empty(file.key, file.bytes, shared.disk.new_name())));
-        let Index { residency, warmings, .. } = self;
+        let Index { residency, warmings, demand, .. } = self;
+        let spared = demand.as_ref().filter(|_| !residency.is_pinned(file.key.ino));
+        let is_protected = |key| warmings.is_selected(key) || spared.is_some_and(|demand| demand.needs(key));
         let mut part = warmings.lists.get(&number)?.part.filter(|part| part.at == at);
         let (runs, bytes, evicted) = loop {
             let runs = runs_to_fetch(&entry, part.map(|part| part.bytes));
@@ -518,7 +520,7 @@ impl Index {
                 break (Vec::new(), 0, Some(Vec::new()));
             }
             let bytes = runs.iter().map(|run| run.end - run.start).sum();
-            match (residency.make_room_for_warmed(file, bytes, |key| warmings.is_selected(key)), &mut part) {
+            match (residency.make_room_for_warmed(file, bytes, is_protected), &mut part) {
                 // Open files and announced orders may have some of the space.
                 (None, Some(part)) => part.bytes = part.bytes / 4 * 3 / CHUNK_BYTES * CHUNK_BYTES,
                 (evicted, _) => break (runs, bytes, evicted),

@@ -9,6 +9,7 @@ use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::{DataFile, InsertCause};
 use rustc_hash::FxHashMap;
+use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -30,9 +31,14 @@ pub(crate) enum AdmissionPriority {
 }
 
 /// What the orders of a client need of the cache's content. Times are ticks of the read buffers.
-pub(crate) trait DatasetDemand: Send + Sync {
+pub(crate) trait DatasetDemand: Debug + Send + Sync {
     /// The priority of a cached file that was last `used` at this time.
     fn priority(&self, file: FileKey, used: u64) -> AdmissionPriority;
+
+    /// Whether an order names a file again.
+    fn needs(&self, file: FileKey) -> bool {
+        self.priority(file, 0) == AdmissionPriority::Needed
+    }
 
     /// No reader has a use for parts of files that were last used before this time.
     fn used_since(&self) -> u64;

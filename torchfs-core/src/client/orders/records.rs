@@ -25,7 +25,7 @@ use crate::ids::FileKey;
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
-use demand::{Footprint, OrderTable};
+use demand::{Footprint, OrderDemand, OrderTable};
 use fetch::{GroupEntry, RecordFetcher};
 use open_files::RecentEntries;
 use parking_lot::{Mutex, RwLock};
@@ -63,8 +63,7 @@ pub(in crate::client) struct RecordOrders {
 #[derive(Debug, Default)]
 struct OrderRegistry {
     orders: BTreeMap<OrderName, SerialMutex<FollowedOrder>>,
-    /// The tables of all their parts.
-    tables: Arc<[Weak<OrderTable>]>,
+    demand: Arc<OrderDemand>,
     /// The files of which they have ranges.
     ranged_files: FxHashMap<FileKey, Weak<BatchFile>>,
 }
@@ -158,7 +157,7 @@ impl RecordOrders {
         order.dataset_id = dataset_id;
         let announced = order.announce(part, room, self.fetcher.buffers.tick());
         drop(order);
-        registry.drop_unused();
+        registry.drop_unused(self.fetcher.cache.as_ref());
         announced
     }
 
@@ -192,7 +191,7 @@ impl RecordOrders {
         let mut registry = self.registry.write();
         if let Some(order) = registry.orders.get(name) {
             change(&mut order.lock());
-            registry.drop_unused();
+            registry.drop_unused(self.fetcher.cache.as_ref());
         }
     }
 
@@ -331,7 +330,7 @@ impl RecordOrders {
                 Some((place, GroupEntry { table: table.files.clone(), number, range: key.range(), ranged_file }))
             };
             let (places, entries): (Vec<u64>, _) = group.into_iter().filter_map(entry).unzip();
-            let records = self.fetcher.fetch_group(entries, order.dataset_id, registry.tables.clone(), memory);
+            let records = self.fetcher.fetch_group(entries, order.dataset_id, registry.demand.clone(), memory);
             for (place, record) in places.into_iter().zip(records) {
                 planner.fetching(place, record);
             }
@@ -390,13 +389,16 @@ impl OrderRegistry {
     }
 
     /// Removes names without epochs, and the tables and files of parts that have ended.
-    fn drop_unused(&mut self) {
+    fn drop_unused(&mut self, cache: Option<&Cache>) {
         self.orders.retain(|_, order| order.lock().planner.parts().next().is_some());
         self.ranged_files.retain(|_, file| file.strong_count() > 0);
         let mut tables = Vec::new();
         for order in self.orders.values() {
-            tables.extend(order.lock().tables().map(Arc::downgrade));
+            tables.extend(order.lock().tables().cloned());
         }
-        self.tables = tables.into();
+        self.demand = Arc::new(OrderDemand::new(tables));
+        if let Some(cache) = cache {
+            cache.set_demand(self.demand.clone());
+        }
     }
 }

@@ -23,6 +23,7 @@ mod paths;
 mod periodic;
 mod publishing;
 mod quotas;
+mod range_orders;
 mod recover;
 mod sequential;
 mod short_storage;

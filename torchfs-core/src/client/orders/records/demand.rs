@@ -80,7 +80,7 @@ impl Footprint {
 }
 
 /// The tables of all parts of all orders.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct OrderDemand {
     /// Sorted by their roots. Those with the same files follow each other.
     tables: Vec<Arc<OrderTable>>,

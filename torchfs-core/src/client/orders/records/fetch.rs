@@ -1,7 +1,7 @@
 //! [`RecordFetcher`]: fetches groups of entries into memory, with one task for each group. Each entry is ready when its own
 //! bytes have arrived.
 
-use super::demand::{OrderDemand, OrderTable};
+use super::demand::OrderDemand;
 use super::planner::PREFETCH_DEPTH_RECORDS;
 use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, RecordMemory, WantedRange};
 use crate::cache_group::ReadIntent;
@@ -134,12 +134,12 @@ impl RecordFetcher {
         further.map(FetchMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(FetchMemory::ReadBuffers))
     }
 
-    /// Starts to read entries of the dataset with an id, from the cache or from storage. `tables` are those of all orders.
+    /// Starts to read entries of the dataset with an id, from the cache or from storage.
     pub fn fetch_group(
         &self,
         entries: Vec<GroupEntry>,
         dataset: u64,
-        tables: Arc<[Weak<OrderTable>]>,
+        demand: Arc<OrderDemand>,
         memory: FetchMemory,
     ) -> Vec<PrefetchedRecord> {
         let offsets: Vec<u64> = entries.iter().map(|entry| entry.range.start).collect();
@@ -151,8 +151,7 @@ impl RecordFetcher {
         let read = async move {
             let turn = turn.await;
             let Some(cache) = cache else { return group.read_uncached().await };
-            let demand = OrderDemand::new(tables.iter().filter_map(Weak::upgrade).collect());
-            let writes = cache.read_through(group.wanted(&demand), Arc::new(demand), &group).await;
+            let writes = cache.read_through(group.wanted(&demand), demand, &group).await;
             drop((turn, group));
             writes.await;
         };

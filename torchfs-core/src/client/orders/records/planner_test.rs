@@ -272,7 +272,7 @@ proptest! {
             prop_assert_eq!(planner.follower.index.ahead_bytes, 10 * fetched as u64);
             for (key, place) in unread(&planner) {
                 let (part, at) = planner.part_at(place).unwrap();
-                prop_assert_eq!(part.entry(at).map(|entry| entry.0), Some(key));
+                prop_assert_eq!(part.entries.entry(at).0, key);
             }
         }
     }

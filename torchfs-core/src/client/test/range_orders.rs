@@ -1,0 +1,172 @@
+//! Orders of any ranges of any files, through batches and open files: their bytes, and what the cache saves.
+
+use super::*;
+use crate::policy::OrderName;
+use crate::{BatchEntry, EpochOrder, RecordOrder, RecordRange};
+use rand::Rng;
+use rand::seq::SliceRandom;
+use tempfile::TempDir;
+
+const FILE_BYTES: u32 = 500_000;
+
+#[derive(Clone, Copy, Debug)]
+enum RangeAccess {
+    Batch,
+    /// Each range in two reads of a newly opened file.
+    OpenFile,
+}
+
+struct RangeRig {
+    client: Client,
+    contents: Vec<Bytes>,
+    _rig: ClientRig,
+    _dir: TempDir,
+}
+
+fn path_of(file: u32) -> String {
+    format!("/{file}")
+}
+
+fn name() -> OrderName {
+    OrderName::new("train").unwrap()
+}
+
+impl RangeRig {
+    async fn new(sizes: &[u32], cache_bytes: u64) -> RangeRig {
+        let rig = ClientRig::new().await;
+        let writer = rig.client().await;
+        let contents: Vec<Bytes> = (0..).zip(sizes).map(|(seed, &size)| pattern(seed, size as usize)).collect();
+        for (file, content) in (0..).zip(&contents) {
+            writer.write_file(path_of(file), content.clone()).await.unwrap();
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Cache::builder(dir.path()).max_bytes(cache_bytes);
+        let client = rig.client_with(Client::builder().cache(cache).read_buffer_bytes(4 << 20)).await;
+        RangeRig { client, contents, _rig: rig, _dir: dir }
+    }
+
+    async fn announce(&self, epoch: u64, ranges: &[RecordRange]) {
+        let paths: Vec<String> = (0..self.contents.len() as u32).map(path_of).collect();
+        self.client.announce_records(RecordOrder::new(name(), epoch, paths, ranges.to_vec())).await.unwrap();
+        self.client.begin_epoch(&name(), epoch);
+    }
+
+    async fn read(&self, RecordRange { file, offset, len }: RecordRange, access: RangeAccess) {
+        let path = path_of(file);
+        let read = match access {
+            RangeAccess::Batch => {
+                let entry = BatchEntry::range(&path, offset.cast_signed(), len.into());
+                self.client.read_batch(&[entry]).await.remove(0).unwrap()
+            }
+            RangeAccess::OpenFile => {
+                let open = self.client.open(&path).await.unwrap();
+                let head = open.read_at(offset, len as usize / 2).await.unwrap();
+                let tail = open.read_at(offset + head.len() as u64, len as usize - head.len()).await.unwrap();
+                [head, tail].concat().into()
+            }
+        };
+        assert!(read == self.contents[file as usize][offset as usize..][..len as usize], "{len} at {offset} of {path}");
+    }
+
+    /// Announces and reads an epoch. Returns the bytes from storage.
+    async fn fetched_in(&self, epoch: u64, ranges: &[RecordRange], access: RangeAccess) -> u64 {
+        let before = self.client.cache_stats().unwrap().storage_bytes;
+        self.announce(epoch, ranges).await;
+        for &range in ranges {
+            self.read(range, access).await;
+        }
+        self.client.inner.cache.as_ref().unwrap().settle().await;
+        self.client.cache_stats().unwrap().storage_bytes - before
+    }
+}
+
+#[tokio::test]
+async fn a_later_epoch_fetches_what_the_cache_lacks_for_any_mix_of_files_and_ranges() {
+    for (seed, (len_max, percent)) in (0..).zip([(3000, 25), (24_000, 90), (9000, 50), (24_000, 100)]) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut sizes: Vec<u32> = (0..20).map(|_| random.random_range(1..20_000)).collect();
+        let mut ranges: Vec<_> = (0..).zip(&sizes).map(|(file, &size)| RecordRange::new(file, 0, size)).collect();
+        let mut offset = 0;
+        while offset < FILE_BYTES {
+            let len = random.random_range(1..len_max).min(FILE_BYTES - offset);
+            ranges.push(RecordRange::new(sizes.len() as u32, offset.into(), len));
+            offset += len;
+        }
+        sizes.push(FILE_BYTES);
+        let total = u64::from(sizes.iter().sum::<u32>());
+
+        let rig = RangeRig::new(&sizes, total * percent / 100).await;
+        let first = [RangeAccess::Batch, RangeAccess::OpenFile][seed as usize % 2];
+        for (epoch, access) in (0..).zip([first, RangeAccess::Batch, RangeAccess::OpenFile]) {
+            ranges.shuffle(&mut random);
+            let fetched = rig.fetched_in(epoch, &ranges, access).await * 100 / total;
+            let lacking = if epoch == 0 { 100 } else { 100 - percent };
+            assert!((lacking..=lacking + 4).contains(&fetched), "seed {seed}, epoch {epoch}: {fetched} %");
+        }
+        let counts: Vec<_> = rig.client.epochs().unwrap().iter().map(|it| (it.opens, it.misses)).collect();
+        assert_eq!(counts, [(ranges.len() as u64, 0); 3], "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn any_read_beside_overlapping_ranges_returns_its_own_bytes() {
+    for seed in 0..4 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut any_range = || {
+            let offset = random.random_range(0..FILE_BYTES);
+            let len = random.random_range(1..40_000).min(FILE_BYTES - offset);
+            RecordRange::new(random.random_range(0..2), offset.into(), len)
+        };
+        let rig = RangeRig::new(&[FILE_BYTES; 2], 300_000 * seed).await;
+        let ranges: Vec<_> = (0..40).map(|_| any_range()).collect();
+        rig.announce(0, &ranges).await;
+        for (&range, access) in ranges.iter().zip([RangeAccess::OpenFile, RangeAccess::Batch].into_iter().cycle()) {
+            rig.read(range, access).await;
+            rig.read(any_range(), RangeAccess::OpenFile).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn another_part_of_the_same_file_takes_over_the_cache() {
+    let rig = RangeRig::new(&[2 << 20], 10 * 8192).await;
+    let fold = |start: u64| -> Vec<_> { (0..10).map(|at| RecordRange::new(0, start + at * 16_384, 8192)).collect() };
+    assert_eq!(rig.fetched_in(0, &fold(0), RangeAccess::Batch).await, 10 * 8192);
+    assert_eq!(rig.fetched_in(1, &fold(0), RangeAccess::Batch).await, 0);
+    for epoch in 2..5 {
+        rig.fetched_in(epoch, &fold(1 << 20), RangeAccess::Batch).await;
+    }
+    assert_eq!(rig.fetched_in(5, &fold(1 << 20), RangeAccess::Batch).await, 0);
+}
+
+#[tokio::test]
+async fn a_written_file_is_not_read_from_the_memory_of_its_order() {
+    let rig = RangeRig::new(&[10, FILE_BYTES], 0).await;
+    rig.announce(0, &[RecordRange::new(0, 0, 10), RecordRange::new(1, 0, 10)]).await;
+    for file in 0..2 {
+        let reader = rig.client.open(path_of(file)).await.unwrap();
+        assert_eq!(reader.read_at(0, 3).await.unwrap(), rig.contents[file as usize][..3]);
+        let writer = rig.client.open_inode(reader.ino()).await.unwrap();
+        writer.write_at(0, "new".into()).await.unwrap();
+        assert_eq!(reader.read_at(0, 3).await.unwrap(), "new");
+        writer.close().await.unwrap();
+        assert_eq!(reader.read_at(0, 3).await.unwrap(), "new");
+    }
+}
+
+#[tokio::test]
+async fn files_that_are_named_by_path_and_opened_twice_leave_a_full_cache_as_it_is() {
+    let rig = RangeRig::new(&[4096; 80], 20 * 4096).await;
+    let mut files: Vec<u32> = (0..80).collect();
+    for epoch in 0..3 {
+        files.shuffle(&mut StdRng::seed_from_u64(epoch));
+        let paths: Vec<String> = files.iter().copied().map(path_of).collect();
+        rig.client.announce(EpochOrder::paths(epoch, paths).with_name(name())).await.unwrap();
+        for file in files.iter().flat_map(|&file| [file; 2]) {
+            rig.read(RecordRange::new(file, 0, 4096), RangeAccess::OpenFile).await;
+        }
+        rig.client.inner.cache.as_ref().unwrap().settle().await;
+    }
+    let stats = rig.client.cache_stats().unwrap();
+    assert_eq!((stats.storage_bytes / 4096, stats.evictions), (80 + 60 + 60, 0));
+}

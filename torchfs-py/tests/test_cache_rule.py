@@ -1,0 +1,73 @@
+"""One cache rule on real mounts: files and ranges are prefetched, and a later epoch fetches what `torchfs sim` predicts."""
+
+import errno
+import json
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+import torchfs
+
+COUNT = 200
+SIZE = 12_288
+
+
+@pytest.fixture(scope="module")
+def content(cluster, tmp_path_factory):
+    """The same samples as small files, and as the ranges of one file."""
+    data = random.Random(1).randbytes(COUNT * SIZE)
+    local = tmp_path_factory.mktemp("rule")
+    (local / "all").write_bytes(data)
+    for number in range(COUNT):
+        (local / str(number)).write_bytes(data[number * SIZE :][:SIZE])
+    cluster.run("sync", local, "/rule", tries=60)
+    return data
+
+
+def read(path, offset):
+    """Leaves nothing in the page cache, as with a large dataset."""
+    with open(path, "rb", buffering=0) as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+        sample = os.pread(file.fileno(), SIZE, offset)
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    return sample
+
+
+@pytest.mark.parametrize(("ranges", "percent", "mode"), [(0, 25, "rw"), (COUNT, 90, "rw"), (COUNT, 25, "ro"), (COUNT // 2, 50, "rw")])
+def test_a_later_epoch_fetches_what_the_simulator_predicts(cluster, content, ranges, percent, mode):
+    settings = ["--files", COUNT, "--size", SIZE, "--cache", f"{percent}%", "--policy", "schedule", "--prefetch", "schedule"]
+    [predicted] = json.loads(cluster.run("sim", "--json", *settings))["runs"]
+    places = [("rule/all", number * SIZE) if number < ranges else (f"rule/{number}", 0) for number in range(COUNT)]
+
+    with cluster.mount("--cache-size", predicted["cache_bytes"], "-o", mode) as point:
+        for epoch in range(3):
+            order = random.Random(epoch).sample(range(COUNT), COUNT)
+            lines = [json.dumps([*places[number], SIZE]) if number < ranges else places[number][0] for number in order]
+            before = torchfs.stats(point)["cache"]["storage_bytes"]
+            torchfs.Mount(point).announce({"name": "train", "epoch": epoch, "begins": True, "ranges": True}, lines)
+            for number in order:
+                path, offset = places[number]
+                assert read(Path(point, path), offset) == content[number * SIZE :][:SIZE]
+        stats = torchfs.stats(point)
+
+    assert stats["cache"]["storage_bytes"] - before == pytest.approx(predicted["storage_bytes_per_epoch"], abs=0.03 * len(content))
+    assert [(row["opens"], row["misses"], row["unnamed"]) for row in stats["epochs"]] == [(COUNT, 0, 0)] * 3
+    assert stats["cache"]["evictions"] == 0
+
+
+def test_wrong_ranges_are_named(cluster, content):
+    header = {"name": "train", "ranges": True}
+    with cluster.mount() as point:
+        mount = torchfs.Mount(point)
+        for line in ['["rule/all", -1, 5]', '["rule/all", 1]', "[1].jpg"]:
+            with pytest.raises(OSError, match="line 2 is no range") as raised:
+                mount.announce(header, [line])
+            assert raised.value.errno == errno.EINVAL
+        with pytest.raises(OSError, match='needs a "name"'):
+            mount.announce({"ranges": True}, ['["rule/all", 0, 5]'])
+
+        mount.announce(header, ['["rule/gone", 0, 5]', f'["rule/all", {len(content)}, 5]', f'["rule/0", 4096, {2**64 - 1}]'])
+        [epoch] = mount.announced()["epochs"]
+        assert (epoch["entries"], epoch["bytes"], epoch["unknown"]) == (1, SIZE - 4096, 2)
