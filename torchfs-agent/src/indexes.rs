@@ -8,7 +8,7 @@ use serde_json::json;
 use std::io;
 use std::sync::Arc;
 use torchfs_core::client::{DatasetView, FrozenDirectory};
-use torchfs_core::data::SampleSet;
+use torchfs_core::data::{SampleSet, stays_in_index};
 use torchfs_core::snapshot_index::{RowGroup, Selection};
 use torchfs_core::{Client, InodeId};
 
@@ -56,6 +56,7 @@ pub async fn open(client: &Client, request: AgentRequest) -> RequestResult<(Stri
         }),
         "index_error": summary.and_then(Result::err).map(|error| error.to_string()),
         "count": totals.map(|it| it.0),
+        "large": totals.map(|(count, bytes)| stays_in_index(count, bytes)),
         "bytes": totals.map(|it| it.1),
     })
     .to_string();

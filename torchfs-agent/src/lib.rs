@@ -7,12 +7,15 @@
 mod answer;
 mod appends;
 mod connection;
+mod dataset_table;
+mod datasets;
 mod frame;
 mod handles;
 mod indexes;
 mod location;
 mod names;
 mod orders;
+mod read_details;
 mod reads;
 mod receipt;
 mod request;

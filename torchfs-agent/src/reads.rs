@@ -4,6 +4,7 @@ use crate::answer::{EntryErrors, RequestError, RequestResult, attributes};
 use crate::frame::{FrameStream, header_pieces};
 use crate::handles::AgentHandle;
 use crate::indexes::{bound_dataset, bound_directory, positions};
+use crate::read_details::ReadDetails;
 use crate::request::{AgentRequest, check_entries, required, required_path, split_paths, take_column};
 use crate::state::{AgentPeer, AgentState, OWN_BYTES};
 use bytes::Bytes;
@@ -26,6 +27,10 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[u8]) -> RequestResult<BatchReader> {
     let count = required(request.count, "count")?;
     check_entries(count)?;
+    if let Some(id) = &request.dataset {
+        peer.agent.counters.opens.fetch_add(count as u64, Relaxed);
+        return Ok(peer.agent.datasets.get(id)?.open_rows(&positions(payload, request.count)?).await?);
+    }
     if request.bound.is_some() || request.select.is_some() {
         return open_bound(peer, request, payload).await;
     }
@@ -95,7 +100,13 @@ fn take_ranges(payload: &mut &[u8], count: usize) -> RequestResult<Vec<(i64, u64
 }
 
 /// Sends the answer to a `read`, each part as soon as it is there.
-pub async fn send_batch(agent: &AgentState, batch: BatchReader, stream: &mut FrameStream) -> io::Result<()> {
+pub async fn send_batch(
+    agent: &AgentState,
+    batch: BatchReader,
+    mut details: ReadDetails,
+    stream: &mut FrameStream,
+) -> io::Result<()> {
+    details.begin(&batch);
     let lengths = batch.lengths();
     let table_bytes = 8 * lengths.len() as u64;
     let Some(total) = lengths.iter().flatten().try_fold(table_bytes, |sum, len| sum.checked_add(*len)) else {
@@ -121,6 +132,7 @@ pub async fn send_batch(agent: &AgentState, batch: BatchReader, stream: &mut Fra
             match part.bytes {
                 Ok(bytes) => {
                     agent.counters.bytes_read.fetch_add(part.len, Relaxed);
+                    details.add_part(part.index, &bytes);
                     pieces.push(bytes);
                 }
                 Err(error) => {
@@ -133,7 +145,7 @@ pub async fn send_batch(agent: &AgentState, batch: BatchReader, stream: &mut Fra
             stream.send(&std::mem::take(&mut pieces)).await?;
         }
     }
-    pieces.extend(header_pieces(errors.header()));
+    pieces.extend(header_pieces(details.complete(errors.header())));
     stream.send(&pieces).await
 }
 

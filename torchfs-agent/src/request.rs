@@ -10,7 +10,7 @@ use torchfs_core::snapshot_index::Selection;
 pub const PROTOCOL: u32 = 1;
 
 /// What `hello` announces. Each name stands for requests and fields that not every agent of this protocol has.
-pub const CAPABILITIES: [&str; 8] = [
+pub const CAPABILITIES: [&str; 9] = [
     "versions",
     "snapshots",
     "exchange",
@@ -19,6 +19,7 @@ pub const CAPABILITIES: [&str; 8] = [
     "indexes",
     "staged_directories",
     "lines",
+    "datasets",
 ];
 
 /// Most entries of one request.
@@ -71,6 +72,8 @@ pub enum AgentOp {
     IndexSnapshot,
     OpenFrozen,
     IndexRows,
+    OpenDataset,
+    DatasetRows,
     StageDirectory,
     MkdirStaged,
     PublishDirectory,
@@ -95,6 +98,7 @@ impl AgentOp {
     pub fn uses_live_data(self) -> bool {
         use AgentOp::{Announce, AnnounceRecords, Hello, OpenFrozen, Orders, Read, Stats, Stop, Sync};
         !matches!(self, Hello | OpenFrozen | Read | Announce | AnnounceRecords | Orders | Stats | Sync | Stop)
+            && !matches!(self, AgentOp::OpenDataset | AgentOp::DatasetRows | AgentOp::AnnounceIndices)
     }
 
     pub fn is_about_snapshots(self) -> bool {
@@ -170,6 +174,23 @@ pub struct AgentRequest {
     pub index: Option<bool>,
     pub bound: Option<u64>,
     pub select: Option<Selection>,
+    pub dataset: Option<String>,
+    pub names: bool,
+    pub fields: bool,
+    pub sources: Option<Vec<SourceField>>,
+}
+
+/// What indices refer to: an open `dataset`, the files below a `path`, or ranges of `files` in the payload.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SourceField {
+    pub count: usize,
+    pub dataset: Option<String>,
+    pub path: Option<WirePath>,
+    pub digest: Option<String>,
+    pub bound: Option<u64>,
+    pub select: Option<Selection>,
+    pub files: Option<u64>,
 }
 
 /// Both end the orders of a name with their connection.

@@ -2,9 +2,10 @@
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, with_queued};
 use crate::frame::{FrameStream, SEND_BUFFER_BYTES};
+use crate::read_details::ReadDetails;
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState};
-use crate::{indexes, names, orders, reads, snapshots, staged, writes};
+use crate::{datasets, indexes, names, orders, reads, snapshots, staged, writes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
@@ -81,8 +82,10 @@ impl AgentSession {
             };
             let request = AgentRequest::parse(&self.stream.receive(header_bytes).await?);
             let payload = self.stream.receive(payload_bytes).await?;
-            // Warming may take hours, and must not keep other requests waiting.
-            let _memory = memory.filter(|_| !request.as_ref().is_ok_and(|request| request.op == AgentOp::Control));
+            // Warming and scans may take hours, and must not keep other requests waiting.
+            let _memory = memory.filter(|_| {
+                !request.as_ref().is_ok_and(|request| matches!(request.op, AgentOp::Control | AgentOp::OpenDataset))
+            });
             agent.counters.requests.fetch_add(1, Relaxed);
             agent.counters.in_flight.fetch_add(1, Relaxed);
             let began = Instant::now();
@@ -107,8 +110,8 @@ impl AgentSession {
         }
         let header = match op {
             AgentOp::Hello => self.hello(&request).await,
-            AgentOp::Read => match open_with_appends(peer, request, &payload).await {
-                Ok(batch) => return reads::send_batch(&peer.agent, batch, stream).await,
+            AgentOp::Read => match open_read(peer, request, &payload).await {
+                Ok((batch, details)) => return reads::send_batch(&peer.agent, batch, details, stream).await,
                 Err(error) => Err(error),
             },
             AgentOp::List => {
@@ -125,6 +128,8 @@ impl AgentSession {
                 return Box::pin(names::list_files(&peer.client, request, stream)).await;
             }
             AgentOp::IndexRows => return Box::pin(indexes::send_rows(&peer.client, request, &payload, stream)).await,
+            AgentOp::OpenDataset => Box::pin(datasets::open(peer, request, &payload, stream)).await?,
+            AgentOp::DatasetRows => return Box::pin(datasets::send_rows(peer, request, &payload, stream)).await,
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
             _ if op.is_about_snapshots() => Box::pin(snapshots::answer(peer, request, stream)).await?,
             _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
@@ -164,7 +169,7 @@ impl AgentSession {
             op if op != AgentOp::Hello && !self.has_greeted => {
                 return Err(RequestError::new(Errno::PROTO, "the first request must be `hello`"));
             }
-            AgentOp::Read | AgentOp::IndexRows => {
+            AgentOp::Read | AgentOp::IndexRows | AgentOp::DatasetRows => {
                 let directory_bytes = request.directory.as_ref().map_or(0, |directory| directory.0.len());
                 request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(READ_BYTES_MAX)
             }
@@ -205,6 +210,15 @@ async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResu
         }
     }
     agent.request_pool.reserve(payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
+}
+
+async fn open_read(
+    peer: &AgentPeer,
+    request: AgentRequest,
+    payload: &[u8],
+) -> RequestResult<(BatchReader, ReadDetails)> {
+    let details = ReadDetails::of(&peer.client, &request, payload).await?;
+    Ok((open_with_appends(peer, request, payload).await?, details))
 }
 
 /// Resolves the entries of a `read`, after committing the appends that are buffered for them.

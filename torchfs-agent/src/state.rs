@@ -6,6 +6,7 @@
 use crate::answer::{RequestError, RequestResult};
 use crate::appends::BufferedAppends;
 use crate::connection::AgentInfo;
+use crate::dataset_table::DatasetTable;
 use crate::handles::HandleTable;
 use crate::receipt::CommitAcknowledgement;
 use rustix::io::Errno;
@@ -42,6 +43,7 @@ pub struct AgentState {
     pub schedule: ScheduleFile,
     pub control: ControlFile,
     pub handles: HandleTable,
+    pub datasets: DatasetTable,
     pub request_pool: MemoryPool,
     /// Peers that stall while they send a request cannot hold it.
     pub work_pool: MemoryPool,
@@ -109,6 +111,7 @@ impl AgentState {
             schedule,
             control,
             handles: HandleTable::new(),
+            datasets: DatasetTable::default(),
             request_pool: pool(MemoryUse::AgentRequests),
             work_pool: pool(MemoryUse::AgentWork),
             copy_pool: pool(MemoryUse::AgentCopies),

@@ -108,6 +108,9 @@
 
 #[cfg(feature = "cluster")]
 pub mod admin;
+#[cfg(feature = "cluster")]
+#[doc(hidden)]
+pub mod archive;
 #[cfg(feature = "cache")]
 pub mod cache;
 #[cfg(feature = "cluster")]

@@ -2,11 +2,11 @@
 
 use crate::Progress;
 use crate::tasks::blocking;
-use crate::unpack::archive_rows;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::archive::tar_rows::archive_rows;
 use torchfs_core::meta::SnapshotInfo;
 use torchfs_core::{Client, Context, Error, InodeId, RemotePath, Result};
 

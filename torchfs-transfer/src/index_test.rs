@@ -3,6 +3,7 @@
 use crate::index_snapshot;
 use crate::rig_test::TransferRig;
 use futures::TryStreamExt;
+use serde_json::Value;
 use std::collections::BTreeSet;
 use torchfs_core::data::{Batch, Sample, SampleSet, Sampler, Source};
 
@@ -53,9 +54,58 @@ async fn members_and_the_samples_of_webdataset_are_read_from_all_archives_or_fro
 
     assert_eq!(read(Source::webdataset("/d@v1/g*/{a..b}.tar")).await.len(), 2);
     assert_eq!(read(Source::webdataset("/d@v1/**/[bc].tar")).await[0].name().to_str(), Some("x/2"));
-    for (pattern, reason) in [("{a,c}.tar", "concat"), ("{a..d}.tar", "good/d.tar"), ("a.*", "a.tar.gz")] {
-        let error = client.dataset(Source::webdataset(format!("/d@v1/good/{pattern}"))).await.unwrap_err();
-        assert!(error.to_string().contains(reason), "{error}");
+    assert_eq!(read(Source::webdataset("/d/good")).await, samples);
+    assert_eq!(read(Source::tar_members("/d/good").suffixes(["jpg"])).await, members);
+}
+
+/// The Python package runs the same table.
+#[tokio::test]
+async fn odd_directories_have_the_same_samples_with_and_without_an_index() {
+    let client = TransferRig::new().await.client;
+    let table: Vec<Value> =
+        serde_json::from_str(include_str!("../../torchfs-core/src/data/directory_vectors.json")).unwrap();
+    for (at, case) in table.iter().enumerate() {
+        for (name, content) in case["files"].as_object().unwrap() {
+            let path = format!("/d/{at}/{name}");
+            client.mkdir_all(path.rsplit_once('/').unwrap().0).await.unwrap();
+            let bytes = match content {
+                Value::String(text) => text.clone().into_bytes(),
+                Value::Array(names) => archive(&Vec::from_iter(names.iter().filter_map(Value::as_str))),
+                link => {
+                    client.symlink(link["link"].as_str().unwrap(), &path).await.unwrap();
+                    continue;
+                }
+            };
+            client.write_file(path, bytes).await.unwrap();
+        }
+    }
+    client.create_snapshot("/d", "plain").await.unwrap();
+    client.create_snapshot("/d", "indexed").await.unwrap();
+    index_snapshot(&client, "/d@indexed", Default::default()).await.unwrap();
+
+    for root in ["/d", "/d@plain", "/d@indexed"] {
+        for (at, case) in table.iter().enumerate() {
+            let path = format!("{root}/{at}/{}", case["path"].as_str().unwrap_or_default());
+            let source = match case["of"].as_str().unwrap() {
+                "lines" => Source::lines(path),
+                "samples" => Source::webdataset(path),
+                _ => Source::tar_members(path).suffixes([case["suffix"].as_str().unwrap_or_default()]),
+            };
+            let opened = client.dataset(source).await;
+            if let Some(name) = case["error"].as_str().or(case["rust_error"].as_str()) {
+                assert!(
+                    opened.as_ref().is_err_and(|error| error.to_string().contains(name)),
+                    "{root} {case} {opened:?}"
+                );
+                continue;
+            }
+            let data = opened.unwrap();
+            let samples = data.get_many(&Vec::from_iter(0..data.len())).await.unwrap();
+            let texts = samples.iter().map(|sample| String::from_utf8(sample.parts().join(&b'+')).unwrap());
+            assert_eq!(Vec::from_iter(texts).join(" "), case["samples"], "{root} {case}");
+            let skipped = data.skipped().first().and_then(|path| path.file_name()?.to_str());
+            assert_eq!(skipped, case["skipped"].as_str(), "{root} {case}");
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Finds the files that a directory of lines or archives does not stand for, although they look like a part of the data.
 //! Python has the same rule in `left_out.py`.
 
-use super::ranges::RangeFiles;
+use super::record_files::RecordFile;
 use super::sample_set::SampleTable;
 use crate::client::Client;
 use crate::error::Result;
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 /// The ends of the names of compressed files, after their own suffix.
 pub(super) const COMPRESSIONS: [&str; 6] = [".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4"];
-const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzst"];
+pub(super) const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzst"];
 
 /// Less than this is taken for settings, and for documentation.
 const SIMILAR_BYTES_MIN: u64 = 64 << 10;
@@ -28,11 +28,11 @@ pub(super) async fn report_left_out(
     client: &Client,
     root: &RemotePath,
     tree: &SampleTable,
-    chosen: &RangeFiles,
+    chosen: &[RecordFile],
     similar: &str,
 ) -> Result<Option<RemotePath>> {
-    let chosen_bytes: u64 = chosen.versions.iter().map(|(_, file)| file.bytes).sum();
-    let chosen: BTreeSet<&[u8]> = chosen.versions.iter().map(|(path, _)| path.bytes()).collect();
+    let chosen_bytes: u64 = chosen.iter().map(|file| file.version.bytes).sum();
+    let chosen: BTreeSet<&[u8]> = chosen.iter().map(|file| file.path.bytes()).collect();
     let mut similar_bytes = 0;
     let mut similar_files = 0;
     let mut other_bytes = 0;

@@ -35,28 +35,38 @@ mod batches;
 mod concat;
 mod files;
 mod left_out;
-mod lines;
 mod links;
 mod mix;
 mod open;
 mod order;
 mod permutation;
 mod ranges;
+mod record_files;
+mod record_scan;
+mod record_search;
+mod records;
 mod rows;
 mod sample;
 mod sample_set;
 mod sampler;
 mod source;
+mod trees;
 
 #[doc(hidden)]
 pub use crate::client::OrderPlace;
 #[doc(no_inline)]
 pub use crate::client::RecordRange;
 pub use batches::{Batch, Batches};
+#[doc(hidden)]
+pub use record_files::{RecordFile, RecordFiles};
+#[doc(hidden)]
+pub use records::RecordRows;
 pub use sample::Sample;
 pub use sample_set::SampleSet;
 pub use sampler::{Remainder, SampleOrder, Sampler, SamplerState};
 pub use source::Source;
+#[doc(hidden)]
+pub use trees::stays_in_index;
 
 use crate::error::{Error, ErrorKind};
 

@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::sync::OnceCell;
 
 /// Concurrent metadata requests.
-const LOOKUPS_AT_A_TIME: usize = 32;
+pub(super) const LOOKUPS_AT_A_TIME: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct RangeFiles {

@@ -1,8 +1,8 @@
 //! [`SampleRows`]: the files or ranges of a dataset by their numbers. It reads them, and locates them for orders.
 
 use super::files::ListedRows;
-use super::lines::LineRows;
 use super::ranges::RangeFiles;
+use super::records::RecordRows;
 use crate::client::{BatchReader, Client, DatasetListing, DatasetView, FrozenDirectory, RecordRange, ViewRow};
 use crate::error::{Error, ErrorKind, Result};
 use crate::snapshot_index::Selection;
@@ -13,10 +13,8 @@ use std::sync::Arc;
 pub(super) enum SampleRows {
     Listed(ListedRows),
     Indexed(IndexedRows),
-    /// With all archives of the view, and the row behind the last one of each.
-    Archived(IndexedRows, RangeFiles, Vec<usize>),
     Ranges(RangeFiles, Vec<RecordRange>),
-    Lines(LineRows),
+    Records(RecordRows),
 }
 
 /// Rows that stay in the index of a snapshot.
@@ -39,10 +37,8 @@ impl SampleRows {
         Box::pin(async move {
             match self {
                 SampleRows::Listed(listed) => Ok(rows.iter().map(|&row| listed.describe(row)).collect()),
-                SampleRows::Indexed(indexed) | SampleRows::Archived(indexed, ..) => {
-                    indexed.view().await?.rows(client, rows).await
-                }
-                SampleRows::Lines(lines) => lines.describe(client, rows).await,
+                SampleRows::Indexed(indexed) => indexed.view().await?.rows(client, rows).await,
+                SampleRows::Records(records) => records.describe(client, rows).await,
                 SampleRows::Ranges(files, ranges) => {
                     let describe = |&row: &u32| {
                         let RecordRange { file, offset, len } = ranges[row as usize];
@@ -65,12 +61,15 @@ impl SampleRows {
             Ok(match (self, described) {
                 (SampleRows::Listed(listed), _) => listed.open(client, rows).await,
                 (SampleRows::Indexed(indexed), _) => indexed.view().await?.open_batch(client, rows).await?,
-                (
-                    SampleRows::Archived(_, files, ends) | SampleRows::Lines(LineRows { files, ends, .. }),
-                    Some(described),
-                ) => files.open(client, &in_archives(ends, rows, described)).await,
-                (SampleRows::Archived(..) | SampleRows::Lines(_), None) => {
-                    self.open(client, rows, Some(&self.describe(client, rows).await?)).await?
+                (SampleRows::Records(records), Some(described)) => {
+                    let range = |(&row, it): (&u32, &ViewRow)| {
+                        RecordRange::new(records.file_of(row) as u32, it.offset, it.size as u32)
+                    };
+                    let ranges: Vec<_> = rows.iter().zip(described).map(range).collect();
+                    records.files.open(client, &ranges).await
+                }
+                (SampleRows::Records(records), None) => {
+                    records.files.open(client, &records.ranges(client, rows).await?).await
                 }
                 (SampleRows::Ranges(files, ranges), _) => files.open(client, &chosen(ranges, rows)).await,
             })
@@ -92,9 +91,7 @@ impl SampleRows {
                 return Ok(LocatedRows { listing, positions, ranges: Vec::new() });
             }
             SampleRows::Ranges(files, ranges) => (files, chosen(ranges, &rows)),
-            SampleRows::Archived(_, files, ends) | SampleRows::Lines(LineRows { files, ends, .. }) => {
-                (files, in_archives(ends, &rows, &self.describe(client, &rows).await?))
-            }
+            SampleRows::Records(records) => (&records.files, records.ranges(client, &rows).await?),
         };
         let positions = ranges.iter().map(|range| range.file).collect();
         Ok(LocatedRows { listing: files.listing(client).await?, positions, ranges })
@@ -115,9 +112,4 @@ pub(super) type PlacedRows = Vec<(usize, u32)>;
 
 fn chosen(ranges: &[RecordRange], rows: &[u32]) -> Vec<RecordRange> {
     rows.iter().map(|&row| ranges[row as usize]).collect()
-}
-
-fn in_archives(ends: &[usize], rows: &[u32], described: &[ViewRow]) -> Vec<RecordRange> {
-    let archive = |row: u32| ends.partition_point(|&end| end <= row as usize) as u32;
-    rows.iter().zip(described).map(|(&row, it)| RecordRange::new(archive(row), it.offset, it.size as u32)).collect()
 }

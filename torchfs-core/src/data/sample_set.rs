@@ -2,12 +2,13 @@
 
 use super::files::{ListedRows, ListedScope};
 use super::invalid;
+use super::records::RecordRows;
 use super::rows::{IndexedRows, SampleRows};
 use super::sample::Sample;
 use crate::client::{BatchReader, Client, DatasetListing, FrozenDirectory, ViewRow};
 use crate::error::Result;
 use crate::remote_path::RemotePath;
-use crate::snapshot_index::{Selection, SelectionKind};
+use crate::snapshot_index::Selection;
 use futures::future::BoxFuture;
 use std::fmt;
 use std::ops::Range;
@@ -126,8 +127,7 @@ impl SampleSet {
             }
             let described = table.rows.describe(client, &rows).await?;
             let contents = table.rows.open(client, &rows, Some(&described)).await?.read_to_end().await;
-            let has_fields =
-                matches!(&table.rows, SampleRows::Archived(it, ..) if it.selection.of == SelectionKind::Samples);
+            let has_fields = matches!(&table.rows, SampleRows::Records(records) if records.has_fields());
             let (mut read, mut samples) = (described.into_iter().zip(contents), Vec::with_capacity(indices.len()));
             for &index in indices {
                 let rows = self.rows_of(index)?;
@@ -166,7 +166,7 @@ impl SampleSet {
     }
 }
 
-/// For the agent. Each of its requests names the dataset again, and its peers make samples of the rows.
+/// For the agent. Its peers make samples of the rows.
 #[doc(hidden)]
 impl SampleSet {
     #[must_use]
@@ -179,6 +179,11 @@ impl SampleSet {
         let rows = IndexedRows { directory, selection };
         let count = rows.view().await?.totals().0 as usize;
         Ok(SampleSet::new(client, SampleTable::new(count, SampleRows::Indexed(rows))))
+    }
+
+    #[must_use]
+    pub fn record_rows(&self) -> Option<&RecordRows> {
+        if let SampleRows::Records(records) = &self.table.rows { Some(records) } else { None }
     }
 
     pub fn describe_rows<'a>(&'a self, rows: &'a [u32]) -> BoxFuture<'a, Result<Vec<ViewRow>>> {

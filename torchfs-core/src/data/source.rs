@@ -1,5 +1,6 @@
 //! [`Source`]: what the samples of a dataset are.
 
+use super::record_files::RecordFiles;
 use crate::client::{PathList, RecordRange};
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::SelectionKind;
@@ -30,6 +31,7 @@ impl fmt::Debug for ScanProgress {
 #[derive(Clone, Debug)]
 pub(super) enum SourceRows {
     Below(RemotePath, SelectionKind),
+    Records(RecordFiles),
     Paths(PathList),
     Ranges(PathList, Vec<RecordRange>),
 }
@@ -47,9 +49,11 @@ impl Source {
         Source::below(directory.as_ref(), SelectionKind::Classes)
     }
 
-    /// The files in an uncompressed `.tar` archive, or in all below a directory. They must be in a snapshot with an index.
+    /// The files in an uncompressed `.tar` archive, or in all below a directory.
+    /// A [pattern](crate::Client::glob) such as `train-{000..099}.tar` names archives with any suffix.
     ///
-    /// A [pattern](crate::Client::glob) such as `train-{000..099}.tar` must name archives that follow each other by their paths.
+    /// The headers of each archive are read once, and its members stay in memory. An archive in the index of its snapshot
+    /// needs neither. Of equal names in an archive, the last counts. After an archive has changed, its reads fail with `Stale`.
     pub fn tar_members(path: impl AsRef<[u8]>) -> Source {
         Source::below(path.as_ref(), SelectionKind::Members)
     }
@@ -69,7 +73,7 @@ impl Source {
         Source::below(path.as_ref(), SelectionKind::Lines)
     }
 
-    /// Calls a function while files are scanned for [lines](Source::lines), with the bytes so far and all bytes.
+    /// Calls a function while files are scanned for lines or members, with the bytes so far and all bytes.
     pub fn on_progress(self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Source {
         Source { progress: Some(ScanProgress(Arc::new(report))), ..self }
     }
@@ -115,6 +119,12 @@ impl Source {
     /// such as `._cat.jpg` and the class `__MACOSX`. It applies to `files`, `classes`, `tar_members` and `lines`.
     pub fn suffixes(self, suffixes: impl IntoIterator<Item: AsRef<str>>) -> Source {
         Source { suffixes: Some(suffixes.into_iter().map(|suffix| suffix.as_ref().to_lowercase()).collect()), ..self }
+    }
+
+    /// The records of files that are found already.
+    #[doc(hidden)]
+    pub fn records(files: RecordFiles) -> Source {
+        Source::of(SourceRows::Records(files))
     }
 
     fn below(path: &[u8], of: SelectionKind) -> Source {

@@ -31,6 +31,7 @@ pub use locks::{LockEntry, LockWitness};
 pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
 #[doc(hidden)]
+pub(crate) use pattern::NamePattern;
 pub use pattern::{has_source_syntax, has_wildcards, may_be_pattern};
 #[doc(hidden)]
 pub use publication::as_publication;

@@ -26,7 +26,7 @@ const COMPRESSIONS: [(&[u8], &str); 7] = [
 
 /// One record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TextLine {
+pub struct TextLine {
     pub offset: u64,
     pub len: u32,
     /// As an editor counts.
@@ -37,11 +37,11 @@ impl TextLine {
     /// All rows have one size, so the head needs nothing to find one.
     pub const ROW_BYTES: u64 = 16;
 
-    pub fn encode(self) -> [u8; 16] {
+    pub(crate) fn encode(self) -> [u8; 16] {
         (u128::from(self.offset) | u128::from(self.len) << 64 | u128::from(self.number) << 96).to_le_bytes()
     }
 
-    pub fn decode(row: [u8; 16]) -> TextLine {
+    pub(crate) fn decode(row: [u8; 16]) -> TextLine {
         let row = u128::from_le_bytes(row);
         TextLine { offset: row as u64, len: (row >> 64) as u32, number: (row >> 96) as u32 }
     }
@@ -109,7 +109,7 @@ impl LineSplitter {
 
 fn check_start(start: &[u8]) -> Result<()> {
     let reason = if let Some((_, name)) = COMPRESSIONS.iter().find(|(signature, _)| start.starts_with(signature)) {
-        format!("it is compressed with {name}, so no line can be read by itself: store it decompressed")
+        format!("it is compressed with {name}, so store it decompressed with `torchfs unpack DIR NEWDIR`")
     } else if start.starts_with(b"\xff\xfe") || start.starts_with(b"\xfe\xff") {
         "it is in UTF-16: convert it with `iconv -f UTF-16 -t UTF-8`".to_owned()
     } else if start.starts_with(b"version https://git-lfs") {

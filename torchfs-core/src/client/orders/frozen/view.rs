@@ -13,6 +13,7 @@ use crate::ids::InodeId;
 use crate::snapshot_index::{IndexRow, IndexView, RowGroup, RowPlace, SelectionKind, TextLine};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
 
@@ -36,6 +37,8 @@ pub struct DatasetView {
     pub(super) directory: (InodeId, Vec<u8>),
     pub(super) index: Arc<OpenIndex>,
     pub(super) view: IndexView,
+    /// The key of its first member among the recent lines. No line and no other view has its upper half.
+    first_key: u64,
     /// The parts that orders still have, the latest last.
     parts: Mutex<Vec<ViewPart>>,
     /// The same rows in the index that has replaced this one.
@@ -72,7 +75,9 @@ fn number_of(distinct: &[u32], position: u32) -> usize {
 
 impl DatasetView {
     pub(super) fn new(directory: (InodeId, Vec<u8>), index: Arc<OpenIndex>, view: IndexView) -> Self {
-        DatasetView { directory, index, view, parts: Mutex::default(), successor: OnceCell::new() }
+        static VIEWS: AtomicU64 = AtomicU64::new(0);
+        let first_key = !VIEWS.fetch_add(1, Relaxed) << u32::BITS;
+        DatasetView { directory, index, view, first_key, parts: Mutex::default(), successor: OnceCell::new() }
     }
 
     /// The number of rows, and their bytes.
@@ -213,7 +218,7 @@ impl DatasetView {
         Ok(found.into_iter().zip(positions).map(complete).collect())
     }
 
-    async fn lines(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<ViewRow>> {
+    async fn lines(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<(u64, TextLine)>> {
         let view = self.latest();
         match view.own_lines(client, positions).await {
             Err(error) => view.renewed(client, error).await?.own_lines(client, positions).await,
@@ -221,16 +226,34 @@ impl DatasetView {
         }
     }
 
-    async fn own_lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<ViewRow>> {
+    /// Each with the inode of its file.
+    async fn own_lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<(u64, TextLine)>> {
         let (files, offsets): (Vec<_>, Vec<_>) =
             positions.iter().map(|&at| self.view.locate_line(at)).collect::<Result<_>>()?;
         let lines = self.index.lines(client, &offsets).await.map_err(|error| self.index.failed(error))?;
-        let row = |(ino, TextLine { offset, len, number })| ViewRow {
-            name: format!("{ino}:{number}").into(),
-            offset,
-            size: len.into(),
-        };
-        Ok(files.into_iter().zip(lines).map(row).collect())
+        Ok(files.into_iter().zip(lines).collect())
+    }
+
+    /// The ranges of lines or members. The batches of an order find them again without a decode.
+    pub(crate) async fn ranges(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<TextLine>> {
+        if self.view.selection.of == SelectionKind::Lines {
+            let lines = self.lines(client, positions).await?;
+            self.index.copy_to_cache(client);
+            return Ok(lines.into_iter().map(|(_, line)| line).collect());
+        }
+        let recent = &client.inner.orders.frozen.lines;
+        let key = |position: u32| (self.index.ino(), self.first_key | u64::from(position));
+        let mut found: Vec<Option<TextLine>> =
+            positions.iter().map(|&at| recent.lock().get(key(at)).copied()).collect();
+        let missing: Vec<u32> =
+            positions.iter().zip(&found).filter(|(_, it)| it.is_none()).map(|(at, _)| *at).collect();
+        let rows = self.rows(client, &missing).await?;
+        for ((slot, position), row) in found.iter_mut().filter(|it| it.is_none()).zip(missing).zip(rows) {
+            let range = TextLine { offset: row.offset, len: row.size as u32, number: 0 };
+            recent.lock().insert(key(position), range);
+            *slot = Some(range);
+        }
+        Ok(found.into_iter().flatten().collect())
     }
 
     /// The rows at these positions.
@@ -248,9 +271,14 @@ impl DatasetView {
             let offset = if let RowPlace::Archive(_, offset) = row.place { offset } else { 0 };
             ViewRow { name: row.path.clone(), offset, size: row.size }
         };
+        let of_line = |(ino, TextLine { offset, len, number })| ViewRow {
+            name: format!("{ino}:{number}").into(),
+            offset,
+            size: len.into(),
+        };
         Box::pin(async move {
             let rows = match self.view.selection.of {
-                SelectionKind::Lines => self.lines(client, positions).await?,
+                SelectionKind::Lines => self.lines(client, positions).await?.into_iter().map(of_line).collect(),
                 _ => self.map_rows(client, positions, of_part, of_row).await?,
             };
             if self.has_archives() {

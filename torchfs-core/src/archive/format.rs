@@ -1,9 +1,9 @@
 //! [`ArchiveFormat`]: what the first bytes of a file say. Formats that cannot be read are refused by their names.
 
 use super::tar_records::BLOCK_BYTES;
+use crate::{Error, ErrorKind};
 use std::io;
 use std::ops::Range;
-use torchfs_core::{Error, ErrorKind};
 
 /// The bytes of a tar header that hold its checksum. They count as spaces.
 const CHECKSUM_FIELD: Range<usize> = 148..156;
@@ -100,7 +100,10 @@ pub fn refusal(start: &[u8]) -> io::Error {
                 () if text.starts_with(b"version https://git-lfs") => {
                     "is a pointer of Git LFS, not an archive; `git lfs pull` fetches the archive"
                 }
-                () => "is not a zip archive, nor a tar archive (plain or with gzip, zstd, bzip2 or xz)",
+                () => {
+                    "is not a zip archive, nor a tar archive (plain or with gzip, zstd, bzip2 or xz); \
+                       `unpack --decompress` takes other compressed files"
+                }
             };
             (ErrorKind::InvalidInput, message.to_owned())
         }

@@ -3,7 +3,8 @@
 //! A cursor reads ahead as far as it has recently read without long jumps. So small members cost no round trip each,
 //! and the content of large ones is not fetched.
 
-use crate::tasks::joined;
+use crate::content::FileContent;
+use crate::{Client, Error, ErrorKind, IoContext, Progress, Result};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::fs::{File, Metadata};
@@ -14,8 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::content::FileContent;
-use torchfs_core::{Client, Error, ErrorKind, IoContext, Progress, Result};
 
 /// A jump of this length costs about as much as reading its bytes.
 const LONG_JUMP_BYTES: u64 = 256 << 10;
@@ -96,6 +95,7 @@ pub struct ArchiveCursor {
     buffer_start: u64,
     /// Grows with each byte that is read or passed, and shrinks with long jumps.
     ahead_bytes: u64,
+    long_jump_bytes: u64,
     fetches: VecDeque<(Range<u64>, AbortOnDropHandle<Result<Bytes>>)>,
     progress: Arc<Progress>,
     /// The position up to which `progress` has counted.
@@ -104,12 +104,30 @@ pub struct ArchiveCursor {
 
 impl ArchiveCursor {
     pub fn new(file: Arc<ArchiveFile>, progress: Arc<Progress>) -> Self {
-        let (buffer, fetches) = Default::default();
-        ArchiveCursor { file, position: 0, buffer, buffer_start: 0, ahead_bytes: 0, fetches, progress, counted: 0 }
+        ArchiveCursor {
+            file,
+            position: 0,
+            buffer: Bytes::new(),
+            buffer_start: 0,
+            ahead_bytes: 0,
+            long_jump_bytes: LONG_JUMP_BYTES,
+            fetches: VecDeque::new(),
+            progress,
+            counted: 0,
+        }
+    }
+
+    /// Saves traffic, at the cost of a round trip for each member of this size.
+    pub(crate) fn jump_from(&mut self, bytes: u64) {
+        self.long_jump_bytes = bytes;
     }
 
     pub fn position(&self) -> u64 {
         self.position
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.file.size()
     }
 
     fn count_up_to(&mut self, position: u64) {
@@ -144,7 +162,9 @@ impl ArchiveCursor {
             self.fetches.push_back((offsets, AbortOnDropHandle::new(fetch)));
         }
         let (range, fetch) = self.fetches.pop_front().expect("the position is inside the file");
-        let fetched = joined(Handle::current().block_on(fetch)).and_then(|bytes| bytes);
+        let fetched = Handle::current()
+            .block_on(fetch)
+            .unwrap_or_else(|error| Err(Error::caused(ErrorKind::Cancelled, "read it", error)));
         (self.buffer, self.buffer_start) = (fetched.inspect_err(|_| self.fetches.clear())?, range.start);
         Ok(())
     }
@@ -179,7 +199,7 @@ impl Seek for ArchiveCursor {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let position = sought(to, self.position, self.file.size())?;
         match position.saturating_sub(self.position) {
-            jump @ ..LONG_JUMP_BYTES => self.consume(jump as usize),
+            jump if jump < self.long_jump_bytes => self.consume(jump as usize),
             jump => self.ahead_bytes = self.ahead_bytes.saturating_sub(jump.saturating_mul(2)),
         }
         self.position = position;
@@ -196,13 +216,13 @@ impl Drop for ArchiveCursor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rig_test::{TransferRig, bytes};
     use std::collections::BTreeSet;
 
     #[tokio::test]
     #[ignore = "long tier"]
     async fn the_content_of_large_members_is_not_fetched() {
-        let (client, data) = (TransferRig::new().await.client, bytes(1, 20 << 20));
+        let client = Client::in_memory().await.unwrap();
+        let data: Vec<u8> = (0..5u32 << 20).flat_map(u32::to_le_bytes).collect();
         let ino = client.write_file("/a", data.clone()).await.unwrap().ino;
         let file = Arc::new(ArchiveFile::Stored(client.clone(), Box::new(client.content().open(ino).await.unwrap())));
         let read_headers = move || {
