@@ -7,6 +7,7 @@ import os
 import pickle
 import random
 import shutil
+from collections import Counter
 from functools import partial
 from itertools import chain, islice
 
@@ -14,10 +15,16 @@ import pytest
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+# isort: split
+import pyarrow
+import pyarrow.parquet
+
 import torchfs
 from torchfs import ResumableSampler
 
 SEEDS = range(int(os.environ.get("TORCHFS_COMPOSED_SEEDS", "30")))
+# Their datasets have rows of Parquet, whose order depends on the number of ranks.
+ROW_SEEDS = range(600_000, 600_000 + len(SEEDS) * 3 // 5)
 EPOCHS = 3
 # The samples of all ranks in one step. Every dataset has a multiple of it, so no epoch is padded.
 STEP = 6
@@ -25,7 +32,7 @@ COUNT = 3 * STEP
 URL = "torchfs:///composed"
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:'set_vital' is deprecated", "ignore:torchfs.*(Unknown|mixes records|prefetched|TorchFS mount|only from files)"
+    "ignore:'set_vital' is deprecated", "ignore:torchfs.*(Unknown|prefetched|TorchFS mount|only from files)"
 )
 
 
@@ -39,6 +46,8 @@ def local(agent, nodes, tmp_path_factory):
             (root / source).mkdir(parents=True)
             names = [f"{source}{number:02}" for number in range(first, first + COUNT)]
             (root / f"{source}.txt").write_text("\n".join(f"line {name}" for name in names))
+            table = pyarrow.table({"row": names})
+            pyarrow.parquet.write_table(table, root / f"{source}.parquet", row_group_size={"a": 1, "b": 4, "c": 7}[source])
             for name in names:
                 (root / source / f"{name}.bin").write_text(name)
         nodes.run("sync", "--delete", "--checksum", root, "//composed")
@@ -105,12 +114,15 @@ class LazyHandle:
         return torchfs.read_many([self.files[index]])[0], "own" if self.dataset == os.getpid() else "inherited"
 
 
-def composed(choose, root, depth):
+def composed(choose, root, depth, has_rows=False):
     if depth == 0:
         source = f"{root}/{choose.choice('abc')}"
+        if has_rows:
+            rows = torchfs.parquet_records(f"{source}.parquet", rows=True, window_groups=choose.randint(1, 3))
+            return torchfs.record_dataset(rows)
         kind = choose.choice([torchfs.file_dataset, LazyHandle, None])
         return kind(source) if kind else torchfs.record_dataset(torchfs.line_records(f"{source}.txt"))
-    base = composed(choose, root, depth - 1)
+    base = composed(choose, root, depth - 1, has_rows)
     kind = choose.choice([Transformed, Transformed, Twice, Subset, Fold, ConcatDataset, torchfs.concat_dataset])
     if kind in (Transformed, Twice):
         return kind(base)
@@ -122,7 +134,7 @@ def composed(choose, root, depth):
 def sampler_of(seed, root, ranks=1, rank=0):
     """A new dataset and its sampler, as a new process makes them."""
     choose = random.Random(f"dataset {seed}")
-    dataset = composed(choose, root, choose.randint(0, 3))
+    dataset = composed(choose, root, choose.randint(0, 3), has_rows=seed in ROW_SEEDS)
     options = {"shuffle": choose.random() < 0.9}
     if choose.random() < 0.35:
         dataset = torchfs.concat_dataset([dataset, composed(choose, root, choose.randint(0, 2))])
@@ -244,3 +256,69 @@ def test_a_state_is_refused_in_another_snapshot_and_for_other_samples(seed, loca
         sampler_of(seed, f"{URL}@v2").load_state_dict(state)
     with pytest.raises(ValueError, match="other samples|may have changed"):
         sampler_of(seed, f"{URL}@v3").load_state_dict(without_snapshot(state))
+
+
+@pytest.mark.parametrize("seed", ROW_SEEDS)
+def test_an_interrupted_job_neither_skips_nor_repeats_a_row(seed, local):
+    choose = random.Random(seed)
+    loop = LOOPS[seed % len(LOOPS)]
+    workers = choose.choice([0, 0, 2])
+    all_ranks = [choose.randint(1, 3) for _ in range(3)] if choose.random() < 0.7 else [2, 2, 2]
+    plain = sampler_of(seed, local)
+    steps = len(plain) // STEP
+    state = None
+    seen = []
+    for ranks, stop in zip(all_ranks, (choose.randint(1, steps + 1), choose.randint(1, steps), None)):
+        shares = []
+        for rank in range(ranks):
+            sampler = sampler_of(seed, f"{URL}@v1", ranks, rank)
+            running = loop(sampler, STEP // ranks, workers, pickle.loads(pickle.dumps(state)))
+            batches, savers = zip(*islice(running, stop))
+            shares.append(list(chain.from_iterable(filter(None, batches))))
+        state = savers[-1]()
+        assert len(set(map(len, shares))) == 1
+        seen += map(repr, chain.from_iterable(zip(*shares)))
+
+    assert len(seen) == EPOCHS * len(plain)
+    if len(set(all_ranks)) == 1:
+        shares = [islice(plain_samples(sampler_of(seed, local, ranks, rank)), len(seen) // ranks) for rank in range(ranks)]
+        assert seen == list(map(repr, chain.from_iterable(zip(*shares))))
+    if len(plain._mix.sources) == 1:
+        expected = Counter(repr(plain.dataset[index]) for index in range(len(plain)))
+        assert all(Counter(seen[start : start + len(plain)]) == expected for start in range(0, len(seen), len(plain)))
+
+
+def plain_samples(sampler):
+    while True:
+        yield from (sampler.dataset[index] for index in sampler)
+        sampler.set_epoch(sampler.epoch + 1)
+
+
+def tokenize(sample):
+    """Only the first token is 0. Some documents are empty, and some are longer than a batch."""
+    choose = random.Random(repr(sample))
+    return [0, *choose.choices(range(1, 1 << 40), k=50)][: choose.choice([0, 1, 2, 3, 8, 50])]
+
+
+@pytest.mark.parametrize("seed", [*SEEDS[::3], *ROW_SEEDS[::2]])
+def test_an_interrupted_packer_gets_the_tokens_of_the_plain_documents(seed, local):
+    choose = random.Random(seed)
+    ranks = choose.randint(1, 3)
+    rank = choose.randrange(ranks)
+    shape = {"length": choose.choice([1, 4, 16]), "batch_size": choose.randint(1, 3), "steps": 20}
+    state = None
+    batches = []
+    for stop in (choose.randint(0, 8), choose.randint(0, 8), None):
+        sampler = sampler_of(seed, f"{URL}@v1", ranks, rank)
+        loader = loaded(torchfs.PackedLoader(sampler, tokenize, **shape, num_workers=choose.choice([0, 0, 0, 2])), state)
+        batches += [*islice(loader, 1), *islice(loader, stop)]
+        state = loader.state_dict()
+
+    assert len(batches) == loader.step == 20
+    expected = chain.from_iterable(map(tokenize, plain_samples(sampler_of(seed, local, ranks, rank))))
+    for batch in batches:
+        assert len(batch["input_ids"]) == shape["batch_size"]
+        for tokens, positions, labels in zip(*(batch[name].tolist() for name in ("input_ids", "position_ids", "labels"))):
+            assert tokens == list(islice(expected, shape["length"]))
+            assert positions == [before + 1 if token else 0 for token, before in zip(tokens, [-1, *positions])]
+            assert labels == [-100, *(token or -100 for token in tokens[1:])]

@@ -20,7 +20,7 @@ from urls import new_directory, sent_requests
 
 import torchfs
 from torchfs import ResumableSampler
-from torchfs._client import tree_walk
+from torchfs._client.indexes import FrozenDirectory
 from torchfs._datasets.inspection import inspect_dataset
 
 DIRECTORIES = ("", "a/", "a/x/", "a/x-y/", "a-b/", "a.b/", "b/", "b/__MACOSX/", "\u00e4/")
@@ -73,7 +73,7 @@ def data(agent, nodes, tmp_path_factory):
 @pytest.fixture(params=["rows stay in the index", "listed from the index"])
 def stays(request, monkeypatch):
     if is_small := request.param == "rows stay in the index":
-        monkeypatch.setattr(tree_walk, "_INDEXED_FILES_MIN", 1)
+        monkeypatch.setattr(FrozenDirectory, "select_large", FrozenDirectory.select)
     return is_small
 
 
@@ -195,13 +195,13 @@ TRAININGS = {
 
 @pytest.mark.parametrize("make", TRAININGS.values(), ids=TRAININGS)
 def test_two_ranks_get_the_losses_of_the_local_disk_without_a_listing(make, data, nodes, monkeypatch):
-    monkeypatch.setattr(tree_walk, "_INDEXED_FILES_MIN", 1)
+    monkeypatch.setattr(FrozenDirectory, "select_large", FrozenDirectory.select)
     sent = sent_requests(monkeypatch)
     with private_agent(nodes) as agent:
         remote, requests = zip(*run_ranks(lambda: (train(make, data[1]), {header["op"] for header in sent}), 2))
         stats = agent.stats()
     assert list(remote) == run_ranks(partial(train, make, data[0]), 2) and len(set(remote[0] + remote[1])) >= 16
-    assert all("open_frozen" in ops for ops in requests)
+    assert all(ops & {"open_frozen", "open_dataset"} for ops in requests)
     assert not set.union(*requests) & {"stat", "list_files", "list_directories", "find_snapshots"}
     assert sum(epoch["opens"] for epoch in stats["epochs"]) >= stats["agent"]["entries_read"] - 64 > 0, "orders were followed"
 

@@ -138,6 +138,8 @@ def test_a_saved_index_is_checked_in_another_process(url, tmp_path):
 
 def test_a_file_that_changes_between_its_headers_gives_no_index(file, monkeypatch):
     write(file, shard(0))
+    # With a later agent, the scan of a URL holds one version open.
+    pretend_release(monkeypatch, "0.4.0")
     read = record_files.read_indexed
 
     def read_and_replace(*arguments):
@@ -227,7 +229,7 @@ def test_an_index_without_versions_takes_them_with_a_warning(file):
 
 def test_an_agent_that_knows_no_versions_is_checked_by_handles(agent, url, monkeypatch):
     write(url, shard(0))
-    index = torchfs.tar_records(url)
+    index = torchfs.RecordIndex(torchfs.tar_records(url))
     expected = samples(index)
     pretend_release(monkeypatch, "0.1.0")
     with pytest.warns(RuntimeWarning, match="older than this package"):

@@ -194,9 +194,9 @@ def test_folders_from_macos_have_the_samples_of_clean_ones(nodes, agent, tmp_pat
 
 
 def test_the_index_of_large_members_reads_only_their_headers(agent, url):
-    before = agent.stats()["agent"]["bytes_read"]
+    before = agent.stats()["traffic"]["received_bytes"]
     assert len(torchfs.tar_records(f"{url}/sparse-headers.tar")) == 20
-    assert agent.stats()["agent"]["bytes_read"] - before < 20 * 4096
+    assert 0 < agent.stats()["traffic"]["received_bytes"] - before < 20 * 16384
 
 
 @pytest.mark.parametrize("make, name, reason", [

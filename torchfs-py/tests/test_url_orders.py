@@ -139,12 +139,11 @@ def test_workers_read_on_when_the_agent_is_killed(agent, local):
     assert b"".join(found) == LARGE
 
 
-def test_a_mix_of_files_and_records_announces_the_records_that_have_bytes(local):
+def test_a_mix_of_files_and_records_announces_all_that_have_bytes(local):
     files, empty = torchfs.file_dataset(f"{URL}/files/valid"), torchfs.record_dataset([(f"{URL}/tokens/0.bin", 0, 0)])
     loader = DataLoader(ConcatDataset([files, empty, Subset(large_records(), [5, 9])]), 5, collate_fn=len)
-    with pytest.warns(RuntimeWarning, match="mixes records"):
-        torchfs.announce(loader, name="mix")
-    assert sum(loader) == 11 and orders("mix")[0]["entries"] == 2
+    torchfs.announce(loader, name="mix")
+    assert sum(loader) == 11 and orders("mix")[0]["entries"] == 10
 
 
 def test_shards_with_urls_are_announced(local):

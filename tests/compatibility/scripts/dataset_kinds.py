@@ -17,6 +17,7 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
 import torchfs
+from torchfs._client.indexes import FrozenDirectory
 
 SAMPLES_PER_FILE = 6
 
@@ -83,7 +84,7 @@ def write_files(root: Path) -> None:
 def datasets(place: str, directory: Path) -> dict[str, Any]:
     root = PLACES[place].format(directory=directory)
     # Otherwise files stay in an index only from 100,000 on.
-    with mock.patch("torchfs._client.tree_walk._INDEXED_FILES_MIN", 1):
+    with mock.patch.object(FrozenDirectory, "select_large", FrozenDirectory.select):
         files = torchfs.file_dataset(f"{root}/images")
         listed = torchfs.file_dataset(f"{root}/images", suffixes=".png")
         images = torchfs.ImageFolder(f"{root}/images")

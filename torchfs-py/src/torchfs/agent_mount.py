@@ -42,19 +42,20 @@ class AgentMount(Mount):
 
     def announce_records(self, header: Header, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]]) -> None:
         """Announces records, which come as lists of the number of a file, an offset and a length."""
-        columns: tuple[list[bytes], ...] = [], [], []
-        # A part of an epoch names only its own files.
-        used: dict[int, int] = {}
-        count = 0
-        for some in ranges:
-            numbers, offsets, lengths = zip(*some)
-            renumbered = [used.setdefault(number, len(used)) for number in numbers]
-            for column, kind, values in zip(columns, "QII", (offsets, lengths, renumbered)):
-                column.append(struct.pack(f"<{len(some)}{kind}", *values))
-            count += len(some)
-        paths = [files[number] for number in used] or files[:1]
-        request = {"op": "announce_records", **header, "files": len(paths), "count": count}
-        self._request_for_name(header["name"], request, [*columns[0], *columns[1], *columns[2], path_column(paths)])
+        counts, payload = _range_payload(files, ranges)
+        self._request_for_name(header["name"], {"op": "announce_records", **header, **counts}, payload)
+
+    def _announce_sources(
+        self, header: Header, numbers: Sequence[int], files: Sequence[str], ranges: Sequence[tuple[int, int, int]]
+    ) -> None:
+        """Announces samples by their numbers in the `sources` of the header. The `ranges` are a further source."""
+        request = {"op": "announce_indices", **header, "count": len(numbers)}
+        payload = [little_endian(array("I", numbers)).tobytes()]
+        if ranges:
+            source, columns = _range_payload(files, [ranges])
+            request["sources"] = [*header["sources"], source]
+            payload += columns
+        self._request_for_name(header["name"], request, payload)
 
     def announce_indices(self, header: Header, numbers: Iterable[int]) -> None:
         """Announces files by their numbers in the listing that the `path` and `digest` of the header name."""
@@ -107,6 +108,21 @@ class AgentMount(Mount):
         _connections[self.agent, name] = connection
         if "error" in answer:
             raise os_error(answer["error"], None)
+
+
+def _range_payload(files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]]) -> tuple[Header, list[bytes]]:
+    columns: tuple[list[bytes], ...] = [], [], []
+    # A part of an epoch names only its own files.
+    used: dict[int, int] = {}
+    count = 0
+    for some in ranges:
+        numbers, offsets, lengths = zip(*some)
+        renumbered = [used.setdefault(number, len(used)) for number in numbers]
+        for column, kind, values in zip(columns, "QII", (offsets, lengths, renumbered)):
+            column.append(struct.pack(f"<{len(some)}{kind}", *values))
+        count += len(some)
+    paths = [files[number] for number in used] or files[:1]
+    return {"files": len(paths), "count": count}, [*columns[0], *columns[1], *columns[2], path_column(paths)]
 
 
 _connections: dict[tuple[Agent, str], Connection] = {}

@@ -54,7 +54,7 @@ class FileDataset(ListsFiles):
         walk = TreeWalk(agent_for(meta), self.root, binds=True)
         self._snapshot_roots, wanted = walk.snapshot_roots(), lower_suffixes(suffixes)
         with reading(self._snapshot_roots, walk.is_bound):
-            indexed = walk.indexed("files", wanted)
+            indexed = walk.frozen.select_large("files", wanted) if walk.frozen else None
             found = indexed[0] if indexed else walk.listing()
         self._snapshot_roots = walk.snapshot_roots()
         walk.report()

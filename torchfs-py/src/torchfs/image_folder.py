@@ -195,7 +195,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
     def _list_by_index(self, walk: TreeWalk, classes: list[tuple[str, int]], allow_empty: bool) -> bool:
         """Leaves the samples in the index of the snapshot. Returns False unless that has exactly those, and very many."""
         suffixes = (self.extensions,) if isinstance(self.extensions, str) else tuple(self.extensions)
-        if (indexed := walk.indexed("classes", suffixes)) is None:
+        if walk.frozen is None or (indexed := walk.frozen.select_large("classes", suffixes)) is None:
             return False
         listing, counts = indexed[0], {each.name: each.rows for each in indexed[1] if each.rows}
         filled = [(name, target) for name, target in classes if name in counts]

@@ -119,6 +119,10 @@ class RecordIndex(Sequence[Record]):
         """What `_samples` reads for each record."""
         return self._ranges(positions)
 
+    def _dataset_id(self) -> str | None:
+        """Its name in the agent, if an order may consist of its indices."""
+        return None
+
     def _samples(self, positions: Sequence[int]) -> list[Any]:
         ranges = self._ranges(positions)
         return list(map(self._decode, [each[0] for each in ranges], self._read(ranges)))

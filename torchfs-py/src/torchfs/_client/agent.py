@@ -302,6 +302,24 @@ class Agent:
         _check(found[-1], path)
         return found
 
+    def request_with_progress(self, header: Header, payload: Sequence[Any], report: Callable[[Header], None]) -> Header:
+        """The last answer to a request that changes nothing. `report` gets the earlier ones."""
+
+        def receive(connection: Connection) -> Header:
+            while (answer := connection.receive()).get("more"):
+                report(answer)
+            return answer
+
+        return _check(self._exchange(header, payload, receive, None, repeatable=True)[0], None)
+
+    def read_indices(self, fields: Header, indices: array[int], path: str) -> tuple[list[bytes], Header]:
+        """One `read` of the samples of a dataset. The caller raises the `errors` of the answer, because it knows their files."""
+        count = len(indices)
+        header = {"op": "read", "count": count, **fields}
+        payload = [little_endian(indices[:]).tobytes()]
+        (results, answer), _ = self._exchange(header, payload, lambda on: on.receive_entries(count), path, repeatable=True)
+        return results, _check(answer, path)
+
     def request_payload(self, header: Header, payload: Sequence[Any], path: str) -> bytes:
         """The payload of the answer to a request that changes nothing."""
         (found, answer), _ = self._exchange(header, payload, Connection.receive_payload, path, repeatable=True)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import ClassVar, NamedTuple
 
-from torchfs._client.agent import NOWHERE, Agent, Content
-from torchfs._client.connection import Header, little_endian
-from torchfs._client.listing import NAMES_AT_ONCE
+from torchfs._client.agent import NOWHERE, Agent
+from torchfs._client.connection import Header, little_endian, os_error
+from torchfs._client.listing import NAMES_AT_ONCE, spans
 from torchfs._client.urls import url_of
 from torchfs.notices import warn
 
@@ -65,8 +66,7 @@ class FrozenDirectory:
 
     def select(self, of: str, suffixes: Sequence[str] | None) -> tuple[IndexedListing, list[RowGroup]] | None:
         """Rows of the index and their groups, as `select` in agent-protocol.md. None if a walk may find others."""
-        # The caller finds the files of lines itself.
-        if not (self.has_index if of == "lines" else self.is_plain) or not all(map(str.isascii, suffixes or ())):
+        if not self.is_plain or not all(map(str.isascii, suffixes or ())):
             return None
         # The agent ignores the case of a suffix, and a dataset compares it with names in lower case.
         chosen = None if suffixes is None else tuple(each for each in suffixes if each == each.lower())
@@ -75,7 +75,13 @@ class FrozenDirectory:
         if answers[-1]["count"] is None:
             return None
         groups = [RowGroup(*each[:5]) for answer in answers for each in answer["groups"]]
-        return IndexedListing(self, of, chosen, answers[-1]["count"], answers[-1]["bytes"]), groups
+        last = answers[-1]
+        return IndexedListing(self, of, chosen, last["count"], last["bytes"], last.get("large", True)), groups
+
+    def select_large(self, of: str, suffixes: Sequence[str]) -> tuple[IndexedListing, list[RowGroup]] | None:
+        """As `select`, if the files are so many that the library would leave them in the index."""
+        found = self.select(of, suffixes)
+        return found if found and found[0].count and found[0].is_large else None
 
 
 @dataclass(frozen=True)
@@ -87,6 +93,8 @@ class IndexedListing:
     suffixes: tuple[str, ...] | None
     count: int = field(compare=False)
     total_bytes: int = field(compare=False)
+    # An agent of an earlier release does not tell it. The index serves any number of files.
+    is_large: bool = field(default=True, compare=False)
 
     is_indexed: ClassVar[bool] = True
     # An order may consist of indices.
@@ -119,16 +127,19 @@ class IndexedListing:
     def sizes(self) -> array[int]:
         return self.rows(range(self.count)).sizes
 
-    def read(self, numbers: Iterable[int]) -> list[Content]:
-        """The bytes or the error of each file."""
-        wanted, path = array("I", numbers), self.directory.path
-        results: list[Content] = []
-        for start in range(0, len(wanted), NAMES_AT_ONCE):
-            some = wanted[start : start + NAMES_AT_ONCE]
-            header = {"op": "read", "directory": path, "count": len(some), **self.fields}
-            found = self.directory.agent.read_entries(header, [little_endian(some[:]).tobytes()], [""] * len(some))
-            for at, result in enumerate(found):
-                if isinstance(result, OSError):
-                    result.filename = f"{url_of(path).rstrip('/')}/{self.names([some[at]])[0]}"
+    def read(self, numbers: Iterable[int], *, with_names: bool) -> tuple[list[bytes], list[str]]:
+        """The bytes of each file, and their names if they are wanted. Raises the first error."""
+        wanted = array("I", numbers)
+        agent = self.directory.agent
+        path = self.directory.path
+        fields = {"directory": path, **self.fields, **({"names": True} if with_names and agent.can("datasets") else {})}
+        results: list[bytes] = []
+        names: list[str] = []
+        for some in map(wanted.__getitem__, spans(len(wanted))):
+            found, answer = agent.read_indices(fields, some, path)
+            if errors := answer["errors"]:
+                raise os_error(errors[0], os.path.join(path, *self.names([some[errors[0]["index"]]])))
             results += found
-        return results
+            if with_names:
+                names += answer.get("names") or self.names(some)
+        return results, names

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
 from torchfs._client.earlier_agents import may_have_unfinished
 from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
-from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup
+from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import Listing
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.staging_names import is_staging_name
@@ -28,11 +28,6 @@ from torchfs.notices import warn
 
 # The directories of one request.
 _DIRECTORIES_AT_ONCE = 128
-
-# A dataset with fewer files gets their names at once. Its cache then knows whole epochs.
-_INDEXED_FILES_MIN = 100_000
-# So does one of larger files, up to a number: they are prefetched to the disk, which needs a whole listing.
-_INDEXED_MEAN_BYTES_MAX, _LISTED_FILES_MAX = 1 << 20, 1 << 22
 
 # From so many names for all machines together on, a listing is a burden for the metadata leader.
 _JOB_NAMES_MAX = 10**9
@@ -65,10 +60,10 @@ class TreeWalk:
     def __init__(self, agent: Agent, root: str, *, follows_links: bool = True, binds: bool = False) -> None:
         refuse_other_url(root)
         self.root, self._agent, self._follows_links = root, agent, follows_links
-        self._frozen: FrozenDirectory | None = None
+        self.frozen: FrozenDirectory | None = None
         # Taken before anything is listed, so that it also shows a replacement during the walk.
         self.snapshot = self._bind() if binds and is_url(root) else SnapshotRoot.find(agent, root)
-        self._has_used_paths = self._frozen is None
+        self._has_used_paths = self.frozen is None
         self.top = TreeEntry("", is_frozen=self.snapshot is not None)
         # Paths relative to the root.
         self.left_out: list[str] = []
@@ -80,19 +75,12 @@ class TreeWalk:
     def _bind(self) -> SnapshotRoot | None:
         if not self._agent.can("indexes"):
             return SnapshotRoot.find(self._agent, self.root)
-        self._frozen = FrozenDirectory.open(self._agent, path_of(self.root))
-        return SnapshotRoot(self._agent, self.root, self._frozen.inode) if self._frozen else None
+        self.frozen = FrozenDirectory.open(self._agent, path_of(self.root))
+        return SnapshotRoot(self._agent, self.root, self.frozen.inode) if self.frozen else None
 
     def is_bound(self) -> bool:
         """Whether all that it has found so far is of one snapshot, whatever its path has led to since."""
         return not self._has_used_paths
-
-    def indexed(self, of: str, suffixes: tuple[str, ...]) -> tuple[IndexedListing, list[RowGroup]] | None:
-        """The files with these suffixes, if there are so many that they should stay in the index."""
-        found = self._frozen.select(of, suffixes) if self._frozen else None
-        count, size = (len(found[0]), found[0].total_bytes) if found else (0, 0)
-        is_large = count >= _INDEXED_FILES_MIN and (size <= count * _INDEXED_MEAN_BYTES_MAX or count > _LISTED_FILES_MAX)
-        return found if is_large else None
 
     def listing(self) -> Listing:
         """All files, in the order of the bytes of their paths."""
@@ -104,7 +92,7 @@ class TreeWalk:
 
     def plain_listing(self) -> Listing | None:
         """The agent's own listing of a URL, which takes no object for a file. None if it differs from `files`."""
-        if frozen := self._frozen:
+        if frozen := self.frozen:
             found = self._agent.list_files(frozen.path, bound=frozen.inode)
             found = replace(found, bound=frozen.inode, snapshot_id=frozen.snapshot_id)
         else:
@@ -157,7 +145,7 @@ class TreeWalk:
 
     def top_directories(self) -> list[TreeEntry]:
         """The directories in the root."""
-        if self._frozen and (indexed := self._frozen.select("classes", None)):
+        if self.frozen and (indexed := self.frozen.select("classes", None)):
             tops = (TreeEntry(f"{each.name}/", (0, each.inode), True) for each in indexed[1])
             return sorted(tops, key=lambda entry: os.fsencode(entry.path))
         (found,) = self.children([self.top])

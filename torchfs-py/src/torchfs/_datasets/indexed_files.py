@@ -169,11 +169,11 @@ def read_indexed(
                 results[at] = content
     for file, result in zip(files, results):
         if isinstance(result, OSError):
-            raise _explained(result, file)
+            raise explained(result, file)
     return results  # type: ignore[return-value]
 
 
-def _explained(error: OSError, file: str) -> OSError:
+def explained(error: OSError, file: str) -> OSError:
     if error.errno == errno.ESTALE:
         return StaleFileError(errno.ESTALE, "the file has changed since it was indexed, so make the index again", file)
     if error.errno in _ABSENT:

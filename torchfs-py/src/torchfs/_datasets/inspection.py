@@ -183,6 +183,6 @@ def _why_unknown(dataset: Any) -> str:
         if function_of(getattr_static(dataset, attribute, None)):
             return f"{name}.{attribute} is computed, and TorchFS does not run it. If it has the files, pass them as paths="
     return (
-        f"the files of {name} were not found. If its samples read whole files, pass them as paths=, such as "
-        "`paths=lambda index: ...`. If they are in memory, or are small parts of files on a mount, remove `announce`"
+        f"the files of {name} were not found. If its samples read files or ranges, pass them as paths=, such as "
+        "`paths=lambda index: ...`. If they are in memory, remove `announce`"
     )

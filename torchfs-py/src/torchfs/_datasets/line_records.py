@@ -5,19 +5,20 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
 from torchfs._client.agent import Agent, agent_for
-from torchfs._client.frozen import StaleFileError
-from torchfs._client.indexes import FrozenDirectory, IndexedListing
-from torchfs._client.urls import path_of
+from torchfs._datasets.agent_dataset import AgentDataset, Versions, open_records
+from torchfs._datasets.concatenation import by_parts
 from torchfs._datasets.indexed_files import IndexedFile
 from torchfs._datasets.left_out import COMPRESSIONS, FileChoice, unpack_advice
 from torchfs._datasets.line_scan import ScannedLines, ScanProgress, scan_lines
-from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files, pieces_of
+from torchfs._datasets.opened_index import OpenedIndex
+from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files, named_paths, pieces_of
 from torchfs.files import Suffixes, lower_suffixes
 from torchfs.notices import warn
 from torchfs.records import Range
@@ -31,50 +32,52 @@ _ARRAY_PROBE_BYTES = 64
 
 
 class _IndexedLines(NamedTuple):
-    listing: IndexedListing
+    """The rows of a file in a pickle of release 0.5."""
+
+    listing: Any
     rows: range
 
 
-class _LineIndex(FileRunsIndex):
-    def __init__(self, agent: Agent, files: list[tuple[str, IndexedFile]]) -> None:
-        known: dict[str, _IndexedLines | ScannedLines] = {**_in_indexes(agent, files)}
-        self._is_indexed = bool(known)
-        others = {file: version for file, version in files if file not in known}
-        ids = {each.listing.directory.snapshot_id for each in known.values() if isinstance(each, _IndexedLines)}
-        self._snapshot_id = ids.pop() if len(ids) == 1 and not others else None
-        with closing(ScanProgress(sum(version.size for version in others.values()))) as progress:
-            for file, version in others.items():
-                known[file] = scan_lines(file, map(progress.add, pieces_of(agent, file, version)))
-        self._lines = [known[file] for file, _ in files]
-        counts = (len(each.rows if isinstance(each, _IndexedLines) else each.offsets) for each in self._lines)
-        super().__init__(agent, files, counts)
+class _LineIndex(OpenedIndex, FileRunsIndex):
+    _parse: Callable[[str], Any] = str
 
-    def _ranges(self, positions: Iterable[int]) -> list[Range]:
-        places = self._locate(positions)
-        ranges: list[Range] = [(0, 0, 0)] * len(places)
-        asked: dict[int, tuple[IndexedListing, list[int], list[int]]] = {}
-        for at, (number, row) in enumerate(places):
-            if isinstance(lines := self._lines[number], ScannedLines):
-                ranges[at] = number, lines.offsets[row], lines.lengths[row]
-            else:
-                _, targets, rows = asked.setdefault(id(lines.listing), (lines.listing, [], []))
-                targets.append(at)
-                rows.append(lines.rows[row])
-        for listing, targets, rows in asked.values():
-            found = listing.rows(rows)
-            for at, offset, length, name in zip(targets, found.offsets, found.sizes, found.text.split(b"\0")):
-                number = places[at][0]
-                if not name.startswith(b"%d:" % self._versions[number].inode):
-                    reason = "the snapshot has another index now, so make the dataset again"
-                    raise StaleFileError(errno.ESTALE, reason, self.files[number])
-                ranges[at] = number, offset, length
-        return ranges
+    def __init__(self, agent: Agent, files: Versions, dataset: AgentDataset | None = None) -> None:
+        self._agent = agent
+        if dataset:
+            FileRunsIndex.__init__(self, agent, files, dataset.counts())
+            self._attach(dataset, range(len(files)))
+        else:
+            self._scan_rows(files)
+            FileRunsIndex.__init__(self, agent, files, (len(each.offsets) for each in self._lines))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        if self._is_indexed and self._dataset is None:
+            del self._lines
+            files = [(file, self._versions[number]) for number, file in enumerate(self.files)]
+            dataset = AgentDataset(self._agent, {"of": "lines"}, files, self._starts[1:], snapshot_id=self._snapshot_id)
+            self._attach(dataset, range(len(files)))
+
+    def _copy_rows(self, dataset: AgentDataset) -> None:
+        self._lines: list[ScannedLines] = list(map(dataset.rows, map(range, self._starts, self._starts[1:])))
+
+    def _scan_rows(self, files: Versions) -> None:
+        versions = dict(files)
+        known = {}
+        with closing(ScanProgress(sum(version.size for version in versions.values()))) as progress:
+            for file, version in versions.items():
+                known[file] = scan_lines(file, map(progress.add, pieces_of(self._agent, file, version)))
+        self._lines = [known[file] for file, _ in files]
+
+    def _own_ranges(self, positions: Sequence[int]) -> list[Range]:
+        lines = self._lines
+        return [(number, lines[number].offsets[row], lines[number].lengths[row]) for number, row in self._locate(positions)]
 
     def _samples(self, positions: Sequence[int]) -> list[Any]:
-        samples, ranges = [], self._ranges(positions)
-        for position, (number, _, _), content in zip(positions, ranges, self._read(ranges)):
+        samples = []
+        for position, content in zip(positions, self._contents(positions)[0]):
             try:
-                samples.append(self._decode(number, content))
+                samples.append(self._parse(content.decode()))
             except UnicodeDecodeError as error:
                 raise ValueError(f"{self._name(position)} is no UTF-8: {error.reason} at byte {error.start + 1}") from None
             except (ValueError, RecursionError) as error:
@@ -83,19 +86,17 @@ class _LineIndex(FileRunsIndex):
                 raise ValueError(f"{self._name(position)} is no JSON: {reason}{advice}") from None
         return samples
 
-    def _decode(self, number: int, content: bytes) -> Any:
-        return content.decode()
-
     def _name(self, position: int) -> str:
         ((number, row),) = self._locate([position])
-        if isinstance(lines := self._lines[number], ScannedLines):
-            return f"line {lines.numbers[row]} of {self.files[number]}"
-        return f"line {lines.listing.names([lines.rows[row]])[0].partition(':')[2]} of {self.files[number]}"
+        asked = self._ask(lambda dataset: dataset.rows([position])) if self._is_indexed else None
+        return f"line {asked.numbers[0] if asked else self._lines[number].numbers[row]} of {self.files[number]}"
 
 
 class _JsonIndex(_LineIndex):
-    def __init__(self, agent: Agent, files: list[tuple[str, IndexedFile]]) -> None:
-        super().__init__(agent, files)
+    _parse = staticmethod(json.loads)
+
+    def __init__(self, agent: Agent, files: Versions, dataset: AgentDataset | None = None) -> None:
+        super().__init__(agent, files, dataset)
         lone = [start for start, end in zip(self._starts, self._starts[1:]) if end - start == 1][:_ARRAY_PROBES]
         ranges = [(number, offset, min(length, _ARRAY_PROBE_BYTES)) for number, offset, length in self._ranges(lone)]
         for (number, _, _), start in zip(ranges, self._read(ranges)):
@@ -103,26 +104,55 @@ class _JsonIndex(_LineIndex):
                 warn(f"{self.files[number]} is one JSON array, and so one sample: `jq -c '.[]'` gives each element a line")
                 break
 
-    def _decode(self, number: int, content: bytes) -> Any:
-        return json.loads(content.decode())
+
+class _JoinedIndex(FileRunsIndex):
+    """More lines than one dataset of the agent can number."""
+
+    def __init__(self, agent: Agent, files: Versions, parts: list[FileRunsIndex]) -> None:
+        super().__init__(agent, files, (end - start for part in parts for start, end in zip(part._starts, part._starts[1:])))
+        self._parts = parts
+        self._ends = list(accumulate(map(len, parts)))
+        self._is_indexed = any(getattr(part, "_is_indexed", False) for part in parts)
+
+    def _ranges(self, positions: Iterable[int]) -> list[Range]:
+        wanted = list(positions)
+        found = by_parts(self._ends, wanted, lambda part, share: self._parts[part]._ranges(share))
+        return [(number, offset, length) for (number, _), (_, offset, length) in zip(self._locate(wanted), found)]
+
+    def _samples(self, positions: Sequence[int]) -> list[Any]:
+        return by_parts(self._ends, positions, lambda part, share: self._parts[part]._samples(share))
 
 
 def jsonl_records(files: Files, *, suffixes: Suffixes = _JSON_SUFFIXES, meta: str | None = None) -> FileRunsIndex:
     """The lines of uncompressed JSON Lines files. A sample is the value of one, such as a dict. Blank lines are left out.
 
-    Each file is read once to find them. URLs in a snapshot with an index need no scan, and no memory for each line.
+    Each file is read once to find them, and by URL once for each machine. URLs in a snapshot with an index need no scan,
+    and no memory for each line.
     A line that is no JSON raises ValueError when it is read, with its file and number.
 
     files: a file, a directory, a pattern such as `train-*.json`, or a list of these.
     suffixes: selects the files of a directory. By default, it warns if others look like a part of the data.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
-    return _JsonIndex(agent := agent_for(meta), _text_files(agent, files, suffixes))
+    return _open(_JsonIndex, agent_for(meta), files, lower_suffixes(suffixes))
 
 
 def line_records(files: Files, *, suffixes: Suffixes = _TEXT_SUFFIXES, meta: str | None = None) -> FileRunsIndex:
     """Like `jsonl_records`, for any text in UTF-8. A sample is a `str` without its line end."""
-    return _LineIndex(agent := agent_for(meta), _text_files(agent, files, suffixes))
+    return _open(_LineIndex, agent_for(meta), files, lower_suffixes(suffixes))
+
+
+def _open(kind: type[_LineIndex], agent: Agent, files: Files, suffixes: tuple[str, ...]) -> FileRunsIndex:
+    paths = named_paths(agent, files)
+    walk = partial(_text_files, agent, suffixes=suffixes)
+    try:
+        return kind(agent, *open_records(agent, paths, {"of": "lines", "suffixes": suffixes}, walk, partial(kind, agent)))
+    except OSError as error:
+        if error.errno != errno.E2BIG or len(found := walk(paths)) < 2:
+            raise
+    paths = [file for file, _ in found]
+    middle = len(paths) // 2
+    return _JoinedIndex(agent, found, [_open(kind, agent, half, suffixes) for half in (paths[:middle], paths[middle:])])
 
 
 def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[str, IndexedFile]]:
@@ -144,23 +174,3 @@ def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[st
             top = os.path.commonprefix([path for path, _ in found]).rpartition("/")[0]
             raise ValueError(f"{file} is compressed, so no line can be read by itself: {unpack_advice(f'{top}/')}")
     return plain
-
-
-def _in_indexes(agent: Agent, files: list[tuple[str, IndexedFile]]) -> dict[str, _IndexedLines]:
-    frozen = {file: version for file, version in files if version.is_frozen}
-    if not frozen or not agent.can("lines"):
-        return {}
-    by_inode = dict(_indexed_below(agent, sorted({os.path.dirname(path_of(file)) for file in frozen})))
-    return {file: by_inode[version.inode] for file, version in frozen.items() if version.inode in by_inode}
-
-
-def _indexed_below(agent: Agent, directories: list[str]) -> Iterator[tuple[int, _IndexedLines]]:
-    top = FrozenDirectory.open(agent, os.path.commonpath(directories))
-    if top and (found := top.select("lines", None)):
-        listing, groups = found
-        for group, end in zip(groups, accumulate(group.rows or 0 for group in groups)):
-            yield group.inode, _IndexedLines(listing, range(end - (group.rows or 0), end))
-    elif len(directories) > 1 and (top is None or top.has_index):
-        # They are in several snapshots, or have too many lines together.
-        for half in directories[: len(directories) // 2], directories[len(directories) // 2 :]:
-            yield from _indexed_below(agent, half)

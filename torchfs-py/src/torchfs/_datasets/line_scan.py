@@ -77,14 +77,20 @@ class ScanProgress:
         self._is_terminal = bool(sys.stderr) and sys.stderr.isatty()
 
     def add(self, piece: bytes) -> bytes:
-        self._done += len(piece)
+        self.show(self._done + len(piece), self._total)
+        return piece
+
+    def show(self, done_bytes: int, total_bytes: int) -> None:
+        self._done = done_bytes
+        self._total = total_bytes
+        if not done_bytes or not total_bytes:
+            return
         if sys.stderr and ((now := time.monotonic()) >= self._due or (self._is_shown and self._done == self._total)):
             self._due, self._is_shown = now + (0.2 if self._is_terminal else 10), True
             share = self._done / self._total
             left = (now - self._began) * (1 / share - 1)
             text = f"torchfs: {self._action} [{'#' * int(20 * share):20}] {share:4.0%} of {self._total / 1e6:,.0f} MB"
             sys.stderr.write(("\r{}\x1b[K" if self._is_terminal else "{}\n").format(f"{text}, {left:.0f} s left"))
-        return piece
 
     def close(self) -> None:
         if self._is_shown and self._is_terminal:

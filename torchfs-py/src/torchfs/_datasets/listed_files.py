@@ -55,8 +55,7 @@ class ListedFiles(Sequence[str]):
     def read(self, agent: Agent, indices: Sequence[int], *, with_paths: bool) -> tuple[list[bytes], Iterable[str]]:
         """The content of samples with URLs, and their paths if they are wanted. Raises the first error."""
         if isinstance(self.listing, IndexedListing):
-            found = contents(self.listing.read(map(self.numbers.__getitem__, indices)))
-            names = self.names(indices) if with_paths else []
+            found, names = self.listing.read(map(self.numbers.__getitem__, indices), with_names=with_paths)
         else:
             names = self.names(indices)
             found = contents(agent.read(names, directory=self.directory, bound=self.listing.bound))

@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain
 from typing import Any
 
@@ -13,6 +14,10 @@ from torchfs._client.listing import spans
 from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.listed_files import ListedFiles
 from torchfs.mount import Mount
+from torchfs.records import RECORD_BYTES_MAX, Range
+
+# A line that begins with one of these is JSON.
+_MARKS = ("{", "[", '"')
 
 
 @dataclass(repr=False)
@@ -42,7 +47,7 @@ class FileLines(Sequence[str]):
     def _lines(self, indices: Sequence[int]) -> list[str]:
         paths = [self.prefix + name for name in self.files.names(indices)]
         text = "".join(paths)
-        return paths if text.isprintable() and "{" not in text and '"' not in text else list(map(_line, paths))
+        return paths if text.isprintable() and not any(mark in text for mark in _MARKS) else list(map(_line, paths))
 
 
 def file_lines(files: ListedFiles | None, mount: Mount) -> FileLines | None:
@@ -63,20 +68,30 @@ def file_lines(files: ListedFiles | None, mount: Mount) -> FileLines | None:
 
 def path_lines(paths: Iterable[str], mount: Mount) -> list[str | None]:
     """The line for each path, or None for those outside of `mount`."""
-    if is_url(mount.point):
-        return [_line(path_of(path)[1:]) if is_url(path) else None for path in paths]
-    return list(_relative(paths, mount.point))
+    return [None if path is None else _line(path) for path in relative_paths(paths, mount.point)]
+
+
+def relative_paths(paths: Iterable[str], point: str) -> Iterator[str | None]:
+    """Each path from the root of a mount or an agent, or None if it is outside."""
+    return (path_of(path)[1:] if is_url(path) else None for path in paths) if is_url(point) else _relative(paths, point)
+
+
+def range_lines(files: Sequence[str], ranges: Iterable[Range]) -> Iterator[str]:
+    """The lines of an order with ranges. The longest range stands for a whole file."""
+    quoted = cache(lambda number: json.dumps(_as_utf8(files[number])))
+    for number, offset, length in ranges:
+        yield quoted(number) if (offset, length) == (0, RECORD_BYTES_MAX) else f"[{quoted(number)},{offset},{length}]"
 
 
 def _relative(paths: Iterable[str], point: str) -> Iterator[str | None]:
-    """Converts paths to lines of an order. Each directory is resolved only once, since there are far fewer than files."""
+    """Each directory is resolved only once, since there are far fewer than files."""
     folders: dict[str, str | None] = {}
     for path in paths:
         folder, name = os.path.split(path)
         if folder not in folders:
             folders[folder] = None if is_url(path) else _below(os.path.realpath(folder), point)
         below = folders[folder]
-        yield None if below is None else _line(os.path.join(below, name))
+        yield None if below is None else os.path.join(below, name)
 
 
 def _below(path: str, point: str) -> str | None:
@@ -88,15 +103,15 @@ def _below(path: str, point: str) -> str | None:
 
 
 def _line(path: str) -> str:
-    """A path as an entry of an order. Names that are not UTF-8 cannot be announced: the mount counts them as unknown."""
-    if not _is_utf8(path):
-        path = os.fsencode(path).decode("utf-8", "replace")
-    return json.dumps(path) if "\n" in path or path[:1] in ("{", '"') or path[-1:] == "\r" else path
+    """A path as an entry of an order."""
+    path = _as_utf8(path)
+    return json.dumps(path) if "\n" in path or path[:1] in _MARKS or path[-1:] == "\r" else path
 
 
-def _is_utf8(path: str) -> bool:
+def _as_utf8(path: str) -> str:
+    """Names that are not UTF-8 cannot be announced: the mount counts them as unknown."""
     try:
         path.encode()
     except UnicodeEncodeError:
-        return False
-    return True
+        return os.fsencode(path).decode("utf-8", "replace")
+    return path

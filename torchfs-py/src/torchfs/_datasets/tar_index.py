@@ -2,33 +2,38 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable, Iterator
-from functools import cached_property
-from itertools import groupby, islice
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property, partial
+from itertools import chain, groupby, islice, repeat, zip_longest
 from typing import Any
 
-from torchfs._client.agent import FROZEN_VERSION, agent_for
-from torchfs._client.listing import spans
+from torchfs._client.agent import agent_for
 from torchfs._client.tree_walk import why_none_ends_with
-from torchfs._client.urls import url_of
+from torchfs._datasets.agent_dataset import AgentDataset, Versions, open_records
 from torchfs._datasets.file_formats import is_of_macos
-from torchfs._datasets.indexed_archives import TAR_FILES, IndexedArchives
 from torchfs._datasets.indexed_files import IndexedFile
+from torchfs._datasets.left_out import FileChoice
+from torchfs._datasets.opened_index import OpenedIndex
 from torchfs._datasets.record_files import Files, HeaderReader, indexed_files, named_paths
 from torchfs._datasets.tar_members import TarFormatError, TarMember, padded, tar_members
 from torchfs.files import Suffixes, lower_suffixes
 from torchfs.notices import warn
-from torchfs.records import Range, Record, RecordIndex
+
+# A name, a file, an offset and a length.
+_NamedRecord = tuple[str, str, int, int]
 
 
-class TarIndex(RecordIndex):
+class TarIndex(OpenedIndex):
     """`names` has the name of each record in its archive."""
+
+    # Those of the chosen members. None stands for the samples of webdataset.
+    _suffixes: tuple[str, ...] | None
 
     def __init__(
         self, named: Iterable[tuple[str, str, int, int]], meta: str | None, *, _known: dict[str, IndexedFile] | None = None
     ) -> None:
-        self.names: list[str] = []
+        self.names = []
 
         def records() -> Iterator[tuple[str, int, int]]:
             for name, file, offset, length in named:
@@ -37,6 +42,43 @@ class TarIndex(RecordIndex):
 
         self._fill(records(), meta, _known or {})
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        if old := vars(self).pop("_archives", None):
+            self._suffixes = old.listing.suffixes
+            files = [(self.files[number], self._versions[number]) for number in old.numbers]
+            dataset = AgentDataset(self._agent, old.listing.fields["select"], files, old.ends, snapshot_id=self._snapshot_id)
+            self._attach(dataset, old.numbers)
+
+    @cached_property
+    def names(self) -> list[str]:
+        found = self._ask(AgentDataset.names)
+        return vars(self)["names"] if found is None else found
+
+    def __len__(self) -> int:
+        dataset = self._dataset
+        return dataset.ends[-1] if dataset else len(self._numbers)
+
+    def _adopt(self, dataset: AgentDataset) -> None:
+        # A scan numbers only the archives with records, each once. Saved states depend on that.
+        versions = dict(each for each, count in zip(dataset.files, dataset.counts()) if count)
+        numbers = {file: number for number, file in enumerate(versions)}
+        self._agent = dataset.agent
+        self.files = list(versions)
+        self._versions = dict(enumerate(versions.values()))
+        self._attach(dataset, [numbers.get(file, 0) for file, _ in dataset.files])
+
+    def _copy_rows(self, dataset: AgentDataset) -> None:
+        self._offsets, self._lengths, _ = dataset.rows(range(len(self)))
+        self._numbers = array("I", chain.from_iterable(map(repeat, self._file_numbers, dataset.counts())))
+        self.names = dataset.names()
+
+    def _scan_rows(self, files: Versions) -> None:
+        vars(self).update(vars(_scanned(TarIndex, self._suffixes, self._agent.meta, files)))
+
+    def _samples(self, positions: Sequence[int]) -> list[Any]:
+        return self._contents(positions)[0] if self._dataset else super()._samples(positions)
+
     def _layout(self) -> list[bytes]:
         # The offsets depend on the program that wrote the archive.
         return ["\0".join(self.names).encode(errors="surrogateescape")]
@@ -44,6 +86,18 @@ class TarIndex(RecordIndex):
 
 class _SampleIndex(TarIndex):
     """A record is a run of members with their headers."""
+
+    def _samples(self, positions: Sequence[int]) -> list[Any]:
+        samples = []
+        for at, (content, bounds) in enumerate(zip_longest(*self._contents(positions))):
+            if bounds:
+                sample = {"__key__": bounds[0]}
+                for field, start, end in bounds[1:]:
+                    sample[field.lower()] = content[start:end]
+            else:
+                sample = self._decode(self._ranges([positions[at]])[0][0], content)
+            samples.append(sample)
+        return samples
 
     def _decode(self, number: int, content: bytes) -> dict[str, Any]:
         members = tar_members(lambda at, length: content[at : at + length], len(content), needs_end_marker=False)
@@ -58,75 +112,28 @@ class _SampleIndex(TarIndex):
         return ascii(self._decode(number, content)).encode()
 
 
-class _TarOnIndex(TarIndex):
-    """Its records stay in the index of their snapshot."""
-
-    _is_indexed = True
-
-    def __init__(self, archives: IndexedArchives) -> None:
-        directory = archives.listing.directory
-        self._archives, self._agent, self._snapshot_id = archives, directory.agent, directory.snapshot_id
-        self.files = [url_of(os.path.join(directory.path, each.name)) for each in archives.archives]
-        self._versions = dict(enumerate(IndexedFile(it.inode, it.size, 0, version=FROZEN_VERSION) for it in archives.archives))
-
-    @cached_property
-    def names(self) -> list[str]:  # type: ignore[override]
-        return self._archives.listing.names(self._archives.locate(range(len(self)))[1])
-
-    def __len__(self) -> int:
-        return self._archives.ends[-1]
-
-    def __iter__(self) -> Iterator[Record]:
-        found = (each for span in spans(len(self)) for each in self._ranges(range(len(self))[span]))
-        return (Record(self.files[number], offset, length) for number, offset, length in found)
-
-    def _ranges(self, positions: Iterable[int]) -> list[Range]:
-        return self._archives.ranges(positions)
+class _PickledArchives:
+    """The rows of an index in a pickle of release 0.4 or 0.5."""
 
 
-class _SamplesOnIndex(_TarOnIndex, _SampleIndex):
-    pass
+# The names in those pickles.
+IndexedArchives = _PickledArchives
+_TarOnIndex = TarIndex
+_SamplesOnIndex = _SampleIndex
 
 
 def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | None = None) -> TarIndex:
     """The regular files and hard links in uncompressed tar files. A sample is the content of one; `names` has its name.
 
     As in `torchfs unpack`, the last of equal names in an archive counts, and what macOS has added does not.
-    URLs in a snapshot with an index need no scan, and no memory for each member.
+    The agent scans URLs once for its machine. In a snapshot with an index, they need no scan and no memory for each member.
 
     files: a file, a directory of `.tar` files, a pattern such as `train-*.tar` or `train-{000..099}.tar`, or a list of these.
     suffixes: selects members by the end of their names, in upper or lower case.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     wanted = lower_suffixes("" if suffixes is None else suffixes)
-    files = named_paths(agent_for(meta), files)
-    if indexed := IndexedArchives.find(agent_for(meta), files, "members", wanted):
-        return _TarOnIndex(indexed)
-    archives = indexed_files(agent_for(meta), files, TAR_FILES["members"])
-
-    def is_wanted(name: str) -> bool:
-        return name.lower().endswith(wanted) and not is_of_macos(name)
-
-    def named() -> Iterator[tuple[str, str, int, int]]:
-        for file, version in archives:
-            # The last member with each path. A hard link has the content that its target had at that time.
-            latest: dict[str, TarMember] = {}
-            replaced = []
-            for member in _members(file, version, meta):
-                if member.kind == "hard link" and (target := latest.get(_path(member.link))):
-                    member = target._replace(name=member.name)
-                earlier = latest.pop(path := _path(member.name), None)
-                if earlier and earlier.kind == "file" and earlier.offset != member.offset and is_wanted(earlier.name):
-                    replaced.append(earlier.name)
-                latest[path] = member
-            if replaced:
-                warn(f"later members of {file} replace {len(replaced)} with the same names, first {replaced[0]!r}")
-            for member in latest.values():
-                if member.kind != "other" and is_wanted(member.name):
-                    _check_range(file, member)
-                    yield member.name, file, member.offset, member.size
-
-    index = TarIndex(named(), meta, _known=dict(archives))
+    index, archives = _open(TarIndex, files, wanted, meta)
     if archives and not index:
         names = _first_names(archives, meta)
         warn(f"the index has no records: {why_none_ends_with(wanted, names) if names else 'its archives have no files'}")
@@ -138,24 +145,62 @@ def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
 
     The arguments are those of `tar_records`. `names` has the keys.
     """
-    files = named_paths(agent_for(meta), files)
-    if indexed := IndexedArchives.find(agent_for(meta), files, "samples", None):
-        return _SamplesOnIndex(indexed)
-    archives = indexed_files(agent_for(meta), files, TAR_FILES["samples"])
-
-    def named() -> Iterator[tuple[str, str, int, int]]:
-        for file, version in archives:
-            members = _members(file, version, meta)
-            for key, group in groupby(filter(_is_field, members), lambda member: _key_and_field(member)[0]):
-                fields = list(_fields(file, group).values())
-                yield key, file, fields[0].start, padded(fields[-1].offset + fields[-1].size) - fields[0].start
-
-    index = _SampleIndex(named(), meta, _known=dict(archives))
+    index, archives = _open(_SampleIndex, files, None, meta)
     if archives and not index:
         names = _first_names(archives, meta)
         reason = f"a field of a sample has a name like 7.jpg, unlike {names[0]!r}" if names else "its archives have no files"
         warn(f"the index has no records: {reason}")
     return index
+
+
+def _open(kind: type[TarIndex], files: Files, suffixes: tuple[str, ...] | None, meta: str | None) -> tuple[TarIndex, Versions]:
+    agent = agent_for(meta)
+    of, subject = ("samples", "webdataset_records") if suffixes is None else ("members", "tar_records")
+    walk = partial(indexed_files, agent, choice=FileChoice((".tar",), subject=subject))
+    scan = partial(_scanned, kind, suffixes, meta)
+    archives, dataset = open_records(agent, named_paths(agent, files), {"of": of, "suffixes": suffixes}, walk, scan)
+    if dataset is None:
+        return scan(archives), archives
+    index = kind.__new__(kind)
+    index._suffixes = suffixes
+    index._adopt(dataset)
+    return index, archives
+
+
+def _scanned(kind: type[TarIndex], suffixes: tuple[str, ...] | None, meta: str | None, archives: Versions) -> TarIndex:
+    named = _named_samples(archives, meta) if suffixes is None else _named_members(archives, suffixes, meta)
+    return kind(named, meta, _known=dict(archives))
+
+
+def _named_members(archives: Versions, wanted: tuple[str, ...], meta: str | None) -> Iterator[_NamedRecord]:
+    def is_wanted(name: str) -> bool:
+        return name.lower().endswith(wanted) and not is_of_macos(name)
+
+    for file, version in archives:
+        # The last member with each path. A hard link has the content that its target had at that time.
+        latest: dict[str, TarMember] = {}
+        replaced = []
+        for member in _members(file, version, meta):
+            if member.kind == "hard link" and (target := latest.get(_path(member.link))):
+                member = target._replace(name=member.name)
+            earlier = latest.pop(path := _path(member.name), None)
+            if earlier and earlier.kind == "file" and earlier.offset != member.offset and is_wanted(earlier.name):
+                replaced.append(earlier.name)
+            latest[path] = member
+        if replaced:
+            warn(f"later members of {file} replace {len(replaced)} with the same names, first {replaced[0]!r}")
+        for member in latest.values():
+            if member.kind != "other" and is_wanted(member.name):
+                _check_range(file, member)
+                yield member.name, file, member.offset, member.size
+
+
+def _named_samples(archives: Versions, meta: str | None) -> Iterator[_NamedRecord]:
+    for file, version in archives:
+        members = _members(file, version, meta)
+        for key, group in groupby(filter(_is_field, members), lambda member: _key_and_field(member)[0]):
+            fields = list(_fields(file, group).values())
+            yield key, file, fields[0].start, padded(fields[-1].offset + fields[-1].size) - fields[0].start
 
 
 def _first_names(archives: list[tuple[str, IndexedFile]], meta: str | None) -> list[str]:

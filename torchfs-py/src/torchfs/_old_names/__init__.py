@@ -49,8 +49,9 @@ MOVED = {
 
 
 def alias_pickled_modules() -> None:
-    """Pickles of announced loaders and samplers from releases up to 0.5 name this module of a subpackage."""
+    """Pickles of announced loaders and samplers from releases up to 0.5 name these modules of a subpackage."""
     sys.modules["torchfs._datasets.file_orders"] = import_module("torchfs._datasets.order_lines")
+    sys.modules["torchfs._datasets.indexed_archives"] = import_module("torchfs._datasets.tar_index")
 
 
 def forward(variables: dict[str, Any]) -> None:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from torchfs._datasets.agent_dataset import REFUSALS
 from torchfs._datasets.order_lines import FileLines
 from torchfs._datasets.record_orders import RecordLines
 from torchfs._orders.orders import NamedOrder
 from torchfs._orders.read_check import ReadCheck
 from torchfs._orders.samples import part_lines
+from torchfs.agent_mount import AgentMount
 from torchfs.plan import EpochPlan, Order
 
 
@@ -110,7 +113,7 @@ class NamedPlan:
         """`place` is `begins`, `continues` or nothing."""
         lines: object = order.files
         if isinstance(lines, RecordLines):
-            self._order.announce_records(epoch, lines.files, lines.ranges(order.indices), **place, **order.hints)
+            self._announce_records(epoch, lines, order.indices, **place, **order.hints)
             return
         if isinstance(lines, FileLines) and lines.digest:
             numbers = map(lines.files.numbers.__getitem__, order.indices)
@@ -128,6 +131,19 @@ class NamedPlan:
         for start in range(0, len(order.indices), step):
             some = replace(order, indices=order.indices[start : start + step])
             self._order.announce_lines(epoch, some.lines, **({"continues": True} if start else place), **order.hints)
+
+    def _announce_records(self, epoch: int, lines: RecordLines, indices: Sequence[int], **fields: int) -> None:
+        mount = self._order.mount
+        if isinstance(mount, AgentMount) and mount.agent.can("datasets") and (by_sources := lines.source_order(indices)):
+            try:
+                self._order.announce_sources(epoch, lines.files, by_sources, **fields)
+                return
+            except OSError as error:
+                # A source has changed, or has ended with its agent. Paths name what is left of it.
+                if error.errno not in (errno.ESTALE, errno.EBADF, *REFUSALS):
+                    raise
+        files = lines.files[:]
+        self._order.announce_records(epoch, files, lines.ranges(indices, files), **fields)
 
 
 def with_rank(label: str) -> str:

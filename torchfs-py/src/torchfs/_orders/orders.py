@@ -14,6 +14,8 @@ from itertools import chain, count
 from typing import Any
 
 from torchfs._client.control_files import across_restart
+from torchfs._datasets.order_lines import range_lines
+from torchfs._datasets.record_orders import SourceOrder
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount
 
@@ -30,6 +32,11 @@ _HOST_PID_NAMESPACE = 0xEFFFFFFC
 def follows_names(mount: Mount) -> bool:
     """Whether `mount` accepts named orders. Older mounts follow one sequence of epochs."""
     return "names" in mount.announced()
+
+
+def takes_ranges(mount: Mount) -> bool:
+    """Whether the orders of `mount` may have ranges. Older mounts prefetch whole files."""
+    return isinstance(mount, AgentMount) or mount.announced().get("ranges") is True
 
 
 def require_names(mount: Mount) -> None:
@@ -98,7 +105,9 @@ class NamedOrder:
         self, epoch: int, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]], **optional: int
     ) -> None:
         """Like `announce`, for the records that `AgentMount.announce_records` takes."""
-        assert isinstance(self.mount, AgentMount)
+        if not isinstance(self.mount, AgentMount):
+            self.announce_lines(epoch, list(range_lines(files, chain.from_iterable(ranges))).__iter__, ranges=True, **optional)
+            return
         rest = iter(ranges)
         if (first := next(rest, None)) is None:
             if optional.get("begins"):
@@ -117,6 +126,15 @@ class NamedOrder:
             claim = self._claimed()
             header = {"name": claim.name, "epoch": epoch, "until": "exit", "path": path, "digest": digest, **optional}
             self.mount.announce_indices(header, numbers)
+            claim.announced = True
+
+    def announce_sources(self, epoch: int, files: Sequence[str], order: SourceOrder, **optional: int) -> None:
+        """Like `announce_indices`, for any number of listings and datasets. The error is EBADF if the agent lacks a dataset."""
+        assert isinstance(self.mount, AgentMount)
+        with _lock:
+            claim = self._claimed()
+            header = {"name": claim.name, "epoch": epoch, "until": "exit", "sources": order.sources, **optional}
+            self.mount._announce_sources(header, order.indices, files, order.ranges)
             claim.announced = True
 
     def is_lost(self) -> bool:

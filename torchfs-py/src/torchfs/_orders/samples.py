@@ -16,10 +16,10 @@ from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.concatenation import ConcatenatedDataset
 from torchfs._datasets.inspection import given_rows, inspect_dataset
 from torchfs._datasets.order_lines import FileLines, file_lines, path_lines
-from torchfs._datasets.record_orders import RecordLines, RowLines
+from torchfs._datasets.record_orders import RecordLines, RowLines, has_several_listings
 from torchfs._datasets.sample_paths import Paths
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, entry_path, spread
-from torchfs._orders.orders import follows_names
+from torchfs._orders.orders import follows_names, takes_ranges
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
@@ -89,7 +89,8 @@ class SampleFiles:
     def label(self) -> str:
         """The directory that holds the files, as a name for their orders."""
         lines = self.lines
-        paths = lines.files if isinstance(lines, RecordLines) else lines.extremes() if isinstance(lines, FileLines) else lines
+        paths = lines.extremes() if isinstance(lines, FileLines) else lines
+        paths = lines.outline() if isinstance(lines, RecordLines) else paths
         plain = [line for line in paths if line and line[0] != '"'] or [""]
         return os.path.dirname(os.path.commonprefix(plain).partition("\n")[0]) or "loader"
 
@@ -104,7 +105,7 @@ class SampleFiles:
         if self.is_indexed:
             return _PART_INDEXED
         if isinstance(self.lines, RecordLines):
-            return max(_PART_RECORDS // self.files_per_sample, 1)
+            return max(_PART_RECORDS // self.files_per_sample, 1) if self.lines.files else _PART_LINES
         return _PART_INDICES if isinstance(self.lines, FileLines) and self.lines.digest else part_lines(self.lines)
 
     @property
@@ -143,15 +144,17 @@ class SampleFiles:
         if not tree.record_indexes():
             _check_leaves(tree)
         self._probes = _probes_of(tree)
-        if earlier == self._probes and isinstance(self.lines, RecordLines) and tree.record_indexes():
+        agent = tree.first_agent()
+        has_sources = tree.record_indexes() or (agent and has_several_listings(tree) and agent.can("datasets"))
+        if earlier == self._probes and isinstance(self.lines, RecordLines) and has_sources:
             # New lines would not equal those of the predicted epoch.
             return
 
         self.is_indexed = (isinstance(tree, Concatenation) and tree.is_mix) or tree.is_indexed()
-        if tree.record_indexes():
-            self._find_records(tree)
+        if has_sources:
+            self._find_sources(tree)
         elif any(leaf.read_rows for leaf in tree.leaves()):
-            self._find_rows(tree.rows(range(len(tree))), tree.first_agent())
+            self._find_rows(tree.rows(range(len(tree))), agent)
         else:
             self._find_files(tree)
 
@@ -166,7 +169,10 @@ class SampleFiles:
             self.lines = RowLines(rows)
             return
         self._find_files(files)
-        if self.lines:
+        has_ranges = any(isinstance(each, Record) for row in rows for each in row)
+        if self.lines and has_ranges and self.mount and takes_ranges(self.mount):
+            self.lines = RowLines(rows, self.mount.point)
+        elif self.lines:
             each = iter(self.lines)
             self.lines = ["\n".join(filter(None, islice(each, len(row)))) or None for row in rows]
 
@@ -191,21 +197,33 @@ class SampleFiles:
         elif not any(self.lines):
             self.refuse(f"no sample is below {mount.point}, so no order is announced")
 
-    def _find_records(self, tree: Node) -> None:
+    def _find_sources(self, tree: Node) -> None:
         self.snapshot_roots = snapshot_roots(tree)
-        remote = [each for each in tree.record_indexes() if each.files and all(map(is_url, each.files))]
+        mount = self._mount_of_sources(tree)
         if not len(tree):
             self.refuse("the dataset is empty, so no order is announced")
-        elif not remote:
-            self.refuse("records are prefetched only from files with torchfs:// URLs, so no order is announced")
+        elif mount is None:
+            self.refuse("records are prefetched only from files with torchfs:// URLs or on a mount, so no order is announced")
+        elif not takes_ranges(mount):
+            self.refuse(f"{mount.point} is too old to prefetch records, so no order is announced: mount it with a newer torchfs")
         else:
-            agent = remote[0]._agent
-            self.mount = AgentMount(agent)
+            self.mount = mount
             self.named = True
-            self.lines = RecordLines(tree, agent)
-            self.files_per_sample = max(each._ranges_per_record for each in remote)
+            self.lines = RecordLines(tree, getattr(mount, "agent", None), mount.point)
+            self.files_per_sample = max((each._ranges_per_record for each in tree.record_indexes()), default=1)
             if self.lines.is_partial:
-                self._warn_once("the dataset mixes records with other samples, and only the records of one cluster are announced")
+                self._warn_once(f"some sources are not prefetched: their files are unknown, or not below {mount.point}")
+
+    def _mount_of_sources(self, tree: Node) -> Mount | None:
+        """That of the first source by URL, or else of the first one on a mount."""
+        firsts: list[tuple[str, Agent | None]] = [(each.files[0], each._agent) for each in tree.record_indexes() if each.files]
+        firsts += [(leaf.listed.prefix, leaf.agent) for leaf in tree.leaves() if leaf.listed]
+        for path, agent in firsts:
+            if is_url(path):
+                return AgentMount(agent or agent_for())
+        if (given := self._given_mount) is not None:
+            return given if isinstance(given, Mount) else find_mount(given)
+        return next(filter(None, (find_mount(path) for path, _ in firsts)), None)
 
 
 def _check_leaves(tree: Node) -> None:

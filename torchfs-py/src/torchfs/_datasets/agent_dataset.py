@@ -1,0 +1,192 @@
+"""`AgentDataset`: lines or tar members that the agent has found, once for all processes of its machine."""
+
+from __future__ import annotations
+
+import errno
+import os
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import accumulate
+from operator import sub
+from typing import Any
+
+from torchfs._client.agent import NOWHERE, Agent, path_column
+from torchfs._client.capabilities import too_old
+from torchfs._client.connection import Header, little_endian, os_error
+from torchfs._client.indexes import FrozenDirectory
+from torchfs._client.listing import spans
+from torchfs._client.urls import PREFIX, is_url, path_of
+from torchfs._datasets.indexed_files import IndexedFile, explained, file_version, warn_of_live_files
+from torchfs._datasets.line_scan import ScannedLines, ScanProgress
+from torchfs.notices import warn
+
+Versions = list[tuple[str, IndexedFile]]
+
+# The errors of a request whose files or arguments the agent does not take.
+REFUSALS = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.E2BIG, *NOWHERE})
+
+
+@dataclass(eq=False, repr=False)
+class AgentDataset:
+    """Its requests raise EBADF if the running agent does not have it."""
+
+    agent: Agent
+    select: Header
+    files: Versions
+    # The position behind the last record of each file.
+    ends: list[int]
+    id: str = ""
+    # Whether the index of a snapshot has any of its files.
+    is_indexed: bool = True
+    snapshot_id: str | None = None
+    has_skipped: bool = False
+    warnings: list[str] = field(default_factory=list)
+
+    @staticmethod
+    def open(agent: Agent, urls: list[str], select: Header) -> AgentDataset:
+        header = {"op": "open_dataset", "count": len(urls), "select": select}
+        payload = [path_column(list(map(path_of, urls)))]
+        with closing(ScanProgress(0, f"finding {select['of']}")) as bar:
+            answer = agent.request_with_progress(header, payload, lambda it: bar.show(it["scanned_bytes"], it["total_bytes"]))
+
+        files = []
+        counts = []
+        for path, inode, version, size, mtime_ns, count, *_ in answer["files"]:
+            files.append((PREFIX + path, IndexedFile(inode, size, mtime_ns, version=version)))
+            counts.append(count)
+        return AgentDataset(
+            agent,
+            select,
+            files,
+            ends=list(accumulate(counts)),
+            id=answer["dataset"],
+            is_indexed=answer["indexed"],
+            snapshot_id=answer["snapshot"],
+            has_skipped=answer["skipped"] > 0,
+            warnings=answer["warnings"],
+        )
+
+    def reopen(self) -> None:
+        """Raises ESTALE unless all files still have their versions."""
+        try:
+            again = AgentDataset.open(self.agent, [file for file, _ in self.files], self.select)
+        except OSError as error:
+            if error.errno in REFUSALS:
+                self._check_versions()
+            raise
+        if again.ends != self.ends or [it.key for _, it in again.files] != [it.key for _, it in self.files]:
+            self._check_versions()
+            raise explained(OSError(errno.ESTALE, ""), self.files[0][0])
+        self.id = again.id
+
+    def counts(self) -> list[int]:
+        return list(map(sub, self.ends, [0, *self.ends]))
+
+    def rows(self, positions: Iterable[int]) -> ScannedLines:
+        """A member of an archive has the number 0."""
+        found = ScannedLines(array("q"), array("I"), array("I"))
+        for count, payload in self._columns(positions, names=False):
+            found.offsets.extend(little_endian(array("q", payload[: 8 * count])))
+            found.lengths.extend(little_endian(array("I", payload[8 * count : 12 * count])))
+            found.numbers.extend(little_endian(array("I", payload[12 * count :])))
+        return found
+
+    def names(self) -> list[str]:
+        texts = (text.decode(errors="surrogateescape") for _, text in self._columns(range(self.ends[-1]), names=True))
+        return [name for text in texts for name in text.split("\0")[:-1]]
+
+    def read(self, positions: Iterable[int]) -> tuple[list[bytes], list[Any]]:
+        """The bytes of records, and the bounds of their fields if they have any. Raises the first error."""
+        request = {"dataset": self.id, "fields": self.select["of"] == "samples"}
+        contents: list[bytes] = []
+        bounds: list[Any] = []
+        for some in self._parts(positions):
+            found, answer = self.agent.read_indices(request, some, self._path_of(some[0]))
+            if errors := answer["errors"]:
+                path = self._path_of(some[errors[0]["index"]])
+                raise explained(os_error(errors[0], path), PREFIX + path)
+            contents += found
+            bounds += answer.get("fields", ())
+        return contents, bounds
+
+    def _columns(self, positions: Iterable[int], *, names: bool) -> Iterator[tuple[int, bytes]]:
+        for some in self._parts(positions):
+            header = {"op": "dataset_rows", "dataset": self.id, "count": len(some), "names": names}
+            path = self._path_of(some[0])
+            yield len(some), self.agent.request_payload(header, [little_endian(some).tobytes()], path)
+
+    def _parts(self, positions: Iterable[int]) -> Iterator[array[int]]:
+        wanted = array("I", map(range(self.ends[-1]).__getitem__, positions))
+        return (wanted[span] for span in spans(len(wanted)))
+
+    def _path_of(self, position: int) -> str:
+        return self.files[bisect_right(self.ends, position)][0][len(PREFIX) :]
+
+    def _check_versions(self) -> None:
+        for file, version in self.files:
+            try:
+                if file_version(self.agent, file).key != version.key:
+                    raise OSError(errno.ESTALE, "")
+            except OSError as error:
+                raise explained(error, file) from None
+
+
+def open_records(
+    agent: Agent, paths: list[str], select: Header, walk: Callable[[list[str]], Versions], scan: Callable[[Versions], object]
+) -> tuple[Versions, AgentDataset | None]:
+    """The files of `named_paths`, and their dataset unless the caller must scan them.
+
+    `walk` and `scan` are what the caller does with local files. They explain whatever the agent skips or refuses, so
+    a URL gives the warnings and exceptions of a local copy.
+    """
+    if not paths or not all(map(is_url, paths)):
+        return walk(paths), None
+    if not agent.can("datasets"):
+        found = walk(paths)
+        warn_of_unused_index(agent, found)
+        return found, None
+
+    try:
+        dataset = AgentDataset.open(agent, paths, select)
+    except OSError as error:
+        if error.errno not in REFUSALS:
+            raise
+        found = walk(paths)
+        if _is_about_content(error, found, scan):
+            return found, None
+        # The walk has warned of a file that the library refuses to leave out.
+        try:
+            dataset = AgentDataset.open(agent, [file for file, _ in found], select)
+        except OSError as again:
+            if not _is_about_content(again, found, scan):
+                raise
+            return found, None
+    else:
+        if dataset.has_skipped:
+            walk(paths)
+        else:
+            warn_of_live_files(agent, dataset.files)
+    for warning in dataset.warnings:
+        warn(warning)
+    return dataset.files, dataset
+
+
+def _is_about_content(error: OSError, files: Versions, scan: Callable[[Versions], object]) -> bool:
+    """Whether the agent refuses one of these files. `scan` usually raises its own error for it."""
+    reason = str(error.strerror)
+    named = (each for each in files if error.errno == errno.EINVAL and reason.startswith(f"{path_of(each[0])}: "))
+    if refused := next(named, None):
+        scan([refused])
+        warn(f"each process scans these files, because the agent refuses {reason}")
+    return refused is not None
+
+
+def warn_of_unused_index(agent: Agent, files: Versions) -> None:
+    """For an agent that opens no datasets."""
+    frozen = next((file for file, version in files if version.is_frozen), None)
+    directory = FrozenDirectory.open(agent, os.path.dirname(path_of(frozen))) if frozen and agent.can("indexes") else None
+    if directory and directory.has_index:
+        warn(str(too_old("to open records by their index, so each process scans the files", None).strerror))
