@@ -190,7 +190,7 @@ pub enum CliCommand {
     Get(GetArgs),
     /// Copy what has changed in a directory or bucket, into, out of or inside TorchFS. --delete makes both equal
     Sync(SyncArgs),
-    /// Make the members of tar and zip archives into files; those of stored tar archives without a copy
+    /// Make the members of tar and zip archives into files, or decompress a tree of files
     Unpack(UnpackArgs),
     /// Make files of the objects in a bucket. With --lazy, all names appear at once, and bytes come when they are read
     Import(ImportArgs),

@@ -95,6 +95,8 @@ pub use sync::report::{PlannedAction, SyncReport};
 pub use sync::{
     sync_from_cluster, sync_to_cluster, sync_to_cluster_outcome, sync_within_cluster, sync_within_cluster_outcome,
 };
+pub use unpack::decompress::decompress_tree;
+pub use unpack::decompress::source::CompressedSource;
 pub use unpack::options::{ArchiveSource, UnpackOptions};
 pub use unpack::report::{NameCollision, UnpackProblem, UnpackReport};
 pub use unpack::unpack;

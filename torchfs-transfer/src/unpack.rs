@@ -3,11 +3,10 @@
 //! A thread for each archive parses it and sends groups of members (`reader`). One task creates them in the order of the
 //! archives (`extraction`). Names are resolved one by one from the target directory, so no link is ever followed.
 
-mod archive_file;
 mod content;
+pub mod decompress;
 mod directories;
 mod extraction;
-mod format;
 mod group;
 mod member;
 pub mod options;
@@ -16,15 +15,11 @@ pub mod report;
 mod steps;
 mod streams;
 mod tar_format;
-mod tar_records;
-mod tar_rows;
 #[cfg(test)]
 mod test;
 pub mod zip_encoding;
 mod zip_format;
 mod zip_index;
-
-pub(crate) use tar_rows::archive_rows;
 
 use crate::op_queue::is_of_the_cluster;
 use crate::tasks::{blocking, joined};
@@ -38,6 +33,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use torchfs_core::archive::{archive_file, format};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FileKind, Name};
 use torchfs_core::text::printable;

@@ -1,5 +1,6 @@
 //! Arguments of `torchfs unpack`.
 
+use super::BucketArgs;
 use clap::Args;
 use std::ffi::OsString;
 use torchfs_transfer::ZipEncoding;
@@ -13,9 +14,14 @@ Examples:
   torchfs unpack -s '/shards/*.tar' /train   n014.tar becomes /train/n014/
   torchfs unpack images.zip b.tar.gz /data   archives on this machine
   cat a.tar.part* | torchfs unpack - /data   from stdin
+  torchfs unpack dclm /corpus/dclm           a tree: 0.jsonl.zst becomes 0.jsonl
+  torchfs unpack hf://datasets/allenai/c4/en /corpus/c4
 
 The members of an uncompressed tar archive in TorchFS share its stored bytes, and stay when the archive is removed. All \
 other archives are copied: zip, and tar with gzip, zstd, bzip2 or xz. The content tells the format.
+
+A directory, or a prefix in a bucket or on the Hub, is copied into DIR. Its .gz, .zst, .zstd, .bz2 and .xz files are \
+decompressed in parallel.
 
 A relative ARCHIVE is on this machine, unless it is in a mount. One that begins with / is in TorchFS or on this machine, \
 wherever it exists. If both have it, write //PATH or use --local. Quote patterns for archives in TorchFS.
@@ -27,6 +33,9 @@ pub struct UnpackArgs {
     /// Unpack each archive into a directory of its own, with the archive's name
     #[arg(short, long)]
     pub separate: bool,
+    /// Decompress single files as those of a directory, and extract no members
+    #[arg(short, long)]
+    pub decompress: bool,
     /// All archives are files on this machine
     #[arg(long)]
     pub local: bool,
@@ -49,7 +58,10 @@ pub struct UnpackArgs {
     /// Print a JSON object
     #[arg(long)]
     pub json: bool,
-    /// Tar or zip archives, or - for stdin; then the directory in TorchFS, which is created if necessary
+    /// Tar or zip archives, - for stdin, or directories and URLs with compressed files; then
+    /// the directory in TorchFS, which is created if necessary
     #[arg(required = true, num_args = 2.., value_names = ["ARCHIVE", "DIR"])]
     pub paths: Vec<OsString>,
+    #[command(flatten)]
+    pub bucket: BucketArgs,
 }

@@ -1,20 +1,21 @@
-//! `torchfs unpack`: makes the members of tar and zip archives into files.
+//! `torchfs unpack`: makes the members of tar and zip archives into files, or decompresses trees.
 
 mod archives;
 
 use super::CLEANUP_DEADLINE;
+use super::objects::copy_failure;
 use super::summary::Summary;
 use crate::args::{GlobalArgs, RemotePath, UnpackArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, count_text, counted, json, printable, size_text};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
-use archives::UnpackPaths;
+use archives::{UnpackPaths, UnpackSources};
 use serde::Serialize;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use torchfs_transfer::{ArchiveSource, Exclusions, UnpackOptions, UnpackProblem, UnpackReport, unpack};
+use torchfs_transfer::{Exclusions, UnpackOptions, UnpackProblem, UnpackReport, decompress_tree, unpack};
 
 /// Skipped members that are named. A root file system has hundreds of devices.
 const SKIPPED_SHOWN_MAX: usize = 10;
@@ -30,14 +31,18 @@ pub async fn run(global: &GlobalArgs, args: UnpackArgs, stop: &mut StopSignals) 
     options.zip_encoding = args.zip_encoding;
     let (summary, progress) = (Summary::start(global).unless_json(args.json), options.progress.clone());
     let found = stop.before(Box::pin(UnpackPaths::find(global, &args))).await;
-    let UnpackPaths { client, archives, target } = found.ok_or(CommandError::silent(Exit::Interrupted))??;
+    let UnpackPaths { client, sources, target } = found.ok_or(CommandError::silent(Exit::Interrupted))??;
     let bar = ProgressDisplay::start("unpack", progress.clone(), global);
-    let outcome = stop.before(Box::pin(unpack(&client, &archives, &target, options))).await;
+    let outcome = match &sources {
+        UnpackSources::Archives(archives) => stop.before(Box::pin(unpack(&client, archives, &target, options))).await,
+        UnpackSources::Trees(trees) => stop.before(Box::pin(decompress_tree(&client, trees, &target, options))).await,
+    };
     drop(bar);
     client.release_uncommitted(CLEANUP_DEADLINE).await;
-    let Some(report) = outcome.transpose()? else {
+    let Some(report) = outcome.transpose().map_err(copy_failure)? else {
         return summary.interrupted(&progress, target, "the same command continues; it keeps what is complete");
     };
+    let archives = sources.names();
     print(&args, &archives, &report)?;
     let mut results = BatchResult::new("unpack");
     for problem in &report.failed {
@@ -54,7 +59,7 @@ pub async fn run(global: &GlobalArgs, args: UnpackArgs, stop: &mut StopSignals) 
     results.finish()
 }
 
-fn print(args: &UnpackArgs, archives: &[ArchiveSource], report: &UnpackReport) -> CommandResult {
+fn print(args: &UnpackArgs, archives: &[String], report: &UnpackReport) -> CommandResult {
     let mut out = output::stdout();
     if args.json {
         json::write(&mut out, &UnpackJson::new(args, archives, report))?;
@@ -69,7 +74,7 @@ fn print(args: &UnpackArgs, archives: &[ArchiveSource], report: &UnpackReport) -
 }
 
 /// `a.tar`, or `a.tar: its/member`.
-fn subject(archives: &[ArchiveSource], problem: &UnpackProblem) -> String {
+fn subject(archives: &[String], problem: &UnpackProblem) -> String {
     let member = problem.member.as_ref().map(|member| format!(": {}", printable(member.as_os_str().as_bytes())));
     format!("{}{}", archives[problem.archive], member.unwrap_or_default())
 }
@@ -98,7 +103,7 @@ fn summary_line(args: &UnpackArgs, summary: Summary, target: &RemotePath, report
 }
 
 /// Also with `--quiet` and `--json`, because samples are missing.
-fn warn_of_collisions(args: &UnpackArgs, archives: &[ArchiveSource], report: &UnpackReport) {
+fn warn_of_collisions(args: &UnpackArgs, archives: &[String], report: &UnpackReport) {
     let Some(first) = &report.first_collision else { return };
     let (earlier, later) = (&archives[first.earlier_archive], &archives[first.later_archive]);
     let (count, path) = (count_text(report.collisions), printable(first.path.as_os_str().as_bytes()));
@@ -152,10 +157,10 @@ struct UnpackProblemJson {
 }
 
 impl UnpackJson {
-    fn new(args: &UnpackArgs, archives: &[ArchiveSource], report: &UnpackReport) -> Self {
+    fn new(args: &UnpackArgs, archives: &[String], report: &UnpackReport) -> Self {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let problem = |problem: &UnpackProblem| UnpackProblemJson {
-            archive: archives[problem.archive].to_string(),
+            archive: archives[problem.archive].clone(),
             member: problem.member.as_deref().map(text),
             reason: problem.error.to_string(),
         };

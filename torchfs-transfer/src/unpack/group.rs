@@ -1,7 +1,7 @@
 //! [`MemberSender`]: checks the members that a format finds, reads their content, and sends them in groups of bounded size.
 
 use super::archive_file::ArchiveFile;
-use super::member::{Member, MemberContent, MemberHeader, MemberKind, checked_path, split, with_parents};
+use super::member::{Member, MemberContent, MemberHeader, MemberKind, checked_path, is_of_macos, split, with_parents};
 use super::options::UnpackOptions;
 use crate::source::StripeSplitter;
 use std::ffi::OsStr;
@@ -149,9 +149,7 @@ impl MemberSender {
         for part in with_parents(path) {
             let (is_directory, name) =
                 (part.len() < path.len() || matches!(kind, MemberKind::Directory), split(part).1);
-            let is_of_macos =
-                if is_directory { name == b"__MACOSX" } else { name.starts_with(b"._") || name == b".DS_Store" };
-            if is_of_macos && !self.options.keep_macos_files {
+            if is_of_macos(name, is_directory) && !self.options.keep_macos_files {
                 return Err(Omission::OfMacOs);
             }
             if self.options.exclusions.contains(Path::new(OsStr::from_bytes(part)), is_directory) {

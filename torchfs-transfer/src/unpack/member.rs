@@ -2,34 +2,11 @@
 //! consists of valid names, so it cannot lead out of a directory.
 
 use tokio::sync::mpsc;
+pub use torchfs_core::archive::tar_members::{MemberHeader, MemberKind};
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
-use torchfs_core::meta::{Name, NewInode, NewKind, Timestamp};
+use torchfs_core::meta::{Name, NewInode, NewKind};
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result};
-
-/// What an archive says about a member. Nothing in it is checked.
-#[derive(Debug)]
-pub struct MemberHeader {
-    pub name: Vec<u8>,
-    pub kind: MemberKind,
-    pub mode: Option<u32>,
-    pub owner: Option<(u32, u32)>,
-    pub mtime: Option<Timestamp>,
-}
-
-/// The type of a member.
-#[derive(Debug)]
-pub enum MemberKind {
-    File {
-        size: u64,
-    },
-    Directory,
-    Symlink(Vec<u8>),
-    /// A further name of the earlier member with this name.
-    HardLink(Vec<u8>),
-    /// A device, pipe or socket, with the word for it.
-    Special(&'static str),
-}
 
 /// An entry to create.
 #[derive(Debug)]
@@ -96,4 +73,9 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
 /// A path and all directories above it. The last one is empty.
 pub fn with_parents(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::successors(Some(path), |path| (!path.is_empty()).then(|| split(path).0))
+}
+
+/// Whether macOS adds entries of this name to archives and copies.
+pub fn is_of_macos(name: &[u8], is_directory: bool) -> bool {
+    if is_directory { name == b"__MACOSX" } else { name.starts_with(b"._") || name == b".DS_Store" }
 }

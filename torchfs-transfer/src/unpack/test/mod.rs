@@ -4,6 +4,7 @@ mod bad_input;
 mod existing;
 mod formats;
 mod sharing;
+mod trees;
 mod zip_variants;
 
 use crate::rig_test::{TransferRig, assert_same, bytes, write};

@@ -1,0 +1,94 @@
+//! Trees of compressed files. The compressors' own programs write them.
+
+use super::UnpackRig;
+use crate::rig_test::write;
+use crate::{CompressedSource, Exclusions, UnpackOptions, UnpackReport, decompress_tree};
+use torchfs_core::{ErrorKind, RemotePath};
+use torchfs_objects::ObjectSource;
+use torchfs_objects::testing::MockHub;
+
+const PROGRAMS: [(&str, &str); 4] = [("gzip", "gz"), ("zstd", "zst"), ("bzip2", "bz2"), ("xz", "xz")];
+
+impl UnpackRig {
+    async fn decompress(&self, source: &CompressedSource, target: &str) -> UnpackReport {
+        let options = UnpackOptions { exclusions: Exclusions::new(["skipped/"]).unwrap(), ..UnpackOptions::default() };
+        decompress_tree(&self.rig.client, std::slice::from_ref(source), target, options).await.unwrap()
+    }
+}
+
+fn counts(report: &UnpackReport) -> (u64, u64, usize) {
+    (report.files, report.unchanged, report.failed.len())
+}
+
+#[tokio::test]
+async fn each_kind_of_source_is_decompressed_whole_and_only_once() {
+    let rig = UnpackRig::new().await;
+    rig.shell("mkdir -p in/a/b in/skipped; seq 100000 > plain; echo hi > in/README; gzip < /dev/null > in/none.GZ");
+    rig.shell("echo > in/skipped/x.gz");
+    let mut names = ["README", "none.GZ", "skipped/x.gz"].map(String::from).to_vec();
+    for (program, suffix) in PROGRAMS {
+        let name = format!("a/b/{program}.json.{suffix}");
+        rig.shell(&format!("(seq 9 | {program}; : | {program}; seq 10 100000 | {program} -1) > in/{name}"));
+        names.push(name);
+    }
+    let hub = MockHub::start().await;
+    for name in &names {
+        hub.put(name, std::fs::read(rig.path(&format!("in/{name}"))).unwrap());
+    }
+    rig.stored("in").await;
+    let stored = CompressedSource::Stored(RemotePath::new(b"/in"));
+    let local = CompressedSource::Local(rig.path("in"));
+    let objects = CompressedSource::Objects(ObjectSource::open(&hub.url(), &hub.access(hub.address())).unwrap(), None);
+
+    let plain = std::fs::read_to_string(rig.path("plain")).unwrap();
+    for (source, target) in [(&local, "/local"), (&objects, "/hub"), (&stored, "/in/below")] {
+        assert_eq!(counts(&rig.decompress(source, target).await), (6, 0, 0), "{source}");
+        rig.rig.client.write_file(format!("{target}/README"), "ho\n").await.unwrap();
+        assert_eq!(counts(&rig.decompress(source, target).await), (1, 5, 0), "{source}");
+        assert_eq!(rig.names(target).await, ["README", "a", "none"]);
+        assert_eq!(rig.text(&format!("{target}/README")).await, "hi\n");
+        for (program, _) in PROGRAMS {
+            assert!(rig.text(&format!("{target}/a/b/{program}.json")).await == plain, "{source}: {program}");
+        }
+    }
+
+    rig.shell("echo hu > in/README");
+    assert_eq!(counts(&rig.decompress(&local, "/local").await), (1, 5, 0));
+    assert_eq!(counts(&rig.decompress(&stored, "/in").await), (5, 0, 0));
+    assert_eq!(counts(&rig.decompress(&stored, "/in").await), (0, 5, 0));
+}
+
+#[tokio::test]
+async fn a_file_that_is_cut_anywhere_inside_of_a_stream_fails_without_a_result() {
+    let rig = UnpackRig::new().await;
+    rig.shell("mkdir in; echo whole | gzip > in/whole.gz");
+    let mut cuts = 0;
+    for (program, suffix) in PROGRAMS {
+        rig.shell(&format!("seq 9 | {program} > one"));
+        let both = std::fs::read(rig.path("one")).unwrap().repeat(2);
+        for length in (0..both.len()).filter(|length| 2 * length != both.len()) {
+            write(rig.path(&format!("in/{program}-{length}.{suffix}")), &both[..length]);
+            cuts += 1;
+        }
+    }
+    let report = rig.decompress(&CompressedSource::Local(rig.path("in")), "/t").await;
+    assert_eq!(rig.names("/t").await, ["whole"]);
+    assert_eq!(counts(&report), (1, 0, cuts));
+    assert!(report.failed.iter().all(|problem| problem.error.kind() == ErrorKind::Corrupt), "{report:?}");
+}
+
+#[tokio::test]
+async fn files_without_a_result_are_named() {
+    let rig = UnpackRig::new().await;
+    rig.shell(r"mkdir -p in/out; cd in; echo > a; gzip -k a; cp a.gz out; ln -s a.gz b.gz; echo version > c.gz");
+    rig.shell(r"printf '\x04\x22\x4d\x18' > in/d.lz4");
+    rig.rig.client.mkdir("/t").await.unwrap();
+    rig.rig.client.symlink("..", "/t/out").await.unwrap();
+    let report = rig.decompress(&CompressedSource::Local(rig.path("in")), "/t").await;
+    assert_eq!(counts(&report), (1, 0, 5));
+    let reasons = ["the result of 'a'", "symbolic link", "begins with 'version", "with lz4", "not a directory"];
+    for (problem, reason) in report.failed.iter().zip(reasons) {
+        assert!(problem.error.to_string().contains(reason), "{problem:?}");
+    }
+    assert_eq!(rig.names("/").await, ["t"]);
+}
