@@ -1,48 +1,56 @@
-"""The program of the guide's page on text: two ranks are killed, and three go on with the samples of an uninterrupted run."""
+"""The program of the guide's page on text: its ranks are killed, and resume with the tokens of an uninterrupted run."""
 
 import json
+import os
 import re
 
 import fsspec
 import pytest
-import torch
+import torch.distributed.checkpoint.state_dict  # noqa: F401 (each rank would import it)
 from programs import PAGES, page_code, run_code, run_ranks
 
 # isort: split
 import pyarrow
 import pyarrow.parquet
-from transformers import LlamaForCausalLM  # noqa: F401 (each rank would import it)
+from transformers import AutoTokenizer, GPT2Tokenizer, LlamaForCausalLM  # noqa: F401 (each rank would import the model)
 
-import torchfs
+WEB = [f"web page {number} says" + " the same" * (number % 9) for number in range(1500)]
+BOOKS = [f"book {number} is" + " long" * (number % 7) ** 3 for number in range(500)]
 
 
-def test_a_killed_training_resumes_with_more_ranks(agent, nodes, tmp_path, monkeypatch):
+def test_a_killed_training_resumes_with_the_same_tokens(agent, nodes, tmp_path, monkeypatch):
     for name in ("web", "books"):
         (tmp_path / "corpus" / name).mkdir(parents=True)
-    lines = (json.dumps({"text": f"web page {number} says the same as the others"}) for number in range(500))
-    (tmp_path / "corpus/web/0.jsonl").write_text("\n".join(lines))
-    table = pyarrow.table({"id": range(200), "text": [f"book {number}" for number in range(200)]})
-    pyarrow.parquet.write_table(table, tmp_path / "corpus/books/0.parquet", row_group_size=4)
+    lines = "\n".join(json.dumps({"text": text}) for text in WEB).encode()
+    (tmp_path / "corpus/web/0.jsonl.zst").write_bytes(pyarrow.compress(lines, "zstd", asbytes=True))
+    pyarrow.parquet.write_table(pyarrow.table({"text": BOOKS}), tmp_path / "corpus/books/0.parquet", row_group_size=10)
     for command in re.findall(r"(?m)^torchfs (.*)", (PAGES / "guide/text.md").read_text()):
         nodes.run(*(str(tmp_path / word) if word == "corpus" else word for word in command.split()))
-    monkeypatch.setattr("torchfs._datasets.line_records.scan_lines", None)
+
+    # A local directory takes the place of the Hub. TORCHFS_TOKENIZER may name a downloaded tokenizer.
+    monkeypatch.setenv("TOKENIZERS_PARALLELISM", "false")
+    if given := os.environ.get("TORCHFS_TOKENIZER"):
+        tokenizer = AutoTokenizer.from_pretrained(given)
+    else:
+        tokenizer = GPT2Tokenizer().train_new_from_iterator([WEB + BOOKS], 300)
+    tokenizer.save_pretrained(tmp_path / "openai-community/gpt2")
 
     def train(ranks, last_step):
-        """Returns the samples and the loss of each step. `run_ranks` ends the ranks and their workers with SIGKILL."""
+        """Returns the tokens and the loss of each rank and step. `run_ranks` ends the ranks and their workers with SIGKILL."""
         (code,) = page_code("guide/text.md", "")
-        code = f"seen = {{}}\n{code}    seen[step] = list(map(bytes, batch.tolist())), loss.item()\n"
-        code += f"    if step == {last_step}:\n        break\n"
-        seen = run_ranks(lambda: run_code(code, tmp_path)["seen"], ranks)
-        samples = {step: sorted(each for rank in seen for each in rank[step][0]) for step in seen[0]}
-        return samples, [torch.tensor([rank[step][1] for rank in seen]).mean().item() for step in seen[0]]
+        code = f"seen = []\n{code}    seen.append((batch['input_ids'].flatten().tolist(), loss.item()))\n"
+        code += f"    if loader.step == {last_step}:\n        break\n"
+        return [tuple(zip(*seen)) for seen in run_ranks(lambda: run_code(code, tmp_path)["seen"], ranks)]
 
-    whole, losses = train(2, 40)
-    assert {sum(each.startswith(b"web") for each in batch) for batch in whole.values()} == {9}
-    assert losses[-1] < losses[0] / 2
-    rows = [row for row in torchfs.stats("torchfs:///")["epochs"] if str(row["name"]).startswith("corpus@v1")]
-    assert sum(row["opens"] for row in rows) == 480
+    whole = train(2, 19)
+    documents = [text for tokens, _ in whole for text in tokenizer.decode(sum(tokens, [])).split(tokenizer.eos_token)[:-1]]
+    assert len(documents) == len({*documents} & {*WEB, *BOOKS}) > 100
+    assert len({*documents} & {*BOOKS}) == pytest.approx(len(documents) / 4, abs=2)
+
+    with pytest.raises(AssertionError, match="Missing key.*rank 2"):
+        train(3, 19)
+    for (tokens, losses), (later_tokens, later_losses) in zip(whole, train(2, 19)):
+        assert losses[-1] < losses[0] - 1
+        assert later_tokens == tokens[10:]
+        assert later_losses == pytest.approx(losses[10:], abs=1e-4)
     fsspec.filesystem("torchfs").rm("/runs/text", recursive=True)
-    train(2, 15)
-    rest, later_losses = train(3, 40)
-    assert rest == {step: whole[step] for step in range(11, 41)}
-    assert later_losses == pytest.approx(losses[10:], abs=0.01)

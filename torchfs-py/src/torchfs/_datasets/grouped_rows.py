@@ -11,17 +11,23 @@ from torchfs._datasets.row_cache import RowCache, worker_count
 from torchfs.notices import warn
 from torchfs.records import Range, RecordIndex
 
+# Fingerprints read these bytes of some groups, so saved states depend on this number.
+_SHOWN_BYTES_MAX = 4096
+
 # A process warns if it has decoded so many windows, and so many rows for each one that it has returned.
 _WASTED_WINDOWS_MIN = 16
 _WASTE_FACTOR_MIN = 16
 
 
 class GroupedRows(RecordIndex):
-    """As a `Record`, a row shows the first range of its group.
+    """As a `Record`, a row shows the first bytes of its group.
 
     row_starts: the first row of each group, and the number of all rows.
     window_groups: the groups whose rows a sampler shuffles together. A rank keeps two such windows.
     """
+
+    # Each group takes a lookup, so an order begins with a short part.
+    _is_indexed = True
 
     def __init__(self, groups: RecordIndex, row_starts: array[int], window_groups: int) -> None:
         self._groups = groups
@@ -45,7 +51,8 @@ class GroupedRows(RecordIndex):
         return [(group := bisect_right(starts, row) - 1, row - starts[group]) for row in rows]
 
     def _ranges(self, positions: Iterable[int]) -> list[Range]:
-        return self._groups._ranges(group for group, _ in self._locate(positions))
+        ranges = self._groups._ranges(group for group, _ in self._locate(positions))
+        return [(number, offset, min(length, _SHOWN_BYTES_MAX)) for number, offset, length in ranges]
 
     def _all_ranges(self, positions: Iterable[int]) -> Sequence[Range | list[Range]]:
         """Successive calls continue one order, in which only the first row of a group reads. A single row is a lookup."""
