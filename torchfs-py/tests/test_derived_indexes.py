@@ -20,7 +20,7 @@ from torchfs._datasets import derived_index, megatron_records
 
 
 def write_parquet(directory, seed):
-    rows = [{"id": seed + number} for number in range(300)]
+    rows = [{"id": number} for number in range(300 + seed)]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), directory / "a.parquet", row_group_size=2)
     return rows
 

@@ -280,7 +280,7 @@ impl FileSearch<'_> {
         };
         for path in self.paths_in(root, &tree, |name| has_suffix(name, &COMPRESSED_SUFFIXES)).await? {
             if paths.binary_search(&RemotePath::new(&decompressed_name(path.bytes()))).is_err() {
-                let message = format!("{path} is compressed, so its samples would be missing: store it decompressed");
+                let message = format!("{path} is compressed: store it decompressed with `torchfs unpack DIR NEWDIR`");
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         }
