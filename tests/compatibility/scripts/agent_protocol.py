@@ -24,7 +24,7 @@ Header = dict[str, Any]
 # Stands for the handle of the latest `open` or `create`.
 HANDLE = "HANDLE"
 
-# Stands for the digest of the latest `list_files`.
+# Stands for the digest of the latest `list_files`, or the dataset of the latest `open_dataset`.
 DIGEST = "DIGEST"
 
 # Stands for the inode of the latest `open_frozen` or `stage_directory`.
@@ -140,6 +140,14 @@ REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "create_snapshot", "path": "/text", "label": "v1", "index": True}, b""),
     ({"op": "open_frozen", "path": "/text@v1", "select": ALL_LINES}, b""),
     ({"op": "index_rows", "bound": BOUND, "select": ALL_LINES, "path": "/text@v1", "count": 0}, b""),
+    ({"op": "read", **FROZEN_ROWS, "directory": "/text@v1", "count": 1, "names": True}, struct.pack("<I", 0)),
+    ({"op": "open_dataset", "select": ALL_LINES, "count": 2}, b"/text\0/text@v1/*/*.jsonl"),
+    ({"op": "dataset_rows", "dataset": DIGEST, "count": 1}, struct.pack("<I", 3)),
+    ({"op": "dataset_rows", "dataset": DIGEST, "count": 1, "names": True}, struct.pack("<I", 3)),
+    ({"op": "announce_indices", "name": "mix", "epoch": 0, "count": 1, "sources": [{"dataset": DIGEST, "count": 4}]}, bytes(4)),
+    ({"op": "read", "dataset": DIGEST, "count": 2, "fields": True}, struct.pack("<2I", 0, 3)),
+    ({"op": "read", "dataset": DIGEST, "count": 1}, struct.pack("<I", 4)),
+    ({"op": "read", "dataset": "unknown", "count": 1}, struct.pack("<I", 0)),
     ({"op": "unpublish", "path": "/text"}, b""),
     ({"op": "stop"}, b""),
 ]
@@ -165,6 +173,7 @@ class AgentClient:
                 entries |= {f".{kind}[]={entry_text(entry)}" for kind in ("entries", "links") for entry in answer.pop(kind, ())}
             if not answer.get("more"):
                 self.handle, self.digest = answer.get("handle", self.handle), answer.get("digest", self.digest)
+                self.digest = answer.get("dataset", self.digest)
                 self.bound = answer.get("inode", self.bound)
                 self.staged = answer.get("from", self.staged)
                 return {*entries, *fields(answer), *constants(answer)}, content.decode("latin-1")
