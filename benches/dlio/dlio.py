@@ -7,7 +7,7 @@ import shutil
 import statistics
 import sys
 import tempfile
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -76,16 +76,27 @@ def main():
     end_with_all()
     with tempfile.TemporaryDirectory(prefix="dlio-", dir=os.environ.get("DLIO_DIR")) as disk:
         os.environ["TMPDIR"] = tempfile.tempdir = disk
-        cluster = Cluster(options.binary)
-        try:
-            results, held = measure(cluster, Path(disk), options)
-        except Failed as why:
-            sys.exit(f"dlio: {why}")
-        finally:
-            cluster.end(keep_logs=False)
+        results, held = measure_program(options.binary, Path(disk), options)
+        if options.baseline:
+            program, options.package = options.baseline
+            options.accelerators = 0
+            options.on_disk = False
+            results += [replace(each, place="baseline") for each in measure_program(program, Path(disk), options)[0]]
     print_all(results, held)
     if options.json:
         options.json.write_text(json.dumps({"results": [asdict(each) for each in results], "held": held}, indent=1))
+
+
+def measure_program(program, disk, options):
+    # Each cluster has its own certificate authority.
+    os.environ["TORCHFS_CREDENTIALS"] = tempfile.mkdtemp(prefix="credentials-")
+    cluster = Cluster(program)
+    try:
+        return measure(cluster, disk, options)
+    except Failed as why:
+        sys.exit(f"dlio: {why}")
+    finally:
+        cluster.end(keep_logs=False)
 
 
 def measure(cluster, disk, options):
@@ -119,6 +130,10 @@ def arguments():
     parser.add_argument("--accelerators", type=int, default=64, metavar="N", help="raise up to N; 0 does not")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write everything, each epoch included")
     parser.add_argument("--binary", type=Path, default=REPOSITORY / "target/release/torchfs", help="the torchfs to run")
+    parser.add_argument("--baseline", type=os.path.abspath, nargs=2, metavar=("PROGRAM", "PACKAGE"),
+                        help="another torchfs, and the directory that contains its Python package")
+    parser.add_argument("--no-compute", action="store_true", help="leave out the runs with an emulated accelerator")
+    parser.set_defaults(package=REPOSITORY / "torchfs-py/src", on_disk=True)
     options = parser.parse_args()
     if unknown := set(options.shapes) - SHAPES.keys():
         parser.error(f"no such shape: {', '.join(unknown)}")
@@ -155,10 +170,11 @@ class Bench:
         self.shape, self.files, self.places, self.mount = shape, files, places, mount
         self.options, self.results = options, results
         # (storage, whether orders are announced)
-        self.rows = [(place, False) for place in places] + ([("mount", True)] if options.schedule else [])
+        self.rows = [(place, False) for place in places if options.on_disk or place == "mount"]
+        self.rows += [("mount", True)] if options.schedule else []
 
     def beside_each_other(self):
-        for computes in (False, True):
+        for computes in (False,) if self.options.no_compute else (False, True):
             for place, scheduled in self.rows:
                 self.train(place, scheduled, computes, 1)
 
@@ -222,13 +238,13 @@ def dlio(shape, files, accelerators, folder, options, settings):
                    f"++workload.reader.batch_size={shape.batch}", f"++workload.reader.read_threads={options.workers}",
                    f"++hydra.run.dir={output}", *settings]
         # DLIO creates a directory for checkpoints in its working directory.
-        run(*command, deadline=7200, env=environment(), cwd=output)
+        run(*command, deadline=7200, env=environment(options.package), cwd=output)
         summary = Path(output, "summary.json")
         return json.loads(summary.read_text()) if summary.exists() else None
 
 
-def environment():
-    packages = os.pathsep.join([str(Path(__file__).parent), str(REPOSITORY / "torchfs-py" / "src")])
+def environment(package):
+    packages = os.pathsep.join([str(Path(__file__).parent), str(package)])
     return {**os.environ, "PYTHONPATH": packages, "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
             "OMPI_MCA_btl": "self,vader", "DFTRACER_ENABLE": "0", "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "default"}
 

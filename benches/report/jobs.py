@@ -47,6 +47,7 @@ class Version:
 
 CURRENT = Version(os.environ["TORCHFS"], str(REPOSITORY / "torchfs-py/src"))
 BASELINE = Version(os.environ["BASELINE"], os.environ.get("BASELINE_PACKAGE", "")) if os.environ.get("BASELINE") else None
+VERSIONS = {"TorchFS": CURRENT, **({"baseline": BASELINE} if BASELINE else {})}
 
 
 @dataclass(frozen=True)
@@ -69,10 +70,10 @@ class Samples:
     sum_of_marks: int
 
     @staticmethod
-    def create(sample_bytes: int, flags: argparse.Namespace) -> Samples:
+    def create(sample_bytes: int, flags: argparse.Namespace, multiple_of: int = 1) -> Samples:
         count = flags.samples or max(SAMPLES_MIN, 0 if flags.tiny else DATASET_BYTES // sample_bytes)
         directory = Path(tempfile.mkdtemp(prefix="samples-")) / str(sample_bytes)
-        paths = sorted(make_files(directory / "files", count, sample_bytes))
+        paths = sorted(make_files(directory / "files", count - count % multiple_of, sample_bytes))
         return Samples(directory, paths, sample_bytes, sum(mark((directory / path).read_bytes()) for path in paths))
 
     @property
@@ -107,10 +108,10 @@ def agent(cluster: Any, cache_bytes: int, version: Version = CURRENT, sockets: P
 
 
 @contextlib.contextmanager
-def mount(cluster: Any, cache_bytes: int) -> Iterator[FrontEnd]:
+def mount(cluster: Any, cache_bytes: int, version: Version = CURRENT) -> Iterator[FrontEnd]:
     """A new read-only mount with an empty cache."""
     mounted = cluster.mount(f"mount-{len(cluster.mounts)}", ["-o", "ro", "--cache-size", cache_bytes])
-    yield FrontEnd(str(mounted.point), mounted.server_pid)
+    yield FrontEnd(str(mounted.point), mounted.server_pid, version)
     mounted.stop()
 
 

@@ -45,15 +45,17 @@ class Section:
 # These sections run jobs with PyTorch. Flags can make them much longer, and each job has a deadline of its own.
 JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
+    "prefetching": Section("fetched bytes, CPU time and the gain of announcing, for each kind of dataset", 3600),
     "checkpoints": Section("saves and loads of a model by URL against s3torchconnector", 3600),
     "text": Section("lines against streaming `datasets`, columns of Parquet, and the start of a mix", 1800),
+    "corpora": Section("rows of Parquet against streaming `datasets`, large footers and groups, and decompression", 1800),
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
     "changes": Section("single creates with and without the totals of quotas, and mkdirs beside idle agents", 1800),
     "restarts": Section("what the journal costs a mount, and the pause after a kill of its server", 1800),
     "index": Section("the start of a job on a snapshot, with a listing and with an index", 4 * 3600),
-    "serial": Section("the work of the agent and the mount that more cores cannot share", 1800),
+    "serial": Section("the work of an agent and a mount with eight ranks that more cores cannot share", 1800),
 }
 SECTIONS = {
     **JOB_SECTIONS,
@@ -71,6 +73,8 @@ SECTIONS = {
 }
 # These run only if they are named, and have no table in the documents.
 FOR_MAINTAINERS = ("scale", "serial", "python")
+# These run the Python package of the baseline too.
+WITH_BASELINE_PACKAGE = ("loaders", "prefetching", "text", "scattered", "scale", "metadata", "serial", "dlio")
 
 
 def arguments() -> argparse.Namespace:
@@ -85,14 +89,14 @@ def arguments() -> argparse.Namespace:
         "environment:\n"
         "  TORCHFS           the program to measure; default: cargo builds it\n"
         "  RUST_LOADER       the program of benches/loader; default: cargo builds it\n"
-        "  BASELINE          another torchfs, for `loaders`, `scattered`, `scale`, `metadata`, `mounts` and `writes`\n"
-        "  BASELINE_PACKAGE  the directory that contains its Python package, for the first four of these\n"
+        "  BASELINE          another torchfs, for mounts, writes and the sections in the next line\n"
+        f"  BASELINE_PACKAGE  the directory that contains its Python package, for {', '.join(WITH_BASELINE_PACKAGE)}\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
-        f"`loaders`, `checkpoints` and `text` install their peers below {CACHE}, and MinIO with tests/servers/install.\n"
+        f"`loaders`, `checkpoints`, `text` and `corpora` install peers below {CACHE}, and MinIO with tests/servers/install.\n"
         "`gateway` installs only MinIO, and `dlio` packages of Debian.\n"
-        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl and 3 GB of memory for /dev/shm.",
+        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl, zstd and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -115,7 +119,7 @@ def arguments() -> argparse.Namespace:
             parser.error(f"{variable} is {given}, which is no program")
     if os.environ.get("BASELINE"):
         has_package = Path(os.environ.get("BASELINE_PACKAGE") or os.devnull, "torchfs/__init__.py").exists()
-        if not has_package and {"loaders", "scattered", "scale", "metadata"} & set(options.sections):
+        if not has_package and set(WITH_BASELINE_PACKAGE) & set(options.sections):
             parser.error("BASELINE needs its Python package: set BASELINE_PACKAGE to torchfs-py/src of its sources")
     elif any(name.startswith("baseline") for name in options.systems or ()):
         parser.error("--systems names the baseline: set BASELINE and BASELINE_PACKAGE")
@@ -187,7 +191,13 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     if name == "dlio":
         script = str(HERE.parent / "dlio/run.sh")
         subprocess.run([script, "--help"], stdout=subprocess.DEVNULL, timeout=1800, check=True)
-        return [script, "--binary", torchfs, "--quick", "--schedule", "--accelerators", "0", *(["cosmoflow"] if is_tiny else [])]
+        flags = parse_flags()
+        command = [script, "--binary", torchfs, "--quick", "--schedule", "--accelerators", "0"]
+        if baseline := os.environ.get("BASELINE"):
+            command += ["--baseline", baseline, os.environ["BASELINE_PACKAGE"]]
+        if flags.no_compute:
+            command.append("--no-compute")
+        return [*command, *(flags.shapes or (["cosmoflow"] if is_tiny else []))]
     if name == "python":
         return ["env", f"PYTHON={torch_python()}", str(HERE.parent / "python/run.sh"), *tiny]
     program = [str(HERE / f"{name}.py"), *sys.argv[1:]]
@@ -196,7 +206,7 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         return ["env", f"SERVERS={servers}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
-        if name in ("loaders", "checkpoints", "text"):
+        if name in ("loaders", "checkpoints", "text", "corpora"):
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
             if name == "loaders" and "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):

@@ -52,13 +52,18 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("sections that repeat their runs").add_argument
     add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; with --tiny 1)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
-    add = parser.add_argument_group("loaders, scattered and serial").add_argument
+    add = parser.add_argument_group("loaders, prefetching, scattered and serial").add_argument
     add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000 and 12000, or one of them)")
-    add("--samples", type=sample_count, metavar="N", help="samples of each size (default: 880 MB of them; for `scattered` 40000)")
+    add("--samples", type=sample_count, metavar="N", help="per size (default 880 MB; `prefetching` 96 MB; `scattered` 40000)")
     add = parser.add_argument_group("loaders").add_argument
     default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")
     add("--window", type=positive, metavar="MIB", help="window of the sampler in MiB (default: half the cache, at most 256)")
+    add = parser.add_argument_group("text").add_argument
+    add("--only-lines", action="store_true", help="leave out Parquet and the mixes")
+    add = parser.add_argument_group("dlio").add_argument
+    add("--shapes", type=lambda text: text.split(","), metavar="NAME,...", help="some of resnet50, cosmoflow, retinanet")
+    add("--no-compute", action="store_true", help="leave out the runs with an emulated accelerator")
     add = parser.add_argument_group("scale, metadata, index and restarts").add_argument
     add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000; for `index` 10000,1000000)")
 

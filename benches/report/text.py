@@ -33,7 +33,7 @@ def sum_of_marks(rows: list[Any]) -> list[int]:
     return [sum(mark(row["text"].encode()) for row in rows)]
 
 
-def compare_lines(flags: argparse.Namespace, cluster: Any, minio: peers.MinIO) -> None:
+def compare_lines(flags: argparse.Namespace, clusters: dict[str, Any], minio: peers.MinIO) -> None:
     directory, marks = Path(tempfile.mkdtemp()) / "text", 0
     (directory / "lines").mkdir(parents=True)
     for number in range(FILES):
@@ -42,15 +42,16 @@ def compare_lines(flags: argparse.Namespace, cluster: Any, minio: peers.MinIO) -
         marks += sum_of_marks(rows)[0]
     samples, options = Samples(directory, [""] * LINES, LINE_BYTES, marks), {**LOADER_OPTIONS, "collate_fn": sum_of_marks}
     minio.store(samples, "lines")
-    cluster.torchfs("put", "-r", directory / "lines", "/", deadline=DEADLINE_SECONDS)
-    cluster.torchfs("snapshot", "--index", "/lines@v1", deadline=DEADLINE_SECONDS)
+    for cluster in clusters.values():
+        cluster.torchfs("put", "-r", directory / "lines", "/", deadline=DEADLINE_SECONDS)
+        cluster.torchfs("snapshot", "--index", "/lines@v1", deadline=DEADLINE_SECONDS)
 
     def measure(loader: Any, front_end: FrontEnd, began: float) -> Figures:
         start = time.monotonic() - began
         _, epoch = jobs.two_epochs(loader, samples, front_end, lambda: {"bytes": loopback_bytes()})
         return {"start": start, "rate": LINES / epoch["seconds"], "wire": epoch["bytes"] / samples.total_bytes}
 
-    def ours(path: str) -> Figures:
+    def ours(version: str, path: str) -> Figures:
         def job() -> Figures:
             import torchfs
             from torchfs import announce
@@ -60,7 +61,7 @@ def compare_lines(flags: argparse.Namespace, cluster: Any, minio: peers.MinIO) -
             row = next(row for row in torchfs.stats("torchfs:///")["epochs"] if row["name"] and row["epoch"] == 1)
             return {**figures, "hits": 100 * row["hits"] / LINES, "prefetched": 100 * (row["opens"] - row["misses"]) / LINES}
 
-        with jobs.agent(cluster, samples.cache_bytes) as agent:
+        with jobs.agent(clusters[version], samples.cache_bytes, jobs.VERSIONS[version]) as agent:
             return in_job(agent, job)
 
     def theirs() -> Figures:
@@ -71,7 +72,8 @@ def compare_lines(flags: argparse.Namespace, cluster: Any, minio: peers.MinIO) -
         stream = datasets.load_dataset("json", data_files=urls, split="train", streaming=True).shuffle(seed=0)
         return measure(DataLoader(stream, **options), FrontEnd(""), began)
 
-    systems = {"TorchFS, index": partial(ours, "/lines@v1"), "TorchFS, scan": partial(ours, "/lines")}
+    paths = {"index": "/lines@v1", "scan": "/lines"}
+    systems = {f"{version}, {way}": partial(ours, version, path) for version in clusters for way, path in paths.items()}
     results = alternate(flags, "lines", {**systems, "`datasets`": partial(in_job, FrontEnd(""), theirs)})
     print_head(f"{LINES:,} lines", "lines/s", "of `datasets`", "start, s", "bytes per byte", "prefetched, %", "in time, %")
     for name, runs in results.items():
@@ -139,9 +141,14 @@ def compare_mixes(flags: argparse.Namespace, cluster: Any) -> None:
 
 
 def main() -> None:
-    flags, minio, cluster = parse_flags(), peers.MinIO(), start_cluster()
+    flags = parse_flags()
+    minio = peers.MinIO()
+    clusters = {name: start_cluster(version.program) for name, version in jobs.VERSIONS.items()}
     print(f"Runs of each: {flags.runs}.\n")
-    compare_lines(flags, cluster, minio)
+    compare_lines(flags, clusters, minio)
+    if flags.only_lines:
+        return
+    cluster = clusters["TorchFS"]
     with jobs.agent(cluster, CACHE_BYTES) as agent:
         print(f"\nTwo of four columns of Parquet take {in_job(agent, partial(fetch_columns, cluster)):.2f} bytes per byte.\n")
     compare_mixes(flags, cluster)
