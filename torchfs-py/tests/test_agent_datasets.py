@@ -146,11 +146,17 @@ def test_an_agent_of_an_earlier_release_takes_over(make, local, root, monkeypatc
             assert samples(get()) == samples(make(local / "records"))
 
 
-def test_a_new_agent_reopens_no_other_snapshot(agent, url):
-    made = torchfs.snapshot(f"{url}/records", "replaced", index=True)
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_new_agent_reopens_no_other_snapshot(is_changed, agent, url):
+    fs = fsspec.filesystem("torchfs")
+    top = f"torchfs://{new_directory(fs)}"
+    fs.pipe(f"{top}/a.tar", archive([("0", b"old")]))
+    made = torchfs.snapshot(top, "v1", index=True)
     records = torchfs.tar_records(made.url)
     made.remove()
-    torchfs.snapshot(f"{url}/records", "replaced", index=True)
+    if is_changed:
+        fs.pipe(f"{top}/a.tar", archive([("0", b"new")]))
+    torchfs.snapshot(top, "v1", index=not is_changed)
     kill(agent)
     with pytest.raises(OSError) as raised:
         samples(records)

@@ -22,7 +22,7 @@ def content(cluster, tmp_path_factory):
     (local / "all").write_bytes(data)
     for number in range(COUNT):
         (local / str(number)).write_bytes(data[number * SIZE :][:SIZE])
-    cluster.run("sync", local, "/rule", tries=60)
+    cluster.run("sync", local, "//rule", tries=60)
     return data
 
 

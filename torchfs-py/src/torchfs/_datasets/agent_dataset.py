@@ -16,6 +16,7 @@ from typing import Any
 from torchfs._client.agent import NOWHERE, Agent, path_column
 from torchfs._client.capabilities import too_old
 from torchfs._client.connection import Header, little_endian, os_error
+from torchfs._client.frozen import StaleFileError
 from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import spans
 from torchfs._client.urls import PREFIX, is_url, path_of
@@ -80,6 +81,9 @@ class AgentDataset:
         if again.ends != self.ends or [it.key for _, it in again.files] != [it.key for _, it in self.files]:
             self._check_versions()
             raise explained(OSError(errno.ESTALE, ""), self.files[0][0])
+        # Snapshots share their unchanged files.
+        if self.snapshot_id and again.snapshot_id not in (None, self.snapshot_id):
+            raise StaleFileError(errno.ESTALE, "the snapshot was replaced, so make the dataset again", self.files[0][0])
         self.id = again.id
 
     def counts(self) -> list[int]:
