@@ -47,7 +47,7 @@ async fn members_and_the_samples_of_webdataset_are_read_from_all_archives_or_fro
     assert!(samples.iter().map(|sample| sample.name().to_str().unwrap()).eq(["0", &key, "x/2"]));
     assert!(samples[0].fields().eq([("jpg", &"0.JPG".into()), ("seg.png", &"0.seg.png".into())]));
     assert_eq!(samples[1].field("jpg").unwrap(), long);
-    let error = client.dataset(Source::webdataset("/d@v1")).await.unwrap_err();
+    let error = client.dataset(Source::webdataset("/d@v1/*.tar")).await.unwrap_err();
     assert!(error.to_string().contains("/d@v1/cut.tar"), "{error}");
     let error = client.dataset(Source::webdataset("/d@v1/mixed")).await.unwrap_err();
     assert!(error.to_string().contains("b.TGZ is compressed"), "{error}");
