@@ -4,6 +4,7 @@ import pickle
 import random
 import shutil
 import struct
+from unittest.mock import Mock
 
 import fsspec
 import numpy
@@ -17,6 +18,7 @@ import pyarrow.parquet
 
 import torchfs
 from torchfs._datasets import derived_index, megatron_records
+from torchfs._datasets.indexed_files import IndexedFile
 
 
 def write_parquet(directory, seed):
@@ -77,3 +79,21 @@ def test_one_process_builds_the_index_of_each_version(write, index, options, age
         file.write_bytes(damaged)
         with pytest.raises(OSError, match=f"is damaged.*{file.name}"):
             samples(index(f"{url}/data", **options))
+
+
+def test_equal_inodes_of_two_clusters_share_no_index():
+    files = [("torchfs:///a.idx", IndexedFile(2, 100, 0, version=1))]
+    names = [derived_index.index_name(Mock(**{"connect.return_value.cluster": cluster}), "megatron", files) for cluster in "aab"]
+    assert names[0] == names[1] != names[2]
+
+
+def test_a_stopped_builder_blocks_no_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(derived_index, "cache_directory", lambda _: tmp_path)
+    monkeypatch.setattr(derived_index, "_STALL_SECONDS_MAX", 0.2)
+
+    def summary(build):
+        return derived_index.derived_index(None, "a.index", None, lambda: 1 << 30, build).summary()
+
+    # The first builder continues only when the second has ended.
+    with pytest.warns(RuntimeWarning, match="stops waiting"):
+        assert summary(lambda _: summary(lambda _: "built")) == "built"

@@ -142,6 +142,25 @@ def test_ranks_and_workers_read_each_group_about_once(kind, agent, tmp_path):
     assert read_bytes < 1.2 * path.stat().st_size
 
 
+def test_subsets_in_a_mix_do_not_evict_each_other(tmp_path):
+    records = torchfs.parquet_records(write_groups(tmp_path / "0.parquet", [30] * 12), rows=True, window_groups=1)
+    rows = torchfs.record_dataset(records)
+    dataset = torchfs.concat_dataset([Subset(rows, range(start, start + 90)) for start in range(0, 360, 90)])
+    assert sorted(dataset[index]["id"] for index in ResumableSampler(dataset, weights=[1] * 4)) == list(range(360))
+    assert records._decoded_groups == 12
+
+
+def test_an_epoch_is_prefetched_after_a_look_at_its_first_batch(agent, tmp_path):
+    url = f"torchfs://{new_directory(fsspec.filesystem('torchfs'))}/0.parquet"
+    fsspec.filesystem("torchfs").put_file(str(write_groups(tmp_path / "0.parquet", [20] * 8)), url)
+    dataset = rows_of(url)
+    loader = torchfs.announce(DataLoader(dataset, 16, sampler=ResumableSampler(dataset), collate_fn=list), name="looked")
+    next(iter(loader))
+    list(loader)
+    # A group is read as its columns and its part of the footer.
+    assert sum(row["opens"] for row in torchfs.stats(url)["epochs"] if str(row["name"]).startswith("looked ")) == 2 * 8
+
+
 def test_a_full_shuffle_gets_right_rows_and_a_warning(tmp_path):
     dataset = rows_of(write_groups(tmp_path / "0.parquet", [100] * 40), window_groups=1)
     indices = random.Random(0).sample(range(4000), 50)

@@ -174,3 +174,9 @@ def test_a_damaged_index_of_megatron_is_refused(tmp_path):
             (tmp_path / name).write_bytes(content)
         with pytest.raises(ValueError, match=str(tmp_path)):
             torchfs.megatron_records(tmp_path)
+
+
+def test_a_decompressed_c4_is_not_sent_to_unpack_again(tmp_path):
+    (tmp_path / "c4-train.00000-of-01024.json").write_text("{}\n{}\n")
+    with pytest.raises(FileNotFoundError, match='such as suffixes=".json": '):
+        torchfs.jsonl_records(tmp_path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -200,6 +201,8 @@ class ResumableSampler(DistributedSampler):
         if window is not None and all(row_indexes(tree) for tree, _ in sources):
             raise ValueError("window= has no effect on rows of Parquet: pass window_groups= to parquet_records")
         self._group_orders = [_group_order(tree, window, sample_bytes) for tree, _ in sources]
+        for rows, count in Counter(each for tree, _ in sources for each in set(row_indexes(tree))).items():
+            rows._keep_windows(count)
         self._mix = mix.with_windows(self._group_orders, int(self.num_replicas))
         self.num_samples = (self._length() + (0 if self.drop_last else self.num_replicas - 1)) // self.num_replicas
         self.total_size = self.num_samples * self.num_replicas

@@ -15,8 +15,8 @@ import time
 import weakref
 import zlib
 from array import array
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
 from typing import IO, Any
@@ -37,6 +37,11 @@ _CONTENT_BYTES = _BLOCK_BYTES - 4
 # An index of less input is built by each process, in memory.
 _KEPT_INPUT_BYTES_MIN = 1 << 20
 _UNUSED_SECONDS_MAX = 30 * 86400
+_PARTIAL_SECONDS_MAX = 86400
+
+# How long a process waits for a builder that writes nothing.
+_STALL_SECONDS_MAX = 120
+_POLL_SECONDS = 0.05
 
 
 class IndexWriter:
@@ -126,10 +131,14 @@ class DerivedIndex:
         return OSError(errno.EIO, "the index is damaged: delete it, also in any index_dir, and start again", name)
 
 
-def index_name(options: Any, files: Iterable[tuple[str, IndexedFile]]) -> str:
-    """It changes with the version of any file."""
+def index_name(agent: Agent, options: Any, files: Sequence[tuple[str, IndexedFile]]) -> str:
+    """It changes with the version of any file. Inodes and versions are unique only within a cluster."""
+    cluster = ""
+    if any(its.key for _, its in files):
+        with closing(agent.connect()) as connection:
+            cluster = connection.cluster
     versions = [(its.inode, its.key.hex(), its.size, its.mtime_ns, its.ctime_ns) for _, its in files]
-    return hashlib.blake2b(json.dumps([_FORMAT, options, versions]).encode(), digest_size=16).hexdigest() + ".index"
+    return hashlib.blake2b(json.dumps([_FORMAT, cluster, options, versions]).encode(), digest_size=16).hexdigest() + ".index"
 
 
 def derived_index(agent: Agent, name: str, index_dir: str | None, input_bytes: Callable[[], int], build: Builder) -> DerivedIndex:
@@ -149,11 +158,11 @@ def derived_index(agent: Agent, name: str, index_dir: str | None, input_bytes: C
         return DerivedIndex.in_memory(build)
 
     try:
-        with locked(path.with_suffix(".lock"), fcntl.LOCK_EX):
+        with _turn_to_build(path):
             is_shared = shared and exists(agent, shared)
             if not path.exists():
                 _create(agent, path, shared if is_shared else None, build)
-            path.touch()
+            os.utime(path)
             index = DerivedIndex(path)
             if shared and not is_shared:
                 _share(agent, index, shared)
@@ -165,13 +174,34 @@ def derived_index(agent: Agent, name: str, index_dir: str | None, input_bytes: C
         return DerivedIndex.in_memory(build)
 
 
+@contextmanager
+def _turn_to_build(path: Path) -> Iterator[None]:
+    """The lock only saves work, so a process goes on without it if its holder is stopped."""
+    written = 0
+    deadline = time.monotonic() + _STALL_SECONDS_MAX
+    with ExitStack() as held:
+        while time.monotonic() < deadline:
+            with suppress(BlockingIOError):
+                held.enter_context(locked(path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB))
+                break
+            time.sleep(_POLL_SECONDS)
+            with suppress(FileNotFoundError):
+                if (size := sum(each.stat().st_size for each in path.parent.glob(f"{path.stem}.*.partial"))) != written:
+                    written = size
+                    deadline = time.monotonic() + _STALL_SECONDS_MAX
+        else:
+            warn(f"the process that builds {path} has written nothing for {_STALL_SECONDS_MAX} s, so this one stops waiting")
+        yield
+
+
 def _create(agent: Agent, path: Path, copied: str | None, build: Builder) -> None:
     for other in path.parent.iterdir():
         with suppress(FileNotFoundError):
-            if other.suffix != ".lock" and time.time() - other.stat().st_mtime > _UNUSED_SECONDS_MAX:
+            seconds_max = _PARTIAL_SECONDS_MAX if other.suffix == ".partial" else _UNUSED_SECONDS_MAX
+            if other.suffix != ".lock" and time.time() - other.stat().st_mtime > seconds_max:
                 other.unlink()
 
-    partial = path.with_suffix(".partial")
+    partial = path.with_suffix(f".{os.urandom(8).hex()}.partial")
     try:
         with partial.open("wb") as file:
             if copied:

@@ -36,6 +36,7 @@ class GroupedRows(RecordIndex):
         self._versions = groups._versions
         self.row_starts = row_starts
         self.window_groups = window_groups
+        self._kept_groups = 2 * window_groups
         self._cache = RowCache()
         # The latest groups of the announced order, which the cache will have when it gets there.
         self._announced: dict[int, None] = {}
@@ -43,6 +44,10 @@ class GroupedRows(RecordIndex):
 
     def __len__(self) -> int:
         return self.row_starts[-1]
+
+    def _keep_windows(self, sources: int) -> None:
+        """So many sources of a mix read these rows in turn, each in a window of its own."""
+        self._kept_groups = max(self._kept_groups, 2 * self.window_groups * sources)
 
     def _locate(self, positions: Iterable[int]) -> list[tuple[int, int]]:
         """The group of each row, and the rows before it there."""
@@ -62,9 +67,12 @@ class GroupedRows(RecordIndex):
         for group, _ in located:
             found.append((0, 0, 0) if group in recent else self._groups._all_ranges([group])[0])
             recent[group] = recent.pop(group, None)
-            if len(recent) > 2 * self.window_groups:
+            if len(recent) > self._kept_groups:
                 recent.pop(next(iter(recent)), None)
         return found
+
+    def _restart_order(self) -> None:
+        self._announced = {}
 
     def _samples(self, positions: Sequence[int]) -> list[Any]:
         located = self._locate(positions)
@@ -75,7 +83,7 @@ class GroupedRows(RecordIndex):
 
         # Workers can be two batches each apart.
         in_flight = 2 * worker_count() * len(located) * len(self._groups) // max(len(self), 1)
-        found = self._cache.rows(wanted, 2 * self.window_groups + in_flight, self._table)
+        found = self._cache.rows(wanted, self._kept_groups + in_flight, self._table)
         rows = {group: iter(its) for group, its in found.items()}
         return [next(rows[group]) for group, _ in located]
 

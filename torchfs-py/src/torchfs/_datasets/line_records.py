@@ -164,7 +164,10 @@ def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[st
         found = indexed_files(agent, files, FileChoice(own, compressed, hidden=".", similar=(".json",), is_explicit=is_explicit))
     except FileNotFoundError as error:
         if "some have" in str(error.strerror):
-            advice = f"suffixes= chooses others. If the data is compressed, {unpack_advice(error.filename)}"
+            present = str(error.strerror).rpartition("some have ")[2].split(", ")
+            advice = "suffixes= chooses others" + (', such as suffixes=".json"' if ".json" in present else "")
+            if set(present) != {".json"}:
+                advice += f". If the data is compressed, {unpack_advice(error.filename)}"
             error.strerror = f"{error.strerror}. {advice}"
         raise
     plain = [each for each in found if not each[0].lower().endswith(COMPRESSIONS)]

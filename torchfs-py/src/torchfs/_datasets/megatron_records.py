@@ -77,7 +77,7 @@ def megatron_records(files: Files, *, index_dir: str | None = None, meta: str | 
         return [_write_bounds(writer, its.dtype, its.bounds(file, version.size)) for its, (file, version) in zip(readers, tokens)]
 
     input_bytes = partial(sum, [version.size for _, version in indexes])
-    index = derived_index(agent, index_name("megatron", tokens + indexes), index_dir, input_bytes, build)
+    index = derived_index(agent, index_name(agent, "megatron", tokens + indexes), index_dir, input_bytes, build)
     return _DocumentIndex(agent, tokens, index)
 
 

@@ -155,7 +155,7 @@ def parquet_records(
         with closing(ScanProgress(sum(lengths()), "indexing footers")) as progress:
             return _write_index(found, map(progress.add, _read_footers(agent, found, lengths())), chosen, writer)
 
-    index = derived_index(agent, index_name(["parquet", chosen], found), index_dir, lambda: sum(lengths()), build)
+    index = derived_index(agent, index_name(agent, ["parquet", chosen], found), index_dir, lambda: sum(lengths()), build)
     groups = _RowGroupIndex(agent, found, chosen, index)
     return groups._rows(window_groups) if rows else groups
 

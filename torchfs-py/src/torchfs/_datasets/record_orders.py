@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Optional, Union
 from torchfs._client.agent import Agent
 from torchfs._client.connection import Header
 from torchfs._client.urls import PREFIX, is_url
+from torchfs._datasets.grouped_rows import GroupedRows
 from torchfs._datasets.inspection import inspect_dataset
 from torchfs._datasets.order_lines import relative_paths
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Selection
@@ -71,6 +72,12 @@ class RecordLines(Sequence[Optional[str]]):
         """Paths whose common directory is that of all samples."""
         prefixes = (f"{leaf.listed.prefix}*" for leaf in self._leaves() if leaf.listed)
         return [*self.files, *relative_paths(prefixes, self._point)]
+
+    def restart(self) -> None:
+        """The samples that were announced so far may never be read, so their row groups must be announced again."""
+        for leaf in self._leaves():
+            if isinstance(leaf.records, GroupedRows):
+                leaf.records._restart_order()
 
     def ranges(self, indices: Sequence[int], files: list[str] | None = None) -> Iterator[list[Range]]:
         """The records of samples that have bytes, some at a time. Their numbers refer to `self.files`.

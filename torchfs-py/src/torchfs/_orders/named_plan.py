@@ -133,6 +133,8 @@ class NamedPlan:
             self._order.announce_lines(epoch, some.lines, **({"continues": True} if start else place), **order.hints)
 
     def _announce_records(self, epoch: int, lines: RecordLines, indices: Sequence[int], **fields: int) -> None:
+        if fields.get("begins"):
+            lines.restart()
         mount = self._order.mount
         if isinstance(mount, AgentMount) and mount.agent.can("datasets") and (by_sources := lines.source_order(indices)):
             try:
@@ -142,6 +144,7 @@ class NamedPlan:
                 # A source has changed, or has ended with its agent. Paths name what is left of it.
                 if error.errno not in (errno.ESTALE, errno.EBADF, *REFUSALS):
                     raise
+                lines.restart()
         files = lines.files[:]
         self._order.announce_records(epoch, files, lines.ranges(indices, files), **fields)
 
