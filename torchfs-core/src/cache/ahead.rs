@@ -163,7 +163,10 @@ impl PendingFetch {
 
     async fn accept(&mut self, fetched: FetchedRange) {
         let write = match self.cause {
-            FetchCause::Order => PartWrite::Later(self.shared.delayed_writes.expect(fetched.bytes())),
+            FetchCause::Order => PartWrite::Later {
+                expected: self.shared.delayed_writes.expect(fetched.bytes()),
+                handover: self.shared.delayed_writes.begin_handover().await,
+            },
             FetchCause::Warming => PartWrite::Now(self.shared.write_permit(fetched.bytes() as usize).await),
         };
         if let Some(part) = self.parts.pop_front() {

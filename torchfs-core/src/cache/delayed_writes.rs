@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 
 /// Small files are written when they take more than this part of the cache's limit.
@@ -40,6 +41,8 @@ pub(super) struct DelayedWrites {
     /// Counts content that has found the read buffers full. It takes the memory of further prefetches, which pause.
     overflow: BufferBudget,
     is_paused: AtomicBool,
+    /// Each part holds it for reading, from its delivery until it is in the queue.
+    handover: Arc<RwLock<()>>,
 }
 
 /// The oldest content is first in each list.
@@ -70,12 +73,18 @@ impl DelayedWrites {
             expected: BufferBudget::new(0),
             overflow: BufferBudget::new(0),
             is_paused: AtomicBool::new(false),
+            handover: Arc::default(),
         }
     }
 
     /// Counts bytes that will arrive.
     pub fn expect(&self, bytes: u64) -> MemoryPermit {
         self.expected.overdraw(bytes)
+    }
+
+    /// Makes [`Cache::settle`] wait until the result is dropped.
+    pub async fn begin_handover(&self) -> OwnedRwLockReadGuard<()> {
+        self.handover.clone().read_owned().await
     }
 
     /// Counts announced bytes that have arrived.
@@ -230,6 +239,7 @@ impl Cache {
 
     /// Writes all content that is in memory, and returns when all that readers have is on the disk, or is not kept.
     pub(crate) async fn settle(&self) {
+        drop(self.shared.delayed_writes.handover.write().await);
         {
             let mut queue = self.shared.delayed_writes.queue.lock();
             let PendingWrites { small_files, large_parts, .. } = std::mem::take(&mut *queue);

@@ -328,11 +328,12 @@ impl EntryHold {
                     let is_stream = self.entry.len > SMALL_FILE_BYTES_MAX;
                     self.store(fetched, RoomFor::Prefetch, is_stream, (incoming, guard, permit));
                 }
-                Ok(FetchedPart { fetched, write: PartWrite::Later(expected) }) => {
+                Ok(FetchedPart { fetched, write: PartWrite::Later { expected, handover } }) => {
                     drop(sender.send(Ok(fetched.clone())));
                     // Not held any more: the entry may be evicted before it is written.
                     drop((self, incoming, expected));
                     shared.write_later(PendingWrite { fetched, guard });
+                    drop(handover);
                 }
                 Err(error) => {
                     shared.index().failed(self.entry.key, range.end - range.start, &error);
@@ -475,7 +476,7 @@ impl Shared {
     }
 
     /// As [`Shared::write_permit`], but enters the queue at once, so that a later `settle` waits for the write.
-    fn queue_for_disk(self: &Arc<Self>, bytes: u64) -> BoxFuture<'static, Option<OwnedSemaphorePermit>> {
+    pub(super) fn queue_for_disk(self: &Arc<Self>, bytes: u64) -> BoxFuture<'static, Option<OwnedSemaphorePermit>> {
         let shared = self.clone();
         let mut turn = unconstrained(async move { shared.write_permit(bytes as usize).await }).boxed();
         match (&mut turn).now_or_never() {

@@ -3,7 +3,7 @@
 use super::budget::MemoryPermit;
 use super::inflight::FetchedRange;
 use crate::error::{Error, ErrorKind, Result};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, oneshot};
 
 /// Bytes on their way to the disk of the cache.
 #[derive(Debug)]
@@ -17,8 +17,8 @@ pub(super) struct FetchedPart {
 pub(super) enum PartWrite {
     /// At once. The permit bounds the bytes that are not written yet, and is `None` while the disk hangs.
     Now(Option<OwnedSemaphorePermit>),
-    /// After its time in [memory](super::delayed_writes). The permit counts it until it is there.
-    Later(MemoryPermit),
+    /// After its time in [memory](super::delayed_writes). Both guards last until it is there.
+    Later { expected: MemoryPermit, handover: OwnedRwLockReadGuard<()> },
 }
 
 /// The result of a part, or `Cancelled` if it was never delivered.

@@ -106,11 +106,6 @@ impl RangeReader {
         }
     }
 
-    /// Storage, unless another source comes before it.
-    pub(crate) fn direct_stripes(&self) -> Option<&StripeIo> {
-        self.usable_group().is_none().then_some(&self.stripes)
-    }
-
     /// The source before storage, if there is one.
     fn usable_group(&self) -> Option<&Arc<GroupReader>> {
         self.group.as_ref().filter(|group| group.has_nodes())
