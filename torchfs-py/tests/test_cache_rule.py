@@ -35,7 +35,7 @@ def read(path, offset):
     return sample
 
 
-@pytest.mark.parametrize(("ranges", "percent", "mode"), [(0, 25, "rw"), (COUNT, 90, "rw"), (COUNT, 25, "ro"), (COUNT // 2, 50, "rw")])
+@pytest.mark.parametrize(("ranges", "percent", "mode"), [(0, 25, "rw"), (COUNT, 90, "rw"), (COUNT, 25, "ro"), (99, 50, "rw")])
 def test_a_later_epoch_fetches_what_the_simulator_predicts(cluster, content, ranges, percent, mode):
     settings = ["--files", COUNT, "--size", SIZE, "--cache", f"{percent}%", "--policy", "schedule", "--prefetch", "schedule"]
     [predicted] = json.loads(cluster.run("sim", "--json", *settings))["runs"]
@@ -52,7 +52,8 @@ def test_a_later_epoch_fetches_what_the_simulator_predicts(cluster, content, ran
                 assert read(Path(point, path), offset) == content[number * SIZE :][:SIZE]
         stats = torchfs.stats(point)
 
-    assert stats["cache"]["storage_bytes"] - before == pytest.approx(predicted["storage_bytes_per_epoch"], abs=0.03 * len(content))
+    fetched = stats["cache"]["storage_bytes"] - before
+    assert fetched == pytest.approx(predicted["storage_bytes_per_epoch"], abs=0.03 * len(content))
     assert [(row["opens"], row["misses"], row["unnamed"]) for row in stats["epochs"]] == [(COUNT, 0, 0)] * 3
     assert stats["cache"]["evictions"] == 0
 

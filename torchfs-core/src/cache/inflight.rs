@@ -94,10 +94,15 @@ impl SharedFetch {
 
     /// Waits for the result. From now on the fetch goes before those that no reader waits for.
     pub async fn wait(&self) -> Result<FetchedRange> {
+        self.inherit_priority();
+        self.result.clone().await
+    }
+
+    /// Raises its priority if a reader waits for the caller.
+    pub fn inherit_priority(&self) {
         if ReadPriority::current().is_waited_for() {
             self.priority.raise();
         }
-        self.result.clone().await
     }
 }
 

@@ -25,9 +25,14 @@ use plan::{GroupPlan, PlannedFetch, WantedPiece};
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// A piece keeps the buffer of its pages if they are at most this part longer. Otherwise it is copied.
 const SURPLUS_PART: usize = 8;
+
+/// How soon the fetches that a group waits for learn that it has a waiting reader.
+const RAISE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The other side of [`Cache::read_through`]. It names the wanted ranges by their indices.
 pub(crate) trait PassingSource: Sync {
@@ -168,12 +173,16 @@ impl PassingGroup<'_> {
 
     async fn wait_for(&self, awaited: Vec<(WantedPiece, SharedFetch)>) {
         let mut waits = FuturesUnordered::new();
-        for (piece, fetch) in awaited {
-            waits.push(async move { (piece, fetch.wait().await) });
+        for (piece, fetch) in &awaited {
+            waits.push(async move {
+                let content = fetch.wait().await.ok().map(|fetched| cut_out(&fetched, &piece.range));
+                self.add(piece.clone(), content);
+            });
         }
-        while let Some((piece, fetched)) = waits.next().await {
-            let content = fetched.ok().map(|fetched| cut_out(&fetched, &piece.range));
-            self.add(piece, content);
+        while !waits.is_empty() {
+            if timeout(RAISE_INTERVAL, waits.next()).await.is_err() {
+                awaited.iter().for_each(|(_, fetch)| fetch.inherit_priority());
+            }
         }
     }
 

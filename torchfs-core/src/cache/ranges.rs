@@ -7,7 +7,7 @@ use super::readahead::ReadBuffers;
 use super::{Cache, CachedFile};
 use crate::ids::{FileKey, InodeId};
 use crate::policy::eviction::NextUse;
-use crate::policy::prefetch::PREDICTED_EPOCHS;
+use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
 use crate::policy::{DataFile, OrderName};
 use std::ops::Range;
 use std::time::Duration;
@@ -53,6 +53,17 @@ impl Cache {
     /// Opens a file if the cache [has this range](Cache::has_range) of it. This does not count as an open.
     pub(crate) fn open_range(&self, file: DataFile, range: &Range<u64>) -> Option<CachedFile> {
         self.has_range(file, range).then(|| self.open_file(file.key, file.bytes))?.map(CachedFile::without_readahead)
+    }
+
+    /// As [`Cache::open_range`], and also if it can keep the range without evicting anything.
+    pub(crate) fn open_unless_evicting(&self, file: DataFile, range: &Range<u64>) -> Option<CachedFile> {
+        let pages = widen(range, PAGE_BYTES, file.bytes);
+        let used_bytes = self.shared.index().residency.usage().bytes + (pages.end - pages.start);
+        // Prefetches take space until the range has arrived.
+        if used_bytes > self.shared.limit_bytes - self.shared.limit_bytes / AHEAD_PART {
+            return self.open_range(file, range);
+        }
+        self.open_file(file.key, file.bytes).map(CachedFile::without_readahead)
     }
 
     /// The space that it has for files that are not pinned.

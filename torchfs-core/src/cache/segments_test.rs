@@ -262,7 +262,6 @@ async fn a_group_is_delivered_while_the_disk_takes_no_write() {
         let stalled = cache.shared.write_permit(1 << 30).await;
         let (read, _) = read_through(&cache, &files(0..10), 0..0, 0..0).await;
         assert!(read.into_iter().eq(files(0..10).into_iter().map(|file| Some(content(file)))));
-        tokio::task::yield_now().await;
         drop(stalled);
         cache.settle().await;
         assert_eq!((cache.stats().files, cache.stats().unkept_bytes), (kept, (10 - kept) * FILE_BYTES));

@@ -30,8 +30,8 @@ pub(crate) use locks::FILE_HANDLE;
 pub use locks::{LockEntry, LockWitness};
 pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
-#[doc(hidden)]
 pub(crate) use pattern::NamePattern;
+#[doc(hidden)]
 pub use pattern::{has_source_syntax, has_wildcards, may_be_pattern};
 #[doc(hidden)]
 pub use publication::as_publication;

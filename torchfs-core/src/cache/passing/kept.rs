@@ -4,7 +4,7 @@ use crate::cache::entry::{EntryHold, FetchGuard};
 use crate::cache::entry_file::Removal;
 use crate::cache::index_file::MEMBER_BYTES_MAX;
 use crate::cache::inflight::{FetchSender, FetchedRange};
-use crate::cache::{RoomFor, Shared, unwritten_units};
+use crate::cache::{RoomFor, Shared};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// Pages that have their space. Other readers wait for their fetch, and get them from memory until this is dropped.
 pub(super) struct AdmittedPages {
@@ -81,19 +81,29 @@ impl KeptRanges {
         let owner = holds.next()?.entry.clone();
         let bytes: u64 = self.ranges.iter().map(|(_, fetched)| fetched.bytes()).sum();
         let shared = shared.clone();
-        if let Ok(permit) = shared.unwritten.clone().try_acquire_many_owned(unwritten_units(bytes as usize)) {
+        if let Some(permit) = shared.try_write_permit(bytes) {
             self.start(shared, bytes, permit);
             return None;
         }
 
         let backlog = if bytes > 0 { shared.buffers.take_for_backlog(bytes) } else { None };
+        // A returned write is polled only after the other waits of its group, and must hold no permit until then.
+        let queued = backlog.is_some().then(|| shared.queue_for_disk(bytes));
         let write = async move {
-            if let Some(permit) = shared.write_permit(bytes as usize).await {
+            if let Some(permit) = queued.unwrap_or_else(|| shared.queue_for_disk(bytes)).await {
                 self.start(shared, bytes, permit);
             }
         };
         let Some(backlog) = backlog else { return Some(write.boxed()) };
-        owner.state().fetches.spawn(write.map(move |()| drop(backlog)));
+        // Dropping the write locks the entry, and a runtime that has ended drops a task at once. So the write is sent later.
+        let (sender, receiver) = oneshot::channel::<BoxFuture<'static, ()>>();
+        owner.state().fetches.spawn(async move {
+            if let Ok(write) = receiver.await {
+                write.await;
+            }
+            drop(backlog);
+        });
+        drop(sender.send(write.boxed()));
         None
     }
 

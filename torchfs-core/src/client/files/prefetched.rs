@@ -73,7 +73,7 @@ impl File {
         Some(try_join_all(reads).await.map(join))
     }
 
-    /// Bytes beside an announced range are not cached, because they would evict announced ones.
+    /// Bytes beside an announced range must not evict announced ones.
     async fn read_exactly(
         &self,
         file: DataFile,
@@ -87,7 +87,7 @@ impl File {
             return Ok(bytes);
         }
         let cache = self.client.inner.cache.as_ref();
-        if let Some(cached) = cache.and_then(|cache| cache.open_range(file, &range)) {
+        if let Some(cached) = cache.and_then(|cache| cache.open_unless_evicting(file, &range)) {
             return cached.read(source, range).await;
         }
         let bytes = self.stall(source.fetch(range)).await?;
@@ -109,7 +109,7 @@ impl File {
     }
 }
 
-/// Cuts a range into the pieces that sorted records have, and the gaps between them.
+/// Cuts a range into the pieces that sorted records have, and the gaps between them. More than two gaps become one request.
 fn split(
     mut rest: Range<u64>,
     records: Vec<(Range<u64>, PrefetchedRecord)>,
@@ -128,6 +128,13 @@ fn split(
     }
     if !rest.is_empty() {
         pieces.push((rest, None));
+    }
+
+    let gaps: Vec<usize> = (0..pieces.len()).filter(|&at| matches!(pieces[at], (_, None))).collect();
+    if let [first, _, .., last] = gaps[..] {
+        let (Range { start, .. }, _) = pieces[first];
+        let (Range { end, .. }, _) = pieces[last];
+        pieces.splice(first..=last, [(start..end, None)]);
     }
     pieces
 }

@@ -142,6 +142,7 @@ impl Catalog {
         Box::pin(async move {
             let Some(source) = &self.source else { return false };
             !self.is_outdated.load(Ordering::Relaxed)
+                && !self.table.has_moved()
                 && self.token == namespace.token()
                 && source.is_unchanged(namespace, self.dataset.files()).await
         })

@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, DefaultHasher, Hasher, RandomState};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// The `stripe` of a file that is not one piece of one stripe. Metadata must be asked for its location.
 const NO_STRIPE: u32 = u32::MAX;
@@ -57,6 +58,7 @@ pub(in crate::client) struct FileTable {
     special_files: u64,
     /// If it has only some files of a dataset: the range of the inodes of all, and their length.
     whole: Option<(RangeInclusive<u64>, u64)>,
+    has_moved: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -338,6 +340,15 @@ impl FileTable {
         let location = Location::Stripe { stripe: stripe.clone(), at: at.saturating_add(range.start as u32) };
         let hash = self.hash(number).filter(|_| *range == (0..file.bytes));
         Some(FileRange::at(file.key, range.clone(), location).with_hash(hash))
+    }
+
+    /// Records that a file is not at its location any more.
+    pub fn note_moved(&self) {
+        self.has_moved.store(true, Relaxed);
+    }
+
+    pub fn has_moved(&self) -> bool {
+        self.has_moved.load(Relaxed)
     }
 
     pub fn site(&self, number: u32, offset: u64) -> RecordSite {

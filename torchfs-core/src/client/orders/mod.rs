@@ -59,10 +59,10 @@ impl Orders {
         let source = Arc::new(ClusterSource::new(content.clone(), catalogs.clone()));
         let further_bytes = memory.sample_bytes();
         Orders {
-            catalogs: catalogs.clone(),
+            catalogs,
             listings: DatasetListings::default(),
             frozen: FrozenDirectories::default(),
-            records: RecordOrders::new(content.clone(), catalogs, cache.cloned(), read_buffers, further_bytes),
+            records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
             _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
             pin_manager,
             caches_metadata,

@@ -15,7 +15,6 @@ pub(in crate::client) use open_files::ReadTurn;
 pub use order::{RecordOrder, RecordRange};
 pub(super) use part::EntryList;
 
-use super::catalog::Catalogs;
 use super::entries::OrderPlace;
 use crate::cache::{Availability, Cache, ReadBuffers, RecordRead};
 use crate::client::batch::file::BatchFile;
@@ -26,8 +25,8 @@ use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
 use demand::{Footprint, OrderDemand, OrderTable};
-use fetch::{GroupEntry, RecordFetcher};
-use open_files::RecentEntries;
+use fetch::{GroupEntry, OrderFetches, RecordFetcher};
+use open_files::{RecentEntries, UnexpectedOpens};
 use parking_lot::{Mutex, RwLock};
 use part::{OrderPart, RecordKey};
 use planner::RecordPlanner;
@@ -74,8 +73,8 @@ struct FollowedOrder {
     planner: RecordPlanner<PrefetchedRecord>,
     footprint: Footprint,
     recent: RecentEntries,
-    /// By this a cache group knows its dataset.
-    dataset_id: u64,
+    unexpected: UnexpectedOpens,
+    fetches: OrderFetches,
 }
 
 /// A read that counts for an order.
@@ -104,16 +103,10 @@ pub(super) fn too_many(limit: u64, what: &str) -> Error {
 
 impl RecordOrders {
     /// Entries wait in `further_bytes` of their own, and in a part of the read buffers.
-    pub fn new(
-        reader: RangeReader,
-        catalogs: Arc<Catalogs>,
-        cache: Option<Cache>,
-        buffers: Arc<ReadBuffers>,
-        further_bytes: u64,
-    ) -> Self {
+    pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
         RecordOrders {
             registry: RwLock::default(),
-            fetcher: RecordFetcher::new(reader, catalogs, cache, buffers, further_bytes),
+            fetcher: RecordFetcher::new(reader, cache, buffers, further_bytes),
             dataset_ids: Mutex::default(),
         }
     }
@@ -154,7 +147,7 @@ impl RecordOrders {
             }
         }
         let mut order = registry.orders.entry(name).or_default().lock();
-        order.dataset_id = dataset_id;
+        order.fetches.dataset_id = dataset_id;
         let announced = order.announce(part, room, self.fetcher.buffers.tick());
         drop(order);
         registry.drop_unused(self.fetcher.cache.as_ref());
@@ -309,7 +302,7 @@ impl RecordOrders {
         let share_bytes = self.share_bytes(registry.orders.len());
         let planner = &mut order.planner;
         planner.set_share(share_bytes);
-        order.recent.trim(share_bytes);
+        order.recent.trim(share_bytes, planner.parts().next().map_or(1, |part| part.turn_records));
         // Outside of a runtime, the next read starts them.
         if is_off || planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
             return;
@@ -330,7 +323,7 @@ impl RecordOrders {
                 Some((place, GroupEntry { table: table.files.clone(), number, range: key.range(), ranged_file }))
             };
             let (places, entries): (Vec<u64>, _) = group.into_iter().filter_map(entry).unzip();
-            let records = self.fetcher.fetch_group(entries, order.dataset_id, registry.demand.clone(), memory);
+            let records = self.fetcher.fetch_group(entries, &order.fetches, registry.demand.clone(), memory);
             for (place, record) in places.into_iter().zip(records) {
                 planner.fetching(place, record);
             }
@@ -358,6 +351,7 @@ impl FollowedOrder {
 
     fn take(&mut self, name: &OrderName, key: RecordKey, place: u64) -> Option<TakenEntry> {
         let (epoch, record) = self.planner.take(place)?;
+        self.unexpected = UnexpectedOpens::default();
         Some(TakenEntry { name: name.clone(), epoch, key, record })
     }
 }

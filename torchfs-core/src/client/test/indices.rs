@@ -228,8 +228,8 @@ async fn many_listings_stay_while_they_are_read() {
 }
 
 #[tokio::test]
-async fn records_whose_files_fit_are_fetched_once_and_the_others_exactly() {
-    for (cached_files, expected) in [(100, 50), (40, 150)] {
+async fn records_that_fit_are_fetched_once_and_the_others_exactly() {
+    for (cached_files, expected) in [(100, 50), (40, 50 + 10 + 10)] {
         let listed = ListedRig::new(cached_files).await;
         let (client, content) = (&listed.client, pattern(1, 50 * FILE_BYTES as usize));
         client.write_file("/tokens", content.clone()).await.unwrap();

@@ -170,3 +170,19 @@ async fn files_that_are_named_by_path_and_opened_twice_leave_a_full_cache_as_it_
     let stats = rig.client.cache_stats().unwrap();
     assert_eq!((stats.storage_bytes / 4096, stats.evictions), (80 + 60 + 60, 0));
 }
+
+#[tokio::test]
+async fn a_cache_with_space_keeps_what_a_buffered_reader_takes_beyond_its_ranges() {
+    let rig = RangeRig::new(&[FILE_BYTES], 4 << 20).await;
+    let ranges = [3, 0, 2, 1].map(|at| RecordRange::new(0, at * 65_536, 12_288));
+    let mut fetched = Vec::new();
+    for epoch in 0..2 {
+        rig.announce(epoch, &ranges).await;
+        for range in ranges {
+            rig.read(RecordRange { len: 16_384, ..range }, RangeAccess::OpenFile).await;
+        }
+        rig.client.inner.cache.as_ref().unwrap().settle().await;
+        fetched.push(rig.client.cache_stats().unwrap().storage_bytes);
+    }
+    assert_eq!(fetched[0], fetched[1]);
+}

@@ -229,6 +229,16 @@ impl<I: EntryIndex> OrderFollower<I> {
         self.advance();
     }
 
+    /// Counts all entries before a place as read. The index has none from there on, and its owner drops the others.
+    pub fn jump_to(&mut self, place: u64) {
+        for part in &mut self.parts {
+            part.read = place.saturating_sub(part.first).min(part.header.count);
+        }
+        self.low = place;
+        self.reached = place;
+        self.restart();
+    }
+
     /// Records a read. `place` is the result of [`OrderFollower::find`] for its key.
     pub fn read(&mut self, key: I::Key, place: Option<u64>) {
         let Some(place) = place.filter(|&place| !self.is_repeated(key, place)) else {
@@ -364,6 +374,11 @@ impl<I: EntryIndex> OrderFollower<I> {
 
     pub fn part_at(&self, place: u64) -> Option<&PlacedPart<I::Entries>> {
         self.parts.get(self.part_index(place)).filter(|part| part.first <= place)
+    }
+
+    /// The first part of the next epoch, if the reader declares its epochs and has not entered that one.
+    pub fn unbegun_part(&self) -> Option<&PlacedPart<I::Entries>> {
+        self.parts.get(self.parts_before(self.begun?.saturating_add(1))).filter(|part| self.position() <= part.first)
     }
 
     /// The first place that may be unread.

@@ -60,7 +60,8 @@ impl InputListing {
     /// `InvalidInput` if no file is compressed.
     pub fn finish(mut self) -> Result<(Vec<TreeInput>, UnpackReport)> {
         if self.report.failed.is_empty() && !self.inputs.iter().any(TreeInput::is_compressed) {
-            let message = "no file ends with .gz, .zst, .zstd, .bz2 or .xz; for archives, name them, as in DIR/*.tar";
+            let message = "no file ends with .gz, .zst, .zstd, .bz2 or .xz; for archives, name them, as in DIR/*.tar; \
+                           `torchfs put -r` copies other files";
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         self.inputs.sort_by(|one, other| (one.source, &one.path).cmp(&(other.source, &other.path)));
@@ -125,7 +126,7 @@ impl InputListing {
                     waiting.push((path.join(entry.file_name()), entry.path()));
                 }
             } else if found.is_file() {
-                let version = format!("{}.{:09}", found.mtime(), found.mtime_nsec());
+                let version = format!("{} {}.{:09}", found.ino(), found.mtime(), found.mtime_nsec());
                 let location = InputLocation::Local(tree.clone(), real);
                 let source = self.source;
                 self.inputs.push(TreeInput { source, path, size: found.len(), mode: found.mode(), version, location });

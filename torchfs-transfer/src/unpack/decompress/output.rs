@@ -1,10 +1,12 @@
 //! Stores one decompressed file. An extended attribute names the version of its input, so that a later run can skip it.
 
 use super::decoding;
-use super::source::TreeInput;
+use super::source::{InputLocation, TreeInput};
+use crate::content_reader::ContentReader;
 use crate::stream::store;
 use crate::tasks::joined;
 use crate::unpack::options::UnpackOptions;
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -40,11 +42,22 @@ pub async fn write(
     let path = target.join(relative.as_os_str().as_bytes());
     check_directories(client, target, &relative).await?;
     let existing = client.lstat(&path).await.if_found()?;
-    if let Some(file) = &existing
-        && is_up_to_date(client, input, file).await?
-    {
-        options.progress.bytes_total.fetch_sub(input.size, Relaxed);
-        return Ok(OutputChange::Unchanged);
+    if let Some(file) = &existing {
+        let mark = mark_of(client, file).await?;
+        if !input.version.is_empty() && mark == versions_of(input, file) {
+            options.progress.bytes_total.fetch_sub(input.size, Relaxed);
+            return Ok(OutputChange::Unchanged);
+        }
+        let is_foreign = !mark.starts_with(output_version(file).as_bytes());
+        if is_foreign && !options.is_dry_run && is_in_place(client, input, target).await? {
+            // A kill can leave a complete output without its mark.
+            if file.kind != FileKind::File || !Box::pin(has_same_bytes(client, input, file, options)).await? {
+                let message = format!("{path} exists with other content; remove it, or exclude this file");
+                return Err(Error::new(ErrorKind::Exists, message));
+            }
+            set_mark(client, input, file).await?;
+            return Ok(OutputChange::Unchanged);
+        }
     }
     let has_replaced = existing.is_some();
     if options.is_dry_run {
@@ -70,10 +83,7 @@ pub async fn write(
     let content = Some(content.into_file(bytes, None));
     let create = MetaOp::Create { parent, name, inode, if_exists: IfExists::Replace, content };
     let file = client.namespace().publish(create).await?;
-
-    let name = XattrName::new(INPUT_XATTR)?;
-    let mark = MetaOp::SetXattr { ino: file.ino, name, value: versions_of(input, &file), mode: XattrMode::Either };
-    client.namespace().apply(mark).await?;
+    set_mark(client, input, &file).await?;
     Ok(OutputChange::Written { bytes, has_replaced })
 }
 
@@ -89,16 +99,57 @@ async fn check_directories(client: &Client, target: &RemotePath, relative: &Path
     Ok(())
 }
 
-async fn is_up_to_date(client: &Client, input: &TreeInput, file: &Attr) -> Result<bool> {
-    if file.xattr_bytes == 0 || input.version.is_empty() {
-        return Ok(false);
+/// Whether the output is beside its input.
+async fn is_in_place(client: &Client, input: &TreeInput, target: &RemotePath) -> Result<bool> {
+    let InputLocation::Stored(ino) = input.location else { return Ok(false) };
+    let path = target.join(input.path.as_os_str().as_bytes());
+    Ok(client.lstat(&path).await.if_found()?.is_some_and(|attr| attr.ino == ino))
+}
+
+async fn has_same_bytes(client: &Client, input: &TreeInput, file: &Attr, options: &UnpackOptions) -> Result<bool> {
+    let mut content = ContentReader::open(client, file.ino).await?;
+    let mut stored = Bytes::new();
+    let (mut chunks, decoder) = decoding::start(client.clone(), input, options.progress.clone());
+    let mut plain_bytes = 0;
+    while let Some(mut plain) = chunks.recv().await {
+        plain_bytes += plain.len() as u64;
+        while !plain.is_empty() {
+            if stored.is_empty() {
+                let Some(next) = content.next_bytes().await? else { return Ok(false) };
+                stored = next;
+            }
+            let length = plain.len().min(stored.len());
+            if plain.split_to(length) != stored.split_to(length) {
+                return Ok(false);
+            }
+        }
+    }
+    joined(decoder.await)??;
+    Ok(plain_bytes == content.size())
+}
+
+/// Empty if the file has none.
+async fn mark_of(client: &Client, file: &Attr) -> Result<Vec<u8>> {
+    if file.xattr_bytes == 0 {
+        return Ok(Vec::new());
     }
     match client.namespace().xattr(file.ino, XattrName::new(INPUT_XATTR)?).await {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute) => Ok(false),
-        value => Ok(value? == versions_of(input, file)),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute) => Ok(Vec::new()),
+        value => value,
     }
 }
 
+async fn set_mark(client: &Client, input: &TreeInput, file: &Attr) -> Result<()> {
+    let name = XattrName::new(INPUT_XATTR)?;
+    let mark = MetaOp::SetXattr { ino: file.ino, name, value: versions_of(input, file), mode: XattrMode::Either };
+    client.namespace().apply(mark).await?;
+    Ok(())
+}
+
 fn versions_of(input: &TreeInput, file: &Attr) -> Vec<u8> {
-    format!("{} {} {} {}", file.version.0, file.mtime.as_nanos(), input.size, input.version).into_bytes()
+    format!("{}{} {}", output_version(file), input.size, input.version).into_bytes()
+}
+
+fn output_version(file: &Attr) -> String {
+    format!("{} {} ", file.version.0, file.mtime.as_nanos())
 }

@@ -92,3 +92,24 @@ async fn files_without_a_result_are_named() {
     }
     assert_eq!(rig.names("/").await, ["t"]);
 }
+
+#[tokio::test]
+async fn a_file_of_the_user_beside_its_compressed_form_stays() {
+    let rig = UnpackRig::new().await;
+    rig.shell("mkdir in; cd in; echo 12 | tee same edited longer > shorter; gzip -k *");
+    rig.shell("cd in; echo 13 > edited; echo 3 >> longer; printf 1 > shorter");
+    rig.stored("in").await;
+    let report = rig.decompress(&CompressedSource::Stored(RemotePath::new(b"/in")), "/in").await;
+    assert_eq!(counts(&report), (0, 1, 3));
+    assert_eq!(rig.text("/in/edited").await, "13\n");
+}
+
+#[tokio::test]
+async fn another_file_with_the_same_size_and_time_is_not_skipped() {
+    let rig = UnpackRig::new().await;
+    for name in ["x", "y"] {
+        rig.shell(&format!("mkdir {name}; printf {name} | gzip > {name}/a.gz; touch -d @0 {name}/a.gz"));
+        rig.decompress(&CompressedSource::Local(rig.path(name)), "/t").await;
+        assert_eq!(rig.text("/t/a").await, name);
+    }
+}

@@ -6,7 +6,6 @@ use super::planner::PREFETCH_DEPTH_RECORDS;
 use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, RecordMemory, WantedRange};
 use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME};
-use crate::client::orders::catalog::Catalogs;
 use crate::client::orders::file_table::FileTable;
 use crate::content::{FileRange, RangeReader};
 use crate::error::{ErrorKind, Result};
@@ -97,34 +96,39 @@ pub(super) struct GroupEntry {
     pub ranged_file: Option<Arc<BatchFile>>,
 }
 
+/// What the groups of one order share.
+#[derive(Debug)]
+pub(super) struct OrderFetches {
+    /// By this a cache group knows its dataset.
+    pub dataset_id: u64,
+    /// Bounds the entries that are being read. The runs of tiny ones would otherwise delay the first group for seconds.
+    in_progress: Arc<Semaphore>,
+}
+
+impl Default for OrderFetches {
+    fn default() -> Self {
+        OrderFetches { dataset_id: 0, in_progress: Arc::new(Semaphore::new(PREFETCH_DEPTH_RECORDS as usize)) }
+    }
+}
+
 /// The sources and the memory of all groups of a client.
 #[derive(Debug)]
 pub(super) struct RecordFetcher {
     reader: RangeReader,
-    catalogs: Arc<Catalogs>,
     pub cache: Option<Cache>,
     pub buffers: Arc<ReadBuffers>,
     further: Arc<Semaphore>,
-    /// Bounds the entries that are being read. The runs of tiny ones would otherwise delay the first group for seconds.
-    in_progress: Arc<Semaphore>,
     /// The memory of all groups together.
     pub bytes_max: u64,
 }
 
 impl RecordFetcher {
     /// Groups take `further_bytes` of their own, and then a part of the read buffers.
-    pub fn new(
-        reader: RangeReader,
-        catalogs: Arc<Catalogs>,
-        cache: Option<Cache>,
-        buffers: Arc<ReadBuffers>,
-        further_bytes: u64,
-    ) -> Self {
+    pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
         let further_bytes = further_bytes.min(FURTHER_BYTES_MAX);
         let further = Arc::new(Semaphore::new(further_bytes as usize));
-        let in_progress = Arc::new(Semaphore::new(PREFETCH_DEPTH_RECORDS as usize));
         let bytes_max = buffers.record_bytes_max() + further_bytes;
-        RecordFetcher { reader, catalogs, cache, buffers, further, in_progress, bytes_max }
+        RecordFetcher { reader, cache, buffers, further, bytes_max }
     }
 
     /// `None` if there is no room.
@@ -134,19 +138,19 @@ impl RecordFetcher {
         further.map(FetchMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(FetchMemory::ReadBuffers))
     }
 
-    /// Starts to read entries of the dataset with an id, from the cache or from storage.
+    /// Starts to read entries of an order, from the cache or from storage.
     pub fn fetch_group(
         &self,
         entries: Vec<GroupEntry>,
-        dataset: u64,
+        order: &OrderFetches,
         demand: Arc<OrderDemand>,
         memory: FetchMemory,
     ) -> Vec<PrefetchedRecord> {
         let offsets: Vec<u64> = entries.iter().map(|entry| entry.range.start).collect();
         let contents: GroupContents = entries.iter().map(|_| SetOnce::new()).collect();
-        let turn = self.in_progress.clone().acquire_many_owned(entries.len() as u32);
-        let reader = self.reader.with_intent(ReadIntent::Order(dataset));
-        let group = EntryGroup { reader, catalogs: self.catalogs.clone(), entries, contents: contents.clone() };
+        let turn = order.in_progress.clone().acquire_many_owned(entries.len() as u32);
+        let reader = self.reader.with_intent(ReadIntent::Order(order.dataset_id));
+        let group = EntryGroup { reader, entries, contents: contents.clone() };
         let cache = self.cache.clone();
         let read = async move {
             let turn = turn.await;
@@ -167,7 +171,6 @@ impl RecordFetcher {
 /// The entries of one task. The reader of a failed one tries again, and gets the error.
 struct EntryGroup {
     reader: RangeReader,
-    catalogs: Arc<Catalogs>,
     entries: Vec<GroupEntry>,
     contents: GroupContents,
 }
@@ -221,7 +224,9 @@ impl EntryGroup {
             let (read, key, offsets) = reads[at].clone();
             std::future::ready(match answer {
                 Err(error) if error.kind() == ErrorKind::Stale => {
-                    self.catalogs.note_moved(key);
+                    if let Some(entry) = self.entries.iter().find(|entry| entry.table.file(entry.number).key == key) {
+                        entry.table.note_moved();
+                    }
                     let repeat = self.reader.read_moved(key, offsets, error).map(move |answer| (read, answer));
                     moved.unbounded_send(repeat.boxed()).ok();
                     None

@@ -4,7 +4,8 @@
 
 use super::fetch::PrefetchedRecord;
 use super::part::RecordKey;
-use super::{FollowedOrder, RecordOrders, TakenEntry};
+use super::{FollowedOrder, OrderRegistry, RecordOrders, TakenEntry};
+use crate::ids::FileKey;
 use crate::policy::{DataFile, OrderName};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -16,6 +17,9 @@ const RECENT_ENTRIES_MAX: usize = 256;
 /// They take at most this part of an order's memory.
 const RECENT_PART: u64 = 8;
 
+/// Up to so many of them may take half of it, because workers are still reading them.
+const UNFINISHED_ENTRIES_MAX: u64 = 16;
+
 /// A range within so many places of a worker is in its turn.
 const TURN_PLACES: u64 = 16;
 
@@ -25,6 +29,19 @@ const OVERHANG_BYTES: u64 = 256 << 10;
 /// Such a read follows one of so many latest entries.
 const OVERHANG_ENTRIES: usize = 8;
 
+/// An order looks for its reader after so many unexpected opens in a row, and whenever their number has doubled.
+const SEEK_OPENS: usize = 64;
+
+/// The latest unexpected files that it looks for. Several ranks may share them.
+const SEEK_OPENS_MAX: usize = 1024;
+
+/// The opens that no order has expected, since the last read of one order.
+#[derive(Debug, Default)]
+pub(super) struct UnexpectedOpens {
+    count: usize,
+    latest: VecDeque<FileKey>,
+}
+
 /// The entries that were taken last with their places, the latest first.
 #[derive(Debug, Default)]
 pub(super) struct RecentEntries {
@@ -33,8 +50,17 @@ pub(super) struct RecentEntries {
 }
 
 impl RecentEntries {
-    pub fn trim(&mut self, share_bytes: u64) {
-        while self.entries.len() > if self.bytes > share_bytes / RECENT_PART { 1 } else { RECENT_ENTRIES_MAX }
+    pub fn trim(&mut self, share_bytes: u64, turn_records: u64) {
+        let entries_max = |bytes: u64| {
+            if bytes <= share_bytes / RECENT_PART {
+                RECENT_ENTRIES_MAX
+            } else if bytes <= share_bytes / 2 {
+                turn_records.clamp(1, UNFINISHED_ENTRIES_MAX) as usize
+            } else {
+                1
+            }
+        };
+        while self.entries.len() > entries_max(self.bytes)
             && let Some((_, oldest)) = self.entries.pop_back()
         {
             self.bytes -= u64::from(oldest.key.len);
@@ -99,7 +125,11 @@ impl RecordOrders {
         if expecting.first().is_none_or(|&(is_out_of_turn, ..)| is_out_of_turn) {
             let again =
                 registry.orders.values().find_map(|it| it.lock().recent.iter().find(|it| it.key == key).cloned());
-            if (again.is_none() && expecting.is_empty()) || self.is_on_timeline(file) {
+            if again.is_none() && expecting.is_empty() {
+                self.seek_readers(&registry, file.key);
+                return None;
+            }
+            if self.is_on_timeline(file) {
                 return None;
             }
             if let Some(taken) = again {
@@ -117,6 +147,21 @@ impl RecordOrders {
             self.count([(file, &taken)]);
             Some(ExpectedOpen { record: taken.record, next })
         })
+    }
+
+    /// Notes an unexpected open. A reader may have skipped entries, or have found them in the page cache.
+    fn seek_readers(&self, registry: &OrderRegistry, file: FileKey) {
+        for order in registry.orders.values() {
+            let order = &mut *order.lock();
+            let opens = &mut order.unexpected;
+            opens.count += 1;
+            opens.latest.truncate(SEEK_OPENS_MAX - 1);
+            opens.latest.push_front(file);
+            if opens.count >= SEEK_OPENS && opens.count.is_power_of_two() {
+                order.planner.seek(opens.latest.make_contiguous());
+                self.prefetch_in(registry, order);
+            }
+        }
     }
 
     /// The content of a whole file that waits for its turn.

@@ -8,7 +8,7 @@ use crate::client::orders::file_table::FileTable;
 use crate::content::{RecordSite, STORED_GAP_BYTES_MAX};
 use crate::ids::FileKey;
 use crate::policy::DataFile;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -140,6 +140,17 @@ impl EntryList {
     /// The file of an entry, if the order has parts of it.
     pub fn ranged_file(&self, at: usize) -> Option<&Arc<BatchFile>> {
         self.ranged_files.get(&self.numbers[at])
+    }
+
+    /// The first entry of each of these files, from the entry `from` on. Files of which it has parts are left out.
+    pub fn find_whole(&self, files: &[FileKey], from: usize) -> Vec<usize> {
+        let mut sought: FxHashSet<u32> = FxHashSet::default();
+        for (table, &first) in self.tables().zip(&self.first_numbers) {
+            sought.extend(files.iter().filter_map(|&file| table.list().index_of(file)).map(|number| first + number));
+        }
+        sought.retain(|number| !self.ranged_files.contains_key(number));
+        let count = sought.len();
+        (from..self.numbers.len()).filter(|&at| sought.remove(&self.numbers[at])).take(count).collect()
     }
 
     /// How far from an entry another one may be, to share its request.

@@ -27,6 +27,9 @@ const PREFETCH_DEPTH_BYTES: u64 = 64 << 20;
 /// The prefetch depth is at least this many turns of all workers.
 const PREFETCH_DEPTH_TURNS: u64 = 2;
 
+/// This part of an epoch is prefetched before it begins. The job may end instead.
+const UNBEGUN_PART: u64 = 8;
+
 /// The coalescing distance in places.
 const COALESCING_RECORDS: u64 = 1 << 16;
 
@@ -39,6 +42,10 @@ const GROUP_RECORDS: u64 = PREFETCH_DEPTH_RECORDS / GROUPS_AHEAD;
 
 /// A read is compared with at most so many records that begin before its end.
 const OVERLAPPING_MAX: usize = 1024;
+
+/// So many unexpected files within so many places show where the reader is.
+const SEEK_FILES: usize = 48;
+const SEEK_PLACES: usize = 2048;
 
 /// A worker may be this many turns behind or ahead of the others.
 const DRIFT_TURNS: u64 = 8;
@@ -126,6 +133,24 @@ impl<T: Clone> RecordPlanner<T> {
         self.advance();
     }
 
+    /// Moves the reader behind files that it has opened, if they are near each other beyond the indexed places.
+    pub fn seek(&mut self, files: &[FileKey]) {
+        let indexed_end = self.follower.index.end();
+        let epoch = self.follower.part_at(self.follower.low()).map(|part| part.header.epoch);
+        let found = self.follower.parts().iter().filter(|part| Some(part.header.epoch) == epoch).find_map(|part| {
+            let entries = part.entries.entries.find_whole(files, indexed_end.saturating_sub(part.first) as usize);
+            // Files of a reader with another order are spread over all places.
+            let count = SEEK_FILES.max(entries.len() / 4 * 3);
+            let near = entries.windows(count).rfind(|near| near[count - 1] - near[0] <= SEEK_PLACES)?;
+            let last = part.first + near[count - 1] as u64;
+            Some(last + 1)
+        });
+        if let Some(place) = found {
+            self.follower.jump_to(place);
+            self.advance();
+        }
+    }
+
     /// Sets the memory that its records may take.
     pub fn set_share(&mut self, bytes: u64) {
         self.share_bytes = bytes;
@@ -178,7 +203,7 @@ impl<T: Clone> RecordPlanner<T> {
     pub fn due_bytes(&self) -> Option<u64> {
         let ((depth_end, depth_bytes), index) = (self.prefetch_depth(), &self.follower.index);
         let (group_bytes, next) = (self.group_bytes(), self.offered_end);
-        let has_places = self.follower.end().min(next + GROUP_RECORDS) <= depth_end;
+        let has_places = self.fetch_end().min(next + GROUP_RECORDS) <= depth_end;
         let has_bytes = self.distance_bytes(next) + group_bytes <= depth_bytes;
         let is_due = next < index.end().min(depth_end) && has_places && has_bytes;
         (is_due && index.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
@@ -214,12 +239,16 @@ impl<T: Clone> RecordPlanner<T> {
     fn add_run(&mut self, first: (RecordSite, u64), len: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
         let (area, mut run) = (first.0.area, first.0.at..first.0.at + len);
         let gap = self.part_at(first.1).map_or(0, |(part, at)| part.entries.gap_bytes_max(at));
+        let fetch_end = self.fetch_end();
         for is_forward in [true, false] {
+            let mut edge = first;
             while (group.len() as u64) < GROUP_RECORDS {
                 let index = &self.follower.index;
+                // The next epoch has the same records, which must not end the run.
+                let is_due = |(_, place): &&(RecordSite, u64)| *place < fetch_end;
                 let next = match is_forward {
-                    true => index.unoffered.range((Bound::Excluded(first), Bound::Unbounded)).next(),
-                    false => index.unoffered.range(..first).next_back(),
+                    true => index.unoffered.range((Bound::Excluded(edge), Bound::Unbounded)).take(3).find(is_due),
+                    false => index.unoffered.range(..edge).rev().take(3).find(is_due),
                 };
                 let Some(&(site, place)) = next.filter(|(site, _)| site.area == area) else { break };
                 let Some((key, _)) = index.slot(place).record else { break };
@@ -230,7 +259,9 @@ impl<T: Clone> RecordPlanner<T> {
                 }
                 self.follower.index.unoffered.remove(&(site, place));
                 group.push((place, key));
-                (run, *room) = (run.start.min(site.at)..run.end.max(end), *room - len);
+                run = run.start.min(site.at)..run.end.max(end);
+                *room -= len;
+                edge = (site, place);
             }
         }
     }
@@ -263,7 +294,14 @@ impl<T: Clone> RecordPlanner<T> {
         let (turns, reader) =
             (turn_records.saturating_mul(PREFETCH_DEPTH_TURNS).min(COALESCING_RECORDS), self.follower.position());
         let depth_bytes = self.distance_bytes(reader + turns).max(PREFETCH_DEPTH_BYTES);
-        (reader + turns.max(PREFETCH_DEPTH_RECORDS), depth_bytes.min(self.share_bytes))
+        (self.fetch_end().min(reader + turns.max(PREFETCH_DEPTH_RECORDS)), depth_bytes.min(self.share_bytes))
+    }
+
+    /// No place from this one on is fetched yet.
+    fn fetch_end(&self) -> u64 {
+        let Some(next) = self.follower.unbegun_part() else { return self.follower.end() };
+        let turns = next.entries.turn_records.saturating_mul(PREFETCH_DEPTH_TURNS);
+        next.first + turns.clamp(next.header.count / UNBEGUN_PART, next.header.count)
     }
 
     fn group_bytes(&self) -> u64 {

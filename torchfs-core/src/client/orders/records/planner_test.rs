@@ -277,3 +277,35 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_reader_is_found_beyond_the_indexed_places_and_another_order_is_not_followed() {
+    let keys: Vec<FileKey> = (1..=20_000).map(|ino| FileKey::new(ino, 1)).collect();
+    let files = keys.iter().map(|&key| BatchFile::listed(Box::default(), DataFile { key, bytes: 10 }, None));
+    let mut entries = EntryList::default();
+    let table = entries.add_table(&FileTable::of_files(files).unwrap().into(), false);
+    (0..20_000).for_each(|number| entries.push(table, number, None));
+    let mut planner = with_share(1000);
+    planner.announce(OrderPart { epoch: 0, continues: false, turn_records: 1, entries }).unwrap();
+    fetch(&mut planner);
+
+    planner.seek(&keys.iter().copied().step_by(20).collect::<Vec<_>>());
+    assert_eq!(planner.progress().next().unwrap().read, 0);
+    planner.seek(&keys[15_000..15_064]);
+    assert_eq!(planner.progress().next().unwrap().read, 15_064);
+    fetch(&mut planner);
+    let (place, _) = planner.find(RecordKey::new(keys[15_064], &(0..10))).unwrap();
+    assert!(planner.content(place).is_some());
+}
+
+#[test]
+fn little_of_an_epoch_is_fetched_before_it_begins() {
+    let mut planner = with_share(1 << 30);
+    for number in 0..2 {
+        planner.announce(epoch(number, (0..800).map(|at| at * 10))).unwrap();
+    }
+    planner.begin(0);
+    assert_eq!(fetch(&mut planner).concat().len(), 800 + 100);
+    planner.begin(1);
+    assert_eq!(fetch(&mut planner).concat().len(), 700);
+}
