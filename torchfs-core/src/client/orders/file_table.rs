@@ -58,6 +58,8 @@ pub(in crate::client) struct FileTable {
     special_files: u64,
     /// If it has only some files of a dataset: the range of the inodes of all, and their length.
     whole: Option<(RangeInclusive<u64>, u64)>,
+    /// The length of its own files.
+    bytes: u64,
     has_moved: AtomicBool,
 }
 
@@ -220,13 +222,14 @@ impl FileTableBuilder {
 
     /// A table for a user that names files only by position and inode. No method about paths may be called.
     pub fn finish_without_paths(self) -> FileTable {
-        let FileTable { list, places, hashes, stripes, sorted, .. } = self.finish_numbers();
-        FileTable { list, places, hashes, stripes, sorted, ..FileTable::default() }
+        let FileTable { list, places, hashes, stripes, sorted, bytes, .. } = self.finish_numbers();
+        FileTable { list, places, hashes, stripes, sorted, bytes, ..FileTable::default() }
     }
 
     fn finish_numbers(self) -> FileTable {
         let FileTableBuilder { table, files, pages, .. } = self;
-        FileTable { sorted: table.sort(pages), list: Arc::new(FileList::new(files)), ..table }
+        let bytes = files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
+        FileTable { bytes, sorted: table.sort(pages), list: Arc::new(FileList::new(files)), ..table }
     }
 }
 
@@ -244,8 +247,7 @@ impl FileTable {
         }
         let sorted = (0..builder.count() as u32).collect();
         let table = builder.finish_numbers();
-        let bytes = table.list.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
-        Ok(FileTable { sorted, whole: Some((table.list.id()..=table.list.id(), bytes)), ..table })
+        Ok(FileTable { sorted, whole: Some((table.list.id()..=table.list.id(), table.bytes)), ..table })
     }
 
     /// Each page is sorted. It is cut where a subdirectory belongs between two files, and the pieces are sorted.
@@ -300,6 +302,10 @@ impl FileTable {
 
     pub fn special_files(&self) -> u64 {
         self.special_files
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// All files by their numbers.

@@ -159,9 +159,10 @@ impl EntryList {
         content.zip(self.offsets.get(at)).map_or(STORED_GAP_BYTES_MAX, |(file, &offset)| file.gap_bytes_max(offset))
     }
 
-    /// What it knows of the length of its dataset, beyond its own entries.
+    /// What it knows of the length of its dataset, beyond its own entries. A mix reads all of each source.
     pub fn dataset_bytes_min(&self) -> u64 {
-        let of_tables = self.tables().filter_map(|table| table.whole_bytes()).fold(0, u64::saturating_add);
+        let bytes = |table: &Arc<FileTable>| table.whole_bytes().or((self.tables.len() > 1).then(|| table.bytes()));
+        let of_tables = self.tables().filter_map(bytes).fold(0, u64::saturating_add);
         self.ranged_files.values().map(|it| it.file.bytes).fold(0, u64::saturating_add).max(of_tables)
     }
 
