@@ -61,6 +61,18 @@ impl EntryHold {
         read
     }
 
+    /// Starts to read a stored range into the page cache. The kernel's own readahead would also fill the holes around it.
+    pub fn request_pages(&self, range: &Range<u64>) {
+        let _content = self.entry.content.read();
+        if let Some((check, None)) = self.check(range)
+            && let Ok(file) = self.open()
+        {
+            let Range { start, end } = check.range();
+            // Advice changes no result, and a file system may refuse it.
+            let _ = rustix::fs::fadvise(&file, start, (end - start).try_into().ok(), rustix::fs::Advice::WillNeed);
+        }
+    }
+
     /// Fills `out` with the bytes at `offset`, if they are stored and intact, and the kernel has them in memory.
     pub fn read_nonblocking(&self, out: &mut [u8], offset: u64) -> bool {
         let (EntryHold { shared, entry }, range) = (self, offset..offset + out.len() as u64);

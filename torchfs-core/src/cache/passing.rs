@@ -31,6 +31,9 @@ use tokio::time::timeout;
 /// A piece keeps the buffer of its pages if they are at most this part longer. Otherwise it is copied.
 const SURPLUS_PART: usize = 8;
 
+/// The fetches that take the lock of the statistics together.
+const COUNTED_TOGETHER: usize = 16;
+
 /// How soon the fetches that a group waits for learn that it has a waiting reader.
 const RAISE_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -109,7 +112,7 @@ impl PassingGroup<'_> {
 
         // The task may be aborted after its last delivery, so no wait lies between that and the write.
         let mut fetches: Vec<Option<PlannedFetch>> = fetches.into_iter().map(Some).collect();
-        let mut arrivals = copied.chain(fetched).take(fetches.len()).ready_chunks(fetches.len().max(1));
+        let mut arrivals = copied.chain(fetched).take(fetches.len()).ready_chunks(COUNTED_TOGETHER);
         while let Some(arrived) = arrivals.next().await {
             let from_storage = arrived.iter().filter(|(at, _)| missing.binary_search(at).is_ok());
             self.shared.count_fetched(from_storage.flat_map(|(_, bytes)| bytes).map(|it| it.len() as u64).sum());
@@ -217,6 +220,9 @@ impl Shared {
     fn read_pieces(&self, stored: &[(WantedPiece, Arc<EntryHold>)]) -> Vec<Option<Bytes>> {
         let is_whole = |(piece, hold): &(WantedPiece, Arc<EntryHold>)| piece.range == (0..hold.entry.len);
         let whole: Vec<&EntryHold> = stored.iter().filter(|it| is_whole(it)).map(|(_, hold)| &**hold).collect();
+        for (piece, hold) in stored.iter().filter(|it| !is_whole(it)) {
+            hold.request_pages(&piece.range);
+        }
         let mut members = self.read_members(&whole).into_iter();
         let read = |stored: &(WantedPiece, Arc<EntryHold>)| {
             if is_whole(stored)
