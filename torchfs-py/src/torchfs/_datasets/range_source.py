@@ -1,0 +1,28 @@
+"""`RangeSource`: the byte ranges that the samples of a foreign dataset read. An order looks them up one part at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torchfs.records import Record
+
+
+class RangeSource:
+    """An implementation can be pickled. Its ranges are hints, so they never decide what a sample contains."""
+
+    def __len__(self) -> int:
+        """The number of samples."""
+        raise NotImplementedError
+
+    def first_path(self) -> str | None:
+        """Any of its files, which identifies the mount or the agent. None if it has no files."""
+        raise NotImplementedError
+
+    def rows(self, indices: Sequence[int]) -> list[list[Record]]:
+        """The ranges of each of up to 65,536 samples, with absolute paths or URLs. Any thread may call it."""
+        raise NotImplementedError
+
+    def describes(self, dataset: Any) -> bool:
+        """Whether it was made for this object."""
+        raise NotImplementedError
