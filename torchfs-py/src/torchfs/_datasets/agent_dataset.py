@@ -13,6 +13,7 @@ from itertools import accumulate
 from operator import sub
 from typing import Any
 
+from torchfs._client import url_reads
 from torchfs._client.agent import NOWHERE, Agent, path_column
 from torchfs._client.capabilities import too_old
 from torchfs._client.connection import Header, little_endian, os_error
@@ -112,6 +113,10 @@ class AgentDataset:
             if errors := answer["errors"]:
                 path = self._path_of(some[errors[0]["index"]])
                 raise explained(os_error(errors[0], path), PREFIX + path)
+            if url_reads.log is not None:
+                rows = self.rows(some)
+                for position, offset, length in zip(some, rows.offsets, rows.lengths):
+                    url_reads.note(self._path_of(position), offset, length)
             contents += found
             bounds += answer.get("fields", ())
         return contents, bounds

@@ -44,12 +44,12 @@ def columns_of(table: Any, *, by_label: bool = False) -> Iterator[Sequence[Any]]
     elif library == "pyarrow":
         described = str(getattr(table, "type", ""))
         if described.startswith(("int", "uint")) or ("string" in described and "binary" not in described):
-            yield LazySequence(len(table), lambda index: table[index].as_py())
+            yield LazySequence(len(table), partial(_converted, table, "as_py"))
     elif library == "polars":
         yield LazySequence(len(table), table.__getitem__)
     elif library == "torch":
         if table.ndim == 1 and not table.is_floating_point():
-            yield LazySequence(len(table), lambda index: table[index].item())
+            yield LazySequence(len(table), partial(_converted, table, "item"))
     elif library == "pandas":
         if hasattr(kind, "dtype") and table.dtype.kind in "OSUiu":
             values = getattr(table, "values", table)
@@ -92,4 +92,12 @@ def _as_selected(column: Sequence[Any], dataset: Any) -> Sequence[Any]:
 
 
 def _reordered(column: Sequence[Any], rows: Sequence[int]) -> Sequence[Any]:
-    return LazySequence(len(rows), lambda index: column[rows[index]])
+    return LazySequence(len(rows), partial(_entry_of_row, column, rows))
+
+
+def _entry_of_row(column: Sequence[Any], rows: Sequence[int], index: int) -> Any:
+    return column[rows[index]]
+
+
+def _converted(column: Any, method: str, index: int) -> Any:
+    return getattr(column[index], method)()

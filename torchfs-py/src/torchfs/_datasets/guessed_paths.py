@@ -20,6 +20,8 @@ from torchfs._datasets.file_columns import FileColumn, FileSearch
 from torchfs._datasets.holdings import Holdings
 from torchfs._datasets.tree import Leaf, Node, Row, Selection, entry_path
 
+RECORDING_ADVICE = "`paths=torchfs.record_reads(dataset, FILE)`"
+
 # Samples that share a larger file read small parts of it, and prefetching would fetch all of it for each.
 _SHARED_BYTES_MAX = 16 << 20
 
@@ -55,7 +57,7 @@ def guess(declared: Leaf, count: int, holdings: Holdings, inner: Iterable[Node],
                 return declared
             whole.obstacle = (
                 f"the samples of {declared.class_name} share large files, and prefetching would fetch a whole file for each. "
-                "By URL, pass their byte ranges as paths=. On a mount, remove `announce`"
+                f"To prefetch only their parts, pass {RECORDING_ADVICE}"
             )
         return whole if indices is None else Selection(whole, indices)
     return replace(declared, held=held)
@@ -75,12 +77,14 @@ def _combined(declared: Leaf, length: int, parts: list[Node], columns: list[File
     if not known and not columns:
         return replace(declared, held=parts)
 
-    def read_rows(indices: Sequence[int]) -> list[Row]:
-        sources: list[Iterable[Any]] = [*(part.rows(indices) for part in known), *(map(each, indices) for each in columns)]
-        return [tuple(dict.fromkeys(chain.from_iterable(files))) for files in zip(*sources)]
-
+    read_rows = partial(_combined_rows, known, columns)
     entries = declared.entries if len(declared) == length else None
     return replace(declared, length=length, entries=entries, read_rows=read_rows, held=parts, obstacle=None)
+
+
+def _combined_rows(parts: list[Node], columns: list[FileColumn], indices: Sequence[int]) -> list[Row]:
+    sources: list[Iterable[Any]] = [*(part.rows(indices) for part in parts), *(map(each, indices) for each in columns)]
+    return [tuple(dict.fromkeys(chain.from_iterable(files))) for files in zip(*sources)]
 
 
 def _number_columns(holdings: Holdings) -> list[Sequence[int]]:

@@ -216,6 +216,7 @@ def _read_remote(
         header = {"op": "read", "count": len(some), "ranges": True, "versions": True}
         columns = [range_columns(offsets[part], lengths[part]), b"".join(keys), path_column(some)]
         results += agent.read_entries(header, columns, some)
+    agent.note_reads(paths, offsets, results, "")
     return results
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from enum import Enum
 from inspect import getattr_static
 from operator import index
@@ -13,10 +14,11 @@ from torchfs._datasets.attributes import function_of, has_lazy_length, stored, u
 from torchfs._datasets.batches import ReadsBatches
 from torchfs._datasets.column_views import is_arrow_dataset, media_paths
 from torchfs._datasets.concatenation import ConcatenatedDataset
-from torchfs._datasets.guessed_paths import guess
+from torchfs._datasets.guessed_paths import RECORDING_ADVICE, guess
 from torchfs._datasets.holdings import Holdings
 from torchfs._datasets.listed_files import ListsFiles
-from torchfs._datasets.sample_paths import Paths, as_list, as_range, begins_with_path, is_column, is_plain, row_reader
+from torchfs._datasets.range_source import RangeSource
+from torchfs._datasets.sample_paths import EntryRows, Paths, as_list, as_range, begins_with_path, is_column, is_plain, row_reader
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection
 from torchfs.records import RecordDataset, RecordIndex
 
@@ -35,9 +37,21 @@ class Inspection(Enum):
     EVALUATED = "evaluated"
 
 
-def inspect_dataset(dataset: Any, inspection: Inspection = Inspection.FULL) -> Node:
+class SourceFinder:
+    """Supplies the range sources of a tree. This base class has none."""
+
+    def recorded(self, dataset: Any, length: int) -> RangeSource | None:
+        """The source with all reads of a dataset. `length` is 0 if it is unknown."""
+        return None
+
+    def mapped(self, dataset: Any) -> RangeSource | None:
+        """The source with the rows of an Arrow dataset, whose samples may open further files."""
+        return None
+
+
+def inspect_dataset(dataset: Any, inspection: Inspection = Inspection.FULL, *, finder: SourceFinder | None = None) -> Node:
     """The tree refers to the lists of the dataset, and copies no content."""
-    return _node(dataset, inspection, (), is_measured=True)
+    return _node(dataset, inspection, finder or SourceFinder(), (), is_measured=True)
 
 
 def given_rows(dataset: Any, paths: Paths) -> list[Row]:
@@ -70,17 +84,19 @@ def _selected(entries: list[Any], splits: list[Sequence[int]]) -> list[Any]:
     return entries
 
 
-def _node(dataset: Any, inspection: Inspection, wrappers: tuple[Any, ...], *, is_measured: bool) -> Node:
+def _node(dataset: Any, inspection: Inspection, finder: SourceFinder, wrappers: tuple[Any, ...], *, is_measured: bool) -> Node:
     """is_measured: whether the training process calls `len` on this dataset anyway."""
     # `len` comes first, because it may fill the lists.
     length = _length(dataset) if is_measured or not has_lazy_length(dataset) else 0
+    if (source := finder.recorded(dataset, length)) is not None:
+        return Leaf(type(dataset).__name__, len(source), source=source, agent=source._agent)
     records = dataset.records if isinstance(dataset, RecordDataset) else stored(dataset, "records")
     if isinstance(records, RecordIndex):
         return Leaf(type(dataset).__name__, length or len(records), records=records, unchecked_roots=())
     if _is_subset(dataset, inspection):
-        return Selection(_node(dataset.dataset, inspection, wrappers, is_measured=False), dataset.indices)
+        return Selection(_node(dataset.dataset, inspection, finder, wrappers, is_measured=False), dataset.indices)
     if all(_attribute(dataset, name, inspection) is not None for name in ("cumulative_sizes", "datasets")):
-        parts = [_node(part, inspection, wrappers, is_measured=True) for part in dataset.datasets]
+        parts = [_node(part, inspection, finder, wrappers, is_measured=True) for part in dataset.datasets]
         return Concatenation(parts, dataset.cumulative_sizes, is_mix=isinstance(dataset, ConcatenatedDataset))
 
     leaf = _declared_leaf(dataset, inspection, length)
@@ -94,12 +110,20 @@ def _node(dataset: Any, inspection: Inspection, wrappers: tuple[Any, ...], *, is
         wrappers = (*wrappers, dataset)
         measured = set(map(id, used_by_length(dataset)))
         others = (each for each in holdings.datasets if id(each) not in map(id, wrappers))
-        inner = (_node(each, inspection, wrappers, is_measured=id(each) in measured) for each in others)
-        return guess(leaf, length, holdings, inner, has_paths=stored(dataset, "paths") is not None)
+        inner = (_node(each, inspection, finder, wrappers, is_measured=id(each) in measured) for each in others)
+        tree = guess(leaf, length, holdings, inner, has_paths=stored(dataset, "paths") is not None)
+        return _with_source(tree, finder.mapped(dataset)) if is_arrow_dataset(dataset) else tree
     except Exception as error:
         # The attributes may hold anything, and a failed guess must not end a job.
         leaf.obstacle = leaf.obstacle and f"{leaf.obstacle}. The search for them failed with {error!r}"
         return leaf
+
+
+def _with_source(tree: Node, source: RangeSource | None) -> Node:
+    # Rows that name parts of large files keep their warning.
+    if source is None or not isinstance(tree, Leaf) or (tree.obstacle and tree.read_rows):
+        return tree
+    return replace(tree, source=source, obstacle=None, entries=None if tree.obstacle else tree.entries)
 
 
 def _attribute(dataset: Any, name: str, inspection: Inspection) -> Any:
@@ -165,9 +189,9 @@ def _interpret_entries(leaf: Leaf, dataset: Any) -> None:
     column = stored(dataset, "paths")
     if leaf.entries is not None:
         if not leaf.obstacle and not is_plain(leaf.entries, root):
-            leaf.read_rows = row_reader(leaf.entries, root)
+            leaf.read_rows = EntryRows(leaf.entries, root)
     elif is_column(column) and begins_with_path(as_list(column[:1])):
-        leaf.read_rows = row_reader(as_list(column), root)
+        leaf.read_rows = EntryRows(as_list(column), root)
         leaf.length = len(column)
         leaf.obstacle = None
 
@@ -176,13 +200,14 @@ def _why_unknown(dataset: Any) -> str:
     name = type(dataset).__name__
     if is_arrow_dataset(dataset):
         return (
-            f"the samples of this {name} are rows of an Arrow table, which are not prefetched. "
-            "Read its shards with streaming=True, or remove `announce`. If a transform opens files, pass them as paths="
+            f"the samples of this {name} are rows of an Arrow table, which are prefetched only from files on a mount that "
+            "accepts ranges. Use load_from_disk or cache_dir= on a mount, use streaming=True, or remove `announce`. "
+            f"If a transform opens files, pass {RECORDING_ADVICE}"
         )
     for attribute in _LISTS:
         if function_of(getattr_static(dataset, attribute, None)):
             return f"{name}.{attribute} is computed, and TorchFS does not run it. If it has the files, pass them as paths="
     return (
-        f"the files of {name} were not found. If its samples read files or ranges, pass them as paths=, such as "
-        "`paths=lambda index: ...`. If they are in memory, remove `announce`"
+        f"the files of {name} were not found. If its samples read files or parts of files, pass {RECORDING_ADVICE}. "
+        "If they are in memory, remove `announce`"
     )

@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from torchfs._client.agent import Agent
 from torchfs.records import Record
 
 
 class RangeSource:
     """An implementation can be pickled. Its ranges are hints, so they never decide what a sample contains."""
+
+    # The agent for its URLs, unless that is the default one.
+    _agent: Agent | None = None
 
     def __len__(self) -> int:
         """The number of samples."""
@@ -26,3 +30,9 @@ class RangeSource:
     def describes(self, dataset: Any) -> bool:
         """Whether it was made for this object."""
         raise NotImplementedError
+
+
+class LoadedRecord(Record):
+    """Whole pages that a source has loaded into the page cache itself. They are advised, but no order names them."""
+
+    __slots__ = ()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple, Optional, Union
@@ -15,6 +16,7 @@ from torchfs._client.urls import PREFIX, is_url
 from torchfs._datasets.grouped_rows import GroupedRows
 from torchfs._datasets.inspection import inspect_dataset
 from torchfs._datasets.order_lines import relative_paths
+from torchfs._datasets.page_advice import PageSpan, page_spans
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Selection
 from torchfs.records import RECORD_BYTES_MAX, Range, Record, RecordIndex
 
@@ -37,6 +39,8 @@ class RecordLines(Sequence[Optional[str]]):
     """Stands for the lines of a dataset of files. A sample that the agent or the mount at `point` does not have has None."""
 
     _point = _URL_ROOT
+    # Whether another library reads ranges through a mount, so that their pages need advice.
+    has_pages = False
 
     def __init__(self, dataset: Any, agent: Agent | None, point: str = _URL_ROOT) -> None:
         # From `point`, and empty for a file outside of it. The files of listings are not among them.
@@ -89,6 +93,10 @@ class RecordLines(Sequence[Optional[str]]):
             some = self._ranges(indices[start : start + _RECORDS_AT_ONCE], files)
             if found := [each for each in some if each and each[2] and known[each[0]]]:
                 yield found
+
+    def take_pages(self, indices: Iterable[int]) -> list[PageSpan]:
+        """The pages to advise for samples that are loaded next."""
+        return []
 
     def source_order(self, indices: Sequence[int]) -> SourceOrder | None:
         """None unless the agent has some of the sources, and all others consist of records."""
@@ -184,6 +192,18 @@ class RowLines(RecordLines):
                     self._values.extend((numbers.setdefault(file, len(numbers)), offset, length))
             self._starts.append(len(self._values))
         self.files = [file or "" for file in relative_paths(numbers, point)]
+        self._point = point
+        self.has_pages = not is_url(point)
+
+    def take_pages(self, indices: Iterable[int]) -> list[PageSpan]:
+        pages = []
+        for index in indices:
+            pages += page_spans(
+                (os.path.join(self._point, self.files[number]), offset, length)
+                for number, offset, length in self._ranges([index], None)
+                if self.files[number] and (offset, length) != (0, RECORD_BYTES_MAX)
+            )
+        return pages
 
     def _leaves(self) -> list[Leaf]:
         return []

@@ -8,10 +8,11 @@ from numbers import Integral
 from typing import Any, Callable, Union
 
 from torchfs._client.urls import is_url
+from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.tree import Row, RowReader, entry_path
 from torchfs.records import RECORD_BYTES_MAX, Record
 
-Paths = Union[Iterable[Any], Callable[[int], Any]]
+Paths = Union[Iterable[Any], Callable[[int], Any], RangeSource]
 
 _PATH = (str, bytes, os.PathLike)
 _READ = (*_PATH, Record)
@@ -52,6 +53,20 @@ def _are_ranges(entries: Sequence[Any]) -> bool:
     if not entries or not isinstance(as_range(entries[0]), Record):
         return False
     return isinstance(entries[0], Record) or len({each[0] for each in entries if each}) < len(set(map(tuple, entries)))
+
+
+class EntryRows:
+    """A `row_reader` that can be pickled."""
+
+    def __init__(self, entries: Sequence[Any], dataset_root: Any) -> None:
+        self._arguments = entries, dataset_root
+        self._read = row_reader(entries, dataset_root)
+
+    def __call__(self, indices: Sequence[int]) -> list[Row]:
+        return self._read(indices)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return EntryRows, self._arguments
 
 
 def row_reader(entries: Sequence[Any], dataset_root: Any) -> RowReader:

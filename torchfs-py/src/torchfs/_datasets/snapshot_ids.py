@@ -56,6 +56,8 @@ def leaf_directories(leaf: Leaf) -> set[str]:
     if leaf.listed is not None:
         return {leaf.listed.prefix}
     found: set[str] = set()
+    if leaf.source is not None and (path := leaf.source.first_path()):
+        found |= _directories_of([path])
     # It may declare no paths, or only its first entries may look like paths.
     with suppress(TypeError):
         if not leaf.obstacle:

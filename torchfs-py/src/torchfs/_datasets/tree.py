@@ -16,6 +16,7 @@ from torchfs._client.agent import Agent
 from torchfs._client.frozen import SnapshotRoot
 from torchfs._datasets.concatenation import by_parts
 from torchfs._datasets.listed_files import ListedFiles, concatenated
+from torchfs._datasets.range_source import RangeSource
 from torchfs.records import RecordIndex
 
 _Result = TypeVar("_Result")
@@ -61,6 +62,9 @@ class Node:
     def record_indexes(self) -> list[RecordIndex]:
         return [leaf.records for leaf in self.leaves() if leaf.records is not None]
 
+    def range_sources(self) -> list[RangeSource]:
+        return [node.source for node in self.walk() if isinstance(node, Leaf) and node.source is not None]
+
     def first_agent(self) -> Agent | None:
         return next((leaf.agent for leaf in self.leaves() if leaf.agent), None)
 
@@ -104,6 +108,8 @@ class Leaf(Node):
     held: Sequence[Node] = ()
     # Why it cannot be announced, with advice.
     obstacle: str | None = None
+    # The ranges that its samples read, beside any files of `entries` or `read_rows`.
+    source: RangeSource | None = None
 
     # Only the datasets of this package have these.
     agent: Agent | None = None
@@ -132,6 +138,14 @@ class Leaf(Node):
         return getattr(self.records, "_is_indexed", False) or super().is_indexed()
 
     def rows(self, indices: Sequence[int]) -> Sequence[Row]:
+        if self.source is None:
+            return self._file_rows(indices)
+        ranges = self.source.rows(indices)
+        if self.entries is None and not self.read_rows:
+            return list(map(tuple, ranges))
+        return [(*own, *files) for own, files in zip(ranges, self._file_rows(indices))]
+
+    def _file_rows(self, indices: Sequence[int]) -> Sequence[Row]:
         if self.read_rows:
             return self.read_rows(indices)
         if self.records is not None:
@@ -140,7 +154,7 @@ class Leaf(Node):
 
     @cached_property
     def sampled_rows(self) -> Sequence[Row]:
-        return self.rows(spread(self.length, _SAMPLED_ROWS))
+        return self._file_rows(spread(self.length, _SAMPLED_ROWS))
 
     def paths(self) -> Iterable[str]:
         return map(entry_path, self._declared()) if self.listed is None else self.listed

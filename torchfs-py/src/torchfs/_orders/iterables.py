@@ -17,6 +17,7 @@ from operator import index
 from typing import Any, Callable, TypeVar
 
 from torchfs._datasets.attributes import stored
+from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.sample_paths import _PATH, as_range
 from torchfs._orders.named_plan import NamedPlan, with_worker
 from torchfs._orders.orders import _lock
@@ -46,7 +47,7 @@ def announce_order(
     items: Iterable[_Item],
     dataset: Any = None,
     *,
-    paths: Iterable[Any] | Callable[[Any], Any] | None = None,
+    paths: Iterable[Any] | Callable[[Any], Any] | RangeSource | None = None,
     name: str | None = None,
     epoch: int | None = None,
     mount: PathLike | None = None,
@@ -83,7 +84,7 @@ def announce_order(
     if dataset is None and (paths is None or callable(paths)):
         feed = _Feed(items, None, lambda item: _files_in(paths(item) if callable(paths) else item), mount, strict=strict)
     else:
-        if hasattr(type(dataset), "__array__"):
+        if hasattr(type(dataset), "__array__") or isinstance(dataset, RangeSource):
             paths = dataset
             dataset = None
         feed = _Feed(items, SampleFiles(dataset, paths, mount, strict=strict), _indices_in, mount, strict=strict)

@@ -22,6 +22,7 @@ from torchfs._datasets.bound_loaders import bind_loaders
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.sample_paths import Paths
 from torchfs._orders.announcer import Announcer, Reading
+from torchfs._orders.batch_advice import advised
 from torchfs._orders.named_plan import with_rank
 from torchfs._orders.samples import SampleFiles, whole
 from torchfs._orders.shards import ShardHook, announce_shards, is_stream
@@ -54,7 +55,8 @@ def announce(
         indices, for the loaders that are made of it later.
     name: how `torchfs stats --epochs` calls the order. By default, the directory of the files.
     epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
-    paths: the files or ranges of each sample, if they are not found: a list, a column or a function of the index.
+    paths: the files or ranges of each sample, if they are not found: a list, a column or a function of the index. Or the
+        result of `record_reads`, or a list of those for the parts of a concatenation.
     mount: a path on the mount. By default, it is found from the dataset.
     strict: raises instead of warning if the dataset or the sampler cannot be announced. Errors of a running mount only warn.
 
@@ -195,7 +197,16 @@ def install() -> None:
         wanted = known or _wrapper_in(sampler) is not None or _role_of(loader)
         return _IndexSampler(loader, sampler) if wanted else sampler
 
+    plain_next = _BaseDataLoaderIter._next_index
+
+    def next_index(iterator: Any) -> Any:
+        item = plain_next(iterator)
+        sampler = getattr(iterator, "_index_sampler", None)
+        files = sampler._announced_files if type(sampler) is _IndexSampler else None
+        return item if files is None else advised(item, files, iterator)
+
     DataLoader._index_sampler = property(index_sampler)
+    _BaseDataLoaderIter._next_index = next_index
 
 
 class _IndexSampler(StandIn):
@@ -203,6 +214,7 @@ class _IndexSampler(StandIn):
 
     _loader: Any = None
     _iterators = 0
+    _announced_files: SampleFiles | None = None
 
     def __init__(self, loader: Any, sampler: Any) -> None:
         # A loader with persistent workers holds its iterator. They end when the loader is dropped.
@@ -219,6 +231,9 @@ class _IndexSampler(StandIn):
         if loader is not None and not isinstance(loader.dataset, IterableDataset):
             refuse_divided_twice(self._stands_for)
             found = None if _follow_repeats(loader, self._stands_for) else quietly(_prepare, loader, self._stands_for)
+            # Below a sampler that repeats another, the inner one announces.
+            known = found[1] if found else _requests.get(loader.dataset)
+            self._announced_files = known.files if known else _files.get(loader.dataset)
         elif loader is not None and self._iterators != 2:
             # A loader with workers asks twice for its first epoch.
             quietly(_begin_stream, loader)

@@ -15,11 +15,14 @@ from torchfs._client.urls import is_url
 from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.concatenation import ConcatenatedDataset
 from torchfs._datasets.inspection import given_rows, inspect_dataset
-from torchfs._datasets.order_lines import FileLines, file_lines, path_lines
+from torchfs._datasets.order_lines import FileLines, file_lines, path_lines, relative_paths
+from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.record_orders import RecordLines, RowLines, has_several_listings
 from torchfs._datasets.sample_paths import Paths
+from torchfs._datasets.source_lines import SourceLines, other_paths, probe_rows, source_paths
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, entry_path, spread
 from torchfs._orders.orders import follows_names, takes_ranges
+from torchfs._orders.source_trees import announced_tree, given_sources
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
@@ -45,7 +48,7 @@ class SampleFiles:
 
     # For `bind_loaders`.
     snapshot_roots: Sequence[SnapshotRoot] = ()
-    # Whether an order takes long for each sample: on the index of a snapshot, and in a mix.
+    # Whether an order takes long for each sample: on the index of a snapshot, in a mix, and with a range source.
     is_indexed = False
     # The mean, rounded up.
     files_per_sample = 1
@@ -56,6 +59,7 @@ class SampleFiles:
     # None if the files are not from an inspection.
     _probes: list[Any] | None = None
     _last_warning: str | None = None
+    _given_sources: Sequence[RangeSource] = ()
 
     def __init__(self, dataset: Any, paths: Paths | None = None, mount: PathLike | None = None, *, strict: bool = False) -> None:
         if isinstance(paths, (str, bytes, os.PathLike)):
@@ -65,11 +69,12 @@ class SampleFiles:
         self.lines: Any = []
         self.strict = strict
         self._given_mount = mount if mount is None or isinstance(mount, Mount) else os.fspath(mount)
-        self._find(dataset, None if paths is None else given_rows(dataset, paths))
+        self._given_sources = given_sources(paths)
+        self._find(dataset, None if paths is None or self._given_sources else given_rows(dataset, paths))
 
     def refresh(self, dataset: Any, *, thorough: bool = False) -> None:
         """Follows a dataset that draws other files for each epoch. Unless `thorough`, a few samples decide."""
-        if self._probes is not None and (thorough or (self.lines and self._probes != _probes_of(inspect_dataset(dataset)))):
+        if self._probes is not None and (thorough or (self.lines and self._has_changed(dataset))):
             self._find(dataset, None)
         elif thorough and not self.lines and self._last_warning:
             self.refuse(self._last_warning)
@@ -97,11 +102,15 @@ class SampleFiles:
     @property
     def first_part_samples(self) -> int:
         """How many samples a named order announces before its first batch. Later parts grow to `part_samples`."""
+        if isinstance(self.lines, SourceLines):
+            return self.lines.first_part_samples
         return _FIRST_PART_INDEXED if self.is_indexed else self.part_samples
 
     @property
     def part_samples(self) -> int:
         """How many samples a named order announces at a time."""
+        if isinstance(self.lines, SourceLines):
+            return self.lines.part_samples
         if self.is_indexed:
             return _PART_INDEXED
         if isinstance(self.lines, RecordLines):
@@ -118,6 +127,11 @@ class SampleFiles:
         if self.strict:
             raise ValueError(warning)
         self._warn_once(warning)
+
+    def _has_changed(self, dataset: Any) -> bool:
+        has_sources = isinstance(self.lines, SourceLines)
+        tree = announced_tree(dataset, self._given_sources) if has_sources else inspect_dataset(dataset)
+        return self._probes != _probes_of(tree)
 
     def _warn_once(self, warning: str) -> None:
         if warning != self._last_warning:
@@ -140,7 +154,16 @@ class SampleFiles:
     def _inspect(self, dataset: Any) -> None:
         earlier = self._probes
         self._probes = []
-        tree = inspect_dataset(dataset)
+        tree = announced_tree(dataset, self._given_sources)
+        if tree.range_sources():
+            self._probes = _probes_of(tree)
+            if earlier == self._probes and isinstance(self.lines, SourceLines):
+                self.lines.follow(tree)
+                return
+            if self._find_ranges(tree):
+                return
+            tree = inspect_dataset(dataset)
+
         if not tree.record_indexes():
             _check_leaves(tree)
         self._probes = _probes_of(tree)
@@ -157,6 +180,42 @@ class SampleFiles:
             self._find_rows(tree.rows(range(len(tree))), agent)
         else:
             self._find_files(tree)
+
+    def _find_ranges(self, tree: Node) -> bool:
+        """Returns False if Arrow tables are on one mount, and the other files elsewhere in TorchFS. Those take precedence."""
+        if all(leaf.obstacle for leaf in tree.leaves()):
+            _check_leaves(tree)
+        paths = source_paths(tree)
+        if not len(tree) or not paths:
+            reason = "the table of reads names no file" if len(tree) else "the dataset is empty"
+            self.refuse(f"{reason}, so no order is announced")
+            return True
+
+        probes = probe_rows(tree)
+        mount = self._first_mount(paths, tree)
+        if mount and not self._given_sources:
+            other = self._first_mount(other_paths(tree, probes), tree)
+            if (other and other.point != mount.point) or not any(relative_paths(paths, mount.point)):
+                return False
+        if mount is None:
+            self.refuse(f"{self._given_mount or paths[0]} is not on a TorchFS mount, so no order is announced")
+        elif not takes_ranges(mount):
+            self.refuse(f"{mount.point} is too old to prefetch ranges, so no order is announced: mount it with a newer torchfs")
+        else:
+            self.mount = mount
+            self.snapshot_roots = snapshot_roots(tree)
+            self.named = self.is_indexed = True
+            self.lines = SourceLines(tree, mount.point, probes)
+            self.files_per_sample = self.lines.ranges_per_sample
+            if self.lines.is_partial:
+                self._warn_once(f"some sources are not prefetched: their files are unknown, or not below {mount.point}")
+        return True
+
+    def _first_mount(self, paths: Sequence[str], tree: Node) -> Mount | None:
+        if (given := self._given_mount) is not None:
+            return given if isinstance(given, Mount) else find_mount(given)
+        agent = tree.first_agent()
+        return next(filter(None, (AgentMount(agent) if agent and is_url(path) else find_mount(path) for path in paths)), None)
 
     def _find_rows(self, rows: Sequence[Row], agent: Agent | None) -> None:
         paths = list(map(entry_path, chain.from_iterable(rows)))
@@ -243,6 +302,8 @@ def _probes_of(tree: Node) -> list[Any]:
         probes.append(len(node))
         if isinstance(node, Selection):
             probes.append([int(node.indices[each]) for each in positions])
+        elif isinstance(node, Leaf) and node.source is not None:
+            probes.append(node.source)
         elif isinstance(node, Leaf) and node.records is not None:
             probes.append(node.records)
         elif isinstance(node, Leaf) and node.listed is not None:
