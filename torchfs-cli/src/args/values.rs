@@ -20,7 +20,8 @@ pub fn svg_file() -> impl TypedValueParser<Value = PathBuf> {
 /// The explanation of paths in `torchfs --help`. `config::locate` and `Client::glob` implement it.
 pub const PATH_RULES: &str = "\
 Paths:
-  /runs/a            a path in TorchFS, also if /runs/a exists on this machine
+  /runs/a            a path in TorchFS, also if /runs/a exists on this machine.
+                     Only sync takes it as local, if its other path has //
   /mnt/torchfs/runs  below a mountpoint: the file that programs find there
   runs/a             relative to the current directory, if that is in a mount
   //mnt/torchfs/a    always a path in TorchFS

@@ -6,6 +6,7 @@
 
 mod streaming;
 
+use super::backoff::ReadTally;
 use super::budget::MemoryPermit;
 use super::chunks::cut;
 use super::entry::{CacheEntry, EntryHold};
@@ -23,7 +24,7 @@ use crate::waits::ReadPriority;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
@@ -54,6 +55,7 @@ pub struct PendingFetch {
     len: u64,
     parts: VecDeque<PendingPart>,
     cause: FetchCause,
+    tally: Weak<ReadTally>,
 }
 
 /// Why a file is fetched before it is read.
@@ -125,6 +127,7 @@ impl PendingFetch {
     async fn deliver_pieces(&mut self, pieces: Vec<Bytes>) -> Result<()> {
         let Some(range) = self.next_range() else { return Ok(()) };
         let fetched = FetchedRange::new(range, pieces).inspect_err(|error| self.give_up(error))?;
+        self.tally.upgrade().inspect(|tally| tally.note_fetched(fetched.bytes()));
         match self.cause {
             FetchCause::Order => self.shared.count_fetched(fetched.bytes()),
             // It belongs to no epoch.
@@ -182,7 +185,10 @@ impl Cache {
     /// As [`Timeline::announce`](crate::policy::Timeline::announce).
     pub fn announce(&self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         let prepared: PreparedSchedule = schedule.into();
-        self.change_orders(|index| index.residency.announce(prepared))
+        self.change_orders(|index| {
+            index.excuse_prefetched(None, |epoch| prepared.replaces(epoch));
+            index.residency.announce(prepared)
+        })
     }
 
     /// As [`Cache::announce`], for one of several readers.
@@ -191,7 +197,10 @@ impl Cache {
     /// As [`ResidencyEngine::announce_named`](crate::policy::ResidencyEngine::announce_named).
     pub fn announce_named(&self, name: &OrderName, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         let prepared: PreparedSchedule = schedule.into();
-        self.change_orders(|index| index.residency.announce_named(name, prepared))
+        self.change_orders(|index| {
+            index.excuse_prefetched(Some(name), |epoch| prepared.replaces(epoch));
+            index.residency.announce_named(name, prepared)
+        })
     }
 
     fn change_orders<T>(&self, change: impl FnOnce(&mut Index) -> T) -> T {
@@ -206,6 +215,7 @@ impl Cache {
     pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
         self.change_orders(|index| {
             index.residency.forget_epochs(&is_forgotten);
+            index.excuse_prefetched(None, &is_forgotten);
             index.epochs.lock().forgotten(None, &is_forgotten);
         });
     }
@@ -214,6 +224,7 @@ impl Cache {
     pub fn forget_named(&self, name: &OrderName) {
         self.change_orders(|index| {
             index.residency.forget_named(name, |_| true);
+            index.excuse_prefetched(Some(name), |_| true);
             index.epochs.lock().forgotten(Some(name), |_| true);
         });
     }
@@ -224,7 +235,10 @@ impl Cache {
         self.note_owner(name, epoch);
         let is_left = |earlier: &EpochProgress| earlier.epoch < epoch && earlier.read < earlier.entries;
         if self.named_progress().iter().any(|(other, earlier)| other == name && is_left(earlier)) {
-            self.change_orders(|index| index.residency.forget_named(name, |earlier| earlier < epoch));
+            self.change_orders(|index| {
+                index.residency.forget_named(name, |earlier| earlier < epoch);
+                index.excuse_prefetched(Some(name), |earlier| earlier < epoch);
+            });
         }
     }
 
@@ -247,19 +261,22 @@ impl Cache {
             let mut index = self.shared.index();
             let found = index.availability(file.key);
             pinned = self.open_in(&mut index, file.key, file.bytes);
-            index.pace.opened(file.bytes, Instant::now());
-            let Index { epochs, residency, .. } = &mut *index;
+            let now = Instant::now();
+            index.pace.opened(file.bytes, now);
+            index.prefetched.probes.note_traffic(self.shared.counters.storage_bytes.get());
+            index.examine_prefetched(now);
+            let Index { epochs, residency, prefetched, .. } = &mut *index;
             let (order, file) = residency.orders().reader_of(file);
             let (name, timeline) = residency.orders().get(order);
             let announced = timeline.announced_open(file.key).filter(|announced| announced.epoch < PREDICTED_EPOCHS);
             let of = |number| timeline.progress().find(|epoch| epoch.epoch == number);
             let epoch = announced.map(|announced| announced.epoch);
-            epochs.lock().opened(
-                (name, epoch),
-                file.key.ino,
-                |number| of(number).map_or(0, |epoch| epoch.entries),
-                found,
-            );
+            let mut epochs = epochs.lock();
+            epochs.opened((name, epoch), file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
+            if epoch.is_some() {
+                epochs.note_backoff((name, epoch), prefetched.take_report(name));
+            }
+            drop(epochs);
             let changed = residency.opened_in((order, file));
             (changed, index.may_have_work(), announced)
         };
@@ -440,7 +457,8 @@ impl PendingFetch {
             hold.expect(run.clone(), priority.clone(), receiver);
             parts.push_back(PendingPart { range: run, sender, priority, memory });
         }
-        PendingFetch { shared: shared.clone(), key: entry.key, len: entry.len, parts, cause }
+        let tally = entry.tally.get().cloned().unwrap_or_default();
+        PendingFetch { shared: shared.clone(), key: entry.key, len: entry.len, parts, cause, tally }
     }
 }
 
@@ -478,10 +496,18 @@ impl Index {
     /// Chooses and reserves the next file to prefetch.
     fn next_prefetch(&mut self, shared: &Shared, ahead_bytes_max: u64) -> Option<ReservedFetch> {
         let entry = |file: DataFile| Arc::new(CacheEntry::empty(file.key, file.bytes, shared.disk.new_name()));
-        let Fetch { file, evicted } = self.residency.next_fetch(ahead_bytes_max, entry)?;
+        let declines = |name: Option<&OrderName>, len| self.prefetched.declines(name, len);
+        let (order, place, Fetch { file, evicted }) =
+            self.residency.next_fetch_unless(&declines, ahead_bytes_max, entry)?;
         self.prefetched_files.add(1);
         let (entry, evicted) = (self.entry(file.key)?, self.evicted(evicted));
         self.hold(&entry);
+        let (name, timeline) = self.residency.orders().get(order);
+        if let Some((epoch, _)) = place.and_then(|place| timeline.epoch_bytes(place))
+            && epoch < PREDICTED_EPOCHS
+        {
+            self.prefetched.add(name, epoch, &entry);
+        }
         let runs = cut(0..file.bytes, PART_BYTES).collect();
         Some(ReservedFetch { entry, runs, evicted })
     }

@@ -1,6 +1,7 @@
 //! [`CachedFile`]: one file in the cache, open for reading.
 
 use super::entry::{CacheEntry, EntryHold};
+use super::epoch_detector::SLICED_BYTES_MIN;
 use super::readahead::Readahead;
 use super::reading::Reading;
 use super::{ByteSource, CHUNK_BYTES, DataFile, Shared};
@@ -23,6 +24,8 @@ pub struct CachedFile {
     readahead: OnceLock<Arc<Readahead>>,
     hold: EntryHold,
     announced: Option<AnnouncedOpen>,
+    /// Whether its open has counted for an epoch without an order.
+    is_unannounced: bool,
 }
 
 impl CachedFile {
@@ -31,11 +34,11 @@ impl CachedFile {
     }
 
     pub(super) fn held(hold: EntryHold) -> Self {
-        CachedFile { readahead: OnceLock::new(), hold, announced: None }
+        CachedFile { readahead: OnceLock::new(), hold, announced: None, is_unannounced: false }
     }
 
     pub(super) fn with_announced(self, announced: Option<AnnouncedOpen>) -> Self {
-        CachedFile { announced, ..self }
+        CachedFile { announced, is_unannounced: announced.is_none(), ..self }
     }
 
     /// For a reader of single ranges.
@@ -96,6 +99,7 @@ impl CachedFile {
             None => None,
         };
         let used = read(in_memory, len as usize)?;
+        entry.tally().inspect(|tally| tally.note_read(&(0..len)));
         shared.counters.cache_bytes.add(len);
         shared.counters.hits.add(1);
         Some(used)
@@ -107,6 +111,10 @@ impl CachedFile {
     /// What `source` reports. A failure of the cache is not an error.
     pub async fn read(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Bytes> {
         let EntryHold { shared, entry } = &self.hold;
+        entry.tally().inspect(|tally| tally.note_read(&range));
+        if self.is_unannounced && entry.len >= SLICED_BYTES_MIN && !range.is_empty() {
+            shared.epochs.lock().read_unannounced(entry.key.ino, entry.len, &range);
+        }
         let readahead = self.readahead.get_or_init(|| {
             let mut state = entry.state();
             let readahead = state.readahead.upgrade().unwrap_or_else(|| Readahead::new(shared.buffers.clone()));

@@ -1,6 +1,7 @@
 //! [`CacheEntry`]: one file in the cache, with its stored parts and current fetches. An [`EntryHold`] keeps it in the
 //! cache, although parts of it may be evicted.
 
+use super::backoff::ReadTally;
 use super::budget::MemoryPermit;
 use super::chunks::{ChunkMap, widen};
 use super::disk;
@@ -19,7 +20,7 @@ use futures::future::{BoxFuture, ready};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,8 @@ pub(super) struct CacheEntry {
     pub name: u64,
     /// Guards the [file on the disk](super::entry_file). It is taken before the index and before `state`.
     pub content: RwLock<()>,
+    /// Set if an announced order has prefetched it.
+    pub tally: OnceLock<Weak<ReadTally>>,
     state: Mutex<EntryState>,
 }
 
@@ -77,7 +80,11 @@ impl CacheEntry {
             fetches,
             readahead,
         };
-        CacheEntry { key, len, name, content: RwLock::default(), state: Mutex::new(state) }
+        CacheEntry { key, len, name, content: RwLock::default(), tally: OnceLock::new(), state: Mutex::new(state) }
+    }
+
+    pub fn tally(&self) -> Option<Arc<ReadTally>> {
+        self.tally.get()?.upgrade()
     }
 
     pub fn state(&self) -> MutexGuard<'_, EntryState> {

@@ -1,9 +1,10 @@
 //! [`Epochs`]: what each epoch found in the cache, fetched and waited for.
 //!
 //! An epoch is the order that was announced with its name and number. Of files that no announced order contains, an epoch
-//! begins when they are opened again.
+//! begins when they are read again.
 
 use super::Cache;
+use super::backoff::BackoffReport;
 use super::epoch_detector::{EpochDetector, EpochSign};
 use super::readers::{AnsweredRequest, Bottleneck, ReaderTime, Readers, ScheduledTime, ThreadTime};
 use super::unnamed::{BegunEpoch, EpochReads, OrderOwners, UnnamedExamples};
@@ -14,6 +15,7 @@ use crate::policy::OrderName;
 use crate::traffic::TrafficStats;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::ops::{AddAssign, Range};
 use std::time::{Duration, Instant};
 
 /// Most epochs of one name, or without a name, that have statistics: the latest.
@@ -44,6 +46,35 @@ pub struct EpochRow {
     /// Microseconds that its readers waited for a processor. [`EpochStats::reader_time`] does not include them.
     #[serde(default)]
     pub processor_us: u64,
+    /// Prefetched bytes that its readers have passed over.
+    #[serde(default)]
+    pub unread_bytes: u64,
+    /// Whether prefetching was paused for some of its entries, because too many bytes went unread.
+    #[serde(default)]
+    pub backed_off: bool,
+    /// What its training loop has reported.
+    #[serde(default)]
+    pub loop_time: LoopTime,
+}
+
+/// How long a training loop waited for its data loader. All is zero if it has reported nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LoopTime {
+    /// The batches that it took.
+    pub batches: u64,
+    /// Microseconds that it waited for them.
+    pub waited_us: u64,
+    /// Microseconds of waiting and training together.
+    pub total_us: u64,
+}
+
+impl AddAssign for LoopTime {
+    fn add_assign(&mut self, other: LoopTime) {
+        self.batches = self.batches.saturating_add(other.batches);
+        self.waited_us = self.waited_us.saturating_add(other.waited_us);
+        self.total_us = self.total_us.saturating_add(other.total_us);
+    }
 }
 
 impl EpochRow {
@@ -61,6 +92,9 @@ impl EpochRow {
         self.stats.stalls += other.stats.stalls;
         self.group_bytes += other.group_bytes;
         self.unnamed += other.unnamed;
+        self.unread_bytes += other.unread_bytes;
+        self.backed_off |= other.backed_off;
+        self.loop_time += other.loop_time;
         self.processor_us += other.processor_us;
         add_traffic(&mut self.traffic, other.traffic);
     }
@@ -99,7 +133,7 @@ pub struct EpochStats {
     pub stall_p50_us: u64,
     /// 99th percentile of these waits, in microseconds.
     pub stall_p99_us: u64,
-    /// Time from its first open to its last, in milliseconds.
+    /// Time from its first open to its last open or read, in milliseconds.
     pub duration_ms: u64,
     /// How its readers spent their time.
     #[serde(default)]
@@ -152,6 +186,8 @@ struct EpochRecord {
     processor_us: u64,
     unnamed: u64,
     examples: UnnamedExamples,
+    backoff: BackoffReport,
+    loop_time: LoopTime,
     /// Its order was withdrawn. A new order with the same number is another epoch.
     is_forgotten: bool,
     /// It has no announced order, and may still belong to the one before.
@@ -183,7 +219,17 @@ impl EpochRecord {
             ..stats
         };
         let processor_us = self.processor_us + later.map_or(0, |later| later.processor_us);
-        EpochRow { name: self.name.clone(), stats, traffic, group_bytes, unnamed: self.unnamed, processor_us }
+        EpochRow {
+            name: self.name.clone(),
+            stats,
+            traffic,
+            group_bytes,
+            unnamed: self.unnamed,
+            processor_us,
+            unread_bytes: self.backoff.unread_bytes,
+            backed_off: self.backoff.is_paused,
+            loop_time: self.loop_time,
+        }
     }
 }
 
@@ -211,6 +257,14 @@ impl Cache {
         } else {
             // Its time counts for the epoch of the thread's next read.
             readers.answered(request, scheduled, 0);
+        }
+    }
+
+    /// Adds to the latest epoch with this number whose name `matches`.
+    pub(crate) fn note_loop_time(&self, matches: &dyn Fn(&OrderName) -> bool, epoch: u64, time: LoopTime) {
+        let is_meant = |it: &&mut EpochRecord| it.stats.epoch == Some(epoch) && it.name.as_ref().is_some_and(matches);
+        if let Some(record) = self.shared.epochs.lock().all.iter_mut().rfind(is_meant) {
+            record.loop_time += time;
         }
     }
 
@@ -245,7 +299,8 @@ impl Epochs {
         availability: Availability,
     ) {
         if epoch.1.is_none() {
-            self.detect(file);
+            let sign = self.detector.opened(file);
+            self.follow(sign);
         }
         // An order grows if it is announced in parts.
         let entries = epoch.1.map_or(0, entries);
@@ -264,6 +319,20 @@ impl Epochs {
         self.read = current.sequence;
     }
 
+    pub fn note_backoff(&mut self, epoch: EpochId<'_>, report: BackoffReport) {
+        if report.is_paused || report.unread_bytes > 0 {
+            let sum = &mut self.of(epoch, 0).backoff;
+            sum.unread_bytes += report.unread_bytes;
+            sum.is_paused |= report.is_paused;
+        }
+    }
+
+    /// A range is read of a file of `len` bytes that no order names.
+    pub fn read_unannounced(&mut self, file: InodeId, len: u64, range: &Range<u64>) {
+        let sign = self.detector.read(file, len, range);
+        self.follow(sign);
+    }
+
     /// Counts an unnamed read. Its bytes and its time count for that epoch too.
     pub fn unnamed_read(&mut self, BegunEpoch { name, epoch, .. }: &BegunEpoch) -> &mut UnnamedExamples {
         self.read = self.of((Some(name), Some(*epoch)), 0).sequence;
@@ -278,11 +347,19 @@ impl Epochs {
     }
 
     pub fn reads(&self, epoch: EpochId<'_>) -> EpochReads {
-        let Some(EpochRecord { stats, unnamed, examples, .. }) = self.find(epoch).map(|at| &self.all[at]) else {
+        let Some(EpochRecord { stats, unnamed, examples, backoff, .. }) = self.find(epoch).map(|at| &self.all[at])
+        else {
             return EpochReads::default();
         };
         let unnamed_examples = examples.are_many(*unnamed, stats.opens).then(|| examples.clone());
-        EpochReads { opens: stats.opens, misses: stats.misses, unnamed: *unnamed, unnamed_examples }
+        EpochReads {
+            opens: stats.opens,
+            misses: stats.misses,
+            unnamed: *unnamed,
+            unnamed_examples,
+            unread_bytes: backoff.unread_bytes,
+            backed_off: backoff.is_paused,
+        }
     }
 
     fn find(&self, (name, number): EpochId<'_>) -> Option<usize> {
@@ -291,9 +368,9 @@ impl Epochs {
             .rposition(|known| (known.stats.epoch, known.name.as_ref()) == (number, name) && !known.is_forgotten)
     }
 
-    /// Begins an epoch without an announced order when its files are opened again.
-    fn detect(&mut self, file: InodeId) {
-        match self.detector.opened(file) {
+    /// Begins an epoch without an announced order when its files are read again.
+    fn follow(&mut self, sign: EpochSign) {
+        match sign {
             EpochSign::None => {}
             EpochSign::Possible => self.begin((None, None), 0).is_doubtful = true,
             EpochSign::Confirmed => {
@@ -316,6 +393,9 @@ impl Epochs {
         self.unannounced -= 1;
         let earlier = &mut self.all[before];
         earlier.stats.add(&later.stats, later.began.duration_since(earlier.began));
+        if self.read == later.sequence {
+            self.read = earlier.sequence;
+        }
         earlier.stalls.merge(&later.stalls);
         earlier.group_bytes += later.group_bytes;
         earlier.processor_us += later.processor_us;
@@ -336,6 +416,8 @@ impl Epochs {
         if let (Some(time), Some(epoch)) = (time, read) {
             epoch.stats.reader_time += time.time;
             epoch.processor_us += time.processor_us;
+            let duration = request.ended.saturating_duration_since(epoch.began);
+            epoch.stats.duration_ms = epoch.stats.duration_ms.max(duration.as_millis() as u64);
         }
     }
 
@@ -435,6 +517,8 @@ impl Epochs {
             processor_us: 0,
             unnamed: 0,
             examples: UnnamedExamples::default(),
+            backoff: BackoffReport::default(),
+            loop_time: LoopTime::default(),
             is_forgotten: false,
             is_doubtful: false,
             began: Instant::now(),

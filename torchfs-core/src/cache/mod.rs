@@ -50,6 +50,7 @@
 //!   of fetching them.
 
 mod ahead;
+mod backoff;
 mod budget;
 mod builder;
 mod cached_file;
@@ -71,6 +72,7 @@ mod pace;
 mod passing;
 mod peer_caches;
 mod pins;
+mod prefetched_files;
 mod prefetcher;
 mod ranges;
 mod readahead;
@@ -86,6 +88,7 @@ mod writers;
 #[doc(hidden)]
 pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
+pub(crate) use backoff::{BackoffReport, FileTrial, PrefetchBackoff, ProbeBudget, ReadTally};
 pub(crate) use builder::CACHE_BYTES_DEFAULT;
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
@@ -96,7 +99,7 @@ pub use disk_health::CacheDiskStats;
 pub use disk_health::is_full_or_failed;
 pub(crate) use disk_health::{DiskHealth, nameless_file};
 pub(crate) use epochs::Availability;
-pub use epochs::{EpochRow, EpochStats};
+pub use epochs::{EpochRow, EpochStats, LoopTime};
 pub use instance_dir::check_entries;
 #[doc(hidden)]
 pub use instance_dir::{CacheLock, root_of_instance};
@@ -133,6 +136,7 @@ use pace::Pace;
 use parking_lot::Mutex;
 use peer_caches::PeerCaches;
 use pins::PinFile;
+use prefetched_files::PrefetchedFiles;
 use readers::Readers;
 use rustc_hash::FxHashMap;
 use segments::Segments;
@@ -333,6 +337,7 @@ struct Index {
     /// What the orders need that wait in memory, and have no timeline.
     demand: Option<Arc<dyn DatasetDemand>>,
     pace: Pace,
+    prefetched: PrefetchedFiles,
     warmings: Warmings,
     prefetched_files: InstanceCounter,
     /// Prefetched files that were evicted before a reader opened them.
@@ -358,6 +363,7 @@ impl Cache {
             epochs: Arc::default(),
             demand: None,
             pace: Pace::default(),
+            prefetched: PrefetchedFiles::default(),
             warmings: Warmings::default(),
             prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
@@ -445,6 +451,7 @@ impl Cache {
             Some(entry) if entry.len != len => return None,
             Some(entry) => {
                 index.residency.used(key);
+                entry.tally().inspect(|tally| tally.note_opened());
                 entry
             }
             None => {
@@ -636,6 +643,7 @@ impl Index {
                 self.wasted_files.add(1);
                 self.epochs.lock().wasted();
             }
+            self.prefetched.remove(file.content.key);
             entries.push(file.content);
         }
         entries

@@ -4,7 +4,7 @@ use super::budget::{BufferUse, MemoryPermit};
 use super::chunks::{PAGE_BYTES, widen};
 use super::epochs::Availability;
 use super::readahead::ReadBuffers;
-use super::{Cache, CachedFile};
+use super::{BackoffReport, Cache, CachedFile};
 use crate::ids::{FileKey, InodeId};
 use crate::policy::eviction::NextUse;
 use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
@@ -29,6 +29,7 @@ pub(crate) struct RecordRead<'a> {
     pub found: Availability,
     /// Whether its bytes come from the memory of the order. Other reads count as reads when they reach the cache.
     pub is_prefetched: bool,
+    pub backoff: BackoffReport,
 }
 
 impl ReadBuffers {
@@ -91,8 +92,9 @@ impl Cache {
         self.shared.counters.hits.add(count(Availability::Complete));
         self.shared.counters.misses.add(count(Availability::InFlight));
         let mut epochs = self.shared.epochs.lock();
-        for RecordRead { name, epoch: (epoch, entries), file, found, .. } in reads {
+        for RecordRead { name, epoch: (epoch, entries), file, found, backoff, .. } in reads {
             epochs.opened((Some(name), Some(*epoch)), *file, |_| *entries, *found);
+            epochs.note_backoff((Some(name), Some(*epoch)), *backoff);
         }
     }
 

@@ -66,6 +66,8 @@ pub(crate) struct EpochReads {
     pub unnamed: u64,
     /// Only if those are many.
     pub unnamed_examples: Option<UnnamedExamples>,
+    pub unread_bytes: u64,
+    pub backed_off: bool,
 }
 
 /// The processes that have begun epochs.

@@ -1,7 +1,7 @@
 //! Statistics of a client, its cache and its cluster.
 
 use super::Client;
-use crate::cache::{Cache, CacheDiskStats, CacheStats, EpochReads, EpochRow, EpochStats};
+use crate::cache::{Cache, CacheDiskStats, CacheStats, EpochReads, EpochRow, EpochStats, LoopTime};
 use crate::cache_group::{CacheGroup, CacheGroupStats};
 use crate::content::OriginStats;
 use crate::error::Result;
@@ -63,6 +63,12 @@ impl Client {
         let cache = self.inner.cache.as_ref()?;
         cache.note_traffic(self.traffic());
         Some(cache.epoch_rows())
+    }
+
+    pub(crate) fn note_loop_time(&self, matches: &dyn Fn(&OrderName) -> bool, epoch: u64, time: LoopTime) {
+        if let Some(cache) = &self.inner.cache {
+            cache.note_loop_time(matches, epoch, time);
+        }
     }
 
     pub(crate) fn epoch_reads(&self, name: Option<&OrderName>, epoch: u64) -> EpochReads {

@@ -77,6 +77,11 @@ impl RangeReader {
         RangeReader { intent, ..self.clone() }
     }
 
+    /// The bytes that all readers of its client have got.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.stripes.traffic().used_bytes
+    }
+
     pub(crate) fn has_group(&self) -> bool {
         self.group.is_some()
     }

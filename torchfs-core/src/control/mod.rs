@@ -6,6 +6,7 @@
 //! [`Client`]: crate::Client
 
 mod input;
+mod loop_report;
 mod named_orders;
 mod order_text;
 mod schedule;

@@ -3,6 +3,7 @@
 
 use super::input::{ByteBudget, ControlInput};
 use super::json;
+use super::loop_report::LoopReport;
 use super::named_orders::{NamedOrders, OrderEnd, Until};
 use super::order_text::{OrderRequest, parse_request};
 use crate::UserCredentials;
@@ -87,6 +88,8 @@ struct ScheduleStatus {
     names: usize,
     /// Tells programs that texts may have ranges.
     ranges: bool,
+    /// The same for reports of training loops.
+    loop_time: bool,
     error: Option<String>,
 }
 
@@ -144,11 +147,24 @@ impl ScheduleFile {
     /// # Errors
     /// `InvalidInput` if the text is invalid. The errors of [`Client::announce`].
     pub async fn announce(&self, client: &Client, order: &OrderInput) -> Result<()> {
+        let report = lock(&order.state).input.bytes().ok().and_then(LoopReport::parse);
+        if let Some(report) = report {
+            if order.take().is_some() {
+                self.note_loop_time(client, order, &report);
+            }
+            return Ok(());
+        }
         let _turn = self.named.turn.lock().await;
         let Some(input) = order.take() else { return Ok(()) };
         let result = self.announce_text(client, input, order).await;
         lock(&self.orders).error = result.as_ref().err().map(|error| (order.user.uid, error.to_string()));
         result
+    }
+
+    /// It takes no turn, because the loop must not wait for the announcements of others.
+    fn note_loop_time(&self, client: &Client, open: &OrderInput, report: &LoopReport) {
+        let matches = |name: &OrderName| report.is_for(name) && self.named.check_owner(name, &open.user).is_ok();
+        client.note_loop_time(&matches, report.epoch, report.loop_time);
     }
 
     async fn announce_text(&self, client: &Client, text: Arc<ControlInput>, open: &OrderInput) -> Result<()> {
@@ -164,6 +180,10 @@ impl ScheduleFile {
     /// # Errors
     /// As [`ScheduleFile::announce`].
     pub async fn announce_whole(&self, client: &Client, open: &OrderInput, text: Bytes) -> Result<()> {
+        if let Some(report) = LoopReport::parse(&text) {
+            self.note_loop_time(client, open, &report);
+            return Ok(());
+        }
         let _turn = self.named.turn.lock().await;
         let asked = client.clone();
         let announce = async {
@@ -369,6 +389,7 @@ impl ScheduleFile {
             epochs: shown.collect(),
             names: self.named.count(),
             ranges: true,
+            loop_time: true,
             error: orders.error_for(user),
         })
     }

@@ -213,14 +213,18 @@ impl OrderSet {
     }
 
     /// The next file of each order that has one to fetch, the one that is needed soonest first.
-    pub fn candidates(&mut self, view: &CacheView<'_>) -> Vec<(OrderIndex, FetchCandidate)> {
+    pub fn candidates(
+        &mut self,
+        view: &CacheView<'_>,
+        declines: &dyn Fn(Option<&OrderName>, u64) -> bool,
+    ) -> Vec<(OrderIndex, FetchCandidate)> {
         if std::mem::replace(&mut self.ahead_bytes_max, view.ahead_bytes_max) != view.ahead_bytes_max {
             self.divide();
         }
         let mut candidates = Vec::new();
         for (at, order) in self.orders.iter_mut().enumerate() {
-            let Some(mut wanted) = order.planner.next(&CacheView { ahead_bytes_max: order.window_bytes, ..*view })
-            else {
+            let view = CacheView { ahead_bytes_max: order.window_bytes, ..*view };
+            let Some(mut wanted) = order.planner.next(&view, &|len| declines(order.name.as_ref(), len)) else {
                 continue;
             };
             // A loader opens whole batches at once.

@@ -1,6 +1,6 @@
 //! [`PrefetchPlanner`]: the timeline of one order and its prefetch policy.
 
-use super::prefetch::{CacheView, FetchCandidate, Prefetch, PrefetchEvent, PrefetchPolicy, Urgency};
+use super::prefetch::{CacheView, FetchCandidate, PREDICTED_EPOCHS, Prefetch, PrefetchEvent, PrefetchPolicy, Urgency};
 use super::timeline::{DataFile, PreparedSchedule, Timeline};
 use crate::error::Result;
 use crate::ids::FileKey;
@@ -86,8 +86,13 @@ impl PrefetchPlanner {
 
     /// The next file to fetch, if any. The caller frees space with [`PrefetchPlanner::victims`], then calls
     /// [`PrefetchPlanner::started`]. If there is no space, it asks again after the next open.
+    ///
+    /// The policy sees an announced file as cached if the caller `declines` its length.
     #[must_use]
-    pub fn next(&mut self, view: &CacheView<'_>) -> Option<FetchCandidate> {
+    pub fn next(&mut self, view: &CacheView<'_>, declines: &dyn Fn(u64) -> bool) -> Option<FetchCandidate> {
+        let is_announced = self.timeline.epoch().is_some_and(|epoch| epoch < PREDICTED_EPOCHS);
+        let is_declined = |key| is_announced && self.timeline.as_announced(key).is_some_and(|it| declines(it.bytes));
+        let view = &CacheView { is_held: &|key| (view.is_held)(key) || is_declined(key), ..*view };
         // A policy of a program may break its contract.
         let is_allowed = |it: &FetchCandidate| (1..=view.limit_bytes).contains(&it.bytes) && !(view.is_held)(it.key);
         self.policy.next(&self.timeline, view).filter(is_allowed)

@@ -408,9 +408,21 @@ impl<C> ResidencyEngine<C> {
     ///
     /// Of several orders, the one whose file is needed soonest and has space comes first.
     pub fn next_fetch(&mut self, ahead_bytes_max: u64, content: impl FnOnce(DataFile) -> C) -> Option<Fetch<C>> {
+        self.next_fetch_unless(&|_, _| false, ahead_bytes_max, content).map(|(.., fetch)| fetch)
+    }
+
+    /// As [`ResidencyEngine::next_fetch`], with the order and the place of the file. An order leaves out the announced files
+    /// whose length it `declines`.
+    pub(crate) fn next_fetch_unless(
+        &mut self,
+        declines: &dyn Fn(Option<&OrderName>, u64) -> bool,
+        ahead_bytes_max: u64,
+        content: impl FnOnce(DataFile) -> C,
+    ) -> Option<(OrderIndex, Option<u64>, Fetch<C>)> {
         let ResidencyEngine { files, orders, limit_bytes, .. } = self;
         let is_held = |key: FileKey| files.contains_key(&key);
-        let wanted = orders.candidates(&CacheView { is_held: &is_held, limit_bytes: *limit_bytes, ahead_bytes_max });
+        let view = CacheView { is_held: &is_held, limit_bytes: *limit_bytes, ahead_bytes_max };
+        let wanted = orders.candidates(&view, declines);
         let (order, wanted, victims) = wanted.into_iter().find_map(|(order, wanted)| {
             let stays = |key| self.reopened.expects(key);
             Some((order, wanted, self.victims((order, &wanted), self.missing_bytes(wanted.bytes), stays)?))
@@ -421,7 +433,7 @@ impl<C> ResidencyEngine<C> {
         self.insert(file, InsertCause::Prefetched, content(file));
         self.add_bytes(file.key, file.bytes);
         self.orders.started(order, &wanted);
-        Some(Fetch { file, evicted })
+        Some((order, wanted.place, Fetch { file, evicted }))
     }
 
     /// `bytes` of a prefetched or warmed file could not be fetched. The file is removed if nothing else of it is there

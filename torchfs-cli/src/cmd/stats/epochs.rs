@@ -25,8 +25,14 @@ const OPENED_AHEAD_MAX: u64 = 128;
 /// This column is shown only if a cache group has sent something.
 const GROUP_COLUMN: &str = "from group";
 
-const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that takes \
-                             one line (torchfs-py/README.md); docs/schedule.md shows it for other programs.";
+const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that is \
+                             `torchfs.announce(loader)`, whose warning says if a dataset needs more. docs/schedule.md shows \
+                             it for other programs.";
+
+const RECORD_HINT: &str = "`torchfs.announce(loader, paths=torchfs.record_reads(dataset, FILE))`";
+
+/// A training loop that waits for less than this part (1/20) of its time needs no advice.
+const LOOP_WAIT_PART: u64 = 20;
 
 /// Writes the reads and the times of each epoch, and a conclusion about the last complete one of each order.
 pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
@@ -193,8 +199,36 @@ pub fn last_whole(rows: &[EpochRow]) -> Option<&EpochRow> {
     other.map(|other| others[other]).or(announced.map(|at| &rows[at])).or(rows.last())
 }
 
-/// The bottleneck of an epoch and how to remove it.
+/// The bottleneck of an epoch and how to remove it, what prefetching has wasted, and how long training has waited.
 pub fn verdict(row: &EpochRow) -> String {
+    let sentences = [Some(reader_verdict(row)), waste_verdict(row), loop_verdict(row)];
+    sentences.into_iter().flatten().collect::<Vec<_>>().join(". ")
+}
+
+fn waste_verdict(row: &EpochRow) -> Option<String> {
+    row.backed_off.then(|| match row.unread_bytes {
+        0 => "Prefetching has backed off, because the page cache has the files or they are not read".to_owned(),
+        bytes => format!(
+            "{} were prefetched and not read, so prefetching has backed off. Unless the page cache has these bytes, announce \
+             only what each sample reads: {RECORD_HINT}",
+            size_text(bytes)
+        ),
+    })
+}
+
+fn loop_verdict(row: &EpochRow) -> Option<String> {
+    let time = Some(row.loop_time).filter(|time| time.total_us > 0)?;
+    let keeps_up = time.waited_us < time.total_us / LOOP_WAIT_PART;
+    Some(format!(
+        "The training loop waited {} of {} for batches ({:.0} %){}",
+        micros_text(time.waited_us),
+        micros_text(time.total_us),
+        time.waited_us as f64 * 100.0 / time.total_us as f64,
+        if keeps_up { ", so the loader keeps up" } else { "" }
+    ))
+}
+
+fn reader_verdict(row: &EpochRow) -> String {
     let epoch = &row.stats;
     let name = match epoch.epoch {
         Some(number) => format!("epoch {number}"),
@@ -227,14 +261,14 @@ pub fn verdict(row: &EpochRow) -> String {
             format!("{all}: compute-bound, faster storage would not help")
         }
         Bottleneck::Compute => format!("{all}: mostly compute-bound, faster storage can save at most this time"),
-        Bottleneck::Storage => format!("{all}: storage-bound; {}", storage_advice(epoch)),
+        Bottleneck::Storage => format!("{all}: storage-bound; {}", storage_advice(row)),
         Bottleneck::Metadata => format!(
             "{all}: metadata-bound; requests for names and attributes took {}: check `torchfs status` for metadata \
              nodes that are down",
             micros_text(time.metadata_us)
         ),
         Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens && !is_from_memory(epoch) => {
-            format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(epoch))
+            format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(row))
         }
         Bottleneck::Mount if time.compute_us > time.waited_us() + row.processor_us => {
             format!("{all}: mostly compute-bound; the files were on this machine, so faster storage would not help")
@@ -246,11 +280,14 @@ pub fn verdict(row: &EpochRow) -> String {
     }
 }
 
-fn storage_advice(epoch: &EpochStats) -> &'static str {
+fn storage_advice(row: &EpochRow) -> &'static str {
+    let epoch = &row.stats;
     if epoch.stall_us / epoch.stalls.max(1) >= LONG_US {
         "single waits were so long that a node or the network must have been down: see `torchfs status`"
     } else if epoch.epoch.is_none() {
         "no announced order contains these files, so prefetching has to guess"
+    } else if row.backed_off {
+        "the order names more than its samples read"
     } else if epoch.late >= epoch.misses {
         "files are opened faster than they arrive: use a larger cache, more storage nodes or a faster network"
     } else {
@@ -400,6 +437,20 @@ mod tests {
         (crowded.processor_us, with_masks.unnamed) = (900_000, 2000);
         assert!(verdict(&crowded).contains("processors are short") && !verdict(&crowded).contains("more workers"));
         assert!(verdict(&with_masks).contains("its order lacks 2,000 of its reads"));
+    }
+
+    #[test]
+    fn the_verdict_names_unread_bytes_and_the_wait_of_the_training_loop() {
+        let reader_time = ReaderTime { storage_us: 3_400_000, ..COMPUTING };
+        let mut wasteful = row(None, EpochStats { reader_time, ..EPOCH });
+        assert!(!verdict(&wasteful).contains("training loop") && verdict(&wasteful).contains("more storage nodes"));
+        wasteful.backed_off = true;
+        wasteful.unread_bytes = 48 << 20;
+        wasteful.loop_time.waited_us = 2_500_000;
+        wasteful.loop_time.total_us = 10_000_000;
+        let text = verdict(&wasteful);
+        assert!(text.contains("48.0 MiB were prefetched and not read") && text.contains(RECORD_HINT), "{text}");
+        assert!(text.ends_with("of 10.0 s for batches (25 %)") && !text.contains("more storage nodes"), "{text}");
     }
 
     #[test]

@@ -151,20 +151,29 @@ impl Client {
             cache.note_traffic(self.traffic());
         }
         let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
-        for (entry, expected) in located.iter_mut().flatten().zip(self.inner.orders.records.take(&reads)) {
+        let mut unexpected = Vec::new();
+        let entries = located.iter_mut().enumerate().filter_map(|(index, entry)| Some((index, entry.as_mut().ok()?)));
+        for ((index, entry), expected) in entries.zip(self.inner.orders.records.take(&reads)) {
             entry.source = match expected {
                 ExpectedRead::Prefetched(record) => EntrySource::Record(record),
                 ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
                 ExpectedRead::Unexpected => {
-                    if let Some(cache) = self.inner.cache.as_ref().filter(|_| !entry.range.is_empty()) {
-                        cache.note_unnamed(entry.file.file.key.ino, true, || Some(entry.file.shown()));
-                    }
+                    unexpected.push(index);
                     EntrySource::Range
                 }
                 ExpectedRead::Unfetched => EntrySource::Range,
             };
         }
-        BatchReader::new(self.clone(), located)
+        let batch = BatchReader::new(self.clone(), located);
+        if unexpected.is_empty() {
+            return batch;
+        }
+        let unnamed = |file: &BatchFile| {
+            if let Some(cache) = &self.inner.cache {
+                cache.note_unnamed(file.file.key.ino, true, || Some(file.shown()));
+            }
+        };
+        batch.with_overlapping(|index| unexpected.binary_search(&index).is_ok(), unnamed)
     }
 
     /// Resolves paths from the listings of datasets, and the others from metadata. A path may have an expected version.
@@ -283,7 +292,11 @@ impl FileSnapshot {
         let cut = |range: &Range<u64>| range.start.min(range.end).min(size)..range.end.min(size);
         let source = self.open.prefetched(&self.content).map_or(EntrySource::Range, EntrySource::Record);
         let locate = |range| Ok(LocatedEntry { file: self.file.clone(), range: cut(range), source: source.clone() });
-        BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect())
+        self.batch_of(ranges.iter().map(locate).collect())
+    }
+
+    fn batch_of(&self, entries: Vec<Result<LocatedEntry>>) -> BatchReader {
+        BatchReader::new(self.open.client.clone(), entries).with_overlapping(|_| true, |_| ())
     }
 
     /// [`File::check_access`]. A caller that outlasts a token calls it before each batch.
@@ -309,6 +322,6 @@ impl FileSnapshot {
             let source = source.clone();
             Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr().size, offset, len), source })
         };
-        BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect()).sharing_pieces()
+        self.batch_of(ranges.iter().map(locate).collect()).sharing_pieces()
     }
 }

@@ -6,7 +6,7 @@ use crate::cache::CachedFile;
 use crate::client::Client;
 use crate::client::batch::file::{BatchFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
 use crate::client::batch::shared_pieces::PieceClaim;
-use crate::client::orders::records::PrefetchedRecord;
+use crate::client::orders::records::{PrefetchedRecord, ReadTurn};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::waits::{WaitCause, waiting_for};
@@ -95,6 +95,33 @@ impl BatchReader {
         let waiting = entries.into_iter().enumerate().filter_map(|(index, entry)| Some((index, entry.ok()?))).collect();
         let window_bytes = client.content().stripe_window_bytes();
         BatchReader { client, lengths, waiting, groups: VecDeque::new(), window_bytes }
+    }
+
+    /// Takes bytes from announced ranges for the entries that `may_overlap` one. A library reads a range in several calls.
+    pub(super) fn with_overlapping(
+        mut self,
+        may_overlap: impl Fn(usize) -> bool,
+        unnamed: impl Fn(&BatchFile),
+    ) -> Self {
+        let records = &self.client.inner.orders.records;
+        for (index, entry) in std::mem::take(&mut self.waiting) {
+            if !may_overlap(index) || entry.is_record() || entry.range.is_empty() {
+                self.waiting.push_back((index, entry));
+                continue;
+            }
+            let found = records.take_overlapping(entry.file.file, &entry.range);
+            let found = found.filter(|it| it.turn == ReadTurn::Due || it.pieces.iter().any(|(_, it)| it.is_some()));
+            let Some(found) = found else {
+                unnamed(&entry.file);
+                self.waiting.push_back((index, entry));
+                continue;
+            };
+            for (range, record) in found.pieces {
+                let source = record.map_or(EntrySource::Range, EntrySource::Record);
+                self.waiting.push_back((index, LocatedEntry { file: entry.file.clone(), range, source }));
+            }
+        }
+        self
     }
 
     /// Cuts large ranges where the shards of a sequentially written file end, so that no piece is joined from two answers.

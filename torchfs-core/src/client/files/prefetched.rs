@@ -47,7 +47,7 @@ impl File {
         }
         let file = data_file(base)?;
         let found = self.client.inner.orders.records.take_overlapping(file, range)?;
-        let pieces = split(range.clone(), found.records);
+        let pieces = found.pieces;
         let gaps = pieces.iter().filter(|(_, record)| record.is_none());
         let gap_bytes: u64 = gaps.map(|(gap, _)| gap.end - gap.start).sum();
 
@@ -107,34 +107,4 @@ impl File {
         }
         result
     }
-}
-
-/// Cuts a range into the pieces that sorted records have, and the gaps between them. More than two gaps become one request.
-fn split(
-    mut rest: Range<u64>,
-    records: Vec<(Range<u64>, PrefetchedRecord)>,
-) -> Vec<(Range<u64>, Option<PrefetchedRecord>)> {
-    let mut pieces = Vec::new();
-    for (range, record) in records {
-        let piece = range.start.max(rest.start)..range.end.min(rest.end);
-        if piece.is_empty() {
-            continue;
-        }
-        if rest.start < piece.start {
-            pieces.push((rest.start..piece.start, None));
-        }
-        rest.start = piece.end;
-        pieces.push((piece, Some(record)));
-    }
-    if !rest.is_empty() {
-        pieces.push((rest, None));
-    }
-
-    let gaps: Vec<usize> = (0..pieces.len()).filter(|&at| matches!(pieces[at], (_, None))).collect();
-    if let [first, _, .., last] = gaps[..] {
-        let (Range { start, .. }, _) = pieces[first];
-        let (Range { end, .. }, _) = pieces[last];
-        pieces.splice(first..=last, [(start..end, None)]);
-    }
-    pieces
 }

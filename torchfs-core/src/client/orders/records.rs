@@ -16,7 +16,9 @@ pub use order::{RecordOrder, RecordRange};
 pub(super) use part::EntryList;
 
 use super::entries::OrderPlace;
-use crate::cache::{Availability, Cache, ReadBuffers, RecordRead};
+use crate::cache::{
+    Availability, BackoffReport, Cache, FileTrial, PrefetchBackoff, ProbeBudget, ReadBuffers, RecordRead,
+};
 use crate::client::batch::file::BatchFile;
 use crate::content::RangeReader;
 use crate::error::{Error, ErrorKind, Result};
@@ -46,6 +48,9 @@ const NAMES_MAX: usize = 1024;
 /// Most memory of one order: its prefetch depth, and two windows of 512 MiB.
 const SHARE_BYTES_MAX: u64 = (64 + 1024) << 20;
 
+/// So many first entries show the kinds of files that a sample has.
+const TRIAL_ENTRIES: u64 = 16;
+
 /// The reads of a batch that take the lock of an order together.
 const READS_PER_LOCK: usize = 256;
 
@@ -55,6 +60,7 @@ pub(in crate::client) struct RecordOrders {
     /// Only announcing and withdrawing lock it for writing.
     registry: RwLock<OrderRegistry>,
     fetcher: RecordFetcher,
+    probes: Arc<ProbeBudget>,
     /// For each name, the epoch in which it got the id of its dataset, and that id.
     dataset_ids: Mutex<BTreeMap<OrderName, (u64, u64)>>,
 }
@@ -68,8 +74,10 @@ struct OrderRegistry {
 }
 
 /// The epochs of one name.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct FollowedOrder {
+    backoff: Arc<PrefetchBackoff>,
+    trial: FileTrial,
     planner: RecordPlanner<PrefetchedRecord>,
     footprint: Footprint,
     recent: RecentEntries,
@@ -85,6 +93,7 @@ struct TakenEntry {
     epoch: (u64, u64),
     key: RecordKey,
     record: Option<PrefetchedRecord>,
+    backoff: BackoffReport,
 }
 
 /// What the orders have for a read.
@@ -107,6 +116,7 @@ impl RecordOrders {
         RecordOrders {
             registry: RwLock::default(),
             fetcher: RecordFetcher::new(reader, cache, buffers, further_bytes),
+            probes: Arc::default(),
             dataset_ids: Mutex::default(),
         }
     }
@@ -146,7 +156,8 @@ impl RecordOrders {
                 None => _ = registry.ranged_files.insert(file.file.key, Arc::downgrade(file)),
             }
         }
-        let mut order = registry.orders.entry(name).or_default().lock();
+        let new = || SerialMutex::new(FollowedOrder::new(self.probes.clone()));
+        let mut order = registry.orders.entry(name).or_insert_with(new).lock();
         order.fetches.dataset_id = dataset_id;
         let announced = order.announce(part, room, self.fetcher.buffers.tick());
         drop(order);
@@ -183,7 +194,9 @@ impl RecordOrders {
     fn change(&self, name: &OrderName, change: impl FnOnce(&mut FollowedOrder)) {
         let mut registry = self.registry.write();
         if let Some(order) = registry.orders.get(name) {
-            change(&mut order.lock());
+            let mut order = order.lock();
+            order.backoff.clone().excusing(|| change(&mut order));
+            drop(order);
             registry.drop_unused(self.fetcher.cache.as_ref());
         }
     }
@@ -274,14 +287,21 @@ impl RecordOrders {
     /// Counts reads in the statistics of their epochs.
     fn count<'a>(&self, reads: impl IntoIterator<Item = (DataFile, &'a TakenEntry)>) {
         let Some(cache) = &self.fetcher.cache else { return };
-        let counted = |(file, TakenEntry { name, epoch, key, record }): (DataFile, &'a TakenEntry)| {
+        let counted = |(file, TakenEntry { name, epoch, key, record, backoff }): (DataFile, &'a TakenEntry)| {
             let found = match record {
                 Some(record) if record.has_arrived() => Availability::Complete,
                 Some(_) => Availability::InFlight,
                 None if key.len == 0 || cache.has_range(file, &key.range()) => Availability::Complete,
                 None => Availability::Missing,
             };
-            RecordRead { name, epoch: *epoch, file: file.key.ino, found, is_prefetched: record.is_some() }
+            RecordRead {
+                name,
+                epoch: *epoch,
+                file: file.key.ino,
+                found,
+                is_prefetched: record.is_some(),
+                backoff: *backoff,
+            }
         };
         let counted: Vec<RecordRead<'_>> = reads.into_iter().map(counted).collect();
         if !counted.is_empty() {
@@ -307,37 +327,73 @@ impl RecordOrders {
         if is_off || planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        while planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
-            let mut group = planner.next_group();
+        self.probes.note_traffic(self.fetcher.reader.used_bytes());
+        while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
+            let mut group = order.planner.next_group();
             group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
-            let bytes: u64 = group.iter().map(|(_, key)| u64::from(key.len)).sum();
-            let Some(memory) = self.fetcher.take_memory(bytes).filter(|_| bytes > 0) else { continue };
+            self.start_group(registry, order, group);
+        }
+    }
 
-            let entry = |(place, key): (u64, RecordKey)| {
-                let (part, at) = planner.part_at(place)?;
-                let (table, number) = part.entries.file(at);
-                let ranged_file = part.entries.ranged_file(at).cloned();
-                if ranged_file.is_none() {
-                    table.note_fetched(number);
-                }
-                Some((place, GroupEntry { table: table.files.clone(), number, range: key.range(), ranged_file }))
-            };
-            let (places, entries): (Vec<u64>, _) = group.into_iter().filter_map(entry).unzip();
-            let records = self.fetcher.fetch_group(entries, &order.fetches, registry.demand.clone(), memory);
-            for (place, record) in places.into_iter().zip(records) {
-                planner.fetching(place, record);
+    /// Places with the same bytes, such as the header of a file, share one entry.
+    fn start_group(&self, registry: &OrderRegistry, order: &mut FollowedOrder, group: Vec<(u64, RecordKey)>) {
+        let mut entries = Vec::with_capacity(group.len());
+        let mut tallies = Vec::with_capacity(group.len());
+        let mut places = Vec::with_capacity(group.len());
+        let mut indices = FxHashMap::default();
+        for (place, key) in group {
+            if let Some(&index) = indices.get(&key) {
+                places.push((place, index));
+                continue;
             }
+            let len = key.len.into();
+            let Some((part, at)) = order.planner.part_at(place).filter(|_| !order.backoff.declines(len)) else {
+                continue;
+            };
+            let (table, number) = part.entries.file(at);
+            let ranged_file = part.entries.ranged_file(at).cloned();
+            match ranged_file {
+                Some(_) => _ = indices.insert(key, entries.len()),
+                None if order.trial.admits(len) => table.note_fetched(number),
+                None => continue,
+            }
+            let tally = order.backoff.tally(len, ranged_file.is_none());
+            places.push((place, entries.len()));
+            let table = table.files.clone();
+            entries.push(GroupEntry { table, number, range: key.range(), ranged_file, tally: Arc::downgrade(&tally) });
+            tallies.push(tally);
+        }
+
+        let bytes: u64 = entries.iter().map(|entry| entry.range.end - entry.range.start).sum();
+        let Some(memory) = self.fetcher.take_memory(bytes).filter(|_| bytes > 0) else { return };
+        let records = self.fetcher.fetch_group((entries, tallies), &order.fetches, registry.demand.clone(), memory);
+        for (place, index) in places {
+            order.planner.fetching(place, records[index].clone());
         }
     }
 }
 
 impl FollowedOrder {
+    fn new(probes: Arc<ProbeBudget>) -> FollowedOrder {
+        FollowedOrder {
+            backoff: PrefetchBackoff::new(probes),
+            trial: FileTrial::default(),
+            planner: RecordPlanner::default(),
+            footprint: Footprint::default(),
+            recent: RecentEntries::default(),
+            unexpected: UnexpectedOpens::default(),
+            fetches: OrderFetches::default(),
+        }
+    }
+
     /// Adds a part at the tick `now`. The cache has `room` for so many bytes.
     fn announce(&mut self, part: OrderPart, room: u64, now: u64) -> Result<()> {
         let epoch = part.epoch;
         let bytes = part.entries.announced.bytes;
         let dataset_bytes = part.entries.dataset_bytes_min();
-        self.planner.announce(part)?;
+        let first = (0..part.entries.count().min(TRIAL_ENTRIES)).filter_map(|at| part.entries.whole_file(at as usize));
+        first.for_each(|file| self.trial.expect(file.bytes));
+        self.backoff.excusing(|| self.planner.announce(part))?;
         let fits = self.footprint.add(epoch, bytes, now).max(dataset_bytes) <= room;
         for table in self.tables() {
             self.footprint.apply_to(table, fits);
@@ -352,7 +408,10 @@ impl FollowedOrder {
     fn take(&mut self, name: &OrderName, key: RecordKey, place: u64) -> Option<TakenEntry> {
         let (epoch, record) = self.planner.take(place)?;
         self.unexpected = UnexpectedOpens::default();
-        Some(TakenEntry { name: name.clone(), epoch, key, record })
+        if self.trial.prove(key.len.into()) {
+            self.planner.offer_again();
+        }
+        Some(TakenEntry { name: name.clone(), epoch, key, record, backoff: self.backoff.take_report() })
     }
 }
 

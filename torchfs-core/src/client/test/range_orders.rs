@@ -14,6 +14,8 @@ enum RangeAccess {
     Batch,
     /// Each range in two reads of a newly opened file.
     OpenFile,
+    /// The same through a handle of the agent, and by path.
+    Handle,
 }
 
 struct RangeRig {
@@ -57,6 +59,13 @@ impl RangeRig {
             RangeAccess::Batch => {
                 let entry = BatchEntry::range(&path, offset.cast_signed(), len.into());
                 self.client.read_batch(&[entry]).await.remove(0).unwrap()
+            }
+            RangeAccess::Handle => {
+                let half = u64::from(len / 2);
+                let open = self.client.open_snapshot(&path).await.unwrap();
+                let head = open.open_batch(&[(offset.cast_signed(), half)]).read_to_end().await.remove(0).unwrap();
+                let rest = BatchEntry::range(&path, (offset + half).cast_signed(), u64::from(len) - half);
+                [head, self.client.read_batch(&[rest]).await.remove(0).unwrap()].concat().into()
             }
             RangeAccess::OpenFile => {
                 let open = self.client.open(&path).await.unwrap();
@@ -123,6 +132,7 @@ async fn any_read_beside_overlapping_ranges_returns_its_own_bytes() {
         for (&range, access) in ranges.iter().zip([RangeAccess::OpenFile, RangeAccess::Batch].into_iter().cycle()) {
             rig.read(range, access).await;
             rig.read(any_range(), RangeAccess::OpenFile).await;
+            rig.read(any_range(), RangeAccess::Handle).await;
         }
     }
 }
@@ -185,4 +195,55 @@ async fn a_cache_with_space_keeps_what_a_buffered_reader_takes_beyond_its_ranges
         fetched.push(rig.client.cache_stats().unwrap().storage_bytes);
     }
     assert_eq!(fetched[0], fetched[1]);
+}
+
+#[tokio::test]
+async fn ranges_that_are_read_in_several_batches_are_fetched_once() {
+    let rig = RangeRig::new(&[FILE_BYTES], 0).await;
+    let mut ranges: Vec<_> = (0..50).map(|at| RecordRange::new(0, at * 10_000, 10_000)).collect();
+    ranges.shuffle(&mut StdRng::seed_from_u64(0));
+    assert_eq!(rig.fetched_in(0, &ranges, RangeAccess::Handle).await, u64::from(FILE_BYTES));
+}
+
+#[tokio::test]
+async fn an_order_that_names_too_much_soon_costs_little_more_than_its_reads() {
+    const SLICE_BYTES: u32 = 16_384;
+    // Whole files wait in the cache, and ranges in memory.
+    for named_bytes in [FILE_BYTES, FILE_BYTES / 2] {
+        let rig = RangeRig::new(&[FILE_BYTES; 32], 8 * u64::from(FILE_BYTES)).await;
+        let mut slices: Vec<_> =
+            (32..32 * 15).map(|at| RecordRange::new(at % 32, (at / 32 * SLICE_BYTES).into(), SLICE_BYTES)).collect();
+        slices.shuffle(&mut StdRng::seed_from_u64(0));
+        let named: Vec<_> = slices.iter().map(|slice| RecordRange::new(slice.file, 0, named_bytes)).collect();
+        rig.announce(0, &named).await;
+
+        let mut fetched = Vec::new();
+        for &RecordRange { file, offset, len } in &slices {
+            let open = rig.client.open(path_of(file)).await.unwrap();
+            assert!(
+                open.read_at(offset, len as usize).await.unwrap()
+                    == rig.contents[file as usize][offset as usize..][..len as usize]
+            );
+            rig.client.inner.cache.as_ref().unwrap().settle().await;
+            fetched.push(rig.client.cache_stats().unwrap().storage_bytes);
+        }
+        let last_half = fetched[fetched.len() - 1] - fetched[fetched.len() / 2];
+        let used = slices.len() as u64 / 2 * u64::from(SLICE_BYTES);
+        assert!(last_half <= used * 13 / 10, "{named_bytes}: {last_half} for {used}");
+    }
+}
+
+#[tokio::test]
+async fn a_kind_of_file_is_prefetched_only_if_it_is_read() {
+    let sizes = [[150_000, 10_000]; 40].concat();
+    let files: Vec<_> = (0..).zip(&sizes).map(|(file, &size)| RecordRange::new(file, 0, size)).collect();
+    for (len_max, fetched_max) in [(10_000, 3_000_000), (150_000, 6_400_000)] {
+        let rig = RangeRig::new(&sizes, 0).await;
+        rig.announce(0, &files).await;
+        for &file in files.iter().filter(|file| file.len <= len_max) {
+            rig.read(file, RangeAccess::Batch).await;
+        }
+        assert!(rig.client.cache_stats().unwrap().storage_bytes <= fetched_max);
+        assert!(len_max < 150_000 || rig.client.epochs().unwrap()[0].misses == 0);
+    }
 }

@@ -43,7 +43,7 @@ impl PlannerRig {
     fn next(&mut self) -> Option<FetchCandidate> {
         let is_held = |key| self.held.contains(&key);
         let (limit_bytes, ahead_bytes_max) = (self.limit_bytes, self.ahead_bytes_max);
-        self.planner.next(&CacheView { is_held: &is_held, limit_bytes, ahead_bytes_max })
+        self.planner.next(&CacheView { is_held: &is_held, limit_bytes, ahead_bytes_max }, &|_| false)
     }
 
     /// Fetches all files that the policy chooses, and returns them.

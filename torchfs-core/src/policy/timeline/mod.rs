@@ -253,6 +253,11 @@ impl Timeline {
 }
 
 impl PreparedSchedule {
+    /// Whether announcing it withdraws this epoch.
+    pub(crate) fn replaces(&self, epoch: u64) -> bool {
+        !self.schedule.continues && epoch >= self.schedule.epoch()
+    }
+
     /// Refuses an epoch that does not fit into memory beside those of the timelines. It replaces epochs of the timeline
     /// that is paired with `true`.
     pub(super) fn check_beside<'a>(&self, timelines: impl Iterator<Item = (&'a Timeline, bool)>) -> Result<()> {

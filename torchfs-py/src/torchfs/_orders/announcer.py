@@ -12,6 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Callable, Optional
 
+from torchfs._orders.loop_timer import TimedEpoch
 from torchfs._orders.named_plan import NamedPlan
 from torchfs._orders.samples import SampleFiles
 from torchfs._samplers.ranks import read_here, side_by_side
@@ -68,6 +69,9 @@ class Reading:
 class Announcer:
     """What is remembered from one pass over a sampler to the next. `epoch` is the number of the first pass."""
 
+    # The items that the loader returns in this pass, once its last part is known.
+    batches: int | None = None
+
     def __init__(self, label: str, epoch: int | None = None, gather: Gather | None = None) -> None:
         self.label = label
         self.epoch = epoch
@@ -123,6 +127,7 @@ class Announcer:
         order = self._order(sampler, reading, now, reading.skipped)
         if order is None:
             return False
+        self._note_end(reading, now)
         predicted, self._predicted = self._predicted, None
         if predicted is not None:
             self._wrong_predictions = 0 if order == predicted else self._wrong_predictions + 1
@@ -138,6 +143,7 @@ class Announcer:
     def extend(self, sampler: Any, reading: Reading, part: Draw, position: int) -> bool:
         """Announces the next part of the order, while the item at `position` is read. Returns True."""
         order, plan = self._order(sampler, reading, part, part.first), self._named_plan(reading)
+        self._note_end(reading, part)
         if order and not plan.extend(order):
             plan.renew(self._order(sampler, reading, part, position) or order)
         return True
@@ -180,6 +186,11 @@ class Announcer:
         if self._named and items.stop > reading.skipped + reading.prefetched:
             self._named.check.note(samples, self._named.begun or 0, reading.files, "torchfs.announce(loader")
 
+    def timed_epoch(self) -> TimedEpoch | None:
+        if self._named is None or self._named.begun is None:
+            return None
+        return TimedEpoch(self._named.shared.mount, self._named.name, self._named.begun, self.batches)
+
     def withdraw(self) -> None:
         quietly(self.await_part)
         if self._named:
@@ -188,6 +199,10 @@ class Announcer:
     def take_unknown(self, reading: Reading) -> str | None:
         """The warning about samples without a file, once."""
         return (self._named or reading.files.plan).take_unknown()
+
+    def _note_end(self, reading: Reading, part: Draw) -> None:
+        end = part.end if reading.items is None else min(part.end, reading.items - reading.prefetched)
+        self.batches = None if part.is_cut else end - reading.skipped
 
     def _named_plan(self, reading: Reading) -> NamedPlan:
         if self._named is None:

@@ -23,6 +23,7 @@ from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.sample_paths import Paths
 from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.batch_advice import advised
+from torchfs._orders.loop_timer import LoopTimer, TimedEpoch
 from torchfs._orders.named_plan import with_rank
 from torchfs._orders.samples import SampleFiles, whole
 from torchfs._orders.shards import ShardHook, announce_shards, is_stream
@@ -205,7 +206,15 @@ def install() -> None:
         files = sampler._announced_files if type(sampler) is _IndexSampler else None
         return item if files is None else advised(item, files, iterator)
 
+    plain_batch = _BaseDataLoaderIter.__next__
+
+    def next_batch(iterator: Any) -> Any:
+        sampler = getattr(iterator, "_index_sampler", None)
+        timer = sampler._loop_timer if type(sampler) is _IndexSampler else None
+        return plain_batch(iterator) if timer is None else timer.measure(partial(plain_batch, iterator))
+
     DataLoader._index_sampler = property(index_sampler)
+    _BaseDataLoaderIter.__next__ = next_batch
     _BaseDataLoaderIter._next_index = next_index
 
 
@@ -214,6 +223,7 @@ class _IndexSampler(StandIn):
 
     _loader: Any = None
     _iterators = 0
+    _loop_timer: LoopTimer | None = None
     _announced_files: SampleFiles | None = None
 
     def __init__(self, loader: Any, sampler: Any) -> None:
@@ -234,9 +244,10 @@ class _IndexSampler(StandIn):
             # Below a sampler that repeats another, the inner one announces.
             known = found[1] if found else _requests.get(loader.dataset)
             self._announced_files = known.files if known else _files.get(loader.dataset)
+            self._loop_timer = _timer_of(loader, found)
         elif loader is not None and self._iterators != 2:
             # A loader with workers asks twice for its first epoch.
-            quietly(_begin_stream, loader)
+            self._loop_timer = quietly(_begin_stream, loader)
         return found[0].iterate(self._stands_for, found[1]) if found else iter(self._stands_for)
 
 
@@ -335,7 +346,7 @@ class _Stream:
     next_epoch: int = 0
 
 
-def _begin_stream(loader: Any) -> None:
+def _begin_stream(loader: Any) -> LoopTimer | None:
     """Tells the workers the number of the epoch, before they read."""
     _, role = _role_of(loader) or (None, None)
     stream = _streams.get(loader.dataset)
@@ -347,6 +358,14 @@ def _begin_stream(loader: Any) -> None:
         epoch = role.epoch if role else own if isinstance(own, int) and own > 0 else stream.next_epoch
         stream.hook.set_epoch(epoch)
         stream.next_epoch = epoch + 1
+        for reader in stream.hook.readers[:1]:
+            return LoopTimer(partial(TimedEpoch, reader.mount, reader.label, epoch))
+    return None
+
+
+def _timer_of(loader: Any, found: tuple[Announcer, Reading] | None) -> LoopTimer | None:
+    announcer = found[0] if found else _announcers.get(_owner(loader))
+    return LoopTimer(announcer.timed_epoch) if announcer else None
 
 
 def _files_of(dataset: Any, role: Role) -> SampleFiles:

@@ -26,6 +26,8 @@ class NamedPlan:
     def __init__(self, shared: EpochPlan, label: str) -> None:
         self.shared, self.label = shared, label
         self.begun: int | None = None
+        # That of the begun epoch. Asking the order would wait for a part that is being sent.
+        self.name = label
         # A program that draws from a sampler itself may read the files after the sampler is gone.
         self.outlasts_reader = True
         self._order = NamedOrder(shared.mount, with_rank(label))
@@ -52,6 +54,7 @@ class NamedPlan:
         """
         expected, self._expected, self.begun = self._expected, None, epoch
         self.passes += 1
+        self.name = self._order.name
         if expected == (epoch, order) and overlaps:
             return
         if expected == (epoch, order):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from torchfs._client.urls import url_of
+from torchfs._datasets.record_orders import RecordLines
 from torchfs._orders.orders import NamedOrder
 from torchfs._orders.samples import SampleFiles
 from torchfs.notices import warn
@@ -17,6 +18,11 @@ _FIRST_SAMPLES = 128
 
 # The first reads of any order are misses.
 _OPENS_MIN = 256
+
+# Prefetching may back off at any time, so that is also checked at this interval.
+_WASTE_SECONDS = 5
+
+_RECORDED = "paths=torchfs.record_reads(dataset, FILE)"
 
 # The directories above the announced files that are searched, and the seconds for each.
 _SEARCH_LEVELS, _SEARCH_SECONDS = 4, 1.5
@@ -30,17 +36,27 @@ class ReadCheck:
         self._drawn = 0
         self._due: float = _FIRST_SAMPLES
         self._unnamed: tuple[int, int] | None = None
+        self._waste_due = time.monotonic() + _WASTE_SECONDS
 
     def note(self, samples: int, epoch: int, files: SampleFiles, call: str) -> None:
         """So many further samples were drawn. `call` is the beginning of the line that helps."""
         self._drawn += samples
-        if self._drawn >= self._due:
-            self._due = 2 * self._drawn
-            reads = next((each for each in self._order.epochs() if each["epoch"] == epoch and "unnamed" in each), None)
-            if reads and (fault := self._fault(reads, files)):
-                self._due = float("inf")
-                remedy = f"`{call}, paths=lambda index: [file, other_file])`"
-                warn(f"{fault}. Announce each loader, and name all that its samples read: {remedy}")
+        is_due = self._drawn >= self._due
+        if not is_due and time.monotonic() < self._waste_due:
+            return
+        self._due = 2 * self._drawn if is_due else self._due
+        self._waste_due = time.monotonic() + _WASTE_SECONDS
+        reads = next((each for each in self._order.epochs() if each["epoch"] == epoch and "unnamed" in each), {})
+        if reads.get("backed_off"):
+            if reads["unread_bytes"]:
+                self._warn(_waste(reads["unread_bytes"], files, call))
+        elif is_due and reads and (fault := self._fault(reads, files)):
+            remedy = f"`{call}, paths=lambda index: [file, other_file])`, or `{_RECORDED}` for parts of files"
+            self._warn(f"{fault}. Announce each loader, and name all that its samples read: {remedy}")
+
+    def _warn(self, message: str) -> None:
+        self._due = self._waste_due = float("inf")
+        warn(message)
 
     def _fault(self, reads: dict[str, Any], files: SampleFiles) -> str | None:
         opens, unnamed, examples = reads["opens"], reads["unnamed"], reads["unnamed_examples"]
@@ -64,6 +80,15 @@ class ReadCheck:
                 return found
             searched, top = top, os.path.dirname(top)
         return f"the file of `find {shlex.quote(point)} -inum {min(inodes)}`"
+
+
+def _waste(unread_bytes: int, files: SampleFiles, call: str) -> str:
+    fact = f"{unread_bytes / 2**20:,.1f} MiB were prefetched and not read, so prefetching backs off"
+    if isinstance(files.lines, RecordLines):
+        cause = "That is harmless if the page cache has these ranges. Otherwise the samples read others, so record them anew"
+    else:
+        cause = "The order names more than its samples read. Announce only what they read"
+    return f"{fact}. {cause}: `{call}, {_RECORDED})`"
 
 
 def _search(top: str, skipped: str, inodes: set[int]) -> str | None:

@@ -3,7 +3,7 @@
 
 use super::demand::OrderDemand;
 use super::planner::PREFETCH_DEPTH_RECORDS;
-use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, RecordMemory, WantedRange};
+use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, ReadTally, RecordMemory, WantedRange};
 use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME};
 use crate::client::orders::file_table::FileTable;
@@ -31,6 +31,7 @@ pub(in crate::client) struct PrefetchedRecord {
     index: usize,
     /// Its offset in its file.
     offset: u64,
+    pub(super) tally: Arc<ReadTally>,
 }
 
 /// A [`PrefetchedRecord`] that keeps no memory. A file may stay open for long.
@@ -39,6 +40,7 @@ pub(in crate::client) struct WeakRecord {
     fetch: Weak<RecordFetch>,
     index: usize,
     offset: u64,
+    tally: Arc<ReadTally>,
 }
 
 /// Entries that are fetched together. Their memory is free when all are read.
@@ -66,6 +68,7 @@ impl PrefetchedRecord {
     /// A range of the file that lies within the entry, if that has arrived.
     pub fn ready_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
         let content = self.fetch.contents[self.index].get()?.as_ref()?;
+        self.tally.note_read(range);
         Some(content.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
     }
 
@@ -77,13 +80,23 @@ impl PrefetchedRecord {
     }
 
     pub fn downgrade(&self) -> WeakRecord {
-        WeakRecord { fetch: Arc::downgrade(&self.fetch), index: self.index, offset: self.offset }
+        WeakRecord {
+            fetch: Arc::downgrade(&self.fetch),
+            index: self.index,
+            offset: self.offset,
+            tally: self.tally.clone(),
+        }
     }
 }
 
 impl WeakRecord {
     pub fn upgrade(&self) -> Option<PrefetchedRecord> {
-        Some(PrefetchedRecord { fetch: self.fetch.upgrade()?, index: self.index, offset: self.offset })
+        Some(PrefetchedRecord {
+            fetch: self.fetch.upgrade()?,
+            index: self.index,
+            offset: self.offset,
+            tally: self.tally.clone(),
+        })
     }
 }
 
@@ -94,6 +107,7 @@ pub(super) struct GroupEntry {
     pub range: Range<u64>,
     /// Its file, if the order has parts of that.
     pub ranged_file: Option<Arc<BatchFile>>,
+    pub tally: Weak<ReadTally>,
 }
 
 /// What the groups of one order share.
@@ -114,7 +128,7 @@ impl Default for OrderFetches {
 /// The sources and the memory of all groups of a client.
 #[derive(Debug)]
 pub(super) struct RecordFetcher {
-    reader: RangeReader,
+    pub reader: RangeReader,
     pub cache: Option<Cache>,
     pub buffers: Arc<ReadBuffers>,
     further: Arc<Semaphore>,
@@ -141,7 +155,7 @@ impl RecordFetcher {
     /// Starts to read entries of an order, from the cache or from storage.
     pub fn fetch_group(
         &self,
-        entries: Vec<GroupEntry>,
+        (entries, tallies): (Vec<GroupEntry>, Vec<Arc<ReadTally>>),
         order: &OrderFetches,
         demand: Arc<OrderDemand>,
         memory: FetchMemory,
@@ -163,8 +177,8 @@ impl RecordFetcher {
         let priority = ReadPriority::prefetch();
         let task = AbortOnDropHandle::new(tokio::spawn(priority.clone().scope(read.boxed())));
         let fetch = Arc::new(RecordFetch { contents, priority, _memory: memory, _task: task });
-        let record = |(index, offset)| PrefetchedRecord { fetch: fetch.clone(), index, offset };
-        offsets.into_iter().enumerate().map(record).collect()
+        let record = |(index, (offset, tally))| PrefetchedRecord { fetch: fetch.clone(), index, offset, tally };
+        offsets.into_iter().zip(tallies).enumerate().map(record).collect()
     }
 }
 
@@ -185,7 +199,7 @@ impl Drop for EntryGroup {
 
 impl EntryGroup {
     fn wanted(&self, demand: &OrderDemand) -> Arc<[WantedRange]> {
-        let wanted = |GroupEntry { table, number, range, ranged_file }: &GroupEntry| WantedRange {
+        let wanted = |GroupEntry { table, number, range, ranged_file, .. }: &GroupEntry| WantedRange {
             file: table.file(*number),
             range: range.clone(),
             priority: match ranged_file {
@@ -245,7 +259,8 @@ impl PassingSource for EntryGroup {
         // Ranges of one file share a lookup, and stay together to share requests too.
         let mut together = 2 * LOOKUPS_AT_A_TIME;
         for (read, (entry, range)) in reads.into_iter().enumerate() {
-            let GroupEntry { table, number, ranged_file, .. } = &self.entries[entry];
+            let GroupEntry { table, number, ranged_file, tally, .. } = &self.entries[entry];
+            tally.upgrade().inspect(|tally| tally.note_fetched(range.end - range.start));
             let known = table.locate(*number, &range).map(Ok).or_else(|| ranged_file.as_ref()?.locate_known(&range));
             if let Some(known) = known {
                 located.push((read, known));

@@ -5,6 +5,7 @@
 use super::fetch::PrefetchedRecord;
 use super::part::RecordKey;
 use super::{FollowedOrder, OrderRegistry, RecordOrders, TakenEntry};
+use crate::cache::BackoffReport;
 use crate::ids::FileKey;
 use crate::policy::{DataFile, OrderName};
 use bytes::Bytes;
@@ -94,15 +95,15 @@ pub(in crate::client) enum ReadTurn {
 #[derive(Debug)]
 pub(in crate::client) struct OverlappingRecords {
     pub turn: ReadTurn,
-    /// Each with its range in the file, sorted by their starts.
-    pub records: Vec<(Range<u64>, PrefetchedRecord)>,
+    /// All its bytes in sequence, each piece with the record that has it.
+    pub pieces: Vec<(Range<u64>, Option<PrefetchedRecord>)>,
 }
 
 impl FollowedOrder {
     fn take_and_keep(&mut self, name: &OrderName, key: RecordKey, place: u64) -> Option<TakenEntry> {
         let taken = self.take(name, key, place)?;
         self.recent.bytes += u64::from(key.len);
-        self.recent.entries.push_front((place, taken.clone()));
+        self.recent.entries.push_front((place, TakenEntry { backoff: BackoffReport::default(), ..taken.clone() }));
         Some(taken)
     }
 }
@@ -142,6 +143,7 @@ impl RecordOrders {
             let (place, _) = order.planner.find(key)?;
             let next = order.planner.part_at(place + 1).and_then(|(part, at)| part.entries.whole_file(at));
             let taken = order.take_and_keep(name, key, place)?;
+            taken.record.as_ref().inspect(|record| record.tally.note_opened());
             self.prefetch_in(&registry, &mut order);
             drop(order);
             self.count([(file, &taken)]);
@@ -158,7 +160,7 @@ impl RecordOrders {
             opens.latest.truncate(SEEK_OPENS_MAX - 1);
             opens.latest.push_front(file);
             if opens.count >= SEEK_OPENS && opens.count.is_power_of_two() {
-                order.planner.seek(opens.latest.make_contiguous());
+                order.backoff.excusing(|| order.planner.seek(opens.latest.make_contiguous()));
                 self.prefetch_in(registry, order);
             }
         }
@@ -223,6 +225,36 @@ impl RecordOrders {
         }
         self.count(taken.iter().map(|taken| (file, taken)));
         records.sort_by_key(|(range, _)| range.start);
-        Some(OverlappingRecords { turn, records })
+        Some(OverlappingRecords { turn, pieces: split(read.clone(), records) })
     }
+}
+
+/// Cuts a range into the pieces that sorted records have, and the gaps between them. More than two gaps become one request.
+fn split(
+    mut rest: Range<u64>,
+    records: Vec<(Range<u64>, PrefetchedRecord)>,
+) -> Vec<(Range<u64>, Option<PrefetchedRecord>)> {
+    let mut pieces = Vec::new();
+    for (range, record) in records {
+        let piece = range.start.max(rest.start)..range.end.min(rest.end);
+        if piece.is_empty() {
+            continue;
+        }
+        if rest.start < piece.start {
+            pieces.push((rest.start..piece.start, None));
+        }
+        rest.start = piece.end;
+        pieces.push((piece, Some(record)));
+    }
+    if !rest.is_empty() {
+        pieces.push((rest, None));
+    }
+
+    let gaps: Vec<usize> = (0..pieces.len()).filter(|&at| matches!(pieces[at], (_, None))).collect();
+    if let [first, _, .., last] = gaps[..] {
+        let (Range { start, .. }, _) = pieces[first];
+        let (Range { end, .. }, _) = pieces[last];
+        pieces.splice(first..=last, [(start..end, None)]);
+    }
+    pieces
 }

@@ -266,6 +266,14 @@ impl<T: Clone> RecordPlanner<T> {
         }
     }
 
+    /// Makes the unread records without content part of the next groups.
+    pub fn offer_again(&mut self) {
+        let RecordSlots { slots, front, unoffered, .. } = &mut self.follower.index;
+        let unfetched = (*front..).zip(&*slots).filter(|(_, slot)| slot.content.is_none());
+        unoffered.extend(unfetched.filter_map(|(place, slot)| Some((slot.record?.1, place))));
+        self.offered_end = *front;
+    }
+
     /// Notes the fetch of a record from [`RecordPlanner::next_group`].
     pub fn fetching(&mut self, place: u64, content: T) {
         let index = &mut self.follower.index;

@@ -1,0 +1,284 @@
+//! [`PrefetchBackoff`]: pauses the prefetching of entries whose bytes go unread, in memory and in the cache alike.
+//!
+//! Each prefetched entry has a [`ReadTally`]. When that is dropped, its read bytes earn credit and its unread ones cost credit.
+//! Entries of a similar length share an account, so an unused kind of file does not pause the others. A paused account still
+//! gets some *probes*, and resumes when they are read (docs/decisions/0131-prefetch-backoff.md).
+
+use super::SMALL_FILE_BYTES_MAX;
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+
+/// So many read bytes pay for an unread one.
+const READ_PER_UNREAD: u64 = 4;
+
+const FIRST_CREDIT_BYTES: i64 = 16 << 20;
+
+/// A reader that changes after a long time wastes at most this, or the length of an entry.
+const CREDIT_BYTES_MAX: i64 = 1 << 30;
+
+/// A paused account owes this, or twice the length of an entry. So chance seldom resumes it.
+const DEBT_BYTES: i64 = 1 << 20;
+
+/// Probes add this part to the traffic.
+const PROBE_PART: u64 = 16;
+
+/// A file that is opened and not read is usually in the page cache. That costs credit only after so many bytes, because the
+/// page cache of a busy machine soon loses a small dataset again.
+const PAGE_CACHE_BYTES_FREE: u64 = 256 << 20;
+
+/// What an account may fetch during its [`FileTrial`].
+const TRIAL_BYTES: u64 = 2 << 20;
+
+/// The lengths of an account differ by a factor of four at most.
+fn account_of(len: u64) -> usize {
+    (len.max(1).ilog2() / 2) as usize
+}
+
+/// The bytes that the probes of all paused orders may take.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeBudget {
+    traffic_bytes: AtomicU64,
+    /// The part of the traffic that allows no further probe.
+    spent_bytes: AtomicU64,
+}
+
+impl ProbeBudget {
+    pub fn note_traffic(&self, total_bytes: u64) {
+        self.traffic_bytes.store(total_bytes, Relaxed);
+    }
+
+    fn allows(&self, len: u64) -> bool {
+        self.traffic_bytes.load(Relaxed).saturating_sub(self.spent_bytes.load(Relaxed)) / PROBE_PART >= len
+    }
+
+    fn use_up(&self) {
+        self.spent_bytes.store(self.traffic_bytes.load(Relaxed), Relaxed);
+    }
+}
+
+/// Holds back the files of an account until one of them is opened, if an order has files of several accounts. A table may
+/// name large originals beside the copies that are read, and the first fetches would take them all.
+#[derive(Debug, Default)]
+pub(crate) struct FileTrial {
+    /// A bit for each account that has files, and for each with an opened one.
+    seen: u32,
+    proven: u32,
+    offered_bytes: [u64; 32],
+}
+
+impl FileTrial {
+    /// Notes the length of one of the first entries of an order.
+    pub fn expect(&mut self, len: u64) {
+        self.seen |= 1 << account_of(len);
+    }
+
+    /// Whether a file of this length may be prefetched now.
+    pub fn admits(&mut self, len: u64) -> bool {
+        let account = account_of(len);
+        if self.proven & (1 << account) != 0 || self.seen.is_power_of_two() {
+            return true;
+        }
+        self.offered_bytes[account] += len;
+        self.offered_bytes[account] - len < TRIAL_BYTES
+    }
+
+    /// An entry of this length is read. Returns whether files may have been held back for that.
+    pub fn prove(&mut self, len: u64) -> bool {
+        self.proven |= 1 << account_of(len);
+        std::mem::take(&mut self.offered_bytes[account_of(len)]) > TRIAL_BYTES
+    }
+}
+
+/// The accounts of one order.
+#[derive(Debug)]
+pub(crate) struct PrefetchBackoff {
+    probes: Arc<ProbeBudget>,
+    credits: Mutex<[i64; 32]>,
+    /// A bit for each account with debt.
+    paused: AtomicU32,
+    /// Since the last report.
+    unread_bytes: AtomicU64,
+    page_cache_bytes: AtomicU64,
+    is_excusing: AtomicBool,
+}
+
+/// What the statistics of an epoch learn from a [`PrefetchBackoff`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BackoffReport {
+    pub unread_bytes: u64,
+    pub is_paused: bool,
+}
+
+impl PrefetchBackoff {
+    pub fn new(probes: Arc<ProbeBudget>) -> Arc<Self> {
+        Arc::new(PrefetchBackoff {
+            probes,
+            credits: Mutex::new([FIRST_CREDIT_BYTES; 32]),
+            paused: 0.into(),
+            unread_bytes: 0.into(),
+            page_cache_bytes: 0.into(),
+            is_excusing: false.into(),
+        })
+    }
+
+    fn is_paused(&self, len: u64) -> bool {
+        self.paused.load(Relaxed) & (1 << account_of(len)) != 0
+    }
+
+    /// Whether an entry of this length is left to its reader.
+    pub fn declines(&self, len: u64) -> bool {
+        self.is_paused(len) && !self.probes.allows(len)
+    }
+
+    /// Call this when an entry is prefetched.
+    pub fn tally(self: &Arc<Self>, len: u64, is_whole_file: bool) -> Arc<ReadTally> {
+        if self.is_paused(len) {
+            self.probes.spent_bytes.fetch_add(len.saturating_mul(PROBE_PART), Relaxed);
+        }
+        Arc::new(ReadTally {
+            backoff: self.clone(),
+            len,
+            is_small_file: is_whole_file && len <= SMALL_FILE_BYTES_MAX,
+            fetched_bytes: 0.into(),
+            read_bytes: 0.into(),
+            is_opened: false.into(),
+        })
+    }
+
+    /// Runs a change that withdraws entries. They say nothing about the reader, so their tallies do not count.
+    pub fn excusing<T>(&self, change: impl FnOnce() -> T) -> T {
+        self.is_excusing.store(true, Relaxed);
+        let result = change();
+        self.is_excusing.store(false, Relaxed);
+        result
+    }
+
+    pub fn take_report(&self) -> BackoffReport {
+        BackoffReport { unread_bytes: self.unread_bytes.swap(0, Relaxed), is_paused: self.paused.load(Relaxed) != 0 }
+    }
+
+    fn settle(&self, len: u64, used_bytes: u64, unread_bytes: u64) {
+        let account = account_of(len);
+        let debt = DEBT_BYTES.max(len.cast_signed().saturating_mul(2));
+        let credit = &mut self.credits.lock()[account];
+        let was_paused = *credit < 0;
+        *credit += (used_bytes / READ_PER_UNREAD).cast_signed() - unread_bytes.cast_signed();
+        *credit = (*credit).clamp(-debt, CREDIT_BYTES_MAX.max(len.cast_signed()));
+        if was_paused == (*credit < 0) {
+            return;
+        }
+        *credit = if was_paused { DEBT_BYTES } else { -debt };
+        self.paused.fetch_xor(1 << account, Relaxed);
+        self.probes.use_up();
+    }
+}
+
+/// How much of a prefetched entry was fetched, and how much was read.
+#[derive(Debug)]
+pub(crate) struct ReadTally {
+    backoff: Arc<PrefetchBackoff>,
+    len: u64,
+    is_small_file: bool,
+    fetched_bytes: AtomicU64,
+    read_bytes: AtomicU64,
+    is_opened: AtomicBool,
+}
+
+impl ReadTally {
+    pub fn note_fetched(&self, bytes: u64) {
+        self.fetched_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    pub fn note_opened(&self) {
+        self.is_opened.store(true, Relaxed);
+    }
+
+    /// Without an order, the first bytes of a small file would fetch all of it too.
+    pub fn note_read(&self, range: &Range<u64>) {
+        let bytes = if self.is_small_file && range.start == 0 { self.len } else { range.end - range.start };
+        self.read_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    pub fn unread_bytes(&self) -> u64 {
+        self.len.saturating_sub(self.read_bytes.load(Relaxed))
+    }
+}
+
+impl Drop for ReadTally {
+    fn drop(&mut self) {
+        let backoff = &self.backoff;
+        let fetched = self.fetched_bytes.load(Relaxed).min(self.len);
+        if fetched == 0 || backoff.is_excusing.load(Relaxed) {
+            return;
+        }
+        let used = self.read_bytes.load(Relaxed).min(fetched);
+        if used > 0 || !self.is_opened.load(Relaxed) {
+            backoff.unread_bytes.fetch_add(fetched - used, Relaxed);
+        } else if backoff.page_cache_bytes.fetch_add(fetched, Relaxed) < PAGE_CACHE_BYTES_FREE {
+            return;
+        }
+        backoff.settle(self.len, used, fetched - used);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+    use std::collections::VecDeque;
+
+    /// Entries between the prefetcher and the reader.
+    const DEPTH: usize = 64;
+
+    /// Follows entries, each with its length and the bytes that are read of it. Returns the traffic per read byte, and the
+    /// share of those that were prefetched.
+    fn follow(backoff: &Arc<PrefetchBackoff>, mut entry: impl FnMut() -> (u64, u64)) -> (f64, f64) {
+        let mut ahead = VecDeque::new();
+        let mut traffic = 0;
+        let mut read = 0;
+        let mut early = 0;
+        for _ in 0..40_000 {
+            let (len, used) = entry();
+            ahead.push_back(((!backoff.declines(len)).then(|| backoff.tally(len, false)), used));
+            if ahead.len() > DEPTH
+                && let Some((tally, used)) = ahead.pop_front()
+            {
+                traffic += tally.as_ref().map_or(used, |tally| tally.len);
+                read += used;
+                backoff.probes.traffic_bytes.fetch_add(used, Relaxed);
+                if let Some(tally) = tally {
+                    tally.note_fetched(tally.len);
+                    tally.note_read(&(0..used));
+                    early += used;
+                }
+            }
+        }
+        (traffic as f64 / read as f64, early as f64 / read as f64)
+    }
+
+    #[test]
+    fn any_reader_costs_little_more_than_its_reads_and_prefetching_resumes() {
+        for seed in 0..20 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let len = 1 << random.random_range(16..30);
+            let share = f64::from(seed as u32 + 1) / 20.0;
+            let backoff = PrefetchBackoff::new(Arc::default());
+            let (traffic, early) = follow(&backoff, || match seed % 2 {
+                0 => (len, if random.random_bool(share) { len } else { 0 }),
+                _ => (len, (len as f64 * share) as u64),
+            });
+            assert!(traffic <= 1.3 && (share < 0.9 || early > 0.9), "seed {seed}: {traffic}, {early}");
+            assert!(follow(&backoff, || (len, len)).1 > 0.95, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn an_unread_kind_of_entry_does_not_pause_the_others() {
+        let mut kinds = [(20_000, 20_000), (300_000, 0)].into_iter().cycle();
+        let (traffic, early) = follow(&PrefetchBackoff::new(Arc::default()), || kinds.next().unwrap());
+        assert!(traffic <= 1.3 && early > 0.999, "{traffic}, {early}");
+    }
+}
