@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from torchfs._orders.iterables import announce_order
     from torchfs._orders.loaders import announce as announce
     from torchfs._orders.packing import PackedLoader as PackedLoader
+    from torchfs.reads import record_reads
     from torchfs.resumable import ResumableSampler as ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
@@ -51,8 +52,8 @@ _LAZY = {
 __all__ = [
     "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "announce_order", "concat_dataset", "download",
     "file_dataset", "find_mount", "jsonl_records", "line_records", "listing", "megatron_records", "npy_records",
-    "parquet_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync", "tar_records", "token_records",
-    "upload", "webdataset_records",
+    "parquet_records", "read_many", "record_dataset", "record_reads", "snapshot", "snapshots", "stats", "sync", "tar_records",
+    "token_records", "upload", "webdataset_records",
 ]
 if find_spec("torch"):
     __all__.extend(_LAZY)
@@ -69,6 +70,8 @@ def __getattr__(name: str) -> Any:
         return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
     if name == "announce_order":
         return import_module("torchfs._orders.iterables").announce_order
+    if name == "record_reads":
+        return import_module("torchfs.reads").record_reads
     if name == "ImageFolder":
         return import_module("torchfs.image_folder").ImageFolder
     if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "safetensors", "transformers", *_old_names.MOVED):

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar, Union
 
-from torchfs._client import queues
+from torchfs._client import queues, url_reads
 from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
 from torchfs._client.job import fail_exit, process
 from torchfs._client.listing import Listing, ListingText
@@ -116,7 +116,17 @@ class Agent:
             if bound is not None:
                 header["bound"] = bound
             results += self.read_entries(header, [*columns, path_column(some)], some)
+        self.note_reads(paths, offsets, results, directory or "")
         return results
+
+    def note_reads(self, paths: Sequence[str], offsets: Sequence[int] | None, results: Sequence[Content], directory: str) -> None:
+        """Reports the results of a `read` if this process is a loader of `record_reads`."""
+        if url_reads.log is None:
+            return
+        for name, offset, content in zip(paths, [0] * len(paths) if offsets is None else offsets, results):
+            if isinstance(content, bytes):
+                path = os.path.join(directory, name)
+                url_reads.note(path, max(self.stat(path)["size"] + offset, 0) if offset < 0 else offset, len(content))
 
     def stat(self, path: str, *, follow: bool = True) -> Header:
         """The attributes of `path`. Those of a link also have `target`."""
@@ -367,7 +377,7 @@ class Agent:
             except AgentLostError:
                 pass
         for _ in range(_ATTEMPTS):
-            self._socket = start_agent(self.meta)
+            self._socket = (url_reads.start_agent or start_agent)(self.meta)
             try:
                 return Connection(self._socket)
             except AgentLostError:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from torchfs._client import url_reads
 from torchfs._client.agent import Agent, contents, errors_of, header_parts, range_columns
 from torchfs._client.connection import Header
 from torchfs._client.urls import url_of
@@ -123,6 +124,8 @@ class OpenFile:
             header = {"op": "read", "count": len(offsets), "ranges": True, "handle": handle.number}
             return request(header, [range_columns(offsets, lengths)])
 
+        if url_reads.log is not None:
+            url_reads.note_requested(self.path, self.attributes["size"], zip(offsets, lengths))
         try:
             return attempt()
         except OSError as error:

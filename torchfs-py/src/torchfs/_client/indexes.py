@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import ClassVar, NamedTuple
 
+from torchfs._client import url_reads
 from torchfs._client.agent import NOWHERE, Agent
 from torchfs._client.connection import Header, little_endian, os_error
 from torchfs._client.listing import NAMES_AT_ONCE, spans
@@ -140,6 +141,9 @@ class IndexedListing:
             if errors := answer["errors"]:
                 raise os_error(errors[0], os.path.join(path, *self.names([some[errors[0]["index"]]])))
             results += found
+            if url_reads.log is not None:
+                rows = self.rows(some)
+                agent.note_reads(rows.names(), rows.offsets, found, path)
             if with_names:
                 names += answer.get("names") or self.names(some)
         return results, names

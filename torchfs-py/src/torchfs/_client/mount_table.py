@@ -15,6 +15,7 @@ class MountedDirectory(NamedTuple):
     meta: str | None
     # From the root of the cluster. None for a mount of another file system.
     directory: str | None
+    device: int
 
 
 class MountTable:
@@ -26,6 +27,10 @@ class MountTable:
                 self._mounts = [_parsed(line.rstrip(b"\n").split(b" ")) for line in table]
         except FileNotFoundError:
             self._mounts = []
+
+    def devices(self) -> frozenset[int]:
+        """The `st_dev` of each mount of TorchFS."""
+        return frozenset(mount.device for mount in self._mounts if mount.directory is not None)
 
     def locate(self, path: str) -> tuple[str | None, str] | None:
         """The metadata nodes and the path in the cluster for a local path. None unless it is on a mount of TorchFS."""
@@ -43,11 +48,12 @@ class MountTable:
 def _parsed(words: list[bytes]) -> MountedDirectory:
     separator = words.index(b"-", 6)
     root, point, kind, source = map(_unescaped, (*words[3:5], *words[separator + 1 : separator + 3]))
+    device = os.makedev(*map(int, words[2].split(b":")))
     # Earlier releases made the second form as root.
     if kind != "fuse.torchfs" and (kind, source) != ("fuse", "torchfs"):
-        return MountedDirectory(point, None, None)
+        return MountedDirectory(point, None, None, device)
     addresses, _, directory = source.partition(":/")
-    return MountedDirectory(point, addresses if ":" in addresses else None, f"/{directory}{root}")
+    return MountedDirectory(point, addresses if ":" in addresses else None, f"/{directory}{root}", device)
 
 
 def _unescaped(word: bytes) -> str:
