@@ -163,6 +163,9 @@ pub enum CliCommand {
     /// Hold the descriptors of a mount for `torchfs mount --keeper` in another container
     #[command(hide = true, after_help = "Examples:\n  torchfs mount-keeper /run/shared/keeper")]
     MountKeeper { socket: PathBuf },
+    /// Encode or decode a table of recorded reads for the Python package
+    #[command(hide = true, after_help = "Examples:\n  torchfs read-table < request.json")]
+    ReadTable,
     /// Unmount after all writes are committed; also cleans up after a killed mount
     #[command(arg(without_cluster()))]
     Umount(UmountArgs),
@@ -588,9 +591,12 @@ A read is a hit if it did not wait for storage. Reads that the kernel answers fr
 
 Some columns of --epochs:
   epoch       number of the announced order (docs/schedule.md); in brackets: no
-              order was announced, and files were opened again
+              order was announced, and files were read again
   late        files that were still being fetched when opened
+  unnamed     reads of the same job that its order lacks; not prefetched
   wasted      files that were prefetched, but evicted before being opened
+  received    bytes from storage nodes on the network, with protocol overhead
+  took        time from the first open to the last read
   from group  bytes from a cache group (docs/cache-groups.md)")]
 pub struct StatsArgs {
     /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]

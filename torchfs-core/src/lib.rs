@@ -144,6 +144,9 @@ pub mod namespace;
 pub mod policy;
 #[cfg(feature = "cluster")]
 mod progress;
+#[cfg(feature = "cluster")]
+#[doc(hidden)]
+pub mod read_table;
 #[cfg(feature = "cache")]
 mod recent_map;
 mod remote_path;

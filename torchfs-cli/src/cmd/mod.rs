@@ -34,6 +34,7 @@ mod pin;
 mod policy;
 mod put;
 mod quota;
+mod read_table;
 mod readiness;
 mod rebalance;
 mod recover;
@@ -185,6 +186,7 @@ fn dispatch<'a>(
         CliCommand::Pin(args) => stop.or_interrupted(pin::run(global, args)),
         CliCommand::Unpin(args) => stop.or_interrupted(pin::unpin(global, args)),
         CliCommand::Ls(args) => stop.or_interrupted(ls::run(global, args)),
+        CliCommand::ReadTable => stop.or_interrupted(read_table::run(global)),
         CliCommand::Cat(args) => stop.or_interrupted(cat::run(global, args)),
         CliCommand::Stat(args) => stop.or_interrupted(stat::run(global, args)),
         CliCommand::Chmod(args) => stop.or_interrupted(permissions::chmod(global, args)),
