@@ -159,6 +159,16 @@ def test_a_stage_with_shared_state_is_not_drawn_early(mount, stage):
     assert dataset.pipeline == stages
 
 
+def test_the_shufflers_of_open_clip_need_no_mark(mount):
+    source, shuffle = (type(name, (), {"__module__": "open_clip_train.data"})() for name in ("ResampledShards2", "detshuffle2"))
+    source.urls = shards(mount, "tar")
+    source.deterministic = False
+    with pytest.warns(RuntimeWarning, match="ResampledShards2 might change the samples"):
+        announce_shards(pipeline(source, shuffle), "train", mount)
+    source.deterministic = True
+    announce_shards(pipeline(source, shuffle), "train", mount, strict=True)
+
+
 def test_a_marked_stage_is_drawn_early_and_fails_at_the_same_sample(mount):
     def failing(source):
         yield from islice(source, 3)

@@ -138,7 +138,15 @@ def _takes_shards(stage: Any) -> bool:
 
 
 def _is_marked(stage: Any) -> bool:
-    return getattr(stage, "torchfs_draw_early", False) is True
+    return getattr(stage, "torchfs_draw_early", _is_seeded_by_open_clip(stage)) is True
+
+
+def _is_seeded_by_open_clip(stage: Any) -> bool:
+    """Its shufflers seed a generator of their own for each pass. The resampling one does so only if it is `deterministic`."""
+    kind = type(stage)
+    if kind.__module__ not in ("open_clip_train.data", "training.data"):
+        return False
+    return kind.__name__ == "detshuffle2" or (kind.__name__ == "ResampledShards2" and vars(stage).get("deterministic") is True)
 
 
 def _is_independent(stage: Any) -> bool:
