@@ -59,3 +59,21 @@ class LoggingMount(Mount):
             elif all(last.get((event["pid"], name)) != event["opened"] for name in orders):
                 surprises.append(event["opened"])
         return surprises
+
+
+class RangeMount(LoggingMount):
+    """It also accepts ranges."""
+
+    def __init__(self, point):
+        super().__init__(point)
+        Path(point, ".torchfs", "schedule").write_text(json.dumps(self.announced()))
+
+    def announced(self):
+        return {"names": 0, "ranges": True}
+
+    def ranges(self):
+        """`(path, offset, length)` for each entry of the first epoch, or `(path,)` for a whole file."""
+        # A thread may be writing the last line.
+        events = map(json.loads, self.log.read_text().split("\n")[:-1])
+        entries = (json.loads(line) for event in events if event.get("epoch") == 0 for line in event["lines"])
+        return [(f"{self.point}/{name}", *rest) for name, *rest in (it if isinstance(it, list) else [it] for it in entries)]

@@ -40,6 +40,8 @@ class SourceLines(RecordLines):
         self._point = point
         self.has_pages = not is_url(point)
         self._length = len(tree)
+        # The files of all `LoadedRecord`s so far.
+        self.loaded_files: set[str] = set()
         # By sample: how often it is announced and unread, and its pages.
         self._waiting: OrderedDict[int, tuple[int, tuple[PageSpan, ...]]] = OrderedDict()
 
@@ -114,6 +116,7 @@ class SourceLines(RecordLines):
                     whole.append((entry, 0, RECORD_BYTES_MAX))
             elif names[entry[0]]:
                 if type(entry) is LoadedRecord:
+                    self.loaded_files.add(entry.file)
                     loaded.append((entry.file, entry.offset, entry.offset + entry.length))
                 else:
                     ranges.append(entry)

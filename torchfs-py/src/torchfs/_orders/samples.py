@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import chain, islice
 from operator import index
@@ -71,6 +72,18 @@ class SampleFiles:
         self._given_mount = mount if mount is None or isinstance(mount, Mount) else os.fspath(mount)
         self._given_sources = given_sources(paths)
         self._find(dataset, None if paths is None or self._given_sources else given_rows(dataset, paths))
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A copy of a table does not recognise its dataset, so another inspection might confuse those of equal length.
+        return {**vars(self), "_probes": None} if self._given_sources else vars(self)
+
+    def loaded_inodes(self) -> set[int]:
+        """The files of which the lookups for an order read pages themselves. The mount counts these reads as unnamed."""
+        inodes = set()
+        for path in list(self.lines.loaded_files) if isinstance(self.lines, SourceLines) else ():
+            with suppress(OSError):
+                inodes.add(os.stat(path).st_ino)
+        return inodes
 
     def refresh(self, dataset: Any, *, thorough: bool = False) -> None:
         """Follows a dataset that draws other files for each epoch. Unless `thorough`, a few samples decide."""
