@@ -170,7 +170,9 @@ def test_a_sample_may_have_ranges_beside_a_whole_file(small):
 
 def test_paths_in_a_wrong_sequence_get_a_warning(nodes, stored):
     with private_agent(nodes, COUNT * 4096 // 8), pytest.warns(RuntimeWarning, match="may not follow the announced order"):
-        list(announce(DataLoader(Reading(lambda index: [IMAGES[ORDER[index]]]), 8), paths=IMAGES))
+        # Repeated files wait in the cache. So few others would all be in memory, in any sequence.
+        twice = IMAGES[: COUNT // 2] * 2
+        list(announce(DataLoader(Reading(lambda index: [twice[ORDER[index]]]), 8), paths=twice))
 
 
 def check_masks_are_reported(root):

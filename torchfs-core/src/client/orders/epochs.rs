@@ -194,6 +194,12 @@ impl EpochOrder {
 
     /// Resolves the entries to files. Returns the result and the order.
     pub(super) fn resolve(&self, catalog: &Catalog) -> Result<(AnnouncedOrder, Schedule)> {
+        let (announced, schedule) = self.resolve_in_sequence(catalog)?;
+        Ok((announced, schedule.with_workers(self.workers, self.batch_size)))
+    }
+
+    /// As [`EpochOrder::resolve`], before the batches of its workers are interleaved.
+    fn resolve_in_sequence(&self, catalog: &Catalog) -> Result<(AnnouncedOrder, Schedule)> {
         let mut announced = AnnouncedOrder { epoch: self.epoch, ..AnnouncedOrder::default() };
         let mut seen = vec![false; catalog.dataset().files().len()];
         let mut order = Vec::new();
@@ -226,16 +232,15 @@ impl EpochOrder {
             );
             return Err(Error::new(ErrorKind::NotFound, message));
         }
-        let schedule = Schedule::new(self.epoch, catalog.dataset().clone(), order)?;
-        let mut schedule = schedule.with_workers(self.workers, self.batch_size);
+        let mut schedule = Schedule::new(self.epoch, catalog.dataset().clone(), order)?;
         schedule.continues = self.continues;
         (announced.entries, announced.bytes) = (schedule.order().len() as u64, schedule.bytes());
         Ok((announced, schedule))
     }
 
-    /// As [`EpochOrder::resolve`], with its ranges.
+    /// As [`EpochOrder::resolve_in_sequence`], with its ranges.
     fn resolve_entries(&self, catalog: &Catalog) -> Result<EntryList> {
-        let (announced, schedule) = self.resolve(catalog)?;
+        let (announced, schedule) = self.resolve_in_sequence(catalog)?;
         let mut list = EntryList::default();
         let table = list.add_table(&catalog.table, matches!(self.entries, OrderEntries::Paths(_)));
         let ranges = self.share().map_while(|at| Some((at, self.ranges.get(at)?)));

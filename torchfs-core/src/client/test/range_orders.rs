@@ -247,3 +247,20 @@ async fn a_kind_of_file_is_prefetched_only_if_it_is_read() {
         assert!(len_max < 150_000 || rig.client.epochs().unwrap()[0].misses == 0);
     }
 }
+
+#[tokio::test]
+async fn each_range_keeps_its_file_with_any_number_of_workers() {
+    for workers in 1..5 {
+        let rig = RangeRig::new(&[FILE_BYTES; 3], 0).await;
+        let mut ranges: Vec<_> = (0..60).map(|at| RecordRange::new(at % 3, u64::from(at) * 8192, 4096)).collect();
+        ranges.shuffle(&mut StdRng::seed_from_u64(workers as u64));
+        let paths: Vec<String> = ranges.iter().map(|range| path_of(range.file)).collect();
+        let offsets = ranges.iter().map(|range| Some(range.offset..range.offset + 4096)).collect();
+        let order = EpochOrder::paths(0, paths).with_ranges(offsets).with_workers(workers, 4);
+        rig.client.announce(order.with_name(name())).await.unwrap();
+        for &range in &ranges {
+            rig.read(range, RangeAccess::OpenFile).await;
+        }
+        assert_eq!(rig.client.cache_stats().unwrap().storage_bytes, 60 * 4096, "{workers} workers");
+    }
+}

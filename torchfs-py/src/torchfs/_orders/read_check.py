@@ -60,6 +60,9 @@ class ReadCheck:
 
     def _fault(self, reads: dict[str, Any], files: SampleFiles) -> str | None:
         opens, unnamed, examples = reads["opens"], reads["unnamed"], reads["unnamed_examples"]
+        if examples and set(examples["inodes"]) <= files.loaded_inodes():
+            # The lookup of Arrow's offsets has read these.
+            examples = None
         before, self._unnamed = self._unnamed, (reads["epoch"], unnamed) if examples else None
         if examples and before is None:
             # Workers may only have imported their modules.
