@@ -56,7 +56,7 @@ HIDDEN += [f"policy set /a --write-back{value}" for value in ["=true", "=yes", "
 HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
 HIDDEN += ["snapshot /a v1", "snapshot /a@v1", "quota set /a --bytes none --files none"]
 HIDDEN += ["snapshot list", "snapshot remove /a@v1", "snapshot delete /a@v1"]
-HIDDEN += ["mount-keeper /a", "chmod -r 755 /a", "chown -r 1:1 /a"]
+HIDDEN += ["mount-keeper /a", "chmod -r 755 /a", "chown -r 1:1 /a", "read-table"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}
