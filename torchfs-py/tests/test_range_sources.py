@@ -10,6 +10,7 @@ import subprocess
 import sys
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -20,6 +21,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import torchfs
 from torchfs._datasets.page_advice import PAGE_BYTES, advise
 from torchfs._datasets.range_source import RangeSource
+from torchfs._orders.read_check import ReadCheck
+from torchfs._orders.samples import SampleFiles
 from torchfs.records import Record
 
 FILES = 5
@@ -142,6 +145,28 @@ def test_a_source_of_another_object_is_matched_by_length(ranged):
     assert flat(torchfs.announce(loader, paths=Table(dataset), mount=ranged)) == ranged.ranges()
     with pytest.warns(RuntimeWarning, match="has 30 samples, and fits neither"):
         torchfs.announce(shuffled(Slices(ranged.point, 31)), paths=Table(dataset), mount=ranged)
+
+
+def test_a_wrapper_that_computes_indices_is_told_to_record_itself(ranged):
+    class Repeated(Wrapper):
+        def __len__(self):
+            return 2 * len(self.inner)
+
+        def __getitem__(self, index):
+            return self.inner[index // 2]
+
+    table = Table(Slices(ranged.point, 30))
+    with pytest.warns(RuntimeWarning, match="pass the Repeated itself"):
+        torchfs.announce(shuffled(Repeated(table.dataset)), paths=table, mount=ranged)
+
+
+@pytest.mark.parametrize("report", [{"backed_off": True, "unread_bytes": 1 << 25}, {"misses": 300}])
+def test_other_reads_than_the_recorded_ones_ask_for_a_new_table(ranged, report):
+    table = Table(Slices(ranged.point, 30))
+    epoch = {"epoch": 0, "opens": 300, "unnamed": 0, "unnamed_examples": None, **report}
+    check = ReadCheck(SimpleNamespace(epochs=lambda: [epoch]))
+    with pytest.warns(RuntimeWarning, match="remove the table"):
+        check.note(300, 0, SampleFiles(table.dataset, table, ranged), "announce(loader")
 
 
 def test_a_long_order_is_looked_up_in_parts(ranged):

@@ -23,6 +23,7 @@ _OPENS_MIN = 256
 _WASTE_SECONDS = 5
 
 _RECORDED = "paths=torchfs.record_reads(dataset, FILE)"
+_RECORD_AGAIN = "remove the table, and pass the dataset of the loader to `torchfs.record_reads`"
 
 # The directories above the announced files that are searched, and the seconds for each.
 _SEARCH_LEVELS, _SEARCH_SECONDS = 4, 1.5
@@ -52,6 +53,7 @@ class ReadCheck:
                 self._warn(_waste(reads["unread_bytes"], files, call))
         elif is_due and reads and (fault := self._fault(reads, files)):
             remedy = f"`{call}, paths=lambda index: [file, other_file])`, or `{_RECORDED}` for parts of files"
+            remedy = _RECORD_AGAIN if files.is_recorded else remedy
             self._warn(f"{fault}. Announce each loader, and name all that its samples read: {remedy}")
 
     def _warn(self, message: str) -> None:
@@ -88,10 +90,11 @@ class ReadCheck:
 def _waste(unread_bytes: int, files: SampleFiles, call: str) -> str:
     fact = f"{unread_bytes / 2**20:,.1f} MiB were prefetched and not read, so prefetching backs off"
     if isinstance(files.lines, RecordLines):
-        cause = "That is harmless if the page cache has these ranges. Otherwise the samples read others, so record them anew"
+        cause = "That is harmless if the page cache has these ranges. Otherwise the samples read others"
     else:
         cause = "The order names more than its samples read. Announce only what they read"
-    return f"{fact}. {cause}: `{call}, {_RECORDED})`"
+    remedy = _RECORD_AGAIN if files.is_recorded else f"`{call}, {_RECORDED})`"
+    return f"{fact}. {cause}: {remedy}"
 
 
 def _search(top: str, skipped: str, inodes: set[int]) -> str | None:

@@ -77,6 +77,10 @@ class SampleFiles:
         # A copy of a table does not recognise its dataset, so another inspection might confuse those of equal length.
         return {**vars(self), "_probes": None} if self._given_sources else vars(self)
 
+    @property
+    def is_recorded(self) -> bool:
+        return bool(self._given_sources)
+
     def loaded_inodes(self) -> set[int]:
         """The files of which the lookups for an order read pages themselves. The mount counts these reads as unnamed."""
         inodes = set()
