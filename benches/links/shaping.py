@@ -37,6 +37,11 @@ def prepare_namespace() -> None:
     devices = json.loads(command("ip -json link"))
     if any("UP" in device["flags"] for device in devices):
         raise SystemExit("this is not a new network namespace: start run.sh")
+    prepare_loopback()
+
+
+def prepare_loopback() -> None:
+    """Makes delays possible. The network namespace must be private."""
     command(f"ip link set lo up mtu {MTU}")
     # Rules for delayed ports must come before the one for local addresses.
     command("ip rule add pref 100 lookup local")

@@ -50,6 +50,7 @@ JOB_SECTIONS = {
     "text": Section("lines against streaming `datasets`, columns of Parquet, and the start of a mix", 1800),
     "corpora": Section("rows of Parquet against streaming `datasets`, large footers and groups, and decompression", 1800),
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
+    "slices": Section("HDF5 slices and Arrow rows behind a delay, and a large table of recorded reads", 1800),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
     "changes": Section("single creates with and without the totals of quotas, and mkdirs beside idle agents", 1800),

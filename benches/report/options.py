@@ -50,7 +50,7 @@ def systems(text: str) -> list[str]:
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("sections that repeat their runs").add_argument
-    add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; with --tiny 1)")
+    add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; `slices` 3; with --tiny 1)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
     add = parser.add_argument_group("loaders, prefetching, scattered and serial").add_argument
     add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000 and 12000, or one of them)")
@@ -68,11 +68,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000; for `index` 10000,1000000)")
 
 
-def parse_flags() -> argparse.Namespace:
+def parse_flags(default_runs: int = 5) -> argparse.Namespace:
     """The flags, for the program of a section."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--tiny", action="store_true")
     add_flags(parser)
     flags = parser.parse_known_args()[0]
-    flags.runs = flags.runs or (1 if flags.tiny else 5)
+    flags.runs = flags.runs or (1 if flags.tiny else default_runs)
     return flags
