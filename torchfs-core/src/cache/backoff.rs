@@ -15,14 +15,16 @@ const READ_PER_UNREAD: u64 = 4;
 
 const FIRST_CREDIT_BYTES: i64 = 16 << 20;
 
-/// A reader that changes after a long time wastes at most this, or the length of an entry.
+/// A reader that changes after a long time wastes at most this, or so many entries. All workers may stop within their shards.
 const CREDIT_BYTES_MAX: i64 = 1 << 30;
+const CREDIT_ENTRIES_MAX: i64 = 16;
 
 /// A paused account owes this, or twice the length of an entry. So chance seldom resumes it.
 const DEBT_BYTES: i64 = 1 << 20;
 
-/// Probes add this part to the traffic.
-const PROBE_PART: u64 = 16;
+/// Probes may waste this part of the traffic, and as much of their own read bytes. So a reader that passes over a little too
+/// much, as with a partly warm page cache, keeps many of its hits.
+const PROBE_PART: u64 = 8;
 
 /// A file that is opened and not read is usually in the page cache. That costs credit only after so many bytes, because the
 /// page cache of a busy machine soon loses a small dataset again.
@@ -51,6 +53,11 @@ impl ProbeBudget {
 
     fn allows(&self, len: u64) -> bool {
         self.traffic_bytes.load(Relaxed).saturating_sub(self.spent_bytes.load(Relaxed)) / PROBE_PART >= len
+    }
+
+    fn refund(&self, used_bytes: u64) {
+        let refund = |spent: u64| Some(spent.saturating_sub(used_bytes * (PROBE_PART + 1)));
+        self.spent_bytes.fetch_update(Relaxed, Relaxed, refund).ok();
     }
 
     fn use_up(&self) {
@@ -132,13 +139,16 @@ impl PrefetchBackoff {
         self.is_paused(len) && !self.probes.allows(len)
     }
 
-    /// Call this when an entry is prefetched.
-    pub fn tally(self: &Arc<Self>, len: u64, is_whole_file: bool) -> Arc<ReadTally> {
-        if self.is_paused(len) {
+    /// Call this when an entry is prefetched. It has `len` bytes together with the entries that overlap it.
+    pub fn tally(self: &Arc<Self>, own_len: u64, len: u64, is_whole_file: bool) -> Arc<ReadTally> {
+        let is_probe = self.is_paused(own_len);
+        if is_probe {
             self.probes.spent_bytes.fetch_add(len.saturating_mul(PROBE_PART), Relaxed);
         }
         Arc::new(ReadTally {
             backoff: self.clone(),
+            own_len,
+            is_probe,
             len,
             is_small_file: is_whole_file && len <= SMALL_FILE_BYTES_MAX,
             fetched_bytes: 0.into(),
@@ -165,7 +175,7 @@ impl PrefetchBackoff {
         let credit = &mut self.credits.lock()[account];
         let was_paused = *credit < 0;
         *credit += (used_bytes / READ_PER_UNREAD).cast_signed() - unread_bytes.cast_signed();
-        *credit = (*credit).clamp(-debt, CREDIT_BYTES_MAX.max(len.cast_signed()));
+        *credit = (*credit).clamp(-debt, CREDIT_BYTES_MAX.max(CREDIT_ENTRIES_MAX * len.cast_signed()));
         if was_paused == (*credit < 0) {
             return;
         }
@@ -179,6 +189,8 @@ impl PrefetchBackoff {
 #[derive(Debug)]
 pub(crate) struct ReadTally {
     backoff: Arc<PrefetchBackoff>,
+    own_len: u64,
+    is_probe: bool,
     len: u64,
     is_small_file: bool,
     fetched_bytes: AtomicU64,
@@ -219,7 +231,10 @@ impl Drop for ReadTally {
         } else if backoff.page_cache_bytes.fetch_add(fetched, Relaxed) < PAGE_CACHE_BYTES_FREE {
             return;
         }
-        backoff.settle(self.len, used, fetched - used);
+        if self.is_probe {
+            backoff.probes.refund(used);
+        }
+        backoff.settle(self.own_len, used, fetched - used);
     }
 }
 
@@ -242,7 +257,7 @@ mod tests {
         let mut early = 0;
         for _ in 0..40_000 {
             let (len, used) = entry();
-            ahead.push_back(((!backoff.declines(len)).then(|| backoff.tally(len, false)), used));
+            ahead.push_back(((!backoff.declines(len)).then(|| backoff.tally(len, len, false)), used));
             if ahead.len() > DEPTH
                 && let Some((tally, used)) = ahead.pop_front()
             {
@@ -270,7 +285,10 @@ mod tests {
                 0 => (len, if random.random_bool(share) { len } else { 0 }),
                 _ => (len, (len as f64 * share) as u64),
             });
-            assert!(traffic <= 1.3 && (share < 0.9 || early > 0.9), "seed {seed}: {traffic}, {early}");
+            assert!(
+                traffic <= 1.3 && (share < 0.9 || early > 0.9) && (share < 0.74 || early > 0.4),
+                "seed {seed}: {traffic}, {early}"
+            );
             assert!(follow(&backoff, || (len, len)).1 > 0.95, "seed {seed}");
         }
     }

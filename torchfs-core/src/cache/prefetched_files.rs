@@ -55,7 +55,7 @@ impl PrefetchedFiles {
             self.backoffs.push((name.cloned(), backoff.clone()));
             backoff
         });
-        let tally = backoff.tally(entry.len, true);
+        let tally = backoff.tally(entry.len, entry.len, true);
         entry.tally.get_or_init(|| Arc::downgrade(&tally));
         self.files.insert(entry.key, PrefetchedFile { name: name.cloned(), epoch, tally, idle: None });
     }

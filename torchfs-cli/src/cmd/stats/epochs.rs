@@ -26,7 +26,7 @@ const OPENED_AHEAD_MAX: u64 = 128;
 const GROUP_COLUMN: &str = "from group";
 
 const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that is \
-                             `torchfs.announce(loader)`, whose warning says if a dataset needs more. docs/schedule.md shows \
+                             `torchfs.announce(loader)`, with `record_reads` if samples are parts of files. docs/schedule.md shows \
                              it for other programs.";
 
 const RECORD_HINT: &str = "`torchfs.announce(loader, paths=torchfs.record_reads(dataset, FILE))`";
@@ -287,7 +287,7 @@ fn storage_advice(row: &EpochRow) -> &'static str {
     } else if epoch.epoch.is_none() {
         "no announced order contains these files, so prefetching has to guess"
     } else if row.backed_off {
-        "the order names more than its samples read"
+        "a part of the order was not prefetched"
     } else if epoch.late >= epoch.misses {
         "files are opened faster than they arrive: use a larger cache, more storage nodes or a faster network"
     } else {

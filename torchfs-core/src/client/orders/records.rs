@@ -7,6 +7,7 @@ mod demand;
 mod fetch;
 mod open_files;
 mod order;
+mod overlap;
 mod part;
 mod planner;
 
@@ -29,6 +30,7 @@ use crate::serial::SerialMutex;
 use demand::{Footprint, OrderDemand, OrderTable};
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
 use open_files::{RecentEntries, UnexpectedOpens};
+use overlap::{JoinedRecords, join_overlapping};
 use parking_lot::{Mutex, RwLock};
 use part::{OrderPart, RecordKey};
 use planner::RecordPlanner;
@@ -331,21 +333,17 @@ impl RecordOrders {
         while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
             let mut group = order.planner.next_group();
             group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
-            self.start_group(registry, order, group);
+            self.start_group(registry, order, &group);
         }
     }
 
-    /// Places with the same bytes, such as the header of a file, share one entry.
-    fn start_group(&self, registry: &OrderRegistry, order: &mut FollowedOrder, group: Vec<(u64, RecordKey)>) {
+    fn start_group(&self, registry: &OrderRegistry, order: &mut FollowedOrder, group: &[(u64, RecordKey)]) {
         let mut entries = Vec::with_capacity(group.len());
         let mut tallies = Vec::with_capacity(group.len());
         let mut places = Vec::with_capacity(group.len());
-        let mut indices = FxHashMap::default();
-        for (place, key) in group {
-            if let Some(&index) = indices.get(&key) {
-                places.push((place, index));
-                continue;
-            }
+        let is_range =
+            |place| order.planner.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_some());
+        for JoinedRecords { place, key, further_places, range } in join_overlapping(group, is_range) {
             let len = key.len.into();
             let Some((part, at)) = order.planner.part_at(place).filter(|_| !order.backoff.declines(len)) else {
                 continue;
@@ -353,14 +351,14 @@ impl RecordOrders {
             let (table, number) = part.entries.file(at);
             let ranged_file = part.entries.ranged_file(at).cloned();
             match ranged_file {
-                Some(_) => _ = indices.insert(key, entries.len()),
+                Some(_) => {}
                 None if order.trial.admits(len) => table.note_fetched(number),
                 None => continue,
             }
-            let tally = order.backoff.tally(len, ranged_file.is_none());
-            places.push((place, entries.len()));
+            let tally = order.backoff.tally(len, range.end - range.start, ranged_file.is_none());
+            places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
-            entries.push(GroupEntry { table, number, range: key.range(), ranged_file, tally: Arc::downgrade(&tally) });
+            entries.push(GroupEntry { table, number, range, ranged_file, tally: Arc::downgrade(&tally) });
             tallies.push(tally);
         }
 

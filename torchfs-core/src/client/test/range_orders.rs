@@ -264,3 +264,23 @@ async fn each_range_keeps_its_file_with_any_number_of_workers() {
         assert_eq!(rig.client.cache_stats().unwrap().storage_bytes, 60 * 4096, "{workers} workers");
     }
 }
+
+#[tokio::test]
+async fn a_range_that_is_read_again_counts_for_the_present_epoch() {
+    let rig = RangeRig::new(&[FILE_BYTES], 0).await;
+    let ranges: Vec<_> = (0..400).map(|at| RecordRange::new(0, at * 1000, 100)).collect();
+    rig.announce(0, &ranges).await;
+    rig.client.announce_records(RecordOrder::new(name(), 1, vec![path_of(0)], ranges.clone())).await.unwrap();
+    for at in (0..100).chain([7]) {
+        rig.read(ranges[at], RangeAccess::Batch).await;
+    }
+    let opens: Vec<_> = rig.client.epochs().unwrap().iter().map(|it| (it.epoch, it.opens)).collect();
+    assert_eq!(opens, [(Some(0), 101)]);
+}
+
+#[tokio::test]
+async fn overlapping_ranges_of_a_group_are_fetched_once() {
+    let rig = RangeRig::new(&[FILE_BYTES], 0).await;
+    let frames = [3, 0, 2, 1].map(|at| RecordRange::new(0, at * 1000, 10_000));
+    assert_eq!(rig.fetched_in(0, &frames, RangeAccess::Batch).await, 13_000);
+}

@@ -106,9 +106,6 @@ class NamedOrder:
     ) -> None:
         """Like `announce`, for the records that `AgentMount.announce_records` takes."""
         if not isinstance(self.mount, AgentMount):
-            # With several workers, earlier mounts pair ranges with the wrong files. Only the length of a turn matters.
-            if optional.get("workers", 1) > 1:
-                optional["batch_size"] = optional.pop("workers") * optional.get("batch_size", 1)
             self.announce_lines(epoch, list(range_lines(files, chain.from_iterable(ranges))).__iter__, ranges=True, **optional)
             return
         rest = iter(ranges)

@@ -67,9 +67,10 @@ impl PrefetchedRecord {
 
     /// A range of the file that lies within the entry, if that has arrived.
     pub fn ready_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
-        let content = self.fetch.contents[self.index].get()?.as_ref()?;
+        let content = self.fetch.contents[self.index].get()?;
+        // A failed fetch is not the reader's fault.
         self.tally.note_read(range);
-        Some(content.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
+        Some(content.as_ref()?.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
     }
 
     /// Waits for such a range. `None` if the fetch has failed.

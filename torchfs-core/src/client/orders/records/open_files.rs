@@ -11,6 +11,7 @@ use crate::policy::{DataFile, OrderName};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The latest entries that stay: one for each worker, and those that a read-only mount opens ahead.
 const RECENT_ENTRIES_MAX: usize = 256;
@@ -225,7 +226,16 @@ impl RecordOrders {
         }
         self.count(taken.iter().map(|taken| (file, taken)));
         records.sort_by_key(|(range, _)| range.start);
-        Some(OverlappingRecords { turn, pieces: split(read.clone(), records) })
+        let pieces = split(read.clone(), records);
+        for TakenEntry { key, record, .. } in &taken {
+            // Its reader has wanted it, even if another record provides the same bytes.
+            if let Some(record) = record
+                && !pieces.iter().flat_map(|(_, used)| used).any(|used| Arc::ptr_eq(&used.tally, &record.tally))
+            {
+                record.tally.note_read(&(read.start.max(key.offset)..read.end.min(key.range().end)));
+            }
+        }
+        Some(OverlappingRecords { turn, pieces })
     }
 }
 

@@ -192,11 +192,21 @@ impl<T: Clone> RecordPlanner<T> {
     /// Records the read of a place from [`RecordPlanner::find`]. Returns the number and the length of its epoch, and its
     /// content if it was fetched. After a stray or repeated read, the content still waits for its turn.
     pub fn take(&mut self, place: u64) -> Option<((u64, u64), Option<T>)> {
-        let (slot, epoch) = (self.follower.index.slot(place), self.follower.part_at(place)?.header.epoch);
-        let ((key, _), content, entries) = (slot.record?, slot.content.clone(), self.follower.epoch_entries(epoch));
+        let slot = self.follower.index.slot(place);
+        let ((key, _), content) = (slot.record?, slot.content.clone());
+        let mut epoch = self.epoch_at(place)?;
         self.follower.read(key, Some(place));
+        // A record that is read again does not begin the next epoch.
+        if let Some(next) = self.follower.unbegun_part().filter(|next| next.first <= place) {
+            epoch = self.epoch_at(next.first.saturating_sub(1)).unwrap_or(epoch);
+        }
         self.advance();
-        Some(((epoch, entries), content))
+        Some((epoch, content))
+    }
+
+    fn epoch_at(&self, place: u64) -> Option<(u64, u64)> {
+        let epoch = self.follower.part_at(place)?.header.epoch;
+        Some((epoch, self.follower.epoch_entries(epoch)))
     }
 
     /// The most bytes of the next group, if one is due and its share has room.
