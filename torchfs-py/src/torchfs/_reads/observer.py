@@ -76,4 +76,6 @@ def _run(job: Job, connection: Connection, caller: int) -> None:
 
 def _unwind(*_: Any) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    # Within a finalizer, the exception would only be printed. The loader ends with this process.
+    sys.unraisablehook = lambda _: os._exit(1)
     sys.exit()
