@@ -53,7 +53,9 @@ def sent_requests(monkeypatch, *, as_to_earlier_agent=False):
 
     def noting(connection, header, payload, seconds):
         first_line = payload[0] if header["op"] == "announce" else b"{}"
-        sent.append({**header, **json.loads(first_line.strip() or "{}")})
+        # The number of these reports depends on the time.
+        if b'"loop_time"' not in first_line:
+            sent.append({**header, **json.loads(first_line.strip() or "{}")})
         if as_to_earlier_agent:
             header = {key.replace("continues", "unknown"): value for key, value in header.items()}
             assert "skip_snapshots" not in header
