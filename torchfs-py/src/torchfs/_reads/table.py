@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from torchfs._client.agent import agent_for
+from torchfs._client.agent import Agent, agent_for
 from torchfs._client.urls import PREFIX, is_url, path_of, url_of
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.range_source import RangeSource
@@ -39,7 +39,7 @@ class RecordedReads(RangeSource):
 
     def __init__(self, location: PathLike, dataset: Any = None, *, root: PathLike | None = None, meta: str | None = None) -> None:
         self.location = absolute_location(location)
-        self._agent = agent_for(meta)
+        self._agent: Agent = agent_for(meta)
         self._has_warned = False
         self._datasets: IdentityMap[bool] = IdentityMap()
         if dataset is not None:
