@@ -327,7 +327,7 @@ def test_local_data_needs_no_pass_and_training_goes_on(file, table, tmp_path):
     with pytest.warns(RuntimeWarning) as caught:
         loader = torchfs.announce(torch.utils.data.DataLoader(dataset), paths=record_reads(dataset, table))
         assert next(iter(loader)) == [CONTENT[:1]]
-    assert "read nothing from a TorchFS mount" in str(caught[0].message)
+    assert "read nothing from a TorchFS mount" in str(caught.pop(RuntimeWarning).message)
     assert not table.exists()
 
 
