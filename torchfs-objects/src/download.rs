@@ -4,7 +4,7 @@
 use crate::object_info::ObjectInfo;
 use crate::provider::checksum_offer::{ChecksumOffer, MODE_HEADER};
 use crate::provider::{self, ObjectProvider, content_length, content_range, is_chunked, is_partial, stated_size};
-use crate::transport::{HttpAnswer, RetryBudget, next_chunk};
+use crate::transport::{HEDGE_HEADER, HedgePermission, HttpAnswer, RetryBudget, next_chunk};
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method};
@@ -29,6 +29,15 @@ pub(crate) struct ObjectDownload {
     offer: Option<ChecksumOffer>,
     /// Whether a request had no range. S3 states a checksum only then.
     has_requested_whole: bool,
+    hedging: DownloadHedging,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DownloadHedging {
+    Off,
+    On,
+    /// This download is the hedge for the stalled body of another one.
+    Hedge,
 }
 
 struct DownloadBody {
@@ -61,11 +70,17 @@ impl ObjectDownload {
             version: None,
             offer: None,
             has_requested_whole: false,
+            hedging: DownloadHedging::Off,
         }
     }
 
     pub(crate) fn of_version(self, id: &str) -> Self {
         ObjectDownload { version: Some(id.to_owned()), ..self }
+    }
+
+    /// Hedges late responses and stalled bodies, for a reader that waits.
+    pub(crate) fn hedged(self) -> Self {
+        ObjectDownload { hedging: DownloadHedging::On, ..self }
     }
 
     /// A copy without the open response.
@@ -74,6 +89,7 @@ impl ObjectDownload {
             version: self.version.clone(),
             offer: self.offer.clone(),
             has_requested_whole: self.has_requested_whole,
+            hedging: self.hedging,
             ..Self::new(self.provider.clone(), self.object.clone(), self.range.clone())
         }
     }
@@ -153,9 +169,16 @@ impl ObjectDownload {
 
     /// A GET request for this version, without a range.
     pub(crate) async fn object_request(&self) -> Result<HttpRequest> {
-        let mut request = self.provider.object_request(&self.object.key, Some(&self.object.etag)).await?;
+        // SeaweedFS applies `If-Match` to the present version, whichever is requested. The response's ETag decides then.
+        let condition = self.version.is_none().then_some(self.object.etag.as_str());
+        let mut request = self.provider.object_request(&self.object.key, condition).await?;
         if let Some(id) = &self.version {
             self.provider.select_version(&mut request, id)?;
+        }
+        if self.hedging == DownloadHedging::On {
+            request.extensions_mut().insert(HedgePermission);
+        } else if self.hedging == DownloadHedging::Hedge {
+            request.headers_mut().insert(HEDGE_HEADER, 1.into());
         }
         Ok(request)
     }
@@ -202,9 +225,11 @@ impl ObjectDownload {
 
     fn check_etag(&self, headers: &HeaderMap) -> Result<()> {
         let etag = &self.object.etag;
-        match self.provider.etag(headers).filter(|present| !etag.is_empty() && present != etag) {
-            Some(present) => Err(changed(format!("its ETag is {present:?}, not {etag:?}"))),
-            None => Ok(()),
+        match self.provider.etag(headers) {
+            _ if etag.is_empty() => Ok(()),
+            Some(present) if present != *etag => Err(changed(format!("its ETag is {present:?}, not {etag:?}"))),
+            None if self.version.is_some() => Err(changed("its listed version has no ETag".to_owned())),
+            _ => Ok(()),
         }
     }
 
@@ -242,7 +267,15 @@ impl ObjectDownload {
             if body.chunk.is_empty() {
                 let response = &mut body.answer.response;
                 let is_whole = body.end.is_none() && is_chunked(response.headers());
-                body.chunk = next_chunk(response).await?.ok_or_else(|| match is_whole {
+                let chunk = tokio::select! {
+                    biased;
+                    chunk = next_chunk(response) => chunk?,
+                    Some(rest) = self.hedge_body(), if self.hedging == DownloadHedging::On => {
+                        *body = rest;
+                        continue;
+                    }
+                };
+                body.chunk = chunk.ok_or_else(|| match is_whole {
                     true => changed(format!("it has {} bytes, not {}", body.offset, self.object.size)),
                     false => Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset)),
                 })?;
@@ -266,6 +299,20 @@ impl ObjectDownload {
             return Err(self.resized(response.headers(), format!("it has more than {} bytes", self.object.size)));
         }
         Ok(())
+    }
+
+    /// Requests the remaining bytes once the body has stalled. `None` unless the response begins with the first of them.
+    async fn hedge_body(&self) -> Option<DownloadBody> {
+        self.provider.transport().hedging.stalled_body().await;
+        let mut hedge = ObjectDownload { hedging: DownloadHedging::Hedge, ..self.without_body() };
+        let mut body = Box::pin(hedge.request()).await.ok().filter(|body| body.offset == self.range.start)?;
+        // A server may send its headers long before any content, and the older response is then ahead.
+        if body.chunk.is_empty() {
+            body.chunk = next_chunk(&mut body.answer.response).await.ok()??;
+        }
+        body.check_chunk().ok()?;
+        self.provider.transport().outage.record_progress();
+        Some(body)
     }
 
     /// The error for an answer with another length.

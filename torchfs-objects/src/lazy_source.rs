@@ -54,6 +54,7 @@ impl LazySource {
     }
 
     /// Like [`ObjectSource::read`]. In a whole part, it also verifies the parts of a multipart upload that lie inside.
+    /// Late responses and stalled bodies are hedged.
     ///
     /// # Errors
     /// `Stale` if the version is gone, and `Unsupported` if it is archived.
@@ -62,7 +63,7 @@ impl LazySource {
         let part_end = object.size.min(range.start.saturating_add(self.part_bytes));
         let is_part = range.start.is_multiple_of(self.part_bytes) && range.end == part_end;
         let cache = is_part.then_some(&*self.checksums);
-        self.with_download(object, range, |download| verification::read(download, cache)).await
+        self.with_download(object, range, |download| verification::read(download.hedged(), cache)).await
     }
 
     /// Finds out whether reads succeed, by reading one byte. Of a web server, it reads enough to recognize a page.

@@ -33,11 +33,13 @@ mod credentials;
 mod digest;
 mod download;
 mod lazy_source;
+mod listing;
 mod object_info;
 mod object_url;
 mod provider;
 mod source;
 mod target;
+mod task;
 #[cfg(feature = "test-util")]
 pub mod testing;
 mod transport;

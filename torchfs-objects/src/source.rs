@@ -4,21 +4,21 @@ mod web;
 
 use crate::access::Access;
 use crate::download::ObjectDownload;
+use crate::listing::PagedListing;
 use crate::object_info::ObjectInfo;
 use crate::object_url::{ObjectUrl, UrlRoot};
 use crate::provider::bucket::BucketProvider;
 use crate::provider::hub::HubProvider;
 use crate::provider::web::{WebProvider, no_listing};
-use crate::provider::{self, ObjectPage, ObjectProvider};
+use crate::provider::{self, ObjectProvider};
+use crate::task::{join, spawn};
 use crate::verification;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use std::collections::HashSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio_util::task::AbortOnDropHandle;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 const PIECE_BYTES: u64 = 8 << 20;
@@ -197,56 +197,4 @@ impl fmt::Debug for ObjectSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ObjectSource({:?})", self.url)
     }
-}
-
-/// Fetches each page while the reader works on the one before.
-struct PagedListing {
-    provider: Arc<dyn ObjectProvider>,
-    has_started: bool,
-    next: Option<AbortOnDropHandle<Result<ObjectPage>>>,
-    cursors: HashSet<String>,
-    first_failure: Option<Error>,
-    failures: usize,
-}
-
-impl PagedListing {
-    fn new(provider: Arc<dyn ObjectProvider>) -> Self {
-        PagedListing {
-            provider,
-            has_started: false,
-            next: None,
-            cursors: HashSet::new(),
-            first_failure: None,
-            failures: 0,
-        }
-    }
-
-    async fn next_page(&mut self) -> Result<Option<Vec<ObjectInfo>>> {
-        let page = match (std::mem::replace(&mut self.has_started, true), self.next.take()) {
-            (false, _) => self.provider.page(None).await?,
-            (true, Some(task)) => join(task).await?,
-            (true, None) => {
-                let summary = |first: Error| first.context(format!("{} of the URLs failed, such as", self.failures));
-                return self.first_failure.take().map(summary).map_or(Ok(None), Err);
-            }
-        };
-        if let Some(cursor) = page.next {
-            if !self.cursors.insert(cursor.clone()) {
-                return Err(Error::new(ErrorKind::Protocol, "the server sends the same page again"));
-            }
-            let provider = self.provider.clone();
-            self.next = Some(spawn(async move { provider.page(Some(&cursor)).await }));
-        }
-        self.failures += page.failures.len();
-        self.first_failure = self.first_failure.take().or(page.failures.into_iter().next());
-        Ok(Some(page.objects))
-    }
-}
-
-fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(tokio::spawn(future))
-}
-
-async fn join<T>(task: AbortOnDropHandle<Result<T>>) -> Result<T> {
-    task.await.map_err(|error| Error::caused(ErrorKind::Cancelled, "a request was stopped", error))?
 }

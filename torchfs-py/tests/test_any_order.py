@@ -145,8 +145,19 @@ def test_wrong_orders_are_refused_with_their_cause(stored):
     ]:
         with pytest.raises(error, match=message):
             announce_order(*arguments)
-    with pytest.raises(FileNotFoundError, match="torchfs sync s3://bucket/x"):
-        torchfs.file_dataset("s3://bucket/x")
+
+
+def test_the_url_of_a_bucket_is_refused_with_the_command_that_imports_it():
+    for read in [
+        torchfs.file_dataset,
+        torchfs.jsonl_records,
+        torchfs.tar_records,
+        torchfs.webdataset_records,
+        lambda url: torchfs.token_records(url, 8, "uint16"),
+        lambda url: torchfs.read_many([url]),
+    ]:
+        with pytest.raises(FileNotFoundError, match="torchfs sync s3://bucket/x"):
+            read("s3://bucket/x")
 
 
 class Reading:

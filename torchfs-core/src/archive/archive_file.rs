@@ -19,6 +19,12 @@ use tokio_util::task::AbortOnDropHandle;
 /// A jump of this length costs about as much as reading its bytes.
 const LONG_JUMP_BYTES: u64 = 256 << 10;
 
+/// The same at the origin of a lazy file, where a round trip takes tens of milliseconds.
+const ORIGIN_JUMP_BYTES: u64 = 1 << 20;
+
+/// Readahead grows so many times faster there.
+const ORIGIN_GROWTH: u64 = 8;
+
 /// Bounds of the bytes that are read ahead. The minimum holds the headers and the small members beside a large one.
 const AHEAD_BYTES_MIN: u64 = 8 << 10;
 const AHEAD_BYTES_MAX: u64 = 16 << 20;
@@ -96,6 +102,7 @@ pub struct ArchiveCursor {
     /// Grows with each byte that is read or passed, and shrinks with long jumps.
     ahead_bytes: u64,
     long_jump_bytes: u64,
+    is_lazy: bool,
     fetches: VecDeque<(Range<u64>, AbortOnDropHandle<Result<Bytes>>)>,
     progress: Arc<Progress>,
     /// The position up to which `progress` has counted.
@@ -105,6 +112,7 @@ pub struct ArchiveCursor {
 impl ArchiveCursor {
     pub fn new(file: Arc<ArchiveFile>, progress: Arc<Progress>) -> Self {
         ArchiveCursor {
+            is_lazy: matches!(&*file, ArchiveFile::Stored(_, content) if content.origin_bytes() > 0),
             file,
             position: 0,
             buffer: Bytes::new(),
@@ -117,7 +125,7 @@ impl ArchiveCursor {
         }
     }
 
-    /// Saves traffic, at the cost of a round trip for each member of this size.
+    /// Saves traffic, at the cost of a round trip for each member of this size. Lazy files ignore it.
     pub(crate) fn jump_from(&mut self, bytes: u64) {
         self.long_jump_bytes = bytes;
     }
@@ -183,7 +191,8 @@ impl BufRead for ArchiveCursor {
 
     fn consume(&mut self, bytes: usize) {
         self.position += bytes as u64;
-        self.ahead_bytes = (self.ahead_bytes + bytes as u64).min(AHEAD_BYTES_MAX);
+        let growth = if self.is_lazy { ORIGIN_GROWTH } else { 1 };
+        self.ahead_bytes = (self.ahead_bytes + growth * bytes as u64).min(AHEAD_BYTES_MAX);
     }
 }
 
@@ -198,8 +207,9 @@ impl Read for ArchiveCursor {
 impl Seek for ArchiveCursor {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let position = sought(to, self.position, self.file.size())?;
+        let long_jump_bytes = if self.is_lazy { ORIGIN_JUMP_BYTES } else { self.long_jump_bytes };
         match position.saturating_sub(self.position) {
-            jump if jump < self.long_jump_bytes => self.consume(jump as usize),
+            jump if jump < long_jump_bytes => self.consume(jump as usize),
             jump => self.ahead_bytes = self.ahead_bytes.saturating_sub(jump.saturating_mul(2)),
         }
         self.position = position;

@@ -12,9 +12,12 @@ use crate::transport::{Connections, HttpTransport, RequestSigner, header, new_re
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, Method};
 use object_store::client::HttpRequest;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_protocol::{ErrorKind, Result};
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+type PageParser = fn(&[u8], &str) -> Result<ObjectPage>;
 
 #[derive(Clone)]
 pub(crate) struct BucketProvider {
@@ -75,13 +78,52 @@ impl BucketProvider {
         new_request(method, &format!("{}/{}", self.bucket_url, encode_path(&key)))
     }
 
+    async fn plain_page(&self, cursor: Option<&str>) -> Result<ObjectPage> {
+        let (query, parse): (_, PageParser) = match self.signer {
+            // Later pages have 5,000 objects. A smaller first one arrives sooner.
+            CloudSigner::Azure(_) if cursor.is_none() => {
+                ("restype=container&comp=list&maxresults=1000", bucket_page::parse_azure)
+            }
+            CloudSigner::Azure(_) => ("restype=container&comp=list", bucket_page::parse_azure),
+            // XML cannot contain all characters of keys.
+            _ => ("list-type=2&encoding-type=url", bucket_page::parse_s3),
+        };
+        let prefix = self.prefix.clone();
+        let filter = bucket_page::parameter("prefix", &prefix).unwrap_or_default();
+        let url = format!("{}?{query}{filter}{}", self.bucket_url, cursor.unwrap_or_default());
+        let (_, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
+        super::parse_page(move || parse(&document, &prefix)).await
+    }
+
     /// Lists the present versions with their ids.
     async fn version_page(&self, cursor: Option<&str>) -> Result<ObjectPage> {
         let (prefix, markers) = (self.prefix.clone(), cursor.unwrap_or_default());
         let url =
             format!("{}?versions=&encoding-type=url&prefix={}{markers}", self.bucket_url, encode_component(&prefix));
-        let (_, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
-        super::parse_page(move || bucket_page::parse_s3_versions(&document, &prefix)).await
+        let (headers, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
+        let page = super::parse_page(move || bucket_page::parse_s3_versions(&document, &prefix)).await?;
+        if cursor.is_none() && !self.trusts_versions(&headers, &page).await? {
+            return Err(Error::new(ErrorKind::Unsupported, "its listing of versions differs from its plain listing"));
+        }
+        Ok(page)
+    }
+
+    /// Judges a listing of versions by its first page. That of SeaweedFS 4.18 has wrong ETags, and loses keys between
+    /// pages. A reverse proxy may hide the name of the server, so the ETags are compared too.
+    async fn trusts_versions(&self, headers: &HeaderMap, first: &ObjectPage) -> Result<bool> {
+        if header(headers, "server").is_some_and(|server| server.starts_with("SeaweedFS")) {
+            return Ok(false);
+        }
+        let plain = match self.plain_page(None).await {
+            // A policy may allow only the listing of versions.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(true),
+            plain => plain?,
+        };
+        let etags: HashMap<_, _> =
+            plain.objects.iter().map(|object| ((&object.key, object.size), &object.etag)).collect();
+        let agrees =
+            |object: &ObjectInfo| etags.get(&(&object.key, object.size)).is_none_or(|etag| **etag == object.etag);
+        Ok(first.objects.iter().all(agrees))
     }
 
     fn endpoint(&self) -> String {
@@ -110,32 +152,21 @@ impl ObjectProvider for BucketProvider {
                 page => return page,
             }
         }
-        let (query, cursor_name, parse): (_, _, fn(&[u8], &str) -> Result<ObjectPage>) = match self.signer {
-            // Later pages have 5,000 objects. A smaller first one arrives sooner.
-            CloudSigner::Azure(_) if cursor.is_none() => {
-                ("restype=container&comp=list&maxresults=1000", "marker", bucket_page::parse_azure)
-            }
-            CloudSigner::Azure(_) => ("restype=container&comp=list", "marker", bucket_page::parse_azure),
-            // XML cannot contain all characters of keys.
-            _ => ("list-type=2&encoding-type=url", "continuation-token", bucket_page::parse_s3),
-        };
-        let mut url = format!("{}?{query}", self.bucket_url);
-        for (name, value) in [("prefix", self.prefix.as_str()), (cursor_name, cursor.unwrap_or_default())] {
-            if !value.is_empty() {
-                url += &format!("&{name}={}", encode_component(value));
-            }
-        }
-        let page = async {
-            let (_, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
-            let prefix = self.prefix.clone();
-            super::parse_page(move || parse(&document, &prefix)).await
-        };
-        page.await.map_err(|error| match error.kind() {
+        Box::pin(self.plain_page(cursor)).await.map_err(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::Protocol | ErrorKind::InvalidInput | ErrorKind::Unsupported => {
                 error.context(format!("at the endpoint {}", self.endpoint()))
             }
             _ => error,
         })
+    }
+
+    fn cursor_after(&self, key: &str) -> Option<String> {
+        let name = match self.signer {
+            CloudSigner::Azure(_) => return None,
+            _ if self.lists_versions.load(Ordering::Relaxed) => "key-marker",
+            _ => "start-after",
+        };
+        bucket_page::parameter(name, &format!("{}{key}", self.prefix))
     }
 
     async fn object_request(&self, key: &str, etag: Option<&str>) -> Result<HttpRequest> {

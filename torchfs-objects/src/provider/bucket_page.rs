@@ -1,5 +1,5 @@
 //! Parses pages of listings. `object_store` alters or rejects unusual keys, so its parser is not used. A page that does
-//! not prove to be the last one has a cursor, or is an error.
+//! not prove to be the last one has a cursor, or is an error. A cursor is a part of a query.
 
 use super::{ObjectPage, bare_etag, relative_key};
 use crate::object_info::ObjectInfo;
@@ -47,7 +47,7 @@ pub(super) fn parse_s3(document: &[u8], prefix: &str) -> Result<ObjectPage> {
     parse_s3_listing(document, prefix, "ListBucketResult")
 }
 
-/// Parses the answer to ListObjectVersions, and keeps the present versions. The cursor is a part of a query.
+/// Parses the answer to ListObjectVersions, and keeps the present versions.
 pub(super) fn parse_s3_versions(document: &[u8], prefix: &str) -> Result<ObjectPage> {
     parse_s3_listing(document, prefix, "ListVersionsResult")
 }
@@ -77,7 +77,7 @@ fn parse_s3_listing(document: &[u8], prefix: &str, root: &str) -> Result<ObjectP
             ["Version"] if fields.is_outdated => fields = ListedFields::default(),
             ["Contents" | "Version"] => page.objects.push(fields.finish()?),
             ["IsTruncated"] => is_truncated = element.text()?.parse::<bool>().ok(),
-            ["NextContinuationToken"] => page.next = Some(element.text()?).filter(|token| !token.is_empty()),
+            ["NextContinuationToken"] => page.next = parameter("continuation-token", &element.text()?),
             ["NextKeyMarker"] => key_marker = element.text()?,
             ["NextVersionIdMarker"] => version_marker = element.text()?,
             ["EncodingType"] => is_encoded = element.text()? == "url",
@@ -86,12 +86,8 @@ fn parse_s3_listing(document: &[u8], prefix: &str, root: &str) -> Result<ObjectP
         Ok(())
     })?;
     let plain = |key: &str| if is_encoded { decode(&key.replace('+', " ")) } else { Ok(key.to_owned()) };
-    if !key_marker.is_empty() {
-        let mut query = format!("&key-marker={}", encode_component(&plain(&key_marker)?));
-        if !version_marker.is_empty() {
-            query += &format!("&version-id-marker={}", encode_component(&version_marker));
-        }
-        page.next = Some(query);
+    if let Some(query) = parameter("key-marker", &plain(&key_marker)?) {
+        page.next = Some(query + &parameter("version-id-marker", &version_marker).unwrap_or_default());
     }
     match is_truncated {
         Some(false) => page.next = None,
@@ -120,7 +116,7 @@ pub(super) fn parse_azure(document: &[u8], prefix: &str) -> Result<ObjectPage> {
             ["Blobs", "Blob", "Properties", "AccessTier"] => fields.is_archived = element.text()? == "Archive",
             ["Blobs", "Blob", "VersionId"] => fields.version = Some(element.text()?).filter(|id| !id.is_empty()),
             ["Blobs", "Blob"] => page.objects.push(fields.finish()?),
-            ["NextMarker"] => page.next = Some(element.text()?).filter(|marker| !marker.is_empty()),
+            ["NextMarker"] => page.next = parameter("marker", &element.text()?),
             _ => (),
         }
         Ok(())
@@ -129,6 +125,11 @@ pub(super) fn parse_azure(document: &[u8], prefix: &str) -> Result<ObjectPage> {
         object.key = relative_key(&object.key, prefix)?;
     }
     Ok(page)
+}
+
+/// A further parameter of a query, unless its value is empty.
+pub(super) fn parameter(name: &str, value: &str) -> Option<String> {
+    (!value.is_empty()).then(|| format!("&{name}={}", encode_component(value)))
 }
 
 fn below_root<'a>(element: &XmlElement<'a>, root: &str) -> Result<&'a [&'a str]> {

@@ -44,6 +44,11 @@ pub(crate) trait ObjectProvider: Send + Sync {
     /// Lists one page. `cursor` is `None` for the first one.
     async fn page(&self, cursor: Option<&str>) -> Result<ObjectPage>;
 
+    /// The cursor of a page that begins after any key, which need not exist. `None` if the provider has no such pages.
+    fn cursor_after(&self, _key: &str) -> Option<String> {
+        None
+    }
+
     /// Makes a GET request for an object. With an `etag`, it has the conditions that the provider understands.
     async fn object_request(&self, key: &str, etag: Option<&str>) -> Result<HttpRequest>;
 

@@ -2,6 +2,7 @@
 
 use super::mock::MockResponse;
 use super::wire::{HttpHead, HttpStream, buffered, listen};
+use crate::transport::HEDGE_HEADER;
 use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
@@ -57,6 +58,7 @@ struct ProxyState {
     /// Pattern, remaining count and fault.
     faults: Vec<(String, usize, ProxyFault)>,
     requests: Vec<String>,
+    hedges: Vec<String>,
     connections: usize,
 }
 
@@ -90,7 +92,7 @@ impl TestProxy {
         self.state.lock().faults.clear();
     }
 
-    /// All requests as `METHOD /path?query`, in the order of their arrival.
+    /// All requests as `METHOD /path?query`, in the order of their arrival. Hedges depend on timing, and are left out.
     #[must_use]
     pub fn requests(&self) -> Vec<String> {
         self.state.lock().requests.clone()
@@ -98,7 +100,7 @@ impl TestProxy {
 
     /// Forgets the requests.
     pub fn clear_requests(&self) {
-        self.state.lock().requests.clear();
+        self.state.lock().clear_requests();
     }
 
     /// The number of connections that clients have made.
@@ -109,20 +111,28 @@ impl TestProxy {
 }
 
 impl ProxyState {
-    fn record(&mut self, request: String) -> (Duration, Option<ProxyFault>) {
+    fn clear_requests(&mut self) {
+        self.requests.clear();
+        self.hedges.clear();
+    }
+
+    fn record(&mut self, head: &HttpHead) -> (Duration, Option<ProxyFault>) {
+        let request = format!("{} {}", head.word(0), head.word(1));
         let rule = self.faults.iter_mut().find(|(pattern, count, _)| *count > 0 && request.contains(pattern.as_str()));
         let fault = rule.map(|(_, count, fault)| {
             *count -= 1;
             *fault
         });
-        self.requests.push(request);
+        let log = if head.get(HEDGE_HEADER).is_some() { &mut self.hedges } else { &mut self.requests };
+        log.push(request);
         (self.delay, fault)
     }
 
     fn report(&mut self, command: &str) -> MockResponse {
-        let lines: String = self.requests.iter().flat_map(|request| [request.as_str(), "\n"]).collect();
+        let lines: String =
+            self.requests.iter().chain(&self.hedges).flat_map(|request| [request.as_str(), "\n"]).collect();
         if command == "clear" {
-            self.requests.clear();
+            self.clear_requests();
         }
         MockResponse::new(200, lines)
     }
@@ -142,7 +152,7 @@ async fn serve(mut client: HttpStream, upstream: SocketAddr, state: Arc<Mutex<Pr
             report.write(&mut client, head.word(0)).await?;
             continue;
         }
-        let (delay, fault) = state.lock().record(format!("{} {}", head.word(0), head.word(1)));
+        let (delay, fault) = state.lock().record(&head);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

@@ -1,4 +1,4 @@
-//! [`TestServer`]: MinIO, Garage or Azurite on loopback, without update checks and telemetry.
+//! [`TestServer`]: MinIO, Garage, SeaweedFS or Azurite on loopback, without update checks and telemetry.
 
 use crate::access::Access;
 use crate::object_url::{Cloud, ObjectUrl, encode_path};
@@ -35,6 +35,7 @@ pub struct TestServer {
 enum ServerProgram {
     Minio,
     Garage,
+    SeaweedFs,
     Azurite,
 }
 
@@ -47,6 +48,12 @@ impl TestServer {
     /// Starts Garage. Its region is `garage`.
     pub async fn garage() -> Self {
         Box::pin(Self::start(ServerProgram::Garage)).await
+    }
+
+    /// Starts SeaweedFS.
+    #[doc(hidden)]
+    pub async fn seaweedfs() -> Self {
+        Box::pin(Self::start(ServerProgram::SeaweedFs)).await
     }
 
     /// Starts Azurite.
@@ -153,9 +160,9 @@ impl TestServer {
 
     fn spawn(program: ServerProgram) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-        let [address, second] = listeners.map(|listener| listener.local_addr().expect("an address"));
-        let mut command = server_command(program, directory.path(), address, second);
+        let listeners = [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+        let [address, others @ ..] = listeners.map(|listener| listener.local_addr().expect("an address"));
+        let mut command = server_command(program, directory.path(), address, &others);
         let log = std::fs::File::create(directory.path().join("log")).expect("a log");
         command.stdout(log.try_clone().expect("a descriptor")).stderr(log);
         TestServer { program, address, process: command.spawn().expect("starts"), directory }
@@ -186,7 +193,8 @@ impl TestServer {
     }
 }
 
-fn server_command(program: ServerProgram, directory: &Path, address: SocketAddr, second: SocketAddr) -> Command {
+fn server_command(program: ServerProgram, directory: &Path, address: SocketAddr, others: &[SocketAddr]) -> Command {
+    let second = others[0];
     let (name, arguments) = match program {
         ServerProgram::Minio => {
             ("minio", format!("server data --quiet --address {address} --console-address {second}"))
@@ -199,6 +207,18 @@ fn server_command(program: ServerProgram, directory: &Path, address: SocketAddr,
             );
             std::fs::write(directory.join("garage.toml"), config).expect("writes");
             ("garage", "server".to_owned())
+        }
+        ServerProgram::SeaweedFs => {
+            let mut arguments = format!(
+                "server -dir=. -ip=127.0.0.1 -master.telemetry=false -master.peers=none -volume.max=100 -s3 \
+                 -s3.port={} -s3.port.grpc={} -s3.port.iceberg=0 -s3.localSocket=s3.sock -filer.localSocket=filer.sock",
+                address.port(),
+                second.port()
+            );
+            for (service, pair) in ["master", "volume", "filer"].iter().zip(others[1..].chunks(2)) {
+                arguments += &format!(" -{service}.port={} -{service}.port.grpc={}", pair[0].port(), pair[1].port());
+            }
+            ("weed", arguments)
         }
         ServerProgram::Azurite => {
             let flags = "--disableTelemetry --inMemoryPersistence --skipApiVersionCheck --silent";
@@ -219,6 +239,7 @@ fn installed(name: &str, directory: &Path) -> Command {
     command.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("HOME", directory);
     command.envs([("MINIO_ROOT_USER", KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET)]);
     command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off"), ("MINIO_CALLHOME_ENABLE", "off")]);
+    command.envs([("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET)]);
     command.envs([("GARAGE_CONFIG_FILE", "garage.toml"), ("RUST_LOG", "warn")]);
     command.env("AZURITE_ACCOUNTS", format!("{ACCOUNT}:{SECRET}"));
     command

@@ -1,4 +1,5 @@
-//! [`RequestLimit`]: the number of requests in flight. Throttling halves it, and successes raise it again.
+//! [`RequestLimit`]: the number of requests in flight. Refusals reduce it by their share of the requests, at most to
+//! half in one round trip. Successes raise it again.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -20,7 +21,6 @@ struct LimitState {
     /// Permits that are in use and exceed the limit. They are not given out again.
     excess: usize,
     successes: usize,
-    halvings: u64,
     paused_until: Option<Instant>,
 }
 
@@ -28,7 +28,8 @@ struct LimitState {
 pub(crate) struct RequestPermit {
     limit: Arc<RequestLimit>,
     permit: Option<OwnedSemaphorePermit>,
-    halvings: u64,
+    /// The limit when the request was sent.
+    initial_limit: usize,
     /// Of the limit for all servers of a list.
     pub(super) shared: Option<OwnedSemaphorePermit>,
 }
@@ -42,12 +43,12 @@ impl RequestLimit {
 
     pub(crate) async fn acquire(self: &Arc<Self>) -> RequestPermit {
         let permit = self.permits.clone().acquire_owned().await.ok();
-        let mut permit = RequestPermit { limit: self.clone(), permit, halvings: 0, shared: None };
+        let mut permit = RequestPermit { limit: self.clone(), permit, initial_limit: 0, shared: None };
         let paused_until = self.state.lock().paused_until;
         if let Some(end) = paused_until.filter(|end| *end > Instant::now()) {
             tokio::time::sleep_until(end).await;
         }
-        permit.halvings = self.state.lock().halvings;
+        permit.initial_limit = self.state.lock().limit;
         permit
     }
 
@@ -76,16 +77,24 @@ impl RequestPermit {
         }
     }
 
-    /// Halves the limit, once for all requests that were in flight together.
+    /// Removes the share of this request from the limit. A busy server refuses a few requests at any rate.
     pub(crate) fn record_overload(&self) {
         let mut state = self.limit.state.lock();
-        if state.halvings == self.halvings {
-            let removed = state.limit / 2;
-            state.halvings += 1;
-            state.successes = 0;
-            state.limit -= removed;
-            state.excess += removed - self.limit.permits.forget_permits(removed);
-        }
+        let in_flight = (state.limit + state.excess).saturating_sub(self.limit.permits.available_permits());
+        let share = self.initial_limit / in_flight.max(1);
+        self.reduce(&mut state, share.max(1));
+    }
+
+    /// Halves the limit, because the server objects to the rate of this client.
+    pub(crate) fn record_rate_limit(&self) {
+        self.reduce(&mut self.limit.state.lock(), usize::MAX);
+    }
+
+    /// All requests that were in flight together remove at most half of the limit.
+    fn reduce(&self, state: &mut LimitState, permits: usize) {
+        let removed = permits.min(state.limit.saturating_sub(self.initial_limit.div_ceil(2)));
+        state.limit -= removed;
+        state.excess += removed - self.limit.permits.forget_permits(removed);
     }
 }
 
@@ -106,6 +115,27 @@ mod tests {
 
     fn take_all(limit: &Arc<RequestLimit>) -> Vec<RequestPermit> {
         std::iter::from_fn(|| tokio::task::unconstrained(limit.acquire()).now_or_never()).collect()
+    }
+
+    #[tokio::test]
+    async fn refusals_reduce_the_limit_by_their_share() {
+        for (in_flight, refused, expected) in
+            [(200, 1, 199), (200, 20, 180), (200, 150, 100), (10, 1, 180), (1, 1, 100)]
+        {
+            let limit = RequestLimit::new(200);
+            let mut permits = take_all(&limit);
+            permits.truncate(in_flight);
+            permits[..refused].iter().for_each(RequestPermit::record_overload);
+            drop(permits);
+            assert_eq!(take_all(&limit).len(), expected, "{refused} of {in_flight}");
+        }
+    }
+
+    #[tokio::test]
+    async fn one_rate_limit_halves_the_limit() {
+        let limit = RequestLimit::new(200);
+        take_all(&limit)[0].record_rate_limit();
+        assert_eq!(take_all(&limit).len(), 100);
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@
 mod adapter;
 mod connections;
 mod cookies;
+mod hedge;
 mod limit;
 mod outage;
 mod redirect;
@@ -13,6 +14,7 @@ mod server;
 
 pub(crate) use adapter::{StoreConnector, store_error};
 pub(crate) use connections::{Connections, next_chunk};
+pub(crate) use hedge::{HEDGE_HEADER, HedgePermission};
 pub(crate) use limit::RequestPermit;
 pub(crate) use refusal::{HttpRefusal, header, http_time};
 pub(crate) use retry::RetryBudget;
@@ -22,6 +24,7 @@ use bytes::Bytes;
 use connections::read_body;
 use cookies::RedirectCookies;
 use futures::future::BoxFuture;
+use hedge::HedgePolicy;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use object_store::client::{HttpRequest, HttpRequestBody};
 use outage::OutageWatch;
@@ -80,6 +83,7 @@ pub(crate) struct HttpTransport {
     listed_servers: Option<ServerTable>,
     redirects: RedirectCache,
     pub(crate) outage: OutageWatch,
+    pub(crate) hedging: HedgePolicy,
     /// Counts the objects that were read with a `Content-Encoding`.
     pub(crate) encoded_objects: AtomicU64,
 }
@@ -109,6 +113,7 @@ impl HttpTransport {
             listed_servers: None,
             redirects: RedirectCache::default(),
             outage: OutageWatch::default(),
+            hedging: HedgePolicy::default(),
             encoded_objects: AtomicU64::new(0),
         }
     }
@@ -206,6 +211,7 @@ impl HttpTransport {
         Box::pin(async move {
             // Some web servers fail only for HEAD, so the caller continues with GET.
             let is_probe = self.signer.is_none() && request.method() == Method::HEAD;
+            let may_hedge = request.extensions().get::<HedgePermission>().is_some();
             let mut corrections = 0;
             loop {
                 let permit = self.acquire(server, budget).await?;
@@ -215,6 +221,7 @@ impl HttpTransport {
                     None => Ok(request.clone()),
                 };
                 let outcome = match signed {
+                    Ok(signed) if may_hedge => Box::pin(self.hedged_attempt(server, signed)).await,
                     Ok(signed) => Box::pin(self.attempt(server, signed)).await,
                     Err(error) if corrections < 2 && self.renew(&error, generation).await => {
                         corrections += 1;
@@ -268,12 +275,14 @@ impl HttpTransport {
         budget: &mut RetryBudget,
     ) -> Result<Instant> {
         server.failures.fetch_add(1, Ordering::Relaxed);
-        if refusal.is_throttling() {
+        if refusal.is_rate_limit() {
+            permit.record_rate_limit();
+        } else if refusal.is_throttling() {
             permit.record_overload();
         }
         let error = self.error(refusal);
         self.outage.record_failure(&error, refusal.retry_after);
-        if refusal.retry_after.is_some() || refusal.status == StatusCode::TOO_MANY_REQUESTS {
+        if refusal.is_rate_limit() {
             server.record_silence(&error);
         } else if self.listed_servers.is_some()
             && budget.failures() >= LISTED_URL_RETRIES
@@ -334,6 +343,38 @@ impl HttpTransport {
         }
         budget.excuse(start.elapsed());
         Ok(permit)
+    }
+
+    /// Like `attempt`, and sends a late request a second time. If that one fails, the first one decides.
+    async fn hedged_attempt(
+        &self,
+        server: &ServerState,
+        mut request: HttpRequest,
+    ) -> Result<Answered<reqwest::Response>> {
+        let start = Instant::now();
+        let first = self.attempt(server, request.clone());
+        let second = async {
+            self.hedging.late_response().await;
+            let budget = &mut RetryBudget::new();
+            let permit = self.acquire(server, budget).await.ok()?;
+            request.headers_mut().insert(HEDGE_HEADER, 1.into());
+            let answer = Box::pin(self.attempt(server, request)).await.ok()?;
+            if let Err(refusal) = &answer
+                && refusal.is_throttling()
+            {
+                self.after_overload(server, refusal, &permit, budget).ok()?;
+            }
+            answer.ok()
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = first => outcome,
+            Some(response) = second => Ok(Ok(response)),
+        };
+        if matches!(outcome, Ok(Ok(_))) {
+            self.hedging.record_response(start.elapsed());
+        }
+        outcome
     }
 
     /// Sends a request once, and follows its redirects.

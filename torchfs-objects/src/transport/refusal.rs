@@ -47,6 +47,11 @@ impl HttpRefusal {
         matches!(self.status.as_u16(), 429 | 503) || self.code == "SlowDown"
     }
 
+    /// Whether the server asks this client to slow down, rather than being busy.
+    pub(crate) fn is_rate_limit(&self) -> bool {
+        self.retry_after.is_some() || self.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
     /// The error. `credentials_hint` says which credentials were sent, or how to give some.
     pub(crate) fn to_error(&self, credentials_hint: &str) -> Error {
         let is_archived = matches!(self.code.as_str(), "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated");

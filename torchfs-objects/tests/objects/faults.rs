@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use torchfs_objects::testing::{MockHub, MockResponse, MockServer, ProxyFault, TestProxy};
-use torchfs_objects::{Access, ObjectInfo, ObjectSource, ObjectTarget};
+use torchfs_objects::{Access, LazySource, ObjectInfo, ObjectSource, ObjectTarget};
 use torchfs_protocol::ErrorKind;
 
 fn s3_at(address: std::net::SocketAddr) -> Access {
@@ -113,6 +113,46 @@ async fn a_slow_answer_has_no_deadline_and_a_stalled_one_is_continued() {
         .await
         .unwrap();
     assert_eq!(read.await.unwrap().unwrap(), "0123456789ab");
+}
+
+const HEAD_OF_WHOLE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n";
+
+/// Reads the lazy object `abcd`. Its first request gets `early`, the hedge gets `hedged`, and then the first gets `late`.
+async fn assert_hedged_read(early: &str, hedged: &str, late: &str) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
+    let access = s3_at(listener.local_addr().expect("an address"));
+    let source = ObjectSource::open(&"s3://bucket".parse().expect("a URL"), &access).expect("opens");
+    let source = LazySource::new(&source, 16 << 20);
+    let read = tokio::spawn(async move { source.read(&ObjectInfo::new("key", 4, "1"), 0..4).await });
+
+    let (mut first, _) = accept_request(&listener).await;
+    first.write_all(early.as_bytes()).await.expect("writes");
+    pass(3).await;
+    let (mut second, request) = accept_request(&listener).await;
+    assert!(request.contains("x-torchfs-hedge") && request.contains("if-match: \"1\""), "{request}");
+    second.write_all(hedged.as_bytes()).await.expect("writes");
+    pass(0).await;
+    first.write_all(late.as_bytes()).await.expect("writes");
+    assert_eq!(read.await.expect("ends").expect("reads"), "abcd", "{hedged}");
+}
+
+#[tokio::test]
+async fn a_late_response_is_hedged_and_survives_a_refused_hedge() {
+    let whole = format!("{HEAD_OF_WHOLE}abcd");
+    assert_hedged_read("", &whole, "").await;
+    for status in [403, 503] {
+        assert_hedged_read("", &format!("HTTP/1.1 {status} No\r\ncontent-length: 0\r\n\r\n"), &whole).await;
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_body_is_replaced_only_by_the_next_bytes_of_its_version() {
+    let start = format!("{HEAD_OF_WHOLE}ab");
+    let rest = "HTTP/1.1 206 Part\r\ncontent-range: bytes 2-3/4\r\ncontent-length: 2\r\n";
+    assert_hedged_read(&start, &format!("{rest}\r\ncd"), "").await;
+    for useless in [format!("{rest}\r\n"), format!("{rest}etag: 2\r\n\r\nXY"), format!("{HEAD_OF_WHOLE}a")] {
+        assert_hedged_read(&start, &useless, "cd").await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,13 +1,15 @@
 //! Reads of lazy files: dead servers, and the version ids of each provider.
 
 use crate::access;
-use futures::TryStreamExt;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_objects::testing::{MockHub, MockResponse, MockServer};
+use torchfs_objects::testing::{MockHub, MockResponse, MockServer, TestServer};
 use torchfs_objects::{LazySource, ObjectInfo, ObjectSource};
+use torchfs_protocol::ErrorKind;
 
 fn open(url: &str, endpoint: SocketAddr) -> LazySource {
     let mut access = access(&[]);
@@ -57,4 +59,89 @@ async fn a_file_that_was_imported_with_a_hidden_hash_is_read_with_a_token() {
     hub.put("weights", "data");
     let source = LazySource::new(&ObjectSource::open(&hub.url(), &hub.access(hub.address())).unwrap(), 16 << 20);
     assert_eq!(source.read(&ObjectInfo::new("weights", 4, "*".repeat(64)), 0..4).await.unwrap(), "data");
+}
+
+#[tokio::test]
+async fn an_unreliable_listing_of_versions_is_not_used() {
+    for (name, listed_etag, version) in [("nginx", "e", Some("7")), ("nginx", "x-3", None), ("SeaweedFS 4", "e", None)]
+    {
+        let server = MockServer::start(move |request| {
+            let (root, entry, etag, id) = match request.target.contains("versions=") {
+                true => ("ListVersionsResult", "Version", listed_etag, "7"),
+                false => ("ListBucketResult", "Contents", "e", ""),
+            };
+            let fields = format!("<Key>k</Key><Size>3</Size><ETag>{etag}</ETag><VersionId>{id}</VersionId>");
+            let page = format!("<{root}><IsTruncated>false</IsTruncated><{entry}>{fields}</{entry}></{root}>");
+            MockResponse::new(200, page).header("server", name)
+        });
+        let object = open("s3://b", server.address()).source().list().try_next().await.unwrap().unwrap();
+        assert_eq!((object.etag.as_str(), object.version.as_deref()), ("e", version), "{name}");
+    }
+}
+
+async fn assert_all_objects_are_listed_and_readable_until_they_change(server: TestServer) {
+    // `a.txt` sorts before a directory that fills the first page, but follows it in a walk of the tree.
+    let mut keys: Vec<String> = (0..1010).map(|number| format!("a/{number:04}")).collect();
+    keys.insert(0, "a.txt".to_owned());
+    stream::iter(&keys).for_each_concurrent(8, |key| server.put_raw("bucket", key, Bytes::new())).await;
+    keys.push("large".to_owned());
+    server.put_raw("bucket", "large", vec![1; 20 << 20].into()).await;
+
+    let source = ObjectSource::open(&server.url("bucket"), &server.access(server.address())).expect("opens");
+    let source = LazySource::new(&source, 16 << 20);
+    let mut objects: Vec<ObjectInfo> = source.source().list().try_collect().await.expect("lists");
+    objects.sort_by_key(|object| object.key.clone());
+    assert!(objects.iter().map(|object| &object.key).eq(&keys), "{} of {} keys", objects.len(), keys.len());
+
+    let large = objects.last().expect("is listed");
+    assert!(source.read(large, 16 << 20..20 << 20).await.expect("is unchanged") == vec![1; 4 << 20]);
+    server.put_raw("bucket", "large", vec![2; 20 << 20].into()).await;
+    assert_eq!(source.read(large, 0..10).await.expect_err("has changed").kind(), ErrorKind::Stale);
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn minio_is_an_origin() {
+    assert_all_objects_are_listed_and_readable_until_they_change(TestServer::minio().await).await;
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn garage_is_an_origin() {
+    assert_all_objects_are_listed_and_readable_until_they_change(TestServer::garage().await).await;
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn seaweedfs_is_an_origin() {
+    assert_all_objects_are_listed_and_readable_until_they_change(TestServer::seaweedfs().await).await;
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn an_overwritten_object_stays_readable_with_versioning() {
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    for server in [TestServer::minio().await, TestServer::seaweedfs().await] {
+        server.send(http::Method::PUT, "bucket", "?versioning=", versioning.into()).await.unwrap();
+        server.put_raw("bucket", "key", "old".into()).await;
+        let source = ObjectSource::open(&server.url("bucket"), &server.access(server.address())).unwrap();
+        let source = LazySource::new(&source, 16 << 20);
+        let mut object = source.source().list().try_next().await.unwrap().unwrap();
+        assert!(source.confirm(&mut object).await);
+        server.put_raw("bucket", "key", "new".into()).await;
+        assert_eq!(source.read(&object, 0..3).await.unwrap(), "old");
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_ignores_the_version_id_delivers_no_newer_bytes() {
+    for newer in [MockResponse::new(200, "new"), MockResponse::new(200, "new").header("etag", "2")] {
+        let server = MockServer::start(move |request| match request.headers.get("if-match") {
+            Some(_) => MockResponse::new(412, ""),
+            None => newer.clone(),
+        });
+        let mut object = ObjectInfo::new("key", 3, "1");
+        object.version = Some("null".to_owned());
+        assert_eq!(open("s3://b", server.address()).read(&object, 0..3).await.unwrap_err().kind(), ErrorKind::Stale);
+    }
 }

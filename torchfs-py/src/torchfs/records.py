@@ -10,7 +10,7 @@ from operator import index
 from typing import Any, NamedTuple
 
 from torchfs._client.agent import agent_for
-from torchfs._client.urls import is_url, url_of
+from torchfs._client.urls import is_url, refuse_other_url, url_of
 from torchfs._datasets.batches import ReadsBatches
 from torchfs._datasets.indexed_files import (
     IndexedFile,
@@ -191,4 +191,7 @@ def record_dataset(
 
 
 def absolute(path: PathLike) -> str:
-    return url_of(path) if is_url(path) else os.path.abspath(os.fsdecode(path))
+    if is_url(path):
+        return url_of(path)
+    refuse_other_url(path)
+    return os.path.abspath(os.fsdecode(path))

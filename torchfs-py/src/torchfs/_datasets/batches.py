@@ -9,7 +9,7 @@ from operator import index
 from typing import Any, Union
 
 from torchfs._client.agent import Agent, Content, agent_for, contents
-from torchfs._client.urls import PREFIX, is_url, path_of
+from torchfs._client.urls import PREFIX, is_url, path_of, refuse_other_url
 from torchfs.mount import PathLike
 
 Item = Union[PathLike, tuple[PathLike, int, Union[int, None]]]
@@ -59,6 +59,7 @@ def read(
 
 def _read_local(path: str, offset: int, length: int) -> Content:
     try:
+        refuse_other_url(path)
         # A buffer would read more than the range.
         with open(path, "rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
