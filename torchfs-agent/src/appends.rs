@@ -326,7 +326,7 @@ impl BufferedAppends {
             }
         }
         let size = or_absent(client.stat(&path).await)?.map_or(0, |file| file.size);
-        let mut upload = client.upload(&path, options).await?;
+        let mut upload = client.upload(&path, options).await?.abort_on_drop();
         let bytes = {
             let mut state = self.state.lock();
             let Some(pending) = state.pending.get_mut(&ino) else { return Ok(None) };

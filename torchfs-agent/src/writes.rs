@@ -40,7 +40,7 @@ pub async fn check_room(peer: &AgentPeer, request: AgentRequest) -> RequestResul
 pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let options = options(&request)?;
     let path = required_path(request.path, "path")?;
-    let upload = peer.client.upload(&path, options).await?;
+    let upload = peer.client.upload(&path, options).await?.abort_on_drop();
     let size =
         if request.append { format!(r#","size":{}"#, size_with_appends(peer, &path).await?) } else { String::new() };
     let _writing = peer.agent.writing.clone().read_owned().await;

@@ -111,6 +111,8 @@ pub mod admin;
 #[cfg(feature = "cluster")]
 #[doc(hidden)]
 pub mod archive;
+#[cfg(feature = "cluster")]
+mod as_path;
 #[cfg(feature = "cache")]
 pub mod cache;
 #[cfg(feature = "cluster")]
@@ -161,6 +163,8 @@ pub mod sync;
 #[cfg(feature = "cache")]
 pub mod traffic;
 
+#[cfg(feature = "cluster")]
+pub use as_path::AsPath;
 #[cfg(feature = "cache")]
 #[doc(no_inline)]
 pub use bytes::Bytes;

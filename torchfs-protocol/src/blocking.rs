@@ -5,14 +5,28 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use std::any::Any;
+use std::cell::Cell;
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+use std::time::Duration;
 use tokio::task::JoinHandle;
 
 type BoxedWork<T> = Box<dyn FnOnce() -> T + Send>;
 
 /// Whether blocking work gets no threads.
 static USES_TASKS: AtomicBool = AtomicBool::new(false);
+
+/// tokio leaves the wake-up of its own `yield_now` to the scheduler that [`poll_to_end`] blocks.
+const REPOLL_INTERVAL: Duration = Duration::from_millis(20);
+
+thread_local! {
+    /// Whether this thread is in [`poll_to_end`].
+    static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Runs all blocking work of this process as tasks of the current runtime, so that nothing depends on the scheduler of
 /// the operating system. Simulations call it first.
@@ -58,4 +72,45 @@ pub fn spawn_thread(name: &str, worker: impl Future<Output = ()> + Send + 'stati
         return Ok(());
     }
     std::thread::Builder::new().name(name.into()).spawn(|| futures::executor::block_on(worker)).map(drop)
+}
+
+/// Waits for a future on a thread of a runtime, where tokio refuses `block_on`. Another runtime must drive its I/O.
+#[doc(hidden)]
+pub fn poll_to_end<F: Future>(future: F) -> F::Output {
+    let _blocked = BlockedScope { was_blocked: IS_BLOCKED.replace(true) };
+    let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
+    // The blocked task cannot renew its budget.
+    let mut future = pin!(tokio::task::unconstrained(future));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => std::thread::park_timeout(REPOLL_INTERVAL),
+        }
+    }
+}
+
+/// [`tokio::task::yield_now`] for calls that may run in [`poll_to_end`].
+#[doc(hidden)]
+pub async fn yield_now() {
+    if !IS_BLOCKED.get() {
+        tokio::task::yield_now().await;
+    }
+}
+
+struct BlockedScope {
+    was_blocked: bool,
+}
+
+impl Drop for BlockedScope {
+    fn drop(&mut self) {
+        IS_BLOCKED.set(self.was_blocked);
+    }
+}
+
+struct ThreadWaker(Thread);
+
+impl Wake for ThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
 }

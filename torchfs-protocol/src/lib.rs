@@ -39,6 +39,9 @@ pub mod group;
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub mod holder_waits;
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub mod home_runtime;
 pub mod ids;
 pub mod integrity;
 #[cfg(feature = "runtime")]

@@ -47,7 +47,7 @@ pub struct UnneededShards {
 /// Compares stripes with the storage nodes.
 #[derive(Debug)]
 pub(super) struct StorageComparison {
-    client: Client,
+    pub client: Client,
     progress: Arc<Progress>,
     depth: CheckDepth,
     /// The storage nodes that answer.
@@ -58,14 +58,17 @@ pub(super) struct StorageComparison {
 impl StorageComparison {
     /// Connects to all storage nodes that are up.
     pub async fn connect(client: &Client, progress: Arc<Progress>, depth: CheckDepth) -> Result<Self> {
-        let (endpoint, nodes) = (&client.endpoint()?, client.meta().map().await?.nodes);
-        let up = nodes.iter().filter(|node| node.state != NodeState::Down);
-        let connections = up.map(|node| async move {
-            let store = StoreClient::new(&node.addr, endpoint.clone()).of_node(node);
-            store.connect().await.is_ok().then_some((node.id, store))
-        });
-        let stores = join_all(connections).await.into_iter().flatten().collect();
-        Ok(StorageComparison { client: client.clone(), progress, depth, stores, nodes })
+        let call = async {
+            let (endpoint, nodes) = (&client.endpoint()?, client.meta().map().await?.nodes);
+            let up = nodes.iter().filter(|node| node.state != NodeState::Down);
+            let connections = up.map(|node| async move {
+                let store = StoreClient::new(&node.addr, endpoint.clone()).of_node(node);
+                store.connect().await.is_ok().then_some((node.id, store))
+            });
+            let stores = join_all(connections).await.into_iter().flatten().collect();
+            Ok(StorageComparison { client: client.clone(), progress, depth, stores, nodes })
+        };
+        client.home().run(call).await
     }
 
     /// The storage nodes that do not answer.
@@ -169,9 +172,12 @@ impl StorageComparison {
 
     /// Counts the shards that no file needs, for each storage node that has some.
     pub async fn unneeded_shards(&self) -> Result<BTreeMap<NodeId, UnneededShards>> {
-        let counts = try_join_all(self.stores.iter().map(|(node, store)| self.unneeded_on(*node, store))).await?;
-        let counts = self.stores.keys().copied().zip(counts);
-        Ok(counts.filter(|(_, unneeded)| unneeded.shards > 0).collect())
+        let call = async {
+            let counts = try_join_all(self.stores.iter().map(|(node, store)| self.unneeded_on(*node, store))).await?;
+            let counts = self.stores.keys().copied().zip(counts);
+            Ok(counts.filter(|(_, unneeded)| unneeded.shards > 0).collect())
+        };
+        self.client.home().run(call).await
     }
 
     async fn unneeded_on(&self, node: NodeId, store: &StoreClient) -> Result<UnneededShards> {

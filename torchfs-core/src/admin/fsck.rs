@@ -6,6 +6,7 @@ use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededSh
 use super::faults::{ShardFault, WRONG_PARITY_REMEDY};
 use super::files::StoredFiles;
 use super::repair_status::{self, of_node};
+use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -29,17 +30,17 @@ const OBJECTS_MAX: usize = 256;
 ///
 /// # Errors
 /// `NotFound`; `InvalidInput` for a special file.
-pub async fn fsck(
+pub async fn fsck<F>(
     client: &Client,
-    path: impl AsRef<[u8]>,
+    path: impl AsPath<F>,
     depth: CheckDepth,
     progress: Arc<Progress>,
 ) -> Result<FileSystemCheck> {
     Ok(FileSystemCheck {
         comparison: StorageComparison::connect(client, progress.clone(), depth).await?,
         repair: repair_status::find(client).await.unwrap_or_default(),
-        pages: StoredFiles::below(client, path.as_ref()).await?,
-        has_all_files: RemotePath::new(path.as_ref()).bytes() == b"/" && !client.is_scoped(),
+        pages: StoredFiles::below(client, path.path_bytes()).await?,
+        has_all_files: RemotePath::new(path.path_bytes()).bytes() == b"/" && !client.is_scoped(),
         origins: (depth == CheckDepth::Data).then(|| client.clone()),
         progress,
         found: VecDeque::new(),
@@ -111,8 +112,9 @@ impl FileSystemCheck {
         {
             let files = page.files.len() as u64 - u64::from(page.is_index);
             self.progress.files_total.fetch_add(files, Relaxed);
-            let findings = self.comparison.check(&page.stripes).await?;
-            let origin_errors = self.check_objects(&page.origin_objects).await?;
+            let home = self.comparison.client.home().clone();
+            let findings = home.run(self.comparison.check(&page.stripes)).await?;
+            let origin_errors = home.run(self.check_objects(&page.origin_objects)).await?;
             self.progress.files.fetch_add(files, Relaxed);
             self.report.checked_files += files;
             self.report.origin_files += page.origin_bytes.iter().filter(|bytes| **bytes > 0).count() as u64;

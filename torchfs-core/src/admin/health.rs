@@ -34,7 +34,7 @@ pub async fn health(client: &Client) -> Result<HealthReport> {
 }
 
 fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
-    Box::pin(async move {
+    client.home().boxed(async move {
         let endpoint = client.endpoint()?;
         let (status, health, mut peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
         if peers.has_tokens() {
@@ -79,7 +79,7 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
 
 /// The number and size of the earlier versions. `None` if metadata does not tell within three seconds.
 pub async fn retained_totals(client: &Client) -> Option<RetainedTotals> {
-    if_known(client.meta().retained_totals()).await
+    client.home().run(if_known(client.meta().retained_totals())).await
 }
 
 /// Waits until each storage node has reported to the leader and is connected, or is marked as down. Until then, a node

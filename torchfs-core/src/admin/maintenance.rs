@@ -35,7 +35,7 @@ async fn effects(client: &Client, name: &str) -> Result<StopEffects> {
 /// # Errors
 /// `NotFound` for an unknown name.
 pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
-    let (_, health, _) = Box::pin(super::health::fetch_settled_health(client, &client.endpoint()?)).await?;
+    let (_, health, _) = client.home().run(super::health::fetch_settled_health(client, &client.endpoint()?)).await?;
     let StopEffects { nodes, unreadable_stripes, blocks_commits, keeps_quorum, nodes_left } =
         effects(client, name).await?;
     let unreadable_now = health.as_ref().map_or(0, |it| it.storage.unavailable_stripes + it.storage.lost_stripes);

@@ -14,7 +14,7 @@ pub async fn metadata_nodes(client: &Client) -> Result<Vec<MetaMember>> {
 /// Adds a metadata node at `HOST:PORT`, and returns the number with which it has to be started. It votes when it has
 /// caught up.
 pub async fn add_metadata_node(client: &Client, addr: &str) -> Result<MetaId> {
-    match client.meta().store().change_members(MembersRequest::Add(addr.to_owned())).await? {
+    match change_members(client, MembersRequest::Add(addr.to_owned())).await? {
         MembersReply::Added(id) => Ok(id),
         other => Err(unexpected(&other)),
     }
@@ -29,7 +29,7 @@ pub async fn remove_metadata_node(client: &Client, id: MetaId) -> Result<()> {
         let error = Error::new(ErrorKind::NotFound, format!("there is no metadata node {id}"));
         return Err(hinted(error, "`torchfs meta ls` lists the metadata nodes"));
     }
-    client.meta().store().change_members(MembersRequest::Remove(id)).await.map(drop)
+    change_members(client, MembersRequest::Remove(id)).await.map(drop)
 }
 
 /// What `torchfs_meta::backup::save` reads a backup from. That crate has the format of backups.
@@ -41,16 +41,20 @@ pub fn backup_source(client: &Client) -> &dyn MetaStore {
 /// Lets storage nodes delete shards again after a restore. Returns the backup, if its restore was not confirmed before.
 pub async fn confirm_restore(client: &Client) -> Result<Option<RestoredBackup>> {
     let (_, restored) = find(client).await?;
-    client.meta().store().change_members(MembersRequest::ConfirmRestore).await?;
+    change_members(client, MembersRequest::ConfirmRestore).await?;
     Ok(restored)
 }
 
 /// The members, and the backup whose restore is not confirmed yet.
 pub(super) async fn find(client: &Client) -> Result<(Vec<MetaMember>, Option<RestoredBackup>)> {
-    match client.meta().store().change_members(MembersRequest::List).await? {
+    match change_members(client, MembersRequest::List).await? {
         MembersReply::Members { members, restored } => Ok((members, restored)),
         other => Err(unexpected(&other)),
     }
+}
+
+async fn change_members(client: &Client, request: MembersRequest) -> Result<MembersReply> {
+    client.home().bind(client.meta().store().change_members(request)).await
 }
 
 fn unexpected(reply: &MembersReply) -> Error {

@@ -59,30 +59,33 @@ pub async fn cancel_drain(client: &Client, node: NodeId) -> Result<()> {
 /// # Errors
 /// `Unavailable` if the node is down or the drain makes no progress; `Conflict` if the drain was cancelled.
 pub async fn wait_until_drained(client: &Client, node: NodeId, progress: &Progress) -> Result<()> {
-    let mut deadline = RepairDeadline::default();
-    loop {
-        let NodeRecord { state, addr, .. } = find(client, node).await?;
-        let failure = |kind, what| Error::new(kind, format!("storage node {node} ({addr}) {what}"));
-        match state {
-            NodeState::Down => {
-                let hint = "start it again to continue; otherwise its shards are restored on other nodes later";
-                return Err(hinted(failure(ErrorKind::Unavailable, "is down"), hint));
+    let call = async {
+        let mut deadline = RepairDeadline::default();
+        loop {
+            let NodeRecord { state, addr, .. } = find(client, node).await?;
+            let failure = |kind, what| Error::new(kind, format!("storage node {node} ({addr}) {what}"));
+            match state {
+                NodeState::Down => {
+                    let hint = "start it again to continue; otherwise its shards are restored on other nodes later";
+                    return Err(hinted(failure(ErrorKind::Unavailable, "is down"), hint));
+                }
+                NodeState::Up => return Err(failure(ErrorKind::Conflict, "is not being drained any more")),
+                NodeState::Draining => {}
             }
-            NodeState::Up => return Err(failure(ErrorKind::Conflict, "is not being drained any more")),
-            NodeState::Draining => {}
+            let status = client.meta().repair_status().await?;
+            // `None` until the leader has counted them.
+            let left = of_node(&status.leaving_nodes, node);
+            match left {
+                Some(0) => return Ok(()),
+                Some(left) => count_down(&progress.files_total, &progress.files, left),
+                None => {}
+            }
+            let hint = format!("the node is still drained: `torchfs node drain {node} --cancel` ends that");
+            deadline.check(left.unwrap_or(u64::MAX), &status).map_err(|error| hinted(error, hint))?;
+            sleep(POLL_INTERVAL).await;
         }
-        let status = client.meta().repair_status().await?;
-        // `None` until the leader has counted them.
-        let left = of_node(&status.leaving_nodes, node);
-        match left {
-            Some(0) => return Ok(()),
-            Some(left) => count_down(&progress.files_total, &progress.files, left),
-            None => {}
-        }
-        let hint = format!("the node is still drained: `torchfs node drain {node} --cancel` ends that");
-        deadline.check(left.unwrap_or(u64::MAX), &status).map_err(|error| hinted(error, hint))?;
-        sleep(POLL_INTERVAL).await;
-    }
+    };
+    client.home().run(call).await
 }
 
 /// Counts the most that was ever left as the total.
@@ -95,28 +98,31 @@ fn count_down(total: &AtomicU64, done: &AtomicU64, left: u64) {
 /// # Errors
 /// `NotFound`; `InvalidInput` if the node is up; `Conflict` if files would be lost with it.
 pub async fn remove_node(client: &Client, node: NodeId, mut on_delay: impl FnMut(&str)) -> Result<()> {
-    let (begin, mut requests, mut is_waiting) = (Instant::now(), 1, false);
-    while let Err(error) = client.meta().remove_node(node).await {
-        match error.kind() {
-            ErrorKind::Timeout if requests < REMOVAL_REQUESTS_MAX => {
-                requests += 1;
-                on_delay(&format!("storage node {node} is still being removed"));
-            }
-            // The node is up, or has ended a moment ago.
-            ErrorKind::InvalidInput if begin.elapsed() < DOWN_DEADLINE => {
-                if !std::mem::replace(&mut is_waiting, true) {
-                    on_delay(&format!("storage node {node} was up a moment ago: waiting for its end"));
+    let call = async {
+        let (begin, mut requests, mut is_waiting) = (Instant::now(), 1, false);
+        while let Err(error) = client.meta().remove_node(node).await {
+            match error.kind() {
+                ErrorKind::Timeout if requests < REMOVAL_REQUESTS_MAX => {
+                    requests += 1;
+                    on_delay(&format!("storage node {node} is still being removed"));
                 }
-                sleep(POLL_INTERVAL).await;
+                // The node is up, or has ended a moment ago.
+                ErrorKind::InvalidInput if begin.elapsed() < DOWN_DEADLINE => {
+                    if !std::mem::replace(&mut is_waiting, true) {
+                        on_delay(&format!("storage node {node} was up a moment ago: waiting for its end"));
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+                ErrorKind::InvalidInput => {
+                    let drain = format!("`torchfs node drain {node} --wait` first moves its shards to other nodes");
+                    return Err(hinted(error, format!("{drain}; then stop it and repeat this command")));
+                }
+                _ => return Err(explain_unknown(error)),
             }
-            ErrorKind::InvalidInput => {
-                let drain = format!("`torchfs node drain {node} --wait` first moves its shards to other nodes");
-                return Err(hinted(error, format!("{drain}; then stop it and repeat this command")));
-            }
-            _ => return Err(explain_unknown(error)),
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    client.home().run(call).await
 }
 
 /// Begins or ends moving shards from fuller storage nodes to emptier ones.
@@ -129,23 +135,26 @@ pub async fn set_rebalancing(client: &Client, is_rebalancing: bool) -> Result<()
 /// # Errors
 /// `Unavailable` if it makes no progress.
 pub async fn wait_until_balanced(client: &Client, progress: &Progress) -> Result<()> {
-    let (mut deadline, mut work_before) = (RepairDeadline::default(), 0);
-    loop {
-        let status = client.meta().repair_status().await?;
-        if !status.is_rebalancing {
-            // The loads of the nodes have the moved shards after the next heartbeats.
-            sleep(2 * HEARTBEAT_INTERVAL).await;
-            return Ok(());
+    let call = async {
+        let (mut deadline, mut work_before) = (RepairDeadline::default(), 0);
+        loop {
+            let status = client.meta().repair_status().await?;
+            if !status.is_rebalancing {
+                // The loads of the nodes have the moved shards after the next heartbeats.
+                sleep(2 * HEARTBEAT_INTERVAL).await;
+                return Ok(());
+            }
+            // Repair comes first, and the leader counts the bytes to move only after it.
+            let work = status.waiting_bytes + status.unbalanced_bytes;
+            if work > std::mem::replace(&mut work_before, work) {
+                deadline = RepairDeadline::default();
+            }
+            deadline.check(work, &status)?;
+            count_down(&progress.bytes_total, &progress.bytes, status.unbalanced_bytes);
+            sleep(POLL_INTERVAL).await;
         }
-        // Repair comes first, and the leader counts the bytes to move only after it.
-        let work = status.waiting_bytes + status.unbalanced_bytes;
-        if work > std::mem::replace(&mut work_before, work) {
-            deadline = RepairDeadline::default();
-        }
-        deadline.check(work, &status)?;
-        count_down(&progress.bytes_total, &progress.bytes, status.unbalanced_bytes);
-        sleep(POLL_INTERVAL).await;
-    }
+    };
+    client.home().run(call).await
 }
 
 /// Starts the scrub of one node or of all, or asks for its progress. Each node answers or fails by itself.
@@ -162,7 +171,7 @@ pub async fn scrub(
         Some(node) => vec![find(client, node).await?],
         None => client.meta().map().await?.nodes,
     };
-    let answers = join_all(nodes.iter().map(|node| scrub_node(&endpoint, node, request))).await;
+    let answers = client.home().run(join_all(nodes.iter().map(|node| scrub_node(&endpoint, node, request)))).await;
     Ok(nodes.into_iter().zip(answers).collect())
 }
 

@@ -3,6 +3,7 @@
 use super::faults::{ExaminedPart, FaultyShard, ShardFault, WRONG_PARITY_REMEDY, confirm_loss, read_shards};
 use super::files::{StoredFiles, is_affected};
 use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
+use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
@@ -26,7 +27,7 @@ const REPORT_MAX: usize = 256;
 ///
 /// # Errors
 /// `NotFound`; `Unsupported` if the metadata nodes run a release without repair.
-pub async fn repair(client: &Client, path: impl AsRef<[u8]>) -> Result<RepairReport> {
+pub async fn repair<F>(client: &Client, path: impl AsPath<F>) -> Result<RepairReport> {
     let mut repair = FileRepair::new(client, Arc::default()).await?;
     repair.check(path).await?;
     repair.finish(&Progress::default()).await
@@ -91,13 +92,13 @@ impl FileRepair {
     ///
     /// # Errors
     /// `NotFound`; `InvalidInput` for a special file.
-    pub async fn check(&mut self, path: impl AsRef<[u8]>) -> Result<()> {
-        let mut pages = StoredFiles::below(&self.client, path.as_ref()).await?;
+    pub async fn check<F>(&mut self, path: impl AsPath<F>) -> Result<()> {
+        let mut pages = StoredFiles::below(&self.client, path.path_bytes()).await?;
         while let Some(page) = pages.next_page().await? {
             self.progress.files_total.fetch_add(page.files.len() as u64, Relaxed);
             let mut new: Vec<StripeId> = page.stripes.iter().map(|stripe| stripe.id).collect();
             new.retain(|stripe| self.seen.insert(*stripe));
-            let conditions = self.verify(&new).await?;
+            let conditions = self.client.home().clone().run(self.verify(&new)).await?;
             let affected = new
                 .into_iter()
                 .zip(conditions)
@@ -124,7 +125,11 @@ impl FileRepair {
     ///
     /// # Errors
     /// If metadata does not answer.
-    pub async fn finish(mut self, progress: &Progress) -> Result<RepairReport> {
+    pub async fn finish(self, progress: &Progress) -> Result<RepairReport> {
+        self.client.home().clone().run(self.wait_for_repairs(progress)).await
+    }
+
+    async fn wait_for_repairs(mut self, progress: &Progress) -> Result<RepairReport> {
         let (mut degraded, mut deadline) = (std::mem::take(&mut self.degraded), RepairDeadline::default());
         progress.files_total.store(degraded.len() as u64, Relaxed);
         let mut restorable = BTreeSet::new();

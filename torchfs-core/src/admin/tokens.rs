@@ -1,5 +1,6 @@
 //! Tokens, with which other machines join a cluster.
 
+use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -39,15 +40,15 @@ impl TokenOptions {
 
     /// Adds a directory to the scope that clients may read and change.
     #[must_use]
-    pub fn write(mut self, directory: impl AsRef<[u8]>) -> Self {
-        self.writable.push(RemotePath::new(directory.as_ref()));
+    pub fn write<F>(mut self, directory: impl AsPath<F>) -> Self {
+        self.writable.push(RemotePath::new(directory.path_bytes()));
         self
     }
 
     /// Adds a directory to the scope that clients may only read.
     #[must_use]
-    pub fn read(mut self, directory: impl AsRef<[u8]>) -> Self {
-        self.readable.push(RemotePath::new(directory.as_ref()));
+    pub fn read<F>(mut self, directory: impl AsPath<F>) -> Self {
+        self.readable.push(RemotePath::new(directory.path_bytes()));
         self
     }
 
@@ -161,32 +162,38 @@ pub async fn create_token_with(
     lifetime: Duration,
     options: &TokenOptions,
 ) -> Result<JoinToken> {
-    options.name.as_deref().map_or(Ok(()), check_name)?;
-    let grant = options.narrowed(grant)?;
-    let authority = client.endpoint()?.authority();
-    let authority = authority.ok_or_else(|| Error::new(ErrorKind::Unsupported, "the cluster does not use TLS yet"))?;
-    let description = TokenDescription::new(options.name.clone(), options.scope(client).await?);
-    if !description.scope.is_empty() && client.meta().security().await?.allows_plain {
-        let message = "a scope would not hold: the cluster accepts connections without TLS, which can use all files";
-        return Err(hinted(Error::new(ErrorKind::Conflict, message), "`torchfs tls --require` ends them"));
-    }
-    let (token, secret) = NewToken::generate(grant, lifetime);
-    let (id, begin) = (token.id, Instant::now());
-    let create = match description == TokenDescription::default() {
-        true => MetaOp::Security(SecurityOp::CreateToken(token)),
-        false => ExtendedOp::CreateToken(token, description).into(),
-    };
-    // A new cluster of release 0.3 or earlier cannot store tokens in its first second.
-    while let Err(error) = client.meta().apply_for_done(create.clone()).await {
-        if !matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) || begin.elapsed() > FOUNDING_DEADLINE
-        {
-            return Err(error);
+    let call = async {
+        options.name.as_deref().map_or(Ok(()), check_name)?;
+        let grant = options.narrowed(grant)?;
+        let authority = client.endpoint()?.authority();
+        let authority =
+            authority.ok_or_else(|| Error::new(ErrorKind::Unsupported, "the cluster does not use TLS yet"))?;
+        let description = TokenDescription::new(options.name.clone(), options.scope(client).await?);
+        if !description.scope.is_empty() && client.meta().security().await?.allows_plain {
+            let message =
+                "a scope would not hold: the cluster accepts connections without TLS, which can use all files";
+            return Err(hinted(Error::new(ErrorKind::Conflict, message), "`torchfs tls --require` ends them"));
         }
-        sleep(Duration::from_millis(100)).await;
-    }
-    // The addresses that the nodes use among each other, because other machines can reach those.
-    let metadata_addrs = client.status().await?.metas.into_iter().map(|node| node.addr).collect();
-    Ok(JoinToken { id, secret, authority, metadata_addrs })
+        let (token, secret) = NewToken::generate(grant, lifetime);
+        let (id, begin) = (token.id, Instant::now());
+        let create = match description == TokenDescription::default() {
+            true => MetaOp::Security(SecurityOp::CreateToken(token)),
+            false => ExtendedOp::CreateToken(token, description).into(),
+        };
+        // A new cluster of release 0.3 or earlier cannot store tokens in its first second.
+        while let Err(error) = client.meta().apply_for_done(create.clone()).await {
+            if !matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict)
+                || begin.elapsed() > FOUNDING_DEADLINE
+            {
+                return Err(error);
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        // The addresses that the nodes use among each other, because other machines can reach those.
+        let metadata_addrs = client.status().await?.metas.into_iter().map(|node| node.addr).collect();
+        Ok(JoinToken { id, secret, authority, metadata_addrs })
+    };
+    client.home().run(call).await
 }
 
 /// Lists the tokens.

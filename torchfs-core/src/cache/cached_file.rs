@@ -26,6 +26,7 @@ pub struct CachedFile {
     announced: Option<AnnouncedOpen>,
     /// Whether its open has counted for an epoch without an order.
     is_unannounced: bool,
+    reads_ahead: bool,
 }
 
 impl CachedFile {
@@ -34,7 +35,7 @@ impl CachedFile {
     }
 
     pub(super) fn held(hold: EntryHold) -> Self {
-        CachedFile { readahead: OnceLock::new(), hold, announced: None, is_unannounced: false }
+        CachedFile { readahead: OnceLock::new(), hold, announced: None, is_unannounced: false, reads_ahead: true }
     }
 
     pub(super) fn with_announced(self, announced: Option<AnnouncedOpen>) -> Self {
@@ -43,7 +44,12 @@ impl CachedFile {
 
     /// For a reader of single ranges.
     pub(super) fn without_readahead(self) -> Self {
-        CachedFile { readahead: Readahead::off(self.hold.shared.buffers.clone()).into(), ..self }
+        CachedFile { readahead: Readahead::off(self.hold.shared.buffers.clone()).into(), reads_ahead: false, ..self }
+    }
+
+    /// Whether a read may fetch more than its own pages.
+    pub(crate) fn reads_ahead(&self) -> bool {
+        self.reads_ahead
     }
 
     /// Whether an announced order contained the file when it was [opened](super::Cache::opened).

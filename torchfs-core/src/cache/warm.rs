@@ -102,7 +102,7 @@ impl Warming {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         while !self.shared.index().count_more(self.number) {
-            tokio::task::yield_now().await;
+            crate::blocking::yield_now().await;
         }
     }
 

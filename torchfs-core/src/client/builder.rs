@@ -11,10 +11,12 @@ use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner, MarkMirror};
 use crate::blocking::blocking;
-use crate::cache::{CACHE_BYTES_DEFAULT, Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
+use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
 use crate::cache_group::{CacheGroup, CacheGroupOptions, remove_group_shards};
 use crate::config::addrs::metadata_addrs;
-use crate::config::cache_dir::cache_dir;
+use crate::config::cache_dir::{directory_name, temporary_root};
+use crate::config::job::{GROUP_SIZE_VARIABLE, JobSettings};
+use crate::config::units::MemorySize;
 use crate::content::{Access, FillPolicy, OriginParts, RangeReader};
 use crate::erasure::{ChosenCodes, ErasureCode};
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -26,6 +28,7 @@ use crate::meta::{ClientIdentity, MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
+use crate::private_dir::make_private;
 use crate::remote_path::without_scheme;
 use crate::rpc::{ClientCredentials, PeerKind, StorePool, connect_group, limit_receive_buffers};
 use crate::security::{Encryption, Keyring};
@@ -35,7 +38,7 @@ use crate::shard::ShardStores;
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use futures::future::BoxFuture;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
@@ -56,6 +59,7 @@ pub struct ClientBuilder {
     group: Option<CacheGroupOptions>,
     group_link: Option<Arc<dyn GroupLink>>,
     has_default_cache: bool,
+    follows_job: bool,
     codes: ChosenCodes,
     memory: Option<MemoryBudget>,
     read_buffer_bytes: Option<u64>,
@@ -109,7 +113,7 @@ impl ClientBuilder {
     /// limit of the cache applies to each of the two.
     ///
     /// Several clients may share a cache directory. Each keeps to its own limit, and copies files that another client
-    /// has instead of fetching them.
+    /// has instead of fetching them, unless the cache is [shared](CacheBuilder::shared).
     ///
     /// A client whose cache is on a full or failed disk works without that: see [`Client::cache_disk_stats`].
     ///
@@ -117,15 +121,63 @@ impl ClientBuilder {
     #[must_use]
     pub fn cache(mut self, cache: CacheBuilder) -> Self {
         self.cache = Some(cache);
+        self.has_default_cache = false;
         self
     }
 
-    /// A [cache](ClientBuilder::cache) of 10 GiB that the programs of this user share for this cluster. It is below
-    /// `$TORCHFS_CACHE_DIR`, or else below [`cache_root`](crate::config::cache_root).
+    /// Makes this a client of a training job, with a [shared](CacheBuilder::shared) cache for the programs of this user on
+    /// this machine. It follows the variables of an agent, unless this builder has the setting:
+    ///
+    /// | variable | default |
+    /// |---|---|
+    /// | `TORCHFS_CACHE_DIR` | [`cache_root`](crate::config::cache_root), if that is on a local disk |
+    /// | `TORCHFS_CACHE_SIZE` | 10 GiB for all processes together |
+    /// | `TORCHFS_CACHE_GROUP`, `TORCHFS_GROUP_SIZE`, `TORCHFS_GROUP_LISTEN` | no [group](ClientBuilder::cache_group) |
+    /// | `TORCHFS_MEMORY`, for each process | see [`ClientBuilder::memory`] |
+    /// | `TORCHFS_AGENT_TIMEOUT` | a [retry timeout](ClientBuilder::patience) of 60 seconds |
     #[must_use]
     pub fn default_cache(mut self) -> Self {
-        (self.cache, self.has_default_cache) = (None, true);
+        self.cache = None;
+        self.has_default_cache = true;
+        self.following_job()
+    }
+
+    /// Takes the retry timeout and the memory from the variables of the job.
+    pub(crate) fn following_job(mut self) -> Self {
+        self.follows_job = true;
         self
+    }
+
+    /// Takes the settings that it lacks from a job. With a directory, that includes a cache there, and its group.
+    ///
+    /// # Errors
+    /// If the size of the directory's disk cannot be read.
+    #[doc(hidden)]
+    pub fn for_job(mut self, job: &JobSettings, cache_dir: Option<PathBuf>) -> Result<Self> {
+        self.patience.default_to(job.retry_timeout);
+        if job.memory.is_some() {
+            self.memory.get_or_insert(MemorySize::budget(job.memory));
+        }
+        let Some(dir) = cache_dir else { return Ok(self) };
+        let cache = job.cache_in(dir)?;
+        if let Some(group) = job.group.as_ref().filter(|_| self.group.is_none()) {
+            let options = group.options(cache.max_bytes);
+            options.owner_bytes(Some(cache.max_bytes)).context(|| GROUP_SIZE_VARIABLE)?;
+            self.group = Some(options);
+        }
+        self.cache = Some(if self.has_default_cache { cache.shared() } else { cache });
+        Ok(self)
+    }
+
+    /// [`ClientBuilder::for_job`] with the directory of the default cache, if this client has that.
+    async fn for_job_of(self, job: JobSettings, cluster: ClusterId) -> Result<Self> {
+        let name = directory_name(format!("/library/{cluster}").as_ref());
+        blocking(move || {
+            let fallback = || make_private(&temporary_root()).map(|_| temporary_root());
+            let dir = self.has_default_cache.then(|| job.make_cache_dir(&name, fallback)).transpose()?;
+            self.for_job(&job, dir)
+        })
+        .await
     }
 
     /// Encodes and restores stripes with another implementation of the stored codecs, such as one for special hardware.
@@ -188,8 +240,11 @@ impl ClientBuilder {
         self
     }
 
-    /// Time that operations wait for a cluster that does not answer; [`Duration::MAX`] waits without limit. By default
-    /// each request fails at its own deadline, the longest of which is 30 seconds.
+    /// The retry timeout: how long operations wait for a cluster that does not answer. [`Duration::MAX`] waits without limit.
+    ///
+    /// Default: `TORCHFS_AGENT_TIMEOUT` or 60 seconds for a synchronous client, with the
+    /// [default cache](ClientBuilder::default_cache), and from the first [dataset](Client::dataset) on. Otherwise each request
+    /// fails at its own deadline, the longest of which is 30 seconds.
     #[must_use]
     pub fn patience(mut self, limit: Duration) -> Self {
         self.patience = Patience::new(limit);
@@ -277,7 +332,7 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// - `PermissionDenied` without credentials for the cluster
-    /// - `InvalidInput` for missing or malformed addresses, or wrong options of a cache group
+    /// - `InvalidInput` for missing or malformed addresses, wrong options of a cache group, or a bad variable of the job
     /// - `Protocol` if the peer is not TorchFS
     /// - `Unavailable` if no node answers or no leader is found within the deadline
     /// - `NotFound` or `NotDirectory` for [`ClientBuilder::directory`]
@@ -290,14 +345,16 @@ impl ClientBuilder {
             // Wrong options fail before the cluster is awaited.
             self.owner_bytes()?;
             let metas = self.metas.take().map_or_else(|| metadata_addrs(&[]), Ok)?;
-            self.memory.get_or_insert_with(MemoryBudget::of_cgroup);
+            let job = self.follows_job.then(JobSettings::from_env).transpose()?;
+            // A job waits for slow nodes here, but a wrong address fails at once.
+            let slow_limit = job.as_ref().map_or(META_DEADLINE, |job| job.retry_timeout);
             let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
             let logged = Once::new();
             let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
             let credentials = ClientCredentials::new(metas.clone(), keyring, self.encryption);
             let patience = &self.patience;
             let connect = || async {
-                let connected = credentials.connect(introduction.clone()).await;
+                let connected = credentials.connect_within(slow_limit, introduction.clone()).await;
                 connected.inspect_err(|error| {
                     if patience.repeats_after(error) {
                         logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
@@ -312,6 +369,10 @@ impl ClientBuilder {
             if logged.is_completed() {
                 tracing::warn!("the cluster answers now");
             }
+            if let Some(job) = job {
+                self = self.for_job_of(job, meta.cluster()).await?;
+            }
+            self.memory.get_or_insert_with(MemoryBudget::of_cgroup);
             let meta = Arc::new(meta.with_patience(self.patience.clone()));
             let connection = ClusterConnection::start(meta.clone(), credentials).await;
             let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
@@ -334,8 +395,7 @@ impl ClientBuilder {
 
     /// The part of the cache that the group gets.
     fn owner_bytes(&self) -> Result<u64> {
-        let cache_bytes =
-            self.cache.as_ref().map(|cache| cache.max_bytes).or(self.has_default_cache.then_some(CACHE_BYTES_DEFAULT));
+        let cache_bytes = self.cache.as_ref().map(|cache| cache.max_bytes);
         self.group.as_ref().map_or(Ok(0), |group| group.owner_bytes(cache_bytes))
     }
 
@@ -346,7 +406,6 @@ impl ClientBuilder {
         connection: Option<ClusterConnection>,
     ) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
-            let owner_bytes = self.owner_bytes()?;
             let requests = Arc::new(RequestCounters::of_client());
             let (meta, root) = match &self.directory {
                 Some(path) => {
@@ -364,9 +423,11 @@ impl ClientBuilder {
             let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE), identity);
             let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
             if self.has_default_cache && self.cache.is_none() {
-                let name = format!("/library/{}", namespace.cluster_id().await?);
-                self.cache = Some(Cache::builder(cache_dir(name.as_ref())?));
+                // A cache group requires a network.
+                let job = JobSettings { group: None, ..JobSettings::from_env()? };
+                self = self.for_job_of(job, namespace.cluster_id().await?).await?;
             }
+            let mut owner_bytes = self.owner_bytes()?;
             let memory = self.memory.unwrap_or_default();
             let memory = if owner_bytes > 0 { memory.for_cache_node() } else { memory };
             namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
@@ -382,10 +443,15 @@ impl ClientBuilder {
             let (cache, recovery, pins) = match self.cache {
                 Some(cache) => {
                     let cache = cache.read_buffer_bytes(read_buffer_bytes);
+                    let shared_root = cache.is_shared.then(|| cache.dir.clone());
                     let (cluster, is_takeover) = (namespace.cluster_id().await?, self.takeover.is_some());
                     let is_tolerated = move |dir: &Path, error: &Error| is_takeover || is_full_or_failed(dir, error);
                     let open = move || open_cache(cache, owner_bytes, cluster, is_tolerated, self.mark_mirror);
                     let (cache, recovery, pins) = blocking(open).await?;
+                    // Of the processes that share a limit, only the first serves the group.
+                    if shared_root.is_some_and(|root| root != cache.dir()) {
+                        owner_bytes = 0;
+                    }
                     (Some(cache), Some(Arc::new(recovery)), pins)
                 }
                 None => (None, None, Vec::new()),
@@ -448,6 +514,14 @@ impl ClientBuilder {
 }
 
 impl Client {
+    /// Gives a connected client the retry timeout of its job, unless it has one.
+    pub(crate) fn wait_as_job(&self) -> Result<()> {
+        if self.inner.connection.is_some() && self.inner.patience.limit().is_none() {
+            self.inner.patience.default_to(JobSettings::from_env()?.retry_timeout);
+        }
+        Ok(())
+    }
+
     /// Whether its token has a scope. The answer changes when its credentials are replaced.
     #[doc(hidden)]
     #[must_use]
@@ -481,6 +555,7 @@ fn open_cache(
 
 async fn retry(client: Arc<Inner>) {
     let health = client.writing.staging.health.clone();
+    Client::of(client.clone()).mark_discarded().await;
     Client::of(client).vfs().send_marks().await;
     if health.is_set_aside() {
         let probed = health.clone();

@@ -14,6 +14,7 @@
 //! | `writing` | the way of new bytes into stripes: staging, small writes, uploads |
 //! | `write_back` | the queue of changes that are accepted and not committed |
 //! | `append_hold` | makes snapshots wait for the appends of an agent |
+//! | `discarded` | reports the writes of dropped writers |
 //! | `recovery` | writes and queues that could not be committed |
 //! | `orders` | announced epochs and records, warming, pins |
 //! | `batch` | reads of many files or ranges at once |
@@ -24,6 +25,7 @@ mod append_hold;
 mod batch;
 mod builder;
 mod connection;
+mod discarded;
 mod files;
 #[cfg(any(test, feature = "test-util"))]
 mod in_memory;
@@ -63,6 +65,7 @@ pub use orders::frozen::{DatasetView, FrozenDirectory, ViewRow};
 #[doc(hidden)]
 pub use orders::indices::IndexOrder;
 pub(crate) use orders::indices::ListedEntry;
+pub(crate) use orders::finished::OrderOwner;
 pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
@@ -77,6 +80,7 @@ pub use paths::sorted_walk::{SortedStep, SortedWalk};
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
 pub use publishing::directory::StagedDirectory;
+pub(crate) use publishing::directory::split_staged;
 pub use publishing::options::{LinkHandling, PublishCondition, PublishOptions, ReceiptState};
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
@@ -118,6 +122,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio_util::sync::DropGuard;
+use torchfs_protocol::home_runtime::HomeRuntime;
 use write_back::ChangeQueue;
 use writing::Writing;
 
@@ -138,6 +143,11 @@ const CLEANUP_DEADLINE: Duration = Duration::from_secs(5);
 /// | write | [`write_file`](Client::write_file), [`upload`](Client::upload), [`write_files`](Client::write_files), [`stage_directory`](Client::stage_directory) |
 /// | find | [`stat`](Client::stat), [`read_dir`](Client::read_dir), [`walk`](Client::walk), [`glob`](Client::glob) |
 /// | keep versions | [`create_snapshot`](Client::create_snapshot), [`versions`](Client::versions) |
+///
+/// # Threads
+///
+/// Any thread and executor may call it. Its tasks, timers and sockets stay on the runtime on which it has connected, so
+/// keep that running, and give it worker threads.
 ///
 /// # Cancellation
 ///
@@ -216,7 +226,7 @@ pub enum Outage {
     StorageNodes(Duration),
 }
 
-/// Paths are byte strings from the root, with or without a leading `/` or `torchfs://`. Symbolic links on the way are followed.
+/// [Paths](crate::AsPath) are byte strings from the root, with or without a leading `/` or `torchfs://`. Symbolic links on the way are followed.
 impl Client {
     /// Returns the settings of a new connection.
     #[must_use]
@@ -237,11 +247,11 @@ impl Client {
     /// completes the cache on the disk, and returns the [lease](Namespace::leave). Close files and commit uploads before.
     ///
     /// # Errors
-    /// As [`Client::sync`].
+    /// As [`Client::sync`]. `Io` also if a writer is still open and has uncommitted bytes.
     pub fn shutdown(self) -> BoxFuture<'static, Result<()>> {
-        Box::pin(async move {
+        self.home().clone().boxed(async move {
             self.forget_announced();
-            let synced = self.sync().await;
+            let synced = self.sync().await.and(self.require_closed(b""));
             // What misses its deadline is fetched again, or expires.
             self.finish_filling(CLEANUP_DEADLINE).await;
             self.release_uncommitted(CLEANUP_DEADLINE).await;
@@ -285,7 +295,7 @@ impl Client {
     }
 
     fn release_uncommitted_boxed(&self, deadline: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             let began = tokio::time::Instant::now();
             let left = || deadline.saturating_sub(began.elapsed());
             if tokio::time::timeout(deadline, self.drain_queue()).await.is_err() {
@@ -317,6 +327,16 @@ impl Client {
     /// Writes that they could not commit are [saved for recovery](unsaved_writes).
     pub fn stop_waiting(&self) {
         self.inner.patience.end();
+    }
+
+    /// A public call that needs more than the namespace runs within it.
+    pub(crate) fn home(&self) -> &HomeRuntime {
+        self.namespace().home()
+    }
+
+    /// See [`ClientBuilder::without_metadata_cache`].
+    pub(crate) fn may_cache_metadata(&self) -> bool {
+        self.inner.orders.caches_metadata
     }
 
     fn of(inner: Arc<Inner>) -> Client {

@@ -1,5 +1,6 @@
 //! [`Vfs`]: what a mount needs from a client besides its namespace and its files.
 
+use super::recovery::store::RecoveryStore;
 use super::{Client, File, OpenMode};
 use crate::blocking::blocking;
 use crate::cache::AnsweredRequest;
@@ -113,6 +114,11 @@ impl Vfs<'_> {
         let Some(recovery) = self.client.inner.recovery.clone().filter(|recovery| recovery.may_contain(ino)) else {
             return;
         };
+        self.client.home().run(self.forget_unnamed(recovery, ino)).await;
+    }
+
+    /// Deletes the saved writes of a file if it has no name left.
+    async fn forget_unnamed(self, recovery: Arc<RecoveryStore>, ino: InodeId) {
         let is_gone = match tokio::time::timeout(NAME_DEADLINE, self.client.namespace().attr(ino)).await {
             Ok(Ok(attr)) => attr.nlink == 0,
             Ok(Err(error)) => error.kind() == ErrorKind::NotFound,

@@ -4,7 +4,7 @@ use super::StoreResult;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keys::digests::{StoredDigests, etag};
 use crate::keys::headers::{METADATA_PREFIX, ObjectHeaders};
-use crate::keys::is_key_name;
+use crate::keys::{below_staged, is_key_name};
 use crate::meta::{Attr, Timestamp};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use object_store::path::Path;
@@ -46,7 +46,7 @@ impl<T> AtLocation<T> for Result<T> {
 }
 
 pub(super) fn path_of(location: &Path) -> StoreResult<String> {
-    let Some(name) = location.as_ref().split_terminator('/').find(|name| !is_key_name(name)) else {
+    let Some(name) = below_staged(location.as_ref()).split_terminator('/').find(|name| !is_key_name(name)) else {
         return Ok(format!("/{location}"));
     };
     let message =

@@ -11,8 +11,8 @@ use crate::ids::FileKey;
 use crate::keys::directories::{clear_prefix, make_parents, prune};
 use crate::keys::object::StoredObject;
 use crate::keys::walk::{KeyQuery, ListedKey, list_keys};
-use crate::keys::writes::{begin_upload, delete_file, key_options, publish, refuse_same_file};
-use crate::keys::{ATTEMPTS_MAX, if_present, parents};
+use crate::keys::writes::{begin_guarded_upload, begin_upload, delete_file, key_options, publish, refuse_same_file};
+use crate::keys::{ATTEMPTS_MAX, below_staged, if_present, parents};
 use crate::meta::{Attr, FileKind, RenameMode};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -39,8 +39,12 @@ const DELETIONS_AT_A_TIME: usize = 64;
 /// The files of a [`Client`] as an `ObjectStore` of the crate `object_store` 0.14, for DataFusion, parquet or Lance.
 ///
 /// The location `data/a.parquet` is the file `/data/a.parquet`. Directories, links, attributes and ETags follow the rules of
-/// the S3 gateway. Puts are atomic and durable, also conditional ones, and copies move no data. Of a range, only its own
-/// bytes are fetched. Tags are ignored, and objects have no versions: read a snapshot, like `data@v1/a.parquet`.
+/// the S3 gateway. Puts are atomic and durable, also conditional ones, and copies move no data. Ranges are fetched
+/// without readahead, and cached while there is space. Listings are sorted by the bytes of their locations.
+///
+/// Tags are ignored, and objects have no versions: read a snapshot, like `data@v1/a.parquet`. From then on, the client
+/// [caches metadata](crate::namespace::Namespace::cache_metadata). The path of a [staged directory](crate::StagedDirectory)
+/// is a prefix like any other.
 ///
 /// ```
 /// use object_store::ObjectStoreExt;
@@ -79,9 +83,18 @@ impl ClusterStore {
     }
 
     async fn open_file(&self, path: &str) -> Result<FileSnapshot> {
-        match self.client.open_snapshot(path).await {
+        let file = match self.client.open_snapshot(path).await {
             Err(error) if !error.kind().is_transient() => self.find_file(path).await.and(Err(error)),
             opened => opened,
+        }?;
+        self.note_read(file.attr()).await;
+        Ok(file.caching_ranges())
+    }
+
+    /// Readers of a snapshot open its files again for each range. Cached metadata still shows when it is removed.
+    async fn note_read(&self, attr: &Attr) {
+        if attr.is_frozen() && self.client.may_cache_metadata() {
+            self.client.namespace().cache_metadata().await;
         }
     }
 
@@ -89,6 +102,7 @@ impl ClusterStore {
     async fn describe(&self, path: &str) -> Result<StoredObject> {
         for _ in 0..ATTEMPTS_MAX {
             if let Some(object) = StoredObject::read(&self.client, &self.find_file(path).await?, path).await? {
+                self.note_read(&object.attr).await;
                 return Ok(object);
             }
         }
@@ -176,9 +190,7 @@ impl ClusterStore {
             let (client, location) = (client.clone(), location.clone());
             async move {
                 let Some(after) = after else { return StoreResult::Ok(None) };
-                let prefix = if location.as_ref().is_empty() { String::new() } else { format!("{location}/") };
-                let query = KeyQuery { prefix: &prefix, delimiter, after: &after, limit: PAGE_KEYS };
-                let mut keys = list_keys(&client, "", query).await.at(&location)?;
+                let mut keys = list_page(&client, &location, delimiter, &after).await.at(&location)?;
                 let next = keys.last().filter(|_| keys.len() >= PAGE_KEYS).map(|last| last.key.clone());
                 keys.retain(|listed| listed.attr.as_ref().is_none_or(|attr| attr.kind == FileKind::File));
                 Ok(Some((stream::iter(keys).map(Ok), next)))
@@ -186,6 +198,22 @@ impl ClusterStore {
         };
         stream::try_unfold(Some(after.to_owned()), next_page).try_flatten().boxed()
     }
+}
+
+async fn list_page(client: &Client, location: &Path, delimiter: &str, after: &str) -> Result<Vec<ListedKey>> {
+    let whole = if location.as_ref().is_empty() { String::new() } else { format!("{location}/") };
+    // No key has a staging name, so a staged directory is listed as a bucket.
+    let prefix = below_staged(&whole);
+    let bucket = &whole[..whole.len() - prefix.len()];
+    let after = match after.strip_prefix(bucket) {
+        Some(below) => below,
+        None if after < bucket => "",
+        None => return Ok(Vec::new()),
+    };
+    let query = KeyQuery { prefix, delimiter, after, limit: PAGE_KEYS };
+    let mut keys = list_keys(client, bucket.trim_end_matches('/'), query).await?;
+    keys.iter_mut().for_each(|listed| listed.key.insert_str(0, bucket));
+    Ok(keys)
 }
 
 fn keeps_changing(path: &str) -> Error {
@@ -215,7 +243,8 @@ impl ObjectStore for ClusterStore {
     ) -> StoreResult<Box<dyn MultipartUpload>> {
         let path = path_of(location)?;
         let headers = headers_of(&options.attributes, &path).at(location)?;
-        let upload = begin_upload(&self.client, &path, UploadOptions::default()).await.at(location)?;
+        let mut upload = begin_guarded_upload(&self.client, &path, UploadOptions::default()).await.at(location)?;
+        upload.expect_bytes();
         Ok(Box::new(OrderedParts::new(self.client.clone(), location.clone(), headers, upload)))
     }
 
@@ -286,6 +315,8 @@ impl ObjectStore for ClusterStore {
                 None => common_prefixes.push(Path::parse(key)?),
             }
         }
+        // They were sorted with a `/` at their ends.
+        common_prefixes.sort_unstable();
         Ok(ListResult { common_prefixes, objects, extensions: Default::default() })
     }
 

@@ -76,7 +76,9 @@ impl MultipartUpload for OrderedParts {
 
     async fn abort(&mut self) -> StoreResult<()> {
         self.queue.unwritten.lock().clear();
-        *self.queue.upload.lock().await = None;
+        if let Some(upload) = self.queue.upload.lock().await.take() {
+            upload.abort();
+        }
         Ok(())
     }
 }

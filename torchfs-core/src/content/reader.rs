@@ -190,8 +190,11 @@ impl RangeReader {
     /// # Errors
     /// Errors of metadata.
     pub async fn origin_url(&self, file: &FileContent) -> Result<Option<String>> {
-        let Some(object) = file.origin_object() else { return Ok(None) };
-        self.origins.url(object).await
+        let call = async {
+            let Some(object) = file.origin_object() else { return Ok(None) };
+            self.origins.url(object).await
+        };
+        self.namespace.home().run(call).await
     }
 
     /// Reads one range. Returns its bytes without a copy, in the pieces in which they have arrived.
@@ -200,7 +203,7 @@ impl RangeReader {
     }
 
     fn read_pieces_boxed(&self, range: FileRange) -> BoxFuture<'_, Result<Vec<Bytes>>> {
-        Box::pin(async move {
+        self.namespace.home().boxed(async move {
             let (key, offsets) = (range.key, range.offsets());
             match self.fetch_pieces(range).await {
                 Err(error) => Ok(vec![Box::pin(self.read_moved(key, offsets, error)).await?]),
@@ -215,7 +218,7 @@ impl RangeReader {
     }
 
     fn read_many_boxed(&self, ranges: Vec<FileRange>) -> BoxFuture<'_, Vec<Result<Bytes>>> {
-        Box::pin(async move {
+        self.namespace.home().boxed(async move {
             let wanted: Vec<(FileKey, Range<u64>)> = ranges.iter().map(|range| (range.key, range.offsets())).collect();
             // Only failed ranges need a future of their own.
             let (mut answers, failed): (Vec<_>, Vec<_>) =
@@ -229,7 +232,9 @@ impl RangeReader {
     /// As [`RangeReader::read_many`], but returns each answer as soon as it is complete, with the index of its range.
     pub fn read_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
         let wanted = ranges.iter().map(|range| (range.key, range.offsets())).collect();
-        self.follow_moved(wanted, self.fetch_each(ranges))
+        let home = self.namespace.home();
+        let _entered = home.enter();
+        home.bind(Box::pin(self.follow_moved(wanted, self.fetch_each(ranges))))
     }
 
     /// Repeats the reads of `wanted` ranges whose content has moved.

@@ -8,6 +8,7 @@ pub mod object;
 pub mod walk;
 pub mod writes;
 
+use crate::client::split_staged;
 use crate::error::{ErrorKind, Result};
 use crate::meta::publish::is_staging_name;
 use crate::settings::NAME_BYTES_MAX;
@@ -24,8 +25,16 @@ pub fn is_key_name(name: &str) -> bool {
 }
 
 /// The directories between the bucket and the key of `BUCKET/KEY`, outermost first. The root is the bucket without a name.
+///
+/// A staged directory counts as a bucket, so no put makes it again after its publication.
 pub fn parents(path: &str) -> Vec<&str> {
-    path.match_indices('/').skip(1).map(|(at, _)| &path[..at]).collect()
+    let start = path.len() - below_staged(path).len();
+    path.match_indices('/').skip(1).filter(|(at, _)| *at >= start).map(|(at, _)| &path[..at]).collect()
+}
+
+/// The part of a path below its staged directory, or all of it.
+pub(crate) fn below_staged(path: &str) -> &str {
+    split_staged(path.as_bytes()).map_or(path, |(_, below)| &path[path.len() - below.len()..])
 }
 
 /// Turns the errors that say that a path leads nowhere into `None`.

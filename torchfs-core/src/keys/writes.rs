@@ -2,6 +2,7 @@
 
 use super::directories::{make_parents, prune, unreachable_key};
 use super::{ATTEMPTS_MAX, if_present, parents};
+use crate::client::split_staged;
 use crate::meta::Attr;
 use crate::{Client, Error, ErrorKind, LinkHandling, PublishCondition, PublishOptions, Result, Upload, UploadOptions};
 use futures::future::BoxFuture;
@@ -11,8 +12,13 @@ pub fn key_options(options: UploadOptions) -> UploadOptions {
     UploadOptions { makes_parents: true, links: LinkHandling::Replace, ..options }
 }
 
-/// A deletion may remove a directory while it is looked at.
+/// Begins the upload of one request, whose caller learns if it is not completed.
 pub async fn begin_upload(client: &Client, path: &str, options: UploadOptions) -> Result<Upload> {
+    begin_guarded_upload(client, path, options).await.map(Upload::abort_on_drop)
+}
+
+/// A deletion may remove a directory while it is looked at.
+pub(crate) async fn begin_guarded_upload(client: &Client, path: &str, options: UploadOptions) -> Result<Upload> {
     for _ in 1..ATTEMPTS_MAX {
         match client.upload(path, key_options(options)).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -36,6 +42,7 @@ pub fn publish<'a>(
             failure = match upload.publish(path.as_bytes(), options.clone()).await {
                 Ok(attr) => return Ok(attr),
                 Err(error) if error.kind() == ErrorKind::NotFound && may_create => {
+                    require_staged(client, path).await?;
                     has_made_parents = true;
                     match make_parents(client, path).await {
                         Err(error) if error.kind() != ErrorKind::NotFound => error,
@@ -51,6 +58,14 @@ pub fn publish<'a>(
         }
         Err(failure)
     })
+}
+
+/// Fails if a path leads into a staged directory that is gone.
+async fn require_staged(client: &Client, path: &str) -> Result<()> {
+    let Some((staged, _)) = split_staged(path.as_bytes()) else { return Ok(()) };
+    let gone =
+        || Error::new(ErrorKind::NotFound, format!("{path}: its staged directory is published, aborted or expired"));
+    if_present(client.stat(staged).await)?.map(drop).ok_or_else(gone)
 }
 
 /// A move is a copy and a deletion, which would remove the only name of the content.

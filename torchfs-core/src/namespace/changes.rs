@@ -41,7 +41,7 @@ impl Namespace {
     }
 
     fn apply_boxed(&self, op: MetaOp) -> BoxFuture<'_, Result<OpReply>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             if let Some(queue) = self.queue()
                 && let Some(reply) = queue.accept(&op).await
             {

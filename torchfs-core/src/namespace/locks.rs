@@ -296,6 +296,7 @@ impl LockTable {
 
     /// Runs a release in the background. Without a runtime, the client is silent and its locks expire.
     fn spawn_release(&self, release: LockRelease, request: impl Future<Output = Result<()>> + Send + 'static) {
+        let _entered = self.meta.home().enter();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let task = async move {
             if let Err(error) = request.await {

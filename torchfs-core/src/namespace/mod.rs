@@ -121,7 +121,10 @@ impl Namespace {
     /// it only in programs that live for long and repeat their queries, and [leave](Namespace::leave) at the end.
     /// A client that has sent next to no query for 30 seconds has no lease until it sends more.
     pub async fn cache_metadata(&self) {
-        self.watcher.cache_metadata().await;
+        let call = async {
+            self.watcher.cache_metadata().await;
+        };
+        self.home().run(call).await
     }
 
     /// Returns the changes of all clients from now on. The client [caches metadata](Namespace::cache_metadata) while
@@ -134,10 +137,13 @@ impl Namespace {
     /// Commits [queued](crate::Client::allow_write_back) changes, ends the lease for good, and no longer keeps locks from
     /// expiring. A dropped client returns its lease in the background. A process that ends without either delays the changes of others once, for at most a second.
     pub async fn leave(&self) {
-        if let Some(queue) = self.queue() {
-            queue.close().await;
-        }
-        self.watcher.leave().await;
+        let call = async {
+            if let Some(queue) = self.queue() {
+                queue.close().await;
+            }
+            self.watcher.leave().await;
+        };
+        self.home().run(call).await
     }
 
     /// The id of the cluster.

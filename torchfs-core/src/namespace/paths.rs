@@ -44,7 +44,7 @@ impl Namespace {
     /// # Errors
     /// If metadata does not answer. During an outage, this returns when answers from memory are allowed.
     pub(crate) fn resolve_observed<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Option<InodeId>>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             let found = async {
                 if !self.watcher.catch_up().await? {
                     return Ok(None);

@@ -5,6 +5,7 @@
 use super::Namespace;
 use super::walk::TreePages;
 use super::walk::TreeRoot;
+use crate::AsPath;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Extent;
@@ -76,12 +77,12 @@ impl UsageCounter {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn count(
+    pub async fn count<F>(
         &mut self,
         namespace: &Namespace,
-        path: impl AsRef<[u8]>,
+        path: impl AsPath<F>,
     ) -> Result<Vec<(RemotePath, TreeUsage)>> {
-        let root = RemotePath::new(path.as_ref()).with_trailing_slash(false);
+        let root = RemotePath::new(path.path_bytes()).with_trailing_slash(false);
         let attr = namespace.resolve(root.bytes()).await.context(|| &root)?.attr;
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{root}: no such file")))?;
         if let Some(usage) = self.known_usages(namespace, &[&attr], 0).await?.remove(&attr.ino) {

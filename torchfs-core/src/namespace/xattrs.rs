@@ -27,7 +27,7 @@ impl Namespace {
         inodes: Vec<(InodeId, Version)>,
         prefix: &'a str,
     ) -> BoxFuture<'a, Result<HashMap<InodeId, InodeXattrs>>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             let (mut found, mut rest) = (HashMap::new(), &inodes[..]);
             while !rest.is_empty() {
                 let inodes = rest.iter().take(TOTALS_MAX).map(|(ino, _)| *ino).collect();

@@ -80,6 +80,7 @@ impl ReleaseQueue {
         if !self.stores.is_scoped() {
             return;
         }
+        let _entered = self.meta.home().enter();
         let Ok(runtime) = Handle::try_current() else { return };
         let is_idle = {
             let mut queued = self.queued.lock();

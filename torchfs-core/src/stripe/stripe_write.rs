@@ -101,6 +101,7 @@ pub(super) struct StripeWrite<'a> {
 /// Deletes the shards of a write that failed or was dropped.
 impl Drop for StripeWrite<'_> {
     fn drop(&mut self) {
+        let _entered = self.shared.meta.home().enter();
         if !self.is_recorded && tokio::runtime::Handle::try_current().is_ok() {
             self.clean_up();
         }

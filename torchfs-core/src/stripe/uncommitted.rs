@@ -21,6 +21,7 @@ pub(super) struct StripeOwner {
 
 impl Drop for StripeOwner {
     fn drop(&mut self) {
+        let _entered = self.shared.meta.home().enter();
         // Otherwise they stay known until the client ends.
         if Handle::try_current().is_ok() {
             self.shared.free(&self.shared.meta.uncommitted().release_these(self.stripes.get_mut()));
@@ -31,6 +32,7 @@ impl Drop for StripeOwner {
 impl StripeIoState {
     /// Deletes stripes in the background, or lets metadata do so.
     fn free(&self, stripes: &[Stripe]) {
+        let _entered = self.meta.home().enter();
         if stripes.is_empty() || Handle::try_current().is_err() {
             return;
         }

@@ -3,6 +3,8 @@
 use super::data::SampleSet;
 use super::files::{FileReader, FileWriter, Upload};
 use super::host::{Iter, RuntimeHost};
+use super::staged::StagedDirectory;
+use crate::AsPath;
 use crate::client::{self, ClientBuilder, OpenOptions, UploadOptions};
 use crate::data::Source;
 use crate::error::Result;
@@ -20,12 +22,13 @@ use std::sync::Arc;
 pub struct Client(Arc<RuntimeHost>);
 
 impl ClientBuilder {
-    /// Connects a [synchronous client](Client).
+    /// Connects a [synchronous client](Client). It follows `TORCHFS_AGENT_TIMEOUT` and `TORCHFS_MEMORY`, as with the
+    /// [default cache](ClientBuilder::default_cache).
     ///
     /// # Errors
     /// As [`ClientBuilder::connect`].
     pub fn connect_sync(self) -> Result<Client> {
-        RuntimeHost::start(self.connect()).map(Client)
+        Client::over(self.following_job().connect())
     }
 }
 
@@ -44,7 +47,11 @@ impl Client {
     /// A client of a new, empty cluster inside this process. Requires the feature `test-util`.
     #[cfg(any(test, feature = "test-util"))]
     pub fn in_memory() -> Result<Client> {
-        RuntimeHost::start(client::Client::in_memory()).map(Client)
+        Client::over(client::Client::in_memory())
+    }
+
+    pub(crate) fn over(connect: impl Future<Output = Result<client::Client>> + Send) -> Result<Client> {
+        RuntimeHost::start(connect).map(Client)
     }
 
     /// The client below this one, for its statistics and for [`Client::block_on`].
@@ -64,81 +71,92 @@ impl Client {
     }
 
     /// Reads a whole file.
-    pub fn read_file(&self, path: impl AsRef<[u8]>) -> Result<Bytes> {
-        self.block_on(self.as_async().read_file(path.as_ref()))
+    pub fn read_file<F>(&self, path: impl AsPath<F>) -> Result<Bytes> {
+        self.block_on(self.as_async().read_file(path.path_bytes()))
     }
 
     /// Creates a file or atomically replaces its whole content.
-    pub fn write_file(&self, path: impl AsRef<[u8]>, data: impl Into<Bytes>) -> Result<Attr> {
-        self.block_on(self.as_async().write_file(path.as_ref(), data.into()))
+    pub fn write_file<F>(&self, path: impl AsPath<F>, data: impl Into<Bytes>) -> Result<Attr> {
+        self.block_on(self.as_async().write_file(path.path_bytes(), data.into()))
     }
 
     /// Opens the present version of a file for reading.
-    pub fn open(&self, path: impl AsRef<[u8]>) -> Result<FileReader> {
-        Ok(FileReader::new(&self.0, self.block_on(self.as_async().open_snapshot(path.as_ref()))?))
+    pub fn open<F>(&self, path: impl AsPath<F>) -> Result<FileReader> {
+        Ok(FileReader::new(&self.0, self.block_on(self.as_async().open_snapshot(path.path_bytes()))?))
     }
 
     /// Begins new content for a file, which appears at its commit. Use it for checkpoints.
-    pub fn upload(&self, path: impl AsRef<[u8]>) -> Result<Upload> {
+    pub fn upload<F>(&self, path: impl AsPath<F>) -> Result<Upload> {
         self.upload_with(path, UploadOptions::default())
     }
 
     /// As [`Client::upload`], with options: to append, to refuse an existing file, or to make directories.
-    pub fn upload_with(&self, path: impl AsRef<[u8]>, options: UploadOptions) -> Result<Upload> {
-        Ok(Upload::new(&self.0, self.block_on(self.as_async().upload(path.as_ref(), options))?))
+    pub fn upload_with<F>(&self, path: impl AsPath<F>, options: UploadOptions) -> Result<Upload> {
+        Ok(Upload::new(&self.0, self.block_on(self.as_async().upload(path.path_bytes(), options))?))
     }
 
     /// Creates or truncates a file, for a writer that seeks. A new file exists from now on, and is empty until it is closed.
-    pub fn create(&self, path: impl AsRef<[u8]>) -> Result<FileWriter> {
+    pub fn create<F>(&self, path: impl AsPath<F>) -> Result<FileWriter> {
         self.open_writer(path, OpenOptions::new().create(true).truncate(true))
     }
 
     /// As [`Client::create`], with other options.
-    pub fn open_writer(&self, path: impl AsRef<[u8]>, options: OpenOptions) -> Result<FileWriter> {
-        Ok(FileWriter::new(&self.0, self.block_on(options.write(true).open(self.as_async(), path.as_ref()))?))
+    pub fn open_writer<F>(&self, path: impl AsPath<F>, options: OpenOptions) -> Result<FileWriter> {
+        Ok(FileWriter::new(&self.0, self.block_on(options.write(true).open(self.as_async(), path.path_bytes()))?))
+    }
+
+    /// Begins the next content of a directory, which need not exist.
+    pub fn stage_directory<F>(&self, target: impl AsPath<F>) -> Result<StagedDirectory> {
+        let staged = self.block_on(self.as_async().stage_directory(target.path_bytes()))?;
+        Ok(StagedDirectory { staged, host: self.0.clone() })
     }
 
     /// The attributes of a path. Symbolic links are followed.
-    pub fn stat(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        self.block_on(self.as_async().stat(path.as_ref()))
+    pub fn stat<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
+        self.block_on(self.as_async().stat(path.path_bytes()))
     }
 
     /// The entries of a directory, sorted by name.
-    pub fn read_dir(&self, path: impl AsRef<[u8]>) -> Iter<DirEntry> {
+    pub fn read_dir<F>(&self, path: impl AsPath<F>) -> Iter<DirEntry> {
         Iter(self.0.hosted(self.as_async().read_dir(path)))
     }
 
     /// All entries below a directory, also those of snapshots.
-    pub fn walk(&self, path: impl AsRef<[u8]>) -> Iter<WalkEntry> {
+    pub fn walk<F>(&self, path: impl AsPath<F>) -> Iter<WalkEntry> {
         Iter(self.0.hosted(self.as_async().walk(path)))
     }
 
     /// The paths that match a pattern, sorted.
-    pub fn glob(&self, pattern: impl AsRef<[u8]>) -> Result<Vec<RemotePath>> {
-        self.block_on(self.as_async().glob(pattern.as_ref()))
+    pub fn glob<F>(&self, pattern: impl AsPath<F>) -> Result<Vec<RemotePath>> {
+        self.block_on(self.as_async().glob(pattern.path_bytes()))
     }
 
     /// Creates a directory and its missing parents.
-    pub fn mkdir_all(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        self.block_on(self.as_async().mkdir_all(path.as_ref()))
+    pub fn mkdir_all<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
+        self.block_on(self.as_async().mkdir_all(path.path_bytes()))
     }
 
     /// Renames an entry and replaces an existing target.
-    pub fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
-        self.block_on(self.as_async().rename(from.as_ref(), to.as_ref()))
+    pub fn rename<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<()> {
+        self.block_on(self.as_async().rename(from.path_bytes(), to.path_bytes()))
     }
 
     /// Removes an entry that is not a directory.
-    pub fn unlink(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        self.block_on(self.as_async().unlink(path.as_ref()))
+    pub fn unlink<F>(&self, path: impl AsPath<F>) -> Result<()> {
+        self.block_on(self.as_async().unlink(path.path_bytes()))
     }
 
     /// Removes a path and everything below it. Returns the number of removed names.
-    pub fn remove_all(&self, path: impl AsRef<[u8]>) -> Result<u64> {
-        self.block_on(self.as_async().remove_all(path.as_ref()))
+    pub fn remove_all<F>(&self, path: impl AsPath<F>) -> Result<u64> {
+        self.block_on(self.as_async().remove_all(path.path_bytes()))
     }
 
-    /// [Ends the work](crate::Client::shutdown) of all clones. Unlike a drop, it reports queued changes that were refused.
+    /// Makes queued changes durable, and fails if a dropped writer has discarded bytes.
+    pub fn sync(&self) -> Result<()> {
+        self.block_on(self.as_async().sync())
+    }
+
+    /// [Ends the work](crate::Client::shutdown) of all clones. Unlike a drop, it returns an error for writes that are not stored.
     pub fn shutdown(self) -> Result<()> {
         self.block_on(self.as_async().clone().shutdown())
     }

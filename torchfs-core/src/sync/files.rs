@@ -17,12 +17,18 @@ pub struct FileReader {
     open: HostedValue<(client::FileReader, FileSnapshot)>,
 }
 
-/// New content of a file, from [`Client::upload`](super::Client::upload). It is buffered. Dropping it changes nothing.
+/// New content of a file, from [`Client::upload`](super::Client::upload). It is buffered.
+///
+/// Dropping it discards the content, which [`Client::sync`](super::Client::sync) or `shutdown` reports. So give a serializer
+/// `&mut upload`, and then commit.
 #[derive(Debug)]
 #[must_use = "only a commit stores it"]
 pub struct Upload(HostedValue<UploadWriter>);
 
-/// Writes into a file, from [`Client::create`](super::Client::create). It is buffered. Dropping it discards the writes.
+/// Writes into a file, from [`Client::create`](super::Client::create). It is buffered.
+///
+/// Dropping it discards the writes, which [`Client::sync`](super::Client::sync) or `shutdown` reports. So give a serializer
+/// `&mut writer`, and then close it.
 #[derive(Debug)]
 #[must_use = "only closing it stores the writes"]
 pub struct FileWriter(HostedValue<(client::FileWriter, File)>);
@@ -81,6 +87,17 @@ impl Upload {
     pub fn commit(mut self) -> Result<Attr> {
         self.0.run(UploadWriter::commit)
     }
+
+    /// Discards the content on purpose, so that no later call reports it.
+    pub fn abort(mut self) {
+        self.0.end_writer(UploadWriter::abort);
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.0.end_writer(drop);
+    }
 }
 
 impl Write for Upload {
@@ -105,9 +122,21 @@ impl FileWriter {
     /// Stores the writes, as [`File::close`] does.
     pub fn close(mut self) -> Result<Attr> {
         self.0.run(async |(writer, file)| {
-            std::future::poll_fn(|context| writer.poll_stage(context)).await?;
+            let staged = std::future::poll_fn(|context| writer.poll_stage(context)).await;
+            staged.inspect_err(|_| file.clone().abort())?;
             file.clone().close().await
         })
+    }
+
+    /// Discards the writes on purpose, as [`File::abort`] does.
+    pub fn abort(mut self) {
+        self.0.end_writer(|(_, file)| file.abort());
+    }
+}
+
+impl Drop for FileWriter {
+    fn drop(&mut self) {
+        self.0.end_writer(drop);
     }
 }
 

@@ -1,10 +1,13 @@
 //! [`RuntimeHost`]: the runtime of a synchronous client. It lasts as long as anything that the client has returned.
 
+use crate::blocking::poll_to_end;
 use crate::client::Client;
 use crate::error::{IoContext, Result};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use std::cell::Cell;
 use std::fmt;
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -14,6 +17,11 @@ const THREADS_MAX: usize = 8;
 
 /// The wait for work on the local disk at the end.
 const END_DEADLINE: Duration = Duration::from_secs(2);
+
+thread_local! {
+    /// Whether this thread belongs to the runtime of a synchronous client.
+    static IS_HOSTED: Cell<bool> = const { Cell::new(false) };
+}
 
 pub(super) struct RuntimeHost {
     handle: Handle,
@@ -33,8 +41,12 @@ impl RuntimeHost {
     pub fn start(connect: impl Future<Output = Result<Client>> + Send) -> Result<Arc<RuntimeHost>> {
         outside_runtimes(|| {
             let threads = std::thread::available_parallelism().map_or(0, usize::from).clamp(2, THREADS_MAX);
-            let runtime =
-                Builder::new_multi_thread().worker_threads(threads).thread_name("torchfs").enable_all().build();
+            let runtime = Builder::new_multi_thread()
+                .worker_threads(threads)
+                .thread_name("torchfs")
+                .on_thread_start(|| IS_HOSTED.set(true))
+                .enable_all()
+                .build();
             let runtime = runtime.io(|| "start the threads of the client")?;
             let client = runtime.block_on(connect)?;
             Ok(Arc::new(RuntimeHost { handle: runtime.handle().clone(), parts: Some((client, runtime)) }))
@@ -46,7 +58,12 @@ impl RuntimeHost {
     }
 
     pub fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        outside_runtimes(|| self.handle.block_on(future))
+        // The tasks that a worker of this very runtime spawns would wait for that worker.
+        if Handle::try_current().is_err() || IS_HOSTED.get() {
+            return outside_runtimes(|| self.handle.block_on(future));
+        }
+        let _entered = self.handle.enter();
+        poll_to_end(future)
     }
 
     pub fn hosted<T>(self: &Arc<Self>, value: T) -> HostedValue<T> {
@@ -59,10 +76,19 @@ impl Drop for RuntimeHost {
         let Some((client, runtime)) = self.parts.take() else { return };
         outside_runtimes(move || {
             if let Err(error) = runtime.block_on(client.shutdown()) {
-                tracing::error!("a dropped client has not stored its changes: {error}");
+                report_without_result(&format!("a dropped client has not stored its changes: {error}"));
             }
             runtime.shutdown_timeout(END_DEADLINE);
         });
+    }
+}
+
+/// A small program has no subscriber for its log.
+fn report_without_result(message: &str) {
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{message}");
+    } else {
+        writeln!(std::io::stderr(), "torchfs: {message}").ok();
     }
 }
 
@@ -81,6 +107,14 @@ pub(super) struct HostedValue<T> {
 impl<T> HostedValue<T> {
     pub fn get(&mut self) -> &mut T {
         self.value.as_mut().expect("is not dropped")
+    }
+
+    /// Ends a writer, and waits until other clients know what it has discarded. One of them may publish next.
+    pub fn end_writer(&mut self, end: impl FnOnce(T)) {
+        if let Some(value) = self.value.take() {
+            end(value);
+            self.host.block_on(self.host.client().mark_discarded());
+        }
     }
 
     pub fn run<'a, F: Future<Output: Send> + Send>(&'a mut self, call: impl FnOnce(&'a mut T) -> F) -> F::Output {
@@ -111,5 +145,9 @@ impl<T: Send> Iterator for Iter<T> {
 
     fn next(&mut self) -> Option<Result<T>> {
         self.0.run(StreamExt::next)
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.0.value.as_ref().map_or((0, None), futures::Stream::size_hint)
     }
 }

@@ -26,9 +26,11 @@ mod data;
 mod files;
 mod host;
 mod ordered;
+mod staged;
 
 pub use client::Client;
 pub use data::SampleSet;
 pub use files::{FileReader, FileWriter, Upload};
 pub use host::Iter;
 pub use ordered::OrderedSamples;
+pub use staged::StagedDirectory;

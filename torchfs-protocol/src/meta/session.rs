@@ -7,12 +7,14 @@ use super::request_numbers::{ClientIdentity, EarlierOutcome, RequestNumbers, Sen
 use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
-    Attr, AttrChange, ChangeObserver, ChangedObject, Content, ContentChange, ExtendedOp, ExtendedResponse, FileLock,
-    IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore, Name, NewInode, OpReply,
-    QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode, XattrName,
+    Attr, AttrChange, ChangeObserver, ChangedObject, Content, ContentChange, ExtendedAnswer, ExtendedOp, ExtendedQuery,
+    ExtendedResponse, FileLock, IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore,
+    Name, NewInode, OpReply, QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer,
+    XattrMode, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
+use crate::home_runtime::HomeRuntime;
 use crate::ids::{ClientId, InodeId};
 use crate::layout::Profile;
 use crate::security::{SecurityOp, SecurityState, TokenId};
@@ -21,6 +23,7 @@ use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -44,6 +47,7 @@ struct RequestSender {
     deadline: Duration,
     program_watched: Mutex<Option<Instant>>,
     layer: OnceLock<Weak<dyn SessionLayer>>,
+    home: HomeRuntime,
 }
 
 pub(super) fn unexpected<T>(answer: impl std::fmt::Debug) -> Result<T> {
@@ -67,18 +71,18 @@ impl RequestSender {
 
     async fn admit(&self, ops: &[MetaOp]) -> Result<()> {
         let Some(layer) = self.layer().filter(|layer| !layer.is_empty()) else { return Ok(()) };
-        layer.admit(ops).await
+        self.home.bind(layer.admit(ops)).await
     }
 
     async fn send(&self, op: MetaRequest) -> Result<ExtendedResponse> {
         match self.layer() {
-            Some(layer) => layer.send(op).await,
+            Some(layer) => self.home.bind(layer.send(op)).await,
             None => self.send_now(op).await,
         }
     }
 
     fn send_now(&self, op: MetaRequest) -> BoxFuture<'_, Result<ExtendedResponse>> {
-        Box::pin(async move {
+        self.home.boxed(async move {
             let (command, open) = self.numbers.open(op).await;
             let open = Arc::new(open);
             receipt::issue(&open);
@@ -142,7 +146,9 @@ impl MetaSession {
     pub fn with_identity(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
         let (cache, numbers) = (Arc::new(MetaCache::new(store)), Arc::new(RequestNumbers::new(identity)));
         let (client, (program_watched, layer)) = (identity.client, Default::default());
-        MetaSession::over(RequestSender { cache, client, numbers, deadline, program_watched, layer }, Arc::default())
+        let home = HomeRuntime::current();
+        let sender = RequestSender { cache, client, numbers, deadline, program_watched, layer, home };
+        MetaSession::over(sender, Arc::default())
     }
 
     fn over(sender: RequestSender, uncommitted: Arc<UncommittedStripes>) -> Self {
@@ -161,6 +167,22 @@ impl MetaSession {
         &self.uncommitted
     }
 
+    /// The runtime on which the session has begun.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn home(&self) -> &HomeRuntime {
+        &self.sender.home
+    }
+
+    /// Sends a query past the cache.
+    pub(super) async fn query_store(&self, query: MetaQuery) -> Result<QueryReply> {
+        self.home().bind(self.store().query(query)).await
+    }
+
+    pub(super) async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        self.home().bind(self.store().query_extended(query)).await
+    }
+
     /// The underlying store.
     #[must_use]
     pub fn store(&self) -> &Arc<dyn MetaStore> {
@@ -177,7 +199,7 @@ impl MetaSession {
     }
 
     fn apply_boxed(&self, op: MetaOp) -> BoxFuture<'_, Result<OpReply>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             self.sender.admit(std::slice::from_ref(&op)).await?;
             let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
             let answer = waiting_for(WaitCause::Metadata, async {
@@ -293,8 +315,8 @@ impl MetaSession {
     #[doc(hidden)]
     pub async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         match self.sender.layer().filter(|layer| !layer.is_empty()) {
-            Some(layer) => layer.query(query).await,
-            None => self.sender.cache.query(query, self.freshness).await,
+            Some(layer) => self.home().bind(layer.query(query)).await,
+            None => self.home().bind(pin!(self.sender.cache.query(query, self.freshness))).await,
         }
     }
 
@@ -353,7 +375,7 @@ impl MetaSession {
     /// If metadata does not answer.
     pub async fn watch(&self, seen: Option<u64>) -> Result<WatchAnswer> {
         *self.sender.program_watched.lock() = Some(Instant::now());
-        self.watch_in_background(seen, LeaseRequest::Lease).await
+        self.home().run(self.watch_in_background(seen, LeaseRequest::Lease)).await
     }
 
     /// [`MetaSession::watch`] for the client's own task. It asks for a lease only if that is the `wish`.
@@ -381,7 +403,7 @@ impl MetaSession {
     /// before the client ends. Otherwise the client delays others once, for at most a
     /// [`LEASE`](crate::settings::LEASE).
     pub async fn leave(&self) {
-        self.sender.cache.leave(self.sender.client).await;
+        self.home().run(self.sender.cache.leave(self.sender.client)).await;
     }
 
     /// The store with its cache.
@@ -578,7 +600,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn security(&self) -> Result<SecurityState> {
-        let answer = self.store().query(MetaQuery::Security).await?;
+        let answer = self.query_store(MetaQuery::Security).await?;
         expect_variant!(answer, QueryReply::Security(state) => state)
     }
 }
@@ -610,7 +632,8 @@ impl MetaSession {
     pub fn below_layer(&self) -> MetaSession {
         let RequestSender { ref cache, client, ref numbers, deadline, .. } = *self.sender;
         let (cache, numbers, (program_watched, layer)) = (cache.clone(), numbers.clone(), Default::default());
-        let sender = RequestSender { cache, client, numbers, deadline, program_watched, layer };
+        let home = self.home().clone();
+        let sender = RequestSender { cache, client, numbers, deadline, program_watched, layer, home };
         MetaSession::over(sender, self.uncommitted.clone())
     }
 
@@ -664,8 +687,8 @@ impl MetaSession {
     pub async fn list_once(&self, ino: InodeId, after: Option<Name>, limit: u32) -> Result<Listing> {
         let query = MetaQuery::List { ino, after, limit, extents: true };
         let answer = match self.sender.layer().filter(|layer| !layer.is_empty()) {
-            Some(layer) => layer.query(query).await?,
-            None => self.sender.cache.query_once(query).await?,
+            Some(layer) => self.home().bind(layer.query(query)).await?,
+            None => self.home().run(self.sender.cache.query_once(query)).await?,
         };
         expect_variant!(answer, QueryReply::Listing(listing) => listing)
     }

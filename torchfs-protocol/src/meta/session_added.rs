@@ -44,7 +44,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn origin(&self, id: OriginId) -> Result<OriginRecord> {
-        let answer = self.store().query_extended(ExtendedQuery::Origin(id)).await?;
+        let answer = self.query_extended(ExtendedQuery::Origin(id)).await?;
         expect_variant!(answer, ExtendedAnswer::Origin(record) => record)
     }
 
@@ -60,7 +60,7 @@ impl MetaSession {
         let ids = Vec::from_iter(ids.iter().copied());
         let queries =
             Vec::from_iter(ids.chunks(QUERY_OBJECTS_MAX).map(|ids| ExtendedQuery::OriginObjects(ids.to_vec())));
-        let read = |query| self.store().query_extended(query);
+        let read = |query| self.query_extended(query);
         let (mut pages, mut objects) = (stream::iter(queries).map(read).buffer_unordered(QUERIES_MAX), BTreeMap::new());
         while let Some(page) = pages.try_next().await? {
             objects.extend(expect_variant!(page, ExtendedAnswer::OriginObjects(page) => page)?);
@@ -73,7 +73,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn origin_totals(&self) -> Result<OriginTotals> {
-        match self.store().query_extended(ExtendedQuery::OriginTotals).await {
+        match self.query_extended(ExtendedQuery::OriginTotals).await {
             // A leader of a release without origins has no such files.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(OriginTotals::default()),
             answer => expect_variant!(answer?, ExtendedAnswer::OriginTotals(totals) => totals),
@@ -85,7 +85,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn write_back_setting(&self, ino: InodeId) -> Result<WriteBackSetting> {
-        match self.store().query_extended(ExtendedQuery::WriteBack(ino)).await {
+        match self.query_extended(ExtendedQuery::WriteBack(ino)).await {
             // A leader of a release without write-back.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(WriteBackSetting::default()),
             answer => expect_variant!(answer?, ExtendedAnswer::WriteBack(setting) => setting),
@@ -97,7 +97,7 @@ impl MetaSession {
     /// # Errors
     /// `NotFound` from a leader of an earlier release, or the error of the query.
     pub async fn delegation_holders(&self) -> Result<Vec<DelegationHolder>> {
-        let answer = self.store().query_extended(ExtendedQuery::Holders).await?;
+        let answer = self.query_extended(ExtendedQuery::Holders).await?;
         expect_variant!(answer, ExtendedAnswer::Holders(holders) => holders)
     }
 
@@ -107,7 +107,7 @@ impl MetaSession {
     /// `NotFound` from a leader of an earlier release, or the error of the query.
     #[doc(hidden)]
     pub async fn is_delegated(&self, delegation: DelegationId) -> Result<bool> {
-        let answer = self.store().query_extended(ExtendedQuery::IsDelegated(delegation)).await?;
+        let answer = self.query_extended(ExtendedQuery::IsDelegated(delegation)).await?;
         expect_variant!(answer, ExtendedAnswer::IsDelegated(exists) => exists)
     }
 
@@ -119,7 +119,7 @@ impl MetaSession {
     pub async fn tree_totals(&self, directories: &[InodeId]) -> Result<Vec<Option<TreeTotals>>> {
         let mut totals = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
-            match self.store().query_extended(ExtendedQuery::TreeTotals(page.to_vec())).await {
+            match self.query_extended(ExtendedQuery::TreeTotals(page.to_vec())).await {
                 Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![None; directories.len()]),
                 answer => totals.extend(expect_variant!(answer?, ExtendedAnswer::TreeTotals(page) => page)?),
             }
@@ -133,7 +133,7 @@ impl MetaSession {
     /// The error of the query.
     #[doc(hidden)]
     pub async fn write_room(&self, ino: InodeId, profile: Profile, bytes: u64) -> Result<WriteRoom> {
-        match self.store().query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await {
+        match self.query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 Ok(WriteRoom { quota: self.quota_room(ino).await?.bytes, ..WriteRoom::default() })
             }
@@ -147,7 +147,7 @@ impl MetaSession {
     /// The error of the query.
     #[doc(hidden)]
     pub async fn quota_room(&self, directory: InodeId) -> Result<QuotaRoom> {
-        match self.store().query_extended(ExtendedQuery::QuotaRoom(directory)).await {
+        match self.query_extended(ExtendedQuery::QuotaRoom(directory)).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(QuotaRoom::default()),
             answer => expect_variant!(answer?, ExtendedAnswer::QuotaRoom(room) => room),
         }
@@ -162,7 +162,7 @@ impl MetaSession {
         let mut quotas: Vec<QuotaUsage> = Vec::new();
         loop {
             let after = quotas.last().map(|last| last.ino);
-            let answer = self.store().query_extended(ExtendedQuery::Quotas { after }).await?;
+            let answer = self.query_extended(ExtendedQuery::Quotas { after }).await?;
             match expect_variant!(answer, ExtendedAnswer::Quotas(page) => page)? {
                 page if page.is_empty() => return Ok(quotas),
                 page => quotas.extend(page),
@@ -178,7 +178,7 @@ impl MetaSession {
     pub async fn snapshot_usage(&self, directories: &[InodeId]) -> Result<Vec<Option<super::SnapshotUsage>>> {
         let mut all = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
-            match self.store().query_extended(ExtendedQuery::SnapshotUsage(page.to_vec())).await {
+            match self.query_extended(ExtendedQuery::SnapshotUsage(page.to_vec())).await {
                 Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![None; directories.len()]),
                 answer => all.extend(expect_variant!(answer?, ExtendedAnswer::SnapshotUsage(page) => page)?),
             }
@@ -192,7 +192,7 @@ impl MetaSession {
     /// The error of the query. `Unsupported` below format level 10.
     #[doc(hidden)]
     pub async fn file_directory(&self, file: InodeId) -> Result<Option<InodeId>> {
-        let answer = self.store().query_extended(ExtendedQuery::FileDirectory(file)).await?;
+        let answer = self.query_extended(ExtendedQuery::FileDirectory(file)).await?;
         expect_variant!(answer, ExtendedAnswer::FileDirectory(directory) => directory)
     }
 
@@ -202,7 +202,7 @@ impl MetaSession {
     /// The error of the query.
     #[doc(hidden)]
     pub async fn format_level(&self) -> Result<Option<u32>> {
-        match self.store().query_extended(ExtendedQuery::FormatLevel).await {
+        match self.query_extended(ExtendedQuery::FormatLevel).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
             answer => expect_variant!(answer?, ExtendedAnswer::FormatLevel(level) => Some(level)),
         }
@@ -214,7 +214,7 @@ impl MetaSession {
     /// The error of the query.
     #[doc(hidden)]
     pub async fn failed_save(&self, file: InodeId) -> Result<Option<FailedSave>> {
-        match self.store().query_extended(ExtendedQuery::FailedSave(file)).await {
+        match self.query_extended(ExtendedQuery::FailedSave(file)).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
             answer => expect_variant!(answer?, ExtendedAnswer::FailedSave(save) => save),
         }
@@ -226,7 +226,7 @@ impl MetaSession {
     /// The error of the query.
     #[doc(hidden)]
     pub async fn successor(&self, file: InodeId) -> Result<Option<InodeId>> {
-        match self.store().query_extended(ExtendedQuery::Successor(file)).await {
+        match self.query_extended(ExtendedQuery::Successor(file)).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
             answer => expect_variant!(answer?, ExtendedAnswer::Successor(file) => file),
         }
@@ -238,7 +238,7 @@ impl MetaSession {
     /// The error of the query. `Unsupported` below format level 10.
     #[doc(hidden)]
     pub async fn scope_directories(&self) -> Result<Vec<InodeId>> {
-        let answer = self.store().query_extended(ExtendedQuery::ScopeDirectories).await?;
+        let answer = self.query_extended(ExtendedQuery::ScopeDirectories).await?;
         expect_variant!(answer, ExtendedAnswer::ScopeDirectories(directories) => directories)
     }
 
@@ -248,7 +248,7 @@ impl MetaSession {
     /// The error of the query; `Unsupported` with metadata of earlier releases.
     #[doc(hidden)]
     pub async fn machine_health(&self) -> Result<MachineHealth> {
-        let answer = self.store().query_extended(ExtendedQuery::Machines).await?;
+        let answer = self.query_extended(ExtendedQuery::Machines).await?;
         expect_variant!(answer, ExtendedAnswer::Machines(health) => health)
     }
 
@@ -258,7 +258,7 @@ impl MetaSession {
     /// The error of the query; `Unsupported` with metadata of earlier releases.
     #[doc(hidden)]
     pub async fn unhashed_stripes(&self) -> Result<Option<u64>> {
-        let answer = self.store().query_extended(ExtendedQuery::UnhashedStripes).await?;
+        let answer = self.query_extended(ExtendedQuery::UnhashedStripes).await?;
         expect_variant!(answer, ExtendedAnswer::UnhashedStripes(stripes) => stripes)
     }
 
@@ -268,7 +268,7 @@ impl MetaSession {
     /// The error of the query.
     #[doc(hidden)]
     pub async fn token_descriptions(&self) -> Result<BTreeMap<TokenId, TokenDescription>> {
-        match self.store().query_extended(ExtendedQuery::TokenDescriptions).await {
+        match self.query_extended(ExtendedQuery::TokenDescriptions).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(BTreeMap::new()),
             answer => expect_variant!(answer?, ExtendedAnswer::TokenDescriptions(all) => all.into_iter().collect()),
         }

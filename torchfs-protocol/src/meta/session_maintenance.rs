@@ -20,7 +20,7 @@ impl MetaSession {
     }
 
     async fn inquire(&self, query: MaintenanceQuery) -> Result<MaintenanceAnswer> {
-        let answer = self.store().query_extended(ExtendedQuery::Maintenance(query)).await?;
+        let answer = self.query_extended(ExtendedQuery::Maintenance(query)).await?;
         expect_variant!(answer, ExtendedAnswer::Maintenance(answer) => answer)
     }
 

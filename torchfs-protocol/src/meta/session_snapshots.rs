@@ -77,7 +77,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query. `Unsupported` below format level 10.
     pub async fn snapshot_source(&self, directory: InodeId) -> Result<InodeId> {
-        let answer = self.store().query_extended(ExtendedQuery::SnapshotSource(directory)).await?;
+        let answer = self.query_extended(ExtendedQuery::SnapshotSource(directory)).await?;
         expect_variant!(answer, ExtendedAnswer::SnapshotSource(source) => source)
     }
 
@@ -120,7 +120,7 @@ impl MetaSession {
     }
 
     async fn query_snapshots(&self, query: SnapshotQuery) -> Result<SnapshotAnswer> {
-        let answer = self.store().query_extended(ExtendedQuery::Snapshots(query)).await?;
+        let answer = self.query_extended(ExtendedQuery::Snapshots(query)).await?;
         expect_variant!(answer, ExtendedAnswer::Snapshots(answer) => answer)
     }
 }

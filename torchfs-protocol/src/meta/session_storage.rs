@@ -32,7 +32,7 @@ impl MetaSession {
     /// # Errors
     /// As [`MetaStore::allocate`](super::MetaStore::allocate).
     pub async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.store().allocate(request).await
+        self.home().bind(self.store().allocate(request)).await
     }
 
     /// [`MetaQuery::Status`].
@@ -48,7 +48,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn health(&self) -> Result<Health> {
-        expect_variant!(self.store().query(MetaQuery::Health).await?, QueryReply::Health(health) => *health)
+        expect_variant!(self.query_store(MetaQuery::Health).await?, QueryReply::Health(health) => *health)
     }
 
     /// [`MetaQuery::BadShards`].
@@ -56,7 +56,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn bad_shards(&self) -> Result<Vec<(NodeId, u64)>> {
-        expect_variant!(self.store().query(MetaQuery::BadShards).await?, QueryReply::BadShards(nodes) => nodes)
+        expect_variant!(self.query_store(MetaQuery::BadShards).await?, QueryReply::BadShards(nodes) => nodes)
     }
 
     /// [`MetaQuery::ShardHashes`].
@@ -64,7 +64,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn shard_hashes(&self, shards: Vec<ShardId>) -> Result<Vec<Option<ShardHash>>> {
-        let answer = self.store().query(MetaQuery::ShardHashes(shards)).await?;
+        let answer = self.query_store(MetaQuery::ShardHashes(shards)).await?;
         expect_variant!(answer, QueryReply::ShardHashes(hashes) => hashes)
     }
 
@@ -73,7 +73,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn node_shards(&self, node: NodeId, after: Option<StripeId>) -> Result<Vec<NodeShard>> {
-        let answer = self.store().query(MetaQuery::NodeShards { node, after }).await?;
+        let answer = self.query_store(MetaQuery::NodeShards { node, after }).await?;
         expect_variant!(answer, QueryReply::NodeShards(shards) => shards)
     }
 
@@ -84,7 +84,7 @@ impl MetaSession {
     pub async fn stripe_conditions(&self, stripes: &[StripeId]) -> Result<Vec<StripeCondition>> {
         let mut conditions = Vec::with_capacity(stripes.len());
         for some in stripes.chunks(STRIPE_CONDITIONS_MAX) {
-            let answer = self.store().query(MetaQuery::StripeConditions(some.to_vec())).await?;
+            let answer = self.query_store(MetaQuery::StripeConditions(some.to_vec())).await?;
             let found = expect_variant!(answer, QueryReply::StripeConditions(found) => found)?;
             if found.len() != some.len() {
                 return unexpected(found);
@@ -139,7 +139,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn stripe_records(&self, stripes: Vec<StripeId>) -> Result<Vec<Option<Stripe>>> {
-        let answer = self.store().query(MetaQuery::StripeRecords(stripes)).await?;
+        let answer = self.query_store(MetaQuery::StripeRecords(stripes)).await?;
         expect_variant!(answer, QueryReply::StripeRecords(records) => records)
     }
 
@@ -148,7 +148,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn stripe_usage(&self, stripes: Vec<StripeId>) -> Result<Vec<Option<StripeUsage>>> {
-        let answer = self.store().query(MetaQuery::StripeUsage(stripes)).await?;
+        let answer = self.query_store(MetaQuery::StripeUsage(stripes)).await?;
         expect_variant!(answer, QueryReply::StripeUsage(usage) => usage)
     }
 
@@ -157,7 +157,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn shard_moves(&self, node: NodeId) -> Result<Vec<ShardMove>> {
-        let answer = self.store().query(MetaQuery::ShardMoves(node)).await?;
+        let answer = self.query_store(MetaQuery::ShardMoves(node)).await?;
         expect_variant!(answer, QueryReply::ShardMoves(moves) => moves)
     }
 
@@ -166,6 +166,6 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn repair_status(&self) -> Result<RepairStatus> {
-        expect_variant!(self.store().query(MetaQuery::Repair).await?, QueryReply::Repair(status) => status)
+        expect_variant!(self.query_store(MetaQuery::Repair).await?, QueryReply::Repair(status) => status)
     }
 }

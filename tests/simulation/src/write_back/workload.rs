@@ -273,6 +273,8 @@ impl WriteBackWorkload {
             WorkloadChange::Create(path, content) => {
                 let file = Box::pin(client.create(path)).await?;
                 let attr = file.attr();
+                // The ledger knows of a file that is never closed, so `sync` need not report it.
+                file.clone().abort();
                 Box::pin(file.write_at(0, Bytes::from(content.clone()))).await?;
                 self.file = Some(file);
                 Ok(Some(attr))

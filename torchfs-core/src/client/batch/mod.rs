@@ -15,10 +15,12 @@ pub use reader::{BatchPart, BatchReader};
 use super::files::bound::BoundVersion;
 use super::orders::records::ExpectedRead;
 use super::{Client, File, FileReader};
+use crate::AsPath;
 use crate::cache::CachedFile;
 use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::integrity::FileHash;
 use crate::meta::Attr;
 use crate::namespace::shown;
 use crate::policy::DataFile;
@@ -41,19 +43,20 @@ pub struct BatchEntry<'a> {
     offset: i64,
     len: u64,
     expected: Option<DataFile>,
+    hash: Option<FileHash>,
 }
 
 impl<'a> BatchEntry<'a> {
     /// A whole file.
     #[must_use]
-    pub fn file(path: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+    pub fn file<F>(path: &'a (impl AsPath<F> + ?Sized)) -> Self {
         BatchEntry::range(path, 0, u64::MAX)
     }
 
     /// Up to `len` bytes at `offset`. A negative offset counts from the end. The range is cut at the end of the file.
     #[must_use]
-    pub fn range(path: &'a (impl AsRef<[u8]> + ?Sized), offset: i64, len: u64) -> Self {
-        BatchEntry { path: without_scheme(path.as_ref()), offset, len, expected: None }
+    pub fn range<F>(path: &'a (impl AsPath<F> + ?Sized), offset: i64, len: u64) -> Self {
+        BatchEntry { path: without_scheme(path.path_bytes()), offset, len, expected: None, hash: None }
     }
 
     /// Fails the entry with `Stale` unless its path names this version of a file, which has `size` bytes. An index of
@@ -61,6 +64,11 @@ impl<'a> BatchEntry<'a> {
     #[must_use]
     pub fn of_version(self, key: FileKey, size: u64) -> Self {
         BatchEntry { expected: Some(DataFile { key, bytes: size }), ..self }
+    }
+
+    /// Lets storage nodes send it as a bare range.
+    pub(crate) fn with_hash(self, hash: Option<FileHash>) -> Self {
+        BatchEntry { hash, ..self }
     }
 }
 
@@ -101,7 +109,7 @@ impl Client {
     }
 
     fn open_batch_boxed<'a>(&'a self, entries: &'a [BatchEntry<'_>]) -> BoxFuture<'a, BatchReader> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             note_read();
             let (mut numbers, mut paths) = (FxHashMap::default(), Vec::new());
             let mut number_of = |path| {
@@ -123,7 +131,7 @@ impl Client {
                         .context(|| file.shown());
                 }
                 let range = within(file.file.bytes, entry.offset, entry.len);
-                Ok(LocatedEntry { file, range, source: EntrySource::Range })
+                Ok(LocatedEntry { file, range, hash: entry.hash, source: EntrySource::Range })
             };
             self.open_located(entries.iter().zip(numbers).map(locate).collect())
         })
@@ -135,6 +143,7 @@ impl Client {
         let whole = |file: BatchFile| LocatedEntry {
             range: 0..file.file.bytes,
             file: Arc::new(file),
+            hash: None,
             source: EntrySource::Range,
         };
         self.open_located(files.map(|file| file.map(whole)).collect())
@@ -142,7 +151,7 @@ impl Client {
 
     /// Reads ranges from the cache if it has them, and otherwise from storage. They count for no order.
     pub(super) fn open_ranges(&self, file: &Arc<BatchFile>, ranges: impl Iterator<Item = Range<u64>>) -> BatchReader {
-        let locate = |range| Ok(LocatedEntry { file: file.clone(), range, source: EntrySource::Range });
+        let locate = |range| Ok(LocatedEntry { file: file.clone(), range, hash: None, source: EntrySource::Range });
         BatchReader::new(self.clone(), ranges.map(locate).collect())
     }
 
@@ -241,12 +250,12 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::open`].
-    pub async fn open_snapshot(&self, path: impl AsRef<[u8]>) -> Result<FileSnapshot> {
-        let path = path.as_ref();
+    pub async fn open_snapshot<F>(&self, path: impl AsPath<F>) -> Result<FileSnapshot> {
+        let path = path.path_bytes();
         let open = self.open(path).await?;
         let content = open.latest();
         let file = Arc::new(BatchFile::with_content(path.into(), content.clone()));
-        Ok(FileSnapshot { cached: open.cache_entry(&content), content, file, open })
+        Ok(FileSnapshot { cached: open.cache_entry(&content), content, file, open, range_source: EntrySource::Range })
     }
 }
 
@@ -259,6 +268,7 @@ pub struct FileSnapshot {
     cached: Option<Arc<CachedFile>>,
     /// Keeps a removed file in the cluster.
     open: File,
+    range_source: EntrySource,
 }
 
 impl FileSnapshot {
@@ -286,16 +296,24 @@ impl FileSnapshot {
         })
     }
 
+    /// Lets the ranges that it reads enter the cache.
+    pub(crate) fn caching_ranges(self) -> FileSnapshot {
+        let range_source = if self.cached.is_some() { EntrySource::CacheableRange } else { EntrySource::Range };
+        FileSnapshot { range_source, ..self }
+    }
+
     pub(crate) fn open_ranges(&self, ranges: &[Range<u64>]) -> BatchReader {
         note_read();
         let size = self.attr().size;
         let cut = |range: &Range<u64>| range.start.min(range.end).min(size)..range.end.min(size);
-        let source = self.open.prefetched(&self.content).map_or(EntrySource::Range, EntrySource::Record);
-        let locate = |range| Ok(LocatedEntry { file: self.file.clone(), range: cut(range), source: source.clone() });
+        let source = self.open.prefetched(&self.content).map_or(self.range_source.clone(), EntrySource::Record);
+        let locate =
+            |range| Ok(LocatedEntry { file: self.file.clone(), range: cut(range), hash: None, source: source.clone() });
         self.batch_of(ranges.iter().map(locate).collect())
     }
 
     fn batch_of(&self, entries: Vec<Result<LocatedEntry>>) -> BatchReader {
+        let _entered = self.open.client.home().enter();
         BatchReader::new(self.open.client.clone(), entries).with_overlapping(|_| true, |_| ())
     }
 
@@ -320,7 +338,12 @@ impl FileSnapshot {
         };
         let locate = |&(offset, len): &(i64, u64)| {
             let source = source.clone();
-            Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr().size, offset, len), source })
+            Ok(LocatedEntry {
+                file: self.file.clone(),
+                range: within(self.attr().size, offset, len),
+                hash: None,
+                source,
+            })
         };
         self.batch_of(ranges.iter().map(locate).collect()).sharing_pieces()
     }

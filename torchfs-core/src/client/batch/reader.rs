@@ -9,11 +9,13 @@ use crate::client::batch::shared_pieces::PieceClaim;
 use crate::client::orders::records::{PrefetchedRecord, ReadTurn};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::integrity::FileHash;
 use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -61,6 +63,8 @@ pub struct BatchPart {
 pub(super) struct LocatedEntry {
     pub file: Arc<BatchFile>,
     pub range: Range<u64>,
+    /// That of a record in an index. A part of it has none.
+    pub hash: Option<FileHash>,
     pub source: EntrySource,
 }
 
@@ -70,6 +74,8 @@ pub(super) enum EntrySource {
     WholeFile,
     /// A range that the cache may have when its turn comes.
     Range,
+    /// The same, and the cache keeps its pages if that evicts nothing.
+    CacheableRange,
     Cache(Arc<CachedFile>),
     Storage,
     /// A range that other batches may read too.
@@ -118,7 +124,7 @@ impl BatchReader {
             };
             for (range, record) in found.pieces {
                 let source = record.map_or(EntrySource::Range, EntrySource::Record);
-                self.waiting.push_back((index, LocatedEntry { file: entry.file.clone(), range, source }));
+                self.waiting.push_back((index, LocatedEntry { file: entry.file.clone(), range, hash: None, source }));
             }
         }
         self
@@ -134,8 +140,9 @@ impl BatchReader {
                     rest.range.start..(rest.range.start + 1).next_multiple_of(GROUP_BYTES_MAX).min(rest.range.end);
                 let Some(claim) = self.client.inner.pieces.claim((rest.file.file.key, range.clone())) else { break };
                 rest.range.start = range.end;
+                rest.hash = None;
                 let source = EntrySource::Piece(Arc::new(claim));
-                self.waiting.push_back((index, LocatedEntry { file: rest.file.clone(), range, source }));
+                self.waiting.push_back((index, LocatedEntry { file: rest.file.clone(), range, hash: None, source }));
             }
             if !is_shared || !rest.range.is_empty() {
                 self.waiting.push_back((index, rest));
@@ -166,6 +173,11 @@ impl BatchReader {
     ///
     /// It is safe to cancel: the next call returns the same parts.
     pub async fn next_parts(&mut self) -> Option<Vec<BatchPart>> {
+        let home = self.client.home().clone();
+        home.bind(pin!(self.next_group())).await
+    }
+
+    async fn next_group(&mut self) -> Option<Vec<BatchPart>> {
         let group_bytes = GROUP_BYTES_MAX.min(self.window_bytes);
         // Reading further ahead helps only while the first group waits.
         while !self.waiting.is_empty()
@@ -227,6 +239,7 @@ impl BatchReader {
             entry.choose_source(&self.client);
             // A record is in memory as a whole anyway.
             if entry.len() > bytes_max && !entry.is_record() {
+                entry.hash = None;
                 // A part that ends with a shard need not be joined from two answers.
                 let skipped = if bytes_max == GROUP_BYTES_MAX { entry.range.start % bytes_max } else { 0 };
                 let (cut, mut rest) = (entry.range.start + bytes_max - skipped, entry.clone());
@@ -272,7 +285,8 @@ impl LocatedEntry {
                 }
                 Some(cached)
             }),
-            EntrySource::Range if self.range.is_empty() => None,
+            EntrySource::Range | EntrySource::CacheableRange if self.range.is_empty() => None,
+            EntrySource::CacheableRange => cache.and_then(|cache| cache.open_unless_evicting(file, &self.range)),
             EntrySource::Range => cache.and_then(|cache| cache.open_range(file, &self.range)),
             EntrySource::Piece(_) => match cache.and_then(|cache| cache.open_range(file, &self.range)) {
                 None => return,
@@ -307,9 +321,9 @@ impl LocatedEntry {
 
     /// Bytes of an origin take long, and would delay the others.
     fn shares_fetch(&self) -> bool {
-        matches!(self.source, EntrySource::Cache(_))
-            && self.file.file.bytes <= SHARING_BYTES_MAX
-            && self.file.is_stored()
+        let EntrySource::Cache(cached) = &self.source else { return false };
+        let fetched_bytes = if cached.reads_ahead() { self.file.file.bytes } else { self.len() };
+        fetched_bytes <= SHARING_BYTES_MAX && self.file.is_stored()
     }
 
     async fn read_cached(
@@ -366,11 +380,24 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
     join_all(finishing).await
 }
 
+/// Reads entries that this process has not cached. Another one may have.
 async fn fetch_uncached(client: &Client, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
+    let Some(cache) = client.inner.cache.as_ref().filter(|cache| cache.is_shared() && !entries.is_empty()) else {
+        return fetch_from_storage(client, entries).await;
+    };
+    let ranges = entries.iter().map(|entry| (entry.file.file, entry.range.clone())).collect();
+    let mut stored = cache.read_shared_ranges(ranges).await;
+    stored.resize(entries.len(), None);
+    let missing: Vec<_> = entries.iter().zip(&stored).filter(|(_, it)| it.is_none()).map(|(entry, _)| *entry).collect();
+    let mut fetched = fetch_from_storage(client, &missing).await.into_iter();
+    stored.into_iter().filter_map(|stored| stored.map(Ok).or_else(|| fetched.next())).collect()
+}
+
+async fn fetch_from_storage(client: &Client, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
     if entries.is_empty() {
         return Vec::new();
     }
-    let ranges: Vec<_> = entries.iter().map(|entry| (entry.file.clone(), entry.range.clone())).collect();
+    let ranges: Vec<_> = entries.iter().map(|entry| (entry.file.clone(), entry.range.clone(), entry.hash)).collect();
     let fetched = fetch_ranges(client.content(), &ranges).await;
     if let Some(cache) = &client.inner.cache {
         cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum());

@@ -50,6 +50,8 @@ pub struct FileWriter {
     /// Offset of the first byte in the buffer.
     position: u64,
     buffer: BytesMut,
+    /// Tells the client that it has bytes that are not staged.
+    unstaged: Option<Arc<()>>,
     write: Option<RunningWrite>,
     commit: Option<Operation<()>>,
 }
@@ -105,7 +107,7 @@ impl File {
     #[must_use]
     pub fn writer(&self) -> FileWriter {
         let position = if self.mode == OpenMode::Append { self.attr().size } else { 0 };
-        FileWriter { file: self.clone(), position, buffer: BytesMut::new(), write: None, commit: None }
+        FileWriter { file: self.clone(), position, buffer: BytesMut::new(), unstaged: None, write: None, commit: None }
     }
 
     /// Changes whenever the content does.
@@ -156,12 +158,13 @@ impl FileReader {
                 // No read passes a multiple of the buffer's length, which the units of caches and readahead are.
                 let len = wanted.max(*read_bytes).min(BUFFER_BYTES - offset as usize % BUFFER_BYTES);
                 (*read_bytes, *seen) = ((2 * len).max(*read_bytes), file.revision());
-                Operation::new(async move {
+                let home = file.client.home().clone();
+                Operation::new(home.run(async move {
                     match bound {
                         Some(bound) => bound.read_at(&file, offset, len).await,
                         None => file.read_at(offset, len).await,
                     }
-                })
+                }))
             };
             let done = ready!(read.get_or_insert_with(read_next).poll(context));
             *read = None;
@@ -209,6 +212,7 @@ impl FileWriter {
         let begin = self.position + self.buffer.len() as u64;
         self.file.check_change(begin.checked_add(data.len() as u64))?;
         self.buffer.extend_from_slice(data);
+        self.unstaged.get_or_insert_with(|| self.file.open.buffers.clone());
         Ok(data.len())
     }
 
@@ -221,6 +225,7 @@ impl FileWriter {
                 done?;
             }
             if self.buffer.is_empty() {
+                self.unstaged = None;
                 return Poll::Ready(Ok(()));
             }
             let (file, offset, data) = (self.file.clone(), self.position, self.buffer.split().freeze());
@@ -288,7 +293,12 @@ impl AsyncSeek for FileWriter {
 impl Drop for FileWriter {
     fn drop(&mut self) {
         if let Err(error) = self.stage_now() {
+            self.file.open.state().record_refusal(0..u64::MAX, error.clone());
             self.file.write_lost(error);
+        } else if std::thread::panicking() && self.file.open.state().drops_content() {
+            // A clone of the file may outlast the panic.
+            self.file
+                .write_lost(Error::new(ErrorKind::Io, "a writer has panicked before the new content was complete"));
         }
     }
 }

@@ -88,7 +88,10 @@ impl File {
     /// # Errors
     /// See [`File::commit`].
     pub async fn commit_changes(&self) -> Result<Option<Attr>> {
-        self.commit_changes_boxed().await
+        let changes = self.open.state().changes;
+        let committed = self.client.home().bind(self.commit_changes_boxed()).await;
+        self.open.state().answered_changes = Some(changes);
+        committed
     }
 
     fn commit_changes_boxed(&self) -> BoxFuture<'_, Result<Option<Attr>>> {

@@ -34,7 +34,7 @@ impl File {
     /// `LockLost` if this client has lost a lock on the file: commits then fail too, until all its opens of the file
     /// are closed. Otherwise errors of metadata.
     pub async fn lock(&self, mode: LockMode) -> Result<()> {
-        self.request_lock(mode, LockAction::Queue).await.map(drop)
+        self.client.home().run(self.request_lock(mode, LockAction::Queue)).await.map(drop)
     }
 
     /// Like [`File::lock`], but returns `false` at once if another lock conflicts.
@@ -42,7 +42,7 @@ impl File {
     /// # Errors
     /// As [`File::lock`].
     pub async fn try_lock(&self, mode: LockMode) -> Result<bool> {
-        self.request_lock(mode, LockAction::Try).await
+        self.client.home().run(self.request_lock(mode, LockAction::Try)).await
     }
 
     /// Commits what was written, and releases the lock. Does nothing without one.
@@ -59,7 +59,7 @@ impl File {
 
     pub(super) async fn release_lock(&self) -> Result<()> {
         let Some(owner) = self.reader.lock.get() else { return Ok(()) };
-        owner.table.release(self.ino(), owner.range).await
+        self.client.home().run(owner.table.release(self.ino(), owner.range)).await
     }
 
     async fn request_lock(&self, mode: LockMode, action: LockAction) -> Result<bool> {

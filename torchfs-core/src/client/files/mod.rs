@@ -12,6 +12,7 @@ pub(super) mod credit;
 mod deferred_attrs;
 mod holes;
 mod lock;
+mod open_writer;
 pub(super) mod options;
 pub(super) mod periodic;
 mod prefetched;
@@ -39,9 +40,10 @@ use crate::settings::FILE_BYTES_MAX;
 use crate::waits::note_read;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use open_writer::OpenWriter;
 use parking_lot::Mutex;
 use prefetched::OrderedOpen;
-use shared::{OpenLock, OpenWriter, SharedFile};
+use shared::{OpenLock, SharedFile};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
@@ -51,7 +53,8 @@ use std::sync::{Arc, OnceLock};
 /// content for its open handles.
 ///
 /// Call [`File::close`] after writing. Dropping a `File` does not commit: uncommitted changes are lost with the last
-/// clone or open that may write, and a warning is logged.
+/// clone or open that may write. If it was opened by path, [`Client::sync`] or [`Client::shutdown`] reports that, and
+/// the file cannot be renamed or published.
 #[derive(Clone, Debug)]
 pub struct File {
     pub(super) client: Client,
@@ -85,7 +88,7 @@ pub(super) struct ReaderState {
     /// The bytes that were read beside announced ranges, since the last one that was read in its turn.
     unannounced_bytes: AtomicU64,
     /// It is dropped before the lock, so that the next holder finds no abandoned writes.
-    _writer: Option<OpenWriter>,
+    writer: Option<OpenWriter>,
     pub lock: OnceLock<Arc<OpenLock>>,
     /// The last token that was permitted to read the file.
     token: Mutex<Option<TokenId>>,
@@ -93,9 +96,9 @@ pub(super) struct ReaderState {
 
 impl File {
     pub(super) fn new(client: Client, open: Arc<SharedFile>, mode: OpenMode) -> Self {
-        let _writer = (mode != OpenMode::Read).then(|| OpenWriter::new(open.clone()));
+        let writer = (mode != OpenMode::Read).then(|| OpenWriter::new(client.clone(), open.clone()));
         let reader =
-            Arc::new(ReaderState { token: client.namespace().token().into(), _writer, ..ReaderState::default() });
+            Arc::new(ReaderState { token: client.namespace().token().into(), writer, ..ReaderState::default() });
         File { client, open, reader, mode }
     }
 
@@ -125,6 +128,7 @@ impl File {
     }
 
     fn begin_reading_at(&self, path: Option<&[u8]>) {
+        let _entered = self.client.home().enter();
         note_read();
         let base = self.latest();
         if base.provenance != Provenance::Cluster || self.reader.ordered.get().is_some() {
@@ -170,7 +174,7 @@ impl File {
     }
 
     fn write_at_boxed(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
+        self.client.home().boxed(async move {
             self.check_change(offset.checked_add(data.len() as u64))?;
             let range = offset..offset + data.len() as u64;
             let written = async {
@@ -223,7 +227,7 @@ impl File {
         self.check_change(Some(size))?;
         self.open.state().truncate(size);
         if size == 0 {
-            self.forget_losses().await;
+            self.client.home().run(self.forget_losses()).await;
         }
         Ok(())
     }
@@ -313,10 +317,19 @@ impl File {
     /// See [`File::commit`], which leaves the file open for another attempt. After a failed `close`, the writes are lost
     /// unless there is another clone or open that may write.
     pub async fn close(self) -> Result<Attr> {
-        let committed = if self.mode == OpenMode::Read { Ok(None) } else { self.commit_or_queue().await };
+        let committed =
+            if self.mode == OpenMode::Read { Ok(None) } else { self.client.home().run(self.commit_or_queue()).await };
         let committed = committed.map(|attr| attr.unwrap_or_else(|| self.attr()));
         let released = Box::pin(self.release_lock()).await;
         committed.and_then(|attr| released.map(|()| attr))
+    }
+
+    /// Drops it on purpose: no later call reports the uncommitted writes that end with its last clone. A file that its open
+    /// has created stays, empty.
+    pub fn abort(self) {
+        if let Some(writer) = &self.reader.writer {
+            writer.abort();
+        }
     }
 }
 

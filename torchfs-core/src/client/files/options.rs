@@ -1,9 +1,10 @@
 //! [`OpenOptions`]: how a file is opened by path, as in `std::fs`.
 
+use crate::AsPath;
 use crate::client::{Client, File, OpenMode};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{IfExists, NewKind};
-use crate::namespace::shown;
+use crate::namespace::{plain, shown};
 
 /// Options for opening a file, with the meaning of [`std::fs::OpenOptions`]. A file that is open for writing can also
 /// be read.
@@ -82,13 +83,17 @@ impl OpenOptions {
     /// - `Exists` with `create_new`
     /// - `IsDirectory`
     /// - `InvalidInput` if the options contradict each other
-    pub async fn open(self, client: &Client, path: impl AsRef<[u8]>) -> Result<File> {
-        let path = path.as_ref();
+    pub async fn open<F>(self, client: &Client, path: impl AsPath<F>) -> Result<File> {
+        let path = path.path_bytes();
         let file = self.find_or_create(client, path).await.context(|| shown(path))?;
         if file.mode == OpenMode::Read {
             file.begin_reading_at(Some(path));
         } else {
-            file.open.path.get_or_init(|| shown(path));
+            file.open.path.get_or_init(|| plain(path).into_owned());
+        }
+        if let Some(writer) = file.reader.writer.as_ref().filter(|_| self.truncate || self.create_new) {
+            writer.begin_replacement();
+            client.note_created(path);
         }
         Ok(file)
     }

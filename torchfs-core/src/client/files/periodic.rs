@@ -35,6 +35,7 @@ impl Client {
         interval: Duration,
         committed: impl Fn(&Attr) + Send + Sync + 'static,
     ) -> PeriodicCommits {
+        let _entered = self.home().enter();
         let task = tokio::spawn(run(Arc::downgrade(&self.inner), interval, Arc::new(committed)));
         PeriodicCommits { _task: AbortOnDropHandle::new(task) }
     }

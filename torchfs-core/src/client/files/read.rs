@@ -37,7 +37,7 @@ impl File {
     }
 
     fn read_at_boxed(&self, offset: u64, len: usize) -> BoxFuture<'_, Result<Bytes>> {
-        Box::pin(async move {
+        self.client.home().boxed(async move {
             note_read();
             self.check_access().await?;
             // Reads the newest version that this client knows. If that fails, asks metadata for a newer one.
@@ -136,6 +136,7 @@ impl File {
 
     /// The cache entry of a version. `None` if there is no cache, or it cannot take this version.
     pub(in crate::client) fn cache_entry(&self, base: &FileContent) -> Option<Arc<CachedFile>> {
+        let _entered = self.client.home().enter();
         let cache = self.client.inner.cache.as_ref()?;
         if base.provenance == Provenance::Guess {
             return None;

@@ -27,6 +27,8 @@ pub(in crate::client) struct OpenFileReporter {
     _layouts: AbortOnDropHandle<()>,
     unlinked: Arc<UnlinkedFiles>,
     _unlinked_reports: AbortOnDropHandle<()>,
+    discarded: Arc<Notify>,
+    _discard_marks: AbortOnDropHandle<()>,
 }
 
 /// Open files that have lost a name.
@@ -39,19 +41,35 @@ struct UnlinkedFiles {
 impl OpenFileReporter {
     pub fn start(client: Weak<Inner>, interval: Duration) -> Self {
         let unlinked = Arc::<UnlinkedFiles>::default();
+        let discarded = Arc::<Notify>::default();
         OpenFileReporter {
             _reports: repeat(client.clone(), interval, report),
             _copies: repeat(client.clone(), interval, copy_borrowed),
             _layouts: repeat(client.clone(), USAGE_INTERVAL, report_layouts),
+            _discard_marks: AbortOnDropHandle::new(tokio::spawn(mark_discarded(client.clone(), discarded.clone()))),
+            discarded,
             _unlinked_reports: AbortOnDropHandle::new(tokio::spawn(report_unlinked(client, unlinked.clone()))),
             unlinked,
         }
+    }
+
+    /// Sends the marks of discarded writes soon.
+    pub fn note_discarded(&self) {
+        self.discarded.notify_one();
     }
 
     /// Reports an open file soon, because it may have no name.
     pub fn note_unlinked(&self, ino: InodeId) {
         self.unlinked.inodes.lock().insert(ino);
         self.unlinked.added.notify_one();
+    }
+}
+
+async fn mark_discarded(client: Weak<Inner>, discarded: Arc<Notify>) {
+    loop {
+        discarded.notified().await;
+        let Some(client) = client.upgrade() else { return };
+        Client::of(client).mark_discarded().await;
     }
 }
 

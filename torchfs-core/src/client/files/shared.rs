@@ -10,14 +10,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
 use crate::layout::Profile;
 use crate::meta::{Attr, AttrChange, Content, FileLock, Name, SetTime, Timestamp};
-use crate::namespace::LockTable;
+use crate::namespace::{LockTable, shown};
 use parking_lot::{Mutex, MutexGuard};
 use rangemap::RangeSet;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 use tokio::sync::Semaphore;
@@ -31,8 +30,10 @@ pub(in crate::client) struct SharedFile {
     pub ino: InodeId,
     /// The directory and name under which this client created the file. Used in messages.
     pub name: OnceLock<(InodeId, Name)>,
-    /// The path with which the file was first opened for writing. Used in messages.
-    pub path: OnceLock<String>,
+    /// The normalised path with which the file was first opened for writing. Mounts open by inode.
+    pub path: OnceLock<Vec<u8>>,
+    /// Each [`FileWriter`](crate::FileWriter) holds a clone while it has bytes that are not staged.
+    pub buffers: Arc<()>,
     /// Serialises commits.
     pub commit_turn: Semaphore,
     /// Serialises the requests that change attributes.
@@ -40,8 +41,8 @@ pub(in crate::client) struct SharedFile {
     /// The code of its directory, if metadata has told it, and when that was asked.
     pub present_profile: Mutex<Option<(Option<Profile>, Instant)>>,
     state: Mutex<OpenFileState>,
-    /// The number of [`OpenWriter`]s.
-    writers: AtomicUsize,
+    /// The number of opens that may write.
+    pub writers: AtomicUsize,
     /// Set when an open requests a lock. After a lost lock, commits fail for as long as this file exists.
     locks: OnceLock<Arc<LockTable>>,
 }
@@ -66,35 +67,6 @@ impl OpenLock {
 impl Drop for OpenLock {
     fn drop(&mut self) {
         self.table.drop_owner(self.file.ino, self.range);
-    }
-}
-
-/// An open that may write. In a file that was opened for writing by path, uncommitted changes end with the last one.
-/// Readers would otherwise keep an abandoned save visible, and the next writer would commit it.
-#[derive(Debug)]
-pub(in crate::client) struct OpenWriter(Arc<SharedFile>);
-
-impl OpenWriter {
-    pub fn new(file: Arc<SharedFile>) -> Self {
-        file.writers.fetch_add(1, SeqCst);
-        OpenWriter(file)
-    }
-}
-
-impl Drop for OpenWriter {
-    fn drop(&mut self) {
-        let file = &self.0;
-        if file.writers.fetch_sub(1, SeqCst) > 1 || file.path.get().is_none() {
-            return;
-        }
-        // A reader may have begun to commit them.
-        let Ok(_turn) = file.commit_turn.try_acquire() else { return };
-        let mut state = file.state();
-        if file.writers.load(SeqCst) == 0 && state.is_dirty() {
-            let abandoned = state.take_changes();
-            drop(state);
-            file.warn_of_loss(&abandoned);
-        }
     }
 }
 
@@ -149,6 +121,10 @@ pub(in crate::client) struct OpenFileState {
     /// Value of `changes` at the last request to commit. The application knows the result for these changes, so their
     /// loss causes no warning.
     pub reported_changes: u64,
+    /// Value of `changes` when a requested commit last returned. One that is cancelled does not count.
+    pub answered_changes: Option<u64>,
+    /// The number of opens that have begun a whole new content.
+    pub replacements: u64,
     /// Trigger and result of the last commit.
     pub last_commit: LastCommit,
     /// The copy of uncommitted writes that was saved after a failed commit.
@@ -253,6 +229,7 @@ impl SharedFile {
             ino: base.attr.ino,
             name: OnceLock::new(),
             path: OnceLock::new(),
+            buffers: Arc::default(),
             locks: OnceLock::new(),
             writers: AtomicUsize::new(0),
             commit_turn: Semaphore::new(1),
@@ -266,9 +243,15 @@ impl SharedFile {
         self.state.lock()
     }
 
+    /// Its path, if it was opened by one, and a program may still expect writes to be stored.
+    pub fn uncommitted_path(&self) -> Option<&[u8]> {
+        let path = self.path.get()?;
+        (Arc::strong_count(&self.buffers) > 1 || self.state().awaits_commit()).then_some(path)
+    }
+
     fn warn_of_loss(&self, state: &OpenFileState) {
         if state.is_dirty() && state.changes > state.reported_changes {
-            let file = self.path.get().cloned().unwrap_or_else(|| format!("inode {}", self.ino));
+            let file = self.path.get().map_or_else(|| format!("inode {}", self.ino), |path| shown(path));
             tracing::warn!("uncommitted writes to {file} are lost: call `File::close` before dropping the file");
         }
     }
@@ -305,6 +288,8 @@ impl OpenFileState {
             background_uploads: BackgroundUploads::Enabled,
             changes: 0,
             reported_changes: 0,
+            answered_changes: None,
+            replacements: 0,
             last_commit: LastCommit::default(),
             recovery_copy: None,
             lost: None,
@@ -322,7 +307,7 @@ impl OpenFileState {
     }
 
     /// Takes out all uncommitted changes of the content. Dropping the result ends their uploads.
-    fn take_changes(&mut self) -> OpenFileState {
+    pub fn take_changes(&mut self) -> OpenFileState {
         let (changes, last_upload) = (self.changes + 1, self.last_upload);
         let clean = OpenFileState::new(self.latest.clone());
         let clean = OpenFileState { deferred: self.deferred.take(), changes, last_upload, ..clean };
@@ -398,6 +383,12 @@ impl OpenFileState {
             change.show(&mut attr);
         }
         attr
+    }
+
+    /// Whether no commit has returned a result for the latest writes. Those that failed count: a `BufWriter` ignores
+    /// the errors of its drop.
+    pub fn awaits_commit(&self) -> bool {
+        (self.is_dirty() || self.refusal.is_some()) && self.answered_changes != Some(self.changes)
     }
 
     pub fn is_dirty(&self) -> bool {

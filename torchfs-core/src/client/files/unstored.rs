@@ -5,6 +5,7 @@
 //! partial file in the place of a good one.
 
 use super::File;
+use super::shared::SharedFile;
 use crate::client::{UnsavedWrite, Vfs};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
@@ -79,6 +80,13 @@ impl<'a> Vfs<'a> {
         let is_replaced = write.record.visible == 0 && version != Version::NEW;
         let save = FailedSave::new(&error, is_replaced.then(|| now().plus(OLD_CONTENT_TIME)));
         self.client.inner.unstored.add(UnstoredFile { ino, version, directory, save });
+    }
+
+    /// Records the save of a dropped writer. The file stays as `old`.
+    pub(super) fn note_dropped(self, file: &SharedFile, old: &Attr, error: &Error) {
+        let directory = file.name.get().map(|(directory, _)| *directory);
+        let save = FailedSave::new(error, (old.size > 0).then(|| now().plus(OLD_CONTENT_TIME)));
+        self.client.inner.unstored.add(UnstoredFile { ino: old.ino, version: old.version, directory, save });
     }
 
     /// Gives metadata the marks that it lacks, and forgets those that it takes.

@@ -3,6 +3,7 @@
 pub(super) mod filler;
 
 use super::{Client, File, ListedVersion, VersionDepth};
+use crate::AsPath;
 use crate::content::{FileContent, FileRange, ListedStripes, OriginPart};
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId};
@@ -57,21 +58,24 @@ impl File {
     /// # Errors
     /// Those of a read from the origin, and of a commit. `PermissionDenied` if the token may only read the file.
     pub async fn fill(&self, range: Range<u64>) -> Result<()> {
-        for _ in 0..ATTEMPTS_MAX {
-            let file = self.latest();
-            let end = range.end.min(file.attr.size);
-            let range = file.range(range.start.min(end)..end)?;
-            if range.origin_parts().next().is_none() {
-                return Ok(());
+        let call = async {
+            for _ in 0..ATTEMPTS_MAX {
+                let file = self.latest();
+                let end = range.end.min(file.attr.size);
+                let range = file.range(range.start.min(end)..end)?;
+                if range.origin_parts().next().is_none() {
+                    return Ok(());
+                }
+                let filled = self.client.fill_range(&range, &Progress::default(), FillPace::AtOnce).await;
+                self.client.refresh(self.ino()).await?;
+                match filled {
+                    Err(error) if error.kind() == ErrorKind::Stale => {}
+                    filled => return filled,
+                }
             }
-            let filled = self.client.fill_range(&range, &Progress::default(), FillPace::AtOnce).await;
-            self.client.refresh(self.ino()).await?;
-            match filled {
-                Err(error) if error.kind() == ErrorKind::Stale => {}
-                filled => return filled,
-            }
-        }
-        Err(Error::new(ErrorKind::Conflict, "the file keeps changing while it is filled"))
+            Err(Error::new(ErrorKind::Conflict, "the file keeps changing while it is filled"))
+        };
+        self.client.home().run(call).await
     }
 }
 
@@ -105,56 +109,67 @@ impl Client {
     /// # Errors
     /// `NotFound` for `path`, errors of metadata, and the error that many files in a row have. Other errors are in the
     /// report.
-    pub async fn fill_tree(&self, path: impl AsRef<[u8]>, progress: Arc<Progress>) -> Result<FillReport> {
-        let path = RemotePath::new(path.as_ref());
-        let attr = self.stat(&path).await?;
-        let mut fill = TreeFill::new(self, progress);
-        if attr.kind == FileKind::File {
-            fill.add(path, &self.content().open(attr.ino).await?).await?;
-        } else {
-            let mut pages = TreePages::with_extents(self.namespace(), TreeRoot::whole(attr.ino), path);
-            while let Some(TreePage { directory, listing, .. }) = pages.next_page().await? {
-                let stripes = ListedStripes::new(listing.stripes);
-                for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File) {
-                    fill.add(directory.join(entry.name.as_bytes()), &FileContent::of_entry(entry, &stripes)).await?;
+    pub async fn fill_tree<F>(&self, path: impl AsPath<F>, progress: Arc<Progress>) -> Result<FillReport> {
+        let call = async {
+            let path = RemotePath::new(path.path_bytes());
+            let attr = self.stat(&path).await?;
+            let mut fill = TreeFill::new(self, progress);
+            if attr.kind == FileKind::File {
+                fill.add(path, &self.content().open(attr.ino).await?).await?;
+            } else {
+                let mut pages = TreePages::with_extents(self.namespace(), TreeRoot::whole(attr.ino), path);
+                while let Some(TreePage { directory, listing, .. }) = pages.next_page().await? {
+                    let stripes = ListedStripes::new(listing.stripes);
+                    for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File) {
+                        fill.add(directory.join(entry.name.as_bytes()), &FileContent::of_entry(entry, &stripes))
+                            .await?;
+                    }
                 }
             }
-        }
-        fill.finish().await?;
-        Ok(fill.report)
+            fill.finish().await?;
+            Ok(fill.report)
+        };
+        self.home().run(call).await
     }
 
     /// Like [`Client::fill_tree`], for the [earlier versions](Client::list_versions) at and below a path.
     ///
     /// # Errors
     /// Errors of metadata. If many versions in a row fail, the last failure in the report has ended the call.
-    pub async fn fill_versions(&self, path: impl AsRef<[u8]>, progress: Arc<Progress>) -> Result<FillReport> {
-        // The listing takes a query for each file.
-        if self.meta().retained_totals().await?.versions == 0 {
-            return Ok(FillReport::default());
-        }
-        let path = RemotePath::new(path.as_ref());
-        let mut versions = self.list_versions(&path, VersionDepth::Tree).await?;
-        versions.retain(|listed| listed.version.attr.kind == FileKind::File && listed.version.attr.allocated > 0);
-        let mut fill = TreeFill::new(self, progress);
-        if let Err(error) = fill.fill_versions(&versions).await {
-            fill.report.failed.push((path, error));
-        }
-        Ok(fill.report)
+    pub async fn fill_versions<F>(&self, path: impl AsPath<F>, progress: Arc<Progress>) -> Result<FillReport> {
+        let call = async {
+            // The listing takes a query for each file.
+            if self.meta().retained_totals().await?.versions == 0 {
+                return Ok(FillReport::default());
+            }
+            let path = RemotePath::new(path.path_bytes());
+            let mut versions = self.list_versions(&path, VersionDepth::Tree).await?;
+            versions.retain(|listed| listed.version.attr.kind == FileKind::File && listed.version.attr.allocated > 0);
+            let mut fill = TreeFill::new(self, progress);
+            if let Err(error) = fill.fill_versions(&versions).await {
+                fill.report.failed.push((path, error));
+            }
+            Ok(fill.report)
+        };
+        self.home().run(call).await
     }
 
     /// Stores what this client has read from the origins of lazy imports and not stored yet. Call it before the process
     /// ends; otherwise the next reader fetches these bytes again. Returns whether it was done within `deadline`.
     pub async fn finish_filling(&self, deadline: Duration) -> bool {
-        timeout(deadline, self.content().origins().settle()).await.is_ok()
+        let call = async { timeout(deadline, self.content().origins().settle()).await.is_ok() };
+        self.home().run(call).await
     }
 
     /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.
     /// The result for one that the token may not fill has new stripes, which the copy commits.
     pub async fn stored_versions(&self, inodes: &[InodeId]) -> Vec<Result<FileContent>> {
-        let pace = FillPace::for_files(inodes.len());
-        let versions: Vec<_> = inodes.iter().map(|&ino| self.stored_version(ino, pace)).collect();
-        join_all(versions).await
+        let call = async {
+            let pace = FillPace::for_files(inodes.len());
+            let versions: Vec<_> = inodes.iter().map(|&ino| self.stored_version(ino, pace)).collect();
+            join_all(versions).await
+        };
+        self.home().run(call).await
     }
 
     /// The present version of a file, without bytes at an origin.

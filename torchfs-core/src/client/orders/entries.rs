@@ -1,5 +1,6 @@
 //! What orders of files and of records share: their paths, the entries of a rank, and the result of an announcement.
 
+use crate::AsPath;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::plain;
 use crate::policy::OrderName;
@@ -17,8 +18,8 @@ pub struct PathList {
 
 impl PathList {
     /// Appends a path.
-    pub fn push(&mut self, path: impl AsRef<[u8]>) {
-        self.bytes.extend_from_slice(path.as_ref());
+    pub fn push<F>(&mut self, path: impl AsPath<F>) {
+        self.bytes.extend_from_slice(path.path_bytes());
         self.ends.push(self.bytes.len());
     }
 

@@ -7,6 +7,7 @@ use super::entries::{AnnouncedOrder, OrderPlace, PathList, check_epoch, check_ra
 use super::file_listing::DatasetListing;
 use super::file_table::FileTable;
 use super::records::EntryList;
+use crate::AsPath;
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::Client;
@@ -283,9 +284,10 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, or other errors of metadata.
-    pub fn indexed_files(&self, directory: impl AsRef<[u8]>) -> BoxFuture<'_, Result<PathList>> {
-        let directory = directory.as_ref().to_vec();
-        Box::pin(async move {
+    #[deprecated = "use `SampleSet::describe`, and `Sampler::custom` for an order of your own"]
+    pub fn indexed_files<F>(&self, directory: impl AsPath<F>) -> BoxFuture<'_, Result<PathList>> {
+        let directory = directory.path_bytes().to_vec();
+        self.home().boxed(async move {
             let listing = self.list_files(&directory).await?;
             let path = move |listing: &DatasetListing, at| [b"/", listing.root(), &listing.get(at).1.concat()].concat();
             blocking(move || Ok((0..listing.count()).map(|at| path(&listing, at)).collect())).await
@@ -328,7 +330,7 @@ impl Client {
     }
 
     fn announce_boxed(&self, order: EpochOrder) -> BoxFuture<'_, Result<AnnouncedOrder>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             let without =
                 || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
             let cache = self.inner.cache.clone().ok_or_else(without)?;
@@ -369,6 +371,12 @@ impl Client {
     /// Progress of each epoch of each [name](EpochOrder::with_name).
     #[must_use]
     pub fn announced_named(&self) -> Vec<(OrderName, EpochProgress)> {
+        let mut progress = self.named_progress();
+        progress.retain(|(name, _)| !self.inner.orders.finished.has(name));
+        progress
+    }
+
+    fn named_progress(&self) -> Vec<(OrderName, EpochProgress)> {
         let files = self.inner.cache.as_ref().map(Cache::named_progress).unwrap_or_default();
         files.into_iter().chain(self.inner.orders.records.progress()).collect()
     }
@@ -376,6 +384,7 @@ impl Client {
     /// Tells the cache that the reader of a name begins an epoch. What it has left of earlier epochs is not prefetched
     /// any more.
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        let _entered = self.home().enter();
         self.inner.orders.records.begin_epoch(name, epoch);
         if let Some(cache) = &self.inner.cache {
             cache.begin_epoch(name, epoch);
@@ -384,6 +393,7 @@ impl Client {
 
     /// Removes all epochs of a name. Cached files stay in the cache.
     pub fn forget_named(&self, name: &OrderName) {
+        let _entered = self.home().enter();
         self.inner.orders.records.forget_from(name, 0);
         if let Some(cache) = &self.inner.cache {
             cache.forget_named(name);
@@ -393,12 +403,13 @@ impl Client {
     /// Removes all announced orders. Cached files stay in the cache.
     pub fn forget_announced(&self) {
         self.forget_epochs(|_| true);
-        let names: FxHashSet<OrderName> = self.announced_named().into_iter().map(|(name, _)| name).collect();
+        let names: FxHashSet<OrderName> = self.named_progress().into_iter().map(|(name, _)| name).collect();
         names.iter().for_each(|name| self.forget_named(name));
     }
 
     /// Like [`Client::forget_announced`], for epochs without a name whose numbers match.
     pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
+        let _entered = self.home().enter();
         if let Some(cache) = &self.inner.cache {
             cache.forget_epochs(is_forgotten);
         }

@@ -12,6 +12,7 @@ pub(super) mod entries;
 pub(super) mod epochs;
 pub(super) mod file_listing;
 mod file_table;
+pub(super) mod finished;
 pub(super) mod frozen;
 pub(super) mod indices;
 mod kept;
@@ -27,6 +28,7 @@ use crate::memory::MemoryBudget;
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
 use file_listing::DatasetListings;
+use finished::FinishedOrders;
 use frozen::FrozenDirectories;
 use pins::PinManager;
 use records::RecordOrders;
@@ -39,11 +41,12 @@ pub(super) struct Orders {
     pub listings: DatasetListings,
     pub frozen: FrozenDirectories,
     pub records: RecordOrders,
+    pub finished: FinishedOrders,
     _prefetcher: Option<Prefetcher>,
     /// Keeps pinned files in the cache.
     pin_manager: Option<PinManager>,
     /// Whether an announced order makes the client cache metadata.
-    caches_metadata: bool,
+    pub caches_metadata: bool,
 }
 
 impl Orders {
@@ -63,6 +66,7 @@ impl Orders {
             listings: DatasetListings::default(),
             frozen: FrozenDirectories::default(),
             records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
+            finished: FinishedOrders::default(),
             _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
             pin_manager,
             caches_metadata,

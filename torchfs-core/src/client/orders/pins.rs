@@ -6,6 +6,7 @@
 
 use super::catalog::Catalogs;
 use super::warm::{FileListing, list};
+use crate::AsPath;
 use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage, PinnedPath};
 use crate::client::Client;
@@ -52,7 +53,7 @@ impl Client {
     /// - `NoSpace` if the cache has no space for it beside the existing pins
     /// - `TooLarge` for more than 1,024 pins
     /// - other errors of metadata
-    pub async fn pin(&self, path: impl AsRef<[u8]>) -> Result<()> {
+    pub async fn pin<F>(&self, path: impl AsPath<F>) -> Result<()> {
         self.pin_for(&UserCredentials::ROOT, path).await
     }
 
@@ -60,15 +61,15 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::pin`]. Also `PermissionDenied` if the user may not read the path.
-    pub async fn pin_for(&self, user: &UserCredentials, path: impl AsRef<[u8]>) -> Result<()> {
-        self.pin_manager()?.pin(plain(path.as_ref()).into_owned(), user).await
+    pub async fn pin_for<F>(&self, user: &UserCredentials, path: impl AsPath<F>) -> Result<()> {
+        self.home().run(self.pin_manager()?.pin(plain(path.path_bytes()).into_owned(), user)).await
     }
 
     /// Removes a pin. Its files can be evicted again.
     ///
     /// # Errors
     /// `NotFound` if the path is not pinned.
-    pub async fn unpin(&self, path: impl AsRef<[u8]>) -> Result<()> {
+    pub async fn unpin<F>(&self, path: impl AsPath<F>) -> Result<()> {
         self.unpin_for(&UserCredentials::ROOT, path).await
     }
 
@@ -76,8 +77,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::unpin`].
-    pub async fn unpin_for(&self, user: &UserCredentials, path: impl AsRef<[u8]>) -> Result<()> {
-        self.pin_manager()?.unpin(&plain(path.as_ref()), user).await
+    pub async fn unpin_for<F>(&self, user: &UserCredentials, path: impl AsPath<F>) -> Result<()> {
+        self.home().run(self.pin_manager()?.unpin(&plain(path.path_bytes()), user)).await
     }
 
     /// Lists all pins, with the cached share of each.
@@ -93,7 +94,7 @@ impl Client {
     /// # Errors
     /// See [`Client::pins`].
     pub async fn pins_of(&self, user: &UserCredentials) -> Result<Vec<Pin>> {
-        self.pin_manager()?.pins(user).await
+        self.home().run(self.pin_manager()?.pins(user)).await
     }
 
     fn pin_manager(&self) -> Result<&PinManager> {

@@ -47,14 +47,17 @@ impl Client {
     /// - `TooLarge` if the client would have more than 67,108,864 records, 1,048,576 files or 4,096 epochs
     /// - other errors of metadata
     pub async fn announce_records(&self, order: RecordOrder) -> Result<AnnouncedOrder> {
-        self.begin_announcement()?;
-        if order.paths.len() as u64 > RecordOrder::FILES_MAX {
-            return Err(too_many(RecordOrder::FILES_MAX, "files"));
-        }
-        let place = order.place.clone();
-        let files = self.find_files(&order.paths).await?;
-        let entries = blocking(move || resolve(&order, &files)).await?;
-        self.announce_entries(place, entries, None).await
+        let call = async {
+            self.begin_announcement()?;
+            if order.paths.len() as u64 > RecordOrder::FILES_MAX {
+                return Err(too_many(RecordOrder::FILES_MAX, "files"));
+            }
+            let place = order.place.clone();
+            let files = self.find_files(&order.paths).await?;
+            let entries = blocking(move || resolve(&order, &files)).await?;
+            self.announce_entries(place, entries, None).await
+        };
+        self.home().run(call).await
     }
 
     /// The present versions of files, at the positions of their paths. A path without one gets an empty file.

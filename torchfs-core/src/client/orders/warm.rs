@@ -18,6 +18,7 @@ use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::home_runtime::HomeRuntime;
 
 /// Files that are brought into a cache group together.
 const FILLED_FILES_MAX: usize = 4096;
@@ -70,6 +71,7 @@ impl WarmOrder {
 #[derive(Debug)]
 pub struct Warming {
     warming: cache::Warming,
+    home: HomeRuntime,
     selection: WarmSelection,
     /// The task that fills the cache group, and a token that it cancels when it ends.
     group_fill: Option<(AbortOnDropHandle<()>, CancellationToken)>,
@@ -79,6 +81,7 @@ impl Warming {
     /// The current progress.
     #[must_use]
     pub fn warmth(&self) -> CacheCoverage {
+        let _entered = self.home.enter();
         self.selection.add_to(self.warming.warmth())
     }
 
@@ -87,7 +90,7 @@ impl Warming {
         if let Some((_, filled)) = &self.group_fill {
             filled.cancelled().await;
         }
-        self.warming.ended().await;
+        self.home.run(self.warming.ended()).await;
     }
 }
 
@@ -126,26 +129,30 @@ impl Client {
     /// - `TooLarge` for more than [`ENTRIES_MAX`](crate::policy::ENTRIES_MAX) files
     /// - other errors of metadata
     pub async fn warm(&self, order: WarmOrder) -> Result<Warming> {
-        let cache = self.cache_to_warm()?;
-        if !self.content().has_group() {
-            cache.disk_health().require_in_use()?;
-        }
-        let mut selection = self.files_of(order).await?;
-        let group_fill = self.content().has_group().then(|| {
-            let (reader, catalogs) = (RangeReader::clone(self.content()), self.inner.orders.catalogs.clone());
-            let filled = CancellationToken::new();
-            let (fill, ends) = (fill_group(reader, catalogs, selection.clone()), filled.clone().drop_guard());
-            let task = tokio::spawn(ReadPriority::prefetch().scope(async move {
-                Box::pin(fill).await;
-                drop(ends);
-            }));
-            (AbortOnDropHandle::new(task), filled)
-        });
-        blocking(move || {
-            let warming = cache.warm(&selection.files, selection.order.take());
-            Ok(Warming { warming, selection, group_fill })
-        })
-        .await
+        let call = async {
+            let cache = self.cache_to_warm()?;
+            if !self.content().has_group() {
+                cache.disk_health().require_in_use()?;
+            }
+            let mut selection = self.files_of(order).await?;
+            let group_fill = self.content().has_group().then(|| {
+                let (reader, catalogs) = (RangeReader::clone(self.content()), self.inner.orders.catalogs.clone());
+                let filled = CancellationToken::new();
+                let (fill, ends) = (fill_group(reader, catalogs, selection.clone()), filled.clone().drop_guard());
+                let task = tokio::spawn(ReadPriority::prefetch().scope(async move {
+                    Box::pin(fill).await;
+                    drop(ends);
+                }));
+                (AbortOnDropHandle::new(task), filled)
+            });
+            let home = self.home().clone();
+            blocking(move || {
+                let warming = cache.warm(&selection.files, selection.order.take());
+                Ok(Warming { warming, home, selection, group_fill })
+            })
+            .await
+        };
+        self.home().run(call).await
     }
 
     /// Reports how much of some files is cached. Fetches nothing.
@@ -221,7 +228,7 @@ async fn fill_group(reader: RangeReader, catalogs: Arc<Catalogs>, selection: War
             ranges.extend(range);
         }
         held_bytes = held_bytes.saturating_add(reader.fill_group(ranges, files.id()).await);
-        tokio::task::yield_now().await;
+        crate::blocking::yield_now().await;
     }
     reader.note_group_filled(bytes, held_bytes);
 }

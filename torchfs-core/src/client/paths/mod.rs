@@ -2,6 +2,7 @@
 
 mod line_scan;
 mod quotas;
+mod record_hashes;
 pub(super) mod removal;
 mod settings;
 pub(super) mod snapshot_digest;
@@ -13,6 +14,7 @@ pub(super) mod versions;
 mod whole_files;
 
 use super::Client;
+use crate::AsPath;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
@@ -37,8 +39,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn stat(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = path.as_ref();
+    pub async fn stat<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
+        let path = path.path_bytes();
         self.existing(path).await.context(|| shown(path))
     }
 
@@ -46,8 +48,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn lstat(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = path.as_ref();
+    pub async fn lstat<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
+        let path = path.path_bytes();
         self.existing_no_follow(path).await.map(|(attr, _)| attr).context(|| shown(path))
     }
 
@@ -55,7 +57,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
-    pub async fn list(&self, path: impl AsRef<[u8]>) -> Result<Vec<DirEntry>> {
+    pub async fn list<F>(&self, path: impl AsPath<F>) -> Result<Vec<DirEntry>> {
         self.read_dir(path).try_collect().await
     }
 
@@ -75,8 +77,8 @@ impl Client {
     ///
     /// # Errors
     /// The stream ends after an error: `NotFound`, `NotDirectory`, or another error of metadata.
-    pub fn read_dir(&self, path: impl AsRef<[u8]>) -> BoxStream<'static, Result<DirEntry>> {
-        let (client, path) = (self.clone(), path.as_ref().to_vec());
+    pub fn read_dir<F>(&self, path: impl AsPath<F>) -> BoxStream<'static, Result<DirEntry>> {
+        let (client, path) = (self.clone(), path.path_bytes().to_vec());
         let name = shown(&path);
         let entries = async move {
             let ino = client.existing(&path).await?.ino;
@@ -95,8 +97,8 @@ impl Client {
     ///
     /// # Errors
     /// `Exists`, or `NotFound` for the parent directory.
-    pub async fn mkdir(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = path.as_ref();
+    pub async fn mkdir<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
+        let path = path.path_bytes();
         self.make(path, NewKind::Directory, IfExists::Fail).await.context(|| shown(path))
     }
 
@@ -105,8 +107,8 @@ impl Client {
     /// # Errors
     /// `NotDirectory` if a parent is not a directory, `Exists` if the path itself is something else. `NameTooLong`,
     /// before anything is created, if a name is too long or the path too deep.
-    pub async fn mkdir_all(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = without_scheme(path.as_ref());
+    pub async fn mkdir_all<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
+        let path = without_scheme(path.path_bytes());
         match self.existing(path).await {
             Ok(attr) if attr.kind == FileKind::Directory => return Ok(attr),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.context(shown(path))),
@@ -126,24 +128,28 @@ impl Client {
     /// Renames an entry and replaces an existing target, like rename(2).
     ///
     /// # Errors
-    /// The errors of rename(2).
-    pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
-        self.rename_as(from.as_ref(), to.as_ref(), RenameMode::Replace).await
+    /// The errors of rename(2). `Io` if writes to the source were discarded, or if it would replace a file before its own
+    /// content is committed.
+    pub async fn rename<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<()> {
+        self.rename_as(from.path_bytes(), to.path_bytes(), RenameMode::Replace).await
     }
 
     pub(crate) async fn rename_as(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
         let source = self.entry(from).await.context(|| shown(from))?;
         let target = self.entry(to).await.context(|| shown(to))?;
-        let renamed = self.vfs().rename(source, target, mode).await;
-        renamed.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
+        let rename = async {
+            self.require_saved(from, to).await?;
+            self.vfs().rename(source, target, mode).await
+        };
+        rename.await.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
     }
 
     /// Removes a file, link or other entry that is not a directory.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`.
-    pub async fn unlink(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn unlink<F>(&self, path: impl AsPath<F>) -> Result<()> {
+        let path = path.path_bytes();
         let unlink = async {
             let resolved = self.namespace().resolve_no_follow(path).await?;
             let Some(name) = resolved.name else {
@@ -151,15 +157,15 @@ impl Client {
             };
             self.vfs().unlink(resolved.parent, name).await.map(drop)
         };
-        unlink.await.context(|| shown(path))
+        unlink.await.inspect(|()| self.forget_discarded(path)).context(|| shown(path))
     }
 
     /// Removes an empty directory.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotEmpty`.
-    pub async fn rmdir(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn rmdir<F>(&self, path: impl AsPath<F>) -> Result<()> {
+        let path = path.path_bytes();
         let rmdir = async {
             let (parent, name) = self.entry(path).await?;
             self.namespace().rmdir(parent, name).await
@@ -172,9 +178,9 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the first error that persists after retries. `ReadOnly` for a path in a snapshot, and for one with a
     /// snapshot below it. Then only snapshots and the directories that lead to them are left.
-    pub async fn remove_all(&self, path: impl AsRef<[u8]>) -> Result<u64> {
-        let path = path.as_ref();
-        self.remove_tree(path, Disposal::Keep).await.context(|| shown(path))
+    pub async fn remove_all<F>(&self, path: impl AsPath<F>) -> Result<u64> {
+        let path = path.path_bytes();
+        self.remove_tree(path, Disposal::Keep).await.inspect(|_| self.forget_discarded(path)).context(|| shown(path))
     }
 
     /// [`Client::remove_all`], but the removed files cannot be restored. Their space is free within seconds, unless a
@@ -182,9 +188,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::remove_all`].
-    pub async fn purge(&self, path: impl AsRef<[u8]>) -> Result<u64> {
-        let path = path.as_ref();
-        self.remove_tree(path, Disposal::Drop).await.context(|| shown(path))
+    pub async fn purge<F>(&self, path: impl AsPath<F>) -> Result<u64> {
+        let path = path.path_bytes();
+        self.remove_tree(path, Disposal::Drop).await.inspect(|_| self.forget_discarded(path)).context(|| shown(path))
     }
 
     async fn dispose(&self, files: Vec<InodeId>, disposal: Disposal) -> Result<()> {
@@ -240,9 +246,9 @@ impl Client {
     ///
     /// # Errors
     /// `Exists`, or `NotFound` for the directory.
-    pub async fn symlink(&self, target: impl AsRef<[u8]>, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = path.as_ref();
-        let kind = NewKind::Symlink(target.as_ref().to_vec());
+    pub async fn symlink<F, G>(&self, target: impl AsPath<F>, path: impl AsPath<G>) -> Result<Attr> {
+        let path = path.path_bytes();
+        let kind = NewKind::Symlink(target.path_bytes().to_vec());
         let link = async {
             let (parent, name) = self.entry(path).await?;
             self.namespace().create(parent, name, self.new_inode(kind), IfExists::Fail).await
@@ -254,8 +260,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `Exists`, or `NotPermitted` for a directory.
-    pub async fn link(&self, existing: impl AsRef<[u8]>, path: impl AsRef<[u8]>) -> Result<Attr> {
-        let path = path.as_ref();
+    pub async fn link<F, G>(&self, existing: impl AsPath<F>, path: impl AsPath<G>) -> Result<Attr> {
+        let path = path.path_bytes();
         let ino = self.lstat(existing).await?.ino;
         let link = async {
             let (parent, name) = self.entry(path).await?;
@@ -268,8 +274,8 @@ impl Client {
     ///
     /// # Errors
     /// `InvalidInput` if the path is not a link.
-    pub async fn read_link(&self, path: impl AsRef<[u8]>) -> Result<Vec<u8>> {
-        let path = path.as_ref();
+    pub async fn read_link<F>(&self, path: impl AsPath<F>) -> Result<Vec<u8>> {
+        let path = path.path_bytes();
         let read = async {
             let (attr, _) = self.existing_no_follow(path).await?;
             if attr.kind != FileKind::Symlink {
@@ -284,8 +290,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn set_attr(&self, path: impl AsRef<[u8]>, change: AttrChange) -> Result<Attr> {
-        let path = path.as_ref();
+    pub async fn set_attr<F>(&self, path: impl AsPath<F>, change: AttrChange) -> Result<Attr> {
+        let path = path.path_bytes();
         let set = async { self.vfs().set_attr_inode(self.existing(path).await?.ino, change).await };
         set.await.context(|| shown(path))
     }
@@ -294,8 +300,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn profile(&self, path: impl AsRef<[u8]>) -> Result<Profile> {
-        let path = path.as_ref();
+    pub async fn profile<F>(&self, path: impl AsPath<F>) -> Result<Profile> {
+        let path = path.path_bytes();
         let profile = async { self.namespace().profile(self.existing(path).await?.ino).await };
         profile.await.map(|(profile, _)| profile).context(|| shown(path))
     }
@@ -304,8 +310,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
-    pub async fn set_profile(&self, path: impl AsRef<[u8]>, profile: Profile) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn set_profile<F>(&self, path: impl AsPath<F>, profile: Profile) -> Result<()> {
+        let path = path.path_bytes();
         let op = MetaOp::SetProfile { ino: self.stat(path).await?.ino, profile: Some(profile) };
         self.namespace().apply_for_done(op).await.context(|| shown(path))
     }

@@ -1,5 +1,6 @@
 //! Quotas of directories.
 
+use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Context, Result};
 use crate::meta::{ExtendedOp, Quota, QuotaUsage};
@@ -24,8 +25,8 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`. `PermissionDenied` unless the client is an administrator. `Unsupported` until all
     /// metadata nodes are upgraded, and then `Conflict` until they have counted the existing files.
-    pub async fn set_quota(&self, path: impl AsRef<[u8]>, quota: Quota) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn set_quota<F>(&self, path: impl AsPath<F>, quota: Quota) -> Result<()> {
+        let path = path.path_bytes();
         let ino = self.stat(path).await?.ino;
         let op = ExtendedOp::SetQuota { ino, quota, path: String::from_utf8_lossy(path).into_owned() };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
@@ -37,8 +38,8 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`Client::set_quota`].
-    pub async fn set_snapshot_quota(&self, path: impl AsRef<[u8]>, bytes: Option<u64>) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn set_snapshot_quota<F>(&self, path: impl AsPath<F>, bytes: Option<u64>) -> Result<()> {
+        let path = path.path_bytes();
         let ino = self.stat(path).await?.ino;
         let op = ExtendedOp::SetSnapshotQuota { ino, bytes, path: String::from_utf8_lossy(path).into_owned() };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))

@@ -1,5 +1,6 @@
 //! What a directory has of its own, and would lose with its inode.
 
+use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -16,8 +17,8 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::rmdir`], with `NotEmpty` for such a directory.
-    pub async fn rmdir_if_unconfigured(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        self.rmdir_if_unconfigured_after(path.as_ref(), None).await
+    pub async fn rmdir_if_unconfigured<F>(&self, path: impl AsPath<F>) -> Result<()> {
+        self.rmdir_if_unconfigured_after(path.path_bytes(), None).await
     }
 
     /// [`Client::rmdir_if_unconfigured`], if another operation succeeds in the same change. Below format level 11, that

@@ -3,6 +3,7 @@
 //! Metadata keeps the hash of each frozen file, and snapshots share unchanged files. So each file is read only once.
 
 use super::sorted_walk::{SortedEntry, SortedWalk};
+use crate::AsPath;
 use crate::blocking::blocking;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -80,7 +81,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `InvalidInput` for a directory that is in no snapshot, and the errors of reads.
     /// `Corrupt` if a hash differs from a stored one.
-    pub async fn snapshot_digest(&self, path: impl AsRef<[u8]>) -> Result<SnapshotDigest> {
+    pub async fn snapshot_digest<F>(&self, path: impl AsPath<F>) -> Result<SnapshotDigest> {
         self.snapshot_digest_with(path, DigestOptions::default(), |_, _| {}, |_| {}).await
     }
 
@@ -89,23 +90,26 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::snapshot_digest`].
-    pub async fn snapshot_digest_with(
+    pub async fn snapshot_digest_with<F>(
         &self,
-        path: impl AsRef<[u8]>,
+        path: impl AsPath<F>,
         options: DigestOptions,
         mut progress: impl FnMut(u64, u64) + Send,
         mut manifest: impl FnMut(&[u8]) + Send,
     ) -> Result<SnapshotDigest> {
-        let path = path.as_ref();
-        let run = DigestRun {
-            client: self,
-            options,
-            progress: &mut progress,
-            manifest: &mut manifest,
-            may_store: true,
-            result: SnapshotDigest { digest: [0; 32], files: 0, files_read: 0, bytes_read: 0 },
+        let call = async {
+            let path = path.path_bytes();
+            let run = DigestRun {
+                client: self,
+                options,
+                progress: &mut progress,
+                manifest: &mut manifest,
+                may_store: true,
+                result: SnapshotDigest { digest: [0; 32], files: 0, files_read: 0, bytes_read: 0 },
+            };
+            Box::pin(run.digest(path)).await.context(|| shown(path))
         };
-        Box::pin(run.digest(path)).await.context(|| shown(path))
+        self.home().run(call).await
     }
 }
 

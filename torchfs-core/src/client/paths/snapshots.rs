@@ -1,6 +1,7 @@
 //! Snapshots of directories: makes, finds, protects and removes them. The metadata leader does the work.
 
 use super::{no_such_file, parent_and_name};
+use crate::AsPath;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -64,7 +65,7 @@ impl Client {
     ///   files
     /// - `TooLarge` if the token or the cluster has too many snapshots or builds; `Conflict` if the build is cancelled
     /// - `Timeout` after an hour behind other snapshots, or ten minutes without progress. The build goes on.
-    pub async fn create_snapshot(&self, path: impl AsRef<[u8]>, label: &str) -> Result<SnapshotInfo> {
+    pub async fn create_snapshot<F>(&self, path: impl AsPath<F>, label: &str) -> Result<SnapshotInfo> {
         self.create_snapshot_with(path, label, |_| {}).await
     }
 
@@ -72,13 +73,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::create_snapshot`].
-    pub async fn create_snapshot_with(
+    pub async fn create_snapshot_with<F>(
         &self,
-        path: impl AsRef<[u8]>,
+        path: impl AsPath<F>,
         label: &str,
         progress: impl FnMut(&SnapshotInfo) + Send,
     ) -> Result<SnapshotInfo> {
-        let path = path.as_ref();
+        let path = path.path_bytes();
         let number = self.begin_snapshot(path, label, &SnapshotOptions::default()).await?;
         self.wait_for_snapshot(number, progress).await.context(|| shown(path))
     }
@@ -97,36 +98,39 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::create_snapshot`]. `InvalidInput` for a message that is too long.
-    pub async fn begin_snapshot(&self, path: impl AsRef<[u8]>, label: &str, options: &SnapshotOptions) -> Result<u64> {
-        let path = path.as_ref();
+    pub async fn begin_snapshot<F>(&self, path: impl AsPath<F>, label: &str, options: &SnapshotOptions) -> Result<u64> {
+        let path = path.path_bytes();
         Box::pin(self.queue_snapshot(path, label, options)).await.context(|| shown(path))
     }
 
     async fn queue_snapshot(&self, path: &[u8], label: &str, options: &SnapshotOptions) -> Result<u64> {
-        check_snapshot_message(&options.message)?;
-        let Resolved { parent, name, attr } = self.namespace().resolve(path).await?;
-        if attr.ok_or_else(no_such_file)?.kind != FileKind::Directory {
-            return Err(Error::new(ErrorKind::NotDirectory, "only a directory can have a snapshot"));
-        }
-        snapshot_name(name.as_ref(), label)?;
-        let parent_path = String::from_utf8_lossy(RemotePath::new(&plain(path)).parent().bytes()).into_owned();
-        let (source, label) = (name, label.to_owned());
-        let op = if *options == SnapshotOptions::default() {
-            SnapshotOp::Begin { parent, source, label, parent_path }
-        } else {
-            let SnapshotOptions { message, is_protected } = options.clone();
-            let details = SnapshotDetails { message, is_protected, ..SnapshotDetails::default() };
-            SnapshotOp::BeginWith { parent, source, label, parent_path, details }
-        };
-        let (began, mut pauses) = (Instant::now(), PAUSES);
-        loop {
-            // The operation touches `parent`, so it waits for the whole write-back queue.
-            match self.meta().queue_snapshot(op.clone()).await {
-                Err(error) if error.kind() == ErrorKind::Conflict && began.elapsed() < COUNT_DEADLINE => {}
-                begun => return begun,
+        let call = async {
+            check_snapshot_message(&options.message)?;
+            let Resolved { parent, name, attr } = self.namespace().resolve(path).await?;
+            if attr.ok_or_else(no_such_file)?.kind != FileKind::Directory {
+                return Err(Error::new(ErrorKind::NotDirectory, "only a directory can have a snapshot"));
             }
-            sleep(pauses.next_pause()).await;
-        }
+            snapshot_name(name.as_ref(), label)?;
+            let parent_path = String::from_utf8_lossy(RemotePath::new(&plain(path)).parent().bytes()).into_owned();
+            let (source, label) = (name, label.to_owned());
+            let op = if *options == SnapshotOptions::default() {
+                SnapshotOp::Begin { parent, source, label, parent_path }
+            } else {
+                let SnapshotOptions { message, is_protected } = options.clone();
+                let details = SnapshotDetails { message, is_protected, ..SnapshotDetails::default() };
+                SnapshotOp::BeginWith { parent, source, label, parent_path, details }
+            };
+            let (began, mut pauses) = (Instant::now(), PAUSES);
+            loop {
+                // The operation touches `parent`, so it waits for the whole write-back queue.
+                match self.meta().queue_snapshot(op.clone()).await {
+                    Err(error) if error.kind() == ErrorKind::Conflict && began.elapsed() < COUNT_DEADLINE => {}
+                    begun => return begun,
+                }
+                sleep(pauses.next_pause()).await;
+            }
+        };
+        self.home().run(call).await
     }
 
     /// Waits until the snapshot of [`Client::begin_snapshot`] can be read. It reports the state of the build several
@@ -139,31 +143,34 @@ impl Client {
         number: u64,
         mut progress: impl FnMut(&SnapshotInfo) + Send,
     ) -> Result<SnapshotInfo> {
-        let (mut latest, mut progressed, mut pauses) = (None, Instant::now(), PAUSES);
-        loop {
-            let found = match self.find_snapshot(SnapshotQuery::Progress(number)).await {
-                // `Conflict` is the outcome of a build that has ended.
-                Err(error) if error.kind().is_transient() && error.kind() != ErrorKind::Conflict => {
-                    return Err(hinted(error, "the build may go on: `torchfs snapshot ls` shows it"));
+        let call = async {
+            let (mut latest, mut progressed, mut pauses) = (None, Instant::now(), PAUSES);
+            loop {
+                let found = match self.find_snapshot(SnapshotQuery::Progress(number)).await {
+                    // `Conflict` is the outcome of a build that has ended.
+                    Err(error) if error.kind().is_transient() && error.kind() != ErrorKind::Conflict => {
+                        return Err(hinted(error, "the build may go on: `torchfs snapshot ls` shows it"));
+                    }
+                    found => found?,
+                };
+                let info = found.filter(|info| info.state != SnapshotState::Removing).ok_or_else(snapshot_removed)?;
+                progress(&info);
+                let (deadline, problem) = match info.state {
+                    SnapshotState::Ready => return self.with_details(info).await,
+                    SnapshotState::Queued => (QUEUE_DEADLINE, "has waited for other snapshots"),
+                    _ => (BUILD_DEADLINE, "has made no progress"),
+                };
+                if latest.as_ref() != Some(&info) {
+                    (latest, progressed) = (Some(info), Instant::now());
+                } else if progressed.elapsed() >= deadline {
+                    let message = format!("the snapshot {problem} for {} minutes", deadline.as_secs() / 60);
+                    let error = Error::new(ErrorKind::Timeout, message);
+                    return Err(hinted(error, "the build goes on: `torchfs snapshot ls` shows it"));
                 }
-                found => found?,
-            };
-            let info = found.filter(|info| info.state != SnapshotState::Removing).ok_or_else(snapshot_removed)?;
-            progress(&info);
-            let (deadline, problem) = match info.state {
-                SnapshotState::Ready => return self.with_details(info).await,
-                SnapshotState::Queued => (QUEUE_DEADLINE, "has waited for other snapshots"),
-                _ => (BUILD_DEADLINE, "has made no progress"),
-            };
-            if latest.as_ref() != Some(&info) {
-                (latest, progressed) = (Some(info), Instant::now());
-            } else if progressed.elapsed() >= deadline {
-                let message = format!("the snapshot {problem} for {} minutes", deadline.as_secs() / 60);
-                let error = Error::new(ErrorKind::Timeout, message);
-                return Err(hinted(error, "the build goes on: `torchfs snapshot ls` shows it"));
+                sleep(pauses.next_pause()).await;
             }
-            sleep(pauses.next_pause()).await;
-        }
+        };
+        self.home().run(call).await
     }
 
     /// Gives up the build of a snapshot that is queued or being built. Nothing happens if it has failed already.
@@ -178,8 +185,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn snapshot_info(&self, path: impl AsRef<[u8]>) -> Result<Option<SnapshotInfo>> {
-        let path = path.as_ref();
+    pub async fn snapshot_info<F>(&self, path: impl AsPath<F>) -> Result<Option<SnapshotInfo>> {
+        let path = path.path_bytes();
         let resolved = self.namespace().resolve(path).await.context(|| shown(path))?;
         let Some(found) = self.snapshot_around(&resolved).await.context(|| shown(path))? else { return Ok(None) };
         self.with_details(found).await.map(Some).context(|| shown(path))
@@ -223,9 +230,9 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one. `NotPermitted` if it is protected.
-    pub async fn remove_snapshot(&self, path: impl AsRef<[u8]>) -> Result<()> {
+    pub async fn remove_snapshot<F>(&self, path: impl AsPath<F>) -> Result<()> {
         // Without a `/` at the end, which would follow a link.
-        let path = RemotePath::new(path.as_ref());
+        let path = RemotePath::new(path.path_bytes());
         Box::pin(self.remove_snapshot_at(path.bytes())).await.context(|| shown(path.bytes()))
     }
 
@@ -250,16 +257,16 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one. `Unsupported` below format level 10.
-    pub async fn protect_snapshot(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        self.set_protection(path.as_ref(), |root| SnapshotOp::SetProtection { root, is_protected: true }).await
+    pub async fn protect_snapshot<F>(&self, path: impl AsPath<F>) -> Result<()> {
+        self.set_protection(path.path_bytes(), |root| SnapshotOp::SetProtection { root, is_protected: true }).await
     }
 
     /// Lifts the protection of a snapshot.
     ///
     /// # Errors
     /// As [`Client::protect_snapshot`]. `PermissionDenied` unless the client is an administrator.
-    pub async fn unprotect_snapshot(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        self.set_protection(path.as_ref(), |root| SnapshotOp::SetProtection { root, is_protected: false }).await
+    pub async fn unprotect_snapshot<F>(&self, path: impl AsPath<F>) -> Result<()> {
+        self.set_protection(path.path_bytes(), |root| SnapshotOp::SetProtection { root, is_protected: false }).await
     }
 
     async fn set_protection(&self, path: &[u8], op: fn(InodeId) -> SnapshotOp) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Operations on many paths: walk, glob and usage.
 
+use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::FileKind;
@@ -31,13 +32,13 @@ impl Client {
     ///
     /// # Errors
     /// The stream ends after an error: `NotFound`, `NotDirectory`, or another error of metadata.
-    pub fn walk(&self, path: impl AsRef<[u8]>) -> BoxStream<'static, Result<WalkEntry>> {
+    pub fn walk<F>(&self, path: impl AsPath<F>) -> BoxStream<'static, Result<WalkEntry>> {
         self.walk_to_depth(path, usize::MAX)
     }
 
     /// As [`Client::walk`], but only entries up to this [depth](WalkEntry::depth).
-    pub fn walk_to_depth(&self, path: impl AsRef<[u8]>, max_depth: usize) -> BoxStream<'static, Result<WalkEntry>> {
-        let (client, root) = (self.clone(), RemotePath::new(path.as_ref()));
+    pub fn walk_to_depth<F>(&self, path: impl AsPath<F>, max_depth: usize) -> BoxStream<'static, Result<WalkEntry>> {
+        let (client, root) = (self.clone(), RemotePath::new(path.path_bytes()));
         let entries = |TreePage { directory, depth, listing, .. }| {
             stream::iter(listing.entries).map(move |entry| {
                 Ok(WalkEntry { path: directory.join(entry.name.as_bytes()), depth, attr: entry.attr })
@@ -76,8 +77,8 @@ impl Client {
     ///
     /// # Errors
     /// `InvalidInput` for more than 100,000 matches; errors of metadata.
-    pub async fn glob(&self, pattern: impl AsRef<[u8]>) -> Result<Vec<RemotePath>> {
-        let path = RemotePath::new(pattern.as_ref());
+    pub async fn glob<F>(&self, pattern: impl AsPath<F>) -> Result<Vec<RemotePath>> {
+        let path = RemotePath::new(pattern.path_bytes());
         Ok(match self.namespace().match_sources(&path, PatternUse::Read).await? {
             Some(matches) if has_source_syntax(path.bytes()) => {
                 BTreeSet::from_iter(matches.paths).into_iter().collect()
@@ -149,7 +150,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn usage(&self, path: impl AsRef<[u8]>) -> Result<TreeUsage> {
+    pub async fn usage<F>(&self, path: impl AsPath<F>) -> Result<TreeUsage> {
         let mut counted = UsageCounter::default().count(self.namespace(), path).await?;
         Ok(counted.pop().map(|(_, usage)| usage).unwrap_or_default())
     }

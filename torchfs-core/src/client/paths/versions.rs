@@ -1,5 +1,6 @@
 //! Earlier versions of files and directories: lists, restores and drops them.
 
+use crate::AsPath;
 use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
@@ -133,8 +134,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` if a directory on the way never existed or is no longer kept.
-    pub async fn versions(&self, path: impl AsRef<[u8]>) -> Result<Vec<FileVersion>> {
-        let path = path.as_ref();
+    pub async fn versions<F>(&self, path: impl AsPath<F>) -> Result<Vec<FileVersion>> {
+        let path = path.path_bytes();
         let versions = async {
             let mut places = self.resolve_deleted(path).await?;
             match self.namespace().resolve_no_follow(path).await {
@@ -155,8 +156,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
-    pub async fn set_retention(&self, path: impl AsRef<[u8]>, retention: Option<Duration>) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn set_retention<F>(&self, path: impl AsPath<F>, retention: Option<Duration>) -> Result<()> {
+        let path = path.path_bytes();
         let op = MetaOp::SetRetention { ino: self.stat(path).await?.ino, retention };
         self.namespace().apply_for_done(op).await.context(|| shown(path))
     }
@@ -296,8 +297,8 @@ impl Client {
     /// # Errors
     /// `NotFound` if the version is no longer kept; `NotEmpty`, `IsDirectory` or `NotDirectory` if it cannot replace what
     /// has the name; `Exists` if that would be lost, because the retention of its directory is zero.
-    pub async fn restore_version(&self, version: &FileVersion, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
-        let path = path.as_ref();
+    pub async fn restore_version<F>(&self, version: &FileVersion, path: impl AsPath<F>) -> Result<RestoredFiles> {
+        let path = path.path_bytes();
         self.undelete(version, path).await?.into_files().context(|| shown(path))
     }
 
@@ -336,8 +337,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn restore_contents(&self, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
-        let path = path.as_ref();
+    pub async fn restore_contents<F>(&self, path: impl AsPath<F>) -> Result<RestoredFiles> {
+        let path = path.path_bytes();
         self.undelete_contents(path).await?.into_files().context(|| shown(path))
     }
 
@@ -561,8 +562,8 @@ impl Client {
     ///
     /// # Errors
     /// Errors of metadata.
-    pub async fn named_version(&self, path: impl AsRef<[u8]>) -> Result<Option<FileVersion>> {
-        let path = path.as_ref();
+    pub async fn named_version<F>(&self, path: impl AsPath<F>) -> Result<Option<FileVersion>> {
+        let path = path.path_bytes();
         let Some((file, version)) = split_version(path) else { return Ok(None) };
         if self.namespace().resolve_no_follow(path).await.is_ok_and(|resolved| resolved.attr.is_some()) {
             return Ok(None);

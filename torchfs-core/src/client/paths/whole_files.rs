@@ -1,5 +1,6 @@
 //! Operations on files by path: open them, and read or replace their whole content.
 
+use crate::AsPath;
 use crate::client::writing::bulk::WrittenContent;
 use crate::client::writing::upload::is_directory;
 use crate::client::{BatchEntry, Client, File, OpenMode, OpenOptions};
@@ -14,7 +15,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`.
-    pub async fn open(&self, path: impl AsRef<[u8]>) -> Result<File> {
+    pub async fn open<F>(&self, path: impl AsPath<F>) -> Result<File> {
         OpenOptions::new().read(true).open(self, path).await
     }
 
@@ -23,7 +24,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` for the parent directory, `IsDirectory`, `ReadOnly` in a snapshot.
-    pub async fn create(&self, path: impl AsRef<[u8]>) -> Result<File> {
+    pub async fn create<F>(&self, path: impl AsPath<F>) -> Result<File> {
         OpenOptions::new().write(true).create(true).truncate(true).open(self, path).await
     }
 
@@ -41,8 +42,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::open`] and [`File::read_at`].
-    pub async fn read_file(&self, path: impl AsRef<[u8]>) -> Result<Bytes> {
-        let path = without_scheme(path.as_ref());
+    pub async fn read_file<F>(&self, path: impl AsPath<F>) -> Result<Bytes> {
+        let path = without_scheme(path.path_bytes());
         if self.inner.orders.frozen.has_file(path) {
             return self.read_batch(&[BatchEntry::file(path)]).await.remove(0);
         }
@@ -58,9 +59,10 @@ impl Client {
     /// # Errors
     /// `NotFound` for the parent directory, `IsDirectory`. `NoSpace` or `Unavailable` if the content cannot be stored;
     /// the file is then unchanged.
-    pub async fn write_file(&self, path: impl AsRef<[u8]>, data: impl Into<Bytes>) -> Result<Attr> {
-        let path = path.as_ref();
-        self.replace_file(path, data.into()).await.context(|| shown(path))
+    pub async fn write_file<F>(&self, path: impl AsPath<F>, data: impl Into<Bytes>) -> Result<Attr> {
+        let path = path.path_bytes();
+        let written = self.home().run(self.replace_file(path, data.into())).await;
+        written.inspect(|_| self.note_created(path)).context(|| shown(path))
     }
 
     async fn replace_file(&self, path: &[u8], data: Bytes) -> Result<Attr> {

@@ -4,11 +4,12 @@ use super::displaced::record_path;
 use super::plan::{
     CHANGED_NAMES_MAX, KeptDirectories, ListedTrees, NamedDirectory, ReplacementPlan, inheritance, rename,
 };
+use crate::AsPath;
 use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::{PublishOp, is_staging_name};
+use crate::meta::publish::{MULTIPART_NAME, PublishOp, is_staging_name};
 use crate::meta::{Attr, FileKind, MetaOp, RenameMode};
 use crate::namespace::{TreePages, TreeRoot, refuse_frozen, shown, staging_name};
 use crate::settings::BATCH_OPS_MAX;
@@ -53,8 +54,8 @@ impl Client {
     /// # Errors
     /// `NotDirectory` if a file or link has the name, `NotPermitted` for the root, `ReadOnly` in a snapshot, `NotEmpty`
     /// if the directory contains one, `PermissionDenied`.
-    pub async fn stage_directory(&self, target: impl AsRef<[u8]>) -> Result<StagedDirectory> {
-        let target = RemotePath::new(target.as_ref());
+    pub async fn stage_directory<F>(&self, target: impl AsPath<F>) -> Result<StagedDirectory> {
+        let target = RemotePath::new(target.path_bytes());
         self.begin_directory(&target).await.context(|| &target)
     }
 
@@ -63,13 +64,13 @@ impl Client {
     ///
     /// # Errors
     /// `InvalidInput` if the path is not that of a staged directory.
-    pub fn resume_directory(
+    pub fn resume_directory<F, G>(
         &self,
-        target: impl AsRef<[u8]>,
-        path: impl AsRef<[u8]>,
+        target: impl AsPath<F>,
+        path: impl AsPath<G>,
         ino: InodeId,
     ) -> Result<StagedDirectory> {
-        let (target, path) = (RemotePath::new(target.as_ref()), RemotePath::new(path.as_ref()));
+        let (target, path) = (RemotePath::new(target.path_bytes()), RemotePath::new(path.path_bytes()));
         if name_of(&path) != TREE_NAME || !is_staging_name(name_of(&path.parent())) {
             return Err(Error::new(ErrorKind::InvalidInput, format!("{path} is no staged directory")));
         }
@@ -173,6 +174,22 @@ impl Client {
     }
 }
 
+/// Splits a path into the innermost staged directory that has it, and the path below that.
+pub(crate) fn split_staged(path: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut found = None;
+    let mut previous: &[u8] = &[];
+    let mut start = 0;
+    for name in path.split(|&byte| byte == b'/') {
+        let end = start + name.len();
+        if name == TREE_NAME && is_staging_name(previous) && previous != MULTIPART_NAME.as_bytes() {
+            found = Some((&path[..end], path.get(end + 1..).unwrap_or_default()));
+        }
+        previous = name;
+        start = end + 1;
+    }
+    found
+}
+
 fn name_of(path: &RemotePath) -> &[u8] {
     path.file_name().unwrap_or_default().as_encoded_bytes()
 }
@@ -232,6 +249,7 @@ impl StagedDirectory {
     /// # Errors
     /// Those of [`Client::stage_directory`]. `NotEmpty` if a setting or scope would be lost, `NoSpace` at a quota, and
     /// `Stale` if it was published or aborted before, or has expired. Unless the error is `Timeout`, the target is unchanged.
+    /// `Io` if a write below it was discarded and not repeated, or if a writer of this client has uncommitted bytes there.
     pub fn publish(&self) -> BoxFuture<'_, Result<()>> {
         self.publish_in_mode(RenameMode::Replace)
     }
@@ -275,9 +293,10 @@ impl StagedDirectory {
     pub(in crate::client) async fn attempt(&self, mode: RenameMode) -> Result<Option<u64>> {
         let (client, mut trees) = (&self.client, ListedTrees::default());
         let gone = || Error::new(ErrorKind::Stale, "what was staged for it is published, aborted or expired");
-        let (staging, _) = client.named_directory(&self.path.parent()).await?.ok_or_else(gone)?;
+        let (staging, staging_attr) = client.named_directory(&self.path.parent()).await?.ok_or_else(gone)?;
         let (new, new_attr) =
             client.named_directory(&self.path).await?.filter(|it| it.0.ino == self.ino).ok_or_else(gone)?;
+        Box::pin(client.require_complete(&self.path, &staging_attr)).await?;
         client.vfs().require_stored(&new_attr).await?;
         // This also recalls what other clients have queued there.
         client.list_tree(&self.path, &new_attr, &mut trees).await?;

@@ -80,6 +80,7 @@ impl Client {
         let (parent, name) = self.entry(path.bytes()).await?;
         let hidden = staging_name(name.as_bytes())?;
         self.namespace().rename((parent, name), (parent, hidden.clone()), RenameMode::NoReplace).await?;
+        self.forget_discarded(path.bytes());
         Ok(path.parent().join(hidden.as_bytes()))
     }
 

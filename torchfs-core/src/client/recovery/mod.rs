@@ -13,6 +13,7 @@ use super::files::shared::{OpenFileState, RecoveryCopy};
 use super::paths::no_such_file;
 use super::writing::overlay::{FilePiece, PieceSource};
 use super::{Client, File};
+use crate::AsPath;
 use crate::blocking::blocking;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::{ClusterId, InodeId};
@@ -154,7 +155,8 @@ impl Client {
     /// version now, `NotFound` if it was deleted, `Corrupt` if the saved bytes are damaged, `DataLoss` if storage nodes
     /// have deleted a part of it. They delete uncommitted stripes after a day.
     pub async fn recover(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
-        RECOVERING.scope((), Box::pin(self.store_unsaved(unsaved, path))).await
+        let call = async { RECOVERING.scope((), Box::pin(self.store_unsaved(unsaved, path))).await };
+        self.home().run(call).await
     }
 
     async fn store_unsaved(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
@@ -232,15 +234,15 @@ impl Client {
     /// `InvalidInput` if the write is not an [append](UnsavedWrite::is_append); otherwise as [`Client::recover`] without a
     /// path.
     pub async fn recover_append(&self, unsaved: &UnsavedWrite) -> Result<Attr> {
-        self.append_unsaved(unsaved, None).await
+        self.home().run(self.append_unsaved(unsaved, None)).await
     }
 
     /// Appends a saved append to the existing file at `path`.
     ///
     /// # Errors
     /// As [`Client::recover_append`].
-    pub async fn recover_append_to(&self, unsaved: &UnsavedWrite, path: impl AsRef<[u8]>) -> Result<Attr> {
-        self.append_unsaved(unsaved, Some(path.as_ref())).await
+    pub async fn recover_append_to<F>(&self, unsaved: &UnsavedWrite, path: impl AsPath<F>) -> Result<Attr> {
+        self.home().run(self.append_unsaved(unsaved, Some(path.path_bytes()))).await
     }
 
     /// The file of an unsaved write, or the one that was published in its place.

@@ -1,5 +1,6 @@
 //! Tests of the client over the state machine of metadata and shards in memory, with injected faults.
 
+mod arrays;
 mod async_io;
 mod batch;
 mod cache_group;
@@ -8,11 +9,14 @@ mod cancellation;
 mod content;
 mod copy;
 mod datasets;
+mod discarded;
+mod indexed_records;
 mod indices;
 mod integrity;
 mod large;
 mod lazy;
 mod losses;
+mod machine_cache;
 mod model;
 mod moved_shards;
 mod namespace;
@@ -25,6 +29,8 @@ mod publishing;
 mod quotas;
 mod range_orders;
 mod recover;
+mod runtimes;
+mod samplers;
 mod sequential;
 mod short_storage;
 mod snapshots;

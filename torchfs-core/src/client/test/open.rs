@@ -132,10 +132,12 @@ async fn lost_writes_are_logged_once_unless_a_commit_has_reported_them() {
     written(&client).await.close().await.expect("closed");
     rig.set_faults(0, Some(Fault::Fail(ErrorKind::Unavailable)));
     written(&client).await.close().await.expect_err("no node answers");
+    assert_eq!(log.take(), "");
     rig.set_faults(0, Some(Fault::Hang));
     let file = written(&client).await;
     let cancelled = tokio::time::timeout(Duration::from_millis(10), file.close()).await;
     assert!(cancelled.is_err() && client.open_files().all().is_empty());
+    assert!(log.take().contains("/dir/file"), "a cancelled close has no result");
     drop(client.open("/dir/file").await.expect("opened"));
     assert_eq!(log.take(), "");
 }

@@ -32,6 +32,7 @@ use super::recovery::queue_mark::{MarkHold, MarkKey};
 use super::recovery::store::RecoveryStore;
 use super::writing::staging::Staging;
 use super::{Client, Inner, Vfs};
+use crate::AsPath;
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
 use crate::meta::{
@@ -346,14 +347,19 @@ impl Client {
     ///
     /// A queue that an earlier client of the directory has saved or [lost](super::UnsavedWrite::is_lost) fails only the
     /// changes in its directories, and [their syncs](Vfs::sync_inode).
+    ///
+    /// `Io`, once, if a [`File`](crate::File) or an [`Upload`](crate::Upload) was dropped with uncommitted bytes, unless its
+    /// file was replaced or removed since.
     pub async fn sync(&self) -> Result<()> {
         self.sync_boxed().await
     }
 
     fn sync_boxed(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let Some(queue) = self.queue() else { return Ok(()) };
-            queue.sync_job(None).await
+        self.home().boxed(async move {
+            if let Some(queue) = self.queue() {
+                queue.sync_job(None).await?;
+            }
+            self.report_discarded().await
         })
     }
 
@@ -368,8 +374,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`. `Unsupported` until all metadata nodes are upgraded.
-    pub async fn set_write_back(&self, path: impl AsRef<[u8]>, write_back: Option<bool>) -> Result<()> {
-        let path = path.as_ref();
+    pub async fn set_write_back<F>(&self, path: impl AsPath<F>, write_back: Option<bool>) -> Result<()> {
+        let path = path.path_bytes();
         let op = AddedOp::SetWriteBack { ino: self.stat(path).await?.ino, write_back };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
@@ -378,10 +384,13 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn write_back(&self, path: impl AsRef<[u8]>) -> Result<WriteBackSetting> {
-        let ino = self.stat(&path).await?.ino;
-        drop(self.drain_queue().await);
-        self.namespace().write_back_setting(ino).await.context(|| shown(path.as_ref()))
+    pub async fn write_back<F>(&self, path: impl AsPath<F>) -> Result<WriteBackSetting> {
+        let call = async {
+            let ino = self.stat(path.path_bytes()).await?.ino;
+            drop(self.drain_queue().await);
+            self.namespace().write_back_setting(ino).await.context(|| shown(path.path_bytes()))
+        };
+        self.home().run(call).await
     }
 
     pub(super) fn queue(&self) -> Option<&ChangeQueue> {
@@ -389,8 +398,11 @@ impl Client {
     }
 
     pub(super) async fn drain_queue(&self) -> Result<()> {
-        let Some(queue) = self.queue() else { return Ok(()) };
-        queue.drain().await
+        let call = async {
+            let Some(queue) = self.queue() else { return Ok(()) };
+            queue.drain().await
+        };
+        self.home().run(call).await
     }
 }
 
@@ -398,6 +410,7 @@ impl Vfs<'_> {
     /// The part of [`Client::allow_write_back`] that must precede the first change: from now on, refused or lost queues of
     /// earlier processes stop the changes that depend on them.
     pub fn start_queue(self) {
+        let _entered = self.client.home().enter();
         self.client.inner.queue.get_or_init(|| ChangeQueue::start(&self.client.inner));
     }
 

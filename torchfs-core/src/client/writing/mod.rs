@@ -7,6 +7,7 @@
 pub mod bulk;
 pub(super) mod extent_merge;
 pub(super) mod overlay;
+pub(super) mod pending_saves;
 pub(super) mod retention;
 pub(super) mod sequential;
 pub(super) mod small_writes;
@@ -16,6 +17,8 @@ pub(super) mod upload_limit;
 
 use crate::memory::{MemoryBudget, MemoryUse};
 use crate::stripe::StripeIo;
+use parking_lot::Mutex;
+use pending_saves::PendingSaves;
 use small_writes::SmallWrites;
 use staging::Staging;
 use std::sync::Arc;
@@ -40,6 +43,7 @@ pub(super) struct Writing {
     pub stripe_units_max: u64,
     /// Each [`StripeRetention`](retention::StripeRetention) holds a clone.
     pub retentions: Arc<()>,
+    pub saves: Mutex<PendingSaves>,
 }
 
 impl Writing {
@@ -48,6 +52,6 @@ impl Writing {
         let (units, stripe_units_max) =
             if memory.is_tight() { (share, share) } else { (UPLOAD_UNITS_MIN, UPLOAD_UNITS_PER_STRIPE_MAX) };
         let (small, uploads) = (SmallWrites::new(stripes), UploadLimit::new(units as usize));
-        Writing { small, staging, uploads, stripe_units_max, retentions: Arc::default() }
+        Writing { small, staging, uploads, stripe_units_max, retentions: Arc::default(), saves: Mutex::default() }
     }
 }

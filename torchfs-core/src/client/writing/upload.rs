@@ -2,23 +2,27 @@
 
 mod commit;
 mod copy;
+mod guard;
 mod merge;
 mod writer;
 
 pub use writer::UploadWriter;
 
 use super::bulk::{StreamRoom, StripeSender};
+use super::pending_saves::SaveTarget;
+use crate::AsPath;
 use crate::client::{Client, LinkHandling, PublishOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::{Extent, Profile};
 use crate::meta::{FileKind, Resolved, XattrName};
-use crate::namespace::{refuse_frozen, shown};
+use crate::namespace::{plain, refuse_frozen, shown};
 use crate::remote_path::without_scheme;
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{StripeIo, content_bytes_per_stripe};
 use bytes::Bytes;
 use copy::CopiedRange;
 use futures::future::BoxFuture;
+use guard::UploadGuard;
 
 /// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
 const PIECES_MAX: usize = 1024;
@@ -61,8 +65,36 @@ impl Default for UploadOptions {
     }
 }
 
+impl UploadOptions {
+    /// Sets the treatment of an existing file.
+    #[must_use]
+    pub fn existing(self, existing: ExistingFile) -> Self {
+        UploadOptions { existing, ..self }
+    }
+
+    /// Sets the permissions of a new file.
+    #[must_use]
+    pub fn mode(self, mode: u32) -> Self {
+        UploadOptions { mode, ..self }
+    }
+
+    /// Sets whether the commit makes missing directories.
+    #[must_use]
+    pub fn makes_parents(self, makes_parents: bool) -> Self {
+        UploadOptions { makes_parents, ..self }
+    }
+
+    /// Sets which names get the content.
+    #[must_use]
+    pub fn links(self, links: LinkHandling) -> Self {
+        UploadOptions { links, ..self }
+    }
+}
+
 /// A staged file: content that has no name yet. Full stripes are sent while it is written.
-/// Dropping it discards the content.
+///
+/// Dropping it discards the content. [`Client::sync`] or [`Client::shutdown`] then fails, and so does the publication of a
+/// staged directory above it. [`Upload::abort`] discards it on purpose.
 ///
 /// ```
 /// use torchfs_core::{Client, UploadOptions};
@@ -99,6 +131,7 @@ pub struct Upload {
     failure: Option<Error>,
     /// Owns the stripe that a small upload shares with others.
     shared_stripe: Option<StripeIo>,
+    guard: UploadGuard,
 }
 
 impl Client {
@@ -106,8 +139,8 @@ impl Client {
     ///
     /// # Errors
     /// What the commit would report now: `NotFound` or `NotDirectory` for the directory, `IsDirectory`, `Exists`.
-    pub async fn upload(&self, path: impl AsRef<[u8]>, options: UploadOptions) -> Result<Upload> {
-        let path = path.as_ref();
+    pub async fn upload<F>(&self, path: impl AsPath<F>, options: UploadOptions) -> Result<Upload> {
+        let path = path.path_bytes();
         self.begin_upload(path, options).await.context(|| shown(path))
     }
 
@@ -156,7 +189,18 @@ impl Client {
             };
             let replaced = existing.as_ref().filter(|_| options.existing == ExistingFile::Replace);
             let room = Some(StreamRoom::new(directory, profile, replaced));
-            Ok(Upload { has_existed: existing.is_some(), room, ..Upload::new(self, path.to_vec(), options, profile) })
+            let target = SaveTarget {
+                path: plain(path).into_owned(),
+                file: existing.as_ref().map(|attr| (attr.ino, attr.version)),
+                is_whole: options.existing != ExistingFile::Append,
+            };
+            let guard = UploadGuard::new(self.clone(), target);
+            Ok(Upload {
+                has_existed: existing.is_some(),
+                room,
+                guard,
+                ..Upload::new(self, path.to_vec(), options, profile)
+            })
         })
     }
 }
@@ -197,7 +241,26 @@ impl Upload {
             publication: PublishOptions::default(),
             failure: None,
             shared_stripe: None,
+            guard: UploadGuard::default(),
         }
+    }
+
+    /// Discards the content on purpose, so that no later call reports it.
+    pub fn abort(mut self) {
+        self.guard.disarm();
+    }
+
+    /// Makes its drop an [abort](Upload::abort). This is for servers, whose callers get the result of each request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn abort_on_drop(mut self) -> Upload {
+        self.guard.disarm();
+        self
+    }
+
+    /// Counts it as written, for bytes that wait in a buffer of the caller.
+    pub(crate) fn expect_bytes(&mut self) {
+        self.guard.note_write();
     }
 
     /// Appends bytes. Waits while the client has too many stripes in flight.
@@ -205,7 +268,12 @@ impl Upload {
     /// # Errors
     /// If the content passes a quota, earlier bytes could not be stored, or an earlier call was cancelled. The commit then
     /// fails too.
-    pub async fn write(&mut self, mut data: Bytes) -> Result<()> {
+    pub async fn write(&mut self, data: Bytes) -> Result<()> {
+        self.guard.note_write();
+        self.client.home().clone().boxed(self.append(data)).await
+    }
+
+    async fn append(&mut self, mut data: Bytes) -> Result<()> {
         self.check()?;
         let (stripe_bytes, given) = (content_bytes_per_stripe(self.profile), data.len());
         // It stays if this future is dropped with a part of the bytes.
@@ -233,7 +301,7 @@ impl Upload {
     /// `NoSpace`.
     pub async fn check_room(&self, bytes: u64) -> Result<()> {
         let Some(room) = &self.room else { return Ok(()) };
-        room.admit_whole(&self.client, bytes).await.context(|| shown(&self.path))
+        self.client.home().run(room.admit_whole(&self.client, bytes)).await.context(|| shown(&self.path))
     }
 
     /// The number of [buffered bytes](Upload::buffered_bytes) at which they are sent.
@@ -299,6 +367,7 @@ impl Upload {
         self.client.grow_upload_limit(self.profile);
         let permit = self.client.upload_permit(self.buffered_bytes).await;
         self.buffered_bytes = 0;
+        let _entered = self.client.home().enter();
         self.sender.send(std::mem::take(&mut self.buffered), permit);
     }
 }

@@ -52,13 +52,16 @@ impl Client {
     }
 
     /// Commits uploads of this client, like [`Client::write_files`].
-    pub async fn commit_uploads(&self, uploads: Vec<Upload>) -> Vec<Result<Attr>> {
+    pub async fn commit_uploads(&self, mut uploads: Vec<Upload>) -> Vec<Result<Attr>> {
+        let guards: Vec<_> = uploads.iter_mut().map(|upload| std::mem::take(&mut upload.guard)).collect();
         let paths = uploads.iter().map(|upload| (&upload.path[..], upload.options)).collect();
         let directories = self.find_directories(paths).await;
         let locate = |(upload, directory): (Upload, Result<(InodeId, Profile, Name)>)| {
             directory.map(|(parent, _, name)| (upload, parent, name))
         };
-        self.commit_in_groups(uploads.into_iter().zip(directories).map(locate).collect()).await
+        let results = self.commit_in_groups(uploads.into_iter().zip(directories).map(locate).collect()).await;
+        guards.into_iter().for_each(|mut guard| guard.disarm());
+        results
     }
 
     /// The directory of each path with its erasure code, and the name in it.
@@ -95,7 +98,7 @@ impl Client {
     }
 
     fn commit_in_groups(&self, uploads: Vec<Result<StoredUpload>>) -> BoxFuture<'_, Vec<Result<Attr>>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             // Many files share their stripes and requests anyway.
             if let [Ok((upload, parent, name))] = &uploads[..]
                 && upload.is_small()
@@ -238,6 +241,14 @@ impl Upload {
     /// As [`Upload::commit`]. `Exists` if the condition does not hold or the receipt is not open, but `NotFound` if the
     /// expected file is gone. `InvalidInput` for an [append](ExistingFile::Append).
     pub fn publish<'a>(&'a mut self, path: &'a [u8], options: PublishOptions) -> BoxFuture<'a, Result<Attr>> {
+        self.client.home().clone().boxed(async move {
+            let published = self.store_and_publish(path, options).await;
+            self.guard.disarm();
+            published
+        })
+    }
+
+    fn store_and_publish<'a>(&'a mut self, path: &'a [u8], options: PublishOptions) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
             if self.options.existing == ExistingFile::Append {
                 return Err(Error::new(ErrorKind::InvalidInput, "an append is committed, not published"));
@@ -277,7 +288,7 @@ impl Upload {
         if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) && !self.sources.is_empty() {
             committed = Box::pin(self.commit_outdated_copy()).await;
         }
-        committed.context(|| shown(&self.path))
+        committed.inspect(|_| self.client.note_created(&self.path)).context(|| shown(&self.path))
     }
 
     pub(super) fn change_existing(&self) -> BoxFuture<'_, Result<Attr>> {

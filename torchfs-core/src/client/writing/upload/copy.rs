@@ -4,6 +4,7 @@
 //! Metadata refuses extents in a stripe that no file uses any more. The copy then stores these bytes anew.
 
 use super::{Upload, UploadOptions, is_directory};
+use crate::AsPath;
 use crate::client::Client;
 use crate::client::lazy::FillPace;
 use crate::client::writing::bulk::WrittenContent;
@@ -60,9 +61,9 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` for the source or the directory of the target, `IsDirectory` for either path, and those of a fill.
-    pub async fn copy_file(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<Attr> {
+    pub async fn copy_file<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<Attr> {
         let options = UploadOptions { mode: 0o777, ..UploadOptions::default() };
-        let upload = Box::pin(self.upload_copy(from.as_ref(), to.as_ref(), options)).await?;
+        let upload = Box::pin(self.upload_copy(from.path_bytes(), to.path_bytes(), options)).await?;
         Box::pin(upload.commit()).await
     }
 
@@ -120,8 +121,8 @@ impl Client {
         }
         let mode = mode.unwrap_or(options.mode & attr.mode);
         // A wrong target fails before anything is fetched from an origin.
-        let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?;
-        let source = Box::pin(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
+        let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?.abort_on_drop();
+        let source = self.home().run(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
         if source.attr().xattr_bytes > 0 {
             for name in self.namespace().xattrs(attr.ino).await?.into_iter().filter(is_content_attribute) {
                 match self.namespace().xattr(attr.ino, name.clone()).await {

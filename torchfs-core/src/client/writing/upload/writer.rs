@@ -1,6 +1,7 @@
 //! [`UploadWriter`]: an [`Upload`] with the writing trait of tokio.
 
 use super::Upload;
+use super::guard::UploadGuard;
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::Attr;
 use bytes::BytesMut;
@@ -14,12 +15,13 @@ use tokio_util::sync::ReusableBoxFuture;
 /// Bytes that are given to the upload at a time, however small the caller's buffers are.
 const BUFFER_BYTES: usize = 1024 * 1024;
 
-/// Writes an [`Upload`]. `shutdown` commits it, and a drop before that changes nothing. A cancelled call loses no bytes.
+/// Writes an [`Upload`]. `shutdown` commits it, and a drop before that discards it. A cancelled call loses no bytes.
 #[derive(Debug)]
 #[must_use = "only a commit stores it"]
 pub struct UploadWriter {
     buffer: BytesMut,
     state: UploadStage,
+    guard: UploadGuard,
 }
 
 #[derive(Debug)]
@@ -45,8 +47,9 @@ impl Upload {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn writer(self) -> UploadWriter {
-        UploadWriter { buffer: BytesMut::new(), state: UploadStage::Idle(Box::new(self)) }
+    pub fn writer(mut self) -> UploadWriter {
+        let guard = std::mem::take(&mut self.guard);
+        UploadWriter { guard, buffer: BytesMut::new(), state: UploadStage::Idle(Box::new(self)) }
     }
 }
 
@@ -60,6 +63,11 @@ impl UploadWriter {
         Box::pin(std::future::poll_fn(|context| self.poll_commit(context)))
     }
 
+    /// As [`Upload::abort`].
+    pub fn abort(mut self) {
+        self.guard.disarm();
+    }
+
     /// Takes as many bytes as the buffer has room for.
     pub(crate) fn fill(&mut self, data: &[u8]) -> Result<usize> {
         match &self.state {
@@ -68,6 +76,7 @@ impl UploadWriter {
             UploadStage::Committing(_) | UploadStage::Ended(Ok(_)) => return Err(committed()),
         }
         let data = &data[..data.len().min(BUFFER_BYTES - self.buffer.len())];
+        self.guard.note_write();
         self.buffer.extend_from_slice(data);
         Ok(data.len())
     }
@@ -102,8 +111,9 @@ impl UploadWriter {
 
     fn poll_commit(&mut self, context: &mut Context<'_>) -> Poll<Result<Attr>> {
         loop {
-            ready!(self.poll_idle(context))?;
+            ready!(self.poll_idle(context)).inspect_err(|_| self.guard.disarm())?;
             if let UploadStage::Ended(outcome) = &self.state {
+                self.guard.disarm();
                 return Poll::Ready(outcome.clone());
             }
             self.begin(|upload| UploadStage::Committing(ReusableBoxFuture::new(upload.commit())));

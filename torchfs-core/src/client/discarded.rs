@@ -1,0 +1,185 @@
+//! A drop has no result, so the calls that declare a save complete report the writes that it has discarded.
+//!
+//! Those are `sync`, `shutdown`, `rename` and the publication of a staged directory. Another process may publish, so a
+//! discarded write also leaves a *mark*: an extended attribute of its staging directory.
+
+use super::Client;
+use super::publishing::directory::split_staged;
+use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
+use crate::RemotePath;
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
+use crate::meta::{Attr, XattrMode, XattrName};
+use crate::namespace::{plain, shown};
+use futures::future::BoxFuture;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// It ends with the version of the format.
+const MARK_PREFIX: &str = "user.discarded.1.";
+
+/// How long a round of marks, or the search for repeated saves, waits for metadata.
+const METADATA_DEADLINE: Duration = Duration::from_secs(10);
+
+fn still_open(path: &[u8]) -> Error {
+    Error::new(ErrorKind::Io, format!("writes to {} are not stored: `close` or `commit` its writer first", shown(path)))
+}
+
+impl Client {
+    pub(super) fn note_discarded(&self, target: SaveTarget) {
+        tracing::warn!("{}", target.discard_error());
+        self.inner.writing.saves.lock().add_discarded(target);
+        self.inner.reporter.note_discarded();
+    }
+
+    /// The program has removed a path, and no longer expects what it wrote there.
+    pub(super) fn forget_discarded(&self, top: &[u8]) {
+        let top = plain(top);
+        self.inner.writing.saves.lock().discarded.retain(|_, write| !is_within(&write.target.path, &top));
+    }
+
+    /// A path has a file now, which makes up for discarded uploads of a new one. It may move before the next report.
+    pub(super) fn note_created(&self, path: &[u8]) {
+        let is_repeated = |target: &SaveTarget| target.is_whole && target.file.is_none() && target.path == *plain(path);
+        self.inner.writing.saves.lock().discarded.retain(|_, write| !is_repeated(&write.target));
+    }
+
+    /// Tells other clients of the discarded writes. The next call repeats what fails.
+    pub(crate) fn mark_discarded(&self) -> BoxFuture<'_, ()> {
+        self.home().boxed(async move {
+            let unmarked = self.discarded(|write| !write.is_marked);
+            if unmarked.is_empty() {
+                return;
+            }
+            let send = async {
+                self.vfs().send_marks().await;
+                for (number, target) in unmarked {
+                    if let Err(error) = self.mark_staging(number, target).await.if_found() {
+                        tracing::debug!("other clients do not know of a discarded write yet: {error}");
+                    } else if let Some(write) = self.inner.writing.saves.lock().discarded.get_mut(&number) {
+                        write.is_marked = true;
+                    }
+                }
+            };
+            timeout(METADATA_DEADLINE, send).await.ok();
+        })
+    }
+
+    /// Fails once for the writes that were discarded and not repeated. Without an answer of metadata, none counts as repeated.
+    pub(super) async fn report_discarded(&self) -> Result<()> {
+        self.mark_discarded().await;
+        timeout(METADATA_DEADLINE, self.forget_repeated(|write| !write.is_reported)).await.ok();
+
+        let mut saves = self.inner.writing.saves.lock();
+        let mut count = std::mem::take(&mut saves.overflow);
+        let mut first = None;
+        for write in saves.discarded.values_mut().filter(|write| !write.is_reported) {
+            write.is_reported = true;
+            count += 1;
+            first.get_or_insert_with(|| write.target.discard_error());
+        }
+        let summary = || format!("{count} writers have discarded their bytes");
+        match (count, first) {
+            (0, _) => Ok(()),
+            (1, Some(error)) => Err(error),
+            (_, Some(error)) => Err(error.context(summary())),
+            (_, None) => Err(Error::new(ErrorKind::Io, summary())),
+        }
+    }
+
+    /// Fails if a writer of this client at or below a normalised path has uncommitted bytes.
+    pub(super) fn require_closed(&self, top: &[u8]) -> Result<()> {
+        let files = self.open_files().all();
+        let mut paths = Vec::from_iter(files.iter().filter_map(|file| file.uncommitted_path().map(<[u8]>::to_vec)));
+        paths.extend(self.inner.writing.saves.lock().uploads.values().cloned());
+        paths.iter().find(|path| is_within(path, top)).map_or(Ok(()), |path| Err(still_open(path)))
+    }
+
+    /// Refuses a rename that would complete a save without its bytes.
+    pub(super) fn require_saved<'a>(&'a self, from: &'a [u8], to: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let from = plain(from);
+            self.require_repeated(|write| !write.is_reported && is_within(&write.target.path, &from)).await?;
+
+            // A log with committed content may be rotated while it is written.
+            let files = self.open_files().all();
+            for file in files.iter().filter(|file| file.uncommitted_path() == Some(&from)) {
+                let has_content = file.state().visible() > 0;
+                if !has_content
+                    && self.lstat(&from).await?.ino == file.ino
+                    && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino)
+                {
+                    return Err(still_open(&from));
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Refuses the publication of a staged directory that lacks written bytes. `staging` is the directory above it.
+    pub(super) async fn require_complete(&self, staged: &RemotePath, staging: &Attr) -> Result<()> {
+        let top = plain(staged.bytes());
+        self.require_closed(&top)?;
+        self.require_repeated(|write| is_within(&write.target.path, &top)).await?;
+        if staging.xattr_bytes == 0 {
+            return Ok(());
+        }
+
+        // This client knows better what has become of its own writes.
+        let own = self.own_mark_prefix();
+        for name in self.namespace().xattrs(staging.ino).await? {
+            if !name.as_bytes().starts_with(MARK_PREFIX.as_bytes()) || name.as_bytes().starts_with(own.as_bytes()) {
+                continue;
+            }
+            let value = self.namespace().xattr(staging.ino, name).await?;
+            let mut target: SaveTarget = postcard::from_bytes(&value)
+                .map_err(|error| Error::caused(ErrorKind::Corrupt, "read the mark of a discarded write", error))?;
+            target.path = [&top[..], b"/", &target.path].concat();
+            if self.lacks_bytes(&target).await? {
+                return Err(target.discard_error());
+            }
+        }
+        Ok(())
+    }
+
+    async fn mark_staging(&self, number: u64, target: SaveTarget) -> Result<()> {
+        let Some((staged, below)) = split_staged(&target.path) else { return Ok(()) };
+        let staging = self.stat(RemotePath::new(staged).parent()).await?;
+        let name = XattrName::new(format!("{}{number}", self.own_mark_prefix()))?;
+        let value = postcard::to_allocvec(&SaveTarget { path: below.to_vec(), ..target })
+            .map_err(|error| Error::caused(ErrorKind::Io, "encode the mark", error))?;
+        self.namespace().set_xattr(staging.ino, name, value, XattrMode::Either).await
+    }
+
+    fn own_mark_prefix(&self) -> String {
+        format!("{MARK_PREFIX}{}.", self.namespace().client_id())
+    }
+
+    fn discarded(&self, is_wanted: impl Fn(&DiscardedWrite) -> bool) -> Vec<(u64, SaveTarget)> {
+        let saves = self.inner.writing.saves.lock();
+        let wanted = saves.discarded.iter().filter(|(_, write)| is_wanted(write));
+        wanted.map(|(number, write)| (*number, write.target.clone())).collect()
+    }
+
+    async fn require_repeated(&self, is_wanted: impl Fn(&DiscardedWrite) -> bool + Copy) -> Result<()> {
+        self.forget_repeated(is_wanted).await?;
+        self.discarded(is_wanted).first().map_or(Ok(()), |(_, target)| Err(target.discard_error()))
+    }
+
+    async fn forget_repeated(&self, is_wanted: impl Fn(&DiscardedWrite) -> bool) -> Result<()> {
+        for (number, target) in self.discarded(is_wanted) {
+            if !self.lacks_bytes(&target).await.context(|| shown(&target.path))? {
+                self.inner.writing.saves.lock().discarded.remove(&number);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the target of a discarded write was neither written again nor removed.
+    async fn lacks_bytes(&self, target: &SaveTarget) -> Result<bool> {
+        let Some((ino, version)) = target.file else {
+            return Ok(!target.is_whole || self.stat(&target.path).await.if_found()?.is_none());
+        };
+        let attr = self.namespace().attr(ino).await.if_found()?;
+        Ok(attr.is_some_and(|attr| attr.nlink > 0 && (attr.version == version || !target.is_whole)))
+    }
+}

@@ -1,0 +1,213 @@
+//! Each kind of writer, ended in each way: its bytes are stored, or a call fails and the good file stays.
+
+use super::pattern;
+use super::snapshots::start;
+use crate::{Client, ExistingFile, OpenOptions, RemotePath, UploadOptions, sync};
+use futures::executor::block_on;
+use object_store::ObjectStoreExt;
+use std::io::Write;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use tokio::io::AsyncWriteExt;
+
+#[derive(Clone, Copy, Debug)]
+enum WriterKind {
+    SyncFile,
+    SyncUpload,
+    File,
+    FileWriter,
+    Upload,
+    UploadWriter,
+    Multipart,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum WriterEnd {
+    Commit,
+    Abort,
+    Drop,
+    FlushAndDrop,
+    Panic,
+}
+
+fn all_cases() -> impl Iterator<Item = (WriterKind, WriterEnd)> {
+    use {WriterEnd::*, WriterKind::*};
+    let kinds = [SyncFile, SyncUpload, File, FileWriter, Upload, UploadWriter, Multipart];
+    kinds.into_iter().flat_map(|kind| [Commit, Abort, Drop, FlushAndDrop, Panic].map(|end| (kind, end)))
+}
+
+impl WriterEnd {
+    fn is_loss(self) -> bool {
+        !matches!(self, WriterEnd::Commit | WriterEnd::Abort)
+    }
+}
+
+/// Writes "new", calls `meanwhile`, and ends the writer.
+fn save(client: &sync::Client, path: &RemotePath, (kind, end): (WriterKind, WriterEnd), meanwhile: impl Fn()) {
+    macro_rules! finish {
+        (commit: $commit:expr, abort: $abort:expr, flush: $flush:expr) => {{
+            meanwhile();
+            match end {
+                WriterEnd::Commit => assert!($commit.is_ok()),
+                WriterEnd::Abort => $abort,
+                WriterEnd::Drop => {}
+                WriterEnd::FlushAndDrop => $flush,
+                WriterEnd::Panic => resume_unwind(Box::new(end)),
+            }
+        }};
+    }
+    let write = async {
+        let shared = client.as_async();
+        match kind {
+            WriterKind::SyncFile => {
+                let mut file = client.create(path).unwrap();
+                file.write_all(b"new").unwrap();
+                finish!(commit: file.close(), abort: file.abort(), flush: file.flush().unwrap());
+            }
+            WriterKind::SyncUpload => {
+                let mut upload = client.upload(path).unwrap();
+                upload.write_all(b"new").unwrap();
+                finish!(commit: upload.commit(), abort: upload.abort(), flush: upload.flush().unwrap());
+            }
+            WriterKind::File => {
+                let file = shared.create(path).await.unwrap();
+                file.write_at(0, "new".into()).await.unwrap();
+                finish!(commit: file.close().await, abort: file.abort(), flush: ());
+            }
+            WriterKind::FileWriter => {
+                let file = shared.create(path).await.unwrap();
+                let mut writer = file.writer();
+                writer.write_all(b"new").await.unwrap();
+                finish!(commit: writer.shutdown().await, abort: file.abort(), flush: writer.flush().await.unwrap());
+            }
+            WriterKind::Upload => {
+                let mut upload = shared.upload(path, UploadOptions::default()).await.unwrap();
+                upload.write("new".into()).await.unwrap();
+                finish!(commit: upload.commit().await, abort: upload.abort(), flush: upload.flush().await.unwrap());
+            }
+            WriterKind::UploadWriter => {
+                let mut writer = shared.upload(path, UploadOptions::default()).await.unwrap().writer();
+                writer.write_all(b"new").await.unwrap();
+                finish!(commit: writer.shutdown().await, abort: writer.abort(), flush: writer.flush().await.unwrap());
+            }
+            WriterKind::Multipart => {
+                let mut parts = shared.object_store().put_multipart(&path.to_string().into()).await.unwrap();
+                parts.put_part("new".into()).await.unwrap();
+                finish!(commit: parts.complete().await, abort: parts.abort().await.unwrap(), flush: ());
+            }
+        }
+    };
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| block_on(write))) {
+        assert!(panic.is::<WriterEnd>(), "{kind:?} {end:?}");
+    }
+}
+
+/// Two clients of a cluster in which `/a/data/labels` has "cat dog".
+fn two_clients() -> (sync::Client, Client) {
+    let mut other = None;
+    let client = sync::Client::over(async {
+        let (rig, client) = start().await;
+        other = Some(rig.client(Client::builder()).await);
+        Ok(client)
+    });
+    (client.unwrap(), other.unwrap())
+}
+
+#[test]
+fn a_discarded_write_is_reported_once_and_leaves_the_old_file() {
+    for case @ (_, end) in all_cases() {
+        let (client, _) = two_clients();
+        for path in ["/a/data/labels", "/fresh"] {
+            save(&client, &RemotePath::new(path.as_bytes()), case, || ());
+            let error = client.sync().err().map(|error| error.to_string());
+            assert_eq!(error.map(|text| text.contains(path)), end.is_loss().then_some(true), "{case:?}");
+        }
+        let expected = if end == WriterEnd::Commit { "new" } else { "cat dog" };
+        assert_eq!(client.read_file("/a/data/labels").unwrap(), expected, "{case:?}");
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
+fn a_temporary_file_without_its_bytes_replaces_nothing() {
+    for case @ (kind, _) in all_cases().filter(|(_, end)| end.is_loss()) {
+        let (client, _) = two_clients();
+        let path = &RemotePath::new(b"/temporary");
+        let rename = || client.rename(path, "/a/data/labels");
+        save(&client, path, case, || assert!(rename().is_err()));
+        assert!(rename().is_err(), "{case:?}");
+        client.write_file(path, "of an earlier save").unwrap();
+        save(&client, path, case, || ());
+        assert!(rename().is_err(), "{case:?}");
+
+        save(&client, path, (kind, WriterEnd::Commit), || ());
+        rename().unwrap();
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
+fn no_client_publishes_a_directory_until_its_discarded_write_is_repeated() {
+    for case @ (kind, end) in all_cases().filter(|(_, end)| end.is_loss()) {
+        let (client, other) = two_clients();
+        let staged = client.stage_directory("/a/data").unwrap();
+        let resumed = other.resume_directory("/a/data", staged.path(), staged.ino()).unwrap();
+        let path = &staged.path().join(b"labels");
+        save(&client, path, case, || assert!(staged.publish().is_err()));
+        if !matches!(kind, WriterKind::SyncFile | WriterKind::SyncUpload) {
+            assert!(client.sync().is_err());
+        }
+        for refused in [block_on(resumed.publish()), staged.publish()] {
+            assert!(refused.is_err_and(|error| error.to_string().contains("/labels are lost")), "{case:?}");
+        }
+        assert_eq!(client.read_file("/a/data/labels").unwrap(), "cat dog");
+
+        save(&client, path, (kind, WriterEnd::Commit), || ());
+        if end == WriterEnd::Drop { staged.publish() } else { block_on(resumed.publish()) }.unwrap();
+        assert_eq!(client.read_file("/a/data/labels").unwrap(), "new");
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
+fn shutdown_reports_an_open_writer_but_none_in_an_aborted_directory() {
+    for case in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
+        let (client, _) = two_clients();
+        let staged = client.stage_directory("/a/data").unwrap();
+        save(&client, &staged.path().join(b"labels"), case, || ());
+        staged.abort().unwrap();
+        client.sync().unwrap();
+        save(&client, &RemotePath::new(b"/f"), case, || assert!(client.clone().shutdown().is_err()));
+    }
+}
+
+#[test]
+fn a_later_append_does_not_make_up_for_a_discarded_one() {
+    let (client, _) = two_clients();
+    let append = || client.upload_with("/a/data/labels", UploadOptions::default().existing(ExistingFile::Append));
+    append().unwrap().write_all(b" cow").unwrap();
+    client.open_writer("/a/data/labels", OpenOptions::new().append(true)).unwrap().write_all(b" hen").unwrap();
+    let mut last = append().unwrap();
+    last.write_all(b" pig").unwrap();
+    last.commit().unwrap();
+    assert!(client.shutdown().unwrap_err().to_string().starts_with("2 writers"));
+}
+
+#[test]
+fn another_open_does_not_commit_a_discarded_replacement() {
+    let (client, _) = two_clients();
+    let other = client.open_writer("/a/data/labels", OpenOptions::new()).unwrap();
+    client.create("/a/data/labels").unwrap().write_all(&pattern(1, 3 << 20)).unwrap();
+    assert!(other.close().is_err());
+    assert_eq!(client.read_file("/a/data/labels").unwrap(), "cat dog");
+    assert!(client.shutdown().is_err());
+}
+
+#[tokio::test]
+async fn the_writers_of_mounts_and_servers_report_nothing() {
+    let (_, client) = start().await;
+    let ino = client.stat("/a/data/labels").await.unwrap().ino;
+    client.open_inode(ino).await.unwrap().write_at(0, "new".into()).await.unwrap();
+    client.upload("/a/f", UploadOptions::default()).await.unwrap().abort_on_drop().write("new".into()).await.unwrap();
+    client.rename("/a", "/b").await.unwrap();
+    client.shutdown().await.unwrap();
+}
