@@ -18,7 +18,6 @@ mod sim;
 mod snapshot;
 mod sync;
 mod trace;
-mod units;
 mod unpack;
 mod values;
 mod warm;
@@ -46,10 +45,11 @@ pub use snapshot::{
 };
 pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
+use torchfs_core::config::units;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
-pub use units::{ByteSize, CacheSize, KeepTime, MemorySize, TimeSpan};
+pub use units::{ByteSize, CacheSize, KeepTime, MemorySize, TimeSpan, address};
 pub use unpack::UnpackArgs;
-pub use values::{Peers, address};
+pub use values::Peers;
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
 pub use web::WebArgs;
 

@@ -1,6 +1,6 @@
 //! Tests of the accepted and rejected command lines, and of the help texts.
 
-use super::values::{address, peers};
+use super::values::peers;
 use super::*;
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};

@@ -9,7 +9,7 @@ use crate::holder_waits::{HolderWaits, blocking_holder};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::{Mutex, MutexGuard};
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Limits how long operations wait. Clones share their state. By default, each request fails at its own deadline.
 #[derive(Clone, Debug, Default)]
 pub struct Patience {
-    limit: Option<Duration>,
+    limit: Arc<OnceLock<Duration>>,
     ended: CancellationToken,
     storage: Arc<Mutex<StorageOutage>>,
     holders: Arc<Mutex<HolderWaits>>,
@@ -44,13 +44,19 @@ impl Patience {
     /// Operations fail after `limit`. With [`Duration::MAX`] they wait until the cluster answers.
     #[must_use]
     pub fn new(limit: Duration) -> Self {
-        Patience { limit: Some(limit), ..Patience::default() }
+        Patience { limit: Arc::new(limit.into()), ..Patience::default() }
     }
 
     /// The limit for whole operations, if there is one.
     #[must_use]
     pub fn limit(&self) -> Option<Duration> {
-        self.limit
+        self.limit.get().copied()
+    }
+
+    /// Gives later operations this limit, unless there is one.
+    #[doc(hidden)]
+    pub fn default_to(&self, limit: Duration) {
+        self.limit.get_or_init(|| limit);
     }
 
     /// Ends all waiting, now and in future. Operations then fail if the cluster does not answer at once.
@@ -75,7 +81,7 @@ impl Patience {
     pub(crate) fn note_refusal(&self, error: &Error) -> Option<String> {
         let holder = blocking_holder(error)?;
         // Without a limit, the caller gets the error soon.
-        if self.limit.is_some() && self.holders.lock().note(&holder) {
+        if self.limit().is_some() && self.holders.lock().note(&holder) {
             tracing::warn!("operations wait until {holder} has stored its changes (write-back)");
         }
         Some(holder)
@@ -100,7 +106,7 @@ impl Patience {
     /// Whether an attempt that failed with this error is repeated.
     #[must_use]
     pub fn repeats_after(&self, error: &Error) -> bool {
-        self.limit.is_some() && matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
+        self.limit().is_some() && matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
     }
 
     /// Repeats `attempt` while it fails because the nodes of `cause` do not answer.
@@ -111,7 +117,7 @@ impl Patience {
     where
         F: Future<Output = Result<T>>,
     {
-        let Some(limit) = self.limit else { return attempt().await };
+        let Some(limit) = self.limit() else { return attempt().await };
         let repeated = async {
             let (mut outage, mut pauses) = (None, Backoff::new(PAUSE_MIN, PAUSE_MAX));
             loop {

@@ -6,6 +6,9 @@ use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
 use torchfs_core::MemoryBudget;
+use torchfs_core::config::job::{
+    CACHE_DIR_VARIABLE, CACHE_SIZE_VARIABLE, JobSettings, MEMORY_VARIABLE, TIMEOUT_VARIABLE,
+};
 
 /// The variable of the agent's `--metrics`.
 pub const METRICS_VARIABLE: &str = "TORCHFS_AGENT_METRICS";
@@ -71,14 +74,14 @@ pub enum AgentAction {
 pub struct AgentOptions {
     /// Directory below which the agent keeps its cache [default: ~/.cache/torchfs, for root /var/cache/torchfs; if that
     /// is not on a local disk, the directory of the socket]
-    #[arg(long, value_name = "DIR", env = "TORCHFS_CACHE_DIR")]
+    #[arg(long, value_name = "DIR", env = CACHE_DIR_VARIABLE)]
     pub cache_dir: Option<PathBuf>,
     /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk
-    #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
+    #[arg(long, value_name = "SIZE", env = CACHE_SIZE_VARIABLE, default_value = "10GiB")]
     pub cache_size: CacheSize,
     /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. Orders and the
     /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
-    #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
+    #[arg(long, value_name = "SIZE", env = MEMORY_VARIABLE)]
     pub memory: Option<MemorySize>,
     #[command(flatten)]
     pub group: GroupArgs,
@@ -86,7 +89,7 @@ pub struct AgentOptions {
     #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_IDLE", default_value = "5m")]
     pub idle: TimeSpan,
     /// How long a request waits for a cluster that does not answer
-    #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_TIMEOUT", default_value = "60s")]
+    #[arg(long, value_name = "TIME", env = TIMEOUT_VARIABLE, default_value = "60s")]
     pub timeout: TimeSpan,
     /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md). Each agent
     /// needs its own port. If it is taken, `agent run` fails, and `agent start` warns and serves no metrics
@@ -96,13 +99,24 @@ pub struct AgentOptions {
 
 impl Default for AgentOptions {
     fn default() -> Self {
-        let (idle, timeout) = (TimeSpan(Duration::from_secs(300)), TimeSpan(Duration::from_secs(60)));
-        let (cache_size, group) = (CacheSize::Bytes(10 << 30), GroupArgs::default());
-        AgentOptions { cache_dir: None, cache_size, memory: None, group, idle, timeout, metrics: None }
+        let JobSettings { cache_dir, cache_size, memory, retry_timeout, .. } = JobSettings::default();
+        let idle = TimeSpan(Duration::from_secs(300));
+        let timeout = TimeSpan(retry_timeout);
+        AgentOptions { cache_dir, cache_size, memory, group: GroupArgs::default(), idle, timeout, metrics: None }
     }
 }
 
 impl AgentOptions {
+    pub fn job(&self) -> JobSettings {
+        JobSettings {
+            cache_dir: self.cache_dir.clone(),
+            cache_size: self.cache_size,
+            memory: self.memory,
+            retry_timeout: self.timeout.0,
+            group: self.group.job_group(),
+        }
+    }
+
     pub fn memory_budget(&self) -> MemoryBudget {
         MemorySize::budget(self.memory).for_agent()
     }

@@ -1,15 +1,13 @@
 //! The flags that make a mount or an agent a node of a cache group (docs/cache-groups.md).
 
 use super::units::CacheSize;
-use super::values::address;
 use crate::exit::{CommandError, CommandResult};
 use clap::Args;
 use torchfs_core::CacheGroupOptions;
-use torchfs_core::group::check_group_name;
-
-pub const GROUP_VARIABLE: &str = "TORCHFS_CACHE_GROUP";
-pub const GROUP_SIZE_VARIABLE: &str = "TORCHFS_GROUP_SIZE";
-pub const GROUP_LISTEN_VARIABLE: &str = "TORCHFS_GROUP_LISTEN";
+use torchfs_core::config::job::JobGroup;
+pub use torchfs_core::config::job::{
+    GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, group_name, listen_address,
+};
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct GroupArgs {
@@ -52,10 +50,11 @@ impl GroupArgs {
 
     /// The options of a client with a cache of this size, if it is in a group.
     pub fn options(&self, cache_bytes: u64) -> Option<CacheGroupOptions> {
-        let mut options = CacheGroupOptions::new(self.name()?);
-        options.size_bytes = self.group_size.map(|size| size.of(cache_bytes));
-        options.listen.clone_from(&self.group_listen);
-        Some(options)
+        Some(self.job_group()?.options(cache_bytes))
+    }
+
+    pub fn job_group(&self) -> Option<JobGroup> {
+        Some(JobGroup { name: self.name()?.to_owned(), size: self.group_size, listen: self.group_listen.clone() })
     }
 
     /// The flags for another process of this program. They name the group in any case, to override its variable.
@@ -74,17 +73,4 @@ pub fn group_of_job() -> Option<String> {
 
 fn variable_value(name: &str) -> Option<String> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
-}
-
-/// Accepts the name of a group, or an empty text for none.
-pub fn group_name(text: &str) -> Result<String, String> {
-    if !text.is_empty() {
-        check_group_name(text).map_err(|error| error.to_string())?;
-    }
-    Ok(text.to_owned())
-}
-
-/// Accepts `HOST:PORT`.
-pub fn listen_address(text: &str) -> Result<String, String> {
-    address(text).map(|()| text.to_owned())
 }

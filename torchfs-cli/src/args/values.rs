@@ -1,5 +1,6 @@
 //! Values of arguments: paths, addresses, and the metadata nodes of `--peers`.
 
+use super::units::address;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -54,17 +55,6 @@ pub fn peers(text: &str) -> Result<Peers, String> {
         }
     }
     if peers.is_empty() { Err("no metadata node is listed".to_owned()) } else { Ok(peers) }
-}
-
-/// Checks the format of a `HOST:PORT`.
-///
-/// # Errors
-/// A message for the user.
-pub fn address(text: &str) -> Result<(), String> {
-    match text.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
-        _ => Err(format!("'{}' is not an address: write HOST:PORT", crate::output::printable(text.as_bytes()))),
-    }
 }
 
 /// Parses an address of this machine that others can reach.

@@ -9,7 +9,7 @@ pub use identity::absolute_paths;
 pub use saved_epochs::SavedEpochs;
 
 use super::unsaved::{check_own_writes, check_unsaved_writes};
-use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics, unless_disk_fails};
+use super::{cannot_connect, make_files_private, metas, metrics};
 use crate::args::{
     AgentAction, AgentArgs, AgentOptions, GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, GlobalArgs,
     METRICS_VARIABLE, group_of_job,
@@ -25,13 +25,13 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_agent::{AgentConnection, AgentDirectory, AgentFiles, AgentInfo, AgentSettings};
-use torchfs_core::cache::Cache;
+use torchfs_core::config::job::{CACHE_DIR_VARIABLE, CACHE_SIZE_VARIABLE, MEMORY_VARIABLE, TIMEOUT_VARIABLE};
 use torchfs_core::control::MountReport;
-use torchfs_core::private_dir::{self, make_private};
+use torchfs_core::private_dir;
 use torchfs_core::rpc::{ClientCredentials, PeerKind};
 use torchfs_core::security::{ClusterContext, Keyring, Role};
 use torchfs_core::settings::META_DEADLINE;
-use torchfs_core::{Client, ClusterId, Context, IoContext, config};
+use torchfs_core::{Client, ClusterId, Context, IoContext};
 
 /// How long `torchfs connect` waits for agents.
 const GREETING_DEADLINE: Duration = Duration::from_secs(5);
@@ -47,21 +47,6 @@ const DEFAULT: &str = "the default";
 
 /// Shown for the address of metrics if another process has its port.
 const PORT_TAKEN: &str = "none, because the port was taken";
-
-/// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
-const NETWORK_FILE_SYSTEMS: [u32; 11] = [
-    0x6969,
-    0xfe53_4d42,
-    0xff53_4d42,
-    0x0bd0_0bd0,
-    0x4750_4653,
-    0x00c3_6400,
-    0x1983_0326,
-    0xaad7_aaea,
-    0x5346_414f,
-    0x1803_1977,
-    0x6573_5546,
-];
 
 pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -> CommandResult {
     make_files_private();
@@ -291,11 +276,11 @@ fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
     let cache_dir = cache_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
     let cache_dir = cache_dir.map(|dir| dir.components().collect::<PathBuf>().display().to_string());
     let settings = [
-        ("TORCHFS_CACHE_DIR", cache_dir.unwrap_or_else(|| DEFAULT.to_owned())),
-        ("TORCHFS_CACHE_SIZE", cache_size.to_string()),
-        ("TORCHFS_MEMORY", memory.map_or_else(|| DEFAULT.to_owned(), |size| size.to_string())),
+        (CACHE_DIR_VARIABLE, cache_dir.unwrap_or_else(|| DEFAULT.to_owned())),
+        (CACHE_SIZE_VARIABLE, cache_size.to_string()),
+        (MEMORY_VARIABLE, memory.map_or_else(|| DEFAULT.to_owned(), |size| size.to_string())),
         ("TORCHFS_AGENT_IDLE", format!("{}s", idle.0.as_secs())),
-        ("TORCHFS_AGENT_TIMEOUT", format!("{}s", timeout.0.as_secs())),
+        (TIMEOUT_VARIABLE, format!("{}s", timeout.0.as_secs())),
         (METRICS_VARIABLE, metrics.clone().unwrap_or_else(|| DEFAULT.to_owned())),
     ];
     let of_group = group.name().map(|name| {
@@ -383,15 +368,16 @@ async fn serve(
             return Err(CommandError::new(Exit::Exists, message).hint("`torchfs agent stop` ends it"));
         }
         let running = files.lock_running(END_DEADLINE).await?;
-        let dir = cache_dir(options, cluster)?;
-        let cache_bytes = options.cache_size.of(disk_bytes(&dir)?);
-        let cache = Cache::builder(&dir).max_bytes(cache_bytes);
-        let mut client = Client::builder().metadata_addrs(metas(global)?).encryption(global.encryption).cache(cache);
-        if let Some(group) = options.group.options(cache_bytes) {
-            client = client.cache_group(group);
-        }
-        let client = client.origin_access(global.origin_access.clone()).memory(options.memory_budget());
-        let client = client.patience(options.timeout.0).listed_as(PeerKind::Program("torchfs agent".to_owned()));
+        let job = options.job();
+        let beside_socket = || Ok(AgentDirectory::of_user()?.path().to_owned());
+        let dir = job.make_cache_dir(&format!("{CACHE_DIR_PREFIX}{cluster}"), beside_socket)?;
+        let client = Client::builder()
+            .metadata_addrs(metas(global)?)
+            .encryption(global.encryption)
+            .origin_access(global.origin_access.clone())
+            .listed_as(PeerKind::Program("torchfs agent".to_owned()))
+            .memory(options.memory_budget())
+            .for_job(&job, Some(dir.clone()))?;
         let saver = EpochSaver::beside(&dir, cluster, metas(global)?);
         Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running, saver))
     };
@@ -415,35 +401,12 @@ async fn serve(
     Ok(served?)
 }
 
-/// Creates the directory of the cache. A home directory that machines share would make a slow cache, and fill a quota.
-fn cache_dir(options: &AgentOptions, cluster: ClusterId) -> CommandResult<PathBuf> {
-    let name = format!("{CACHE_DIR_PREFIX}{cluster}");
-    let dir = match &options.cache_dir {
-        Some(given) => std::path::absolute(given).io(|| given.display().to_string())?.join(name),
-        None => match config::cache_root().ok().filter(|root| is_local(root)).map(|root| root.join(&name)) {
-            Some(usual) if make_private(&usual).is_ok() => usual,
-            _ => {
-                tracing::warn!("the usual cache directory is not writable or not local; TORCHFS_CACHE_DIR chooses one");
-                AgentDirectory::of_user()?.path().join(name)
-            }
-        },
-    };
-    unless_disk_fails(&dir, make_private(&dir)).context(|| "cache directory")?;
-    tracing::info!("the cache is in {}", dir.display());
-    Ok(dir)
-}
-
-/// The directories that [`cache_dir`] has created outside of the usual place, also for agents that have ended.
+/// The cache directories of agents outside of the usual place, also for agents that have ended.
 pub fn unusual_cache_dirs() -> CommandResult<Vec<PathBuf>> {
     let mut dirs = private_dir::list(AgentDirectory::of_user()?.path())?;
-    if let Some(given) = std::env::var_os("TORCHFS_CACHE_DIR").filter(|given| !given.is_empty()) {
+    if let Some(given) = std::env::var_os(CACHE_DIR_VARIABLE).filter(|given| !given.is_empty()) {
         dirs.extend(private_dir::list(&std::path::absolute(given).io(|| "find TORCHFS_CACHE_DIR")?)?);
     }
     dirs.retain(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(CACHE_DIR_PREFIX)));
     Ok(dirs)
-}
-
-fn is_local(path: &Path) -> bool {
-    let found = path.ancestors().find_map(|parent| rustix::fs::statfs(parent).ok());
-    found.is_some_and(|found| !NETWORK_FILE_SYSTEMS.contains(&(found.f_type as u32)))
 }

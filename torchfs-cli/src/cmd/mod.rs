@@ -77,6 +77,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
+use torchfs_core::cache::disk_bytes;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::{Endpoint, PeerKind};
 use torchfs_core::security::{JoinSecret, Keyring};
@@ -311,16 +312,6 @@ fn load_secret(flag: &str, file: &Path) -> CommandResult<JoinSecret> {
         CommandError::new(Exit::from(error.kind()), format!("{flag} expects a file, and this one cannot be opened"))
             .hint("pass the path of the file with the secret, not its content")
     })
-}
-
-/// The size of the disk that holds a directory, which need not exist yet.
-fn disk_bytes(directory: &Path) -> CommandResult<u64> {
-    let what = || format!("read the disk size of {}", directory.display());
-    let path = std::path::absolute(directory).io(what)?;
-    // A failed disk may not answer. A cache does not use it then.
-    let disk = path.ancestors().find_map(|above| rustix::fs::statvfs(above).ok());
-    let disk = disk.map_or_else(|| rustix::fs::statvfs(&path), Ok).io(what)?;
-    Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
 /// Passes over the error of a cache directory on a full or failed disk. The client finds it too, and sets the disk aside.

@@ -119,19 +119,21 @@ impl PendingFetch {
     /// # Errors
     /// `Io` if the number of bytes is wrong. Readers then fetch the rest.
     pub async fn deliver(&mut self, data: Bytes) -> Result<()> {
-        self.deliver_pieces(vec![data]).await?;
+        let sent_bytes = data.len() as u64;
+        self.deliver_pieces((vec![data], sent_bytes)).await?;
         self.admit_next().await;
         Ok(())
     }
 
-    async fn deliver_pieces(&mut self, pieces: Vec<Bytes>) -> Result<()> {
+    /// Takes a result of [`Shared::fetch_pages`].
+    async fn deliver_pieces(&mut self, (pieces, sent_bytes): (Vec<Bytes>, u64)) -> Result<()> {
         let Some(range) = self.next_range() else { return Ok(()) };
         let fetched = FetchedRange::new(range, pieces).inspect_err(|error| self.give_up(error))?;
-        self.tally.upgrade().inspect(|tally| tally.note_fetched(fetched.bytes()));
+        self.tally.upgrade().inspect(|tally| tally.note_fetched(sent_bytes));
         match self.cause {
-            FetchCause::Order => self.shared.count_fetched(fetched.bytes()),
+            FetchCause::Order => self.shared.count_fetched(sent_bytes),
             // It belongs to no epoch.
-            FetchCause::Warming => self.shared.counters.storage_bytes.add(fetched.bytes()),
+            FetchCause::Warming => self.shared.counters.storage_bytes.add(sent_bytes),
         }
         self.accept(fetched).await;
         Ok(())
@@ -205,6 +207,7 @@ impl Cache {
 
     fn change_orders<T>(&self, change: impl FnOnce(&mut Index) -> T) -> T {
         let result = change(&mut self.shared.index());
+        self.shared.note_orders();
         self.shared.update_next_uses(AffectedFiles::All);
         self.shared.index().pace.restart();
         self.shared.work.notify_one();
@@ -222,8 +225,17 @@ impl Cache {
 
     /// Removes all epochs of a name.
     pub fn forget_named(&self, name: &OrderName) {
+        self.end_named(name, |index| index.residency.forget_named(name, |_| true));
+    }
+
+    /// Ends the epochs of a name. Their files still count as read, so other files are evicted first.
+    pub(crate) fn finish_named(&self, name: &OrderName) {
+        self.end_named(name, |index| index.residency.finish_named(name));
+    }
+
+    fn end_named(&self, name: &OrderName, end: impl FnOnce(&mut Index)) {
         self.change_orders(|index| {
-            index.residency.forget_named(name, |_| true);
+            end(index);
             index.excuse_prefetched(Some(name), |_| true);
             index.epochs.lock().forgotten(Some(name), |_| true);
         });
@@ -352,7 +364,7 @@ impl Cache {
             return Vec::new();
         }
         let mut limits = BatchLimits { ahead_bytes: limits.ahead_bytes.min(shared.limit_bytes / AHEAD_PART), ..limits };
-        if shared.disk.health.is_set_aside() {
+        if shared.prefetches_into_memory() {
             limits.ahead_bytes = limits.ahead_bytes.min(shared.delayed_writes.ahead_bytes_max());
         }
         let (first, limits) = {

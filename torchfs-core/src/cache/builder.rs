@@ -1,8 +1,11 @@
 //! [`CacheBuilder`]: the settings of a [`Cache`].
 
 use super::disk::Disk;
+use super::index_file::IndexRecord;
+use super::instance_dir::machine_dir;
+use super::machine_cache::MachineCache;
 use super::{Cache, CacheLock, DiskHealth};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
 use crate::policy::prefetch::{Prefetch, PrefetchFactory, PrefetchPolicy};
@@ -14,7 +17,7 @@ pub(crate) const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 /// Settings of a cache. Only the directory is required.
 #[derive(Debug)]
 pub struct CacheBuilder {
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(crate) max_bytes: u64,
     pub(super) eviction: Box<dyn EvictionPolicy>,
     pub(super) prefetch: Prefetch,
@@ -24,6 +27,7 @@ pub struct CacheBuilder {
     pub(super) source_id: u128,
     pub(crate) read_buffer_bytes: Option<u64>,
     pub(super) lock: Option<CacheLock>,
+    pub(crate) is_shared: bool,
 }
 
 impl CacheBuilder {
@@ -41,6 +45,7 @@ impl CacheBuilder {
             source_id: 0,
             read_buffer_bytes: None,
             lock: None,
+            is_shared: false,
         }
     }
 
@@ -48,6 +53,17 @@ impl CacheBuilder {
     #[must_use]
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;
+        self
+    }
+
+    /// Shares one copy of the content and one limit with the other processes that open this directory so, such as the ranks
+    /// of a job. The runtime needs its timers.
+    ///
+    /// The limit of running processes applies. If none runs, another limit empties the cache. Eviction policies have no
+    /// effect. Pinned files are copies of this process, in addition to the limit.
+    #[must_use]
+    pub fn shared(mut self) -> Self {
+        self.is_shared = true;
         self
     }
 
@@ -115,7 +131,7 @@ impl CacheBuilder {
     /// same source are kept, and all others are deleted. Blocks on the disk.
     ///
     /// # Errors
-    /// `Conflict` if sixteen processes use the directory, `InvalidInput` if it contains other data, or what the
+    /// `Conflict` if 1,024 processes use the directory, `InvalidInput` if it contains other data, or what the
     /// operating system reports.
     pub fn open(self) -> Result<Cache> {
         self.open_or_set_aside(|_, _| false)
@@ -123,16 +139,26 @@ impl CacheBuilder {
 
     /// After an error of its directory that `is_tolerated`, the cache works without a disk.
     pub(crate) fn open_or_set_aside(mut self, is_tolerated: impl Fn(&Path, &Error) -> bool) -> Result<Cache> {
-        let (cluster, dir) =
-            (ClusterId(self.source_id), self.lock.as_ref().map_or(&self.dir, |lock| &lock.dir).clone());
-        let opened =
-            self.lock.take().map_or_else(|| Disk::open(&dir, cluster), |lock| Disk::open_locked(lock, cluster));
-        let (disk, records) = match opened {
-            Err(error) if is_tolerated(&dir, &error) => {
-                (Disk::unopened(dir.clone(), DiskHealth::unusable(dir, &error)), Vec::new())
+        let dir = self.lock.as_ref().map_or(&self.dir, |lock| &lock.dir).clone();
+        let (disk, records, machine) = match self.open_disk() {
+            // A stopped process may hold the lock of a machine cache.
+            Err(error) if is_tolerated(&dir, &error) || (self.is_shared && error.kind() == ErrorKind::Timeout) => {
+                (Disk::unopened(dir.clone(), DiskHealth::unusable(dir, &error)), Vec::new(), None)
             }
             opened => opened?,
         };
-        Ok(Cache::new(self, disk, records))
+        self.max_bytes = machine.as_ref().map_or(self.max_bytes, MachineCache::limit_bytes);
+        Ok(Cache::new(self, disk, records, machine))
+    }
+
+    fn open_disk(&mut self) -> Result<(Disk, Vec<IndexRecord>, Option<MachineCache>)> {
+        let cluster = ClusterId(self.source_id);
+        let (disk, records) = match self.lock.take() {
+            Some(lock) => Disk::open_locked(lock, cluster)?,
+            None => Disk::open(&self.dir, cluster)?,
+        };
+        let join = || MachineCache::open(&machine_dir(&self.dir), cluster, self.max_bytes, disk.health.clone());
+        let machine = (self.is_shared && self.max_bytes > 0).then(join).transpose()?;
+        Ok((disk, records, machine))
     }
 }

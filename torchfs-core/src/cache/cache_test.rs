@@ -266,6 +266,7 @@ async fn unindexed_files_are_never_served() {
     rig.read(1, 1000).await;
     let left = rig.dir.path().join("files/01/0000000000000001");
     rig.cache = None;
+    std::fs::create_dir_all(rig.dir.path().join("files/01")).expect("made");
     std::fs::write(&left, vec![9; 1000]).expect("written");
     rig.restart();
     assert!(!left.exists());

@@ -162,8 +162,11 @@ impl Shared {
     fn start_writes(self: &Arc<Self>, queue: &mut PendingWrites) {
         let writes = &self.delayed_writes;
         let now = Instant::now();
-        // A disk that is set aside would only lose the content.
-        let is_old = |delayed: &DelayedWrite| delayed.due <= now && !self.disk.health.is_set_aside();
+        // A disk that is set aside would only lose the content, and so might a machine cache.
+        let is_old = |delayed: &DelayedWrite| match self.machine {
+            Some(_) => delayed.write.is_read(),
+            None => delayed.due <= now && !self.disk.health.is_set_aside(),
+        };
         queue.is_disk_behind = false;
 
         while let Some(delayed) = queue.small_files.pop_front() {
@@ -229,7 +232,7 @@ impl Cache {
         if queue.is_disk_behind || writes.is_paused.load(Ordering::Relaxed) {
             return Some(Instant::now() + RETRY_INTERVAL);
         }
-        queue.next_due().filter(|_| !self.disk_health().is_set_aside())
+        queue.next_due().filter(|_| !self.shared.prefetches_into_memory())
     }
 
     /// Starts to write the content that must be written by now. It does not wait for the disk.
@@ -248,5 +251,8 @@ impl Cache {
             }
         }
         drop(self.shared.write_permit(super::UNWRITTEN_UNITS_MAX * super::CHUNK_BYTES as usize).await);
+        // A closed tracker still counts new writes.
+        self.shared.machine_writes.close();
+        self.disk_health().unless_hanging(self.shared.machine_writes.wait()).await.ok();
     }
 }

@@ -6,6 +6,7 @@
 //! pins                    pinned paths; absent if none was ever pinned
 //! files/<2 hex>/<name>    content, byte for byte; sparse unless complete. Or a segment of several small files
 //! mounts/<number>/        the same again, for each further process that uses the directory at the same time
+//! mounts/shared/          the machine cache, if a process uses one
 //! ```
 //! After a restart, only files in the index are used. All others under `files` are deleted. Only a new index is synced:
 //! after a power cut, the checksums in the index show which content is intact. A damaged index is replaced by an empty
@@ -123,10 +124,9 @@ impl Disk {
             Err(error) if error.kind() == ErrorKind::NoSpace => IndexFile::reopen(dir, cluster).ok_or(error)?,
             created => created?,
         };
-        for number in 0..=255u8 {
-            let sub = files.join(format!("{number:02x}"));
-            std::fs::create_dir_all(&sub).io(|| format!("create {}", sub.display()))?;
-        }
+        // It shows that `files` is that of a cache. The other directories come with their first file.
+        let first = files.join("00");
+        std::fs::create_dir_all(&first).io(|| format!("create {}", first.display()))?;
         let (next_name, has_holes) = (AtomicU64::new(next_name), punch(&lock, 0..1));
         let unopened = Disk::unopened(dir.into(), DiskHealth::new(dir.into()));
         Ok((Disk { opened: Some((index, lock)), next_name, keep_free_percent, has_holes, ..unopened }, records))
@@ -174,7 +174,7 @@ impl Disk {
     /// Creates an empty segment.
     pub fn make_segment(&self, name: u64) -> Result<File> {
         let path = self.path(name);
-        File::create_new(&path).io(|| format!("create {}", path.display()))
+        with_parent(&path, || File::create_new(&path)).io(|| format!("create {}", path.display()))
     }
 
     fn open_own(&self, name: u64, len: Option<u64>) -> Result<File> {
@@ -210,8 +210,8 @@ impl Disk {
             self.take_spare(&path);
         }
         let open = || {
-            let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
-            file.io(|| format!("open {}", path.display()))
+            let create = || File::options().read(true).write(true).create(true).truncate(false).open(&path);
+            with_parent(&path, create).io(|| format!("open {}", path.display()))
         };
         let look = |file: &File| file.metadata().io(|| format!("stat {}", path.display()));
         let mut file = open()?;
@@ -238,9 +238,9 @@ impl Disk {
     /// Renames a spare file to `path`, if there is a spare one and `path` does not exist.
     fn take_spare(&self, path: &Path) {
         let Some((name, len)) = self.spares.lock().pop() else { return };
-        match renameat_with(CWD, self.path(name), CWD, path, RenameFlags::NOREPLACE) {
+        match with_parent(path, || Ok(renameat_with(CWD, self.path(name), CWD, path, RenameFlags::NOREPLACE)?)) {
             Ok(()) => {}
-            Err(Errno::EXIST) => self.spares.lock().push(name, len),
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => self.spares.lock().push(name, len),
             // The spare file may never have been created.
             Err(_) => self.remove(name),
         }
@@ -309,6 +309,27 @@ impl Disk {
         index.append(records)?;
         index.rewrite_when_due(is_cached)
     }
+}
+
+/// Creates a content file, and its directory if that is missing. A cache directory that was deleted stays so.
+fn with_parent<T>(path: &Path, create: impl Fn() -> std::io::Result<T>) -> std::io::Result<T> {
+    match create() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => match path.parent().map(std::fs::create_dir) {
+            Some(Err(error)) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(error),
+            _ => create(),
+        },
+        created => created,
+    }
+}
+
+/// The size of the disk that holds a directory, which need not exist yet.
+pub fn disk_bytes(directory: &Path) -> Result<u64> {
+    let what = || format!("read the disk size of {}", directory.display());
+    let path = std::path::absolute(directory).io(what)?;
+    // A failed disk may not answer. A cache does not use it then.
+    let disk = path.ancestors().find_map(|above| rustix::fs::statvfs(above).ok());
+    let disk = disk.map_or_else(|| rustix::fs::statvfs(&path), Ok).io(what)?;
+    Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
 /// Whether a file has this length and no other hard link, through which new content would be visible.

@@ -8,10 +8,12 @@ use super::disk;
 use super::fetched_part::{FetchedPart, PartWrite, part_result};
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::{FetchNumber, FetchSender, FetchedRange, InflightFetches, SharedFetch};
+use super::machine_cache::DiskWait;
 use super::readahead::{FetchRequest, Readahead};
 use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::policy::DataFile;
 use crate::policy::eviction::NextUse;
 use crate::waits::ReadPriority;
 use bytes::Bytes;
@@ -81,6 +83,10 @@ impl CacheEntry {
             readahead,
         };
         CacheEntry { key, len, name, content: RwLock::default(), tally: OnceLock::new(), state: Mutex::new(state) }
+    }
+
+    pub fn file(&self) -> DataFile {
+        DataFile { key: self.key, bytes: self.len }
     }
 
     pub fn tally(&self) -> Option<Arc<ReadTally>> {
@@ -411,6 +417,9 @@ impl EntryHold {
 
     /// Writes if the disk has space, after evicting other content if necessary. Returns how many bytes are new.
     pub fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor, is_direct: bool) -> Result<u64> {
+        if let Some(machine) = self.shared.machine_for(self.entry.key).and(self.machine()) {
+            return self.write_shared(machine, fetched);
+        }
         let _reservation = self.shared.reserve_disk(fetched.bytes(), purpose)?;
         let written = match self.write(fetched, is_direct) {
             Err(error) if error.kind() == ErrorKind::NoSpace && self.shared.free_disk(fetched.bytes(), purpose) > 0 => {
@@ -431,8 +440,9 @@ async fn fetch_range(
     if let Some(data) = shared.copy_from_peer(entry.key, entry.len, range.clone()).await {
         return FetchedRange::new(range, vec![data]);
     }
-    let fetched = FetchedRange::new(range.clone(), source.fetch_pieces(range).await?)?;
-    shared.count_fetched(fetched.bytes());
+    let (pieces, sent_bytes) = shared.fetch_pages(entry.file(), range.clone(), source).await?;
+    let fetched = FetchedRange::new(range, pieces)?;
+    shared.count_fetched(sent_bytes);
     Ok(fetched)
 }
 
@@ -503,6 +513,11 @@ impl Shared {
 
     /// As [`Shared::copy_from_peer`]. Blocks on the disk.
     pub(super) fn read_from_peer(&self, key: FileKey, len: u64, range: Range<u64>) -> Option<Bytes> {
+        if let Some(machine) = &self.machine {
+            let data = machine.read(DataFile { key, bytes: len }, &range, DiskWait::Blocking)?;
+            self.counters.sibling_bytes.add(data.len() as u64);
+            return Some(data);
+        }
         // Only whole chunks have checksums.
         let chunks = widen(&range, CHUNK_BYTES, len);
         let data = self.peers.read(key, len, &chunks)?;

@@ -10,6 +10,7 @@ use super::disk_health::forget_pages;
 use super::entry::EntryHold;
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::FetchedRange;
+use super::machine_cache::{DiskWait, MachineCache};
 use super::{CHUNK_BYTES, Shared, disk};
 use crate::error::{Error, ErrorKind, Result};
 use bytes::{Bytes, BytesMut};
@@ -65,6 +66,7 @@ impl EntryHold {
     pub fn request_pages(&self, range: &Range<u64>) {
         let _content = self.entry.content.read();
         if let Some((check, None)) = self.check(range)
+            && self.machine().is_none()
             && let Ok(file) = self.open()
         {
             let Range { start, end } = check.range();
@@ -78,6 +80,9 @@ impl EntryHold {
         let (EntryHold { shared, entry }, range) = (self, offset..offset + out.len() as u64);
         let Some(_content) = entry.content.try_read() else { return false };
         let Some((check, place)) = self.check(&range) else { return false };
+        if let Some(machine) = self.machine() {
+            return machine.read(entry.file(), &range, DiskWait::Never).map(|it| out.copy_from_slice(&it)).is_some();
+        }
         let open = || Some(shared.descriptors.insert(entry.name, shared.disk.open_nonblocking(entry.name, entry.len)?));
         let (file, start) = match place {
             Some(place) => (shared.descriptors.get(place.segment), place.offset.into()),
@@ -94,6 +99,25 @@ impl EntryHold {
             out.copy_from_slice(self.wanted_part(&check, &bytes, &range));
         }
         is_read
+    }
+
+    /// The machine cache, unless the entry has a file of its own.
+    pub fn machine(&self) -> Option<&MachineCache> {
+        self.shared.machine.as_deref().filter(|_| !self.entry.state().has_file)
+    }
+
+    /// As [`EntryHold::write`], into a machine cache.
+    pub fn write_shared(&self, machine: &MachineCache, fetched: &FetchedRange) -> Result<u64> {
+        let content = |range| fetched.slices(range).collect::<Vec<_>>().concat().into();
+        if !machine.put(self.entry.file(), &fetched.range, content, &self.shared.disk) {
+            return Err(Error::new(ErrorKind::NoSpace, "the shared cache is full of pages that are in use"));
+        }
+        let _content = self.entry.content.read();
+        let now = self.shared.buffers.tick();
+        let chunks = &mut self.entry.state().chunks;
+        // The machine cache has checksums of its own.
+        let unused = |part| PartChecksums::of(part, self.entry.len, |_| std::iter::empty::<Bytes>());
+        Ok(cut(fetched.range.clone(), CHUNK_BYTES).map(|part| chunks.add(part.clone(), unused(part), now)).sum())
     }
 
     /// What a read must pass, and the segment of the file. `None` unless the range is stored.
@@ -116,6 +140,14 @@ impl EntryHold {
     pub fn read_blocking(&self, range: Range<u64>) -> DiskRead {
         let content = self.entry.content.read();
         let Some((check, place)) = self.check(&range) else { return DiskRead::Missing };
+        if let Some(machine) = self.machine() {
+            drop(content);
+            let Some(bytes) = machine.read(self.entry.file(), &range, DiskWait::Blocking) else {
+                self.remove(Removal::All);
+                return DiskRead::Missing;
+            };
+            return DiskRead::Bytes(bytes);
+        }
         let (file, start) = match place {
             Some(place) => (self.shared.open_segment(place.segment), place.offset.into()),
             None => (self.open(), 0),
@@ -258,6 +290,9 @@ impl EntryHold {
         if is_member {
             return self.remove_member(removal);
         }
+        if self.machine().is_some() {
+            return self.forget_shared(removal);
+        }
         let file = (entry.stored_bytes() > 0 && !matches!(removal, Removal::All)).then(|| self.open());
         if file.as_ref().is_some_and(|file| file.as_ref().is_err_and(|error| !is_damage(error))) {
             return 0;
@@ -281,6 +316,20 @@ impl EntryHold {
         }
         shared.release(entry.key, before - left);
         before - left
+    }
+
+    /// Only the ledger of a machine cache evicts its pages.
+    fn forget_shared(&self, removal: Removal) -> u64 {
+        let mut state = self.entry.state();
+        let before = state.chunks.stored_bytes();
+        match removal {
+            Removal::All => state.clear(self.entry.len),
+            _ => drop(take_chunks(&mut state.chunks, removal)),
+        }
+        let bytes = before - state.chunks.stored_bytes();
+        drop(state);
+        self.shared.release(self.entry.key, bytes);
+        bytes
     }
 
     fn remove_member(&self, removal: Removal) -> u64 {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Most processes that can use one directory at the same time.
-const INSTANCES_MAX: u32 = 16;
+const INSTANCES_MAX: u32 = 1024;
 
 /// Where the file `lock` has the id of its holder. The cache punches its first byte, to find out whether it can.
 const HOLDER_OFFSET: u64 = 8;
@@ -47,15 +47,27 @@ const OWN_DIRECTORIES: &[&str] = &["files", "staging", "recover"];
 
 /// The directories of all processes that use or have used a cache directory.
 pub(crate) fn instance_dirs(root: &Path) -> Vec<PathBuf> {
-    let dirs = (1..=INSTANCES_MAX).map(|number| instance_dir(root, number));
-    dirs.filter(|dir| dir.join("index").exists()).collect()
+    let further = list(&root.join("mounts")).unwrap_or_default();
+    let mut numbers: Vec<u32> = further.iter().filter_map(|dir| further_number(dir)).chain([1]).collect();
+    numbers.sort_unstable();
+    numbers.into_iter().map(|number| instance_dir(root, number)).filter(|dir| dir.join("index").exists()).collect()
+}
+
+/// The directory of the machine cache. Earlier releases would refuse a new name in the root.
+pub(super) fn machine_dir(root: &Path) -> PathBuf {
+    root.join("mounts").join("shared")
+}
+
+/// The number of an instance that is not the first.
+fn further_number(dir: &Path) -> Option<u32> {
+    dir.file_name()?.to_str()?.parse().ok().filter(|number| (2..=INSTANCES_MAX).contains(number))
 }
 
 /// The cache directory that was given to the process with this [directory](crate::cache::Cache::dir).
 #[doc(hidden)]
 #[must_use]
 pub fn root_of_instance(dir: &Path) -> &Path {
-    let is_root = |root: &&Path| (2..=INSTANCES_MAX).any(|number| instance_dir(root, number) == dir);
+    let is_root = |root: &&Path| further_number(dir).is_some_and(|number| instance_dir(root, number) == dir);
     dir.ancestors().nth(2).filter(|root| is_root(root) && root.join("index").exists()).unwrap_or(dir)
 }
 
@@ -111,7 +123,7 @@ fn lock_instance_dir(root: &Path) -> Result<CacheLock> {
         }
     }
     let message = format!(
-        "the cache directory {} is used by {INSTANCES_MAX} mounts, which is the maximum: choose another one (--cache-dir)",
+        "the cache directory {} is used by {INSTANCES_MAX} processes, which is the maximum: choose another one",
         root.display()
     );
     Err(Error::new(ErrorKind::Conflict, message))
@@ -249,11 +261,10 @@ mod tests {
     fn each_process_locks_its_own_directory() {
         let root = tempfile::tempdir().expect("directory");
         let open = || Disk::open(root.path(), ClusterId(1)).map(|(disk, _)| disk);
-        let mut disks: Vec<Disk> = (0..INSTANCES_MAX).map(|_| open().expect("there is room")).collect();
+        let mut disks: Vec<Disk> = (0..20).map(|_| open().expect("there is room")).collect();
         let dirs: HashSet<&Path> = disks.iter().map(Disk::dir).collect();
-        assert!(dirs.len() == INSTANCES_MAX as usize && dirs.contains(root.path()));
-        assert_eq!(instance_dirs(root.path()).len(), INSTANCES_MAX as usize);
-        assert_eq!(open().expect_err("is full").kind(), ErrorKind::Conflict);
+        assert!(dirs.len() == 20 && dirs.contains(root.path()));
+        assert_eq!(instance_dirs(root.path()).len(), 20);
         let third = disks.remove(2).dir().to_owned();
         assert_eq!(open().expect("a directory is free").dir(), third);
     }

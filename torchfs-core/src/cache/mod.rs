@@ -47,7 +47,7 @@
 //! - Each read from the disk is verified, and damaged bytes are fetched again. A disk that keeps failing gets no new content.
 //! - No reader waits longer than 16 s for a disk that hangs.
 //! - Several processes can use one directory. Each has its own limit, and copies complete files of the others instead
-//!   of fetching them.
+//!   of fetching them. With [`CacheBuilder::shared`], they have one copy and one limit.
 
 mod ahead;
 mod backoff;
@@ -68,6 +68,7 @@ mod fetched_part;
 mod index_file;
 mod inflight;
 mod instance_dir;
+mod machine_cache;
 mod pace;
 mod passing;
 mod peer_caches;
@@ -94,6 +95,8 @@ pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
 pub(crate) use checksums::{CheckedSpan, ReadCheck};
 pub(crate) use chunks::PAGE_BYTES;
+#[doc(hidden)]
+pub use disk::disk_bytes;
 pub use disk_health::CacheDiskStats;
 #[doc(hidden)]
 pub use disk_health::is_full_or_failed;
@@ -132,6 +135,7 @@ use disk::Disk;
 use entry::CacheEntry;
 use epochs::Epochs;
 use index_file::IndexRecord;
+use machine_cache::MachineCache;
 use pace::Pace;
 use parking_lot::Mutex;
 use peer_caches::PeerCaches;
@@ -148,6 +152,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::TaskTracker;
 use warm::Warmings;
 
 /// Unit of eviction and of checksums. Part of the index format.
@@ -246,6 +251,9 @@ struct Shared {
     buffers: Arc<ReadBuffers>,
     pins: PinFile,
     peers: PeerCaches,
+    /// With this, only pinned entries have files. The others record what this process has seen there.
+    machine: Option<Arc<MachineCache>>,
+    machine_writes: TaskTracker,
     limit_bytes: u64,
     policies: (&'static str, Prefetch),
     has_own_policy: bool,
@@ -351,7 +359,7 @@ impl Cache {
         CacheBuilder::new(dir.into())
     }
 
-    fn new(settings: CacheBuilder, disk: Disk, records: Vec<IndexRecord>) -> Cache {
+    fn new(settings: CacheBuilder, disk: Disk, records: Vec<IndexRecord>, machine: Option<MachineCache>) -> Cache {
         let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes, .. } =
             settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
@@ -375,6 +383,8 @@ impl Cache {
         let buffers = ReadBuffers::new(read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let shared = Arc::new(Shared {
             peers: PeerCaches::new(&dir, disk.dir(), cluster),
+            machine: machine.map(Arc::new),
+            machine_writes: TaskTracker::new(),
             disk,
             segments,
             descriptors: Descriptors::new(crate::descriptors::limit()),
@@ -398,6 +408,7 @@ impl Cache {
         });
         let evicted = shared.index().make_room(0);
         shared.remove(&evicted);
+        shared.remove_misplaced();
         Cache { shared }
     }
 
@@ -507,7 +518,7 @@ impl Cache {
             ahead_files: index.prefetched_files.get(),
             ahead_wasted: index.wasted_files.get(),
             files: index.residency.keys().len() as u64,
-            used_bytes: usage.bytes,
+            used_bytes: self.shared.machine.as_ref().map_or(usage.bytes, |it| it.used_bytes() + usage.pinned_bytes),
             limit_bytes: self.shared.limit_bytes,
             pinned_files: usage.pinned_files,
             pinned_bytes: usage.pinned_bytes,
@@ -529,6 +540,24 @@ impl Shared {
     /// As [`Shared::write_permit`], but `None` instead of a wait.
     fn try_write_permit(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         self.unwritten.clone().try_acquire_many_owned(unwritten_units(bytes as usize)).ok()
+    }
+
+    /// Whether the disk is likely to take so many further bytes without a wait.
+    fn disk_keeps_up(&self, bytes: u64) -> bool {
+        self.unwritten.available_permits() > 0 || self.buffers.take_for_backlog(bytes.max(CHUNK_BYTES)).is_some()
+    }
+
+    /// Whether prefetched files must stay in memory until they are read, because the disk may refuse them.
+    fn prefetches_into_memory(&self) -> bool {
+        self.machine.is_some() || self.disk.health.is_set_aside()
+    }
+
+    /// Tells a machine cache that orders have changed.
+    fn note_orders(&self) {
+        if let Some(machine) = &self.machine {
+            let used_since = self.index().demand.as_ref().map_or(0, |demand| demand.used_since());
+            machine.note_orders(self.buffers.tick(), used_since);
+        }
     }
 
     /// Leaves evicted entries to [`Shared::remove_evicted`].

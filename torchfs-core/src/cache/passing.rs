@@ -5,6 +5,7 @@
 //! therefore stays as it is, and the rest of the epoch passes it without an entry, a task or a write.
 
 mod kept;
+mod machine;
 mod plan;
 
 pub(crate) use plan::{AdmissionPriority, DatasetDemand, WantedRange};
@@ -51,6 +52,7 @@ impl Cache {
     pub(crate) fn set_demand(&self, demand: Arc<dyn DatasetDemand>) {
         // It is dropped after the lock.
         let _earlier = self.shared.index().demand.replace(demand);
+        self.shared.note_orders();
     }
 
     /// Delivers the content of each range as soon as it is complete. Returns the writes that a slow disk has not accepted
@@ -69,13 +71,18 @@ impl Cache {
             lost: Mutex::default(),
         };
         let whole = |(number, wanted): (usize, &WantedRange)| WantedPiece { number, range: wanted.range.clone() };
-        let all = wanted.iter().enumerate().map(whole).collect();
-        let mut writes = Vec::from_iter(group.read(all, demand.clone()).await);
+        let mut own: Vec<WantedPiece> = wanted.iter().enumerate().map(whole).collect();
+        if let Some(machine) = &self.shared.machine {
+            let common = {
+                let index = self.shared.index();
+                own.extract_if(.., |piece| !index.is_private(wanted[piece.number].file.key)).collect()
+            };
+            group.read_shared(machine, common, &|bytes| self.shared.count_fetched(bytes)).await;
+        }
+        let mut writes = Vec::from_iter(group.read(own, demand.clone()).await);
 
         let lost = std::mem::take(&mut *group.lost.lock());
-        if !lost.is_empty() {
-            writes.extend(group.read(lost, demand).await);
-        }
+        writes.extend(group.read(lost, demand).await);
         join_all(writes).map(drop).boxed()
     }
 }
@@ -93,6 +100,9 @@ struct PassingGroup<'a> {
 
 impl PassingGroup<'_> {
     async fn read(&self, pieces: Vec<WantedPiece>, demand: Arc<dyn DatasetDemand>) -> Option<BoxFuture<'static, ()>> {
+        if pieces.is_empty() {
+            return None;
+        }
         let shared = self.shared.clone();
         let wanted = self.wanted.clone();
         let plan = blocking(move || Ok(GroupPlan::new(&shared, &wanted, pieces, &*demand))).await.ok()?;

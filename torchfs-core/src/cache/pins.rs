@@ -87,6 +87,7 @@ impl Cache {
         }
         let evicted = shared.index().make_room(0);
         shared.remove(&evicted);
+        shared.remove_misplaced();
     }
 
     /// How many bytes the cache can store, given its limit and the free space of its disk.

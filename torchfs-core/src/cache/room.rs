@@ -50,7 +50,7 @@ impl Cache {
         let keys: Vec<FileKey> = shared.index().residency.keys().collect();
         let mut freed = 0;
         for key in keys.into_iter().rev() {
-            let Some(entry) = shared.index().entry(key).filter(|entry| entry.stored_bytes() > 0) else { continue };
+            let Some(entry) = shared.index().entry(key).filter(|entry| entry.state().has_file) else { continue };
             freed += shared.evict_parts(&entry, bytes - freed, u64::MAX);
             if freed >= bytes {
                 break;
@@ -132,6 +132,21 @@ impl Shared {
         }
     }
 
+    /// With a machine cache, empties the pinned entries that have no file, and the others that have one. Blocks on the disk.
+    pub(super) fn remove_misplaced(self: &Arc<Self>) {
+        if self.machine.is_none() {
+            return;
+        }
+        let keys: Vec<FileKey> = self.index().residency.keys().collect();
+        for key in keys {
+            let is_private = self.index().is_private(key);
+            let misplaced = self.index().entry(key).filter(|entry| entry.state().has_file != is_private);
+            if let Some(hold) = misplaced.and_then(|entry| EntryHold::again(self, &entry)) {
+                hold.remove(Removal::All);
+            }
+        }
+    }
+
     fn step_bytes(&self) -> u64 {
         (self.limit_bytes / STEP_PART).min(SMALL_FILE_BYTES_MAX)
     }
@@ -156,6 +171,9 @@ impl Shared {
     /// Evicts content until `bytes` of the disk are free, or none is left. Returns how many were freed.
     pub(super) fn free_disk(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> u64 {
         let mut freed = self.disk.remove_spares();
+        if let Some(machine) = &self.machine {
+            return freed + machine.free_disk(bytes.saturating_sub(freed));
+        }
         while freed < bytes
             && let Some(more) = self.evict_next(bytes - freed, purpose)
         {

@@ -78,7 +78,12 @@ async fn read_through(
     failing: Range<u64>,
 ) -> (Vec<Option<Bytes>>, u64) {
     let source = CountedGroup { files, fetches: 0.into(), failing, delivered: vec![None; files.len()].into() };
-    let wanted = |&file: &DataFile| WantedRange { file, range: 0..file.bytes, priority: AdmissionPriority::Needed };
+    let wanted = |&file: &DataFile| WantedRange {
+        file,
+        range: 0..file.bytes,
+        has_hash: false,
+        priority: AdmissionPriority::Needed,
+    };
     drop(cache.read_through(files.iter().map(wanted).collect(), Arc::new(ReplacedInodes(replaced)), &source).await);
     (source.delivered.into_inner(), source.fetches.into_inner())
 }
@@ -171,7 +176,7 @@ async fn files_whose_segment_cannot_be_written_are_kept_one_by_one() {
     let dir = tempfile::tempdir().expect("directory");
     let cache = open(dir.path(), 100);
     // The entries take the names before it.
-    std::fs::create_dir(cache.shared.disk.path(20)).expect("in the way");
+    std::fs::create_dir_all(cache.shared.disk.path(20)).expect("in the way");
     assert_eq!(pass(&cache, &files(0..20), 0..0).await, 20);
     assert_eq!(pass(&cache, &files(0..20), 0..0).await, 0);
     assert_eq!(content_files(dir.path()).len(), 21);

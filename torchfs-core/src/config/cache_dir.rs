@@ -1,9 +1,25 @@
-//! Default locations of the caches of mounts.
+//! Default locations of the caches of mounts and jobs.
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::private_dir;
+use crate::cache::is_full_or_failed;
+use crate::error::{Context, Error, ErrorKind, IoContext, Result};
+use crate::private_dir::{self, make_private};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+
+/// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
+const NETWORK_FILE_SYSTEMS: [u32; 11] = [
+    0x6969,
+    0xfe53_4d42,
+    0xff53_4d42,
+    0x0bd0_0bd0,
+    0x4750_4653,
+    0x00c3_6400,
+    0x1983_0326,
+    0xaad7_aaea,
+    0x5346_414f,
+    0x1803_1977,
+    0x6573_5546,
+];
 
 /// The default cache directory of a mountpoint: below `$TORCHFS_CACHE_DIR`, or else below [`cache_root`].
 ///
@@ -13,12 +29,51 @@ pub fn cache_dir(mountpoint: &Path) -> Result<PathBuf> {
     Ok(chosen_root().map_or_else(cache_root, Ok)?.join(directory_name(mountpoint)))
 }
 
-/// The directories that [`cache_dir`] has named below `$TORCHFS_CACHE_DIR`. Other programs may use that directory too.
+/// The caches below [`temporary_root`] and `$TORCHFS_CACHE_DIR`. Other programs may use that directory too.
 pub(super) fn chosen_cache_dirs() -> Result<Vec<PathBuf>> {
     let mut dirs = chosen_root().map_or(Ok(Vec::new()), |root| private_dir::list(&root))?;
+    if temporary_root().is_dir() && make_private(&temporary_root()).is_ok() {
+        dirs.extend(private_dir::list(&temporary_root())?);
+    }
     let has_escaped_slash = |dir: &PathBuf| dir.file_name().is_some_and(|name| name.to_string_lossy().contains("-2f"));
     dirs.retain(|dir| has_escaped_slash(dir) && dir.is_dir());
     Ok(dirs)
+}
+
+/// Creates the directory of a job's cache. A home directory that machines share would make a slow cache, and fill a quota.
+pub(super) fn job_cache_dir(
+    given: Option<&Path>,
+    name: &str,
+    fallback: impl FnOnce() -> Result<PathBuf>,
+) -> Result<PathBuf> {
+    let dir = match given {
+        Some(given) => std::path::absolute(given).io(|| given.display().to_string())?.join(name),
+        None => match cache_root().ok().filter(|root| is_local(root)).map(|root| root.join(name)) {
+            Some(usual) if make_private(&usual).is_ok() => usual,
+            _ => {
+                tracing::warn!("the usual cache directory is not writable or not local; TORCHFS_CACHE_DIR chooses one");
+                fallback()?.join(name)
+            }
+        },
+    };
+    // The client finds a full or failed disk too, and sets it aside.
+    if let Err(error) = make_private(&dir)
+        && !is_full_or_failed(&dir, &error)
+    {
+        return Err(error).context(|| "cache directory (TORCHFS_CACHE_DIR)");
+    }
+    tracing::info!("the cache is in {}", dir.display());
+    Ok(dir)
+}
+
+/// Where programs have their caches if the usual place is not local or not writable.
+pub(crate) fn temporary_root() -> PathBuf {
+    std::env::temp_dir().join(format!("torchfs-cache-{}", rustix::process::geteuid().as_raw()))
+}
+
+fn is_local(path: &Path) -> bool {
+    let found = path.ancestors().find_map(|parent| rustix::fs::statfs(parent).ok());
+    found.is_some_and(|found| !NETWORK_FILE_SYSTEMS.contains(&(found.f_type as u32)))
 }
 
 fn chosen_root() -> Option<PathBuf> {
@@ -44,7 +99,7 @@ pub fn cache_root() -> Result<PathBuf> {
 
 /// A unique directory name for a mountpoint: other characters than letters, digits and `.` become `-` and two hex
 /// digits.
-fn directory_name(mountpoint: &Path) -> String {
+pub(crate) fn directory_name(mountpoint: &Path) -> String {
     let bytes = mountpoint.as_os_str().as_bytes();
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'.';
     let escape = |&byte: &u8| if plain(byte) { char::from(byte).to_string() } else { format!("-{byte:02x}") };

@@ -22,10 +22,14 @@ pub(crate) mod addrs;
 pub(crate) mod cache_dir;
 mod clusters;
 #[doc(hidden)]
+pub mod job;
+#[doc(hidden)]
 pub mod local_path;
 mod located_path;
 #[doc(hidden)]
 pub mod mount_table;
+#[doc(hidden)]
+pub mod units;
 mod unsaved_writes;
 
 pub use crate::security::Keyring;

@@ -7,22 +7,33 @@ use super::{FetchCause, PendingFetch};
 use crate::cache::delayed_writes::RETRY_INTERVAL;
 use crate::cache::{ByteSource, SMALL_FILE_BYTES_MAX};
 use crate::error::Result;
+use crate::policy::DataFile;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use tokio::time::sleep;
 
+/// Up to this size, a request that files share saves more than a claim in a machine cache.
+const UNCLAIMED_BYTES_MAX: u64 = 256 << 10;
+
 impl PendingFetch {
+    /// Whether it must be [streamed](PendingFetch::stream_from), so that no other process fetches it at the same time.
+    pub(crate) fn needs_claim(&self) -> bool {
+        self.shared.machine.is_some() && self.len > UNCLAIMED_BYTES_MAX
+    }
+
     /// As [`PendingFetch::deliver_from`], with about `window_bytes` in flight.
     pub(crate) async fn stream_from(
         &mut self,
         source: &dyn ByteSource,
         window_bytes: &(dyn Fn() -> u64 + Sync),
     ) -> Result<()> {
+        let shared = self.shared.clone();
+        let file = DataFile { key: self.key, bytes: self.len };
         let mut fetches = FuturesOrdered::new();
         loop {
             while self.is_in_window(fetches.len(), window_bytes()) && self.admit(fetches.len()) {
                 let part = &self.parts[fetches.len()];
-                fetches.push_back(part.priority.clone().scope(source.fetch_pieces(part.range.clone())));
+                fetches.push_back(part.priority.clone().scope(shared.fetch_pages(file, part.range.clone(), source)));
             }
             // A reader that seeks beyond the window would wait for all parts in between.
             if let Some(at) = (fetches.len()..self.parts.len()).find(|&at| self.parts[at].priority.is_waited_for()) {
@@ -61,7 +72,7 @@ impl PendingFetch {
             self.parts[at].memory = Some(self.shared.delayed_writes.expect(self.parts[at].bytes()));
             return true;
         }
-        if self.parts.iter().any(|part| part.priority.is_waited_for()) || self.shared.disk.health.is_set_aside() {
+        if self.parts.iter().any(|part| part.priority.is_waited_for()) || self.shared.prefetches_into_memory() {
             self.leave_to_readers(at);
         }
         false

@@ -4,11 +4,11 @@ use super::kept::{AdmittedPages, KeptRanges};
 use crate::cache::chunks::{PAGE_BYTES, widen};
 use crate::cache::entry::{CacheEntry, EntryHold};
 use crate::cache::inflight::SharedFetch;
-use crate::cache::{CACHED_FILE_BYTES_MAX, CHUNK_BYTES, Index, Shared};
+use crate::cache::{CACHED_FILE_BYTES_MAX, Index, Shared};
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::{DataFile, InsertCause};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,6 +18,9 @@ const STAYING_FILES_MIN: usize = 16;
 
 /// An entry takes memory for its whole length. So ranges get no further entries once all are this many times the limit.
 const SPARSENESS_MAX: u64 = 256;
+
+/// At most this part of a group is fetched although it is cached, so that records need no proofs.
+const REFETCHED_PART: u64 = 20;
 
 /// What a place in the cache is worth to a file. A file replaces only files with a lower priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +52,8 @@ pub(crate) trait DatasetDemand: Debug + Send + Sync {
 pub(crate) struct WantedRange {
     pub file: DataFile,
     pub range: Range<u64>,
+    /// Whether it is a record that needs no proof if exactly its bytes are fetched.
+    pub has_hash: bool,
     pub priority: AdmissionPriority,
 }
 
@@ -98,15 +103,12 @@ impl GroupPlan {
         pieces: Vec<WantedPiece>,
         demand: &dyn DatasetDemand,
     ) -> GroupPlan {
-        let mut plan = GroupPlan::default();
         if shared.disk.health.hangs() {
-            let exact = |piece: WantedPiece| PlannedFetch { range: piece.range.clone(), piece, admission: None };
-            plan.fetches = pieces.into_iter().map(exact).collect();
-            return plan;
+            return GroupPlan::unkept(wanted, pieces, 0);
         }
+        let mut plan = GroupPlan::default();
         let group_bytes: u64 = pieces.iter().map(|piece| piece.range.end - piece.range.start).sum();
-        let keeps_up = shared.unwritten.available_permits() > 0
-            || shared.buffers.take_for_backlog(group_bytes.max(CHUNK_BYTES)).is_some();
+        let keeps_up = shared.disk_keeps_up(group_bytes);
 
         // Dropping a hold locks the index, so the holds outlast the lock.
         let mut holds = FxHashMap::default();
@@ -134,7 +136,39 @@ impl GroupPlan {
         index.prefetched_files.add(plan.fetches.iter().filter(is_whole).count() as u64);
         drop(index);
         shared.remove_later(evicted);
+        plan.complete_records(wanted, group_bytes / REFETCHED_PART);
         plan
+    }
+
+    /// Fetches pieces of a group of `group_bytes`, and keeps none.
+    pub fn unkept(wanted: &[WantedRange], pieces: Vec<WantedPiece>, group_bytes: u64) -> GroupPlan {
+        let exact = |piece: WantedPiece| PlannedFetch { range: piece.range.clone(), piece, admission: None };
+        let mut plan = GroupPlan { fetches: pieces.into_iter().map(exact).collect(), ..GroupPlan::default() };
+        plan.complete_records(wanted, group_bytes / REFETCHED_PART);
+        plan
+    }
+
+    /// The pages of a cached record hold the ends of its neighbours, whose remainders would need proofs. This fetches such
+    /// neighbours whole, the cheapest first, for up to `spare_bytes` more.
+    fn complete_records(&mut self, wanted: &[WantedRange], mut spare_bytes: u64) {
+        let mut remainders = Vec::new();
+        for fetch in self.fetches.iter_mut().filter(|fetch| fetch.admission.is_none()) {
+            let WantedRange { range, has_hash, .. } = &wanted[fetch.piece.number];
+            if *has_hash && fetch.range != *range {
+                remainders.push(((range.end - range.start) - (fetch.range.end - fetch.range.start), fetch));
+            }
+        }
+        remainders.sort_by_key(|(added_bytes, _)| *added_bytes);
+
+        let mut completed = FxHashSet::default();
+        for (added_bytes, fetch) in remainders {
+            if added_bytes <= spare_bytes && completed.insert(fetch.piece.number) {
+                spare_bytes -= added_bytes;
+                fetch.range = wanted[fetch.piece.number].range.clone();
+                fetch.piece.range = fetch.range.clone();
+            }
+        }
+        self.stored.retain(|(piece, _)| !completed.contains(&piece.number));
     }
 }
 

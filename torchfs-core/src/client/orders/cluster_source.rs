@@ -58,6 +58,8 @@ impl ClusterSource {
     }
 
     async fn fetch_files(&self, batch: Vec<PendingFetch>) {
+        // Small files with claims are streams too, and two of them would not keep the nodes busy.
+        let claimed = batch.iter().filter(|coming| coming.needs_claim() && coming.size() <= SMALL_BYTES_MAX).count();
         // Boxed with explicit types: unnamed closure types in here would keep this future from being spawned.
         let finding: Vec<BoxFuture<'_, Option<(PendingFetch, FileLocation)>>> =
             batch.into_iter().map(|coming| self.find(coming).boxed()).collect();
@@ -70,7 +72,7 @@ impl ClusterSource {
                 None => {}
             }
         }
-        let mut large = stream::iter(large).buffer_unordered(LARGE_FILES_MAX);
+        let mut large = stream::iter(large).buffer_unordered(LARGE_FILES_MAX + claimed);
         tokio::join!(self.small(small), async { while large.next().await.is_some() {} });
     }
 
@@ -89,7 +91,7 @@ impl ClusterSource {
         if coming.size() <= SMALL_BYTES_MAX && !coming.copy_from_peers().await {
             return None;
         }
-        let is_small = coming.size() <= SMALL_BYTES_MAX && coming.is_untouched();
+        let is_small = coming.size() <= SMALL_BYTES_MAX && coming.is_untouched() && !coming.needs_claim();
         if is_small && let Some(range) = self.catalogs.read(self.reader.namespace(), coming.key()) {
             return Some((coming, FileLocation::Range(range)));
         }

@@ -1,11 +1,11 @@
-//! Sizes and times as people type them. Each has one parser, which all flags and mount options use.
+//! Sizes and times as people type them. Each has one parser, which all flags, variables and mount options use.
 
-use crate::output::printable;
+use crate::memory::MemoryBudget;
+use crate::text::printable;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
-use torchfs_core::MemoryBudget;
 
 /// The minimum size of a file on most disks.
 const BLOCK_BYTES: u64 = 4096;
@@ -187,6 +187,17 @@ impl FromStr for KeepTime {
     }
 }
 
+/// Checks the format of a `HOST:PORT`.
+///
+/// # Errors
+/// A message for the user.
+pub fn address(text: &str) -> Result<(), String> {
+    match text.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
+        _ => Err(format!("'{}' is not an address: write HOST:PORT", printable(text.as_bytes()))),
+    }
+}
+
 /// Parses a number of seconds, or a time with units that is whole seconds.
 pub fn seconds_in(text: &str, range: RangeInclusive<u64>) -> Result<u64, String> {
     count_in(text, range, Duration::from_secs(1), "seconds")
@@ -256,7 +267,7 @@ fn scaled(number: &str, factor: u64) -> Option<u64> {
 }
 
 /// Without spaces, the end of a line, and the byte order mark of a file.
-pub(super) fn trimmed(text: &str) -> &str {
+pub fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 

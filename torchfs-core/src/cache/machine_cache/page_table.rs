@@ -1,0 +1,247 @@
+//! [`PageTable`]: a hash table on the disk that locates the pages of a machine cache. It is only a hint: a page counts if
+//! its checksum matches. Eviction leaves the slots of a region behind, and later pages take them.
+
+use super::ledger::{PagePlace, RegionLayout};
+use crate::cache::chunks::{PAGE_BYTES, cut};
+use crate::cache::disk;
+use crate::error::{IoContext, Result};
+use crate::policy::DataFile;
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, SystemTime};
+
+/// After this time, another reader takes over a claim. Its holder may be dead or stopped.
+pub(in crate::cache) const CLAIM_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The neighbours within so many bytes of a file share a bucket, and so one read.
+const SPAN_BYTES: u64 = 8 * PAGE_BYTES;
+
+const SLOT_BYTES: usize = 16;
+const BUCKET_SLOTS: usize = 128;
+const BUCKET_BYTES: usize = BUCKET_SLOTS * SLOT_BYTES;
+const BUCKETS_MIN: u64 = 512;
+
+/// Full pages fill half of the slots, so that hardly a bucket overflows.
+const LIMIT_BYTES_PER_BUCKET: u64 = BUCKET_SLOTS as u64 * PAGE_BYTES / 2;
+
+/// Marks a claim in the byte that has the number of the region.
+const CLAIM_BIT: u8 = 0x80;
+
+/// Whether a read may wait for the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cache) enum DiskWait {
+    Blocking,
+    /// What the kernel does not have in memory counts as missing.
+    Never,
+}
+
+#[derive(Debug)]
+pub(super) struct PageTable {
+    file: File,
+    cluster: u128,
+    buckets: u64,
+}
+
+/// A page of a file, and what the table had for it.
+#[derive(Clone, Debug)]
+pub(in crate::cache) struct PageLookup {
+    pub range: Range<u64>,
+    pub(super) slot: Option<PageSlot>,
+    bucket: u64,
+    /// Two halves of a hash of its identity: one finds its slot, and the other begins its checksum.
+    tag: u32,
+    seed: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PageSlot {
+    /// Its number in the whole table.
+    pub number: u64,
+    /// 0 marks an empty slot.
+    pub tag: u32,
+    pub state: PageState,
+    pub place: PagePlace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PageState {
+    Claimed { since_ms: u32 },
+    Stored { checksum: u32 },
+}
+
+/// The slots of one bucket in memory.
+pub(super) struct SlotBucket {
+    first_number: u64,
+    slots: [[u8; SLOT_BYTES]; BUCKET_SLOTS],
+    /// The search for a free slot begins here, so that a page which is claimed again keeps its slot.
+    first_free: usize,
+    /// Only these are written back, because other processes fill their claims without the lock.
+    changed: Vec<usize>,
+}
+
+impl PageTable {
+    pub fn new(file: File, layout: RegionLayout) -> PageTable {
+        let buckets = (layout.limit_bytes / LIMIT_BYTES_PER_BUCKET).max(BUCKETS_MIN);
+        PageTable { file, cluster: layout.cluster, buckets }
+    }
+
+    /// Finds whole pages. Those of an unreadable bucket are missing, and their claim reports the error.
+    pub fn look_up(&self, file: DataFile, range: Range<u64>, wait: DiskWait) -> Vec<PageLookup> {
+        let identity =
+            [self.cluster as u64, (self.cluster >> 64) as u64, file.key.ino.0, file.key.version.0, file.bytes];
+        let file_hash = identity.into_iter().fold(0, mix);
+        let mut pages = Vec::new();
+        for span in cut(range, SPAN_BYTES) {
+            let span_hash = mix(file_hash, span.start / SPAN_BYTES);
+            let bucket = span_hash % self.buckets;
+            let slots = self.read_bucket(bucket, wait).ok();
+            for range in cut(span, PAGE_BYTES) {
+                let hash = mix(span_hash, range.start);
+                let page =
+                    PageLookup { range, slot: None, bucket, tag: (hash as u32).max(1), seed: (hash >> 32) as u32 };
+                pages.push(PageLookup { slot: slots.as_ref().and_then(|slots| slots.find(&page)), ..page });
+            }
+        }
+        pages
+    }
+
+    pub fn bucket(&self, page: &PageLookup) -> Result<SlotBucket> {
+        self.read_bucket(page.bucket, DiskWait::Blocking)
+    }
+
+    pub fn write_bucket(&self, bucket: &SlotBucket) -> Result<()> {
+        self.write_slots(&bucket.changed.iter().map(|&at| bucket.slot(at)).collect::<Vec<_>>())
+    }
+
+    pub fn write_slots(&self, slots: &[PageSlot]) -> Result<()> {
+        for run in slots.chunk_by(|slot, next| slot.number + 1 == next.number) {
+            let bytes: Vec<_> = run.iter().map(PageSlot::encode).collect();
+            disk::write_at(&self.file, bytes.as_flattened(), run[0].number * SLOT_BYTES as u64)?;
+        }
+        Ok(())
+    }
+
+    /// Slots beyond the end of the file are empty.
+    fn read_bucket(&self, bucket: u64, wait: DiskWait) -> Result<SlotBucket> {
+        let mut slots = [[0; SLOT_BYTES]; BUCKET_SLOTS];
+        let bytes = slots.as_flattened_mut();
+        let position = bucket * BUCKET_BYTES as u64;
+        match wait {
+            DiskWait::Blocking => _ = self.file.read_at(bytes, position).io(|| "read the table of the cache")?,
+            DiskWait::Never => _ = disk::read_nonblocking(&self.file, bytes, position),
+        }
+        Ok(SlotBucket { first_number: bucket * BUCKET_SLOTS as u64, slots, first_free: 0, changed: Vec::new() })
+    }
+}
+
+impl SlotBucket {
+    pub fn find(&self, page: &PageLookup) -> Option<PageSlot> {
+        let tag = page.tag.to_le_bytes();
+        self.slots.iter().position(|slot| slot[0] == tag[0] && slot[..4] == tag).map(|at| self.slot(at))
+    }
+
+    /// The number of a slot that is empty, or whose page has left the cache.
+    pub fn free_number(&mut self, is_allocated: impl Fn(PagePlace) -> bool) -> Option<u64> {
+        let mut slots = (self.first_free..BUCKET_SLOTS).map(|at| self.slot(at));
+        let free = slots.find(|slot| slot.tag == 0 || !is_allocated(slot.place))?;
+        self.first_free = (free.number - self.first_number) as usize;
+        Some(free.number)
+    }
+
+    pub fn clear(&mut self, slot: &PageSlot) {
+        self.set(PageSlot { tag: 0, ..*slot });
+        self.first_free = (slot.number - self.first_number) as usize;
+    }
+
+    pub fn claim(&mut self, number: u64, page: &PageLookup, place: PagePlace) -> PageSlot {
+        let slot = PageSlot { number, tag: page.tag, state: PageState::Claimed { since_ms: now_ms() }, place };
+        self.set(slot);
+        slot
+    }
+
+    fn set(&mut self, slot: PageSlot) {
+        let at = (slot.number - self.first_number) as usize;
+        self.slots[at] = slot.encode();
+        self.changed.push(at);
+        self.changed.dedup();
+    }
+
+    fn slot(&self, at: usize) -> PageSlot {
+        PageSlot::decode(self.first_number + at as u64, self.slots[at])
+    }
+}
+
+impl PageLookup {
+    pub fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.slot.is_some_and(|slot| slot.is_awaited())
+    }
+
+    pub(super) fn shares_bucket(&self, other: &PageLookup) -> bool {
+        self.bucket == other.bucket
+    }
+
+    /// The state of its slot if it has this content.
+    pub(super) fn stored_state(&self, content: &[u8]) -> PageState {
+        PageState::Stored { checksum: crc32c::crc32c_append(self.seed, content) }
+    }
+}
+
+impl PageSlot {
+    /// Whether a reader is fetching its page.
+    pub fn is_awaited(&self) -> bool {
+        matches!(self.state, PageState::Claimed { .. }) && !self.is_abandoned()
+    }
+
+    /// A claim from the future is abandoned too: the clock was set back.
+    pub fn is_abandoned(&self) -> bool {
+        let PageState::Claimed { since_ms } = self.state else { return false };
+        Duration::from_millis(now_ms().wrapping_sub(since_ms).into()) >= CLAIM_DEADLINE
+    }
+
+    pub fn abandoned(self) -> PageSlot {
+        let since_ms = now_ms().wrapping_sub(CLAIM_DEADLINE.as_millis() as u32);
+        PageSlot { state: PageState::Claimed { since_ms }, ..self }
+    }
+
+    fn encode(&self) -> [u8; SLOT_BYTES] {
+        let (value, flag) = match self.state {
+            PageState::Claimed { since_ms } => (since_ms, CLAIM_BIT),
+            PageState::Stored { checksum } => (checksum, 0),
+        };
+        let mut bytes = [0; SLOT_BYTES];
+        bytes[..4].copy_from_slice(&self.tag.to_le_bytes());
+        bytes[4..8].copy_from_slice(&value.to_le_bytes());
+        bytes[8] = self.place.region | flag;
+        bytes[9..11].copy_from_slice(&self.place.generation.to_le_bytes());
+        bytes[11..].copy_from_slice(&self.place.offset.to_le_bytes()[..5]);
+        bytes
+    }
+
+    fn decode(number: u64, bytes: [u8; SLOT_BYTES]) -> PageSlot {
+        let from = |byte: u32| u128::from_le_bytes(bytes) >> (8 * byte);
+        let state = match bytes[8] & CLAIM_BIT {
+            0 => PageState::Stored { checksum: from(4) as u32 },
+            _ => PageState::Claimed { since_ms: from(4) as u32 },
+        };
+        let place = PagePlace { region: bytes[8] & !CLAIM_BIT, generation: from(9) as u16, offset: from(11) as u64 };
+        PageSlot { number, tag: from(0) as u32, state, place }
+    }
+}
+
+/// Containers may have monotonic clocks of their own, but they share this one.
+fn now_ms() -> u32 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u32
+}
+
+/// One step of SplitMix64. It is part of the format.
+fn mix(hash: u64, value: u64) -> u64 {
+    let mixed = (hash ^ value).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
