@@ -100,6 +100,14 @@ async fn the_epoch_of_the_readme_runs_on_the_default_cluster_and_keeps_its_cache
 
 #[test]
 #[ignore = "long tier"]
+fn a_balanced_sampler_makes_the_model_find_the_rare_class() {
+    let text = run(&mut Command::new(example("balanced"))).ok();
+    let recalls: Vec<f64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+    assert!(matches!(recalls[..], [shuffled, balanced] if balanced > shuffled + 0.3), "{text}");
+}
+
+#[test]
+#[ignore = "long tier"]
 fn the_other_examples_run() {
     run(&mut Command::new(example("policies"))).ok();
     run(&mut Command::new(example("embed"))).ok();

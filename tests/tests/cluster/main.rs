@@ -33,6 +33,7 @@ mod mount_command;
 mod mounting;
 mod namespaces;
 mod node_identity;
+mod one_job;
 mod open_files;
 mod operations;
 mod outages;

@@ -52,7 +52,7 @@ impl ListedRows {
         let position = self.position(row);
         let mut name = self.path(position);
         name.drain(..self.name_start);
-        ViewRow { name, offset: 0, size: self.listing.file(position).bytes }
+        ViewRow { name, offset: 0, size: self.listing.file(position).bytes, hash: None }
     }
 
     pub async fn open(&self, client: &Client, rows: &[u32]) -> BatchReader {

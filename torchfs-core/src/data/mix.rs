@@ -5,7 +5,8 @@
 //! Saved states refer to this order, so its constants and its arithmetic must not change.
 
 use super::invalid;
-use super::permutation::{KeyedPermutation, hashed};
+use super::permutation::hashed;
+use super::windows::{PASS_BITS, ShuffledPass, WindowState};
 use crate::error::Result;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -13,8 +14,8 @@ use std::ops::Range;
 /// Weights become whole numbers with about this sum.
 const SHARES: u32 = 1 << 30;
 
-/// The order repeats after so many places. The key of a source stands above these bits of its pass.
-const PLACE_BITS: u32 = 48;
+/// The order repeats after so many places.
+const PLACE_BITS: u32 = PASS_BITS;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "SavedMix", into = "SavedMix")]
@@ -112,19 +113,30 @@ impl MixState {
         }
     }
 
+    pub fn replace_id(&mut self, old: &str, new: &str) {
+        for source in self.sources.iter_mut().chain(&mut self.absent).filter(|source| source.id == old) {
+            source.id = new.to_owned();
+        }
+    }
+
+    /// The key of each source, and what it had given before these weights.
+    pub fn positions(&self) -> Vec<(u16, u64)> {
+        self.sources.iter().map(|source| (source.key, source.taken)).collect()
+    }
+
     pub fn has_weights_of(&self, other: &MixState) -> bool {
         let facts = |it: &MixSource| (it.id.clone(), it.samples, it.share);
         self.sources.iter().map(facts).eq(other.sources.iter().map(facts))
     }
 
-    /// These weights, where each source goes on behind what it has given in `saved` before a place.
-    pub fn continuing(&self, saved: &MixState, seed: u64, place: u64, since: (u64, usize)) -> Result<MixState, String> {
-        let order = MixOrder::new(saved.clone(), seed);
+    /// These weights, where each source goes on behind what it has given in `order` before a place.
+    pub fn continuing(&self, order: &MixOrder, place: u64, since: (u64, usize)) -> Result<MixState, String> {
+        let saved = &order.state;
         if !(1..2 * u64::from(SHARES)).contains(&order.shares[saved.sources.len()]) {
             return Err("its weights are damaged".to_owned());
         }
         let mut earlier = saved.sources.clone();
-        for (source, count) in earlier.iter_mut().zip(order.counts(0..saved.sources.len(), place)) {
+        for (source, count) in earlier.iter_mut().zip(order.given(place)) {
             source.taken = source.taken.wrapping_add(count);
         }
 
@@ -166,21 +178,34 @@ fn take_source(sources: &mut Vec<MixSource>, id: &str) -> Option<MixSource> {
 pub(super) struct MixOrder {
     pub state: MixState,
     seed: u64,
+    windows: Option<WindowState>,
     /// The sums of the shares, and of the samples, before each source and behind the last one.
     shares: Vec<u64>,
     starts: Vec<usize>,
     /// The latest pass of each source.
-    shuffles: Vec<Option<(u64, KeyedPermutation)>>,
+    shuffles: Vec<Option<(u64, ShuffledPass)>>,
 }
 
 impl MixOrder {
-    pub fn new(state: MixState, seed: u64) -> MixOrder {
+    pub fn new(state: MixState, seed: u64, windows: Option<WindowState>) -> MixOrder {
         let (mut shares, mut starts) = (vec![0], vec![0usize]);
         for (number, source) in state.sources.iter().enumerate() {
             shares.push(shares[number] + u64::from(source.share));
             starts.push(starts[number].saturating_add(source.samples));
         }
-        MixOrder { shuffles: vec![None; state.sources.len()], state, seed, shares, starts }
+        MixOrder { shuffles: vec![None; state.sources.len()], state, seed, windows, shares, starts }
+    }
+
+    /// The consecutive places that go to one source. The forks divide such rounds.
+    fn round(&self) -> u64 {
+        self.windows.as_ref().map_or(1, |windows| windows.ranks.into())
+    }
+
+    /// What each source gets of the first places.
+    fn given(&self, places: u64) -> Vec<u64> {
+        let round = self.round();
+        let [done, begun] = [0, 1].map(|further| self.counts(0..self.state.sources.len(), places / round + further));
+        done.into_iter().zip(begun).map(|(done, begun)| done * round + (begun - done) * (places % round)).collect()
     }
 
     /// How many places before this one the first half of some sources gets, and whether it gets this one.
@@ -212,6 +237,8 @@ impl MixOrder {
 
     /// The source of a place, its pass over that source, and its place in that pass.
     fn locate(&self, mut place: u64) -> (usize, u64, u64) {
+        let in_round = place % self.round();
+        place /= self.round();
         let mut sources = 0..self.state.sources.len();
         while sources.len() > 1 {
             let middle = sources.start.midpoint(sources.end);
@@ -221,7 +248,7 @@ impl MixOrder {
             }
         }
         let MixSource { samples, taken, .. } = self.state.sources[sources.start];
-        let given = taken.wrapping_add(place) % (1 << PLACE_BITS);
+        let given = taken.wrapping_add(place * self.round() + in_round) % (1 << PLACE_BITS);
         (sources.start, given / samples as u64, given % samples as u64)
     }
 
@@ -236,7 +263,7 @@ impl MixOrder {
         let (source, pass, at) = self.locate(place);
         let MixSource { samples, key, .. } = self.state.sources[source];
         self.shuffles[source].take_if(|(known, _)| *known != pass);
-        let new = || (pass, KeyedPermutation::new(samples as u64, self.seed, u64::from(key) << PLACE_BITS | pass));
+        let new = || (pass, ShuffledPass::new(samples as u64, self.seed, key, pass, self.windows.as_ref()));
         self.starts[source] + self.shuffles[source].get_or_insert_with(new).1.at(at) as usize
     }
 }
@@ -261,7 +288,7 @@ mod tests {
         assert!(vectors.len() > 5);
         for Vector { lengths, weights, seed, place, counts, indices } in vectors {
             let sources: Vec<_> = lengths.iter().map(|&length| (String::new(), length)).collect();
-            let mut order = MixOrder::new(MixState::new(&sources, &weights).unwrap(), seed);
+            let mut order = MixOrder::new(MixState::new(&sources, &weights).unwrap(), seed, None);
             assert_eq!(order.counts(0..lengths.len(), place), counts);
             assert_eq!((place..).take(indices.len()).map(|place| order.shuffled(place)).collect::<Vec<_>>(), indices);
         }

@@ -31,9 +31,13 @@
 //! # }
 //! ```
 
+mod array_format;
+mod arrays;
 mod batches;
 mod concat;
+mod custom_order;
 mod files;
+mod identity;
 mod left_out;
 mod links;
 mod mix;
@@ -45,26 +49,35 @@ mod record_files;
 mod record_scan;
 mod record_search;
 mod records;
+mod resume;
 mod rows;
 mod sample;
+mod sample_order;
+mod sample_reads;
 mod sample_set;
 mod sampler;
 mod source;
+mod state;
+mod token_layout;
 mod trees;
+mod windows;
 
 #[doc(hidden)]
 pub use crate::client::OrderPlace;
 #[doc(no_inline)]
 pub use crate::client::RecordRange;
-pub use batches::{Batch, Batches};
+pub use batches::{Batch, Batches, SampleFailure};
 #[doc(hidden)]
 pub use record_files::{RecordFile, RecordFiles};
 #[doc(hidden)]
 pub use records::RecordRows;
-pub use sample::Sample;
+pub use sample::{Sample, SampleInfo};
+pub use sample_order::{BatchOptions, SampleOrder};
 pub use sample_set::SampleSet;
-pub use sampler::{Remainder, SampleOrder, Sampler, SamplerState};
+pub use sampler::{Remainder, Sampler};
 pub use source::Source;
+pub use state::SamplerState;
+pub use token_layout::TokenLayout;
 #[doc(hidden)]
 pub use trees::stays_in_index;
 

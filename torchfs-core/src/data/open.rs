@@ -1,13 +1,16 @@
 //! [`Client::dataset`]: finds the samples of a [`Source`]. They are the same with an index and with a listing.
 
+use super::arrays::ArrayRanges;
+use super::identity::DataSummary;
 use super::invalid;
 use super::ranges::RangeFiles;
 use super::record_files::RecordFiles;
 use super::record_search::OtherFiles;
 use super::records::RecordRows;
-use super::rows::SampleRows;
+use super::rows::{RangeList, SampleRows};
 use super::sample_set::{SampleSet, SampleTable};
 use super::source::{ScanProgress, Source, SourceRows};
+use super::token_layout::TokenLayout;
 use super::trees::{no_samples, open_paths, open_tree};
 use crate::blocking::blocking;
 use crate::client::Client;
@@ -17,12 +20,6 @@ use crate::remote_path::RemotePath;
 use crate::snapshot_index::{Selection, SelectionKind};
 use futures::future::BoxFuture;
 
-/// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
-const PROBED_ROWS: usize = 64;
-
-/// Rows that are examined between two turns of other tasks.
-const ROWS_AT_A_TIME: usize = 1024;
-
 impl Client {
     /// Finds the samples of a dataset: see [`data`](crate::data). It lists a directory once, or uses the index of its
     /// snapshot. For live data, the client [caches metadata](crate::namespace::Namespace::cache_metadata) from now on.
@@ -31,14 +28,17 @@ impl Client {
     /// - `NotFound` for a missing path, or a directory without samples
     /// - `Unsupported` for a compressed archive among others
     /// - `InvalidInput` for a range that is not inside its file, a sample without parts, suffixes that do not apply,
-    ///   lines of a file that is compressed or no text, or a damaged archive
+    ///   lines of a file that is compressed or no text, a damaged archive, or tokens of another format or type
     /// - other errors of metadata
     pub fn dataset(&self, source: Source) -> BoxFuture<'_, Result<SampleSet>> {
-        Box::pin(async move {
+        self.home().boxed(async move {
             use SelectionKind::{Classes, Files, Lines, Members, Samples};
-            let Source { rows, suffixes, ends, progress } = source;
-            if suffixes.is_some() && !matches!(rows, SourceRows::Below(_, Files | Classes | Members | Lines)) {
-                return Err(invalid("suffixes apply only to files, classes, lines and tar members"));
+            self.wait_as_job()?;
+            let Source { rows, suffixes, ends, progress, needs_identity } = source;
+            if suffixes.is_some()
+                && !matches!(rows, SourceRows::Below(_, Files | Classes | Members | Lines) | SourceRows::Arrays(..))
+            {
+                return Err(invalid("suffixes apply only to files, classes, lines, tar members and arrays"));
             }
             let all = ends.as_deref().unwrap_or_default();
             if let Some(index) = [0].iter().chain(all).zip(all).position(|(start, end)| start == end) {
@@ -52,16 +52,14 @@ impl Client {
                         Members | Samples | Lines => open_records(self, path, selection, progress).await?,
                     }
                 }
-                // The peers of the agent have their own fingerprints.
-                SourceRows::Records(files) => {
-                    return Ok(SampleSet::new(self, record_table(self, files, progress).await?));
-                }
+                SourceRows::Records(files) => record_table(self, files, progress).await?,
+                SourceRows::Arrays(path, layout) => Box::pin(open_arrays(self, path, suffixes, layout)).await?,
                 SourceRows::Paths(paths) => open_paths(self, paths).await?,
                 SourceRows::Ranges(paths, ranges) => {
                     let files = RangeFiles::find(self, &paths).await?;
                     let check = move || {
                         ranges.iter().try_for_each(|range| files.check(range))?;
-                        Ok(SampleTable::new(ranges.len(), SampleRows::Ranges(files, ranges)))
+                        Ok(SampleTable::new(ranges.len(), SampleRows::Ranges(files, RangeList::Listed(ranges))))
                     };
                     blocking(check).await?
                 }
@@ -73,26 +71,37 @@ impl Client {
                 ));
             }
             let mut data = SampleSet::new(self, SampleTable { ends, ..table });
-            data.fingerprint = fingerprint(&data).await?;
+            if needs_identity {
+                data.summary = Box::pin(DataSummary::of(self, &data.table)).await?;
+            }
             Ok(data)
         })
     }
 }
 
-/// Saved states have it, so it must not change. A file may get other content, but a range may not move.
-async fn fingerprint(data: &SampleSet) -> Result<[u8; 32]> {
-    let (table, mut hasher) = (&*data.table, blake3::Hasher::new());
-    let step = if table.frozen.is_some() { table.used.len().div_ceil(PROBED_ROWS).max(1) } else { 1 };
-    let mut rows = (table.used.start as u32..table.used.end as u32).step_by(step);
-    while rows.len() > 0 {
-        let (some, mut text) = (Vec::from_iter(rows.by_ref().take(ROWS_AT_A_TIME)), Vec::new());
-        for row in data.describe_rows(&some).await? {
-            [&row.name[..], b"\0", &row.offset.to_le_bytes()].iter().for_each(|part| text.extend_from_slice(part));
-        }
-        hasher.update(&text);
-        tokio::task::yield_now().await;
+async fn open_arrays(
+    client: &Client,
+    path: RemotePath,
+    suffixes: Option<Vec<String>>,
+    layout: Option<TokenLayout>,
+) -> Result<SampleTable> {
+    let path = RemotePath::new(&plain(path.bytes()));
+    let usual = [".npy"].into_iter().chain(layout.is_some().then_some(".bin"));
+    let others = if suffixes.is_some() { OtherFiles::Ignored } else { OtherFiles::Reported };
+    // The files of a directory are chosen as those of lines are.
+    let selection =
+        Selection { of: SelectionKind::Lines, suffixes: suffixes.or(Some(usual.map(str::to_owned).collect())) };
+    let (found, frozen) = RecordFiles::search(client, vec![path.clone()], selection, others).await?;
+    let files = RangeFiles::new(found.files.into_iter().map(|file| (file.path, file.version)).collect());
+    let arrays = ArrayRanges::find(client, &files.versions, layout.as_ref()).await?;
+    let count = arrays.len();
+    if count == 0 {
+        let reason =
+            if layout.is_some() { "each file is shorter than one sequence" } else { "its arrays have no rows" };
+        return Err(no_samples(reason).context(path));
     }
-    Ok(hasher.finalize().into())
+    let rows = SampleRows::Ranges(files, RangeList::Arrays(arrays));
+    Ok(SampleTable { frozen, skipped: found.skipped, ..SampleTable::new(count, rows) })
 }
 
 async fn open_records(

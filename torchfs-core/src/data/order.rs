@@ -62,7 +62,8 @@ impl SampleSet {
             ListedEntry {
                 listing,
                 position: source.positions[row],
-                range: source.ranges.get(row).map(|it| it.offsets()),
+                range: source.ranges.get(row).map(|it| it.range.offsets()),
+                hash: source.ranges.get(row).and_then(|it| it.hash),
             }
         };
         self.client.announce_listed(place, listings, Box::new(turns.map(entry)))

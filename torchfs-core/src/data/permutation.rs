@@ -16,7 +16,7 @@ pub(super) struct KeyedPermutation {
 }
 
 impl KeyedPermutation {
-    pub fn new(length: u64, seed: u64, epoch: u64) -> Self {
+    pub fn new(length: u64, seed: u64, epoch: u128) -> Self {
         let (columns, text) = (length.saturating_sub(1).isqrt() + 1, format!("{length} {seed} {epoch}"));
         let hash = blake2b_simd::Params::new().hash_length(8 * ROUND_PAIRS).hash(text.as_bytes());
         let word = |at: usize| u32::from_le_bytes(hash.as_bytes().as_chunks().0[at]).into();
@@ -33,6 +33,23 @@ impl KeyedPermutation {
                 column = (column + hashed(row ^ column_key)) % self.columns;
             }
             let cell = row * self.columns + column;
+            if cell < self.length {
+                return cell;
+            }
+        }
+    }
+
+    /// The inverse of [`KeyedPermutation::at`].
+    pub fn place_of(&self, sample: u64) -> u64 {
+        let mut cell = sample;
+        loop {
+            let mut row = cell / self.columns;
+            let mut column = cell % self.columns;
+            for [row_key, column_key] in self.keys.into_iter().rev() {
+                column = (column + self.columns - hashed(row ^ column_key) % self.columns) % self.columns;
+                row = (row + self.rows - hashed(column ^ row_key) % self.rows) % self.rows;
+            }
+            cell = row * self.columns + column;
             if cell < self.length {
                 return cell;
             }
@@ -55,7 +72,9 @@ mod tests {
         let vectors: Vec<[u64; 5]> = serde_json::from_str(include_str!("permutation_vectors.json")).unwrap();
         assert!(vectors.len() > 20);
         for [length, seed, epoch, place, sample] in vectors {
-            assert_eq!(KeyedPermutation::new(length, seed, epoch).at(place), sample, "{length} {seed} {epoch} {place}");
+            let permutation = KeyedPermutation::new(length, seed, epoch.into());
+            assert_eq!(permutation.at(place), sample, "{length} {seed} {epoch} {place}");
+            assert_eq!(permutation.place_of(sample), place);
         }
     }
 }

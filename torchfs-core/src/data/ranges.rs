@@ -4,6 +4,7 @@ use super::invalid;
 use crate::client::{BatchEntry, BatchReader, Client, DatasetListing, PathList, RecordRange};
 use crate::error::Result;
 use crate::ids::FileKey;
+use crate::integrity::FileHash;
 use crate::meta::FileKind;
 use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
@@ -17,6 +18,13 @@ pub(super) const LOOKUPS_AT_A_TIME: usize = 32;
 pub(super) struct RangeFiles {
     pub versions: Vec<(RemotePath, DataFile)>,
     listing: OnceCell<DatasetListing>,
+}
+
+/// A range of one of these files, with its hash if an index has one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HashedRange {
+    pub range: RecordRange,
+    pub hash: Option<FileHash>,
 }
 
 impl RangeFiles {
@@ -60,10 +68,12 @@ impl RangeFiles {
         }
     }
 
-    pub async fn open(&self, client: &Client, ranges: &[RecordRange]) -> BatchReader {
-        let entry = |range: &RecordRange| {
+    pub async fn open(&self, client: &Client, ranges: &[HashedRange]) -> BatchReader {
+        let entry = |&HashedRange { range, hash }: &HashedRange| {
             let (path, file) = &self.versions[range.file as usize];
-            BatchEntry::range(path, range.offset.cast_signed(), range.len.into()).of_version(file.key, file.bytes)
+            BatchEntry::range(path, range.offset.cast_signed(), range.len.into())
+                .of_version(file.key, file.bytes)
+                .with_hash(hash)
         };
         let entries: Vec<_> = ranges.iter().map(entry).collect();
         client.open_batch(&entries).await

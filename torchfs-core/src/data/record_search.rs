@@ -248,6 +248,7 @@ impl FileSearch<'_> {
     }
 
     async fn texts_below(&mut self, root: &RemotePath, mut suffixes: Vec<String>) -> Result<Vec<RecordFile>> {
+        let similar = if suffixes.iter().any(|suffix| suffix == ".npy") { ".npy" } else { ".json" };
         let compressed = suffixes.iter().flat_map(|own| COMPRESSIONS.map(|end| format!("{own}{end}")));
         suffixes.extend(compressed.collect::<Vec<_>>());
         let tree = open_tree(self.client, root.clone(), Selection { suffixes: Some(suffixes), ..ALL_FILES }).await?;
@@ -261,7 +262,7 @@ impl FileSearch<'_> {
         remove_compressed(&mut files)?;
         if self.others == OtherFiles::Reported {
             let all = open_tree(self.client, root.clone(), ALL_FILES).await?;
-            self.found.skipped.extend(report_left_out(self.client, root, &all, &files, ".json").await?);
+            self.found.skipped.extend(report_left_out(self.client, root, &all, &files, similar).await?);
         }
         Ok(files)
     }
@@ -305,7 +306,7 @@ impl FileSearch<'_> {
         while !rows.is_empty() {
             let some = tree.rows.describe(self.client, &Vec::from_iter(rows.by_ref().take(ROWS_AT_A_TIME))).await?;
             paths.extend(some.iter().filter(|row| is_chosen(&row.name)).map(|row| root.join(&row.name)));
-            tokio::task::yield_now().await;
+            crate::blocking::yield_now().await;
         }
         paths.sort();
         Ok(paths)

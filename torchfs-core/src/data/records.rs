@@ -1,14 +1,14 @@
 //! [`RecordRows`]: lines or tar members. Those of each file come from the index of its snapshot, or from one scan.
 
 use super::invalid;
-use super::ranges::RangeFiles;
+use super::ranges::{HashedRange, RangeFiles};
 use super::record_files::{IndexedRun, RecordFiles, RecordView};
 use super::record_scan::ScannedFile;
 use super::source::ScanProgress;
 use crate::Progress;
 use crate::client::{Client, RecordRange, ViewRow};
 use crate::error::{Error, ErrorKind, Result};
-use crate::snapshot_index::{Selection, SelectionKind, TextLine};
+use crate::snapshot_index::{HashedRecord, Selection, SelectionKind, TextLine};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
@@ -16,8 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// The scan of an archive waits for round trips. That of a text fills the client's window by itself.
+/// The scan of an archive waits for round trips. That of a large text fills the client's window by itself.
 const ARCHIVES_AT_A_TIME: usize = 4;
+
+/// Small files cost a round trip each, so more of them are scanned at a time, up to these limits.
+const SMALL_FILES_AT_A_TIME: u64 = 32;
+const SMALL_FILES_BYTES_MAX: u64 = 32 << 20;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -88,6 +92,10 @@ impl RecordRows {
         self.selection.of == SelectionKind::Samples
     }
 
+    pub(super) fn has_lines(&self) -> bool {
+        self.selection.of == SelectionKind::Lines
+    }
+
     pub(super) fn file_of(&self, row: u32) -> usize {
         self.ends.partition_point(|&end| end <= row as usize)
     }
@@ -117,10 +125,15 @@ impl RecordRows {
         Ok((found, lookups))
     }
 
-    /// The range of each row, and its number if it is a line. Rows of a recent order need no index.
+    /// The range of each row, and its number if it is a line.
     pub fn numbered_ranges<'a>(&'a self, client: &'a Client, rows: &'a [u32]) -> BoxFuture<'a, Result<Vec<TextLine>>> {
+        Box::pin(async move { Ok(self.look_up(client, rows).await?.into_iter().map(|it| it.line).collect()) })
+    }
+
+    /// Rows of a recent order need no index.
+    fn look_up<'a>(&'a self, client: &'a Client, rows: &'a [u32]) -> BoxFuture<'a, Result<Vec<HashedRecord>>> {
         Box::pin(async move {
-            let (mut found, lookups) = self.split(rows, |file, at| file.rows[at])?;
+            let (mut found, lookups) = self.split(rows, |file, at| HashedRecord::new(file.rows[at], None))?;
             for (view, (places, positions)) in lookups {
                 let view = self.views[view].open(client, &self.selection).await?;
                 for (place, row) in places.into_iter().zip(view.ranges(client, &positions).await?) {
@@ -131,29 +144,30 @@ impl RecordRows {
         })
     }
 
-    pub(super) async fn ranges(&self, client: &Client, rows: &[u32]) -> Result<Vec<RecordRange>> {
-        let found = self.numbered_ranges(client, rows).await?;
-        Ok(rows
-            .iter()
-            .zip(found)
-            .map(|(&row, it)| RecordRange::new(self.file_of(row) as u32, it.offset, it.len))
-            .collect())
+    pub(super) async fn ranges(&self, client: &Client, rows: &[u32]) -> Result<Vec<HashedRange>> {
+        let found = self.look_up(client, rows).await?;
+        Ok(rows.iter().zip(found).map(|(&row, record)| self.range_of(row, record)).collect())
+    }
+
+    pub(super) fn range_of(&self, row: u32, record: HashedRecord) -> HashedRange {
+        let range = RecordRange::new(self.file_of(row) as u32, record.line.offset, record.line.len);
+        HashedRange { range, hash: record.hash() }
     }
 
     /// The name of a line is `PATH:NUMBER`.
     pub(super) async fn describe(&self, client: &Client, rows: &[u32]) -> Result<Vec<ViewRow>> {
         if self.selection.of == SelectionKind::Lines {
-            let ranges = self.numbered_ranges(client, rows).await?;
+            let ranges = self.look_up(client, rows).await?;
             let files = &self.files.versions;
-            let describe = |(TextLine { offset, len, number }, row): (TextLine, &u32)| {
+            let describe = |(record, row): (HashedRecord, &u32)| {
                 let (path, _) = &files[self.file_of(*row)];
-                ViewRow { name: [path.bytes(), format!(":{number}").as_bytes()].concat(), offset, size: len.into() }
+                ViewRow::of_record([path.bytes(), format!(":{}", record.line.number).as_bytes()].concat(), record)
             };
             return Ok(ranges.into_iter().zip(rows).map(describe).collect());
         }
         let (mut found, lookups) = self.split(rows, |file, at| {
             let TextLine { offset, len, .. } = file.rows[at];
-            ViewRow { name: file.names.get(at).unwrap_or_default().to_vec(), offset, size: len.into() }
+            ViewRow { name: file.names.get(at).unwrap_or_default().to_vec(), offset, size: len.into(), hash: None }
         })?;
         for (view, (places, positions)) in lookups {
             let view = self.views[view].open(client, &self.selection).await?;
@@ -179,7 +193,9 @@ async fn find_records(client: &Client, found: &RecordFiles, report: Option<ScanP
         }
         .boxed()
     };
-    let at_a_time = if found.selection.of == SelectionKind::Lines { 1 } else { ARCHIVES_AT_A_TIME };
+    let largest_bytes = found.files.iter().map(|file| file.version.bytes).fold(1, u64::max);
+    let small_files = (SMALL_FILES_BYTES_MAX / largest_bytes).min(SMALL_FILES_AT_A_TIME) as usize;
+    let at_a_time = small_files.max(if found.selection.of == SelectionKind::Lines { 1 } else { ARCHIVES_AT_A_TIME });
     let mut work = stream::iter(0..found.files.len()).map(find).buffered(at_a_time).try_collect().boxed();
     let Some(ScanProgress(report)) = report.filter(|_| total > 0) else { return work.await };
     loop {

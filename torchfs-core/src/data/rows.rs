@@ -1,7 +1,8 @@
 //! [`SampleRows`]: the files or ranges of a dataset by their numbers. It reads them, and locates them for orders.
 
+use super::arrays::ArrayRanges;
 use super::files::ListedRows;
-use super::ranges::RangeFiles;
+use super::ranges::{HashedRange, RangeFiles};
 use super::records::RecordRows;
 use crate::client::{BatchReader, Client, DatasetListing, DatasetView, FrozenDirectory, RecordRange, ViewRow};
 use crate::error::{Error, ErrorKind, Result};
@@ -13,8 +14,23 @@ use std::sync::Arc;
 pub(super) enum SampleRows {
     Listed(ListedRows),
     Indexed(IndexedRows),
-    Ranges(RangeFiles, Vec<RecordRange>),
+    Ranges(RangeFiles, RangeList),
     Records(RecordRows),
+}
+
+#[derive(Debug)]
+pub(super) enum RangeList {
+    Listed(Vec<RecordRange>),
+    Arrays(ArrayRanges),
+}
+
+impl RangeList {
+    fn get(&self, row: u32) -> RecordRange {
+        match self {
+            RangeList::Listed(ranges) => ranges[row as usize],
+            RangeList::Arrays(arrays) => arrays.range(row),
+        }
+    }
 }
 
 /// Rows that stay in the index of a snapshot.
@@ -33,6 +49,27 @@ impl IndexedRows {
 }
 
 impl SampleRows {
+    pub fn arrays(&self) -> Option<&ArrayRanges> {
+        if let SampleRows::Ranges(_, RangeList::Arrays(arrays)) = self { Some(arrays) } else { None }
+    }
+
+    /// `None` for whole files.
+    pub fn range_files(&self) -> Option<&RangeFiles> {
+        match self {
+            SampleRows::Listed(_) | SampleRows::Indexed(_) => None,
+            SampleRows::Ranges(files, _) | SampleRows::Records(RecordRows { files, .. }) => Some(files),
+        }
+    }
+
+    /// Empty for whole files.
+    pub async fn ranges(&self, client: &Client, rows: &[u32]) -> Result<Vec<HashedRange>> {
+        match self {
+            SampleRows::Listed(_) | SampleRows::Indexed(_) => Ok(Vec::new()),
+            SampleRows::Ranges(_, ranges) => Ok(chosen(ranges, rows)),
+            SampleRows::Records(records) => records.ranges(client, rows).await,
+        }
+    }
+
     pub fn describe<'a>(&'a self, client: &'a Client, rows: &'a [u32]) -> BoxFuture<'a, Result<Vec<ViewRow>>> {
         Box::pin(async move {
             match self {
@@ -41,8 +78,13 @@ impl SampleRows {
                 SampleRows::Records(records) => records.describe(client, rows).await,
                 SampleRows::Ranges(files, ranges) => {
                     let describe = |&row: &u32| {
-                        let RecordRange { file, offset, len } = ranges[row as usize];
-                        ViewRow { name: files.versions[file as usize].0.bytes().to_vec(), offset, size: len.into() }
+                        let RecordRange { file, offset, len } = ranges.get(row);
+                        ViewRow {
+                            name: files.versions[file as usize].0.bytes().to_vec(),
+                            offset,
+                            size: len.into(),
+                            hash: None,
+                        }
                     };
                     Ok(rows.iter().map(describe).collect())
                 }
@@ -62,9 +104,7 @@ impl SampleRows {
                 (SampleRows::Listed(listed), _) => listed.open(client, rows).await,
                 (SampleRows::Indexed(indexed), _) => indexed.view().await?.open_batch(client, rows).await?,
                 (SampleRows::Records(records), Some(described)) => {
-                    let range = |(&row, it): (&u32, &ViewRow)| {
-                        RecordRange::new(records.file_of(row) as u32, it.offset, it.size as u32)
-                    };
+                    let range = |(&row, it): (&u32, &ViewRow)| records.range_of(row, it.record());
                     let ranges: Vec<_> = rows.iter().zip(described).map(range).collect();
                     records.files.open(client, &ranges).await
                 }
@@ -78,7 +118,7 @@ impl SampleRows {
 
     /// The files of rows as an order names them. `begins_epoch` looks for changed files first.
     pub async fn locate(&self, client: &Client, rows: Vec<u32>, begins_epoch: bool) -> Result<LocatedRows> {
-        let (files, ranges) = match self {
+        let files = match self {
             SampleRows::Listed(listed) => {
                 if begins_epoch {
                     listed.refresh(client).await?;
@@ -90,10 +130,10 @@ impl SampleRows {
                 let (listing, positions) = indexed.view().await?.part(client, rows).await?;
                 return Ok(LocatedRows { listing, positions, ranges: Vec::new() });
             }
-            SampleRows::Ranges(files, ranges) => (files, chosen(ranges, &rows)),
-            SampleRows::Records(records) => (&records.files, records.ranges(client, &rows).await?),
+            SampleRows::Ranges(files, _) | SampleRows::Records(RecordRows { files, .. }) => files,
         };
-        let positions = ranges.iter().map(|range| range.file).collect();
+        let ranges = self.ranges(client, &rows).await?;
+        let positions = ranges.iter().map(|it| it.range.file).collect();
         Ok(LocatedRows { listing: files.listing(client).await?, positions, ranges })
     }
 }
@@ -104,12 +144,12 @@ pub(super) struct LocatedRows {
     /// The position of the file of each row.
     pub positions: Vec<u32>,
     /// Empty for whole files.
-    pub ranges: Vec<RecordRange>,
+    pub ranges: Vec<HashedRange>,
 }
 
 /// Rows, each with the place of its sample in an order.
 pub(super) type PlacedRows = Vec<(usize, u32)>;
 
-fn chosen(ranges: &[RecordRange], rows: &[u32]) -> Vec<RecordRange> {
-    rows.iter().map(|&row| ranges[row as usize]).collect()
+fn chosen(ranges: &RangeList, rows: &[u32]) -> Vec<HashedRange> {
+    rows.iter().map(|&row| HashedRange { range: ranges.get(row), hash: None }).collect()
 }

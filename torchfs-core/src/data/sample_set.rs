@@ -1,11 +1,11 @@
 //! [`SampleSet`]: a dataset. A *row* is one file or range, and a sample has one or more consecutive rows.
 
 use super::files::{ListedRows, ListedScope};
+use super::identity::DataSummary;
 use super::invalid;
 use super::records::RecordRows;
 use super::rows::{IndexedRows, SampleRows};
-use super::sample::Sample;
-use crate::client::{BatchReader, Client, DatasetListing, FrozenDirectory, ViewRow};
+use crate::client::{BatchReader, Client, DatasetListing, FrozenDirectory, OrderOwner, ViewRow};
 use crate::error::Result;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::Selection;
@@ -24,8 +24,9 @@ pub struct SampleSet {
     pub(super) table: Arc<SampleTable>,
     /// For a subset: the sample of the table for each index.
     pub(super) subset: Option<Arc<[u32]>>,
-    /// A hash of the names of its samples, for saved states.
-    pub(super) fingerprint: [u8; 32],
+    pub(super) summary: DataSummary,
+    /// Its clones share what the cache has learned from their batches.
+    pub(super) orders: Arc<OrderOwner>,
 }
 
 #[derive(Debug)]
@@ -49,18 +50,28 @@ impl SampleTable {
         let (ends, classes, class_ends, skipped, frozen, sources) = Default::default();
         SampleTable { rows, used: 0..count, ends, classes, class_ends, skipped, frozen, sources }
     }
+
+    pub fn len(&self) -> usize {
+        self.ends.as_ref().map_or(self.used.len(), Vec::len)
+    }
 }
 
 impl SampleSet {
     pub(super) fn new(client: &Client, table: SampleTable) -> Self {
-        SampleSet { client: client.clone(), table: Arc::new(table), subset: None, fingerprint: [0; 32] }
+        let summary = DataSummary { samples: table.len(), ..DataSummary::default() };
+        SampleSet {
+            client: client.clone(),
+            table: Arc::new(table),
+            subset: None,
+            summary,
+            orders: OrderOwner::new(client).into(),
+        }
     }
 
     /// The number of samples.
     #[must_use]
     pub fn len(&self) -> usize {
-        let all = self.table.ends.as_ref().map_or(self.table.used.len(), Vec::len);
-        self.subset.as_ref().map_or(all, |subset| subset.len())
+        self.summary.samples
     }
 
     /// Whether it has no samples.
@@ -75,6 +86,21 @@ impl SampleSet {
         &self.table.classes
     }
 
+    /// The [class](super::Sample::class) of a sample, without any request.
+    ///
+    /// # Errors
+    /// `InvalidInput` for an index beyond the end.
+    pub fn class_of(&self, index: usize) -> Result<Option<usize>> {
+        if !self.table.sources.is_empty() {
+            let (source, index) = self.locate(index)?;
+            let (_, data) = &self.table.sources[source];
+            return data.class_of(index);
+        }
+        let row = self.rows_of(index)?.start as usize;
+        let class = self.table.class_ends.partition_point(|&end| end <= row);
+        Ok((class < self.table.classes.len()).then_some(class))
+    }
+
     /// What is below its directory and cannot be a sample: special files, and links that dangle or loop. For lines and
     /// archives, it also has one example if other files look like a part of the data, such as large `.json` files.
     #[must_use]
@@ -82,10 +108,10 @@ impl SampleSet {
         &self.table.skipped
     }
 
-    /// The [id](crate::meta::SnapshotInfo::id) of the snapshot that its directory is in.
+    /// The [id](crate::meta::SnapshotInfo::id) of the snapshot that it reads. Several are separated by commas.
     #[must_use]
     pub fn snapshot_id(&self) -> Option<String> {
-        self.table.frozen.as_ref().map(|directory| directory.snapshot_id())
+        self.summary.identity.snapshot.clone()
     }
 
     /// The dataset of some samples, such as a split for validation. They get new indices in this order.
@@ -93,60 +119,10 @@ impl SampleSet {
     /// # Errors
     /// `InvalidInput` for an index beyond the end.
     pub fn subset(&self, indices: impl IntoIterator<Item = usize>) -> Result<SampleSet> {
-        let (mut hasher, mut subset) = (blake3::Hasher::new_keyed(&self.fingerprint), Vec::new());
-        for index in indices {
-            subset.push(self.number_of(index)? as u32);
-            hasher.update(&(index as u64).to_le_bytes());
-        }
-        Ok(SampleSet { subset: Some(subset.into()), fingerprint: hasher.finalize().into(), ..self.clone() })
-    }
-
-    /// Reads one sample.
-    ///
-    /// # Errors
-    /// As [`SampleSet::get_many`].
-    pub fn get(&self, index: usize) -> BoxFuture<'_, Result<Sample>> {
-        Box::pin(async move { Ok(self.get_many(&[index]).await?.remove(0)) })
-    }
-
-    /// Reads samples together. Nothing is prefetched for it: an epoch should use [`SampleSet::batches`].
-    ///
-    /// # Errors
-    /// `InvalidInput` for an index beyond the end; the first error of a file, with its path.
-    pub fn get_many<'a>(&'a self, indices: &'a [usize]) -> BoxFuture<'a, Result<Vec<Sample>>> {
-        Box::pin(async move {
-            if !self.table.sources.is_empty() {
-                return self.get_of_sources(indices).await;
-            }
-            let (SampleSet { client, table, .. }, mut rows) = (self, Vec::with_capacity(indices.len()));
-            for &index in indices {
-                rows.extend(self.rows_of(index)?);
-            }
-            if let Some(directory) = &table.frozen {
-                directory.confirm(client).await?;
-            }
-            let described = table.rows.describe(client, &rows).await?;
-            let contents = table.rows.open(client, &rows, Some(&described)).await?.read_to_end().await;
-            let has_fields = matches!(&table.rows, SampleRows::Records(records) if records.has_fields());
-            let (mut read, mut samples) = (described.into_iter().zip(contents), Vec::with_capacity(indices.len()));
-            for &index in indices {
-                let rows = self.rows_of(index)?;
-                let class = table.class_ends.partition_point(|&end| end <= rows.start as usize);
-                let (class, parts) = ((class < table.classes.len()).then_some(class), Vec::with_capacity(rows.len()));
-                let mut sample = Sample { index, source: 0, class, name: Vec::new(), parts, fields: Vec::new() };
-                for (row, content) in read.by_ref().take(rows.len()) {
-                    if sample.parts.is_empty() {
-                        sample.name = row.name;
-                    }
-                    sample.parts.push(content?);
-                }
-                if has_fields {
-                    sample.split_fields()?;
-                }
-                samples.push(sample);
-            }
-            Ok(samples)
-        })
+        let checked = indices.into_iter().map(|index| Ok((index, self.number_of(index)? as u32)));
+        let (indices, numbers): (Vec<_>, Vec<_>) = checked.collect::<Result<_>>()?;
+        let orders = OrderOwner::new(&self.client).into();
+        Ok(SampleSet { subset: Some(numbers.into()), summary: self.summary.subset(&indices), orders, ..self.clone() })
     }
 
     pub(super) fn number_of(&self, index: usize) -> Result<usize> {

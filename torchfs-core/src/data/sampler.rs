@@ -1,37 +1,40 @@
 //! [`Sampler`]: the order of one rank. All ranks take their samples in turn from one permutation, so those that are
 //! consumed are its beginning, and any number of ranks can share the rest.
 
+use super::custom_order::{CustomOrder, EpochUnits};
+use super::identity::DataSummary;
 use super::invalid;
 use super::mix::{MixOrder, MixState};
-use super::permutation::KeyedPermutation;
+use super::sample_order::BatchOptions;
 use super::sample_set::SampleSet;
+use super::state::{OrderKind, SamplerState};
+use super::windows::{ShuffledPass, WindowState};
 use crate::error::Result;
 use crate::policy::prefetch::PREDICTED_EPOCHS;
-use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::ops::Range;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const UNCHANGED_ADVICE: &str = "if the data is unchanged, use resume_unchanged";
-
-/// The order in which one rank reads a dataset. It is computed, so it takes no memory and begins anywhere at once.
+/// The order in which one rank reads a dataset. A shuffle is computed, so it takes no memory and begins anywhere at once.
 ///
 /// Reading does not change it: call [`Sampler::set_epoch`] for each epoch, or cover several with [`Sampler::epochs`].
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Sampler {
-    start: SamplerState,
+    pub(super) start: SamplerState,
     rank: usize,
-    world_size: usize,
+    pub(super) world_size: usize,
     remainder: Remainder,
     /// The epoch behind its last one. `None` ends with the present epoch.
     end_epoch: Option<u64>,
-    /// The identity and the length of each concatenated dataset, or of the only one.
-    sources: Arc<[(String, usize)]>,
-    has_epoch_samples: bool,
+    pub(super) data: DataSummary,
+    /// Each concatenated dataset, or the only one.
+    pub(super) sources: Arc<[DataSummary]>,
+    pub(super) custom: Option<CustomOrder>,
+    pub(super) has_epoch_samples: bool,
     /// If a resume has extended the present epoch after its end: whether this sampler or a clone has begun to read that.
-    is_extension_read: Option<Arc<AtomicBool>>,
+    pub(super) is_extension_read: Option<Arc<AtomicBool>>,
 }
 
 /// What happens to the last samples of an epoch if the ranks cannot share them equally.
@@ -47,57 +50,6 @@ pub enum Remainder {
     Uneven,
 }
 
-/// A position in the order of a job, for its checkpoint. It is equal on all ranks after equally many batches of one size.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SamplerState {
-    order: OrderKind,
-    seed: u64,
-    epoch: u64,
-    consumed: usize,
-    /// Those of an epoch.
-    samples: usize,
-    fingerprint: String,
-    snapshot: Option<String>,
-    #[serde(default)]
-    mix: Option<MixState>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum OrderKind {
-    Sequential,
-    Shuffled,
-    Indices,
-}
-
-impl SamplerState {
-    fn new(data: &SampleSet, order: OrderKind, seed: u64) -> Self {
-        let fingerprint = blake3::Hash::from(data.fingerprint).to_hex()[..16].to_owned();
-        SamplerState {
-            order,
-            seed,
-            epoch: 0,
-            consumed: 0,
-            samples: data.len(),
-            fingerprint,
-            snapshot: data.snapshot_id(),
-            mix: None,
-        }
-    }
-
-    /// The epoch, counted from 0.
-    #[must_use]
-    pub fn epoch(&self) -> u64 {
-        self.epoch
-    }
-
-    /// The samples of that epoch that all ranks have got together.
-    #[must_use]
-    pub fn consumed(&self) -> usize {
-        self.consumed
-    }
-}
-
 impl Sampler {
     /// A full shuffle, which is another one in each epoch. All ranks need the same seed.
     pub fn shuffled(data: &impl AsRef<SampleSet>, seed: u64) -> Sampler {
@@ -109,19 +61,72 @@ impl Sampler {
         Sampler::new(data.as_ref(), OrderKind::Sequential, 0)
     }
 
+    /// An order of your own, with the epochs, ranks and states of any sampler.
+    ///
+    /// `order` gets the seed and an epoch, and returns the indices that all ranks read together. They may repeat or leave out
+    /// samples. It must depend only on its arguments: it runs on each rank, again at a resume, and ahead of the batches.
+    ///
+    /// ```
+    /// use torchfs_core::data::{Sampler, Source};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> torchfs_core::Result<()> {
+    /// # let client = torchfs_core::Client::in_memory().await?;
+    /// # client.write_file("/text.jsonl", "333\n1\n22\n").await?;
+    /// let data = client.dataset(Source::lines("/text.jsonl")).await?;
+    /// let mut samples = data.describe(0..data.len()).await?;
+    /// samples.sort_by_key(|sample| sample.size());
+    /// // A curriculum: each epoch adds a longer sample.
+    /// let mut sampler = Sampler::custom(&data, 0, move |_seed, epoch| {
+    ///     samples.iter().take(epoch as usize + 1).map(|sample| sample.index()).collect()
+    /// });
+    /// sampler.set_epoch(1);
+    /// assert!(sampler.indices().eq([1, 2]));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn custom(
+        data: &impl AsRef<SampleSet>,
+        seed: u64,
+        order: impl Fn(u64, u64) -> Vec<usize> + Send + Sync + 'static,
+    ) -> Sampler {
+        let mut sampler = Sampler::shuffled(data, seed);
+        sampler.use_custom(CustomOrder::new(move |seed, epoch| EpochUnits::Samples(order(seed, epoch)), seed));
+        sampler
+    }
+
+    /// As [`Sampler::custom`], for batches of varying size. The ranks take whole batches in turn, and the [`Remainder`] applies
+    /// to batches. The size that [`SampleSet::batches`] gets is then the largest that is allowed.
+    pub fn custom_batches(
+        data: &impl AsRef<SampleSet>,
+        seed: u64,
+        order: impl Fn(u64, u64) -> Vec<Vec<usize>> + Send + Sync + 'static,
+    ) -> Sampler {
+        let mut sampler = Sampler::shuffled(data, seed);
+        sampler.use_custom(CustomOrder::new(move |seed, epoch| EpochUnits::Batches(order(seed, epoch)), seed));
+        sampler
+    }
+
+    pub(super) fn use_custom(&mut self, custom: CustomOrder) {
+        self.start.order = OrderKind::Custom(custom.units.digest());
+        self.start.samples = custom.units.len();
+        self.custom = Some(custom);
+    }
+
     fn new(data: &SampleSet, order: OrderKind, seed: u64) -> Sampler {
         let sources = match &data.table.sources[..] {
-            all @ [_, ..] if data.subset.is_none() => all.iter().map(|(_, it)| (it.identity(), it.len())).collect(),
-            _ => [(data.identity(), data.len())].into(),
+            all @ [_, ..] if data.subset.is_none() => all.iter().map(|(_, it)| it.summary.clone()).collect(),
+            _ => [data.summary.clone()].into(),
         };
-        let start = SamplerState::new(data, order, seed);
+        let start = SamplerState::new(&data.summary, order, seed);
         Sampler {
             start,
             rank: 0,
             world_size: 1,
             remainder: Remainder::default(),
             end_epoch: None,
+            data: data.summary.clone(),
             sources,
+            custom: None,
             has_epoch_samples: false,
             is_extension_read: None,
         }
@@ -153,7 +158,48 @@ impl Sampler {
         if self.start.mix.is_some() || self.is_resumed() {
             return Err(invalid("set the weights once, before `resume`"));
         }
-        self.start.mix = Some(MixState::new(&self.sources, &Vec::from_iter(weights.into_iter().map(Into::into)))?);
+        if self.custom.is_some() {
+            return Err(invalid("a custom order takes no weights"));
+        }
+        let sources = Vec::from_iter(self.sources.iter().map(|it| (it.identity.source_id(it.samples), it.samples)));
+        self.start.mix = Some(MixState::new(&sources, &Vec::from_iter(weights.into_iter().map(Into::into)))?);
+        match self.start.windows().map(|windows| windows.bytes) {
+            Some(bytes) => self.window(bytes),
+            None => Ok(self),
+        }
+    }
+
+    /// Another shuffle, which is cheaper to read and mixes less. It shuffles runs of neighbouring samples, and then the samples
+    /// within windows of so many bytes. Each rank reads its own runs, and has a window for each source of a mix.
+    ///
+    /// # Errors
+    /// `InvalidInput` without [`Sampler::shuffled`], after a resume, for a window of fewer than 64 samples, for a subset whose
+    /// indices are not sorted, and for sequences of tokens that overlap by more than half.
+    pub fn window(mut self, bytes: u64) -> Result<Sampler> {
+        if !matches!(self.start.order, OrderKind::Shuffled | OrderKind::Windowed(_)) || self.is_resumed() {
+            return Err(invalid("a window is a way to shuffle: set it after `Sampler::shuffled`, and before `resume`"));
+        }
+        self.start.order = OrderKind::Windowed(WindowState::new(bytes));
+        self.with_divided_windows()
+    }
+
+    /// Divides what its windows have not given yet among the present ranks.
+    pub(super) fn with_divided_windows(mut self) -> Result<Sampler> {
+        let SamplerState { seed, epoch, consumed, samples, .. } = self.start;
+        let OrderKind::Windowed(windows) = &mut self.start.order else { return Ok(self) };
+        let earlier = windows.clone();
+        windows.ranks = self.world_size as u32;
+        let Some(mix) = &mut self.start.mix else {
+            windows.divide(0, &self.data, epoch.saturating_mul(samples as u64).saturating_add(consumed as u64))?;
+            return Ok(self);
+        };
+        if earlier.ranks != windows.ranks {
+            let order = MixOrder::new(mix.clone(), seed, Some(earlier));
+            *mix = mix.continuing(&order, mix.place(epoch, consumed, samples), (epoch, consumed)).map_err(invalid)?;
+        }
+        for ((key, taken), source) in mix.positions().into_iter().zip(self.sources.iter()) {
+            windows.divide(key, source, taken)?;
+        }
         Ok(self)
     }
 
@@ -180,7 +226,7 @@ impl Sampler {
                 "rank {rank} of {world_size}: ranks are counted from 0, and are fewer than 2^32"
             )));
         }
-        Ok(Sampler { rank, world_size, ..self })
+        Sampler { rank, world_size, ..self }.with_divided_windows()
     }
 
     /// Default: [`Remainder::Pad`].
@@ -217,72 +263,10 @@ impl Sampler {
             }
             self.start.epoch = epoch;
             self.start.consumed = 0;
-        }
-    }
-
-    /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
-    /// batches may have changed. Behind the last batch of an epoch, it is still in that epoch, with no samples left.
-    ///
-    /// A mix may have other weights, and further or fewer sources. Each source resumes at its saved position.
-    /// More [`epoch_samples`](Sampler::epoch_samples) extend the saved epoch, even a finished one.
-    ///
-    /// # Errors
-    /// `InvalidInput` for the state of other samples, of another snapshot, or of another kind of order.
-    pub fn resume(&mut self, state: SamplerState) -> Result<()> {
-        let own = &self.start;
-        let source =
-            |it: &SamplerState| it.snapshot.as_ref().map_or("live data".into(), |id| format!("the snapshot {id}"));
-        let reason = if state.order != own.order {
-            format!("its order is {:?}, and that of the sampler is {:?}", state.order, own.order).to_lowercase()
-        } else if state.mix.is_some() != own.mix.is_some() {
-            format!("it was saved {} weights", if state.mix.is_some() { "with" } else { "without" })
-        } else if let (Some(saved), Some(mix), true) = (&state.mix, &own.mix, state.consumed <= state.samples) {
-            let SamplerState { seed, epoch, .. } = &state;
-            let has_ended = state.consumed == state.samples;
-            // A further source makes the default epoch longer, which is no reason to return to a finished one.
-            let consumed =
-                if has_ended && !self.has_epoch_samples { own.samples } else { state.consumed.min(own.samples) };
-            let continued = match mix.has_weights_of(saved) && state.samples == own.samples {
-                true => Ok(saved.clone()),
-                false => {
-                    mix.continuing(saved, *seed, saved.place(*epoch, state.consumed, state.samples), (*epoch, consumed))
-                }
-            };
-            match continued {
-                Ok(mix) => {
-                    self.is_extension_read = (has_ended && consumed < own.samples).then(Arc::default);
-                    self.start = SamplerState { seed: *seed, epoch: *epoch, consumed, mix: Some(mix), ..own.clone() };
-                    return Ok(());
-                }
-                Err(reason) => reason,
+            if let Some(custom) = &self.custom {
+                self.use_custom(custom.of_epoch(self.start.seed, epoch));
             }
-        } else if state.snapshot != own.snapshot {
-            format!("it is of {}, and the dataset is of {}; {UNCHANGED_ADVICE}", source(&state), source(own))
-        } else if state.samples != own.samples {
-            format!("it is of {} samples, and the dataset has {}", state.samples, own.samples)
-        } else if state.fingerprint != own.fingerprint {
-            format!("the dataset has other samples now, or has them in another order or place; {UNCHANGED_ADVICE}")
-        } else if state.consumed > own.samples {
-            format!("it has consumed {} of {} samples", state.consumed, own.samples)
-        } else {
-            self.start = state;
-            return Ok(());
-        };
-        Err(invalid(format!("the state does not fit this sampler: {reason}; set_epoch begins a new epoch without it")))
-    }
-
-    /// As [`Sampler::resume`], for the same samples in a later snapshot or a copy. The caller vouches for that: only their
-    /// number is compared. The sources of a mix must keep their positions.
-    ///
-    /// # Errors
-    /// `InvalidInput` for another number of samples, or another kind of order.
-    pub fn resume_unchanged(&mut self, mut state: SamplerState) -> Result<()> {
-        state.snapshot.clone_from(&self.start.snapshot);
-        state.fingerprint.clone_from(&self.start.fingerprint);
-        if let (Some(saved), Some(present)) = (&mut state.mix, &self.start.mix) {
-            saved.rename_sources(present);
         }
-        self.resume(state)
     }
 
     /// The indices that this rank has left of the present epoch.
@@ -291,15 +275,62 @@ impl Sampler {
         self.indices_in(0..usize::MAX)
     }
 
-    fn indices_in(&self, part: Range<usize>) -> impl ExactSizeIterator<Item = usize> + Send + use<> {
-        let Sampler { start: SamplerState { order, seed, epoch, consumed, samples, .. }, rank, world_size, .. } = *self;
-        let count = match self.remainder {
-            Remainder::Pad => (samples - consumed).div_ceil(world_size),
-            Remainder::Drop => (samples - consumed) / world_size,
-            Remainder::Uneven => (samples - consumed).saturating_sub(rank).div_ceil(world_size),
-        };
-        let shuffle = (order == OrderKind::Shuffled).then(|| KeyedPermutation::new(samples as u64, seed, epoch));
-        let mut mix = self.start.mix.clone().map(|mix| MixOrder::new(mix, seed));
+    pub(super) fn indices_in(
+        &self,
+        part: Range<usize>,
+    ) -> Box<dyn ExactSizeIterator<Item = usize> + Send + Sync + UnwindSafe + RefUnwindSafe> {
+        match &self.custom {
+            Some(custom) => {
+                Box::new(Vec::from_iter(self.units(part).flat_map(|unit| custom.units.get(unit)).copied()).into_iter())
+            }
+            None => Box::new(self.units(part)),
+        }
+    }
+
+    /// With custom batches: those that this rank has left of the present epoch.
+    pub(super) fn own_batches(&self) -> Option<impl ExactSizeIterator<Item = Vec<usize>> + Send + use<>> {
+        let all = self.custom.as_ref()?.units.clone();
+        matches!(*all, EpochUnits::Batches(_))
+            .then(|| self.units(0..usize::MAX).map(move |unit| all.get(unit).to_vec()))
+    }
+
+    pub(super) fn epoch_range(&self) -> Range<u64> {
+        self.start.epoch..self.end_epoch.unwrap_or(self.start.epoch.saturating_add(1))
+    }
+
+    /// The batches of all its epochs. `None` if it is endless, or if a function decides about later epochs.
+    pub(super) fn batch_count(&self, options: BatchOptions) -> Option<usize> {
+        let epochs = self.epoch_range();
+        if epochs.is_empty() {
+            return Some(0);
+        }
+        let later = usize::try_from(epochs.end - epochs.start - 1).ok()?;
+        if epochs.end >= PREDICTED_EPOCHS || (self.custom.is_some() && later > 0) {
+            return None;
+        }
+        let first = self.own_batches().map_or(options.count(self.share(self.start.consumed)), |batches| batches.len());
+        options.count(self.share(0)).checked_mul(later)?.checked_add(first)
+    }
+
+    /// What this rank gets of the rest of an epoch.
+    fn share(&self, consumed: usize) -> usize {
+        let left = self.start.samples - consumed;
+        match self.remainder {
+            Remainder::Pad => left.div_ceil(self.world_size),
+            Remainder::Drop => left / self.world_size,
+            Remainder::Uneven => left.saturating_sub(self.rank).div_ceil(self.world_size),
+        }
+    }
+
+    /// Samples, or the numbers of the units of a custom order.
+    fn units(&self, part: Range<usize>) -> impl ExactSizeIterator<Item = usize> + Send + use<> {
+        let Sampler { start: SamplerState { seed, epoch, consumed, samples, .. }, rank, world_size, .. } = *self;
+        let count = self.share(consumed);
+        let windows = self.start.windows();
+        let shuffles = self.start.order == OrderKind::Shuffled || windows.is_some();
+        let mut mix = self.start.mix.clone().map(|mix| MixOrder::new(mix, seed, windows.cloned()));
+        let mut shuffle =
+            (shuffles && mix.is_none()).then(|| ShuffledPass::new(samples as u64, seed, 0, epoch, windows));
         let is_extension_read = self.is_extension_read.clone();
         let mark_read = move || {
             if let Some(is_read) = &is_extension_read {
@@ -313,9 +344,9 @@ impl Sampler {
         (part.start..part.end.min(count)).map(move |turn| {
             mark_read();
             let place = (consumed + turn * world_size + rank) % samples;
-            match (&mut mix, &shuffle) {
-                (Some(mix), Some(_)) => mix.shuffled(mix.state.place(epoch, place, samples)),
-                (Some(mix), None) => mix.sequential(mix.state.place(epoch, place, samples)),
+            match (&mut mix, &mut shuffle) {
+                (Some(mix), _) if shuffles => mix.shuffled(mix.state.place(epoch, place, samples)),
+                (Some(mix), _) => mix.sequential(mix.state.place(epoch, place, samples)),
                 (None, Some(shuffle)) => shuffle.at(place as u64) as usize,
                 (None, None) => place,
             }
@@ -324,89 +355,5 @@ impl Sampler {
 
     pub(crate) fn is_resumed(&self) -> bool {
         self.start.consumed > 0
-    }
-
-    /// These positions of each of its epochs.
-    pub(crate) fn part(&self, part: Range<usize>) -> SampleOrder {
-        SampleOrder(OrderSource::Sampler(Box::new(self.clone()), part))
-    }
-}
-
-/// What [`SampleSet::batches`] takes: a `&Sampler`, or any iterator of indices, also one without an end.
-///
-/// An iterator counts as epoch 0. It runs on another thread, up to about 100,000 indices ahead of the batches, so it must
-/// not wait for them. The first batch waits for 8,192 of them.
-/// To resume it, skip the [consumed](SamplerState::consumed) indices yourself.
-pub struct SampleOrder(OrderSource);
-
-pub(super) type IndexIterator = Box<dyn Iterator<Item = usize> + Send>;
-
-enum OrderSource {
-    Sampler(Box<Sampler>, Range<usize>),
-    Indices(IndexIterator),
-}
-
-/// The beginning of what a reader has of one epoch.
-#[derive(Debug)]
-pub(super) struct EpochStart {
-    pub state: SamplerState,
-    /// `None` for an iterator.
-    pub world_size: Option<usize>,
-}
-
-impl EpochStart {
-    /// The state after so many samples, in batches of a size. The last batch may be longer on another rank.
-    pub fn state_after(&self, samples: usize, batch_size: usize) -> SamplerState {
-        let of_all =
-            |ranks| samples.next_multiple_of(batch_size).saturating_mul(ranks).saturating_add(self.state.consumed);
-        let consumed = self.world_size.map_or(samples, |ranks| of_all(ranks).min(self.state.samples));
-        SamplerState { consumed, ..self.state.clone() }
-    }
-}
-
-impl SampleOrder {
-    pub(super) fn into_epochs(
-        self,
-        data: &SampleSet,
-    ) -> Result<Box<dyn Iterator<Item = (EpochStart, IndexIterator)> + Send>> {
-        let (mut sampler, part) = match self.0 {
-            OrderSource::Sampler(sampler, part) => (sampler, part),
-            OrderSource::Indices(indices) => {
-                let start = EpochStart { state: SamplerState::new(data, OrderKind::Indices, 0), world_size: None };
-                return Ok(Box::new(std::iter::once((start, indices))));
-            }
-        };
-        let (samples, first) = (sampler.sources.iter().map(|(_, samples)| samples).sum::<usize>(), sampler.start.epoch);
-        if samples != data.len() {
-            return Err(invalid(format!("the sampler is for {samples} samples, and the dataset has {}", data.len())));
-        }
-        if first >= PREDICTED_EPOCHS {
-            return Err(invalid(format!("epoch {first}: the highest number is {}", PREDICTED_EPOCHS - 1)));
-        }
-        Ok(Box::new((first..sampler.end_epoch.unwrap_or(first + 1)).map_while(move |epoch| {
-            sampler.set_epoch(epoch);
-            let start = EpochStart { state: sampler.start.clone(), world_size: Some(sampler.world_size) };
-            let indices = sampler.indices_in(part.clone());
-            // If this rank has nothing of a whole epoch, it has nothing of any.
-            (indices.len() > 0 || sampler.is_resumed()).then(|| (start, Box::new(indices) as IndexIterator))
-        })))
-    }
-}
-
-impl From<&Sampler> for SampleOrder {
-    fn from(sampler: &Sampler) -> Self {
-        sampler.part(0..usize::MAX)
-    }
-}
-
-impl<I: IntoIterator<Item = usize, IntoIter: Send + 'static>> From<I> for SampleOrder {
-    fn from(indices: I) -> Self {
-        SampleOrder(OrderSource::Indices(Box::new(indices.into_iter().fuse())))
-    }
-}
-
-impl fmt::Debug for SampleOrder {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("SampleOrder").finish_non_exhaustive()
     }
 }

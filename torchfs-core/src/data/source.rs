@@ -1,6 +1,8 @@
 //! [`Source`]: what the samples of a dataset are.
 
 use super::record_files::RecordFiles;
+use super::token_layout::TokenLayout;
+use crate::AsPath;
 use crate::client::{PathList, RecordRange};
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::SelectionKind;
@@ -17,6 +19,7 @@ pub struct Source {
     /// The row behind the last one of each sample. `None` if each has one.
     pub(super) ends: Option<Vec<usize>>,
     pub(super) progress: Option<ScanProgress>,
+    pub(super) needs_identity: bool,
 }
 
 #[derive(Clone)]
@@ -32,6 +35,8 @@ impl fmt::Debug for ScanProgress {
 pub(super) enum SourceRows {
     Below(RemotePath, SelectionKind),
     Records(RecordFiles),
+    /// Without a layout: rows of `.npy` files.
+    Arrays(RemotePath, Option<TokenLayout>),
     Paths(PathList),
     Ranges(PathList, Vec<RecordRange>),
 }
@@ -39,14 +44,14 @@ pub(super) enum SourceRows {
 impl Source {
     /// The files below a directory, sorted by the bytes of their paths. Symbolic links are followed. Snapshots below a live
     /// directory and unfinished uploads are left out, and so are the entries in [`SampleSet::skipped`](super::SampleSet::skipped).
-    pub fn files(directory: impl AsRef<[u8]>) -> Source {
-        Source::below(directory.as_ref(), SelectionKind::Files)
+    pub fn files<Form>(directory: impl AsPath<Form>) -> Source {
+        Source::below(directory.path_bytes(), SelectionKind::Files)
     }
 
     /// As [`Source::files`], where each subdirectory is a [class](super::Sample::class). Samples and classes have the order
     /// of torchvision's `ImageFolder`. Files beside the subdirectories are no samples.
-    pub fn classes(directory: impl AsRef<[u8]>) -> Source {
-        Source::below(directory.as_ref(), SelectionKind::Classes)
+    pub fn classes<Form>(directory: impl AsPath<Form>) -> Source {
+        Source::below(directory.path_bytes(), SelectionKind::Classes)
     }
 
     /// The files in an uncompressed `.tar` archive, or in all below a directory.
@@ -54,13 +59,13 @@ impl Source {
     ///
     /// The headers of each archive are read once, and its members stay in memory. An archive in the index of its snapshot
     /// needs neither. Of equal names in an archive, the last counts. After an archive has changed, its reads fail with `Stale`.
-    pub fn tar_members(path: impl AsRef<[u8]>) -> Source {
-        Source::below(path.as_ref(), SelectionKind::Members)
+    pub fn tar_members<Form>(path: impl AsPath<Form>) -> Source {
+        Source::below(path.path_bytes(), SelectionKind::Members)
     }
 
     /// As [`Source::tar_members`], but neighbours like `7.jpg` and `7.cls` are the [fields](super::Sample::field) of one sample.
-    pub fn webdataset(path: impl AsRef<[u8]>) -> Source {
-        Source::below(path.as_ref(), SelectionKind::Samples)
+    pub fn webdataset<Form>(path: impl AsPath<Form>) -> Source {
+        Source::below(path.path_bytes(), SelectionKind::Samples)
     }
 
     /// The lines of a text file, or of the `.jsonl` and `.ndjson` files below a directory, without their line ends. Blank lines
@@ -69,8 +74,21 @@ impl Source {
     ///
     /// Each file is read once to find them, which keeps 16 bytes for each. A file in the index of its snapshot needs neither.
     /// After a file has changed, its reads fail with `Stale`.
-    pub fn lines(path: impl AsRef<[u8]>) -> Source {
-        Source::below(path.as_ref(), SelectionKind::Lines)
+    pub fn lines<Form>(path: impl AsPath<Form>) -> Source {
+        Source::below(path.path_bytes(), SelectionKind::Lines)
+    }
+
+    /// Sequences of tokens in a file, in the matches of a [pattern](crate::Client::glob), or in the `.bin` and `.npy` files
+    /// below a directory. No sequence spans two files, so a shorter rest is left out.
+    /// [`Sample::tokens`](super::Sample::tokens) decodes one. After a file has changed, its reads fail with `Stale`.
+    pub fn tokens<Form>(path: impl AsPath<Form>, layout: TokenLayout) -> Source {
+        Source::of(SourceRows::Arrays(RemotePath::new(path.path_bytes()), Some(layout)))
+    }
+
+    /// As [`Source::tokens`], for the rows of `.npy` files. A sample has the bytes of `numpy.load(file)[row]`, with their
+    /// [`dtype`](super::Sample::dtype) and [`shape`](super::Sample::shape). Types with fields are not supported.
+    pub fn npy_rows<Form>(path: impl AsPath<Form>) -> Source {
+        Source::of(SourceRows::Arrays(RemotePath::new(path.path_bytes()), None))
     }
 
     /// Calls a function while files are scanned for lines or members, with the bytes so far and all bytes.
@@ -79,15 +97,15 @@ impl Source {
     }
 
     /// These files, in this order. Each of their directories is listed.
-    pub fn paths(paths: impl IntoIterator<Item: AsRef<[u8]>>) -> Source {
-        Source::of(SourceRows::Paths(paths.into_iter().collect()))
+    pub fn paths<Form>(paths: impl IntoIterator<Item: AsPath<Form>>) -> Source {
+        Source::of(SourceRows::Paths(path_list(paths)))
     }
 
     /// As [`Source::paths`], where a sample has one or more files as its [parts](super::Sample::parts), such as an image and its mask.
-    pub fn path_groups(samples: impl IntoIterator<Item: IntoIterator<Item: AsRef<[u8]>>>) -> Source {
+    pub fn path_groups<Form>(samples: impl IntoIterator<Item: IntoIterator<Item: AsPath<Form>>>) -> Source {
         let (mut paths, mut ends) = (PathList::default(), Vec::new());
         for sample in samples {
-            sample.into_iter().for_each(|path| paths.push(path));
+            sample.into_iter().for_each(|path| paths.push(path.path_bytes()));
             ends.push(paths.len());
         }
         Source { ends: Some(ends), ..Source::of(SourceRows::Paths(paths)) }
@@ -95,16 +113,16 @@ impl Source {
 
     /// Byte ranges of these files. They belong to the versions that the files have when the dataset is made: after a change,
     /// reads fail with `Stale`.
-    pub fn ranges(
-        paths: impl IntoIterator<Item: AsRef<[u8]>>,
+    pub fn ranges<Form>(
+        paths: impl IntoIterator<Item: AsPath<Form>>,
         ranges: impl IntoIterator<Item = RecordRange>,
     ) -> Source {
-        Source::of(SourceRows::Ranges(paths.into_iter().collect(), ranges.into_iter().collect()))
+        Source::of(SourceRows::Ranges(path_list(paths), ranges.into_iter().collect()))
     }
 
     /// As [`Source::ranges`], where a sample has one or more ranges as its [parts](super::Sample::parts).
-    pub fn range_groups(
-        paths: impl IntoIterator<Item: AsRef<[u8]>>,
+    pub fn range_groups<Form>(
+        paths: impl IntoIterator<Item: AsPath<Form>>,
         samples: impl IntoIterator<Item: IntoIterator<Item = RecordRange>>,
     ) -> Source {
         let (mut ranges, mut ends) = (Vec::new(), Vec::new());
@@ -116,7 +134,7 @@ impl Source {
     }
 
     /// Keeps the files or members whose names end with one of these, in upper or lower case. It also drops what macOS adds,
-    /// such as `._cat.jpg` and the class `__MACOSX`. It applies to `files`, `classes`, `tar_members` and `lines`.
+    /// such as `._cat.jpg` and the class `__MACOSX`. It does not apply to lists of paths or ranges, or to `webdataset`.
     pub fn suffixes(self, suffixes: impl IntoIterator<Item: AsRef<str>>) -> Source {
         Source { suffixes: Some(suffixes.into_iter().map(|suffix| suffix.as_ref().to_lowercase()).collect()), ..self }
     }
@@ -124,7 +142,13 @@ impl Source {
     /// The records of files that are found already.
     #[doc(hidden)]
     pub fn records(files: RecordFiles) -> Source {
-        Source::of(SourceRows::Records(files))
+        Source::of(SourceRows::Records(files)).without_identity()
+    }
+
+    /// For the agent, whose peers have their own samplers.
+    #[doc(hidden)]
+    pub fn without_identity(self) -> Source {
+        Source { needs_identity: false, ..self }
     }
 
     fn below(path: &[u8], of: SelectionKind) -> Source {
@@ -132,6 +156,12 @@ impl Source {
     }
 
     fn of(rows: SourceRows) -> Source {
-        Source { rows, suffixes: None, ends: None, progress: None }
+        Source { rows, suffixes: None, ends: None, progress: None, needs_identity: true }
     }
+}
+
+fn path_list<Form>(paths: impl IntoIterator<Item: AsPath<Form>>) -> PathList {
+    let mut list = PathList::default();
+    paths.into_iter().for_each(|path| list.push(path.path_bytes()));
+    list
 }

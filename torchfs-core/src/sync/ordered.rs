@@ -2,7 +2,7 @@
 
 use super::data::SampleSet;
 use super::host::Iter;
-use crate::data::{Batch, Sample, Sampler};
+use crate::data::{Batch, Sample, SampleOrder, Sampler};
 use crate::error::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -87,7 +87,7 @@ impl OrderedSamples {
             finished.remove(&worker);
             let next = (sampler.epoch(), position);
             if slot.as_ref().is_none_or(|pass| pass.next != next) {
-                let batches = self.data.batches(sampler.part(part.clone()), self.batch_size);
+                let batches = self.data.batches(SampleOrder::part(sampler, part.clone()), self.batch_size);
                 *slot = Some(WorkerPass { batches, samples: Default::default(), next });
             }
         }
