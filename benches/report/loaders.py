@@ -39,6 +39,8 @@ class TorchFSServers:
     def store(self, samples: Samples, form: str) -> None:
         self.cluster.torchfs("mkdir", "-p", f"/{samples.sample_bytes}")
         self.cluster.torchfs("put", "-r", samples.directory / form, f"/{samples.sample_bytes}/", deadline=DEADLINE_SECONDS)
+        if form == "tars":
+            self.cluster.torchfs("snapshot", "--index", f"/{samples.sample_bytes}/tars@v1", deadline=DEADLINE_SECONDS)
 
 
 @dataclass(frozen=True)
@@ -65,10 +67,10 @@ def windowed_files(flags: argparse.Namespace, root: str, samples: Samples) -> An
     return torchfs.announce(DataLoader(dataset, sampler=sampler, **LOADER_OPTIONS))
 
 
-def announced_tars(root: str, samples: Samples) -> Any:
+def announced_tars(directory: str, root: str, samples: Samples) -> Any:
     import torchfs
 
-    dataset = torchfs.record_dataset(torchfs.tar_records(f"{root}/{samples.sample_bytes}/tars"), mark)
+    dataset = torchfs.record_dataset(torchfs.tar_records(f"{root}/{samples.sample_bytes}/{directory}"), mark)
     return torchfs.announce(DataLoader(dataset, shuffle=True, **LOADER_OPTIONS))
 
 
@@ -106,10 +108,11 @@ class Comparison:
             "rust": System("torchfs", "files", lambda *_: self.rust),
             "window": System("torchfs", "files", partial(windowed_files, flags)),
             "tls": System("tls", "files", partial(windowed_files, flags)),
-            "tar": System("torchfs", "tars", announced_tars),
+            "tar": System("torchfs", "tars", partial(announced_tars, "tars")),
+            "indexed-tar": System("torchfs", "tars", partial(announced_tars, "tars@v1")),
             "mount": System("torchfs", "files", jobs.announced_files),
             "baseline": System("baseline", "files", jobs.announced_files),
-            "baseline-tar": System("baseline", "tars", announced_tars),
+            "baseline-tar": System("baseline", "tars", partial(announced_tars, "tars")),
             "litdata": System("minio", "chunks", peers.litdata_loader),
             "webdataset": System("minio", "tars", peers.webdataset_loader),
             "s3torchconnector": System("minio", "files", peers.s3torchconnector_loader),

@@ -13,6 +13,7 @@ SYSTEMS = {
     "window": "TorchFS, window",
     "tls": "TorchFS, window, with TLS",
     "tar": "TorchFS, tar records",
+    "indexed-tar": "TorchFS, indexed tar records",
     "mount": "TorchFS, mount",
     "baseline": "baseline, full shuffle",
     "baseline-tar": "baseline, tar records",
@@ -21,7 +22,7 @@ SYSTEMS = {
     "s3torchconnector": "s3torchconnector",
     "local": "local disk",
 }
-DEFAULT_SYSTEMS = ["torchfs", "rust", "window", "tls", "tar", "litdata", "webdataset", "local"]
+DEFAULT_SYSTEMS = ["torchfs", "rust", "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
 # The default window has an eighth of the samples, and a window needs 64.
 SAMPLES_MIN = 640
 

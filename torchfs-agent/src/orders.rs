@@ -69,7 +69,7 @@ async fn concatenated(peer: &AgentPeer, sources: Vec<SourceField>, mut ranges: &
             peer.agent.datasets.get(&id)?
         } else if let Some(files) = files {
             let (paths, ranges) = parse_ranges(std::mem::take(&mut ranges), FilesField::Counted(files), count)?;
-            peer.client.dataset(Source::ranges(paths, ranges)).await?
+            peer.client.dataset(Source::ranges(paths, ranges).without_identity()).await?
         } else {
             files_at(peer, &required_path(path, "path")?, bound, select, digest).await?
         };

@@ -28,6 +28,11 @@ thread_local! {
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
 }
 
+#[cfg(feature = "network")]
+pub(crate) fn uses_tasks() -> bool {
+    USES_TASKS.load(Ordering::Relaxed)
+}
+
 /// Runs all blocking work of this process as tasks of the current runtime, so that nothing depends on the scheduler of
 /// the operating system. Simulations call it first.
 pub fn use_tasks() {

@@ -5,9 +5,9 @@
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
-use tokio::runtime::{EnterGuard, Handle, RuntimeFlavor};
+use tokio::runtime::{Builder, EnterGuard, Handle, Runtime, RuntimeFlavor};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Cheap to clone.
@@ -41,16 +41,17 @@ impl HomeRuntime {
 
     /// Makes it the runtime of this thread until the guard is dropped.
     ///
-    /// A caller keeps its own runtime if this one has ended or has no worker threads. No deadline would ever pass on a
-    /// runtime that nobody drives.
+    /// A caller keeps its own runtime if this one has ended. If it has no worker threads, other runtimes get a spare one:
+    /// either of the two may be idle, and no deadline would ever pass there.
     #[must_use]
     pub fn enter(&self) -> Option<EnterGuard<'_>> {
-        let home = self.0.as_ref().filter(|home| !home.sentinel.is_finished())?;
-        let enters = match Handle::try_current() {
-            Ok(_) => home.handle.runtime_flavor() != RuntimeFlavor::CurrentThread,
-            Err(error) => error.is_missing_context(),
-        };
-        enters.then(|| home.handle.enter())
+        let home = &self.0.as_ref().filter(|home| !home.sentinel.is_finished())?.handle;
+        match Handle::try_current() {
+            Ok(own) if own.id() == home.id() => None,
+            Ok(_) if home.runtime_flavor() == RuntimeFlavor::CurrentThread => spare_runtime().map(Runtime::enter),
+            Err(error) if !error.is_missing_context() => None,
+            _ => Some(home.enter()),
+        }
     }
 
     /// Binds a pinned future or stream.
@@ -67,6 +68,15 @@ impl HomeRuntime {
     pub fn boxed<'a, T: 'a>(&self, future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
         Box::pin(self.bind(future.boxed()))
     }
+}
+
+/// It starts at its first use, and lasts as long as the process. Simulations have none.
+fn spare_runtime() -> Option<&'static Runtime> {
+    static SPARE: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+        let built = Builder::new_multi_thread().thread_name("torchfs").enable_all().build();
+        built.inspect_err(|error| tracing::warn!("calls use the runtimes of their callers: {error}")).ok()
+    });
+    if crate::blocking::uses_tasks() { None } else { SPARE.as_ref() }
 }
 
 impl<F: Future + Unpin> Future for RuntimeBound<F> {

@@ -1,6 +1,8 @@
-"""Small files come without proofs, whichever way they were stored and are listed."""
+"""Small files and indexed records come without proofs, whichever way they were stored and are listed."""
 
+import io
 import random
+import tarfile
 
 import fsspec
 import pytest
@@ -33,5 +35,29 @@ def test_a_sample_costs_little_more_than_its_bytes(agent, nodes, tmp_path, way):
     for first in range(4):
         before = agent.stats()["traffic"]["received_bytes"]
         assert dataset.__getitems__(range(first, 400, 4)) == list(FILES.values())[first::4]
+        costs.append((agent.stats()["traffic"]["received_bytes"] - before) / 100)
+    assert 3000 < min(costs) < 3300
+
+
+@pytest.mark.parametrize("form", ["tar", "jsonl"])
+def test_an_indexed_record_costs_little_more_than_its_bytes(agent, nodes, form):
+    texts = [content.hex()[:2998] for content in FILES.values()]
+    records = [f'"{text}"'.encode() for text in texts]
+    with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as writer:
+        for name, record in zip(FILES, records):
+            member = tarfile.TarInfo(name)
+            member.size = len(record)
+            writer.addfile(member, io.BytesIO(record))
+    fs = fsspec.filesystem("torchfs")
+    path = new_directory(fs)
+    fs.pipe(f"{path}/a.{form}", archive.getvalue() if form == "tar" else b"\n".join(records))
+    nodes.run("snapshot", "--index", f"{path}@v1")
+
+    dataset = torchfs.record_dataset(getattr(torchfs, f"{form}_records")(f"torchfs://{path}@v1"))
+    costs = []
+    # The first batch also fetches the index.
+    for _ in range(4):
+        before = agent.stats()["traffic"]["received_bytes"]
+        assert dataset.__getitems__(range(0, 400, 4)) == (records if form == "tar" else texts)[::4]
         costs.append((agent.stats()["traffic"]["received_bytes"] - before) / 100)
     assert 3000 < min(costs) < 3300

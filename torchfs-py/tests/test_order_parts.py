@@ -13,6 +13,7 @@ import torch
 from agents import kill
 from conftest import make_files
 from test_announce import Positions, read, told  # noqa: F401
+from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 from urls import orders_named, sent_requests
@@ -261,3 +262,20 @@ def test_a_mount_takes_the_parts(cluster, tmp_path):
         assert sum(each["entries"] for each in torchfs.find_mount(point).announced()["epochs"]) == 60
         assert [row["opens"] for row in torchfs.stats(point)["epochs"] if "mounted" in str(row["name"])] == [60]
         del loader
+
+
+class ShuffleCounter(TorchFunctionMode):
+    shuffles = 0
+
+    def __torch_function__(self, function, _, arguments=(), keywords=None):
+        self.shuffles += function is torch.randperm
+        return function(*arguments, **keywords or {})
+
+
+@pytest.mark.parametrize("batch_size", [None, 4])
+@pytest.mark.parametrize("make", [RandomSampler, lambda data: DistributedSampler(data, 2, 1)])
+def test_the_first_batch_waits_for_one_shuffle(make, batch_size, data, epochs):
+    loader = announce(DataLoader(data, batch_size, sampler=make(data)))
+    with ShuffleCounter() as counter:
+        next(iter(loader))
+    assert (counter.shuffles, len(epochs())) == (1, 1)

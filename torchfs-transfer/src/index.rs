@@ -35,6 +35,7 @@ pub struct IndexReport {
 
 /// Builds the index of a snapshot, unless it has one. It lists the snapshot once, reads the headers in its `.tar` files,
 /// and finds the [lines](torchfs_core::data::Source::lines) of its text files.
+/// It also reads the members and lines of up to 1 MiB for their hashes.
 /// If the call is cancelled, nothing is left. Datasets of the Python package then start without a listing.
 ///
 /// ```

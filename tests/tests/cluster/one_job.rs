@@ -2,6 +2,8 @@
 //!
 //! Each rank is a process. After each batch it reports to the test and waits for the others, as in an all-reduce.
 
+#![expect(clippy::disallowed_methods, reason = "outages and steps take a fixed time, and the test has no runtime")]
+
 use crate::metrics::MetricsPage;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -106,6 +106,19 @@ impl EntryHold {
         self.shared.machine.as_deref().filter(|_| !self.entry.state().has_file)
     }
 
+    /// Copies its own file into the free space of a machine cache. Blocks on the disk.
+    pub fn copy_to(&self, machine: &MachineCache) {
+        for chunk in cut(0..self.entry.len, CHUNK_BYTES) {
+            if machine.used_bytes() + (chunk.end - chunk.start) <= machine.limit_bytes()
+                && let DiskRead::Bytes(bytes) = self.read_blocking(chunk.clone())
+            {
+                let at = |offset: u64| (offset - chunk.start) as usize;
+                let content = |range: Range<u64>| bytes.slice(at(range.start)..at(range.end));
+                machine.put(self.entry.file(), &chunk, content, &self.shared.disk);
+            }
+        }
+    }
+
     /// As [`EntryHold::write`], into a machine cache.
     pub fn write_shared(&self, machine: &MachineCache, fetched: &FetchedRange) -> Result<u64> {
         let content = |range| fetched.slices(range).collect::<Vec<_>>().concat().into();

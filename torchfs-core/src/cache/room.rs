@@ -132,16 +132,18 @@ impl Shared {
         }
     }
 
-    /// With a machine cache, empties the pinned entries that have no file, and the others that have one. Blocks on the disk.
+    /// With a machine cache, empties the pinned entries that have no file. Other entries with a file move their content
+    /// there: they were pinned, or are from before the cache was shared. Blocks on the disk.
     pub(super) fn remove_misplaced(self: &Arc<Self>) {
-        if self.machine.is_none() {
-            return;
-        }
+        let Some(machine) = &self.machine else { return };
         let keys: Vec<FileKey> = self.index().residency.keys().collect();
         for key in keys {
             let is_private = self.index().is_private(key);
             let misplaced = self.index().entry(key).filter(|entry| entry.state().has_file != is_private);
             if let Some(hold) = misplaced.and_then(|entry| EntryHold::again(self, &entry)) {
+                if !is_private {
+                    hold.copy_to(machine);
+                }
                 hold.remove(Removal::All);
             }
         }

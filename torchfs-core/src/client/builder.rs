@@ -443,15 +443,11 @@ impl ClientBuilder {
             let (cache, recovery, pins) = match self.cache {
                 Some(cache) => {
                     let cache = cache.read_buffer_bytes(read_buffer_bytes);
-                    let shared_root = cache.is_shared.then(|| cache.dir.clone());
                     let (cluster, is_takeover) = (namespace.cluster_id().await?, self.takeover.is_some());
                     let is_tolerated = move |dir: &Path, error: &Error| is_takeover || is_full_or_failed(dir, error);
                     let open = move || open_cache(cache, owner_bytes, cluster, is_tolerated, self.mark_mirror);
-                    let (cache, recovery, pins) = blocking(open).await?;
-                    // Of the processes that share a limit, only the first serves the group.
-                    if shared_root.is_some_and(|root| root != cache.dir()) {
-                        owner_bytes = 0;
-                    }
+                    let (cache, recovery, pins, served_bytes) = blocking(open).await?;
+                    owner_bytes = served_bytes;
                     (Some(cache), Some(Arc::new(recovery)), pins)
                 }
                 None => (None, None, Vec::new()),
@@ -517,7 +513,7 @@ impl Client {
     /// Gives a connected client the retry timeout of its job, unless it has one.
     pub(crate) fn wait_as_job(&self) -> Result<()> {
         if self.inner.connection.is_some() && self.inner.patience.limit().is_none() {
-            self.inner.patience.default_to(JobSettings::from_env()?.retry_timeout);
+            self.inner.patience.default_to(JobSettings::timeout_from_env()?);
         }
         Ok(())
     }
@@ -538,19 +534,22 @@ fn open_cache(
     cluster: ClusterId,
     is_tolerated: impl Fn(&Path, &Error) -> bool,
     mirror: Option<&'static dyn MarkMirror>,
-) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
+) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>, u64)> {
+    let shared_root = cache.is_shared.then(|| cache.dir.clone());
     let limit_bytes = cache.max_bytes;
     let cache = cache.max_bytes(limit_bytes - owner_bytes).source_id(cluster.0).open_or_set_aside(is_tolerated)?;
     let recovery = RecoveryStore::open(&cache, limit_bytes, cluster, mirror);
+    // Of the processes that share a limit, only the first serves the group.
+    let served_bytes = if shared_root.is_none_or(|root| root == cache.dir()) { owner_bytes } else { 0 };
     if !cache.owns_dir() {
-        return Ok((cache, recovery, Vec::new()));
+        return Ok((cache, recovery, Vec::new(), served_bytes));
     }
-    let shards = if owner_bytes == 0 { remove_group_shards(cache.dir()) } else { Ok(()) };
+    let shards = if served_bytes == 0 { remove_group_shards(cache.dir()) } else { Ok(()) };
     if let Err(error) = shards.and(staging::remove_leftovers(&cache.dir().join("staging"))) {
         tracing::warn!("files of an earlier process stay in the cache directory: {error}");
     }
     let pins = cache.pins();
-    Ok((cache, recovery, pins))
+    Ok((cache, recovery, pins, served_bytes))
 }
 
 async fn retry(client: Arc<Inner>) {

@@ -60,12 +60,12 @@ pub use orders::entries::{AnnouncedOrder, PathList};
 pub use orders::epochs::EpochOrder;
 #[doc(hidden)]
 pub use orders::file_listing::DatasetListing;
+pub(crate) use orders::finished::OrderOwner;
 #[doc(hidden)]
 pub use orders::frozen::{DatasetView, FrozenDirectory, ViewRow};
 #[doc(hidden)]
 pub use orders::indices::IndexOrder;
 pub(crate) use orders::indices::ListedEntry;
-pub(crate) use orders::finished::OrderOwner;
 pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};

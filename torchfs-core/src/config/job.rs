@@ -69,6 +69,12 @@ impl JobSettings {
         JobSettings::from_variables(&|name| std::env::var_os(name))
     }
 
+    /// Ignores the other variables.
+    pub(crate) fn timeout_from_env() -> Result<Duration> {
+        let job = JobSettings::from_variables(&|name| std::env::var_os(name).filter(|_| name == TIMEOUT_VARIABLE))?;
+        Ok(job.retry_timeout)
+    }
+
     fn from_variables(variables: &dyn Fn(&str) -> Option<OsString>) -> Result<JobSettings> {
         let defaults = JobSettings::default();
         let size = parsed(variables, GROUP_SIZE_VARIABLE, CacheSize::of_cache)?;

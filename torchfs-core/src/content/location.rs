@@ -69,8 +69,9 @@ impl FileRange {
         self.key
     }
 
+    /// Adds the hash of all its bytes, unless it has one, or several parts.
     pub(crate) fn with_hash(self, hash: Option<FileHash>) -> Self {
-        FileRange { hash, ..self }
+        FileRange { hash: self.hash.or(hash).filter(|_| self.parts.len() == 1), ..self }
     }
 
     /// The bytes of this range that are inside `range`.

@@ -150,7 +150,11 @@ async fn read_batch(data: SampleSet, part: Arc<AnnouncedPart>, number: usize, op
     for (read, &index) in data.get_each(indices).await?.into_iter().zip(indices) {
         match read {
             Ok(sample) => samples.push(sample),
-            Err(error) if options.keeps_failures => failures.push(SampleFailure { index, error }),
+            Err(error)
+                if options.keeps_failures && !error.kind().is_transient() && error.kind() != ErrorKind::Stale =>
+            {
+                failures.push(SampleFailure { index, error })
+            }
             Err(error) => return Err(error),
         }
     }

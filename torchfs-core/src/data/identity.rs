@@ -162,7 +162,8 @@ impl DataSummary {
 /// The files that a source names by whole paths.
 #[derive(Default)]
 struct NamedFiles {
-    /// The bytes of their common directory at the start of each row's name.
+    /// The bytes of their common directory at the start of each row's name. It ends at the top of a snapshot, where
+    /// the path stands for the content.
     name_start: usize,
     /// For each directory, one file that is in a snapshot.
     frozen: BTreeMap<RemotePath, RemotePath>,
@@ -193,7 +194,14 @@ impl NamedFiles {
             }
         }
         if !matches!(&table.rows, SampleRows::Records(records) if !records.has_lines()) {
-            named.name_start = common.unwrap_or_default().iter().rposition(|&byte| byte == b'/').unwrap_or(0);
+            let common = common.unwrap_or_default();
+            let mut slashes = (0..common.len()).filter(|&at| common[at] == b'/');
+            let end = if named.frozen.is_empty() {
+                slashes.next_back()
+            } else {
+                slashes.find(|&at| common[..at].contains(&b'@'))
+            };
+            named.name_start = end.unwrap_or(0);
         }
         named
     }

@@ -47,7 +47,8 @@ impl BatchOptions {
     }
 
     /// An unreadable sample does not fail its batch: the batch has the other samples, and names this one in
-    /// [`Batch::failures`](super::Batch::failures).
+    /// [`Batch::failures`](super::Batch::failures). An outage or a `Stale` file still fails it, because later batches would lack
+    /// their samples too.
     pub fn keep_failures(self) -> BatchOptions {
         BatchOptions { keeps_failures: true, ..self }
     }
@@ -154,12 +155,17 @@ impl BatchPlanner {
         if self.present.is_some() {
             return Ok(self.present.take());
         }
+        let mut needs_batches = self.options.drops_last;
         for epoch in self.epochs.by_ref().take(EMPTY_EPOCHS_MAX) {
             let (start, batches) = epoch?;
+            needs_batches |= matches!(start.state.order, OrderKind::Custom { .. });
             let mut unplanned = batches.peekable();
             if unplanned.peek().is_some() {
                 return Ok(Some(OpenEpoch { start: Arc::new(start), unplanned, batches: 0, samples: 0 }));
             }
+        }
+        if needs_batches && self.epochs.next().is_some() {
+            return Err(invalid(format!("{EMPTY_EPOCHS_MAX} consecutive epochs have no whole batch for this rank")));
         }
         Ok(None)
     }

@@ -107,7 +107,7 @@ impl Sampler {
     }
 
     pub(super) fn use_custom(&mut self, custom: CustomOrder) {
-        self.start.order = OrderKind::Custom(custom.units.digest());
+        self.start.order = OrderKind::Custom { digest: custom.units.digest(), dataset_samples: self.data.samples };
         self.start.samples = custom.units.len();
         self.custom = Some(custom);
     }

@@ -29,7 +29,10 @@ pub(super) enum OrderKind {
     Indices,
     Windowed(WindowState),
     /// With the digest of the epoch's order.
-    Custom(String),
+    Custom {
+        digest: String,
+        dataset_samples: usize,
+    },
 }
 
 impl OrderKind {
@@ -40,7 +43,7 @@ impl OrderKind {
             OrderKind::Shuffled => "shuffled".to_owned(),
             OrderKind::Indices => "indices".to_owned(),
             OrderKind::Windowed(windows) => format!("shuffled in windows of {} bytes", windows.bytes),
-            OrderKind::Custom(_) => "custom".to_owned(),
+            OrderKind::Custom { dataset_samples, .. } => format!("custom, over {dataset_samples} samples"),
         }
     }
 }

@@ -144,6 +144,15 @@ impl OrderSet {
         }
     }
 
+    /// As [`Timeline::finish`]. The next use of any file may change.
+    pub fn finish(&mut self, name: &OrderName) {
+        if let Some(at) = self.find(Some(name)) {
+            self.orders[at].planner.finish();
+            self.orders[at].recent_opens = 0;
+            self.divide();
+        }
+    }
+
     /// Removes epochs of an order, and its name with the last one. The next use of any file may change.
     pub fn forget(&mut self, name: Option<&OrderName>, is_forgotten: impl Fn(u64) -> bool) {
         if let Some(at) = self.find(name) {

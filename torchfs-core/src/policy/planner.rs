@@ -66,6 +66,11 @@ impl PrefetchPlanner {
         self.timeline.begin(epoch);
     }
 
+    /// As [`Timeline::finish`].
+    pub(super) fn finish(&mut self) {
+        self.timeline.finish();
+    }
+
     /// Removes the orders of some epochs. The next use of any file may change.
     pub fn forget(&mut self, is_forgotten: impl Fn(u64) -> bool) {
         self.timeline.forget(is_forgotten);

@@ -379,6 +379,11 @@ impl<C> ResidencyEngine<C> {
         self.orders.begin(name, epoch);
     }
 
+    /// Counts all entries of a name as read.
+    pub(crate) fn finish_named(&mut self, name: &OrderName) {
+        self.orders.finish(name);
+    }
+
     /// As [`ResidencyEngine::forget_epochs`], for the epochs of a name.
     pub fn forget_named(&mut self, name: &OrderName, is_forgotten: impl Fn(u64) -> bool) {
         self.orders.forget(Some(name), is_forgotten);

@@ -49,6 +49,9 @@ pub(super) struct IndexedText {
     pub file: IndexedArchive,
     /// The range of the index that has a row for each line.
     pub rows: Range<u64>,
+    /// The range that has its first lines again, with their hashes. Those of all texts follow the texts.
+    #[serde(skip)]
+    pub hashed_rows: Range<u64>,
 }
 
 /// A directory, and what is directly in it besides rows.
@@ -126,7 +129,8 @@ impl IndexHead {
     /// Appends the head and the trailer. `start` is their offset in the index.
     pub(super) fn encode(&self, start: u64, out: &mut Vec<u8>) -> Result<()> {
         let before = out.len();
-        append(&(self, &self.attributes, self.has_hashes, &self.texts), out)?;
+        let hashed_rows: Vec<_> = self.texts.iter().map(|text| &text.hashed_rows).collect();
+        append(&(self, &self.attributes, self.has_hashes, &self.texts, hashed_rows), out)?;
         if (out.len() - before) as u64 > HEAD_BYTES_MAX {
             return Err(Error::new(ErrorKind::TooLarge, "the snapshot has too many directories for an index"));
         }
@@ -146,16 +150,23 @@ impl IndexHead {
             (head.attributes, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
         }
         if !rest.is_empty() {
-            (head.has_hashes, head.texts) = postcard::from_bytes(rest).map_err(unreadable)?;
+            ((head.has_hashes, head.texts), rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
+        }
+        if !rest.is_empty() {
+            let hashed_rows: Vec<Range<u64>> = postcard::from_bytes(rest).map_err(unreadable)?;
+            for (text, rows) in head.texts.iter_mut().zip(hashed_rows) {
+                text.hashed_rows = rows;
+            }
         }
         let fits = |range: &Range<u64>| {
             range.end <= start && range.start < range.end && range.end - range.start <= HEAD_BYTES_MAX
         };
+        let is_inside = |rows: &Range<u64>| rows.start <= rows.end && rows.end <= start;
         let is_sound = head.directories.first().is_some_and(|root| root.prefix.is_empty())
             && head.directories.is_sorted_by(|one, next| one.prefix < next.prefix && next.prefix.ends_with(b"/"))
             && head.archives.is_sorted_by(|one, next| one.path < next.path)
             && head.texts.is_sorted_by(|one, next| one.file.path < next.file.path)
-            && head.texts.iter().all(|text| text.rows.start <= text.rows.end && text.rows.end <= start)
+            && head.texts.iter().all(|text| is_inside(&text.rows) && is_inside(&text.hashed_rows))
             && head.attributes.as_ref().is_none_or(fits)
             && head.files.is_sound(head.directories.len(), start)
             && head.members.is_sound(head.archives.len(), start)

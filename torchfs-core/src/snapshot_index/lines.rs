@@ -3,6 +3,7 @@
 //! A record is a line without its line end and without a byte order mark. A line of spaces and tabs is none.
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::integrity::FileHash;
 use std::io::BufRead;
 
 /// The files that a directory stands for. An index has the lines of all of them.
@@ -44,6 +45,37 @@ impl TextLine {
     pub(crate) fn decode(row: [u8; 16]) -> TextLine {
         let row = u128::from_le_bytes(row);
         TextLine { offset: row as u64, len: (row >> 64) as u32, number: (row >> 96) as u32 }
+    }
+}
+
+/// A line or a member of an archive, with its hash if an index has one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HashedRecord {
+    pub line: TextLine,
+    /// Zeros for none, because an option would take eight more bytes.
+    hash: FileHash,
+}
+
+impl HashedRecord {
+    /// The row of a line, followed by its hash.
+    pub const ROW_BYTES: u64 = 32;
+
+    pub fn new(line: TextLine, hash: Option<FileHash>) -> Self {
+        HashedRecord { line, hash: hash.unwrap_or_default() }
+    }
+
+    pub fn hash(self) -> Option<FileHash> {
+        self.hash.if_known()
+    }
+
+    pub(super) fn encode(self) -> [[u8; 16]; 2] {
+        [self.line.encode(), self.hash.0]
+    }
+
+    /// Takes a row with or without a hash.
+    pub fn decode(row: &[u8]) -> Self {
+        let (fields, _) = row.as_chunks();
+        HashedRecord::new(TextLine::decode(fields[0]), fields.get(1).copied().map(FileHash))
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) use block::{IndexRow, RowPlace};
 pub(crate) use head::{IndexHead, TRAILER_BYTES, head_range};
 pub use kinds::is_of_macos;
 pub use lines::TextLine;
-pub(crate) use lines::{LINE_SUFFIXES, LineSplitter, is_indexed_text};
+pub(crate) use lines::{HashedRecord, LINE_SUFFIXES, LineSplitter, is_indexed_text};
 pub(crate) use view::IndexView;
 pub use view::{RowGroup, Selection, SelectionKind, TreeSummary};
 pub(crate) use writer::IndexWriter;

@@ -142,6 +142,26 @@ fn there_is_no_view_where_only_the_names_can_tell() {
 }
 
 #[test]
+fn hashed_lines_only_extend_the_head_of_release_0_5() {
+    use head::{IndexedArchive, IndexedDirectory, IndexedText};
+    let file = IndexedArchive { path: b"a.jsonl".to_vec(), ino: 2, size: 9, extents: 48..50, is_in: (false, false) };
+    let texts = vec![IndexedText { file: file.clone(), rows: 0..48, hashed_rows: 50..114 }];
+    let head = IndexHead { directories: vec![IndexedDirectory::default()], texts, ..IndexHead::default() };
+    let mut old = Vec::new();
+    block::append(&(&head, &head.attributes, false, vec![(file, 0..48u64)]), &mut old).unwrap();
+    let mut new = Vec::new();
+    head.encode(114, &mut new).unwrap();
+    new.truncate(new.len() - TRAILER_BYTES as usize);
+    assert!(new.starts_with(&old));
+
+    for (bytes, rows) in [(old, [0..16, 16..32, 32..48]), (new, [50..82, 82..114, 32..48])] {
+        let head = IndexHead::decode(&bytes, 114, crc32c::crc32c(&bytes)).unwrap();
+        let view = IndexView::new(head.into(), InodeId(0), selection(SelectionKind::Lines, None)).unwrap();
+        assert_eq!([0, 1, 2].map(|line| view.locate_line(line).unwrap()), rows.map(|row| (2, row)));
+    }
+}
+
+#[test]
 fn a_numbered_file_takes_at_most_16_bytes_and_its_hash() {
     let paths =
         (0..20_000).map(|number| format!("train/n{0:08}/n{0:08}_{1}.JPEG", number / 1300, number * 37)).collect();

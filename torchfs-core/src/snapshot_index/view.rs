@@ -5,7 +5,7 @@
 use super::block::{IndexRow, RowPlace, decode_block, hashes_of_block};
 use super::head::{IndexHead, IndexedArchive, IndexedDirectory, IndexedText, RowTable};
 use super::kinds::{KindSet, is_of_macos};
-use super::lines::TextLine;
+use super::lines::{HashedRecord, TextLine};
 use super::{BLOCK_ROWS, damaged};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -222,7 +222,7 @@ impl IndexView {
     /// `None` if they have too many lines.
     fn append_texts(&mut self) -> Option<()> {
         for number in with_prefix(&self.head.texts, |it| &it.file.path, &self.prefix) {
-            let IndexedText { file, rows } = &self.head.texts[number];
+            let IndexedText { file, rows, .. } = &self.head.texts[number];
             let rows = u32::try_from((rows.end - rows.start) / TextLine::ROW_BYTES).ok()?;
             let (name, size) = (file.path[self.prefix.len()..].to_vec(), file.size);
             self.groups.push(RowGroup { name, ino: InodeId(file.ino), size, rows: Some(rows), bytes: size });
@@ -232,11 +232,18 @@ impl IndexView {
         Some(())
     }
 
-    /// In a view of lines: the inode of a position's file, and the offset of its row in the index.
-    pub fn locate_line(&self, position: u32) -> Result<(u64, u64)> {
+    /// In a view of lines: the inode of a position's file, and the range of its row in the index.
+    pub fn locate_line(&self, position: u32) -> Result<(u64, Range<u64>)> {
         let (first, number) = self.run_at(position)?;
         let text = &self.head.texts[number as usize];
-        Ok((text.file.ino, text.rows.start + u64::from(position - first) * TextLine::ROW_BYTES))
+        let line = u64::from(position - first);
+        let hashed_lines = (text.hashed_rows.end - text.hashed_rows.start) / HashedRecord::ROW_BYTES;
+        let (rows, row_bytes) = match line < hashed_lines {
+            true => (&text.hashed_rows, HashedRecord::ROW_BYTES),
+            false => (&text.rows, TextLine::ROW_BYTES),
+        };
+        let start = rows.start + line * row_bytes;
+        Ok((text.file.ino, start..start + row_bytes))
     }
 
     /// The archive or text file with this path below the directory of the view.

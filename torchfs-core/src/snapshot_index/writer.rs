@@ -4,7 +4,7 @@ use super::attributes::AttributeWriter;
 use super::block::{BlockEncoder, IndexRow, RowPlace, append};
 use super::head::{IndexHead, IndexedArchive, IndexedDirectory, IndexedText, KindTally, RowSegment, RowTable};
 use super::kinds::{OTHER, is_of_macos};
-use super::lines::TextLine;
+use super::lines::{HashedRecord, TextLine};
 use super::{BLOCK_ROWS, damaged};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
@@ -29,6 +29,13 @@ pub struct ArchiveMember {
 pub struct ArchiveRows {
     pub members: Option<Vec<ArchiveMember>>,
     pub samples: Option<Vec<ArchiveMember>>,
+}
+
+impl ArchiveRows {
+    /// The ranges of the members, and then those of the samples.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.members.iter().chain(&self.samples).flatten().map(|row| row.offset..row.offset + u64::from(row.size))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -145,17 +152,28 @@ impl IndexWriter {
         self.files.push(&mut self.output, number, kind, row)
     }
 
+    pub fn archive_inode(&self, number: u32) -> InodeId {
+        InodeId(self.archives[number as usize].ino)
+    }
+
     /// Adds the rows of the archives in the order in which they were [added](IndexWriter::add).
-    pub fn add_archive(&mut self, number: u32, ArchiveRows { members, samples }: ArchiveRows) -> Result<()> {
+    /// `hashes` are those of [`ArchiveRows::ranges`].
+    pub fn add_archive(
+        &mut self,
+        number: u32,
+        ArchiveRows { members, samples }: ArchiveRows,
+        hashes: Vec<Option<FileHash>>,
+    ) -> Result<()> {
         self.archives[number as usize].is_in = (members.is_some(), samples.is_some());
-        let row = |ArchiveMember { name, offset, size }| IndexRow {
+        let mut hashes = hashes.into_iter();
+        let mut row = |ArchiveMember { name, offset, size }| IndexRow {
             path: name,
             ino: InodeId(0),
             size: size.into(),
             place: RowPlace::Archive(number, offset),
-            hash: None,
+            hash: hashes.next().flatten(),
         };
-        for row in members.into_iter().flatten().map(row) {
+        for row in members.into_iter().flatten().map(&mut row) {
             let kind = self.members.table.kinds.add(&row.path);
             self.members.push(&mut self.output, number, kind, &row)?;
         }
@@ -175,8 +193,16 @@ impl IndexWriter {
         let (attr, rows) = (content.attr(), self.output.end() - lines * TextLine::ROW_BYTES..self.output.end());
         let extents = self.output.add(|out| append(&(attr, content.to_content()), out))?;
         let file = IndexedArchive { path, ino: attr.ino.0, size: attr.size, extents, is_in: (false, false) };
-        self.texts.push(IndexedText { file, rows });
+        self.texts.push(IndexedText { file, rows, hashed_rows: self.output.end()..self.output.end() });
         Ok(())
+    }
+
+    /// Repeats the next lines of the text that has just ended, with their hashes.
+    pub fn add_hashed_lines(&mut self, lines: &[TextLine], hashes: Vec<Option<FileHash>>) {
+        for (&line, hash) in lines.iter().zip(hashes) {
+            self.output.bytes.extend_from_slice(HashedRecord::new(line, hash).encode().as_flattened());
+        }
+        self.texts.last_mut().expect("a text has ended").hashed_rows.end = self.output.end();
     }
 
     /// The next bytes of the index, if there are as many.

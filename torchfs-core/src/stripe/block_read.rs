@@ -16,6 +16,9 @@ use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
 
+/// A line end, or the padding and the header between two members of a tar file. No file with a hash fits in it.
+const BARE_GAP_BYTES_MAX: u32 = 1023;
+
 /// A read of a range of one shard that can be verified.
 #[derive(Clone, Debug)]
 pub(super) struct BlockRead {
@@ -66,9 +69,10 @@ impl BlockRead {
         self.hash.is_some() && self.range.len() < self.shard_bytes as usize
     }
 
-    /// Adds the range of another read of the same shard, if the two overlap or touch.
+    /// Adds the range of another read of the same shard, if the two overlap or touch. Bare ranges may have a short gap.
     pub(super) fn merge(&mut self, other: &BlockRead) -> bool {
-        let touches = self.range.start <= other.range.end && other.range.start <= self.range.end;
+        let gap = if self.is_bare { BARE_GAP_BYTES_MAX } else { 0 };
+        let touches = self.range.start <= other.range.end + gap && other.range.start <= self.range.end + gap;
         if touches {
             self.range = self.range.start.min(other.range.start)..self.range.end.max(other.range.end);
             self.hash = self.hash.or(other.hash);

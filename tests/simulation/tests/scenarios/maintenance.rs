@@ -56,7 +56,9 @@ async fn a_save_across_a_reboot_delays_the_next_one_and_replaces_no_file_while_i
         upload
     };
     let obstacles = async || check_stop(&client, "m2").await.expect("answers").obstacles.concat();
-    let _spread = begin().await;
+    // After three stripes each node has held parity once, so the next ones are split evenly between m2 and m3. After one,
+    // m3 may get four shards, and then m2 may stop.
+    let _spread = [begin().await, begin().await, begin().await];
     assert_eq!(obstacles().await, "");
 
     fleet.switch(|disk| disk.machine == 1).await;
@@ -64,7 +66,8 @@ async fn a_save_across_a_reboot_delays_the_next_one_and_replaces_no_file_while_i
     fleet.switch(|_| false).await;
     fleet.heal().await;
     sleep(Duration::from_secs(20)).await;
-    assert!(obstacles().await.contains("still being written"));
+    let found = obstacles().await;
+    assert!(found.contains("still being written"), "obstacles: {found:?}");
 
     fleet.switch(|disk| disk.machine == 2).await;
     let error = impatient.commit().await.expect_err("cannot be read");

@@ -54,8 +54,11 @@ impl ByteSource for PlacedFile {
     }
 }
 
+/// A range of a file, with its hash if it is a record in an index.
+pub type RangeFetch = (Arc<BatchFile>, Range<u64>, Option<FileHash>);
+
 /// Joins the concurrent fetches of a cache into [`fetch_ranges`].
-pub type SharedFetches = Batcher<(Arc<BatchFile>, Range<u64>), Bytes>;
+pub type SharedFetches = Batcher<RangeFetch, Bytes>;
 
 pub fn shared_fetches(reader: RangeReader) -> Arc<SharedFetches> {
     // Reads have their own deadlines.
@@ -72,7 +75,7 @@ pub struct SharingFile(pub Arc<BatchFile>, pub Arc<SharedFetches>);
 #[async_trait]
 impl ByteSource for SharingFile {
     async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
-        self.1.ask((self.0.clone(), range)).await
+        self.1.ask((self.0.clone(), range, None)).await
     }
 }
 
@@ -166,14 +169,15 @@ impl BatchFile {
 }
 
 /// Fetches exactly these ranges from storage, with few requests for each node.
-pub async fn fetch_ranges(reader: &RangeReader, ranges: &[(Arc<BatchFile>, Range<u64>)]) -> Vec<Result<Bytes>> {
-    let known: Vec<_> = ranges.iter().map(|(file, range)| file.locate_known(range)).collect();
+pub async fn fetch_ranges(reader: &RangeReader, ranges: &[RangeFetch]) -> Vec<Result<Bytes>> {
+    let known: Vec<_> = ranges.iter().map(|(file, range, _)| file.locate_known(range)).collect();
     let unknown = ranges.iter().zip(&known).filter(|(_, known)| known.is_none());
-    let locating: Vec<_> = unknown.map(|((file, range), _)| file.locate(reader, range.clone()).boxed()).collect();
+    let locating: Vec<_> = unknown.map(|((file, range, _), _)| file.locate(reader, range.clone()).boxed()).collect();
     let mut asked = stream::iter(locating).buffered(LOOKUPS_AT_A_TIME).collect::<Vec<_>>().await.into_iter();
     let mut reads = Vec::with_capacity(ranges.len());
     let located = known.into_iter().filter_map(|known| known.or_else(|| asked.next()));
-    let located: Vec<Result<()>> = located.map(|range| range.map(|range| reads.push(range))).collect();
+    let located: Vec<Result<()>> =
+        located.zip(ranges).map(|(range, (.., hash))| range.map(|range| reads.push(range.with_hash(*hash)))).collect();
     let mut answers = reader.read_many(reads).await.into_iter();
     let missing = || Err(Error::new(ErrorKind::Cancelled, "a range was not read"));
     located.into_iter().map(|located| located.and_then(|()| answers.next().unwrap_or_else(missing))).collect()

@@ -8,6 +8,7 @@ use crate::blocking::blocking;
 use crate::client::{BatchReader, Client};
 use crate::credentials::UserCredentials;
 use crate::error::Result;
+use crate::integrity::FileHash;
 use crate::namespace::shown;
 use crate::policy::OrderName;
 use futures::future::BoxFuture;
@@ -38,15 +39,17 @@ pub(crate) struct ListedEntry {
     pub position: u32,
     /// `None` for the whole file.
     pub range: Option<Range<u64>>,
+    /// That of the range.
+    pub hash: Option<FileHash>,
 }
 
 fn resolve(listings: &[DatasetListing], entries: impl Iterator<Item = ListedEntry>) -> EntryList {
     let mut list = EntryList::default();
     let tables: Vec<usize> = listings.iter().map(|listing| list.add_table(&listing.table, false)).collect();
-    for ListedEntry { listing, position, range } in entries {
+    for ListedEntry { listing, position, range, hash } in entries {
         let table = &listings[listing as usize].table;
         match table.sorted().get(position as usize) {
-            Some(&number) => list.push(tables[listing as usize], number, range),
+            Some(&number) => list.push_hashed(tables[listing as usize], number, range, hash),
             None => list.announced.add_unknown(|| {
                 format!("index {position} of the {} files below {}", table.sorted().len(), shown(table.root()))
             }),
@@ -88,7 +91,7 @@ impl Client {
     pub async fn announce_indices(&self, order: IndexOrder) -> Result<AnnouncedOrder> {
         let IndexOrder { name, epoch, listing, indices, workers, batch_size, continues } = order;
         let place = OrderPlace { name, epoch, workers, batch_size, continues };
-        let entries = indices.into_iter().map(|position| ListedEntry { listing: 0, position, range: None });
+        let entries = indices.into_iter().map(|position| ListedEntry { listing: 0, position, range: None, hash: None });
         self.announce_listed(place, vec![listing], Box::new(entries)).await
     }
 

@@ -39,7 +39,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-/// Most unread records of all orders of a client: 1 GiB.
+/// Most unread records of all orders of a client: 1 GiB, or twice that with hashes.
 const RECORDS_MAX: u64 = 1 << 26;
 
 /// Most epochs of all orders. Each part of an epoch counts.
@@ -70,6 +70,8 @@ pub(in crate::client) struct RecordOrders {
 #[derive(Debug, Default)]
 struct OrderRegistry {
     orders: BTreeMap<OrderName, SerialMutex<FollowedOrder>>,
+    /// The orders that have entries to read. They share the memory.
+    unfinished: usize,
     demand: Arc<OrderDemand>,
     /// The files of which they have ranges.
     ranged_files: FxHashMap<FileKey, Weak<BatchFile>>,
@@ -85,6 +87,7 @@ struct FollowedOrder {
     recent: RecentEntries,
     unexpected: UnexpectedOpens,
     fetches: OrderFetches,
+    is_finished: bool,
 }
 
 /// A read that counts for an order.
@@ -173,7 +176,7 @@ impl RecordOrders {
 
     /// The memory that a further order would get.
     pub fn next_share_bytes(&self) -> u64 {
-        self.share_bytes(self.registry.read().orders.len() + 1)
+        self.share_bytes(self.registry.read().unfinished + 1)
     }
 
     fn share_bytes(&self, orders: usize) -> u64 {
@@ -191,6 +194,16 @@ impl RecordOrders {
     /// Removes the epochs of a name from this number on.
     pub fn forget_from(&self, name: &OrderName, epoch: u64) {
         self.change(name, |order| order.planner.forget_from(epoch));
+    }
+
+    /// Skips all entries of a name. Its last part stays, and still tells the cache which files are in use.
+    pub fn finish(&self, name: &OrderName) {
+        self.change(name, |order| {
+            order.planner.finish();
+            order.footprint.finish();
+            order.recent = RecentEntries::default();
+            order.is_finished = true;
+        });
     }
 
     fn change(&self, name: &OrderName, change: impl FnOnce(&mut FollowedOrder)) {
@@ -321,7 +334,7 @@ impl RecordOrders {
 
     fn prefetch_in(&self, registry: &OrderRegistry, order: &mut FollowedOrder) {
         let is_off = self.fetcher.cache.as_ref().is_some_and(|cache| cache.policies().1 == Prefetch::None);
-        let share_bytes = self.share_bytes(registry.orders.len());
+        let share_bytes = self.share_bytes(registry.unfinished.max(1));
         let planner = &mut order.planner;
         planner.set_share(share_bytes);
         order.recent.trim(share_bytes, planner.parts().next().map_or(1, |part| part.turn_records));
@@ -358,7 +371,8 @@ impl RecordOrders {
             let tally = order.backoff.tally(len, range.end - range.start, ranged_file.is_none());
             places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
-            entries.push(GroupEntry { table, number, range, ranged_file, tally: Arc::downgrade(&tally) });
+            let hash = part.entries.hash(at).filter(|_| range == key.range());
+            entries.push(GroupEntry { table, number, range, hash, ranged_file, tally: Arc::downgrade(&tally) });
             tallies.push(tally);
         }
 
@@ -381,6 +395,7 @@ impl FollowedOrder {
             recent: RecentEntries::default(),
             unexpected: UnexpectedOpens::default(),
             fetches: OrderFetches::default(),
+            is_finished: false,
         }
     }
 
@@ -392,6 +407,7 @@ impl FollowedOrder {
         let first = (0..part.entries.count().min(TRIAL_ENTRIES)).filter_map(|at| part.entries.whole_file(at as usize));
         first.for_each(|file| self.trial.expect(file.bytes));
         self.backoff.excusing(|| self.planner.announce(part))?;
+        self.is_finished = false;
         let fits = self.footprint.add(epoch, bytes, now).max(dataset_bytes) <= room;
         for table in self.tables() {
             self.footprint.apply_to(table, fits);
@@ -442,6 +458,7 @@ impl OrderRegistry {
     /// Removes names without epochs, and the tables and files of parts that have ended.
     fn drop_unused(&mut self, cache: Option<&Cache>) {
         self.orders.retain(|_, order| order.lock().planner.parts().next().is_some());
+        self.unfinished = self.orders.values().filter(|order| !order.lock().is_finished).count();
         self.ranged_files.retain(|_, file| file.strong_count() > 0);
         let mut tables = Vec::new();
         for order in self.orders.values() {

@@ -1,5 +1,6 @@
 //! [`IndexBuild`]: writes the index of a snapshot from one walk. Nothing of it counts before its one commit.
 
+use super::record_hashes::hash_records;
 use super::sorted_walk::SortedWalk;
 use crate::blocking::blocking;
 use crate::client::bulk::StripeSender;
@@ -11,7 +12,7 @@ use crate::integrity::FileHash;
 use crate::meta::{ContentChange, ExtendedOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
-use crate::snapshot_index::{ArchiveRows, IndexWriter, is_indexed_text};
+use crate::snapshot_index::{ArchiveRows, IndexWriter, TextLine, is_indexed_text};
 use crate::stripe::{content_bytes_per_stripe, find_file_hashes};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -20,6 +21,14 @@ use std::sync::Arc;
 
 /// Entries wait for their hashes until they have so many extents together.
 const EXTENTS_AT_A_TIME: usize = 1 << 13;
+
+/// So many lines of a file get hashes. They wait in memory, with 16 bytes each.
+const HASHED_LINES_MAX: usize = 1 << 24;
+
+const HASHED_LINES_AT_A_TIME: usize = 1 << 16;
+
+/// With shorter lines on average, hashes would make the index larger than a twentieth of the text.
+const MEAN_LINE_BYTES_MIN: u64 = 1024;
 
 /// The path, inode and size of a `.tar` file, or of a text file.
 type FoundArchive = (Vec<u8>, InodeId, u64);
@@ -149,11 +158,13 @@ impl IndexBuild {
         self.send_full_stripes().await
     }
 
-    /// Adds the rows of the archives, in their order.
+    /// Adds the rows of the archives, in their order. It reads their bytes for the hashes.
     pub fn add_archive(&mut self, number: u32, rows: ArchiveRows) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            let content = self.client.content().open(self.writer.archive_inode(number)).await?;
+            let hashes = hash_records(&self.client, &content, rows.ranges().collect()).await?;
             let mut writer = std::mem::take(&mut self.writer);
-            self.writer = blocking(move || writer.add_archive(number, rows).map(|()| writer)).await?;
+            self.writer = blocking(move || writer.add_archive(number, rows, hashes).map(|()| writer)).await?;
             self.send_full_stripes().await
         })
     }
@@ -171,6 +182,7 @@ impl IndexBuild {
             'files: for (path, ino, _) in std::mem::take(&mut self.texts) {
                 let content = Arc::new(self.client.content().open(ino).await?);
                 let (mut scan, mut count) = (self.client.scan_lines(&path, content.clone()), 0);
+                let mut to_hash = Vec::new();
                 while let Some(found) = scan.next().await {
                     let (lines, bytes) = match found {
                         Err(error) if error.kind() == ErrorKind::InvalidInput => continue 'files,
@@ -182,14 +194,30 @@ impl IndexBuild {
                     }
                     count += lines.len() as u64;
                     self.writer.add_lines(&lines);
+                    if count <= content.attr().size / MEAN_LINE_BYTES_MIN {
+                        to_hash.extend(lines.into_iter().take(HASHED_LINES_MAX - to_hash.len()));
+                    } else {
+                        to_hash.clear();
+                    }
                     on_bytes(bytes);
                     self.send_full_stripes().await?;
                 }
                 self.writer.end_text(path, &content, count)?;
+                self.add_hashed_lines(&content, &to_hash).await?;
                 total += count;
             }
             Ok(total)
         })
+    }
+
+    async fn add_hashed_lines(&mut self, content: &FileContent, lines: &[TextLine]) -> Result<()> {
+        for some in lines.chunks(HASHED_LINES_AT_A_TIME) {
+            let ranges = some.iter().map(|line| line.offset..line.offset + u64::from(line.len)).collect();
+            let hashes = hash_records(&self.client, content, ranges).await?;
+            self.writer.add_hashed_lines(some, hashes);
+            self.send_full_stripes().await?;
+        }
+        Ok(())
     }
 
     async fn send_full_stripes(&mut self) -> Result<()> {

@@ -2,6 +2,7 @@
 
 mod coalescing;
 mod datasets;
+mod scans;
 
 use super::{ClientRig, open_or_create, pattern};
 use crate::cache::Cache;

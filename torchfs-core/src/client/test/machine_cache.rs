@@ -108,6 +108,20 @@ async fn a_later_job_has_the_content_and_the_space_of_all_earlier_ranks() {
 }
 
 #[tokio::test]
+async fn a_cache_keeps_its_content_when_it_becomes_shared() {
+    let rig = ClientRig::new().await;
+    for known in [files(&rig, "/small", 50, 5000).await, files(&rig, "/large", 2, 1_200_000).await] {
+        let dir = tempfile::tempdir().unwrap();
+        let earlier = [rig.client_with(Client::builder().cache(Cache::builder(dir.path().join("own")))).await];
+        train(&earlier, &known, 1).await;
+        // The copy has no lock.
+        let copied = std::process::Command::new("cp").args(["-a", "own", "shared"]).current_dir(&dir).status();
+        assert!(copied.unwrap().success());
+        assert_eq!(train(&start(&rig, &dir.path().join("shared"), 8 << 20, 2).await, &known, 1).await, 0.0);
+    }
+}
+
+#[tokio::test]
 async fn warmed_files_serve_other_processes_which_cannot_evict_pinned_ones() {
     let rig = ClientRig::new().await;
     let dir = tempfile::tempdir().unwrap();

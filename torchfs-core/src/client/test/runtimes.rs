@@ -107,11 +107,19 @@ fn a_caller_needs_no_runtime() {
 fn the_runtime_of_a_caller_gets_no_task_and_no_timer() {
     let without_timers = Builder::new_current_thread().build().unwrap();
     without_timers.block_on(all_calls(&Runtime::new().unwrap())).unwrap();
+
+    let without_workers = Builder::new_current_thread().enable_all().build().unwrap();
+    let calls = all_calls(&without_workers);
+    std::thread::scope(|scope| {
+        let (_running, ended) = tokio::sync::oneshot::channel::<()>();
+        scope.spawn(|| without_workers.block_on(ended));
+        without_timers.block_on(calls).unwrap();
+    });
     assert_eq!(without_timers.metrics().num_alive_tasks(), 0);
 }
 
 #[test]
-fn the_runtime_of_a_caller_stands_in_for_one_that_has_ended_or_has_no_workers() {
+fn another_runtime_stands_in_for_one_that_has_ended_or_is_idle() {
     let idle = Builder::new_current_thread().enable_all().build().unwrap();
     let orphan = Runtime::new().unwrap().block_on(Client::in_memory()).unwrap();
     for client in [orphan, idle.block_on(Client::in_memory()).unwrap()] {

@@ -199,6 +199,17 @@ async fn an_unreadable_part_costs_only_its_sample() {
     }
 }
 
+#[tokio::test]
+async fn no_option_lets_a_job_run_through_its_epochs_without_data() {
+    let (_rig, client) = start().await;
+    let data = of_bytes(&client, 9).await;
+    let sampler = Sampler::sequential(&data).endless();
+    data.batches_with(&sampler, BatchOptions::new(10).drop_last()).try_next().await.unwrap_err();
+    client.write_file("/9.bin", "replaced").await.unwrap();
+    let error = data.batches_with(&sampler, BatchOptions::new(2).keep_failures()).try_next().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Stale);
+}
+
 /// Each with whether it has ranges.
 fn sources_below(root: &str) -> [(Source, bool); 5] {
     let paths = ["a.jsonl", "b.jsonl"].map(|name| format!("{root}/{name}"));
@@ -214,7 +225,7 @@ fn sources_below(root: &str) -> [(Source, bool); 5] {
 #[tokio::test]
 async fn a_state_fits_a_copy_but_no_other_content_or_snapshot() {
     let (_rig, client) = start().await;
-    for (root, text) in [("/d", "1\n2\n"), ("/a/copy", "1\n2\n"), ("/other", "3\n4\n")] {
+    for (root, text) in [("/d", "1\n2\n"), ("/a/copy", "1\n2\n"), ("/a/other", "3\n4\n")] {
         client.mkdir_all(root).await.unwrap();
         for name in ["a", "b"] {
             client.write_file(format!("{root}/{name}.jsonl"), text).await.unwrap();
@@ -222,17 +233,22 @@ async fn a_state_fits_a_copy_but_no_other_content_or_snapshot() {
     }
     client.create_snapshot("/d", "v1").await.unwrap();
     client.create_snapshot("/d", "v2").await.unwrap();
-    client.symlink("d@v1", "/link").await.unwrap();
+    client.create_snapshot("/a", "v1").await.unwrap();
     let samplers: [fn(&SampleSet) -> Sampler; 2] =
         [|data| Sampler::shuffled(data, 1), |data| Sampler::shuffled(data, 1).weights([1]).unwrap()];
-    for (from, to) in [("/d", "/a/copy"), ("/d", "/other"), ("/d@v1", "/link"), ("/d@v1", "/d@v2")] {
+    for (from, to) in
+        [("/d", "/a/copy"), ("/d", "/a/other"), ("/a@v1/copy", "/a@v1/other"), ("/d@v1", "/d@v1"), ("/d@v1", "/d@v2")]
+    {
         for ((saved, has_ranges), (present, _)) in sources_below(from).into_iter().zip(sources_below(to)) {
             let case = format!("{present:?}");
             let saved = client.dataset(saved).await.unwrap();
             let present = client.dataset(present).await.unwrap();
             for sampler_of in samplers {
                 let resumed = sampler_of(&present).resume(first_state(&saved, &sampler_of(&saved), 1).await);
-                assert_eq!(resumed.is_err(), to == "/d@v2" || (to == "/other" && has_ranges), "{case}");
+                // Whole files count only by their names.
+                if has_ranges || !to.ends_with("other") {
+                    assert_eq!(resumed.is_err(), to == "/d@v2" || to.ends_with("other"), "{case}");
+                }
             }
         }
     }

@@ -229,6 +229,16 @@ impl<I: EntryIndex> OrderFollower<I> {
         self.advance();
     }
 
+    /// Passes all unread entries. The index must have them all.
+    pub fn pass_all(&mut self) {
+        for at in 0..self.parts.len() {
+            for place in self.low.max(self.parts[at].first)..self.parts[at].end() {
+                self.pass(at, place);
+            }
+        }
+        self.jump_to(self.end());
+    }
+
     /// Counts all entries before a place as read. The index has none from there on, and its owner drops the others.
     pub fn jump_to(&mut self, place: u64) {
         for part in &mut self.parts {

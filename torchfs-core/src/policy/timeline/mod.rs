@@ -78,6 +78,12 @@ impl Timeline {
         self.follower.begin(epoch);
     }
 
+    /// Counts all entries as read.
+    pub(super) fn finish(&mut self) {
+        self.follower.pass_all();
+        self.follower.index.passed = Vec::new();
+    }
+
     /// Adds an epoch. It replaces earlier epochs with the same or a higher number: the reader starts over.
     ///
     /// # Errors

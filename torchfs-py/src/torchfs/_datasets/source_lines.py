@@ -23,6 +23,10 @@ _PROBES = 16
 _FIRST_PART_SAMPLES, _FIRST_PART_RANGES = 1 << 11, 1 << 13
 _PART_SAMPLES, _PART_RANGES = 1 << 16, 1 << 17
 
+# In a dataset of this length, lookups no longer share reads. So its first part is shorter.
+_LONG_DATASET_SAMPLES = 1 << 18
+_LONG_FIRST_PART_SAMPLES = 1 << 8
+
 # The pages of so many parts wait for their batch. Older ones belong to orders that were abandoned.
 _WAITING_PARTS = 4
 _WAITING_SAMPLES_MIN = 1 << 14
@@ -53,7 +57,8 @@ class SourceLines(RecordLines):
         rows = [row for row in probes if row] or [()]
         self.ranges_per_sample = max(-(-sum(len(self._split(row, names)[0]) for row in rows) // len(rows)), 1)
         looked_up = max(sum(map(len, rows)) // len(rows), 1)
-        self.first_part_samples = min(_FIRST_PART_RANGES // looked_up + 1, _FIRST_PART_SAMPLES)
+        first_samples = _FIRST_PART_SAMPLES if self._length < _LONG_DATASET_SAMPLES else _LONG_FIRST_PART_SAMPLES
+        self.first_part_samples = min(_FIRST_PART_RANGES // looked_up + 1, first_samples)
         self.part_samples = min(_PART_RANGES // looked_up + 1, _PART_SAMPLES)
 
     def __getstate__(self) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import threading
 import weakref
 from array import array
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -295,7 +295,8 @@ class _Pass:
         with self._alone():
             if announcer.rehearses:
                 self._rehearsal = self._attempt(Rehearsal, sampler)
-            self.iterator = iter(sampler)
+            with self._real_step():
+                self.iterator = iter(sampler)
 
     def load_state_dict(self, state: Any) -> Any:
         with self._alone():
@@ -328,7 +329,8 @@ class _Pass:
             now, _ = (rehearsal and self._attempt(rehearsal.run, reading.items, predictor, *sizes)) or (None, None)
             self._listed = peek_parts(self.iterator, reading.items, *sizes)
             listed = self._listed and self._attempt(next, self._listed)
-            first = list(islice(real, 1))
+            with self._real_step():
+                first = list(islice(real, 1))
         if now is not None and rehearsal and not now.has_at(0, first):
             self._give_up(rehearsal)
             now = self._rehearsal = None
@@ -432,6 +434,9 @@ class _Pass:
             f"{self._name} does not repeat its order: give its generator a seed. If it has one, it keeps state that TorchFS "
             "cannot restore, and the trial run has changed its samples: do not announce it"
         )
+
+    def _real_step(self) -> AbstractContextManager[None]:
+        return self._rehearsal.real_step() if self._rehearsal else nullcontext()
 
     def _attempt(self, work: Callable[..., Any], *arguments: Any) -> Any:
         try:

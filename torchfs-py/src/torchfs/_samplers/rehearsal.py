@@ -9,7 +9,7 @@ import weakref
 from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from inspect import GEN_CREATED, getgeneratorlocals, getgeneratorstate, isgenerator
 from itertools import islice, repeat
 from operator import index
@@ -17,10 +17,11 @@ from typing import Any, Callable, NamedTuple
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils.data import BatchSampler
+from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler
 
 from torchfs._datasets.attributes import stored
 from torchfs._samplers.rollback import TRIAL_GENERATORS, IrreversibleError, Rollback
+from torchfs._samplers.shared_shuffle import SharedShuffle
 from torchfs._samplers.standin import StandIn
 from torchfs.notices import LIBRARIES, package_of
 
@@ -33,7 +34,7 @@ _OWN_SAMPLES_AT_ONCE = 1 << 22
 # Shorter tensors become lists, also in a rehearsal.
 _LISTED_MAX = 4096
 
-_SEQUENCE_ITERATORS = {type(iter([0])), type(iter((0,))), type(iter(range(0)))}
+_SEQUENCE_ITERATORS = {type(iter([0])), type(iter((0,))), type(iter(range(0))), type(iter(array("q")))}
 
 # A part has at most so many times the samples of the one before.
 _GROWTH = 4
@@ -116,7 +117,10 @@ class Rehearsal:
         self._is_of_libraries = _is_of_libraries(self._sampler)
         # The code of a program may need real lists.
         self._compact: Callable[[], Any] = _ArraysForLists if self._is_of_libraries else nullcontext
-        with Rollback(self._sampler) as rollback, self._compact():
+        # These only read their permutation, and keep it out of their state.
+        is_torch_shuffle = self._is_of_libraries and isinstance(layers_of(sampler)[-1], (DistributedSampler, RandomSampler))
+        self._shuffle = SharedShuffle() if is_torch_shuffle else None
+        with Rollback(self._sampler) as rollback, self._compact(), self._shuffle or nullcontext():
             self._iterator = iter(self._sampler)
             self.may_differ = rollback.may_differ()
         # The result of `then`, once the last part is drawn.
@@ -124,6 +128,18 @@ class Rehearsal:
         self._drawn: deque[Draw] = deque()
         # The iterator of parts, until it has ended.
         self._running: list[Iterator[Draw]] = []
+
+    @contextmanager
+    def real_step(self) -> Iterator[None]:
+        """Around the real step that was just rehearsed. A sampler of PyTorch then neither shuffles again nor builds a list."""
+        if self._shuffle is None:
+            yield
+            return
+        try:
+            with self._shuffle, self._compact():
+                yield
+        finally:
+            self._shuffle.forget()
 
     def load_state_dict(self, state: Any) -> None:
         with Rollback(self._sampler), self._compact():
@@ -139,7 +155,7 @@ class Rehearsal:
         """
         # A prediction would run the generator of the real sampler.
         self._then, self._part_samples = None if self._has_twin else then, samples
-        with Rollback(self._sampler) as rollback:
+        with Rollback(self._sampler) as rollback, self._shuffle or nullcontext():
             self._running.append(_parts(_limited(self._sampler, self._iterator, count, samples), samples, first))
             self._iterator = None
             self._draw(rollback, rollback)

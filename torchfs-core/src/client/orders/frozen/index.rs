@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, Content};
 use crate::recent_map::RecentMap;
-use crate::snapshot_index::{IndexAttributes, IndexHead, TRAILER_BYTES, TextLine, damaged, head_range};
+use crate::snapshot_index::{HashedRecord, IndexAttributes, IndexHead, TRAILER_BYTES, damaged, head_range};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -33,8 +33,8 @@ const LINES_AT_A_TIME: usize = 4096;
 const CACHE_PART: u64 = 4;
 
 /// Lines that orders have looked up, by their index and their offset in it. Their batches then read no index. It keeps
-/// nearly two parts for each of eight ranks, in up to 66 MiB.
-pub(super) type RecentLines = Mutex<RecentMap<(InodeId, u64), TextLine, 900_000>>;
+/// nearly two parts for each of eight ranks, in up to 98 MiB.
+pub(super) type RecentLines = Mutex<RecentMap<(InodeId, u64), HashedRecord, 900_000>>;
 
 #[derive(Debug)]
 pub(super) struct OpenIndex {
@@ -121,26 +121,25 @@ impl OpenIndex {
         ranges.iter().zip(numbers).map(slice).collect()
     }
 
-    /// The lines whose rows are at these offsets.
-    pub async fn lines(&self, client: &Client, offsets: &[u64]) -> Result<Vec<TextLine>> {
+    /// The lines whose rows are in these ranges.
+    pub async fn lines(&self, client: &Client, rows: &[Range<u64>]) -> Result<Vec<HashedRecord>> {
         let recent = &client.inner.orders.frozen.lines;
-        let known: Vec<_> = offsets.iter().map(|&at| recent.lock().get((self.ino(), at)).copied().ok_or(at)).collect();
-        let mut missing: Vec<u64> = known.iter().filter_map(|known| known.err()).collect();
-        missing.sort_unstable();
+        let known: Vec<_> =
+            rows.iter().map(|row| recent.lock().get((self.ino(), row.start)).copied().ok_or(row)).collect();
+        let mut missing: Vec<Range<u64>> = known.iter().filter_map(|known| known.err().cloned()).collect();
+        missing.sort_unstable_by_key(|row| row.start);
         missing.dedup();
+
         let mut read = Vec::with_capacity(missing.len());
         for some in missing.chunks(LINES_AT_A_TIME) {
-            let ranges: Vec<_> = some.iter().map(|&at| at..at + TextLine::ROW_BYTES).collect();
-            for (&at, row) in some.iter().zip(self.read(client, &ranges).await?) {
-                let line = TextLine::decode(row.as_chunks().0[0]);
-                recent.lock().insert((self.ino(), at), line);
+            for (row, bytes) in some.iter().zip(self.read(client, some).await?) {
+                let line = HashedRecord::decode(&bytes);
+                recent.lock().insert((self.ino(), row.start), line);
                 read.push(line);
             }
         }
-        Ok(known
-            .into_iter()
-            .map(|known| known.unwrap_or_else(|at| read[missing.partition_point(|&it| it < at)]))
-            .collect())
+        let newly_read = |row: &Range<u64>| read[missing.partition_point(|it| it.start < row.start)];
+        Ok(known.into_iter().map(|known| known.unwrap_or_else(newly_read)).collect())
     }
 
     /// Begins to copy it to the disk cache, once. Each sample of a full shuffle would otherwise cost storage a second read.

@@ -10,7 +10,8 @@ use crate::client::orders::file_table::{FileTable, FileTableBuilder};
 use crate::client::{BatchReader, Client};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::snapshot_index::{IndexRow, IndexView, RowGroup, RowPlace, SelectionKind, TextLine};
+use crate::integrity::FileHash;
+use crate::snapshot_index::{HashedRecord, IndexRow, IndexView, RowGroup, RowPlace, SelectionKind, TextLine};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -60,6 +61,18 @@ pub struct ViewRow {
     pub name: Vec<u8>,
     pub offset: u64,
     pub size: u64,
+    /// That of a line or member, if an index has it.
+    pub(crate) hash: Option<FileHash>,
+}
+
+impl ViewRow {
+    pub(crate) fn of_record(name: Vec<u8>, record: HashedRecord) -> ViewRow {
+        ViewRow { name, offset: record.line.offset, size: record.line.len.into(), hash: record.hash() }
+    }
+
+    pub(crate) fn record(&self) -> HashedRecord {
+        HashedRecord::new(TextLine { offset: self.offset, len: self.size as u32, number: 0 }, self.hash)
+    }
 }
 
 fn distinct(mut positions: Vec<u32>) -> Vec<u32> {
@@ -218,7 +231,7 @@ impl DatasetView {
         Ok(found.into_iter().zip(positions).map(complete).collect())
     }
 
-    async fn lines(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<(u64, TextLine)>> {
+    async fn lines(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<(u64, HashedRecord)>> {
         let view = self.latest();
         match view.own_lines(client, positions).await {
             Err(error) => view.renewed(client, error).await?.own_lines(client, positions).await,
@@ -227,15 +240,15 @@ impl DatasetView {
     }
 
     /// Each with the inode of its file.
-    async fn own_lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<(u64, TextLine)>> {
-        let (files, offsets): (Vec<_>, Vec<_>) =
+    async fn own_lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<(u64, HashedRecord)>> {
+        let (files, rows): (Vec<_>, Vec<_>) =
             positions.iter().map(|&at| self.view.locate_line(at)).collect::<Result<_>>()?;
-        let lines = self.index.lines(client, &offsets).await.map_err(|error| self.index.failed(error))?;
+        let lines = self.index.lines(client, &rows).await.map_err(|error| self.index.failed(error))?;
         Ok(files.into_iter().zip(lines).collect())
     }
 
     /// The ranges of lines or members. The batches of an order find them again without a decode.
-    pub(crate) async fn ranges(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<TextLine>> {
+    pub(crate) async fn ranges(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<HashedRecord>> {
         if self.view.selection.of == SelectionKind::Lines {
             let lines = self.lines(client, positions).await?;
             self.index.copy_to_cache(client);
@@ -243,13 +256,13 @@ impl DatasetView {
         }
         let recent = &client.inner.orders.frozen.lines;
         let key = |position: u32| (self.index.ino(), self.first_key | u64::from(position));
-        let mut found: Vec<Option<TextLine>> =
+        let mut found: Vec<Option<HashedRecord>> =
             positions.iter().map(|&at| recent.lock().get(key(at)).copied()).collect();
         let missing: Vec<u32> =
             positions.iter().zip(&found).filter(|(_, it)| it.is_none()).map(|(at, _)| *at).collect();
         let rows = self.rows(client, &missing).await?;
         for ((slot, position), row) in found.iter_mut().filter(|it| it.is_none()).zip(missing).zip(rows) {
-            let range = TextLine { offset: row.offset, len: row.size as u32, number: 0 };
+            let range = row.record();
             recent.lock().insert(key(position), range);
             *slot = Some(range);
         }
@@ -266,15 +279,15 @@ impl DatasetView {
             name: table.path(number).concat(),
             offset: 0,
             size: table.file(number).bytes,
+            hash: None,
         };
         let of_row = |row: &IndexRow| {
-            let offset = if let RowPlace::Archive(_, offset) = row.place { offset } else { 0 };
-            ViewRow { name: row.path.clone(), offset, size: row.size }
+            let (offset, hash) =
+                if let RowPlace::Archive(_, offset) = row.place { (offset, row.hash) } else { (0, None) };
+            ViewRow { name: row.path.clone(), offset, size: row.size, hash }
         };
-        let of_line = |(ino, TextLine { offset, len, number })| ViewRow {
-            name: format!("{ino}:{number}").into(),
-            offset,
-            size: len.into(),
+        let of_line = |(ino, record): (u64, HashedRecord)| {
+            ViewRow::of_record(format!("{ino}:{}", record.line.number).into(), record)
         };
         Box::pin(async move {
             let rows = match self.view.selection.of {

@@ -70,6 +70,11 @@ impl Footprint {
         self.bytes
     }
 
+    /// The next pass may have the same number, as that of a validation does.
+    pub fn finish(&mut self) {
+        self.bytes = 0;
+    }
+
     /// Content is useless if a whole epoch has left it out. A first epoch cannot know that. If its dataset `fits` into the
     /// cache, it may still replace all that it has not used: nothing is fetched twice then.
     pub fn apply_to(&self, table: &OrderTable, fits: bool) {

@@ -9,6 +9,7 @@ use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME};
 use crate::client::orders::file_table::FileTable;
 use crate::content::{FileRange, RangeReader};
 use crate::error::{ErrorKind, Result};
+use crate::integrity::FileHash;
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -106,6 +107,8 @@ pub(super) struct GroupEntry {
     pub table: Arc<FileTable>,
     pub number: u32,
     pub range: Range<u64>,
+    /// That of a record in an index. The table has those of whole files.
+    pub hash: Option<FileHash>,
     /// Its file, if the order has parts of that.
     pub ranged_file: Option<Arc<BatchFile>>,
     pub tally: Weak<ReadTally>,
@@ -200,9 +203,10 @@ impl Drop for EntryGroup {
 
 impl EntryGroup {
     fn wanted(&self, demand: &OrderDemand) -> Arc<[WantedRange]> {
-        let wanted = |GroupEntry { table, number, range, ranged_file, .. }: &GroupEntry| WantedRange {
+        let wanted = |GroupEntry { table, number, range, hash, ranged_file, .. }: &GroupEntry| WantedRange {
             file: table.file(*number),
             range: range.clone(),
+            has_hash: hash.is_some(),
             priority: match ranged_file {
                 Some(_) => AdmissionPriority::Idle,
                 None => demand.priority_of_fetched(table, *number),
@@ -260,16 +264,18 @@ impl PassingSource for EntryGroup {
         // Ranges of one file share a lookup, and stay together to share requests too.
         let mut together = 2 * LOOKUPS_AT_A_TIME;
         for (read, (entry, range)) in reads.into_iter().enumerate() {
-            let GroupEntry { table, number, ranged_file, tally, .. } = &self.entries[entry];
+            let GroupEntry { table, number, range: whole, hash, ranged_file, tally } = &self.entries[entry];
+            let hash = hash.filter(|_| range == *whole);
+            let with_hash = move |located: FileRange| located.with_hash(hash);
             tally.upgrade().inspect(|tally| tally.note_fetched(range.end - range.start));
             let known = table.locate(*number, &range).map(Ok).or_else(|| ranged_file.as_ref()?.locate_known(&range));
             if let Some(known) = known {
-                located.push((read, known));
+                located.push((read, known.map(with_hash)));
                 continue;
             }
             together += usize::from(ranged_file.is_some());
             let file = ranged_file.clone().unwrap_or_else(|| Arc::new(table.batch_file(*number)));
-            lookups.push(async move { (read, file.locate(&self.reader, range).await) }.boxed());
+            lookups.push(async move { (read, file.locate(&self.reader, range).await.map(with_hash)) }.boxed());
         }
         if lookups.is_empty() {
             return self.fetch_located(located);

@@ -7,6 +7,7 @@ use crate::client::orders::entries::AnnouncedOrder;
 use crate::client::orders::file_table::FileTable;
 use crate::content::{RecordSite, STORED_GAP_BYTES_MAX};
 use crate::ids::FileKey;
+use crate::integrity::FileHash;
 use crate::policy::DataFile;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::ops::Range;
@@ -45,7 +46,7 @@ pub(in crate::client) struct OrderPart {
     pub entries: EntryList,
 }
 
-/// The entries of an order. Each takes four bytes while all are whole files, and otherwise 16.
+/// The entries of an order. Each takes four bytes while all are whole files, and otherwise 16, or 32 with hashes.
 #[derive(Debug, Default)]
 pub(in crate::client) struct EntryList {
     pub(super) tables: Vec<Arc<OrderTable>>,
@@ -55,6 +56,8 @@ pub(in crate::client) struct EntryList {
     /// Both end with the last entry that is not a whole file.
     offsets: Vec<u64>,
     lengths: Vec<u32>,
+    /// It ends with the last range that has one.
+    hashes: Vec<FileHash>,
     /// The files of which it has parts, by their numbers. Each requests its extents once.
     pub(super) ranged_files: FxHashMap<u32, Arc<BatchFile>>,
     pub announced: AnnouncedOrder,
@@ -102,6 +105,20 @@ impl EntryList {
         self.numbers.push(own_number);
         self.announced.entries += 1;
         self.announced.bytes = self.announced.bytes.saturating_add(range.end - range.start);
+    }
+
+    /// As [`EntryList::push`], for a range whose hash may be known.
+    pub fn push_hashed(&mut self, table: usize, number: u32, range: Option<Range<u64>>, hash: Option<FileHash>) {
+        let at = self.numbers.len();
+        self.push(table, number, range);
+        if let Some(hash) = hash.filter(|_| self.numbers.len() > at) {
+            self.hashes.resize(at, FileHash::default());
+            self.hashes.push(hash);
+        }
+    }
+
+    pub fn hash(&self, at: usize) -> Option<FileHash> {
+        self.hashes.get(at)?.if_known()
     }
 
     pub fn count(&self) -> u64 {

@@ -133,6 +133,12 @@ impl<T: Clone> RecordPlanner<T> {
         self.advance();
     }
 
+    /// Skips all that is left.
+    pub fn finish(&mut self) {
+        self.follower.jump_to(self.follower.end());
+        self.advance();
+    }
+
     /// Moves the reader behind files that it has opened, if they are near each other beyond the indexed places.
     pub fn seek(&mut self, files: &[FileKey]) {
         let indexed_end = self.follower.index.end();
