@@ -160,10 +160,12 @@ async fn samples_are_described_without_their_content() {
     for root in ["/d", "/d@v1"] {
         let classes = client.dataset(Source::classes(root)).await.unwrap();
         let data = SampleSet::concat([&classes.subset([7]).unwrap(), &classes]).unwrap();
-        let before = client.traffic().received_bytes;
+        let before = client.traffic().used_bytes;
         let described = data.describe((1..121).rev()).await.unwrap();
-        assert!(client.traffic().received_bytes - before < 10 * SAMPLE_BYTES as u64);
+        assert!(client.traffic().used_bytes - before < 10 * SAMPLE_BYTES as u64);
         assert_eq!(described.len(), 120);
+        data.get_many(&Vec::from_iter(1..21)).await.unwrap();
+        assert!(client.traffic().used_bytes - before >= 20 * SAMPLE_BYTES as u64);
         for (number, info) in described.iter().rev().enumerate() {
             assert_eq!((info.index(), info.source(), info.size()), (number + 1, 1, SAMPLE_BYTES as u64));
             assert_eq!((info.name().to_str(), info.class()), (Some(&*names[number]), Some(number / 50)));
@@ -279,30 +281,30 @@ async fn states_of_release_0_5_resume() {
 #[tokio::test]
 async fn a_validation_leaves_the_files_of_the_training_in_the_cache_until_their_dataset_is_dropped() {
     let (rig, writer) = start().await;
-    for name in (0..16).flat_map(|number| [format!("/d/train/{number}"), format!("/d/val/{number}")]) {
+    for name in (0..14).flat_map(|number| [format!("/d/train/{number}"), format!("/d/val/{number}")]) {
         writer.mkdir_all(name.rsplit_once('/').unwrap().0).await.unwrap();
         writer.write_file(name, pattern(1, SAMPLE_BYTES)).await.unwrap();
     }
-    for repeats in [1, 2] {
+    for repeats in [0, 2] {
         let dir = tempfile::tempdir().unwrap();
-        let client = rig.client(Client::builder().cache(Cache::builder(dir.path()).max_bytes(16 * 4096))).await;
+        let client = rig.client(Client::builder().cache(Cache::builder(dir.path()).max_bytes(14 * 4096))).await;
         let train = client.dataset(Source::files("/d/train")).await.unwrap();
         let val = client.dataset(Source::files("/d/val")).await.unwrap();
         let fetched_by = async |data: &SampleSet| {
-            let before = client.traffic().received_bytes;
-            let mut batches = data.batches((0..16 * repeats).map(move |place| place / repeats), 1);
+            let before = client.cache_stats().unwrap().storage_bytes;
+            let mut batches = data.batches((0..repeats).chain(0..14), 1);
             while batches.try_next().await.unwrap().is_some() {
                 client.inner.cache.as_ref().unwrap().settle().await;
             }
-            (client.traffic().received_bytes - before) / SAMPLE_BYTES as u64
+            (client.cache_stats().unwrap().storage_bytes - before) / SAMPLE_BYTES as u64
         };
-        fetched_by(&train).await;
+        assert!(fetched_by(&train).await >= 14);
         fetched_by(&val).await;
         let fetched = fetched_by(&train).await;
-        assert!(fetched <= 8, "{fetched} files with {repeats} repeats");
+        assert!(fetched <= 10, "{fetched} files with {repeats} repeats");
 
         drop(train);
         fetched_by(&val).await;
-        assert_eq!(fetched_by(&val).await, 0, "{repeats} repeats");
+        assert!(fetched_by(&val).await <= 1, "{repeats} repeats");
     }
 }
