@@ -8,6 +8,7 @@ use super::publishing::directory::split_staged;
 use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
 use crate::RemotePath;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
+use crate::ids::InodeId;
 use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
@@ -34,20 +35,51 @@ impl Client {
     /// The program has removed a path, and no longer expects what it wrote there.
     pub(super) fn forget_discarded(&self, top: &[u8]) {
         let top = plain(top);
-        self.inner.writing.saves.lock().discarded.retain(|_, write| !is_within(&write.target.path, &top));
+        // A file may have moved out before. Its inode tells, except in a staged directory, whose files are removed later.
+        let is_known_by_path = |target: &SaveTarget| target.file.is_none() || split_staged(&target.path).is_some();
+        self.forget_settled(|_, target| is_within(&target.path, &top) && is_known_by_path(target));
+    }
+
+    fn forget_settled(&self, is_settled: impl Fn(u64, &SaveTarget) -> bool) {
+        let has_stale_marks = self.inner.writing.saves.lock().forget(is_settled);
+        if has_stale_marks {
+            self.inner.reporter.note_discarded();
+        }
+    }
+
+    /// A writer begins. Its version makes up for the discarded writes of its file only if it is a whole new content.
+    pub(super) fn note_next_write<'a>(&'a self, next: &'a SaveTarget) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let is_other_kind = |target: &SaveTarget| target.path == next.path && target.is_whole != next.is_whole;
+            self.forget_repeated(|write| is_other_kind(&write.target) && write.target.file.is_some()).await?;
+            let next_ino = next.file.map(|(ino, _)| ino);
+            for write in self.inner.writing.saves.lock().discarded.values_mut() {
+                if is_other_kind(&write.target) && write.target.file.is_none_or(|(ino, _)| Some(ino) == next_ino) {
+                    write.target = next.clone();
+                    write.is_marked = false;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// A path has a whole new content in this inode.
+    pub(super) fn note_replaced(&self, path: &[u8], ino: InodeId) {
+        self.forget_settled(|_, target| target.path == *plain(path) && target.file.is_none_or(|(own, _)| own == ino));
     }
 
     /// A path has a file now, which makes up for discarded uploads of a new one. It may move before the next report.
     pub(super) fn note_created(&self, path: &[u8]) {
         let is_repeated = |target: &SaveTarget| target.is_whole && target.file.is_none() && target.path == *plain(path);
-        self.inner.writing.saves.lock().discarded.retain(|_, write| !is_repeated(&write.target));
+        self.forget_settled(|_, target| is_repeated(target));
     }
 
     /// Tells other clients of the discarded writes. The next call repeats what fails.
     pub(crate) fn mark_discarded(&self) -> BoxFuture<'_, ()> {
         self.home().boxed(async move {
             let unmarked = self.discarded(|write| !write.is_marked);
-            if unmarked.is_empty() {
+            let stale = self.inner.writing.saves.lock().stale_marks.clone();
+            if unmarked.is_empty() && stale.is_empty() {
                 return;
             }
             let send = async {
@@ -59,6 +91,11 @@ impl Client {
                         write.is_marked = true;
                     }
                 }
+                for (number, path) in stale {
+                    if !self.unmark_staging(number, &path).await.is_err_and(|error| error.kind().is_transient()) {
+                        self.inner.writing.saves.lock().stale_marks.retain(|(other, _)| *other != number);
+                    }
+                }
             };
             timeout(METADATA_DEADLINE, send).await.ok();
         })
@@ -66,8 +103,8 @@ impl Client {
 
     /// Fails once for the writes that were discarded and not repeated. Without an answer of metadata, none counts as repeated.
     pub(super) async fn report_discarded(&self) -> Result<()> {
-        self.mark_discarded().await;
         timeout(METADATA_DEADLINE, self.forget_repeated(|write| !write.is_reported)).await.ok();
+        self.mark_discarded().await;
 
         let mut saves = self.inner.writing.saves.lock();
         let mut count = std::mem::take(&mut saves.overflow);
@@ -86,6 +123,19 @@ impl Client {
         }
     }
 
+    /// Keeps other clients from publishing the staged files that still await a commit. That commit outdates each mark.
+    pub(super) async fn mark_open_files(&self) -> Result<()> {
+        let files = self.open_files().all();
+        for file in files {
+            if let Some(path) = file.uncommitted_path() {
+                let version = file.state().latest.attr.version;
+                let target = SaveTarget { path: path.to_vec(), file: Some((file.ino, version)), is_whole: true };
+                self.mark_staging(u64::MAX - file.ino.0, target).await.if_found()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if a writer of this client at or below a normalised path has uncommitted bytes.
     pub(super) fn require_closed(&self, top: &[u8]) -> Result<()> {
         let files = self.open_files().all();
@@ -94,7 +144,7 @@ impl Client {
         paths.iter().find(|path| is_within(path, top)).map_or(Ok(()), |path| Err(still_open(path)))
     }
 
-    /// Refuses a rename that would complete a save without its bytes.
+    /// Refuses a rename or copy that would complete a save without its bytes. An open file commits what was flushed first.
     pub(super) fn require_saved<'a>(&'a self, from: &'a [u8], to: &'a [u8]) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let from = plain(from);
@@ -108,7 +158,10 @@ impl Client {
                     && self.lstat(&from).await?.ino == file.ino
                     && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino)
                 {
-                    return Err(still_open(&from));
+                    if file.has_buffered_bytes() {
+                        return Err(still_open(&from));
+                    }
+                    self.open_inode(file.ino).await?.commit().await?;
                 }
             }
             Ok(())
@@ -150,6 +203,12 @@ impl Client {
         self.namespace().set_xattr(staging.ino, name, value, XattrMode::Either).await
     }
 
+    async fn unmark_staging(&self, number: u64, path: &[u8]) -> Result<()> {
+        let Some((staged, _)) = split_staged(path) else { return Ok(()) };
+        let staging = self.stat(RemotePath::new(staged).parent()).await?;
+        self.namespace().remove_xattr(staging.ino, XattrName::new(format!("{}{number}", self.own_mark_prefix()))?).await
+    }
+
     fn own_mark_prefix(&self) -> String {
         format!("{MARK_PREFIX}{}.", self.namespace().client_id())
     }
@@ -168,7 +227,7 @@ impl Client {
     async fn forget_repeated(&self, is_wanted: impl Fn(&DiscardedWrite) -> bool) -> Result<()> {
         for (number, target) in self.discarded(is_wanted) {
             if !self.lacks_bytes(&target).await.context(|| shown(&target.path))? {
-                self.inner.writing.saves.lock().discarded.remove(&number);
+                self.forget_settled(|other, _| other == number);
             }
         }
         Ok(())

@@ -37,6 +37,7 @@ mod batches;
 mod concat;
 mod custom_order;
 mod files;
+mod fingerprint;
 mod identity;
 mod left_out;
 mod links;

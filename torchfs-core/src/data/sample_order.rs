@@ -53,7 +53,7 @@ impl BatchOptions {
         BatchOptions { keeps_failures: true, ..self }
     }
 
-    pub(super) fn count(self, samples: usize) -> usize {
+    fn count(self, samples: usize) -> usize {
         if self.drops_last { samples / self.size } else { samples.div_ceil(self.size) }
     }
 
@@ -185,7 +185,7 @@ impl SampleOrder {
     pub(super) fn batch_count(&self, options: BatchOptions) -> Option<usize> {
         match &self.0 {
             _ if options.size == 0 => None,
-            OrderSource::Sampler(sampler, None) => sampler.batch_count(options),
+            OrderSource::Sampler(sampler, None) => sampler.batch_count(|samples| options.count(samples)),
             OrderSource::Sampler(_, Some(_)) => None,
             OrderSource::Indices(indices) => {
                 let (at_least, at_most) = indices.size_hint();

@@ -5,7 +5,6 @@ use super::custom_order::{CustomOrder, EpochUnits};
 use super::identity::DataSummary;
 use super::invalid;
 use super::mix::{MixOrder, MixState};
-use super::sample_order::BatchOptions;
 use super::sample_set::SampleSet;
 use super::state::{OrderKind, SamplerState};
 use super::windows::{ShuffledPass, WindowState};
@@ -299,7 +298,7 @@ impl Sampler {
     }
 
     /// The batches of all its epochs. `None` if it is endless, or if a function decides about later epochs.
-    pub(super) fn batch_count(&self, options: BatchOptions) -> Option<usize> {
+    pub(super) fn batch_count(&self, batches_of: impl Fn(usize) -> usize) -> Option<usize> {
         let epochs = self.epoch_range();
         if epochs.is_empty() {
             return Some(0);
@@ -308,8 +307,8 @@ impl Sampler {
         if epochs.end >= PREDICTED_EPOCHS || (self.custom.is_some() && later > 0) {
             return None;
         }
-        let first = self.own_batches().map_or(options.count(self.share(self.start.consumed)), |batches| batches.len());
-        options.count(self.share(0)).checked_mul(later)?.checked_add(first)
+        let first = self.own_batches().map_or(batches_of(self.share(self.start.consumed)), |batches| batches.len());
+        batches_of(self.share(0)).checked_mul(later)?.checked_add(first)
     }
 
     /// What this rank gets of the rest of an epoch.

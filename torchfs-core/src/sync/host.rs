@@ -29,9 +29,9 @@ pub(super) struct RuntimeHost {
     parts: Option<(Client, Runtime)>,
 }
 
-/// tokio does not let a thread of one runtime wait for another.
+/// tokio does not let a thread of one runtime wait for another, nor one that is dropping its thread-local values.
 fn outside_runtimes<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    if Handle::try_current().is_err() {
+    if Handle::try_current().is_err_and(|error| error.is_missing_context()) {
         return work();
     }
     std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -124,7 +124,7 @@ impl<T> HostedValue<T> {
 
 impl<T> Drop for HostedValue<T> {
     fn drop(&mut self) {
-        let _entered = self.host.handle.enter();
+        let _entered = self.host.client().home().enter();
         self.value = None;
     }
 }

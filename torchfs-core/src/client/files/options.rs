@@ -1,6 +1,7 @@
 //! [`OpenOptions`]: how a file is opened by path, as in `std::fs`.
 
 use crate::AsPath;
+use crate::client::writing::pending_saves::SaveTarget;
 use crate::client::{Client, File, OpenMode};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{IfExists, NewKind};
@@ -90,6 +91,15 @@ impl OpenOptions {
             file.begin_reading_at(Some(path));
         } else {
             file.open.path.get_or_init(|| plain(path).into_owned());
+            let version = file.open.state().latest.attr.version;
+            let is_whole = self.truncate || self.create_new;
+            client
+                .note_next_write(&SaveTarget {
+                    path: plain(path).into_owned(),
+                    file: Some((file.open.ino, version)),
+                    is_whole,
+                })
+                .await?;
         }
         if let Some(writer) = file.reader.writer.as_ref().filter(|_| self.truncate || self.create_new) {
             writer.begin_replacement();

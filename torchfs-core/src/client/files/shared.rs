@@ -246,7 +246,12 @@ impl SharedFile {
     /// Its path, if it was opened by one, and a program may still expect writes to be stored.
     pub fn uncommitted_path(&self) -> Option<&[u8]> {
         let path = self.path.get()?;
-        (Arc::strong_count(&self.buffers) > 1 || self.state().awaits_commit()).then_some(path)
+        (self.has_buffered_bytes() || self.state().awaits_commit()).then_some(path)
+    }
+
+    /// Whether a writer has bytes that it has not flushed.
+    pub fn has_buffered_bytes(&self) -> bool {
+        Arc::strong_count(&self.buffers) > 1
     }
 
     fn warn_of_loss(&self, state: &OpenFileState) {

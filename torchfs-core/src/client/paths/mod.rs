@@ -129,7 +129,7 @@ impl Client {
     ///
     /// # Errors
     /// The errors of rename(2). `Io` if writes to the source were discarded, or if it would replace a file before its own
-    /// content is committed.
+    /// content is flushed.
     pub async fn rename<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<()> {
         self.rename_as(from.path_bytes(), to.path_bytes(), RenameMode::Replace).await
     }
@@ -141,7 +141,7 @@ impl Client {
             self.require_saved(from, to).await?;
             self.vfs().rename(source, target, mode).await
         };
-        rename.await.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
+        rename.await.map(|_| self.note_created(to)).context(|| format!("rename {} to {}", shown(from), shown(to)))
     }
 
     /// Removes a file, link or other entry that is not a directory.
@@ -157,7 +157,12 @@ impl Client {
             };
             self.vfs().unlink(resolved.parent, name).await.map(drop)
         };
-        unlink.await.inspect(|()| self.forget_discarded(path)).context(|| shown(path))
+        let removed = unlink.await;
+        // A discarded upload has left no file.
+        if removed.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NotFound) {
+            self.forget_discarded(path);
+        }
+        removed.context(|| shown(path))
     }
 
     /// Removes an empty directory.

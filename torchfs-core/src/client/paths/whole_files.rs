@@ -62,7 +62,7 @@ impl Client {
     pub async fn write_file<F>(&self, path: impl AsPath<F>, data: impl Into<Bytes>) -> Result<Attr> {
         let path = path.path_bytes();
         let written = self.home().run(self.replace_file(path, data.into())).await;
-        written.inspect(|_| self.note_created(path)).context(|| shown(path))
+        written.inspect(|attr| self.note_replaced(path, attr.ino)).context(|| shown(path))
     }
 
     async fn replace_file(&self, path: &[u8], data: Bytes) -> Result<Attr> {

@@ -133,7 +133,8 @@ fn a_temporary_file_without_its_bytes_replaces_nothing() {
         let (client, _) = two_clients();
         let path = &RemotePath::new(b"/temporary");
         let rename = || client.rename(path, "/a/data/labels");
-        save(&client, path, case, || assert!(rename().is_err()));
+        save(&client, path, case, || assert!(matches!(kind, WriterKind::File) || rename().is_err()));
+        assert!(block_on(client.as_async().copy_file(path, "/a/data/labels")).is_err(), "{case:?}");
         assert!(rename().is_err(), "{case:?}");
         client.write_file(path, "of an earlier save").unwrap();
         save(&client, path, case, || ());
@@ -190,6 +191,66 @@ fn a_later_append_does_not_make_up_for_a_discarded_one() {
     last.write_all(b" pig").unwrap();
     last.commit().unwrap();
     assert!(client.shutdown().unwrap_err().to_string().starts_with("2 writers"));
+}
+
+#[test]
+fn only_a_whole_content_makes_up_for_a_discarded_write() {
+    let path = &RemotePath::new(b"/f");
+    for case @ (kind, _) in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
+        let (client, _) = two_clients();
+        save(&client, path, case, || ());
+        let mut rest = client.open_writer(path, OpenOptions::new().create(true).append(true)).unwrap();
+        rest.write_all(b"rest").unwrap();
+        rest.close().unwrap();
+        assert!(client.rename(path, "/a/data/labels").is_err(), "{case:?}");
+        save(&client, path, (kind, WriterEnd::Commit), || ());
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
+fn a_file_that_moves_while_it_is_open_keeps_its_flushed_bytes_and_reports_the_others() {
+    let (client, _) = two_clients();
+    client.mkdir_all("/tmp").unwrap();
+    let mut file = client.create("/tmp/f").unwrap();
+    file.write_all(b"new").and_then(|()| file.flush()).unwrap();
+    client.rename("/tmp/f", "/a/data/labels").unwrap();
+    file.write_all(b"er").unwrap();
+    drop(file);
+    client.remove_all("/tmp").unwrap();
+    assert_eq!(client.read_file("/a/data/labels").unwrap(), "new");
+    assert!(client.shutdown().is_err());
+}
+
+#[test]
+fn after_a_sync_another_client_knows_of_open_files_and_of_settled_writes() {
+    let (client, other) = two_clients();
+    let staged = client.stage_directory("/a/data").unwrap();
+    let resumed = other.resume_directory("/a/data", staged.path(), staged.ino()).unwrap();
+    let path = |name: &str| staged.path().join(name.as_bytes());
+    for name in ["given-up", "repeated"] {
+        client.upload(path(name)).unwrap().write_all(b"new").unwrap();
+    }
+    client.unlink(path("given-up")).unwrap_err();
+    client.write_file(path("repeated"), "new").unwrap();
+    client.rename(path("repeated"), path("moved")).unwrap();
+
+    let mut file = client.create(path("labels")).unwrap();
+    file.write_all(b"new").unwrap();
+    client.sync().unwrap();
+    assert!(block_on(resumed.publish()).unwrap_err().to_string().contains("/labels"));
+    file.close().unwrap();
+    block_on(resumed.publish()).unwrap();
+}
+
+#[test]
+fn a_writer_that_ends_with_its_thread_is_reported() {
+    thread_local!(static WRITER: std::cell::RefCell<Option<sync::FileWriter>> = const { std::cell::RefCell::new(None) });
+    let (client, _) = two_clients();
+    let shared = client.clone();
+    let write = move || WRITER.with_borrow_mut(|slot| slot.insert(shared.create("/f").unwrap()).write_all(b"new"));
+    std::thread::spawn(write).join().unwrap().unwrap();
+    assert!(client.shutdown().is_err());
 }
 
 #[test]

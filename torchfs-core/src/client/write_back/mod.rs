@@ -359,6 +359,7 @@ impl Client {
             if let Some(queue) = self.queue() {
                 queue.sync_job(None).await?;
             }
+            self.mark_open_files().await?;
             self.report_discarded().await
         })
     }

@@ -37,6 +37,8 @@ pub(in crate::client) struct PendingSaves {
     pub discarded: BTreeMap<u64, DiscardedWrite>,
     /// Discarded writes that have left the table unreported.
     pub overflow: usize,
+    /// The numbers and paths of forgotten writes, whose marks are still to be removed.
+    pub stale_marks: Vec<(u64, Vec<u8>)>,
 }
 
 impl PendingSaves {
@@ -44,6 +46,19 @@ impl PendingSaves {
         self.last_number += 1;
         self.uploads.insert(self.last_number, path);
         self.last_number
+    }
+
+    /// Returns whether it has forgotten any.
+    pub fn forget(&mut self, is_settled: impl Fn(u64, &SaveTarget) -> bool) -> bool {
+        let before = self.discarded.len();
+        self.discarded.retain(|&number, write| {
+            let is_settled = is_settled(number, &write.target);
+            if is_settled && self.stale_marks.len() < DISCARDED_MAX {
+                self.stale_marks.push((number, write.target.path.clone()));
+            }
+            !is_settled
+        });
+        self.discarded.len() < before
     }
 
     pub fn add_discarded(&mut self, target: SaveTarget) {

@@ -194,6 +194,7 @@ impl Client {
                 file: existing.as_ref().map(|attr| (attr.ino, attr.version)),
                 is_whole: options.existing != ExistingFile::Append,
             };
+            self.note_next_write(&target).await?;
             let guard = UploadGuard::new(self.clone(), target);
             Ok(Upload {
                 has_existed: existing.is_some(),
