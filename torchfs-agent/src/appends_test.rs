@@ -25,7 +25,7 @@ async fn start() -> (Arc<BufferedAppends>, Client, TempDir) {
 async fn upload(client: &Client, bytes: impl Into<Bytes>) -> Upload {
     let mut options = UploadOptions::default();
     options.existing = ExistingFile::Append;
-    let mut upload = client.upload("/log", options).await.unwrap();
+    let mut upload = client.upload("/log", options).await.unwrap().abort_on_drop();
     upload.write(bytes.into()).await.unwrap();
     upload
 }
@@ -95,7 +95,7 @@ async fn refused_appends_fail_only_their_job_their_readers_and_their_snapshots()
     let buffers = async |job: Job, path: &str| {
         let mut options = UploadOptions::default();
         options.existing = ExistingFile::Append;
-        let mut upload = client.upload(path, options).await.unwrap();
+        let mut upload = client.upload(path, options).await.unwrap().abort_on_drop();
         upload.write("line ".into()).await.unwrap();
         job.scope(appends.buffer(&client, &upload)).await
     };
