@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Prints the reference of commands from the `--help` of a program: `docs/commands.py target/debug/torchfs > docs/commands.md`."""
+"""Prints the reference of commands from the `--help` of a program.
+
+Usage: docs/commands.py target/debug/torchfs > docs/reference/commands.md
+"""
 
 from __future__ import annotations
 

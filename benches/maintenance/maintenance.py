@@ -28,7 +28,7 @@ DEADLINE_SECONDS = 3600
 # Storage nodes of `repair`, and the data and parity shards of a stripe.
 STORES, DATA, PARITY = 8, 4, 2
 REPAIR_AFTER_SECONDS = 5
-# The most that precedes the content of a shard file (docs/on-disk-format.md).
+# The most that precedes the content of a shard file (docs/internals/on-disk-format.md).
 HEADER_BYTES = 512 + 32 * 64
 
 

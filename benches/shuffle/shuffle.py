@@ -1,4 +1,4 @@
-"""Compares orders of `ResumableSampler` on datasets that are sorted by class, for the tables of docs/training/window.md."""
+"""Compares orders of `ResumableSampler` on datasets that are sorted by class, for the tables of docs/python/window-shuffle.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values, and docs/volumes.md those below `driver`.
+# docs/operations/helm-chart.md explains these values, and docs/operations/csi-volumes.md those below `driver`.
 
 image:
   # Build it from deploy/Containerfile, and push it to a registry that your nodes reach.
@@ -133,7 +133,7 @@ driver:
     nodeSelector: {}
     tolerations: []
 
-# S3 gateways, behind the Service RELEASE-s3 at port 9000 (docs/s3.md).
+# S3 gateways, behind the Service RELEASE-s3 at port 9000 (docs/data/s3-gateway.md).
 s3:
   enabled: false
   replicas: 2

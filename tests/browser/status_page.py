@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the page of `torchfs web` in headless Chromium, and takes its screenshot. Needs FUSE.
 
-    TORCHFS=target/release/torchfs tests/browser/status_page.py [--screenshot docs/status-page.png]
+    TORCHFS=target/release/torchfs tests/browser/status_page.py [--screenshot docs/operations/status-page.png]
 
 CHROMIUM names another browser than `chromium`.
 """

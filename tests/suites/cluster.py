@@ -16,7 +16,7 @@ from pathlib import Path
 from harness import Failed, expect, run, wait_until
 
 METAS, STORES = 3, 6
-# How long names and attributes may be outdated (docs/semantics.md), plus a margin for a busy machine.
+# How long names and attributes may be outdated (docs/mount/posix.md), plus a margin for a busy machine.
 STALE_SECONDS = 1.5
 
 

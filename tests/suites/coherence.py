@@ -1,6 +1,6 @@
 """Two mounts of one cluster: random changes on either mount, compared with a plain dictionary.
 
-An open sees all data closed elsewhere. Names and attributes may be outdated by a second (docs/semantics.md)."""
+An open sees all data closed elsewhere. Names and attributes may be outdated by a second (docs/mount/posix.md)."""
 
 import functools
 import os

@@ -328,7 +328,8 @@ pub struct UpArgs {
     /// Also mount the file system on this directory
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
-    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
+    /// (docs/operations/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }
@@ -377,7 +378,8 @@ pub struct StoreArgs {
     /// Start without the shards that the node at this address had. Required after its disk was replaced
     #[arg(long)]
     pub new: bool,
-    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
+    /// (docs/operations/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }
@@ -406,7 +408,7 @@ Eviction policies, by the file that leaves a full cache first:
 
 Prefetch policies, by the files that are fetched before they are opened:
   none        no files
-  schedule    files of announced orders (docs/schedule.md)
+  schedule    files of announced orders (docs/mount/schedule.md)
   sequential  announced files, else the next files in directory order
   history     announced files, else the next files of a repeating order
   auto        announced files, else as history, else as sequential
@@ -463,7 +465,8 @@ pub struct MountArgs {
     #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
     /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. Orders and the
-    /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
+    /// index of the cache come on top (docs/reference/limits.md) [default: a quarter of the cgroup's limit or the
+    /// machine's memory]
     #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
     pub memory: Option<MemorySize>,
     #[command(flatten)]
@@ -474,7 +477,8 @@ pub struct MountArgs {
     /// Which files are fetched before they are opened; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = Prefetch::Auto)]
     pub prefetch: Prefetch,
-    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
+    /// (docs/operations/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
     /// Mount options, separated by commas; see the list below
@@ -484,7 +488,7 @@ pub struct MountArgs {
     #[arg(long)]
     pub background: bool,
     /// Replace the program that serves an existing mount by this one, under running jobs. Its options stay
-    /// (docs/restarts.md)
+    /// (docs/mount/restarts.md)
     #[arg(long, conflicts_with_all = ["background", "options", "subdir", "cache_dir", "metrics", "eviction", "prefetch"])]
     pub upgrade: bool,
     /// The socket of a `torchfs mount-keeper`, whose mount this process continues if it has one.
@@ -590,14 +594,14 @@ mounted, and when its server is restarted.
 A read is a hit if it did not wait for storage. Reads that the kernel answers from its page cache are not counted.
 
 Some columns of --epochs:
-  epoch       number of the announced order (docs/schedule.md); in brackets: no
-              order was announced, and files were read again
+  epoch       number of the announced order (docs/mount/schedule.md); in
+              brackets: no order was announced, and files were read again
   late        files that were still being fetched when opened
   unnamed     reads of the same job that its order lacks; not prefetched
   wasted      files that were prefetched, but evicted before being opened
   received    bytes from storage nodes on the network, with protocol overhead
   took        time from the first open to the last read
-  from group  bytes from a cache group (docs/cache-groups.md)")]
+  from group  bytes from a cache group (docs/operations/cache-groups.md)")]
 pub struct StatsArgs {
     /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]
     #[arg(value_name = "PATH")]

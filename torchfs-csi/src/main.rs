@@ -1,7 +1,7 @@
 //! TorchFS volumes for Kubernetes: the CSI driver of a node, the process of a mount pod, and the controller of claims.
 //!
 //! The crate links no other part of TorchFS: it runs the program `torchfs`. Its errors are gRPC statuses, whose
-//! messages become events. See docs/volumes.md of the repository.
+//! messages become events. See docs/operations/csi-volumes.md of the repository.
 
 mod api;
 mod controller;

@@ -1,6 +1,7 @@
 //! [`MountDirectory`]: the state of one mount on the disk of its node, which the driver and the mount pod share.
 //!
-//! A mount pod outlives upgrades of the driver, so later releases must keep this layout. docs/volumes.md lists it.
+//! A mount pod outlives upgrades of the driver, so later releases must keep this layout. docs/operations/csi-volumes.md
+//! lists it.
 
 use crate::error::{FileContext, Result, if_present};
 use crate::mount_table::BindAccess;

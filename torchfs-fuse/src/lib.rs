@@ -99,7 +99,7 @@ pub struct MountOptions {
     /// tokio runtime. Default: one for two cores, from 2 to 16.
     pub threads: usize,
     /// How long the kernel may cache names and attributes. The mount invalidates them earlier if another client changes
-    /// them. docs/semantics.md promises one second.
+    /// them. docs/mount/posix.md promises one second.
     pub kernel_ttl: Duration,
     /// Interval between commits of data that is appended to files that stay open. Zero: only close(2) and fsync(2)
     /// commit.
@@ -476,7 +476,7 @@ fn check_mountpoint(mountpoint: &Path) -> Result<()> {
 
 fn mount_error(mountpoint: &Path, error: std::io::Error) -> Error {
     let at = mountpoint.display();
-    let page = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs/containers.md");
+    let page = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs/operations/in-containers.md");
     let refused =
         |reason: &str| format!("mount {at}: {reason} (Python reads torchfs:///PATH without a mount: see {page})");
     let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;

@@ -1,5 +1,5 @@
 //! Objects in buckets, on the Hugging Face Hub and on web servers. An [`ObjectSource`] lists and reads them, and cannot
-//! change them. An [`ObjectTarget`] writes and deletes them. `docs/providers.md` describes URLs and credentials.
+//! change them. An [`ObjectTarget`] writes and deletes them. `docs/data/providers.md` describes URLs and credentials.
 //!
 //! ```no_run
 //! use futures::TryStreamExt;

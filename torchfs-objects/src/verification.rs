@@ -1,4 +1,4 @@
-//! Verifies downloads with the checksums that their source offers. docs/providers.md says which reads they cover.
+//! Verifies downloads with the checksums that their source offers. docs/data/providers.md says which reads they cover.
 //!
 //! Checksums are requested only after the first bytes have arrived, so no request waits while it holds a permit.
 

@@ -1,8 +1,8 @@
 //! All metrics of TorchFS in one table. `torchfs mount --metrics ADDR` serves them to Prometheus, as do
 //! `meta`, `store`, `agent`, `s3` and `up`.
 //!
-//! A new metric takes a line in the table, its row in `docs/metrics.md`, and a call where the event happens, such as
-//! `CACHE_EVICTIONS.increment(1)`. Its name ends with the unit, and with `_total` if it is a counter. Without
+//! A new metric takes a line in the table, its row in `docs/operations/metrics.md`, and a call where the event happens,
+//! such as `CACHE_EVICTIONS.increment(1)`. Its name ends with the unit, and with `_total` if it is a counter. Without
 //! `--metrics`, an event costs one branch.
 
 pub use ::metrics::{Counter, Gauge, Histogram};
@@ -31,7 +31,7 @@ macro_rules! table {
                 table!(@series $kind, $name, $description $(, $label)?);
         )*
 
-        /// The rows of the table in `docs/metrics.md`.
+        /// The rows of the table in `docs/operations/metrics.md`.
         #[cfg(test)]
         const DOCUMENTED_ROWS: &[&str] = &[$(concat!(
             "| `", $name, "` | ", stringify!($kind), " | ", $("`", $label, "`",)? " | ", $description, " |"
@@ -198,10 +198,14 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_every_metric() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/metrics.md");
         let page = std::fs::read_to_string(page).expect("reads");
         let found: Vec<&str> = page.lines().filter(|line| line.starts_with("| `torchfs_")).collect();
-        assert!(found == DOCUMENTED_ROWS, "write these rows into docs/metrics.md:\n{}", DOCUMENTED_ROWS.join("\n"));
+        assert!(
+            found == DOCUMENTED_ROWS,
+            "write these rows into docs/operations/metrics.md:\n{}",
+            DOCUMENTED_ROWS.join("\n")
+        );
     }
 
     #[test]

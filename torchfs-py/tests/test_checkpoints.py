@@ -238,5 +238,5 @@ def test_the_quick_start_runs(fs, url, tmp_path):
 
 
 def test_the_programs_of_the_page_run(url, tmp_path):
-    code = "\n".join(page_code("fsspec.md", "")).replace("torchfs://", url)
+    code = "\n".join(page_code("python/fsspec.md", "")).replace("torchfs://", url)
     assert run_ranks(lambda: run_code(code, tmp_path)["state"]["step"]) == [100]

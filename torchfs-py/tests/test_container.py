@@ -1,4 +1,4 @@
-"""URLs work under the conditions of the pod in docs/guide/containers.md, and refused mounts point to docs/containers.md."""
+"""URLs work under the conditions of the pod in docs/guide/slurm-docker.md, and refused mounts point to the manual."""
 
 import os
 import shutil
@@ -74,4 +74,4 @@ def test_a_refused_mount_points_to_the_page(script, agent, cluster, tmp_path):
     (tmp_path / "point").mkdir()
     mount = [BINARY, "mount", "--cache-dir", tmp_path / "cache", tmp_path / "point"]
     done = subprocess.run([*NAMESPACES, "sh", "-c", script, "sh", *mount], capture_output=True, text=True, timeout=600)
-    assert done.returncode != 0 and "docs/containers.md" in done.stderr, done.stderr
+    assert done.returncode != 0 and "docs/operations/in-containers.md" in done.stderr, done.stderr

@@ -156,4 +156,5 @@ def test_commands_that_are_not_run_have_flags_that_exist():
 
 def test_the_reference_of_commands_is_that_of_the_program():
     written = subprocess.run([sys.executable, DOCS / "commands.py", BINARY], stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert written == (DOCS / "commands.md").read_text(), "run: docs/commands.py target/debug/torchfs > docs/commands.md"
+    page = "reference/commands.md"
+    assert written == (DOCS / page).read_text(), f"run: docs/commands.py target/debug/torchfs > docs/{page}"

@@ -67,7 +67,7 @@ def test_all_that_a_mount_tells_is_documented(mount):
     mount.announce({}, ["train/a.b"])
     Path(mount.point, "train/a.b").read_bytes()
     docs = Path(__file__).parents[2] / "docs"
-    for told, page in [(mount.stats(), "stats.md"), (mount.announced(), "schedule.md")]:
+    for told, page in [(mount.stats(), "mount/stats.md"), (mount.announced(), "mount/schedule.md")]:
         text = (docs / page).read_text()
         assert {key for key in keys(told) if f"`{key}`" not in text} <= {"unknown_first", "repeated_first"}
 

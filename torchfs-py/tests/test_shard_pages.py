@@ -85,9 +85,9 @@ def test_image_folder(point, tmp_path):
 
 @pytest.mark.parametrize(("block", "remaining"), [(0, 8), (1, 16)], ids=["DataLoader", "Lightning"])
 def test_two_ranks_resume_the_last_checkpoint_of_one(cluster, point, tmp_path, block, remaining):
-    first = run("training/resume.md", block, point, tmp_path, 1, "seen.extend(batch)")
+    first = run("python/resume.md", block, point, tmp_path, 1, "seen.extend(batch)")
     assert len(first) == 2 * PHOTOS
     with cluster.mount() as other:
-        second = run("training/resume.md", block, other, tmp_path, 2, "seen.extend(batch)")
+        second = run("python/resume.md", block, other, tmp_path, 2, "seen.extend(batch)")
         assert announced(other) == {1: (remaining, remaining)}
     assert sorted(second) == sorted(first[-remaining:])

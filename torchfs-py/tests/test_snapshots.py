@@ -303,7 +303,7 @@ def test_an_earlier_agent_gives_a_clear_error_and_samplers_go_on(source, monkeyp
 
 
 def test_the_program_of_the_page_runs(source, capsys):
-    exec(page_code("training/snapshots.md", "")[0].replace("torchfs:///photos", source), {})
+    exec(page_code("python/snapshot-api.md", "")[0].replace("torchfs:///photos", source), {})
     assert capsys.readouterr().out.startswith(torchfs.snapshot(f"{source}@v3").id)
 
 

@@ -160,5 +160,5 @@ def run(code, folder):
 
 
 def test_the_programs_of_the_page_run(local, tmp_path):
-    for code in page_code("training/urls.md", ""):
+    for code in page_code("python/datasets.md", ""):
         run_ranks(partial(run, code.replace("torchfs:///", f"{URL}/").replace("num_workers=4", "num_workers=1"), tmp_path))

@@ -411,7 +411,7 @@ def test_an_announced_epoch_resumes_after_a_compaction(nodes, agent, tmp_path):
 
 def test_the_program_of_the_page_runs(nodes, agent, tmp_path):
     nodes.put(make_files(tmp_path / "windows-page", [100] * 70))
-    (code,) = page_code("training/window.md", "")
+    (code,) = page_code("python/window-shuffle.md", "")
     run_ranks(partial(run_page, code.replace("torchfs:///photos", "torchfs:///windows-page"), tmp_path))
 
 

@@ -1,4 +1,5 @@
-//! [`ObjectDigests`] and [`ObjectPart`]: what clients verify an object with. docs/on-disk-format.md has their formats.
+//! [`ObjectDigests`] and [`ObjectPart`]: what clients verify an object with. docs/internals/on-disk-format.md has their
+//! formats.
 //!
 //! They are [digest attributes](torchfs_core::meta::publish::DIGEST_ATTRIBUTE_PREFIX), so they never describe other bytes.
 

@@ -1,5 +1,5 @@
 //! An S3 gateway: serves the subdirectories of a [`Client`](torchfs_core::Client)'s root as buckets, and their files as
-//! objects. `torchfs s3` runs it, and docs/s3.md describes what it answers.
+//! objects. `torchfs s3` runs it, and docs/data/s3-gateway.md describes what it answers.
 //!
 //! ```no_run
 //! use torchfs_s3::{AccessKeys, GatewaySettings};

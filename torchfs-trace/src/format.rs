@@ -1,5 +1,5 @@
-//! The trace format: [`TraceEncoder`] writes it, [`TraceReader`] reads it. docs/trace-format.md defines it for other
-//! programs.
+//! The trace format: [`TraceEncoder`] writes it, [`TraceReader`] reads it. docs/internals/trace-format.md defines it
+//! for other programs.
 //!
 //! A file that ends in the middle of a chunk is valid up to its last whole entry. Damage elsewhere is an error.
 

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus (docs/metrics.md). Test them with `promtool test rules deploy/alerts_test.yaml`.
+# Alert rules for Prometheus (docs/operations/metrics.md). Test them with `promtool test rules deploy/alerts_test.yaml`.
 # Metadata nodes with the same labels `namespace` and `job` count as one cluster. All but its leader report 0.
 groups:
   - name: torchfs

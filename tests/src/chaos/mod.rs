@@ -1,6 +1,7 @@
 //! Chaos runs: clients share files while processes, networks and disks of a real cluster fail. Afterwards the history of
-//! each file must be linearizable, because each open sees everything that was closed before (docs/semantics.md). Before
-//! the last reads, three disks are lost for good. Mounts with write-back have faults of their own (`write_back.rs`).
+//! each file must be linearizable, because each open sees everything that was closed before (docs/mount/posix.md).
+//! Before the last reads, three disks are lost for good. Mounts with write-back have faults of their own
+//! (`write_back.rs`).
 //!
 //! A new kind of fault belongs in `plan.rs` and `faults.rs`.
 

@@ -12,7 +12,7 @@ pub fn as_user(keyring: &Path, args: &[&str]) -> CommandOutput {
     run(command().env(CREDENTIALS, keyring).args(args))
 }
 
-/// Replaces a metadata node as docs/operations.md says. Returns the address of the new one.
+/// Replaces a metadata node as docs/operations/runbook.md says. Returns the address of the new one.
 fn replace(cluster: &mut Cluster, admin: &Path, number: usize) -> String {
     let addr = cluster.meta_addr(number).replace(":71", ":73");
     cluster.kill_meta(number);

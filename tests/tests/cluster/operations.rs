@@ -1,4 +1,4 @@
-//! The commands in docs/operations.md work, in the order of the page.
+//! The commands in docs/operations/runbook.md work, in the order of the page.
 //!
 //! Its `console` blocks have commands after `$ `, some of them followed by output.
 
@@ -16,7 +16,7 @@ struct DocumentedCommand {
 }
 
 fn commands() -> Vec<DocumentedCommand> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/runbook.md");
     let text = std::fs::read_to_string(path).expect("reads");
     let (mut found, mut section, mut is_console) = (Vec::<DocumentedCommand>::new(), "", false);
     for line in text.lines() {

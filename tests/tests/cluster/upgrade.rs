@@ -392,7 +392,7 @@ fn upgrade_metadata_node(cluster: &mut Cluster, number: usize) {
     });
 }
 
-/// The order of docs/upgrading.md. Until the last metadata node is upgraded, the cluster works like d9b5c61.
+/// The order of docs/operations/upgrading.md. Until the last metadata node is upgraded, the cluster works like d9b5c61.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
 async fn a_running_cluster_is_upgraded_node_by_node() {

@@ -195,7 +195,7 @@ fn what_cannot_be_warmed_is_named() {
     control.write_all(b"melt the data\n").expect("written");
     let mut answer = String::new();
     control.read_to_string(&mut answer).expect("reads");
-    assert!(answer.contains("\"state\":\"failed\"") && answer.contains("docs/control.md"), "{answer}");
+    assert!(answer.contains("\"state\":\"failed\"") && answer.contains("docs/mount/control.md"), "{answer}");
 }
 
 #[test]

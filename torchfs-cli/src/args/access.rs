@@ -25,7 +25,7 @@ Examples:
 A token is a secret: it gives access to the cluster.
 
 With --write or --read, a token has a scope: its clients can use only these directories, with everything below them. The \
-nearest one above a file counts. docs/security.md has all rules.")]
+nearest one above a file counts. docs/operations/security.md has all rules.")]
 pub struct TokenArgs {
     #[command(subcommand)]
     pub action: TokenAction,
@@ -177,8 +177,8 @@ impl FromStr for ConnectTarget {
 Example:
   torchfs tls --require
 
-  torchfs tls --rotate-authority      after its key has leaked; docs/security.md
-                                      describes the steps
+  torchfs tls --rotate-authority      after its key has leaked; the steps are in
+                                      docs/operations/security.md
 
 Clusters created by earlier releases accept connections without TLS, so that old nodes and clients can still connect. \
 End that when `torchfs status` lists no machine without TLS.")]

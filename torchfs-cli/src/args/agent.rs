@@ -22,12 +22,13 @@ Examples:
   torchfs stats torchfs:// --epochs      what its cache has done
   torchfs agent stop
   TORCHFS_CACHE_GROUP=job7 torchrun ...  the agents of all machines share their
-                                         caches (docs/cache-groups.md)
+                                         caches; see
+                                         docs/operations/cache-groups.md
 
 The agent is a mount without FUSE: one process has the cache for all programs of a user on this machine that use \
 torchfs:// URLs with the same credentials and cache group. Python starts it when it is needed, and it ends when it is idle.
 
-Sockets and logs are in a private directory below TORCHFS_AGENT_DIR, by default /tmp. See docs/agent.md.")]
+Sockets and logs are in a private directory below TORCHFS_AGENT_DIR, by default /tmp. See docs/python/agent.md.")]
 pub struct AgentArgs {
     #[command(subcommand)]
     pub action: Option<AgentAction>,
@@ -80,7 +81,8 @@ pub struct AgentOptions {
     #[arg(long, value_name = "SIZE", env = CACHE_SIZE_VARIABLE, default_value = "10GiB")]
     pub cache_size: CacheSize,
     /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. Orders and the
-    /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
+    /// index of the cache come on top (docs/reference/limits.md) [default: a quarter of the cgroup's limit or the
+    /// machine's memory]
     #[arg(long, value_name = "SIZE", env = MEMORY_VARIABLE)]
     pub memory: Option<MemorySize>,
     #[command(flatten)]
@@ -91,8 +93,9 @@ pub struct AgentOptions {
     /// How long a request waits for a cluster that does not answer
     #[arg(long, value_name = "TIME", env = TIMEOUT_VARIABLE, default_value = "60s")]
     pub timeout: TimeSpan,
-    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md). Each agent
-    /// needs its own port. If it is taken, `agent run` fails, and `agent start` warns and serves no metrics
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
+    /// (docs/operations/metrics.md). Each agent needs its own port. If it is taken, `agent run` fails, and `agent
+    /// start` warns and serves no metrics
     #[arg(long, value_name = "ADDR", env = METRICS_VARIABLE)]
     pub metrics: Option<String>,
 }

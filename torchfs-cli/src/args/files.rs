@@ -58,7 +58,7 @@ pub struct GetArgs {
     #[arg(long)]
     pub devices: bool,
     /// Read through the mounts and agents of this cache group, which fetch from storage once for all readers. Opens no
-    /// port (docs/cache-groups.md)
+    /// port (docs/operations/cache-groups.md)
     #[arg(long, value_name = "NAME", env = GROUP_VARIABLE, value_parser = group_name)]
     pub cache_group: Option<String>,
     /// Paths in TorchFS, then the local path or URL. An existing directory, or a URL that ends with /, receives the copies

@@ -1,4 +1,4 @@
-//! The flags that make a mount or an agent a node of a cache group (docs/cache-groups.md).
+//! The flags that make a mount or an agent a node of a cache group (docs/operations/cache-groups.md).
 
 use super::units::CacheSize;
 use crate::exit::{CommandError, CommandResult};
@@ -12,7 +12,7 @@ pub use torchfs_core::config::job::{
 #[derive(Clone, Debug, Default, Args)]
 pub struct GroupArgs {
     /// Join a cache group: a peer-to-peer cache of all mounts and agents of this cluster that give the same name. Storage
-    /// sends data once for all of them. Opens a port (docs/cache-groups.md)
+    /// sends data once for all of them. Opens a port (docs/operations/cache-groups.md)
     #[arg(long, value_name = "NAME", env = GROUP_VARIABLE, value_parser = group_name)]
     pub cache_group: Option<String>,
     /// The part of --cache-size that holds data for the group, like 100G or 90% of the cache [default: 50%]

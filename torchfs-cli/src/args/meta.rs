@@ -133,11 +133,13 @@ pub struct MetaNodeArgs {
     /// the same time on all metadata nodes
     #[arg(long, value_name = "TIME", default_value = "10m")]
     pub repair_after: TimeSpan,
-    /// Keep a way back to an earlier release: use no later format than the one with this number (docs/upgrading.md)
+    /// Keep a way back to an earlier release: use no later format than the one with this number
+    /// (docs/operations/upgrading.md)
     #[arg(long, value_name = "N", default_value_t = FORMAT_LEVEL)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(FORMAT_LEVEL)))]
     pub format_level: u32,
-    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
+    /// (docs/operations/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }

@@ -18,7 +18,7 @@ commands exit with 8. Removals always pass. Only administrators set quotas.
 
 Bytes count as in `torchfs du`: without holes, parity and earlier versions. Snapshots count only against \
 --snapshot-bytes, and a snapshot that would exceed it fails. `torchfs df PATH` shows what is left. \
-docs/quotas.md has all rules.")]
+docs/operations/quotas.md has all rules.")]
 pub struct QuotaArgs {
     #[command(subcommand)]
     pub action: QuotaAction,

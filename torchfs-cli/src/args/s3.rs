@@ -17,7 +17,8 @@ Examples:
                           for other machines
 
 Each subdirectory of DIR is a bucket, and each file in it an object. Whoever has a key can use all of DIR that your \
-credentials permit, whatever the permission bits. To allow less, run it with a token that has a scope. See docs/s3.md.")]
+credentials permit, whatever the permission bits. To allow less, run it with a token that has a scope. See \
+docs/data/s3-gateway.md.")]
 pub struct S3Args {
     /// The directory in TorchFS whose subdirectories are the buckets
     #[arg(value_name = "DIR")]
@@ -55,7 +56,8 @@ pub struct S3Args {
     /// quarter of the cgroup's limit or the machine's memory]
     #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
     pub memory: Option<MemorySize>,
-    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
+    /// (docs/operations/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }

@@ -22,7 +22,7 @@ A snapshot is a read-only directory beside its source, with the files of one mom
 with `torchfs get`, or as torchfs:///data@v3 in Python. It shares the stored data of its source, and no writer waits for it.
 
 A snapshot keeps the space of its files until it is removed; `torchfs quota set --snapshot-bytes` limits that. Small files \
-that were written one by one cannot be compacted while they are shared, so run `torchfs compact` first. docs/snapshots.md \
+that were written one by one cannot be compacted while they are shared, so run `torchfs compact` first. docs/data/snapshots.md \
 has all rules.")]
 pub struct SnapshotArgs {
     #[command(subcommand)]
@@ -123,7 +123,7 @@ Readers see the files change one by one. The command continues after an interrup
     /// Print a BLAKE3 hash of all names and bytes. Equal trees have the same digest in every cluster
     #[command(after_help = "\
 The first digest reads all files. The cluster keeps their hashes, so the next snapshot reads only what has changed. Modes, \
-owners and times are not part of the digest. docs/snapshots.md shows how b3sum reproduces it.")]
+owners and times are not part of the digest. docs/data/snapshots.md shows how b3sum reproduces it.")]
     Digest(SnapshotDigestArgs),
     /// Build the index of a snapshot, so that datasets by URL start at once and leave the metadata leader alone
     #[command(after_help = "\
@@ -131,7 +131,7 @@ The index has the names and places of all files, of the members of .tar files, a
 It takes 13 to 30 bytes for each. \
 `torchfs snapshot` builds it by itself for 10,000 files or more, and for 1 GiB of .tar and text files. Programs need no change.
 
-The index of a token with a scope serves only that token. docs/training/large-jobs.md has all rules.")]
+The index of a token with a scope serves only that token. docs/data/snapshot-index.md has all rules.")]
     Index(SnapshotIndexArgs),
 }
 

@@ -21,14 +21,14 @@ Warmed files stay cached until other files need the space (see `torchfs mount --
 longer.
 
 A mount or agent in a cache group also brings all files into the group, for the other machines. If the group has \
-them all, the exit code is 0 (docs/cache-groups.md).")]
+them all, the exit code is 0 (docs/operations/cache-groups.md).")]
 pub struct WarmArgs {
     /// Files and directories in a mount on this machine, or torchfs:// URLs for the agent. If there is only one mount or
     /// agent, also paths in TorchFS
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<PathBuf>,
     /// Fetch only the files listed in FILE, in that order: one path per line from the root of the mount, or any other
-    /// format of .torchfs/schedule (docs/schedule.md); - for stdin
+    /// format of .torchfs/schedule (docs/mount/schedule.md); - for stdin
     #[arg(long, value_name = "FILE")]
     pub schedule: Option<PathBuf>,
     /// Fetch nothing; show how many files are cached. The exit code is 0 if all are, else 1

@@ -16,7 +16,7 @@ The page shows what `torchfs status`, `du`, `quota ls` and `stats --epochs` prin
 key sees the names of all directories that your credentials may read. To show less, run it with a token that has a scope.
 
 The page is not encrypted. From another machine, use `ssh -L 7080:localhost:7080 HOST`, or a proxy with TLS. See \
-docs/status-page.md.")]
+docs/operations/status-page.md.")]
 pub struct WebArgs {
     /// A mount, or torchfs:// for the agent, whose cache hits and waiting are plotted by epoch
     #[arg(value_name = "MOUNTPOINT|torchfs://")]

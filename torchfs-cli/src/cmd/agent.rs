@@ -1,4 +1,4 @@
-//! `torchfs agent`: starts, runs, lists and stops the agents of this user (docs/agent.md).
+//! `torchfs agent`: starts, runs, lists and stops the agents of this user (docs/python/agent.md).
 
 mod identity;
 mod launch;

@@ -1,4 +1,4 @@
-//! Sends requests to a mount on this machine through its `.torchfs/control` (docs/control.md), or to an agent.
+//! Sends requests to a mount on this machine through its `.torchfs/control` (docs/mount/control.md), or to an agent.
 
 use super::blocking;
 use super::cache_owner::{CacheOwner, connect_agent};

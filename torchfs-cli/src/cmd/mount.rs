@@ -1,6 +1,6 @@
 //! `torchfs mount`: mounts in the foreground until it is unmounted or stopped, or in the background.
 //!
-//! The process is a *keeper*, and starts itself again as the *server* of the mount (docs/restarts.md).
+//! The process is a *keeper*, and starts itself again as the *server* of the mount (docs/mount/restarts.md).
 
 mod background;
 pub mod holder;

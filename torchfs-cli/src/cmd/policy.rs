@@ -12,7 +12,8 @@ use torchfs_core::{Client, admin};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
-const NEAR_QUOTA: &str = "nothing is queued here now, because too little is left of a quota: see docs/quotas.md";
+const NEAR_QUOTA: &str =
+    "nothing is queued here now, because too little is left of a quota: see docs/operations/quotas.md";
 
 pub async fn run(global: &GlobalArgs, args: ProfileArgs) -> CommandResult {
     match args.action {

@@ -1,5 +1,5 @@
 //! `torchfs read-table`: gives the Python package access to [`torchfs_core::read_table`]. One JSON request on stdin
-//! gets one JSON response on stdout. docs/read-table-format.md lists their fields.
+//! gets one JSON response on stdout. docs/internals/read-table-format.md lists their fields.
 
 use super::{blocking, connect};
 use crate::args::GlobalArgs;

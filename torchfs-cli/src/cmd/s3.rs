@@ -1,4 +1,5 @@
-//! `torchfs s3`: serves the subdirectories of a directory to S3 clients (docs/s3.md). A server prints no secret.
+//! `torchfs s3`: serves the subdirectories of a directory to S3 clients (docs/data/s3-gateway.md). A server prints no
+//! secret.
 
 use super::listen::listen;
 use super::paths::RemotePaths;

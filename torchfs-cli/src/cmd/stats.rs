@@ -243,7 +243,7 @@ fn write_group(out: &mut impl Write, group: &CacheGroupStats) -> io::Result<()> 
     if group.failures > 0 || group.avoided_nodes > 0 {
         let avoided = counted(group.avoided_nodes, "node is", "nodes are");
         let failures = counted(group.failures, "failure", "failures");
-        writeln!(out, "  {failures}; {avoided} avoided now: see docs/cache-groups.md")?;
+        writeln!(out, "  {failures}; {avoided} avoided now: see docs/operations/cache-groups.md")?;
     }
     Ok(())
 }
@@ -272,10 +272,10 @@ fn write_disk(out: &mut impl Write, disk: &CacheDiskStats) -> io::Result<()> {
                 "\nthe disk of the cache is SET ASIDE, and has had {failures}: {}",
                 printable(cause.as_bytes())
             )?;
-            writeln!(out, "nothing new is cached, and writes wait in memory: see docs/cache-disk.md")
+            writeln!(out, "nothing new is cached, and writes wait in memory: see docs/operations/cache-disk.md")
         }
         None if disk.failures > 0 => {
-            writeln!(out, "\nthe disk of the cache has had {failures}: see docs/cache-disk.md")
+            writeln!(out, "\nthe disk of the cache has had {failures}: see docs/operations/cache-disk.md")
         }
         None => Ok(()),
     }
@@ -349,9 +349,10 @@ fn write_advice(out: &mut impl Write, owner: &CacheOwner, small: &LatencyStats) 
     }
     let batches = match owner {
         CacheOwner::Mount(_) => {
-            "To copy a directory, `torchfs sync` and `torchfs put -r` are many times as fast: see docs/mounting.md"
+            "To copy a directory, `torchfs sync` and `torchfs put -r` are many times as fast: \
+             see docs/mount/mounting.md"
         }
-        CacheOwner::Agent(_) => "`pipe` and `put` of fsspec store many files at once: see docs/fsspec.md",
+        CacheOwner::Agent(_) => "`pipe` and `put` of fsspec store many files at once: see docs/python/fsspec.md",
     };
     writeln!(out)?;
     writeln!(
@@ -363,7 +364,7 @@ fn write_advice(out: &mut impl Write, owner: &CacheOwner, small: &LatencyStats) 
     writeln!(
         out,
         "After `torchfs policy set DIR --write-back`, new small files wait only if a program syncs them. A crash then \
-         loses the last second of changes there: see docs/write-back.md"
+         loses the last second of changes there: see docs/mount/write-back.md"
     )
 }
 

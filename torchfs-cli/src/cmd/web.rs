@@ -1,4 +1,4 @@
-//! `torchfs web`: serves a read-only status page with the credentials of its user (docs/status-page.md).
+//! `torchfs web`: serves a read-only status page with the credentials of its user (docs/operations/status-page.md).
 //!
 //! Without the key, a request gets no data, and causes no request to the cluster.
 

@@ -1,4 +1,5 @@
-//! The file `pins` of a cache directory: the paths that users have pinned. docs/on-disk-format.md describes it.
+//! The file `pins` of a cache directory: the paths that users have pinned. docs/internals/on-disk-format.md describes
+//! it.
 //!
 //! It is replaced as a whole and synced, because a lost pin is a lost request of a user. A damaged file, or one of
 //! another cluster, pins nothing.

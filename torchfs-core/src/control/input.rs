@@ -55,7 +55,8 @@ impl ReservedBytes {
         };
         if let Some((who, limit)) = too_much.filter(|_| !is_small) {
             let mib = limit >> 20;
-            let message = format!("{who} more than {mib} MiB to .torchfs: name files by index, see docs/schedule.md");
+            let message =
+                format!("{who} more than {mib} MiB to .torchfs: name files by index, see docs/mount/schedule.md");
             return Err(Error::new(ErrorKind::TooLarge, message));
         }
         *own += bytes;

@@ -1,7 +1,7 @@
 //! The control files of a mount, over a [`Client`]: what programs write to and read from `.torchfs`. Everything is text
 //! and independent of FUSE. A mount opens, reads, writes and closes the files; an agent passes the texts of its socket.
 //!
-//! docs/schedule.md, docs/control.md and docs/stats.md define the texts.
+//! docs/mount/schedule.md, docs/mount/control.md and docs/mount/stats.md define the texts.
 //!
 //! [`Client`]: crate::Client
 

@@ -1,4 +1,5 @@
-//! Parses the text of an order, as written to `.torchfs/schedule` or stored in a file. docs/schedule.md defines it.
+//! Parses the text of an order, as written to `.torchfs/schedule` or stored in a file. docs/mount/schedule.md defines
+//! it.
 
 use super::named_orders::Until;
 use crate::cache::PAGE_BYTES;
@@ -60,7 +61,7 @@ pub(super) fn parse_request(
 ) -> Result<OrderRequest> {
     let text = std::str::from_utf8(text).map_err(|error| {
         let line = text[..error.valid_up_to()].iter().filter(|&&byte| byte == b'\n').count() + 1;
-        wrong(line, "is not UTF-8; files with such names are announced by index: see docs/schedule.md")
+        wrong(line, "is not UTF-8; files with such names are announced by index: see docs/mount/schedule.md")
     })?;
     // Some editors write a byte order mark at the start of a file.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);

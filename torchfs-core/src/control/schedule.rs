@@ -1,5 +1,5 @@
-//! [`ScheduleFile`]: the file `.torchfs/schedule`, which accepts orders and shows their state. docs/schedule.md defines
-//! it.
+//! [`ScheduleFile`]: the file `.torchfs/schedule`, which accepts orders and shows their state. docs/mount/schedule.md
+//! defines it.
 
 use super::input::{ByteBudget, ControlInput};
 use super::json;

@@ -1,4 +1,4 @@
-//! [`ControlSession`]: a request of a program through `.torchfs/control`. docs/control.md defines it.
+//! [`ControlSession`]: a request of a program through `.torchfs/control`. docs/mount/control.md defines it.
 //!
 //! Each open of the file is one session. The program writes a request and then reads the answers, one per line. Closing
 //! the file ends the work for the request.
@@ -245,7 +245,7 @@ fn parse(text: &[u8], mountpoint: &Path) -> Result<(ControlRequest, Option<Epoch
     let end = text.iter().position(|&byte| byte == b'\n').unwrap_or(text.len());
     let (first, rest) = text.split_at(end);
     let request = serde_json::from_slice(first).map_err(|error| {
-        let message = format!("the first line is no request: {error}; see docs/control.md");
+        let message = format!("the first line is no request: {error}; see docs/mount/control.md");
         Error::new(ErrorKind::InvalidInput, message)
     })?;
     let rest = rest.strip_prefix(b"\n").unwrap_or(rest);
@@ -279,7 +279,7 @@ mod tests {
         let expected = EpochOrder::paths(0, vec!["/data/b".to_owned(), "data/a".to_owned()]);
         assert_eq!((request, format!("{order:?}")), (warm, format!("{:?}", Some(expected))));
         for (text, what) in [
-            ("", "docs/control.md"),
+            ("", "docs/mount/control.md"),
             ("data\n", "no request"),
             ("{\"do\": \"melt\", \"path\": \"data\"}", "melt"),
             ("{\"do\": \"warm\", \"path\": \"data\"}\n{\"epok\": 1}\n", "line 1 "),

@@ -1,7 +1,7 @@
 //! [`ObjectHeaders`]: the content type and metadata of an object, in the attribute `user.s3` of its file.
 //!
 //! It is published with the content, and the next commit drops it. An object that has only the type
-//! of its extension needs no attribute. docs/on-disk-format.md has the format.
+//! of its extension needs no attribute. docs/internals/on-disk-format.md has the format.
 
 use crate::meta::{Attr, XattrName};
 use crate::{Error, ErrorKind, Result};

@@ -1,5 +1,5 @@
-//! Files as objects with keys: the rules that the S3 gateway and [`ClusterStore`](crate::ClusterStore) share. docs/s3.md
-//! describes them, and has the formats of their attributes.
+//! Files as objects with keys: the rules that the S3 gateway and [`ClusterStore`](crate::ClusterStore) share.
+//! docs/data/s3-gateway.md describes them, and has the formats of their attributes.
 
 pub mod digests;
 pub mod directories;

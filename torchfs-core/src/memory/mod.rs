@@ -1,7 +1,7 @@
 //! [`MemoryBudget`]: one limit for the memory of a client, and the table that divides it.
 //!
 //! Each use has a cap of its own, so none waits for another. What grows with the dataset or with the number of readers
-//! comes on top: docs/limits.md has its sizes.
+//! comes on top: docs/reference/limits.md has its sizes.
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::size_text;

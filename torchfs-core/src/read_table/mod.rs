@@ -1,4 +1,5 @@
-//! Read tables: the byte ranges that each sample of a dataset reads. docs/read-table-format.md describes the format.
+//! Read tables: the byte ranges that each sample of a dataset reads. docs/internals/read-table-format.md describes the
+//! format.
 //!
 //! A table is written in parts, which are tables themselves. A lookup reads only the blocks that it needs.
 

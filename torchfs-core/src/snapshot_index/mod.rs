@@ -1,7 +1,7 @@
 //! The index of a snapshot: its files, the members of its tar archives and its lines of text, in one file. No I/O.
 //!
 //! It is a cache of the frozen tree, and a client has written it. So each decoder checks its input, and bounds its output.
-//! docs/index-format.md has the format.
+//! docs/internals/index-format.md has the format.
 
 mod attributes;
 mod block;

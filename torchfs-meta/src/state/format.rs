@@ -1,5 +1,5 @@
 //! The format level determines which entries the log may hold, and the effect of applying them.
-//! `docs/metadata-state.md` lists the levels.
+//! `docs/internals/metadata-state.md` lists the levels.
 //!
 //! The level is part of the state, so all replicas change it at the same entry.
 

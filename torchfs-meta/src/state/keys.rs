@@ -1,4 +1,5 @@
-//! The keys of all records: one prefix byte per table, then big-endian numbers. `docs/metadata-state.md` lists them.
+//! The keys of all records: one prefix byte per table, then big-endian numbers. `docs/internals/metadata-state.md`
+//! lists them.
 
 use super::key::Key;
 use super::tx::{TxResult, broken};

@@ -1,7 +1,7 @@
 //! [`ServerLimits`]: all limits that bound the memory of one server, for any number of clients.
 //!
 //! Requests and responses take at most the sum of the bytes below, about 1.2 GiB, and what the allocator keeps. In
-//! addition, a connection takes about 50 KiB. `docs/limits.md` has the table for operators.
+//! addition, a connection takes about 50 KiB. `docs/reference/limits.md` has the table for operators.
 //!
 //! The numbers of requests are the limits for one token. Several can reach twice as many: see [`crate::share`].
 

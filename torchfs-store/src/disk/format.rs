@@ -1,7 +1,7 @@
 //! The bytes of a shard file: a header of 512 bytes, the block hashes, then the data.
 //!
 //! All numbers are little-endian. The header holds the checksums of all blocks and its own checksum, and is verified
-//! before any data is used. `docs/on-disk-format.md` has the table.
+//! before any data is used. `docs/internals/on-disk-format.md` has the table.
 
 use torchfs_core::integrity::{HASH_BYTES, block_hashes_len};
 use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};

@@ -1,7 +1,7 @@
 //! The bytes of a page table: for each block of a shard, a record with the hash and the checksum of each 4 KiB.
 //!
 //! The checksum of a record includes the hash of its block. So a record is valid only for the bytes that it was computed
-//! from. `docs/on-disk-format.md` has the layout.
+//! from. `docs/internals/on-disk-format.md` has the layout.
 
 use super::format::{array_at, u32_at};
 use super::tree::{self, PAGE_BYTES};

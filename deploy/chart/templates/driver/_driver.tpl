@@ -139,7 +139,7 @@ metadata:
     prometheus.io/scrape: "true"
     prometheus.io/port: "9100"
 spec:
-  # The mount needs to see the programs that use it: docs/semantics.md.
+  # The mount needs to see the programs that use it: docs/mount/posix.md.
   hostPID: true
   automountServiceAccountToken: false
   enableServiceLinks: false

@@ -3,7 +3,7 @@
 //! The seed alone decides B's calls, so the test compares their results between the two runs. Each run checks that:
 //!
 //! - no call of B takes longer than [`CALL_TIME_MAX`], except during a pause of its own machine;
-//! - A's uncommitted data stays within the bound of docs/limits.md;
+//! - A's uncommitted data stays within the bound of docs/reference/limits.md;
 //! - A has been refused by each of its limits;
 //! - the disks are empty after the administrator has removed all files and snapshots.
 

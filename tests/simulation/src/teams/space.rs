@@ -9,7 +9,8 @@ use torchfs_core::StripeId;
 /// Time between two checks. A committed stripe stays for longer, as an earlier version.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The bound of docs/limits.md for A's tight directory, and a MiB for what other tokens send. The profile 2+2 doubles it.
+/// The bound of docs/reference/limits.md for A's tight directory, and a MiB for what other tokens send. The profile 2+2
+/// doubles it.
 const UNCOMMITTED_BYTES_MAX: u64 = 2 * (2 * TIGHT_QUOTA_BYTES + 32 * MIB + MIB);
 
 /// Follows the uncommitted data.

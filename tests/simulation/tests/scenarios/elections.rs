@@ -236,7 +236,7 @@ async fn clients_that_fell_silent_are_forgotten_however_many_there_are() {
         let asked = (first..first + 100).map(|number| client.apply(command(missing(number))));
         assert!(futures::future::join_all(asked).await.iter().all(Result::is_err));
     }
-    // `0d` in docs/metadata-state.md.
+    // `0d` in docs/internals/metadata-state.md.
     let known = || {
         let view = cluster.nodes.values().next().expect("a node").state().view().expect("view");
         view.scan(&[0x0d], &[0x0e], usize::MAX).expect("scans").len()
@@ -436,7 +436,7 @@ async fn silent_clients_are_forgotten_sooner_when_their_answers_take_much_room()
         TestCluster::start(1, settings),
         TestCluster::start(1, MetaSettings { kept_answers_bytes_max: 1000, ..settings })
     );
-    // `0f` in docs/metadata-state.md.
+    // `0f` in docs/internals/metadata-state.md.
     let answers = |cluster: &TestCluster| {
         let view = cluster.nodes.values().next().expect("a node").state().view().expect("view");
         view.scan(&[0x0f], &[0x10], usize::MAX).expect("scans").len()

@@ -26,7 +26,7 @@ const OPENED_AHEAD_MAX: u64 = 128;
 const GROUP_COLUMN: &str = "from group";
 
 const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that is \
-                             `torchfs.announce(loader)`, with `record_reads` if samples are parts of files. docs/schedule.md shows \
+                             `torchfs.announce(loader)`, with `record_reads` if samples are parts of files. docs/mount/schedule.md shows \
                              it for other programs.";
 
 const RECORD_HINT: &str = "`torchfs.announce(loader, paths=torchfs.record_reads(dataset, FILE))`";
@@ -62,7 +62,7 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     let has = |is_such: fn(&EpochRow) -> bool| rows.iter().any(is_such);
     let remarks = [
         (true, ""),
-        (true, "Times are sums over all readers, which work ahead of training (docs/stats.md)."),
+        (true, "Times are sums over all readers, which work ahead of training (docs/mount/stats.md)."),
         (true, "File access is the time to open and read files that are on this machine."),
         (has(|row| row.group_bytes > 0), "From group includes what the group first had to fetch from storage."),
         (has_unnamed, "Unnamed reads are those of the same job that no order names. They are not prefetched."),

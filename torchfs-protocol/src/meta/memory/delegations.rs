@@ -1,4 +1,5 @@
-//! Write-back: delegations, the requests that they block, and sequences. docs/metadata-state.md has the rules.
+//! Write-back: delegations, the requests that they block, and sequences. docs/internals/metadata-state.md has the
+//! rules.
 
 use super::content::check_time;
 use super::names::check_mode;

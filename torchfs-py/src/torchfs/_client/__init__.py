@@ -1,4 +1,4 @@
-"""The client of the agent (docs/agent.md) and of mounts: connections, handles, and the sync at the end of a job.
+"""The client of the agent (docs/python/agent.md) and of mounts: connections, handles, and the sync at the end of a job.
 
 It needs only the standard library.
 

@@ -1,5 +1,5 @@
 """`Mount`: access to a mount through the hidden directory `.torchfs` at its root. The TorchFS repository describes its files in
-docs/schedule.md (`schedule`) and docs/stats.md (`stats`, `version`)."""
+docs/mount/schedule.md (`schedule`) and docs/mount/stats.md (`stats`, `version`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`NamedOrder`: one reader's sequence of epochs on a mount, which ends with the object or its process (docs/schedule.md)."""
+"""`NamedOrder`: one reader's sequence of epochs on a mount. It ends with the object or its process (docs/mount/schedule.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 //! The format of a journal segment: a first page with the current epoch, then the records.
 //!
 //! Each record begins at a multiple of a page, so writing a record never touches the bytes of an acknowledged one.
-//! `docs/on-disk-format.md` has the tables.
+//! `docs/internals/on-disk-format.md` has the tables.
 
 use super::super::format::HEADER_BYTES;
 use crate::disk::format::{array_at, u32_at};
