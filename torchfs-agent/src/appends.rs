@@ -17,7 +17,7 @@ use torchfs_core::client::{AppendHold, Job, QueueMarkGuard};
 use torchfs_core::meta::{Attr, Resolved};
 use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
 
-const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up";
+const REMEDY: &str = "the agent retries, and `torchfs agent stop` discards them";
 
 /// How long appends wait for further ones.
 const BUFFER_TIME: Duration = Duration::from_secs(1);

@@ -59,7 +59,7 @@ fn is_absent(error: &io::Error) -> bool {
 
 fn failure(error: io::Error) -> Error {
     let message = match error.kind() {
-        io::ErrorKind::TimedOut => "the agent does not answer",
+        io::ErrorKind::TimedOut => "the agent does not respond",
         _ if is_absent(&error) => "the agent has ended",
         _ => return Error::io("talk to the agent", error),
     };

@@ -40,7 +40,10 @@ impl AgentDirectory {
         let parent = std::env::var_os("TORCHFS_AGENT_DIR").filter(|parent| !parent.is_empty());
         let parent = std::path::absolute(parent.unwrap_or_else(|| "/tmp".into())).io(|| "find TORCHFS_AGENT_DIR")?;
         AgentDirectory::below(&parent).io(|| {
-            format!("make a directory for the agent in {} (TORCHFS_AGENT_DIR chooses another place)", parent.display())
+            format!(
+                "make a directory for the agent in {} (TORCHFS_AGENT_DIR chooses another location)",
+                parent.display()
+            )
         })
     }
 

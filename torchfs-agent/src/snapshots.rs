@@ -155,7 +155,8 @@ async fn build_index(peer: &AgentPeer, path: &[u8]) -> Result<IndexReport> {
 fn skipped_archives(report: &IndexReport) -> Option<String> {
     let ((path, reason), count) = (report.skipped.first()?, report.skipped.len());
     Some(format!(
-        "the index lacks the members of {count} of the archives, so datasets read the headers themselves. {path}: {reason}"
+        "the index is missing the members of {count} of the archives, so datasets read the headers themselves. \
+         {path}: {reason}"
     ))
 }
 

@@ -193,9 +193,9 @@ pub enum CliCommand {
     Get(GetArgs),
     /// Copy what has changed in a directory or bucket, into, out of or inside TorchFS. --delete makes both equal
     Sync(SyncArgs),
-    /// Make the members of tar and zip archives into files, or decompress a tree of files
+    /// Extract tar and zip archives, or decompress a tree of files
     Unpack(UnpackArgs),
-    /// Make files of the objects in a bucket. With --lazy, all names appear at once, and bytes come when they are read
+    /// Import the objects of a bucket as files. With --lazy, names appear at once, and data is fetched on first read
     Import(ImportArgs),
     /// List directories
     Ls(LsArgs),
@@ -215,7 +215,7 @@ pub enum CliCommand {
     Versions(VersionsArgs),
     /// Restore deleted files and directories, or the version before a file was replaced
     Undelete(UndeleteArgs),
-    /// Keep a read-only state of a directory without copying data; or list, compare, restore and remove such snapshots
+    /// Take a read-only snapshot of a directory without copying data; or list, compare, restore and remove snapshots
     Snapshot(SnapshotArgs),
     /// Show the total size of the files below a path
     Du(DuArgs),
@@ -229,7 +229,7 @@ pub enum CliCommand {
     Chown(ChownArgs),
     /// Show whether all files are readable and fully redundant, and the state of all nodes
     Status(StatusArgs),
-    /// Serve a read-only page for browsers: health, nodes, space, clients, and the epochs of a mount or agent
+    /// Serve a read-only web dashboard: health, nodes, space, clients, and the epochs of a mount or agent
     Web(WebArgs),
     /// List storage nodes, plan maintenance, and take nodes out of service
     Node(NodeArgs),
@@ -237,11 +237,11 @@ pub enum CliCommand {
     Fsck(FsckArgs),
     /// Check files, restore their damaged and missing shards, and wait until they are fully redundant
     Repair(RepairArgs),
-    /// Let storage nodes verify all their shards now, or show the progress
+    /// Verify the checksums of all shards now, or show the progress
     Scrub(ScrubArgs),
     /// Spread shards evenly over machines and storage nodes
     Rebalance(RebalanceArgs),
-    /// Free the space between files, or move old files to a new erasure code
+    /// Reclaim fragmented space, or move old files to a new erasure code
     Compact(CompactArgs),
     /// Create, list and revoke tokens, with which other machines join the cluster
     Token(TokenArgs),
@@ -252,7 +252,7 @@ pub enum CliCommand {
     Tls(TlsArgs),
     /// Show or set the erasure coding of new files in a directory, how long deleted ones are kept, and write-back
     Policy(ProfileArgs),
-    /// Limit the bytes and files of a directory, or list the limits and their use
+    /// Limit the bytes and files of a directory, or list quotas and their usage
     Quota(QuotaArgs),
     /// Simulate cache policies without a cluster: hit rates and bytes read from storage
     #[command(arg(without_cluster()))]
@@ -322,7 +322,7 @@ pub struct UpArgs {
     /// Create the cluster without TLS: every machine that reaches a port can read and delete all files
     #[arg(long)]
     pub insecure: bool,
-    /// Restore the shards of a storage node on other nodes after it was silent for this long, like 10m or 2h
+    /// Restore the shards of a storage node on other nodes after it was unresponsive for this long, like 10m or 2h
     #[arg(long, value_name = "TIME", default_value = "10m")]
     pub repair_after: TimeSpan,
     /// Also mount the file system on this directory
@@ -358,8 +358,8 @@ pub struct StoreArgs {
     /// all free space as its own [default: free space of the disk]
     #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_disk)]
     pub capacity: Option<CacheSize>,
-    /// Location of the machine; the shards of a stripe are spread over as many locations as possible. Without host=,
-    /// nodes that share a host name are one machine. Nodes that share an address always are
+    /// Failure domain of the machine; the shards of a stripe are spread over as many domains as possible. Without
+    /// host=, nodes that share a host name are one machine. Nodes that share an address always are
     #[arg(long, value_name = "host=H,rack=R", default_value = "", hide_default_value = true)]
     pub domain: FailureDomain,
     /// Join the cluster that printed this token (`torchfs token create store`). Needed at the first start only, and not
@@ -399,7 +399,7 @@ Examples:
                                               on many machines: storage sends
                                               each file once for all of them
 
-Eviction policies, by the file that leaves a full cache first:
+Eviction policies, by the file that is evicted first:
   fifo        the oldest in the cache
   filo        the newest in the cache
   lru         the least recently opened
@@ -429,11 +429,11 @@ Mount options for -o, as in fstab(5):
   remount                  change ro, rw, exec and noexec of an existing mount
   commit=SECONDS           how often data appended to open files is committed
                            (default 5; 0: only by close and fsync)
-  local_lock=all           locks hold on this machine only and cost no requests
-  hide_snapshots           leave snapshots out of directory listings
+  local_lock=all           locks are local to this machine and cost no requests
+  hide_snapshots           hide snapshots from directory listings
   instance_credentials     read lazily imported files with the role of this
                            cloud machine
-  hard                     wait while the cluster does not answer (default)
+  hard                     wait while the cluster does not respond (default)
   soft                     return errors after timeo instead
   timeo=SECONDS            time limit of soft (default 60)
   umount_timeo=SECONDS     how long an unmount waits for the cluster
@@ -442,9 +442,9 @@ Mount options for -o, as in fstab(5):
                            than a second (default 5; 0: one process, no
                            restarts)
 
-If the server of the mount crashes or is killed, programs pause and go on with the next one.
+If the server of the mount crashes or is killed, programs pause and resume when it has restarted.
 
-While the cluster does not answer, programs that use the mount wait. They continue when it is back. Cached files \
+While the cluster does not respond, programs that use the mount wait. They continue when it is back. Cached files \
 remain readable. Ctrl-C and kill end a waiting program. The cluster may also be down when the mount starts.
 
 Through mount(8) and fstab(5), if /sbin/mount.fuse.torchfs links to torchfs:
@@ -460,21 +460,21 @@ pub struct MountArgs {
     /// ~/.cache/torchfs for others]. Mounts that share it copy files from each other; each has its own size limit
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
-    /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk. On the disk, each file takes up to
-    /// 4 KiB more. 5 % of the disk, but at most 1 GiB, always stays free
+    /// Maximum total size of cached files, like 200G or 25% of the disk. On the disk, each file takes up to 4 KiB more.
+    /// 5 % of the disk, but at most 1 GiB, always stays free
     #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
-    /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. Orders and the
-    /// index of the cache come on top (docs/reference/limits.md) [default: a quarter of the cgroup's limit or the
+    /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. It excludes
+    /// announced orders and the cache index (docs/reference/limits.md) [default: a quarter of the cgroup's limit or the
     /// machine's memory]
     #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
     pub memory: Option<MemorySize>,
     #[command(flatten)]
     pub group: GroupArgs,
-    /// Which files leave a full cache first; see the list below
+    /// Eviction policy: which files a full cache evicts first; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = EvictionKind::Schedule)]
     pub eviction: EvictionKind,
-    /// Which files are fetched before they are opened; see the list below
+    /// Prefetch policy: which files are fetched before they are opened; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = Prefetch::Auto)]
     pub prefetch: Prefetch,
     /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
@@ -484,7 +484,8 @@ pub struct MountArgs {
     /// Mount options, separated by commas; see the list below
     #[arg(short, value_name = "OPT,...", value_delimiter = ',')]
     pub options: Vec<MountOption>,
-    /// Run in the background. The command returns when the mount is usable, or after 5 s if the cluster does not answer
+    /// Run in the background. The command returns when the mount is usable, or after 5 s if the cluster does not
+    /// respond
     #[arg(long)]
     pub background: bool,
     /// Replace the program that serves an existing mount by this one, under running jobs. Its options stay
@@ -508,7 +509,7 @@ Examples:
   torchfs umount /mnt/torchfs            returns when all writes are committed
   torchfs umount --lazy /mnt/torchfs     for a mount that is in use or hangs
 
-If the cluster does not answer for 60 s, uncommitted writes stay on this machine. `torchfs recover` stores them later.
+If the cluster does not respond for 60 s, uncommitted writes stay on this machine. `torchfs recover` stores them later.
 
 The command also cleans up after a mount whose process was killed (\"Transport endpoint is not connected\"). `torchfs \
 mount` on the same directory does that, too.")]
@@ -525,7 +526,7 @@ pub struct UmountArgs {
 #[command(after_help = "\
 Examples:
   torchfs recover                            list all unsaved writes
-  torchfs recover put 3f9a0c12               store them in their original place
+  torchfs recover put 3f9a0c12               store them at their original path
   torchfs recover put 3f9a0c12 /rescued.ckpt store them at another path
   torchfs recover put --append 3f9a0c12      append to the current file
   torchfs recover drop 3f9a0c12              delete
@@ -535,16 +536,17 @@ When close(2) or fsync(2) fails, for example because too few nodes are up, the f
 unsaved writes stay in the cache directory of the mount. They may take as much space as the cache; beyond that, the \
 oldest are deleted. Full stripes of large files that were already sent stay on the storage nodes for a day.
 
-The list shows the present path of each file if the cluster answers. Otherwise `find /mnt/torchfs -inum N` finds it later.
+The list shows the current path of each file if the cluster is reachable. Otherwise `find /mnt/torchfs -inum N` \
+finds it later.
 
 If the file has changed since, its unsaved writes can only be appended (--append) or stored as a new file. A new file \
 has zeros where the previous content is missing.
 
 In a directory with write-back, a mount or agent queues changes. If the cluster refuses them, those of a job are one \
-entry here. `put ID` repeats its changes in place, up to one that would replace a file that was stored later; the next \
-run continues there. `put ID /DIR` stores its files below /DIR, in subdirectories directory-INODE. The queue of a killed \
-process is listed as lost, and can only be dropped. Until the entry is gone, that mount or agent refuses the changes of \
-the job and in its directories, and so does the next one with its cache directory.")]
+entry here. `put ID` replays its changes in place, up to one that would replace a file that was stored later; the \
+next run continues there. `put ID /DIR` stores its files below /DIR, in subdirectories directory-INODE. The queue of \
+a killed process is listed as lost, and can only be dropped. Until the entry is gone, that mount or agent refuses \
+the changes of the job and in its directories, and so does the next one with its cache directory.")]
 pub struct RecoverArgs {
     /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
     /// or ~/.cache/torchfs, and the default ones below $TORCHFS_CACHE_DIR]
@@ -569,7 +571,7 @@ pub enum RecoverAction {
         append: bool,
         #[arg(value_name = "ID")]
         id: String,
-        /// Target path; a directory for queued changes [default: the original place]
+        /// Target path; a directory for queued changes [default: the original path]
         path: Option<OsString>,
     },
     /// Delete unsaved writes
@@ -591,13 +593,13 @@ Examples:
 Programs can read the same JSON from MOUNTPOINT/.torchfs/stats. Counters start at zero when the file system is \
 mounted, and when its server is restarted.
 
-A read is a hit if it did not wait for storage. Reads that the kernel answers from its page cache are not counted.
+A read is a hit if it did not wait for storage. Reads that the kernel serves from its page cache are not counted.
 
 Some columns of --epochs:
   epoch       number of the announced order (docs/mount/schedule.md); in
               brackets: no order was announced, and files were read again
   late        files that were still being fetched when opened
-  unnamed     reads of the same job that its order lacks; not prefetched
+  unnamed     reads that the job did not announce; not prefetched
   wasted      files that were prefetched, but evicted before being opened
   received    bytes from storage nodes on the network, with protocol overhead
   took        time from the first open to the last read
@@ -650,7 +652,7 @@ pub enum PolicyAction {
         #[arg(long, value_name = "K+M", group = "policy")]
         ec: Option<Profile>,
         /// How long deleted and replaced files can be restored, like 30m, 12h or 7d; 0: not at all; inherit: as in the
-        /// directory above
+        /// parent directory
         #[arg(long, value_name = "TIME", group = "policy")]
         keep_deleted: Option<KeepTime>,
         /// Makes small writes on mounts much faster: close(2) returns before the cluster has the file. If that machine
@@ -669,7 +671,7 @@ pub enum PolicySwitch {
     On,
     #[value(aliases = ["false", "no"])]
     Off,
-    /// As in the directory above
+    /// As in the parent directory
     Inherit,
 }
 

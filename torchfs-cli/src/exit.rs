@@ -60,7 +60,7 @@ Exit codes:
   3    not found
   4    already exists, or port in use
   5    permission denied, or read-only
-  6    unavailable: too few nodes answer, or timeout; try again later
+  6    unavailable: too few nodes respond, or timeout; try again later
   7    data lost or corrupt
   8    no space left, or quota exceeded
   9    wrong cluster, not TorchFS, or an incompatible version

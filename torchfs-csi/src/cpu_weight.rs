@@ -69,7 +69,7 @@ fn parse_shares(text: &str) -> std::result::Result<u64, String> {
     let (number, per_processor) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 1000.0));
     match number.parse::<f64>() {
         Ok(number) if number >= 0.0 => Ok(((number * 1024.0 / per_processor) as u64).clamp(2, SHARES_MAX)),
-        _ => Err(format!("{text:?} is not a number of processors like 2 or 500m")),
+        _ => Err(format!("{text:?} is not a number of CPUs like 2 or 500m")),
     }
 }
 

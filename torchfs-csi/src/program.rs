@@ -43,7 +43,7 @@ impl TorchfsProgram {
             child.wait_with_output().await
         };
         let Ok(output) = tokio::time::timeout(DEADLINE, run).await else {
-            let message = format!("the cluster at {} has not answered within {} s", self.meta, DEADLINE.as_secs());
+            let message = format!("the cluster at {} has not responded within {} s", self.meta, DEADLINE.as_secs());
             return Err(Status::deadline_exceeded(message));
         };
         let output = output.map_err(|error| Status::internal(format!("cannot run torchfs: {error}")))?;

@@ -171,7 +171,7 @@ impl MountJournal {
 impl MarkMirror for MountJournal {
     fn store_mark(&self, page: &[u8]) {
         if let Err(error) = self.file.write_all_at(page, MARK_OFFSET) {
-            tracing::warn!("only the disk of the cache has the dirty marker of the write-back queue: {error}");
+            tracing::warn!("only the cache disk has the dirty marker of the write-back queue: {error}");
         }
     }
 

@@ -394,7 +394,7 @@ impl MountSession {
                 answered = Instant::now();
             }
             if answered.elapsed() >= self.unmount_patience || began.elapsed() >= DRAIN_DEADLINE {
-                tracing::warn!("the cluster does not answer: saving unstored writes for `torchfs recover`");
+                tracing::warn!("the cluster does not respond: saving unstored writes for `torchfs recover`");
                 client.stop_waiting();
                 break;
             }

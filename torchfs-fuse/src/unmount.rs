@@ -197,7 +197,7 @@ fn start_unmount(mountpoint: &Path, in_use: BusyPolicy) -> Result<(MountInfo, Mo
             unmount_lazily(point).map(|()| MountServer { cache_dir: take_cache_link(point), ..MountServer::default() })
         }
         (MountStatus::Hung, BusyPolicy::Refuse) => {
-            let message = format!("the process of the mount on {at} does not answer: use --lazy to detach it");
+            let message = format!("the process of the mount on {at} does not respond: use --lazy to detach it");
             Err(Error::new(ErrorKind::Unavailable, message))
         }
         (MountStatus::Served(server), BusyPolicy::Refuse) => stop_recording_and_unmount(point).map(|()| server),
@@ -287,7 +287,7 @@ pub fn clear_mountpoint(mountpoint: &Path) -> Result<bool> {
             }
             MountStatus::Hung => {
                 let message = format!(
-                    "the process of the TorchFS mounted on {at} does not answer: use `torchfs umount --lazy {quoted}`"
+                    "the process of the TorchFS mounted on {at} does not respond: use `torchfs umount --lazy {quoted}`"
                 );
                 return Err(Error::new(ErrorKind::Unavailable, message));
             }
@@ -379,7 +379,7 @@ pub fn keeper_address(mountpoint: &Path) -> Result<(String, String)> {
             ErrorKind::Unsupported,
             "has no keeper: it is of an earlier release or another command, has `-o restarts=0`, or its log says why",
         ),
-        MountStatus::Hung => (ErrorKind::Unavailable, "does not answer"),
+        MountStatus::Hung => (ErrorKind::Unavailable, "does not respond"),
         MountStatus::Dead => (ErrorKind::Io, "was killed: mount it again"),
     };
     Err(Error::new(kind, format!("the mount on {at} {state}")))

@@ -165,7 +165,7 @@ fn create(config: &MetaConfig, own_addr: &str) -> Result<ObtainedAuthority> {
 /// certificates.
 async fn copy(role: Role, others: &[String]) -> Result<Option<CertificateAuthority>> {
     let copied = || async move {
-        let mut failure = Error::new(ErrorKind::Unavailable, "no other metadata node answers");
+        let mut failure = Error::new(ErrorKind::Unavailable, "no other metadata node responds");
         for addr in others {
             match rpc::authority_at(addr).await {
                 Ok(_) => {}

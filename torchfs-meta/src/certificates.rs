@@ -261,7 +261,7 @@ impl MetadataServer {
         }
         let missing = self.consensus.peers_without_tls().await;
         let Some((peer, error)) = missing.first() else { return Ok(()) };
-        let message = format!("metadata node {peer} does not answer with TLS, and would be locked out: {error}");
+        let message = format!("metadata node {peer} does not respond with TLS, and would be locked out: {error}");
         Err(Error::new(ErrorKind::Conflict, message).into())
     }
 

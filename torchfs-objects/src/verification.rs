@@ -97,7 +97,7 @@ fn find_checksums(download: &ObjectDownload) -> BoxFuture<'_, Result<Vec<RangeCh
             Err(error) if !error.kind().is_transient() => {
                 if !usage.has_warned.swap(true, Ordering::Relaxed) {
                     let url = download.provider.shown(&download.object.key);
-                    tracing::warn!("{url} is not verified, and further objects may not be: {error}");
+                    tracing::warn!("{url} is not verified, and other objects may not be: {error}");
                 }
                 Ok(Vec::new())
             }

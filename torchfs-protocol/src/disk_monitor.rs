@@ -105,7 +105,7 @@ impl DiskMonitor {
                 Ok(probed) => probed,
                 Err(_) => {
                     let (path, seconds) = (self.path.display(), self.deadline.as_secs());
-                    let message = format!("write and read {path}: the disk has not answered for {seconds} s");
+                    let message = format!("write and read {path}: the disk has not responded for {seconds} s");
                     self.failure.send_replace(Some(Error::new(ErrorKind::Io, message)));
                     // Only one probe waits for a disk that hangs.
                     probe.await

@@ -84,7 +84,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
                 Err(Error::new(ErrorKind::Cancelled, "the request was cancelled before it was complete"))
             }),
             Err(_) => {
-                let message = format!("no answer within {} s; repeat the request later", self.deadline.as_secs());
+                let message = format!("no response within {} s; repeat the request later", self.deadline.as_secs());
                 Err(Error::new(ErrorKind::Timeout, message))
             }
         }

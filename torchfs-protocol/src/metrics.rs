@@ -82,7 +82,7 @@ table! {
         "prefetched files that were evicted before they were opened";
     CACHE_DISK_FAILURES: Counter = "torchfs_cache_disk_failures_total",
         "reads and writes of the cache's disk that failed or returned wrong bytes";
-    CACHE_DISK_SET_ASIDE: Gauge = "torchfs_cache_disk_set_aside", "1 while the cache's disk is set aside, otherwise 0";
+    CACHE_DISK_SET_ASIDE: Gauge = "torchfs_cache_disk_set_aside", "1 while the cache disk is disabled, otherwise 0";
 
     // The cache group of a client.
     GROUP_READ_BYTES: Counter = "torchfs_group_read_bytes_total",
@@ -141,7 +141,7 @@ table! {
     META_STORAGE_NODES_DOWN: Gauge["node"] = "torchfs_meta_storage_nodes_down",
         "storage nodes that are down";
     META_METADATA_NODES_DOWN: Gauge["node"] = "torchfs_meta_metadata_nodes_down",
-        "metadata nodes that do not answer the leader";
+        "metadata nodes that do not respond to the leader";
     META_FULLEST_DISK_RATIO: Gauge["node"] = "torchfs_meta_fullest_disk_ratio",
         "used part of the fullest disk of a metadata node, from 0 to 1";
     META_DEGRADED_STRIPES: Gauge["node"] = "torchfs_meta_degraded_stripes",
@@ -157,7 +157,7 @@ table! {
     META_BACKUP_AGE: Gauge["node"] = "torchfs_meta_backup_age_seconds",
         "age of the latest backup of the metadata; -1 if there is none";
     META_BACKUP_LOST_DATA: Gauge["node"] = "torchfs_meta_backup_lost_data",
-        "1 if deleted files of the latest backup had to give way, else 0";
+        "1 if deleted files of the latest backup were reclaimed, else 0";
     META_LEASES: Gauge["node"] = "torchfs_meta_leases", "clients with a lease; each change waits for all of them";
     META_WATCHES: Counter = "torchfs_meta_watches_total", "answered watches: requests of clients that wait for changes";
     META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that asked for a lease and got none";

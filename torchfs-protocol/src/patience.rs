@@ -98,7 +98,7 @@ impl Patience {
         let seconds = limit.as_secs();
         let message = match self.awaited_holder().filter(|_| cause == WaitCause::Metadata) {
             Some((holder, _)) => format!("waited {seconds} s for {holder} to store its changes (write-back)"),
-            None => format!("the cluster did not answer within {seconds} s"),
+            None => format!("the cluster did not respond within {seconds} s"),
         };
         Error::new(ErrorKind::Timeout, message)
     }
@@ -135,7 +135,7 @@ impl Patience {
         tokio::select! {
             biased;
             done = repeated => done,
-            () = self.ended.cancelled() => Err(Error::new(ErrorKind::Unavailable, "the cluster does not answer")),
+            () = self.ended.cancelled() => Err(Error::new(ErrorKind::Unavailable, "the cluster does not respond")),
             () = sleep(limit) => Err(self.timeout_error(cause, limit)),
         }
     }
@@ -160,7 +160,7 @@ impl Drop for StorageWait {
         if state.waiting == 0
             && let Some(since) = state.since.take()
         {
-            tracing::warn!("the cluster answers reads and writes again, after {} s", since.elapsed().as_secs());
+            tracing::warn!("the cluster serves reads and writes again, after {} s", since.elapsed().as_secs());
         }
     }
 }

@@ -121,7 +121,7 @@ def make_empty(top):
 LINKED = {"a/1": "pool/0", "b/more/0": "d/a/0", "b/more/1": "pool/0", "c/0": "pool/0"}
 TREES = {
     "links": Tree(LINKED, make_links),
-    "broken links": Tree(make=make_broken_links, warning="dangle or loop are left out"),
+    "broken links": Tree(make=make_broken_links, warning="looping symlinks are skipped"),
     "pipes": Tree(make=make_pipes, warning="special files"),
     "snapshots": Tree({"a/x/0": "d/a/x/0"}, lambda top: write(top, "d/a/x/0"), ("d/a/x", "d/a")),
     "snapshots and links": Tree(LINKED, make_links, ("d/a",)),

@@ -155,7 +155,7 @@ def test_an_odd_archive_is_left_to_the_scan_which_explains_it(data, nodes):
     with pytest.raises(ValueError, match="is a zip archive"):
         torchfs.tar_records(f"{data[1]}/odd")
     made = torchfs.snapshot(data[1].replace("@v1", "/odd"), "v1")
-    with pytest.warns(RuntimeWarning, match="lacks the members of 2 of the archives"):
+    with pytest.warns(RuntimeWarning, match="is missing the members of 2 of the archives"):
         made.build_index()
     path = made.url.removeprefix("torchfs://")
     assert json.loads(nodes.run("snapshot", "index", "--json", path))["index_bytes"] is None

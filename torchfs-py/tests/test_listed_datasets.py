@@ -214,7 +214,7 @@ def test_after_a_change_of_the_directory_the_paths_are_announced(agent):
     dataset = torchfs.file_dataset("torchfs:///changing")
     agent.remove(["/changing/8.bin"])
     batches = iter(torchfs.announce(DataLoader(dataset, 8, collate_fn=list)))
-    with pytest.warns(RuntimeWarning, match="1 of the samples announced lead to no file"):
+    with pytest.warns(RuntimeWarning, match="1 of the announced samples match no file"):
         assert len(next(batches)) == 8
     with pytest.raises(FileNotFoundError) as raised:
         next(batches)

@@ -140,7 +140,7 @@ def test_samples_whose_files_are_gone_are_told(mount):
         (folder / name).write_text(name)
     data = torchfs.file_dataset(folder)
     (folder / "b").unlink()
-    with pytest.warns(RuntimeWarning, match="1 of the samples announced lead to no file; the first is /gone/b"):
+    with pytest.warns(RuntimeWarning, match="1 of the announced samples match no file; the first is /gone/b"):
         list(ScheduledSampler(RandomSampler(data), data))
     shutil.rmtree(folder)
 

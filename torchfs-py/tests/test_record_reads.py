@@ -303,7 +303,7 @@ def test_a_changed_file_makes_the_table_stale(cluster, name, root):
 
 def test_a_file_that_is_no_table_stays(file, table):
     table.write_text("labels")
-    with pytest.warns(RuntimeWarning, match="left as it is"):
+    with pytest.warns(RuntimeWarning, match="is unchanged"):
         assert record_reads(spans_of(file, 10), table).first_path() is None
     assert table.read_text() == "labels"
 
@@ -317,7 +317,7 @@ def test_an_unwritable_target_is_refused_before_the_pass(file, tmp_path):
 
 @pytest.mark.parametrize("draw", [random.random, numpy.random.rand, lambda: torch.rand(1).item(), random.Random(3).random])
 def test_random_crops_give_a_warning(file, table, draw):
-    with pytest.warns(RuntimeWarning, match="do not repeat"):
+    with pytest.warns(RuntimeWarning, match="are nondeterministic"):
         record_reads(Samples(20, lambda index: read(file, int((index + draw()) * 90_000), 500)), table)
 
 

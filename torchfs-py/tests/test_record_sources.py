@@ -96,7 +96,7 @@ def root(request):
     return "".join([str(request.getfixturevalue(name)), *label])
 
 
-@pytest.mark.filterwarnings("ignore:.*dangle or loop")
+@pytest.mark.filterwarnings("ignore:.*dangling or looping")
 @pytest.mark.parametrize(("pattern", "expected"), VECTORS["matches"])
 def test_a_pattern_names_the_files_that_it_names_in_the_library(root, pattern, expected):
     top = f"{root}/patterns/"

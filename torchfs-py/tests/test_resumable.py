@@ -158,7 +158,7 @@ def test_a_save_directly_after_a_load_changes_no_sample(steps, epoch, batches):
 
 def test_a_loader_state_without_that_of_the_sampler_is_reported():
     loader = StatefulDataLoader(range(8), batch_sampler=BatchSampler(ResumableSampler(range(8)), 2, False))
-    with pytest.warns(RuntimeWarning, match="lacks that of its ResumableSampler"):
+    with pytest.warns(RuntimeWarning, match="omits that of its ResumableSampler"):
         loader.load_state_dict(loader.state_dict())
 
 
@@ -207,7 +207,7 @@ def test_an_order_that_is_drawn_ahead_gives_an_exact_state_or_an_error(train):
         sampler.state_dict()
 
     foreign = StatefulDistributedSampler(dataset, 1, 0)
-    with pytest.warns(RuntimeWarning, match="would move the state of StatefulDistributedSampler"):
+    with pytest.warns(RuntimeWarning, match="would advance the state of StatefulDistributedSampler"):
         next(torchfs.announce_order(foreign, dataset))
     assert foreign.state_dict() == {"yielded": 1}
 

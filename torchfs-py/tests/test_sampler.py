@@ -404,7 +404,7 @@ def test_why_a_mount_refuses_an_order_is_told(mount, train, monkeypatch):
 
 def test_samples_that_are_no_numbers_end_no_training(mount, train):
     data = torchfs.file_dataset(train)
-    with pytest.warns(RuntimeWarning, match="training goes on"):
+    with pytest.warns(RuntimeWarning, match="training continues"):
         assert list(ScheduledSampler(Loaded(["a", "b"]), data, mount=mount)) == ["a", "b"]
 
 

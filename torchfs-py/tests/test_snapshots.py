@@ -298,7 +298,7 @@ def test_an_earlier_agent_gives_a_clear_error_and_samplers_go_on(source, monkeyp
         with pytest.raises(OSError, match="too old for snapshots.*torchfs agent stop"):
             call()
     live = ResumableSampler(torchfs.file_dataset(source))
-    with pytest.warns(RuntimeWarning, match="lacks the id"):
+    with pytest.warns(RuntimeWarning, match="omits the snapshot id"):
         assert ResumableSampler(torchfs.file_dataset(made.url)).state_dict() == live.state_dict()
 
 
@@ -331,7 +331,7 @@ def test_bad_arguments_are_explained(tmp_path):
         torchfs.snapshot(tmp_path, "v1")
     with pytest.raises(ValueError, match="without a label"):
         torchfs.snapshot("torchfs:///data", exist_ok=True)
-    with pytest.raises(TypeError, match="is a text"):
+    with pytest.raises(TypeError, match="is a string"):
         torchfs.snapshot("torchfs:///data", 3)
 
 

@@ -321,7 +321,7 @@ def test_sizes_are_read_as_the_program_reads_them():
     *(({"window": size}, TypeError, "whole number of bytes") for size in (True, 1e9, b"1G")),
     ({"window": 256, "sample_bytes": "110KB"}, ValueError, "at least 64 samples of 110000 bytes"),
     ({"window": "1G", "sample_bytes": 0}, ValueError, "sample_bytes is at least 1"),
-    ({"window": "1G"}, TypeError, "range does not tell the sizes of its samples: pass their mean"),
+    ({"window": "1G"}, TypeError, "range does not report the sizes of its samples: pass their mean"),
     ({"window": "1G", "shuffle": False}, ValueError, "shuffle=False"),
     ({"sample_bytes": 1}, ValueError, "without window="),
 ])

@@ -38,7 +38,7 @@ pub async fn follow_files<const N: usize, T: Send + 'static>(
                         tracing::info!("loaded the changed {what}");
                     }
                 }
-                Err(error) => tracing::error!("goes on with the earlier {what}: {error}"),
+                Err(error) => tracing::error!("still using the previous {what}: {error}"),
             }
             loaded.clone_from(&contents);
         }

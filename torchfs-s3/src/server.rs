@@ -182,7 +182,7 @@ fn serve_until(
             }
         };
         if timeout(STOP_DEADLINE, finish).await.is_err() {
-            tracing::warn!("{} requests were cut off", connections.len());
+            tracing::warn!("{} requests were aborted", connections.len());
         }
         connections.shutdown().await;
     })

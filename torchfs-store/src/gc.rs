@@ -36,7 +36,7 @@ impl BackgroundWork {
             match self.collect_some(&mut after, std::mem::replace(&mut shards, HOURLY_SHARDS)).await {
                 Ok(0) => {}
                 Ok(shards) => info!(shards, "deleted shards that no file needs from this node"),
-                Err(error) => warn!(%error, "cannot collect garbage; the next attempt is in an hour"),
+                Err(error) => warn!(%error, "cannot collect garbage; retrying in an hour"),
             }
         }
     }
@@ -121,7 +121,7 @@ impl BackgroundWork {
                     // Each further request to this node would wait for its deadline too.
                     Err(error) if error.kind().is_transient() => drop(silent.insert(holder)),
                     Err(error) => {
-                        warn!(%shard, %error, "the new node lacks a moved shard; the copy here stays")
+                        warn!(%shard, %error, "the new node is missing a moved shard; keeping the local copy")
                     }
                 }
             }

@@ -224,7 +224,7 @@ pub(crate) async fn delete_all(store: Arc<dyn StorageEngine>, shards: Vec<ShardI
             match store.delete(vec![shard]).await {
                 Ok(()) => Some(shard),
                 Err(error) => {
-                    warn!(%shard, %error, "cannot delete a shard; the next attempt follows");
+                    warn!(%shard, %error, "cannot delete a shard; will retry");
                     None
                 }
             }

@@ -49,7 +49,7 @@ pub(crate) async fn run(store: Arc<dyn StorageEngine>, meta: MetaSession) {
                 COMPARE_EVERY
             }
             Err(error) => {
-                warn!(%error, "cannot compare the shards on this node with those that files need; the next attempt is in a minute");
+                warn!(%error, "cannot compare the shards on this node with those that files need; retrying in a minute");
                 RETRY_PAUSE
             }
         };

@@ -79,8 +79,8 @@ impl NodeRegistrar {
             return Ok(());
         }
         let message = format!(
-            "files have shards on storage node {node}, but data directory {} holds none: mount its disk if that is missing; if the \
-             shards are lost, start with --new to go on without them",
+            "files have shards on storage node {node}, but data directory {} holds none: mount its disk if that is \
+             missing; if the shards are lost, start with --new to continue without them",
             self.store.root().display()
         );
         Err(Error::new(ErrorKind::NotFound, message))

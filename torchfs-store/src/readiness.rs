@@ -26,7 +26,7 @@ struct RedundancySearch {
 impl ReadinessCheck {
     /// What the node waits for; `None` if it is ready.
     pub(crate) async fn waiting_for(&self, meta: &MetaSession, node: NodeId) -> Option<String> {
-        self.ask(meta, node).await.unwrap_or_else(|error| Some(format!("cannot ask the metadata leader: {error}")))
+        self.ask(meta, node).await.unwrap_or_else(|error| Some(format!("cannot query the metadata leader: {error}")))
     }
 
     async fn ask(&self, meta: &MetaSession, node: NodeId) -> Result<Option<String>> {
@@ -55,7 +55,7 @@ async fn crowding(meta: &MetaSession) -> Result<Option<String>> {
         return Ok(None);
     }
     Ok(match meta.machine_health().await?.stripes {
-        None => Some("the metadata leader still counts the stripes".to_owned()),
+        None => Some("the metadata leader is still counting the stripes".to_owned()),
         Some(StripeSpread { failures_tolerated: Some(0), crowded_stripes: stripes @ 1.. }) => {
             Some(format!("{stripes} stripes have too many shards on one machine: `torchfs status` shows their repair"))
         }

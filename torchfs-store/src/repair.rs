@@ -62,7 +62,7 @@ impl BackgroundWork {
                 Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::Conflict) => {
                     debug!(%shard, %error, "a restored shard is not needed any more");
                 }
-                Err(error) => warn!(%shard, %error, "cannot restore a shard; the next attempt follows"),
+                Err(error) => warn!(%shard, %error, "cannot restore a shard; will retry"),
             }
         });
         futures::stream::iter(repairs).buffer_unordered(MOVES_AT_ONCE).collect::<()>().await;

@@ -39,7 +39,7 @@ fn warm_and_pin_name_a_full_disk() {
     disk.fill();
     for command in ["warm", "pin"] {
         let error = run(cluster.command([command]).arg(mount.join("data"))).failed_with(exit::NO_SPACE);
-        assert!(error.contains("the disk of the cache is full"), "{error}");
+        assert!(error.contains("the cache disk is full"), "{error}");
     }
     mount.unmount();
 }

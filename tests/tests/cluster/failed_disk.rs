@@ -36,7 +36,7 @@ fn storage_nodes_whose_disks_fail_or_hang_are_down_and_status_says_why() {
 
     let Some(hang) = hanging.hang() else { return };
     cluster.wait_for_stores("down", 2);
-    wait_for_reason("the disk has not answered for");
+    wait_for_reason("the disk has not responded for");
     assert!(cluster.torchfs(["cat", "/file"]).stdout == content);
 
     drop(hang);

@@ -110,7 +110,7 @@ fn mounting_where_something_is_mounted_says_so_and_does_not_hang() {
     mount.freeze();
     let began = Instant::now();
     let text = again().failed_with(exit::UNAVAILABLE);
-    assert!(text.contains("does not answer") && text.contains("torchfs umount --lazy"), "{text}");
+    assert!(text.contains("does not respond") && text.contains("torchfs umount --lazy"), "{text}");
     assert!(began.elapsed() < Duration::from_secs(30), "it took {:?}", began.elapsed());
     mount.thaw();
     fs::write(mount.join("f"), b"x").expect("still mounted");
@@ -192,7 +192,7 @@ fn umount_waits_for_the_process_and_refuses_what_is_in_use() {
     let mount = Mount::start(&cluster, "mnt");
     mount.freeze();
     let text = umount(&[]).failed_with(exit::UNAVAILABLE);
-    assert!(text.contains("does not answer"), "{text}");
+    assert!(text.contains("does not respond"), "{text}");
     umount(&["--lazy"]).ok();
     assert_eq!(fs::read_dir(&point).expect("the directory below the mount").count(), 0);
     mount.thaw();
@@ -258,7 +258,7 @@ fn a_mount_that_is_refused_leaves_nothing_in_the_directory_of_others() {
     write_file(&other.join("photo.jpg"), b"x");
     let mut mount = cluster.command(["mount", "--background", "--cache-dir"]);
     let text = run(mount.arg(&other).arg(&point)).failed_with(exit::USAGE);
-    assert!(text.contains("is not a cache folder, it holds photo.jpg"), "{text}");
+    assert!(text.contains("is not a cache directory, it holds photo.jpg"), "{text}");
     assert_eq!(fs::read_dir(&other).expect("lists").count(), 1);
 }
 

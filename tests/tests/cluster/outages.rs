@@ -94,7 +94,7 @@ fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() 
         cluster.start_all();
         go_on();
         let log = cluster.log("mnt");
-        assert_eq!(log.matches("no metadata leader answers").count(), 1, "{log}");
+        assert_eq!(log.matches("no metadata leader responds").count(), 1, "{log}");
         (0..3).for_each(|store| cluster.kill_store(store));
         wait_for_outage(&mount, "storage nodes");
         cluster.start_all();
@@ -337,7 +337,7 @@ fn a_mount_without_a_cluster_waits_for_it() {
         run(cluster.command(["mount", "--background", "--cache-dir"]).arg(cache).arg(&point))
     };
     let mounted = mount(&cluster);
-    assert!(mounted.stderr.contains("does not answer yet"), "{}", mounted.stderr);
+    assert!(mounted.stderr.contains("does not respond yet"), "{}", mounted.stderr);
     mounted.ok();
     assert_eq!(mounts_below(&point), std::slice::from_ref(&point), "no program writes into the directory below");
     run(cluster.command(["umount"]).arg(&point)).ok();

@@ -72,7 +72,7 @@ fn what_close_could_not_store_is_told_by_umount_and_stored_by_recover() {
     fs::write(cache.join("recover/0000000b.record"), "damaged").expect("writes");
     let stored = recover(&cluster, &cache, &["put", "0000000a", "/own"]).failed_with(exit::DATA_LOST);
     assert!(cluster.torchfs(["cat", "/own"]).stdout.starts_with(&old), "the replaced version is still kept");
-    assert!(stored.contains("it stays set aside"), "its bytes are in no file: {stored}");
+    assert!(stored.contains("the entry is kept"), "its bytes are in no file: {stored}");
     recover(&cluster, &cache, &["put", "--append", &ids[2]]).ok();
     assert!(cluster.torchfs(["cat", "/appended"]).stdout == [&old[..], b"by another", &new].concat());
     let text = recover(&cluster, &cache, &[]).failed_with(exit::DATA_LOST);
@@ -80,9 +80,9 @@ fn what_close_could_not_store_is_told_by_umount_and_stored_by_recover() {
     recover(&cluster, &cache, &["drop", "0000000a", "0000000b"]).ok();
     assert!(listed(&cluster, &cache).is_empty());
     let text = recover(&cluster, &cache, &[]).ok();
-    assert!(text.contains(&format!("nothing is set aside in {}", cache.display())), "{text}");
+    assert!(text.contains(&format!("no unsaved writes in {}", cache.display())), "{text}");
     let text = recover(&cluster, &cache, &["put", &ids[2]]).failed_with(exit::NOT_FOUND);
-    assert!(text.contains("nothing of this id"), "{text}");
+    assert!(text.contains("no unsaved writes have this id"), "{text}");
 }
 
 #[test]

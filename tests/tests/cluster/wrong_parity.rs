@@ -65,6 +65,6 @@ fn wrong_parity_is_found_never_decoded_and_corrected_as_advised() {
     let copy = cluster.dir().join("weights").display().to_string();
     cluster.torchfs(["get", "/weights", &copy]).ok();
     cluster.torchfs(["put", &copy, "/weights"]).ok();
-    assert!(cluster.torchfs(["fsck", "--read-data", "/"]).ok().contains("all of them whole"));
+    assert!(cluster.torchfs(["fsck", "--read-data", "/"]).ok().contains("all of them intact"));
     assert!(cluster.torchfs(["cat", "/weights"]).stdout == content);
 }

@@ -42,7 +42,7 @@ pub enum TokenAction {
         #[arg(long)]
         json: bool,
     },
-    /// End the access of all machines that used a token. They lose it within a minute
+    /// Revoke the access of all machines that used a token. They lose it within a minute
     Revoke {
         /// The first part of the token, as `torchfs token ls` shows it; the whole token; or a name that one token has
         #[arg(value_name = "ID|NAME", value_parser = id_or_name)]
@@ -58,7 +58,7 @@ fn id_or_name(text: &str) -> Result<String, &'static str> {
 
 #[derive(Debug, Args)]
 pub struct TokenCreateArgs {
-    /// What the other machine will be
+    /// Role of the other machine
     #[arg(value_enum, value_name = "ROLE")]
     pub role: TokenRole,
     /// A name that `torchfs status` and `torchfs token ls` show, with up to 64 characters
@@ -73,7 +73,7 @@ pub struct TokenCreateArgs {
     /// Limit clients to some directories, and let them read this one. Can be repeated
     #[arg(long, value_name = "PATH")]
     pub read: Vec<OsString>,
-    /// Days until the token can no longer be used. Machines that used it keep their access
+    /// Days until the token expires. Machines that used it keep their access
     #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = units::token_days)]
     pub days: u32,
 }
@@ -116,7 +116,7 @@ pub struct ConnectArgs {
     /// Become an administrator of the cluster at --meta: FILE has the same secret as that of `torchfs meta --admin-secret`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["target", "list", "json", "default", "forget"])]
     pub admin_secret: Option<PathBuf>,
-    /// List the known clusters, and whether they answer (default)
+    /// List the known clusters, and whether they are reachable (default)
     #[arg(long, conflicts_with = "target")]
     pub list: bool,
     /// Print the list as a JSON array
@@ -193,7 +193,8 @@ pub struct TlsArgs {
     /// Create a new certificate authority. Until --finish-rotation, certificates of the previous one are valid too
     #[arg(long)]
     pub rotate_authority: bool,
-    /// End trust in the previous certificate authority. Refused while a node or a connected client has a certificate of it
+    /// Stop trusting the previous certificate authority. Refused while a node or a connected client has a certificate
+    /// of it
     #[arg(long)]
     pub finish_rotation: bool,
     /// With --finish-rotation: do not wait for clients, and list those that may need a new token

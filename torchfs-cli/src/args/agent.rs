@@ -19,14 +19,15 @@ Examples:
   torchfs agent                          lists the agents of this user
   torchfs agent start --cache-size 200G  before the first Python program
   torchfs agent start --memory 1G        leaves more memory to the training
-  torchfs stats torchfs:// --epochs      what its cache has done
+  torchfs stats torchfs:// --epochs      cache statistics per epoch
   torchfs agent stop
   TORCHFS_CACHE_GROUP=job7 torchrun ...  the agents of all machines share their
                                          caches; see
                                          docs/operations/cache-groups.md
 
 The agent is a mount without FUSE: one process has the cache for all programs of a user on this machine that use \
-torchfs:// URLs with the same credentials and cache group. Python starts it when it is needed, and it ends when it is idle.
+torchfs:// URLs with the same credentials and cache group. Python starts it when it is needed, and it exits when it \
+is idle.
 
 Sockets and logs are in a private directory below TORCHFS_AGENT_DIR, by default /tmp. See docs/python/agent.md.")]
 pub struct AgentArgs {
@@ -50,13 +51,13 @@ pub enum AgentAction {
         #[arg(long)]
         json: bool,
     },
-    /// End the agent of the cluster. Its write-back queue is committed, open uploads are discarded, and its cache
+    /// Stop the agent of the cluster. Its write-back queue is committed, open uploads are discarded, and its cache
     /// stays
     Stop {
-        /// End all agents of this user on this machine, also those of other jobs and clusters
+        /// Stop all agents of this user on this machine, also those of other jobs and clusters
         #[arg(long)]
         all: bool,
-        /// End the agent of this cache group; an empty name means none [default: TORCHFS_CACHE_GROUP]
+        /// Stop the agent of this cache group; an empty name means none [default: TORCHFS_CACHE_GROUP]
         #[arg(long, value_name = "NAME", value_parser = group_name, conflicts_with = "all")]
         cache_group: Option<String>,
     },
@@ -77,20 +78,20 @@ pub struct AgentOptions {
     /// is not on a local disk, the directory of the socket]
     #[arg(long, value_name = "DIR", env = CACHE_DIR_VARIABLE)]
     pub cache_dir: Option<PathBuf>,
-    /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk
+    /// Maximum total size of cached files, like 200G or 25% of the disk
     #[arg(long, value_name = "SIZE", env = CACHE_SIZE_VARIABLE, default_value = "10GiB")]
     pub cache_size: CacheSize,
-    /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. Orders and the
-    /// index of the cache come on top (docs/reference/limits.md) [default: a quarter of the cgroup's limit or the
+    /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. It excludes
+    /// announced orders and the cache index (docs/reference/limits.md) [default: a quarter of the cgroup's limit or the
     /// machine's memory]
     #[arg(long, value_name = "SIZE", env = MEMORY_VARIABLE)]
     pub memory: Option<MemorySize>,
     #[command(flatten)]
     pub group: GroupArgs,
-    /// End after this time without a connection, and without a request of its cache group
+    /// Idle timeout: exit after this time without a connection, and without a request of its cache group
     #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_IDLE", default_value = "5m")]
     pub idle: TimeSpan,
-    /// How long a request waits for a cluster that does not answer
+    /// How long a request waits for a cluster that does not respond
     #[arg(long, value_name = "TIME", env = TIMEOUT_VARIABLE, default_value = "60s")]
     pub timeout: TimeSpan,
     /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready

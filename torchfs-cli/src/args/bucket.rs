@@ -8,7 +8,7 @@ use torchfs_objects::Access;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Access to buckets")]
 pub struct BucketArgs {
-    /// The server of another provider, such as http://minio:9000 [default: $AWS_ENDPOINT_URL, or that of the profile]
+    /// Endpoint URL of another provider, such as http://minio:9000 [default: $AWS_ENDPOINT_URL, or that of the profile]
     #[arg(long, value_name = "URL", alias = "endpoint-url")]
     pub endpoint: Option<String>,
     /// The region of an S3 bucket [default: $AWS_REGION, or that of the profile]
@@ -26,7 +26,7 @@ pub struct BucketArgs {
     /// Use the role of this cloud machine, from its instance metadata service; also with TORCHFS_INSTANCE_CREDENTIALS=1
     #[arg(long)]
     pub instance_credentials: bool,
-    /// Requests in flight at most; fewer are sent while the server throttles [default: 256]
+    /// Maximum concurrent requests; fewer are sent while the server throttles [default: 256]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub requests: Option<u16>,
 }

@@ -14,12 +14,12 @@ Examples:
   torchfs status --watch              repeat it every two seconds
   torchfs status --json | jq .verdict
 
-The first line tells whether all files are safe:
+The first line shows whether all files are safe:
   HEALTHY     exit code 0: every file is readable and fully redundant
   AT RISK     exit code 11: redundancy is missing, or damage is being repaired
   UNREADABLE  exit code 6: too few nodes are up; no data is lost
               exit code 7: data loss; some content cannot be restored
-It also tells how many nodes, machines or racks may fail, judged by where the shards are. Nodes that share an \
+It also shows how many nodes, machines or racks may fail, judged by where the shards are. Nodes that share an \
 address, a host name or a host= label are one machine.
 
 Columns for machines, if there are several:
@@ -36,27 +36,27 @@ Columns for metadata nodes:
             joining           its directory was lost or copied; it catches up,
                               then votes
             outdated          runs an older release and takes no part
-            down              does not answer
-  version   release of its program; ? if it is down or cannot tell
+            down              does not respond
+  version   release of its program; ? if it is down or does not report it
   disk      used part of the disk with its data directory
-  clock     difference to most metadata nodes, if above one second
+  clock     clock skew against most metadata nodes, if above one second
 
 Columns for storage nodes; of more than 32, only those that are not up:
   store     number of the node, as in `torchfs node ls`
   address   where clients and other nodes reach it
   state     up, DOWN, or draining: its shards move to other nodes
-  version   release of its program; ? if it is down or cannot tell
-  machine   nodes on one machine fail together; ? if the cluster cannot tell
-  domain    location of the machine (`torchfs store --domain`)
+  version   release of its program; ? if it is down or does not report it
+  machine   nodes on one machine fail together; ? if unknown
+  domain    failure domain of the machine (`torchfs store --domain`)
   used      bytes of its shards
   capacity  bytes that its shards may use
   shards    number of its shards
-  busy      requests that it is answering now
+  busy      requests in flight
 
 Columns for clients that are connected now, at most 20 of them:
   client                 name of the machine
   token                  name or id of the token with which it has connected
-  user                   name or number of its user, as the client tells it
+  user                   name or number of its user, as the client reports it
   mountpoint or program  directory of a mount, or name of another program
   since                  when it was started, in UTC
   version                release of its program
@@ -85,7 +85,7 @@ pub struct StatusArgs {
 Examples:
   torchfs node ls              list the storage nodes
   torchfs node check gpu7      may this machine stop now?
-  torchfs node hold gpu7 2h    restore nothing of it in the next two hours
+  torchfs node hold gpu7 2h    delay the repair of its shards for two hours
   torchfs node drain 3         move all shards of node 3 to other nodes
   torchfs node drain 3 --wait  the same, and wait until node 3 has none
   torchfs node rm 3            remove node 3, which no longer runs
@@ -98,7 +98,7 @@ If a node fails, do nothing: after ten minutes its shards are restored on other 
 States of a storage node:
   up        in service
   draining  its shards move to other nodes, and it gets no new ones
-  down      does not answer")]
+  down      does not respond")]
 pub struct NodeArgs {
     #[command(subcommand)]
     pub action: NodeAction,
@@ -112,7 +112,7 @@ pub enum NodeAction {
         #[arg(long)]
         json: bool,
     },
-    /// Tell whether all files stay readable if a machine stops now. The exit code is 0 if so, and otherwise 11
+    /// Check whether all files stay readable if a machine stops now. The exit code is 0 if so, and otherwise 11
     Check {
         /// Name or address of a machine, rack=NAME, or the number of a storage node
         #[arg(value_name = "MACHINE")]
@@ -162,20 +162,21 @@ Examples:
   torchfs fsck --read-data /data   also read and verify their content
   torchfs fsck --metadata-dir DIR  check the metadata of a stopped metadata node
 
-Asks all storage nodes which shards they have, and compares them with those that the metadata names. Lists each file \
+Lists the shards on all storage nodes, and compares them with those that the metadata names. Lists each file \
 with missing, damaged or misplaced shards, how many more node failures it tolerates, and what repairs it. Without \
 PATH, it also counts the shards that no file needs.
 
 The exit code is that of `torchfs status`:
   0   all checked files are readable and fully redundant
   11  all are readable, but redundancy is missing
-  6   some cannot be read until more storage nodes answer
+  6   some cannot be read until more storage nodes respond
   7   some have lost content")]
 pub struct FsckArgs {
     /// File, or directory with all files below it [default: all files]
     #[arg(value_name = "PATH")]
     pub path: Option<OsString>,
-    /// Read all shards and verify them, and ask the origins of lazy files for their objects. Takes as long as reading the files
+    /// Read all shards and verify them, and check the objects of lazy files at their origins. Takes as long as reading
+    /// the files
     #[arg(long)]
     pub read_data: bool,
     /// Print a line of JSON for each affected file, and one for the totals
@@ -198,8 +199,8 @@ Examples:
 Reads all shards of the files from the storage nodes. Damaged and missing ones are restored at once, also those on \
 nodes that are down. The command returns when the files are fully redundant, and lists files that cannot be repaired.
 
-The cluster also repairs by itself: it restores known damage at once, and the shards of a silent node after ten \
-minutes.")]
+The cluster also repairs automatically: it restores known damage at once, and the shards of an unresponsive node \
+after ten minutes.")]
 pub struct RepairArgs {
     /// Files, or directories with all files below them
     #[arg(required_unless_present_any = ["rate", "default_rate"], value_name = "PATH")]
@@ -269,7 +270,7 @@ when all files that are stored together are deleted, or when this command has mo
 modification times stay, and files can be used meanwhile. Caches stay valid. The space is free after ten \
 minutes. If the metadata was backed up, it is free after the next backup.
 
-Large files are compacted too, when parts of them were overwritten or cut off.
+Large files are compacted too, when parts of them were overwritten or truncated.
 
 A mount with write access or a metadata node does the same once a day, slowly. A full cluster has a reserve for it.")]
 pub struct CompactArgs {
@@ -279,8 +280,8 @@ pub struct CompactArgs {
     /// Only show the space before and after
     #[arg(long)]
     pub dry_run: bool,
-    /// Instead, move the files and their snapshots to the erasure code that their directory has now. After an interruption,
-    /// the same command does the rest
+    /// Instead, move the files and their snapshots to the erasure code that their directory has now. After an
+    /// interruption, the same command resumes
     #[arg(long)]
     pub recode: bool,
 }

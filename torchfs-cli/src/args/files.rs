@@ -25,7 +25,7 @@ pub struct PutArgs {
     /// Copy permissions exactly, including setuid and setgid bits
     #[arg(short, long)]
     pub preserve_permissions: bool,
-    /// Copy what symbolic links lead to, instead of the links
+    /// Follow symbolic links, and copy their targets
     #[arg(short = 'L', long)]
     pub dereference: bool,
     /// Local files, directories or URLs, then the path in TorchFS. An existing directory receives the copies
@@ -154,7 +154,7 @@ Examples:
   torchfs mkdir -p /datasets/imagenet/train
   torchfs mkdir -p -m 777 /teams/vision    all users of a mount may write there")]
 pub struct MkdirArgs {
-    /// Create missing parent directories; an existing directory is no error
+    /// Create missing parent directories; an existing directory is not an error
     #[arg(short, long)]
     pub parents: bool,
     /// The mode of a new PATH, as for `torchfs chmod`, without the umask
@@ -177,7 +177,7 @@ A copy shares the stored data of its source, so it moves no data and takes no sp
 directory has an erasure code with more parity. It is a file of its own: changing or removing one does not affect the \
 other. Lazily imported files are fetched from their origin first.
 
-Each file appears whole or not at all, and is one version of its source. Existing files are replaced, and directories \
+Each file appears atomically, and is one version of its source. Existing files are replaced, and directories \
 merged. With -r, symbolic links are copied as links. Copies keep modification times; permissions of new files follow \
 the umask.
 
@@ -244,9 +244,9 @@ Examples:
   torchfs du -h --max-depth=1 /runs | sort -h   each directory in /runs
   torchfs du --json -s /datasets                and how many files it has
 
-Prints a line for every directory, as du(1) does. Sizes are in KiB without -h or -b. They do not include redundancy, and \
-holes do not count. A file with several names counts once. With -s, the size of a tree does not affect the time, \
-unless it has such files."
+Prints a line for every directory, as du(1) does. Sizes are in KiB without -h or -b. They do not include redundancy, \
+and holes do not count. A file with several hard links counts once. With -s, the size of a tree does not affect the \
+time, unless it has such files."
 )]
 pub struct DuArgs {
     /// Also print files
@@ -288,7 +288,7 @@ Examples:
   torchfs df /team    also what the quotas on and above /team leave
 
 \"for content\" is what can still be written with the full redundancy of the root directory's erasure code. Used \
-space includes parity, snapshots, and deleted files that can be restored. df(1) on a mount leaves out parity, and \
+space includes parity, snapshots, and deleted files that can be restored. df(1) on a mount excludes parity, and \
 `torchfs du` counts only the content of existing files. After a rebalance or a drain, the old copies of moved shards \
 count as used for about a minute. What the latest metadata backup needs stays until the next one, or until space runs \
 out.
@@ -364,8 +364,8 @@ If PATH exists, it is replaced, and becomes an earlier version itself. So a seco
 In a directory with `--keep-deleted 0`, the command refuses instead. The version is moved to its name; `torchfs get \
 PATH@VERSION` copies it.
 
-Entries that cannot come back are reported, and the exit code is then not 0: their name is taken, they would exceed a \
-quota, or they are no longer kept.")]
+Entries that cannot be restored are reported, and the exit code is then not 0: their name is taken, they would \
+exceed a quota, or they are no longer kept.")]
 pub struct UndeleteArgs {
     /// Restore everything that was deleted in an existing directory and is still kept
     #[arg(short, long, conflicts_with = "to")]

@@ -17,7 +17,7 @@ Examples:
 With --lazy, the bytes stay at their origin. Mounts, Python and commands fetch them with the credentials of their own \
 machine, in the announced order if there is one, and store them in the cluster. TorchFS never changes the origin.
 
-Run the same command again to bring in new and changed objects. The first lazy import of a URL needs an administrator."
+Run the same command again to import new and changed objects. The first lazy import of a URL needs an administrator."
 )]
 pub struct ImportArgs {
     /// Create only the names, and fetch the bytes of a file when it is read
@@ -32,7 +32,7 @@ pub struct ImportArgs {
     /// List the changes without making them
     #[arg(short = 'n', long)]
     pub dry_run: bool,
-    /// Leave out matching objects, with the rules of .gitignore. Can be repeated
+    /// Exclude matching objects, with the rules of .gitignore. Can be repeated
     #[arg(long, value_name = "PATTERN", requires = "second")]
     pub exclude: Vec<String>,
     /// Print a JSON object

@@ -31,7 +31,7 @@ Examples for a running cluster:
   torchfs meta backup /backup/torchfs-meta
 
 If DIR is lost, start the node with the same --id and an empty DIR or a backup of it. The node catches up before it \
-votes. So does a node whose DIR was copied from another place. Two copies of one DIR cannot run at the same time.")]
+votes. So does a node whose DIR was copied from elsewhere. Two copies of one DIR cannot run at the same time.")]
 pub struct MetaArgs {
     #[command(subcommand)]
     pub action: Option<MetaAction>,
@@ -76,7 +76,7 @@ storage nodes keep.")]
 Example:
   torchfs meta restore /backup/torchfs-meta /var/lib/torchfs/meta
 
-It prints the command that starts the node. Then `torchfs meta add` adds further ones. Storage nodes delete nothing \
+It prints the command that starts the node. Then `torchfs meta add` adds more nodes. Storage nodes delete nothing \
 until `torchfs meta confirm-restore`. Review `torchfs token ls` before that: tokens that were revoked after the backup \
 work again.")]
     Restore {
@@ -100,8 +100,8 @@ pub struct MetaNodeArgs {
     /// Address to listen on, HOST:PORT
     #[arg(long, value_name = "ADDR")]
     pub listen: String,
-    /// All metadata nodes of a new cluster, this one included, with the addresses they use among each other. Later, only
-    /// the addresses matter, and they can be left out
+    /// All metadata nodes of a new cluster, this one included, with the addresses they use among each other. Later,
+    /// only the addresses matter, and they can be omitted
     #[arg(long, value_name = "1=ADDR,2=ADDR,...", value_parser = values::peers)]
     pub peers: Option<Peers>,
     /// Data directory
@@ -129,11 +129,11 @@ pub struct MetaNodeArgs {
     /// gone
     #[arg(long)]
     pub accept_damage: bool,
-    /// Restore the shards of a storage node on other nodes after it was silent for this long, like 10m or 2h. Set it to
-    /// the same time on all metadata nodes
+    /// Restore the shards of a storage node on other nodes after it was unresponsive for this long, like 10m or 2h. Set
+    /// it to the same time on all metadata nodes
     #[arg(long, value_name = "TIME", default_value = "10m")]
     pub repair_after: TimeSpan,
-    /// Keep a way back to an earlier release: use no later format than the one with this number
+    /// Allow a rollback to an earlier release: use no later format than the one with this number
     /// (docs/operations/upgrading.md)
     #[arg(long, value_name = "N", default_value_t = FORMAT_LEVEL)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(FORMAT_LEVEL)))]

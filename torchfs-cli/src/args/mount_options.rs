@@ -266,7 +266,7 @@ impl MountArgs {
         self.options.contains(&MountOption::HideSnapshots)
     }
 
-    /// How long operations wait while the cluster does not answer.
+    /// How long operations wait while the cluster does not respond.
     pub fn patience(&self) -> Duration {
         let is_soft = last!(self, Soft).copied();
         let limit = last!(self, Timeout).copied();

@@ -9,7 +9,7 @@ Examples:
   torchfs chmod 777 /teams/vision          all users may create files there
   torchfs chmod -R a+rX /datasets/images   all users may read the tree
 
-Owner and mode count on mounts. Commands and URLs check only the token.")]
+Mounts enforce owner and mode. Commands and URLs check only the token.")]
 pub struct ChmodArgs {
     /// Also change everything below directories, except symbolic links and snapshots
     #[arg(short = 'R', short_alias = 'r', long)]
@@ -27,7 +27,7 @@ Examples:
   torchfs chown ada /users/ada
   torchfs chown -R :2000 /teams/vision     only the group
 
-The cluster stores numbers, so they must mean the same users and groups on all machines.")]
+The cluster stores numeric ids, so they must mean the same users and groups on all machines.")]
 pub struct ChownArgs {
     /// Also change everything below directories, except snapshots
     #[arg(short = 'R', short_alias = 'r', long)]

@@ -14,7 +14,7 @@ Examples:
   torchfs quota rm /team
 
 A quota limits a directory with everything below it. A change that would exceed it fails: programs get EDQUOT, and \
-commands exit with 8. Removals always pass. Only administrators set quotas.
+commands exit with 8. Removals are always allowed. Only administrators set quotas.
 
 Bytes count as in `torchfs du`: without holes, parity and earlier versions. Snapshots count only against \
 --snapshot-bytes, and a snapshot that would exceed it fails. `torchfs df PATH` shows what is left. \
@@ -26,18 +26,18 @@ pub struct QuotaArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum QuotaAction {
-    /// Set limits of directories. A limit that is left out stays as it is
+    /// Set limits of directories. An omitted limit is unchanged
     #[command(group(ArgGroup::new("limit").required(true).multiple(true)))]
     Set {
         #[arg(value_name = "PATH", required = true)]
         paths: Vec<OsString>,
-        /// Most bytes of all files, like 500G or 10T; none: no limit; 0: nothing can be added
+        /// Maximum bytes of all files, like 500G or 10T; none: no limit; 0: nothing can be added
         #[arg(long, value_name = "SIZE", group = "limit", value_parser = QuotaLimit::of_bytes)]
         bytes: Option<QuotaLimit>,
-        /// Most files, directories and links; none: no limit; 0: nothing can be created
+        /// Maximum number of files, directories and links; none: no limit; 0: nothing can be created
         #[arg(long, value_name = "N", group = "limit", value_parser = QuotaLimit::of_files)]
         files: Option<QuotaLimit>,
-        /// Most bytes in their snapshots, also of subdirectories. An unchanged file counts once; none: no limit
+        /// Maximum bytes in their snapshots, also of subdirectories. An unchanged file counts once; none: no limit
         #[arg(long, value_name = "SIZE", group = "limit", value_parser = QuotaLimit::of_bytes)]
         snapshot_bytes: Option<QuotaLimit>,
     },
@@ -46,7 +46,7 @@ pub enum QuotaAction {
         #[arg(value_name = "PATH", required = true)]
         paths: Vec<OsString>,
     },
-    /// List the directories that have a quota, with their use
+    /// List the directories that have a quota, with their usage
     Ls {
         /// Print a JSON array
         #[arg(long)]

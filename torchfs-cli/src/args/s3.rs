@@ -29,13 +29,13 @@ pub struct S3Args {
     /// Address to listen on, HOST:PORT; port 0 is any free one. Beyond loopback it needs TLS or --insecure
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9000")]
     pub listen: String,
-    /// Serve HTTPS with the chain of certificates in this PEM file
+    /// Serve HTTPS with the certificate chain in this PEM file
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
     /// PEM file with the private key of --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
-    /// Serve plain HTTP beyond loopback. Others on the network can read the objects that pass, and repeat requests
+    /// Serve plain HTTP beyond loopback. Others on the network can read the objects in transit, and replay requests
     #[arg(long, conflicts_with = "tls_cert")]
     pub insecure: bool,
     /// A host name of the gateway, like s3.example.com. Clients may then also use BUCKET.s3.example.com. Can be repeated
@@ -44,10 +44,10 @@ pub struct S3Args {
     /// Only print the secret that --keys has for this id
     #[arg(long, value_name = "ID")]
     pub print_secret: Option<String>,
-    /// Keep objects that were read in this directory [default: no cache]
+    /// Cache objects that were read in this directory [default: no cache]
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
-    /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk
+    /// Maximum total size of cached files, like 200G or 25% of the disk
     #[arg(long, value_name = "SIZE", default_value = "10GiB", requires = "cache_dir")]
     pub cache_size: CacheSize,
     #[command(flatten)]

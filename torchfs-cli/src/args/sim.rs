@@ -63,17 +63,17 @@ pub struct SimArgs {
     /// Random seed
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-    /// Number of trainings that read the files at the same time, each with its own seed
+    /// Number of training jobs that read the files at the same time, each with its own seed
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub jobs: u32,
-    /// Number of ranks of each training; each reads and announces its share of an epoch
+    /// Number of ranks of each job; each reads and announces its share of an epoch
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub ranks: u32,
     /// Number of machines, at most 1000, each with a cache; they divide each epoch like the ranks of one job
     #[arg(long, value_name = "N", value_parser = machine_count, conflicts_with_all = ONE_MACHINE_ARGS)]
     pub machines: Option<usize>,
-    /// Capacity that each machine takes from its cache for the group, in bytes or as a part of all files [default: half of
-    /// the cache]
+    /// Capacity that each machine takes from its cache for the group, in bytes or as a percentage of the dataset
+    /// [default: half of the cache]
     #[arg(long, value_name = "SIZE", value_parser = group_size)]
     #[arg(requires = "machines", conflicts_with_all = ONE_MACHINE_ARGS)]
     pub group_size: Option<CacheSize>,
@@ -87,7 +87,7 @@ pub struct SimArgs {
     /// Files per batch
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub batch: u32,
-    /// Cache sizes, in bytes or as a part of all files
+    /// Cache sizes, in bytes or as a percentage of the dataset
     #[arg(long, value_name = "SIZE,...", value_delimiter = ',', default_value = "5%,25%,50%,75%")]
     #[arg(value_parser = CacheSize::of_files, default_value_if("machines", ArgPredicate::IsPresent, None))]
     pub cache: Vec<CacheSize>,

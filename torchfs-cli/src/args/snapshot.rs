@@ -14,7 +14,7 @@ Examples:
   torchfs snapshot diff /data@v3               what has changed in /data since
   torchfs snapshot restore /data@v3            makes /data equal to it again
   torchfs snapshot restore /data@v3 --to /exp  a writable clone
-  torchfs snapshot digest /data@v3             a hash to log with a training
+  torchfs snapshot digest /data@v3             a hash to log with a run
   torchfs snapshot index /data@v3              jobs start without a listing
   torchfs snapshot rm /data@v3
 
@@ -60,13 +60,13 @@ Some columns:
   size    the bytes of all files, as in `torchfs du`
   added   the part of the size that no other snapshot had when it was built
   id      no other snapshot ever has it, also not a later one with the same path
-  token   its maker's token; empty for the first administrator")]
+  token   its creator's token; empty for the first administrator")]
     Ls {
         /// Only the snapshots of this directory, and those below it [default: all]
         #[arg(value_name = "PATH")]
         path: Option<OsString>,
     },
-    /// Remove snapshots for good, or cancel their builds. Their space is freed in the background
+    /// Remove snapshots permanently, or cancel their builds. Their space is freed in the background
     #[command(aliases = ["remove", "delete"])]
     Rm {
         #[arg(value_name = "SNAPSHOT", required = true)]
@@ -113,23 +113,22 @@ Examples:
   torchfs snapshot restore /data@v3/train      only /data/train
   torchfs snapshot restore /data@v3 --to /exp
 
-Files that the snapshot lacks are deleted, and changed ones are replaced. `torchfs undelete` brings them back for as long \
-as `torchfs policy` says, by default an hour. Other snapshots in the directory stay.
+Files that are not in the snapshot are deleted, and changed ones are replaced. `torchfs undelete` brings them back \
+for as long as `torchfs policy` says, by default an hour. Other snapshots in the directory stay.
 
 Without --force, the target is the directory that the snapshot was made of, an empty one or a new one.
 
-Readers see the files change one by one. The command continues after an interruption.")]
+Readers see the files change one by one. The command resumes after an interruption.")]
     Restore(SnapshotRestoreArgs),
     /// Print a BLAKE3 hash of all names and bytes. Equal trees have the same digest in every cluster
     #[command(after_help = "\
 The first digest reads all files. The cluster keeps their hashes, so the next snapshot reads only what has changed. Modes, \
 owners and times are not part of the digest. docs/data/snapshots.md shows how b3sum reproduces it.")]
     Digest(SnapshotDigestArgs),
-    /// Build the index of a snapshot, so that datasets by URL start at once and leave the metadata leader alone
-    #[command(after_help = "\
-The index has the names and places of all files, of the members of .tar files, and of the lines of .jsonl files. \
-It takes 13 to 30 bytes for each. \
-`torchfs snapshot` builds it by itself for 10,000 files or more, and for 1 GiB of .tar and text files. Programs need no change.
+    /// Build the index of a snapshot, so that datasets by URL start at once and take load off the metadata leader
+    #[command(after_help = "The index has the names and locations of all files, of the members of .tar files, and of \
+the lines of .jsonl files. It takes 13 to 30 bytes for each. `torchfs snapshot` builds it automatically for 10,000 \
+files or more, and for 1 GiB of .tar and text files. Programs need no change.
 
 The index of a token with a scope serves only that token. docs/data/snapshot-index.md has all rules.")]
     Index(SnapshotIndexArgs),
@@ -137,7 +136,7 @@ The index of a token with a scope serves only that token. docs/data/snapshot-ind
 
 #[derive(Debug, Args)]
 pub struct SnapshotCreateArgs {
-    /// A text of up to 1,024 bytes that `snapshot ls` shows
+    /// A message of up to 1,024 bytes that `snapshot ls` shows
     #[arg(long, short, value_name = "MESSAGE", allow_hyphen_values = true)]
     pub message: Option<String>,
     /// Protect it: nobody can remove it until an administrator runs `snapshot unprotect`

@@ -11,7 +11,7 @@ use std::time::Duration;
 Examples:
   torchfs trace record /mnt/torchfs train.trace        records until Ctrl-C
   torchfs trace summary train.trace --plot train.svg   shows what was opened
-  torchfs trace replay train.trace /mnt/other          repeats it elsewhere
+  torchfs trace replay train.trace /mnt/other          replays it elsewhere
   torchfs sim train.trace --cache 10%,50%              simulates caches")]
 pub struct TraceArgs {
     #[command(subcommand)]
@@ -24,7 +24,7 @@ pub enum TraceAction {
     Record(TraceRecordArgs),
     /// Summarize a recording: operations, epochs and files
     Summary(TraceSummaryArgs),
-    /// Repeat the recorded opens and reads on a mount or in any directory
+    /// Replay the recorded opens and reads on a mount or in any directory
     Replay(TraceReplayArgs),
 }
 
@@ -37,7 +37,7 @@ Examples:
 A record has about 20 bytes: operation, file, handle, offset, length, thread, time, duration and result. File names \
 are recorded when they are looked up, so start recording before the program that reads.
 
-The kernel answers some operations without the mount. They are not recorded: reads from its page cache and, on \
+The kernel serves some operations without the mount. They are not recorded: reads from its page cache and, on \
 read-only mounts, opens.
 
 Without a recorder, tracing costs nothing. If the recorder is too slow, records are dropped, and the recording \
@@ -86,7 +86,7 @@ Examples:
   torchfs trace replay train.trace /mnt/torchfs --speed max --reads whole
   torchfs trace replay train.trace /nvme --make-files on a local disk
 
-The replay repeats opens for reading, reads and closes. Operations that change files are left out. Each recorded \
+The replay repeats opens for reading, reads and closes. Operations that change files are skipped. Each recorded \
 thread is replayed by one thread, with the same order and the same pauses between steps. Threads that never existed \
 at the same time share one.
 

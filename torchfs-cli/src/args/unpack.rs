@@ -17,8 +17,8 @@ Examples:
   torchfs unpack dclm /corpus/dclm           a tree: 0.jsonl.zst becomes 0.jsonl
   torchfs unpack hf://datasets/allenai/c4/en /corpus/c4
 
-The members of an uncompressed tar archive in TorchFS share its stored bytes, and stay when the archive is removed. All \
-other archives are copied: zip, and tar with gzip, zstd, bzip2 or xz. The content tells the format.
+The members of an uncompressed tar archive in TorchFS share its stored bytes, and stay when the archive is removed. \
+All other archives are copied: zip, and tar with gzip, zstd, bzip2 or xz. The format is detected from the content.
 
 A directory, or a prefix in a bucket or on the Hub, is copied into DIR. Its .gz, .zst, .zstd, .bz2 and .xz files are \
 decompressed in parallel.
@@ -26,8 +26,8 @@ decompressed in parallel.
 A relative ARCHIVE is on this machine, unless it is in a mount. One that begins with / is in TorchFS or on this machine, \
 wherever it exists. If both have it, write //PATH or use --local. Quote patterns for archives in TorchFS.
 
-Of members with the same name the last one stays, as with tar; the summary says so. Existing files are replaced unless they \
-are equal, so after an interruption the same command continues. No member is written outside of DIR."
+Of members with the same name the last one stays, as with tar; the summary says so. Existing files are replaced \
+unless they are equal, so after an interruption the same command resumes. No member is written outside of DIR."
 )]
 pub struct UnpackArgs {
     /// Unpack each archive into a directory of its own, with the archive's name
@@ -42,7 +42,7 @@ pub struct UnpackArgs {
     /// List the files and links that would be created, and change nothing
     #[arg(short = 'n', long)]
     pub dry_run: bool,
-    /// Leave out matching members, with the rules of .gitignore. Can be repeated
+    /// Exclude matching members, with the rules of .gitignore. Can be repeated
     #[arg(long, value_name = "PATTERN")]
     pub exclude: Vec<String>,
     /// Also unpack what macOS adds to archives: ._*, .DS_Store and __MACOSX

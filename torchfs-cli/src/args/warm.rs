@@ -50,7 +50,7 @@ The mount fetches pinned files and does not evict them. Pins survive a remount w
 stops only the waiting: the mount continues to fetch.
 
 A pin belongs to a path. New and replaced files below it are fetched within seconds, whichever machine wrote them. \
-Reads never return outdated content.
+Reads never return stale content.
 
 Pins that exceed the size of the cache are refused. If a pinned directory grows beyond it, the last files in the \
 order of the pins are not kept. Every user of the mount may pin files.")]

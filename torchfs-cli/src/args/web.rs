@@ -10,7 +10,7 @@ Examples:
   torchfs web /mnt/torchfs        also plots the epochs of this mount
   torchfs web torchfs://          also plots those of the agent
   torchfs web --listen 0.0.0.0:7080 --key-file web.key
-                                  for other machines, with a key that stays
+                                  for other machines, with a fixed key
 
 The page shows what `torchfs status`, `du`, `quota ls` and `stats --epochs` print, and changes nothing. Whoever has the \
 key sees the names of all directories that your credentials may read. To show less, run it with a token that has a scope.

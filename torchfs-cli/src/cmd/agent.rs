@@ -255,7 +255,7 @@ async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> Co
     let disk = agent.connection.stats::<MountReport>().await.ok().and_then(|report| report.cache_disk?.set_aside);
     let mut out = output::stdout();
     let mut warnings = unapplied_settings(options, &agent);
-    warnings.extend(disk.map(|cause| format!("the disk of the cache is set aside, so nothing new is cached: {cause}")));
+    warnings.extend(disk.map(|cause| format!("the cache disk is disabled, so nothing new is cached: {cause}")));
     if as_json {
         let started = json::object! { #[serde(flatten)] agent: agent.json(), warnings: warnings };
         writeln!(out, "{}", serde_json::json!(started))?;

@@ -65,9 +65,7 @@ impl CacheOwner {
             CacheOwner::Mount(_) => "`torchfs mount --cache-dir DIR` or -o cache_dir=DIR",
             CacheOwner::Agent(_) => "TORCHFS_CACHE_DIR=DIR, after `torchfs agent stop`",
         };
-        format!(
-            "the disk of the cache is full, or its quota is: free space there, or choose another disk with {setting}"
-        )
+        format!("the cache disk is full, or its quota is: free space there, or choose another disk with {setting}")
     }
 
     /// How the size of the cache is set.

@@ -102,7 +102,7 @@ fn recode_remarks(path: &RemotePath, report: &RecodeReport, options: CompactOpti
             lines.push(format!("the index of {path} would be renewed"));
         } else {
             lines.push(format!(
-                "the index of {path} names old places, which slows its readers. When no job uses it, run:"
+                "the index of {path} has stale data locations, which slows its readers. When no job uses it, run:"
             ));
             lines.push(format!("  torchfs snapshot index --remove {path} && torchfs snapshot index {path}"));
         }
@@ -122,7 +122,7 @@ pub async fn run_daily(client: impl AsyncFn() -> Option<Client>) -> Infallible {
                 info!(moved, freed_bytes, failed, "compacted files");
             }
             Ok(None) => {}
-            Err(error) => warn!(%error, "cannot compact files; the next attempt is in an hour"),
+            Err(error) => warn!(%error, "cannot compact files; retrying in an hour"),
         }
     }
 }

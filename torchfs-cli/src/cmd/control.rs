@@ -101,7 +101,7 @@ fn read_answers(
     let mut line = String::new();
     loop {
         line.clear();
-        file.read_line(&mut line).io(|| "read the answer of the mount")?;
+        file.read_line(&mut line).io(|| "read the response of the mount")?;
         if cancel.is_cancelled() {
             return Ok(None);
         }

@@ -76,7 +76,7 @@ fn write_finding(out: &mut impl Write, nodes: &[NodeRecord], finding: &FileFindi
 
 fn write_totals(out: &mut impl Write, nodes: &[NodeRecord], report: &FsckReport, depth: CheckDepth) -> io::Result<()> {
     for &node in &report.silent_nodes {
-        writeln!(out, "{} does not answer", node_name(nodes, node))?;
+        writeln!(out, "{} does not respond", node_name(nodes, node))?;
     }
     for (&node, found) in report.unneeded_shards.iter().flatten() {
         let (node, shards, size) =
@@ -92,14 +92,14 @@ fn write_totals(out: &mut impl Write, nodes: &[NodeRecord], report: &FsckReport,
     }
     let affected = match report.affected_files {
         0 if depth == CheckDepth::Data && report.origin_files > 0 => {
-            "the stored bytes are whole, and the origins deliver the imported objects".to_owned()
+            "the stored bytes are intact, and the origins deliver the imported objects".to_owned()
         }
         0 if report.origin_files > 0 => {
-            "no shard is missing; --read-data also verifies the content and asks the origins".to_owned()
+            "no shard is missing; --read-data also verifies the content and checks the origins".to_owned()
         }
-        0 if depth == CheckDepth::Data => "all of them whole".to_owned(),
+        0 if depth == CheckDepth::Data => "all of them intact".to_owned(),
         0 => "no shard is missing; --read-data also verifies the content".to_owned(),
-        affected => format!("{} not whole", counted(affected, "is", "are")),
+        affected => format!("{} not intact", counted(affected, "is", "are")),
     };
     writeln!(out, "{} checked, {affected}", counted(report.checked_files, "file", "files"))
 }

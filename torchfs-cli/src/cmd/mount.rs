@@ -33,7 +33,7 @@ use torchfs_core::{Context, ErrorKind, IoContext, config};
 use torchfs_fuse::{MountSession, RemountOptions, clear_mountpoint, remount};
 
 /// The message for a mount without a cluster.
-const WAITING: &str = "the cluster does not answer yet: programs that use the mount wait for it";
+const WAITING: &str = "the cluster does not respond yet: programs that use the mount wait for it";
 
 pub async fn run(global: &GlobalArgs, args: MountArgs, stop: &mut StopSignals) -> CommandResult {
     if args.upgrade {

@@ -184,7 +184,7 @@ pub async fn marked_or_mounted(arg: &OsStr) -> CommandResult<Option<OsString>> {
 }
 
 async fn within_deadline<T>(finding: impl Future<Output = CommandResult<T>>) -> CommandResult<T> {
-    let hangs = |_| Err(CommandError::new(Exit::Unavailable, "the mount with this path does not answer"));
+    let hangs = |_| Err(CommandError::new(Exit::Unavailable, "the mount with this path does not respond"));
     tokio::time::timeout(DEADLINE, finding).await.unwrap_or_else(hangs)
 }
 

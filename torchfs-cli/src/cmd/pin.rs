@@ -51,7 +51,7 @@ async fn too_much(place: CachePath, refused: CommandError) -> CommandError {
             let (bytes, room) = (size_text(warmth.bytes), size_text(warmth.room_bytes));
             let cache = cache_stats(&place.owner).await;
             if cache.is_some_and(|cache| warmth.bytes + cache.pinned_bytes <= cache.limit_bytes) {
-                let message = format!("the files have {bytes}, but the disk of the cache can hold only {room}");
+                let message = format!("the files have {bytes}, but the cache disk can hold only {room}");
                 return CommandError::new(Exit::NoSpace, message).hint(place.owner.full_disk_hint());
             }
             let hint = format!(

@@ -24,14 +24,14 @@ use torchfs_fuse::cache_dirs;
 /// Maximum number of ranges in a message.
 const RANGES_SHOWN_MAX: usize = 3;
 
-const QUEUE_HINT: &str = "`torchfs recover put ID` repeats queued changes, and `drop ID` gives them up. Until then, \
+const QUEUE_HINT: &str = "`torchfs recover put ID` replays queued changes, and `drop ID` discards them. Until then, \
                           their jobs and directories refuse changes on this machine";
 
 const LOST_HINT: &str = "check the files that were closed there since then, and acknowledge the loss with `torchfs \
                          recover drop ID`. Until then, their jobs and directories refuse changes on this machine";
 
-const LOST_FILE_HINT: &str = "a file whose writes are lost has what was committed before. Its entry goes when it is \
-                              written again or removed through its mount, or with `torchfs recover drop ID`";
+const LOST_FILE_HINT: &str = "a file whose writes are lost has what was committed before. Its entry is deleted when \
+                              it is written again or removed through its mount, or with `torchfs recover drop ID`";
 
 /// How long the list waits for the cluster, which only turns inode numbers into paths.
 const PATHS_DEADLINE: Duration = Duration::from_secs(3);
@@ -62,7 +62,7 @@ pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
 async fn agent_cache_dirs(global: &GlobalArgs) -> Vec<PathBuf> {
     let found = Box::pin(RunningAgent::cache_dirs()).await;
     if found.is_err() && !global.quiet {
-        note!("  hint: the agents could not be asked for their cache directories: see `torchfs agent status`");
+        note!("  hint: the agents could not be queried for their cache directories: see `torchfs agent status`");
     }
     let mut dirs = found.unwrap_or_default();
     match unusual_cache_dirs() {
@@ -81,7 +81,7 @@ fn one<'a>(found: &'a UnsavedWrites, id: &str) -> CommandResult<&'a UnsavedWrite
         return Err(unreadable(damaged));
     }
     let unknown = || {
-        let failure = CommandError::new(Exit::NotFound, "nothing of this id is set aside").context(id);
+        let failure = CommandError::new(Exit::NotFound, "no unsaved writes have this id").context(id);
         failure.hint("`torchfs recover` lists all ids; use --cache-dir for another cache directory")
     };
     found.whole.iter().find(|aside| aside.id() == id).ok_or_else(unknown)
@@ -139,7 +139,7 @@ async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> Comm
         json::write(&mut out, &found.whole.iter().map(write_json).collect::<Vec<_>>())?;
     } else if found.whole.is_empty() && found.damaged.is_empty() {
         let searched: Vec<_> = found.places.iter().map(|place| place.display().to_string()).collect();
-        writeln!(out, "nothing is set aside in {}", searched.join(", "))?;
+        writeln!(out, "no unsaved writes in {}", searched.join(", "))?;
     } else {
         let mut rows = table(&["id", "when", "size", "written", "file", "why it was not stored"], "<<>><<");
         for (aside, label) in found.whole.iter().zip(labels) {
@@ -230,14 +230,14 @@ async fn put(global: &GlobalArgs, aside: &UnsavedWrite, path: Option<&OsStr>) ->
     let Some((_, error)) = lost.first() else { return Ok(aside.remove()?) };
     let ranges: Vec<Range<u64>> = lost.iter().map(|(range, _)| range.clone()).collect();
     let message = format!("stored, but {} are unreadable and were replaced by zeros: {error}", bytes_text(&ranges));
-    let hint = format!("it stays set aside until `torchfs recover drop {}`", aside.id());
+    let hint = format!("the entry is kept until `torchfs recover drop {}`", aside.id());
     Err(CommandError::new(Exit::DataLoss, message).context(shown).hint(hint))
 }
 
 async fn append(global: &GlobalArgs, aside: &UnsavedWrite, path: Option<&OsStr>) -> CommandResult {
     if aside.is_queue() {
         let failure = CommandError::new(Exit::Usage, "these are changes of several files, and cannot be appended");
-        return Err(failure.context(aside.id()).hint(format!("`torchfs recover put {}` repeats them", aside.id())));
+        return Err(failure.context(aside.id()).hint(format!("`torchfs recover put {}` replays them", aside.id())));
     }
     if let Some(path) = path {
         let (client, path) = find_path(global, path).await?;
@@ -272,13 +272,13 @@ fn not_stored(error: Error, aside: &UnsavedWrite, path: Option<&RemotePath>) -> 
     match kind {
         _ if aside.is_lost() => failure.hint(format!("`torchfs recover drop {id}` acknowledges the loss")),
         ErrorKind::Conflict if aside.is_queue() && path.is_some() => failure.hint(format!(
-            "the entry stays; `torchfs recover put {id}` repeats the changes in place; \
-             `torchfs recover drop {id}` gives up the rest"
+            "the entry stays; `torchfs recover put {id}` replays the changes in place; \
+             `torchfs recover drop {id}` discards the rest"
         )),
         ErrorKind::Conflict if aside.is_queue() => failure.hint(format!(
             "`torchfs recover put {id}` continues once `torchfs mv` has cleared the way; \
              `torchfs recover put {id} /DIR` stores all saved files below a new directory; \
-             `torchfs recover drop {id}` gives up the rest"
+             `torchfs recover drop {id}` discards the rest"
         )),
         ErrorKind::NoSpace if aside.is_queue() => {
             failure.hint("free space or raise the quota, and the same command continues")

@@ -41,7 +41,7 @@ pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
     drop(display);
     for (&node, &shards) in &report.unchecked {
         let (name, shards) = (node_name(&nodes, node), counted(shards, "shard was", "shards were"));
-        let message = format!("{name} does not answer this machine, so {shards} not checked");
+        let message = format!("{name} does not respond to this machine, so {shards} not checked");
         let hint = "check the network between them, or wait until `torchfs status` lists the node as down";
         results.note(Err(CommandError::new(Exit::Unavailable, message).hint(hint)))?;
     }

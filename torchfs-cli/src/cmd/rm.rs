@@ -61,7 +61,7 @@ fn check_name(path: &OsStr) -> CommandResult {
 async fn remove_path(client: &Client, path: &RemotePath, args: &RmArgs) -> CommandResult<u64> {
     if let Some(version) = client.named_version(path.bytes()).await? {
         if !args.now {
-            return Err(CommandError::usage("is an earlier version").hint("add --now to delete it for good"));
+            return Err(CommandError::usage("is an earlier version").hint("add --now to delete it permanently"));
         }
         check_no_earlier_content(client, &version).await?;
         return drop_versions(client, vec![version], args).await;

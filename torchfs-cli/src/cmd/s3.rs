@@ -129,7 +129,7 @@ fn print_variables(global: &GlobalArgs, args: &S3Args, addr: SocketAddr, id: &st
 /// Why the gateway cannot serve now.
 async fn obstacle(client: &Client) -> Option<String> {
     // During an outage, the question below is answered from memory.
-    let silent = || Some("the metadata nodes do not answer".to_owned());
+    let silent = || Some("the metadata nodes do not respond".to_owned());
     if let Some(Outage::Metadata(_)) = client.outage() {
         return silent();
     }

@@ -23,7 +23,7 @@ pub fn notify_ready() {
     };
     NOTIFIED.call_once(|| {
         if let Err(error) = send() {
-            tracing::warn!("cannot tell the service manager at {} that this is ready: {error}", name.display());
+            tracing::warn!("cannot notify the service manager at {} that this is ready: {error}", name.display());
         }
     });
 }

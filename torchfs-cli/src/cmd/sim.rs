@@ -108,7 +108,7 @@ fn order_text(args: &SimArgs) -> String {
     let order = match (&args.trace, args.order) {
         (Some(path), _) => format!("in the order of {}", path.display()),
         (None, ReadOrder::Sequential) => "read in the order of their listing".to_owned(),
-        (None, ReadOrder::Shuffled) => format!("shuffled anew each epoch (seed {})", args.seed),
+        (None, ReadOrder::Shuffled) => format!("reshuffled each epoch (seed {})", args.seed),
     };
     let order = match (args.jobs, args.ranks) {
         (1, 1) => order,

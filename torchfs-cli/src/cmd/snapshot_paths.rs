@@ -14,11 +14,11 @@ pub async fn note_snapshots_left_out(client: &Client, sources: &[RemotePath]) {
         Ok(all @ [first, ..]) => {
             let (count, first) = (counted(all.len() as u64, "snapshot", "snapshots"), printable(&first.path));
             let more = if all.len() > 1 { ", ..." } else { "" };
-            note!("{count} left out ({first}{more}); a snapshot is copied only if it is given as a source");
+            note!("{count} skipped ({first}{more}); a snapshot is copied only if it is given as a source");
         }
         // Until its upgrade, a cluster has none.
         Err(error) if error.kind() == ErrorKind::Unsupported => {}
-        Err(error) => tracing::warn!(%error, "cannot tell whether the copy has left out snapshots"),
+        Err(error) => tracing::warn!(%error, "cannot determine whether the copy skipped snapshots"),
     }
 }
 

@@ -114,7 +114,7 @@ async fn read_mount(mountpoint: &Path) -> CommandResult<MountReport> {
         reading.await
     };
     let Ok(text) = tokio::time::timeout(ANSWER_DEADLINE, reading).await else {
-        return Err(CommandError::new(Exit::Unavailable, format!("the mount on {mount} does not answer")));
+        return Err(CommandError::new(Exit::Unavailable, format!("the mount on {mount} does not respond")));
     };
     let text = text.unwrap_or_else(|_| Err(io::Error::other("reading was cancelled")));
     let text = text.map_err(|error| match error.kind() {
@@ -267,15 +267,11 @@ fn write_disk(out: &mut impl Write, disk: &CacheDiskStats) -> io::Result<()> {
     let failures = counted(disk.failures, "failure", "failures");
     match &disk.set_aside {
         Some(cause) => {
-            writeln!(
-                out,
-                "\nthe disk of the cache is SET ASIDE, and has had {failures}: {}",
-                printable(cause.as_bytes())
-            )?;
+            writeln!(out, "\nthe cache disk is DISABLED, and has had {failures}: {}", printable(cause.as_bytes()))?;
             writeln!(out, "nothing new is cached, and writes wait in memory: see docs/operations/cache-disk.md")
         }
         None if disk.failures > 0 => {
-            writeln!(out, "\nthe disk of the cache has had {failures}: see docs/operations/cache-disk.md")
+            writeln!(out, "\nthe cache disk has had {failures}: see docs/operations/cache-disk.md")
         }
         None => Ok(()),
     }
@@ -386,11 +382,7 @@ fn write_cache(
     )?;
     let disk_bytes = cache.used_bytes + cache.files * DISK_BLOCK_BYTES;
     if disk_bytes > cache.used_bytes + cache.used_bytes / 10 {
-        writeln!(
-            out,
-            "  (these are lengths; in blocks of the disk, small files take up to {})",
-            size_text(disk_bytes)
-        )?;
+        writeln!(out, "  (these are file sizes; in disk blocks, small files take up to {})", size_text(disk_bytes))?;
     }
     writeln!(
         out,
@@ -404,7 +396,7 @@ fn write_cache(
         writeln!(out, "pinned: {} in {files}", size_text(cache.pinned_bytes))?;
     }
     let (noun, uncounted) = match owner {
-        CacheOwner::Mount(_) => ("mount", "most repeated reads are answered from memory and are not counted"),
+        CacheOwner::Mount(_) => ("mount", "most repeated reads are served from memory and are not counted"),
         CacheOwner::Agent(_) => ("agent", "records and other ranges that bypass the cache are not counted"),
     };
     writeln!(

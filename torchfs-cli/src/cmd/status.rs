@@ -102,7 +102,7 @@ async fn find(global: &GlobalArgs) -> CommandResult<(Client, HealthReport)> {
 fn no_status(error: Error) -> CommandError {
     let failure = CommandError::from(error);
     match failure.exit {
-        Exit::Unavailable => failure.hint("start all metadata nodes; their logs tell what they wait for"),
+        Exit::Unavailable => failure.hint("start all metadata nodes; their logs show what they wait for"),
         _ => failure,
     }
 }
@@ -335,7 +335,7 @@ fn write_totals(
     write_deleted(out, status.deleted_bytes, retained, overview)?;
     let (stripes, degraded, bad) = (status.stripes, status.degraded_stripes, status.bad_shards);
     if degraded == 0 && bad == 0 {
-        return writeln!(out, "stripes {}, all whole", count_text(stripes));
+        return writeln!(out, "stripes {}, all intact", count_text(stripes));
     }
     let (stripes, degraded, bad) = (count_text(stripes), count_text(degraded), count_text(bad));
     writeln!(out, "stripes {stripes}, {degraded} DEGRADED; shards damaged or gone: {bad}")

@@ -80,7 +80,7 @@ pub fn warn_of_links(links: &LinkCount, what: [&str; 2], hint: &str) {
 /// Warns of links that a copy has stored, and that dangle in the cluster.
 pub fn warn_of_dangling(links: &LinkCount) {
     let what = ["leads to nothing in TorchFS", "lead to nothing in TorchFS"];
-    warn_of_links(links, what, "-L copies what links lead to on this machine");
+    warn_of_links(links, what, "-L copies the targets of symlinks on this machine");
 }
 
 /// The next step after an interrupted copy of a directory. `left` is the number of sources after it.

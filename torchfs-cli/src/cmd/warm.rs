@@ -201,7 +201,7 @@ fn coverage_result(path: &str, owner: &CacheOwner, warmth: &CacheCoverage, used_
 /// The failure for a cache that is too small: what uses the space, and the next step.
 fn no_room(owner: &CacheOwner, warmth: &CacheCoverage, used_bytes: Option<u64>) -> CommandError {
     let message = format!(
-        "{} of {} were left out: the cache has no space for {}",
+        "{} of {} were skipped: the cache has no space for {}",
         size_text(warmth.left_out_bytes),
         size_text(warmth.bytes),
         counted(warmth.left_out_files, "file", "files"),
@@ -270,21 +270,21 @@ mod tests {
     fn a_cache_below_its_limit_has_a_full_disk() {
         for room_bytes in [8 * MIB, 6 * MIB, 3277] {
             let text = said_with(&CacheCoverage { room_bytes, ..WARMTH }, 3277);
-            assert!(text.contains("the disk of the cache is full") && !text.contains("announced"), "{text}");
+            assert!(text.contains("the cache disk is full") && !text.contains("announced"), "{text}");
         }
     }
 
     #[test]
     fn the_hint_tells_what_uses_the_space() {
         let text = said(&WARMTH);
-        assert!(text.contains("957 KiB of 960 KiB were left out: the cache has no space for 299 files"), "{text}");
+        assert!(text.contains("957 KiB of 960 KiB were skipped: the cache has no space for 299 files"), "{text}");
         assert!(text.contains("of 8.00 MiB that these files could have, 8.00 MiB are needed by an"), "{text}");
         assert!(text.contains("`: > /mnt/.torchfs/schedule` forgets the order"), "{text}");
 
         let (cached_bytes, left_out_bytes) = (8 * MIB - 3000, 2 * MIB + 3000);
         let full = CacheCoverage { bytes: 10 * MIB, cached_files: 0, cached_bytes, left_out_bytes, ..WARMTH };
         let text = said(&full);
-        assert!(text.contains("2.00 MiB of 10.0 MiB were left out") && text.contains("--cache-size SIZE"), "{text}");
+        assert!(text.contains("2.00 MiB of 10.0 MiB were skipped") && text.contains("--cache-size SIZE"), "{text}");
         assert!(!text.contains("announced"), "{text}");
         let text = said(&CacheCoverage { limit_bytes: 11 * MIB, ..full });
         assert!(text.contains("may hold 11.0 MiB, of which 3.00 MiB are pinned"), "{text}");

@@ -178,7 +178,7 @@ async fn within<T, E: Into<CommandError>>(
     match timeout(deadline, asking).await {
         Ok(answer) => answer.map_err(Into::into),
         Err(_) => {
-            let message = format!("{peer} has not answered within {} s", deadline.as_secs());
+            let message = format!("{peer} has not responded within {} s", deadline.as_secs());
             Err(CommandError::new(Exit::Unavailable, message))
         }
     }

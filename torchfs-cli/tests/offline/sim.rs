@@ -44,7 +44,7 @@ fn one_command_reproduces_the_figures_of_the_paper() {
     }
     at_least(&hits("figure4-shuffled", "schedule"), &[0.99; 4]);
     assert!(read("figure3-sequential.svg").contains("read in the order of their listing"));
-    assert!(read("figure4-shuffled.txt").contains("shuffled anew each epoch"));
+    assert!(read("figure4-shuffled.txt").contains("reshuffled each epoch"));
 }
 
 #[test]
@@ -54,13 +54,13 @@ fn table_json_and_plot_state_the_order() {
     let plot = directory.path().join("hits.svg");
     let words = ["--epochs", "3", "--cache", "5%,25%", "--policy", "lru,schedule", "--prefetch", "none,schedule"];
     let table = ok(&words, b"");
-    assert!(table.starts_with("2,000 files, 125 MiB, 3 times, shuffled anew each epoch (seed 1)\n"), "{table}");
+    assert!(table.starts_with("2,000 files, 125 MiB, 3 times, reshuffled each epoch (seed 1)\n"), "{table}");
     assert_eq!(table.lines().count(), 3 + 8, "{table}");
 
     let path = plot.to_str().expect("text");
     let json = ok(&[&words[..], &["--json", "--plot", path]].concat(), b"");
     let json: Value = serde_json::from_str(&json).expect("JSON");
-    assert_eq!(json["order"], "shuffled anew each epoch (seed 1)");
+    assert_eq!(json["order"], "reshuffled each epoch (seed 1)");
     for run in json["runs"].as_array().expect("runs") {
         let (hits, prefetch) = (run["hit_rate"].as_f64().expect("a rate"), run["prefetch"].as_str());
         assert_eq!(hits > 0.99, prefetch == Some("schedule"), "{run}");

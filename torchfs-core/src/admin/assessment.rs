@@ -133,7 +133,9 @@ fn unhashed_warning(stripes: u64) -> Option<String> {
 /// Which files are unreadable.
 fn unreadable(findings: &HealthFindings) -> String {
     match (findings.lost_stripes(), findings.unavailable_stripes()) {
-        (0, 0) => "perhaps some files; the metadata nodes run an earlier release, which cannot tell".to_owned(),
+        (0, 0) => {
+            "perhaps some files; the metadata nodes run an earlier release, which does not report them".to_owned()
+        }
         (0, unavailable) => {
             let (some, all) = (count_text(unavailable), counted(findings.status.stripes, "stripe", "stripes"));
             format!("{some} of {all} cannot be read until more storage nodes are up")
@@ -144,7 +146,7 @@ fn unreadable(findings: &HealthFindings) -> String {
 
 fn tolerance(findings: &HealthFindings, more: &str) -> String {
     let Some(health) = &findings.health else {
-        return "the metadata nodes run an earlier release, which cannot tell how many failures are tolerated"
+        return "the metadata nodes run an earlier release, which does not report how many failures are tolerated"
             .to_owned();
     };
     let failures = |count: u32, kind: &str| {
@@ -153,7 +155,7 @@ fn tolerance(findings: &HealthFindings, more: &str) -> String {
     };
     let (storage, meta) = (health.storage.failures_tolerated, health.meta_failures_tolerated());
     if findings.status.degraded_stripes > 0 && findings.overview.as_ref().is_some_and(|overview| overview.is_counting) {
-        return "the leader still counts the affected stripes".to_owned();
+        return "the leader is still counting the affected stripes".to_owned();
     }
     if (storage, meta) == (0, 0) && !machines::down(findings).is_empty() {
         return "tolerates no further failure of a node or a machine".to_owned();
@@ -432,8 +434,8 @@ mod tests {
             (Some(two), none, Some("`torchfs policy set / --ec 2+2`")),
             (Some(MachineHealth { metadata_failures_tolerated: 0, ..machines(3) }), none, Some("`torchfs meta add`")),
             (Some(unsafe_on(1)), ", but no machine failure: all storage nodes are on one machine", None),
-            (Some(MachineHealth { stripes: None, ..machines(3) }), "still counts how many machines may fail", None),
-            (None, "do not tell how many machines may fail", None),
+            (Some(MachineHealth { stripes: None, ..machines(3) }), "still counting how many machines may fail", None),
+            (None, "do not report how many machines may fail", None),
         ] {
             let HealthReport { verdict, headline, warnings, .. } =
                 HealthFindings { machines, ..findings(&health) }.into();

@@ -188,7 +188,7 @@ impl FileFinding {
         let command = format!("`torchfs repair {}`", shell_quoted_bytes(path.bytes()));
         let remedy = match worst.condition {
             StripeCondition::Lost => "too few shards are left to restore it: replace it by a copy".to_owned(),
-            StripeCondition::Unavailable => "start the storage nodes that do not answer".to_owned(),
+            StripeCondition::Unavailable => "start the storage nodes that do not respond".to_owned(),
             _ if has(ShardFault::WrongParity) => WRONG_PARITY_REMEDY.to_owned(),
             _ if has(ShardFault::Damaged) => format!("{command} restores it"),
             _ if has(ShardFault::Missing) => format!("restored when its node notices, or now by {command}"),

@@ -29,7 +29,7 @@ pub(super) fn down(findings: &HealthFindings) -> Vec<&StorageMachine> {
 /// The end of the headline. `more` is a word before the noun.
 pub(super) fn tolerance_text(findings: &HealthFindings, more: &str) -> String {
     let Some(machines) = &findings.machines else {
-        return "; the metadata nodes do not tell how many machines may fail".to_owned();
+        return "; the metadata nodes do not report how many machines may fail".to_owned();
     };
     let racks = match findings.rack_failures_tolerated() {
         None => String::new(),
@@ -37,7 +37,7 @@ pub(super) fn tolerance_text(findings: &HealthFindings, more: &str) -> String {
         Some(count) => format!(", or {}", counted(count.into(), "whole rack", "whole racks")),
     };
     match findings.machine_failures_tolerated() {
-        None => "; the leader still counts how many machines may fail".to_owned(),
+        None => "; the leader is still counting how many machines may fail".to_owned(),
         Some(0) if machines.machines.len() == 1 => {
             ", but no machine failure: all storage nodes are on one machine".to_owned()
         }
@@ -99,7 +99,7 @@ pub(super) fn repair_lines(findings: &HealthFindings, repair: &RepairStatus) -> 
             (Some(0), Some(0)) => "is lost, and has no shards left: `torchfs node rm` removes its nodes".to_owned(),
             (Some(0), _) => "is lost; its shards are being restored on other nodes".to_owned(),
             (Some(seconds), _) => format!(
-                "is silent; its shards are restored on other nodes in {} if it does not return",
+                "is unresponsive; its shards are restored on other nodes in {} if it does not return",
                 seconds_text(seconds)
             ),
         };

@@ -49,7 +49,7 @@ pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
         }
         Some(0) => None,
         Some(stripes) => Some(format!("{} would be unreadable", counted(stripes, "stripe", "stripes"))),
-        None => Some("the leader still counts the stripes, after its start or a change of nodes".to_owned()),
+        None => Some("the leader is still counting the stripes, after its start or a change of nodes".to_owned()),
     };
     let of_metadata = (!keeps_quorum)
         .then(|| "the metadata nodes would have no quorum; one that may be running there counts as stopped".to_owned());

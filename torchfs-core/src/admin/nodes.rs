@@ -109,7 +109,7 @@ pub async fn remove_node(client: &Client, node: NodeId, mut on_delay: impl FnMut
                 // The node is up, or has ended a moment ago.
                 ErrorKind::InvalidInput if begin.elapsed() < DOWN_DEADLINE => {
                     if !std::mem::replace(&mut is_waiting, true) {
-                        on_delay(&format!("storage node {node} was up a moment ago: waiting for its end"));
+                        on_delay(&format!("storage node {node} was up a moment ago: waiting for it to stop"));
                     }
                     sleep(POLL_INTERVAL).await;
                 }
@@ -180,7 +180,7 @@ async fn scrub_node(endpoint: &Endpoint, node: &NodeRecord, request: ScrubReques
     let failure = |kind, what| Error::new(kind, format!("storage node {} ({}) {what}", node.id, node.addr));
     if client.connect().await.is_err() {
         return Err(hinted(
-            failure(ErrorKind::Unavailable, "does not answer"),
+            failure(ErrorKind::Unavailable, "does not respond"),
             "`torchfs status` shows why a node is down",
         ));
     }

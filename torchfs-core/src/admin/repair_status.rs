@@ -101,7 +101,7 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
     }
     if repair.unreadable_stripes > 0 {
         let stripes = counted(repair.unreadable_stripes, "stripe", "stripes");
-        lines.push(format!("{stripes} with too few whole shards: storage nodes restore what can still be read"));
+        lines.push(format!("{stripes} with too few intact shards: storage nodes restore what can still be read"));
     }
     lines.extend(stores.iter().filter_map(|store| node_line(repair, store)));
     lines
@@ -110,7 +110,7 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
 fn homeless_text(repair: &RepairStatus) -> String {
     let shards = counted(repair.homeless_shards, "shard has", "shards have");
     let otherwise = if repair.silent_nodes.is_empty() { "" } else { ", unless those that are down will return" };
-    format!("{shards} no place: start another storage node with `torchfs store`{otherwise}")
+    format!("{shards} no eligible node: start another storage node with `torchfs store`{otherwise}")
 }
 
 /// What happens to the shards of a node that is silent or being drained.
@@ -120,7 +120,7 @@ fn node_line(repair: &RepairStatus, store: &StoreStatus) -> Option<String> {
     Some(match (of_node(&repair.silent_nodes, id), of_node(&repair.leaving_nodes, id)) {
         (Some(seconds @ 1..), _) => {
             let left = duration_text(Duration::from_secs(seconds));
-            format!("{node} is silent; its shards are restored on other nodes in {left} if it does not return")
+            format!("{node} is unresponsive; its shards are restored on other nodes in {left} if it does not return")
         }
         (Some(0), Some(0)) => format!("{node} is lost, and has no shards left: `torchfs node rm {id}` removes it"),
         (Some(0), None) => format!("{node} is lost; its shards are being restored on other nodes"),
@@ -195,8 +195,8 @@ mod tests {
         let blocked = RepairStatus { homeless_shards: 1204, unreadable_stripes: 1, ..moving };
         let lines = lines(&blocked, &[]);
         assert_eq!(lines[0], "1,204 shards (3.00 GiB) left to restore or move", "it would never end");
-        assert_eq!(lines[1], "1,204 shards have no place: start another storage node with `torchfs store`");
-        assert_eq!(lines[2], "1 stripe with too few whole shards: storage nodes restore what can still be read");
+        assert_eq!(lines[1], "1,204 shards have no eligible node: start another storage node with `torchfs store`");
+        assert_eq!(lines[2], "1 stripe with too few intact shards: storage nodes restore what can still be read");
     }
 
     #[test]
@@ -206,7 +206,9 @@ mod tests {
             let leaving_nodes = left.map(|shards| (NodeId(2), shards)).into_iter().collect();
             lines(&RepairStatus { silent_nodes, leaving_nodes, ..RepairStatus::default() }, &stores()).join("\n")
         };
-        assert!(line(Some(540), None).contains("2 (s2:1) is silent; its shards are restored on other nodes in 9 min"));
+        assert!(
+            line(Some(540), None).contains("2 (s2:1) is unresponsive; its shards are restored on other nodes in 9 min")
+        );
         assert!(line(Some(0), Some(5)).ends_with("is lost; 5 shards are left to restore"));
         assert!(line(Some(0), Some(0)).ends_with("has no shards left: `torchfs node rm 2` removes it"));
         assert!(line(None, Some(1)).ends_with("is being drained; 1 shard is left"));

@@ -110,7 +110,7 @@ async fn outdated_clients(client: &Client, next: &CertificateAuthority) -> Resul
                 "has an old certificate"
             }
             // A younger one has renewed at its start.
-            None if peer.age_seconds > USAGE_INTERVAL.as_secs() => "has not told which certificate it has",
+            None if peer.age_seconds > USAGE_INTERVAL.as_secs() => "has not reported which certificate it has",
             _ => return None,
         };
         Some(format!("{}: {reason}", super::peers::peer_text(peer)))

@@ -26,7 +26,7 @@ pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
     let weaker: Vec<String> = weaker.map(|(profile, bytes)| format!("{} in {profile}", size_text(*bytes))).collect();
     let weaker = (!weaker.is_empty()).then(|| {
         let remedy = "`torchfs compact --recode /` gives files the code of their directory";
-        format!("{} limit the tolerance: {remedy}", weaker.join(" and "))
+        format!("{} limit the fault tolerance: {remedy}", weaker.join(" and "))
     });
     backup.into_iter().chain(expiring).chain(weaker).collect()
 }

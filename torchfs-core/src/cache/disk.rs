@@ -296,7 +296,7 @@ impl Disk {
             && error.kind() != std::io::ErrorKind::NotFound
             && !self.health.is_set_aside()
         {
-            tracing::warn!(path = %path.display(), %error, "a file that left the cache cannot be deleted");
+            tracing::warn!(path = %path.display(), %error, "cannot delete an evicted file from the cache");
         }
     }
 

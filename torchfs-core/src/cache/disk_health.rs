@@ -100,9 +100,7 @@ impl DiskHealth {
 
     /// For a directory that this process could not open. No probe brings it back.
     pub fn unusable(dir: PathBuf, error: &Error) -> Arc<Self> {
-        tracing::error!(
-            "the disk of the cache is set aside until the next start, and reads go to the cluster: {error}"
-        );
+        tracing::error!("the cache disk is disabled until the next start, and reads go to the cluster: {error}");
         let health = DiskHealth::new(dir);
         health.failures.add(1);
         health.state.lock().cause = Some(error.to_string());
@@ -115,7 +113,7 @@ impl DiskHealth {
         self.failures.add(1);
         let failures = self.failures.get();
         if failures.is_power_of_two() {
-            tracing::warn!("failure {failures} of the cache's disk: {error}");
+            tracing::warn!("failure {failures} of the cache disk: {error}");
         }
     }
 
@@ -147,7 +145,7 @@ impl DiskHealth {
             drop(state);
             CACHE_DISK_SET_ASIDE.increment(1);
             let (dir, seconds) = (self.dir.display(), pause.as_secs());
-            tracing::error!("the disk of {dir} is set aside, and is probed every {seconds} s: {error}");
+            tracing::error!("the disk of {dir} is disabled, and is probed every {seconds} s: {error}");
         }
         true
     }
@@ -161,7 +159,7 @@ impl DiskHealth {
         if self.hangs() {
             return Err(self.hang_error());
         }
-        let refusal = |cause| Error::new(ErrorKind::Io, format!("the disk of the cache is set aside: {cause}"));
+        let refusal = |cause| Error::new(ErrorKind::Io, format!("the cache disk is disabled: {cause}"));
         self.state.lock().cause.as_ref().map(refusal).map_or(Ok(()), Err)
     }
 

@@ -174,7 +174,7 @@ pub(super) fn parse_hex(name: &OsStr, digits: usize) -> Option<u64> {
 }
 
 fn not_a_cache(dir: &Path, other: &str) -> Error {
-    let message = format!("{} is not a cache folder, it holds {other}: choose an empty one", dir.display());
+    let message = format!("{} is not a cache directory, it holds {other}: choose an empty one", dir.display());
     Error::new(ErrorKind::InvalidInput, message)
 }
 

@@ -167,7 +167,7 @@ impl Shared {
                 _ => {}
             }
         }
-        Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"))
+        Err(Error::new(ErrorKind::NoSpace, "other data fills the cache disk"))
     }
 
     /// Evicts content until `bytes` of the disk are free, or none is left. Returns how many were freed.

@@ -195,7 +195,7 @@ impl GroupNodes {
             let last_answer = node.health.lock().last_answer;
             match self.link.last_progress(node.listed.id).max(last_answer) {
                 Some(latest) if latest > progress => progress = latest,
-                _ => return Err(Error::new(ErrorKind::Timeout, format!("no answer within {SILENCE_MAX:?}"))),
+                _ => return Err(Error::new(ErrorKind::Timeout, format!("no response within {SILENCE_MAX:?}"))),
             }
             if sent.elapsed() >= self.answer_deadline(node, sent) {
                 return Err(Error::new(ErrorKind::Timeout, "it is too slow"));

@@ -413,7 +413,7 @@ impl ShardOwner {
                 state.room.remove(key);
                 let before = state.paused_until.replace(Instant::now() + DISK_PAUSE);
                 if before.is_none_or(|until| until <= Instant::now()) {
-                    tracing::warn!(%error, "this cache node takes no further shards for {DISK_PAUSE:?}");
+                    tracing::warn!(%error, "this cache node accepts no more shards for {DISK_PAUSE:?}");
                 }
             }
             Err(_) => state.room.remove(key),

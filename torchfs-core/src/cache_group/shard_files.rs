@@ -140,7 +140,7 @@ impl ShardFiles {
     pub fn remove(&self, keys: &[ShardKey]) {
         for key in keys {
             if let Err(error) = remove_file(&self.dir.join(key.file_name())) {
-                tracing::warn!(%error, "a shard that left the cache group cannot be deleted");
+                tracing::warn!(%error, "cannot delete an evicted shard of the cache group");
             }
         }
     }

@@ -367,7 +367,7 @@ impl ClientBuilder {
             };
             let meta = meta.context(|| format!("connect to {}", metas.join(", ")))?;
             if logged.is_completed() {
-                tracing::warn!("the cluster answers now");
+                tracing::warn!("the cluster is reachable now");
             }
             if let Some(job) = job {
                 self = self.for_job_of(job, meta.cluster()).await?;

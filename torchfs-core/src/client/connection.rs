@@ -49,7 +49,7 @@ impl Takeover {
         loop {
             let error = match connect_admitted(credentials, introduction.clone(), self.cluster).await {
                 Ok(meta) => {
-                    logged.inspect(|_| tracing::warn!("the cluster answers now"));
+                    logged.inspect(|_| tracing::warn!("the cluster is reachable now"));
                     return meta;
                 }
                 Err(error) => error,

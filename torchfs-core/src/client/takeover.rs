@@ -98,7 +98,9 @@ impl File {
         let (ino, record) = (self.ino(), self.recovery_record(&self.open.state(), recovery.cluster, &error));
         match blocking(move || recovery.save_loss(&record)).await {
             Ok(id) => tracing::error!("writes to file {ino} are lost ({why}): `torchfs recover` lists it as {id}"),
-            Err(error) => tracing::error!("writes to file {ino} are lost ({why}), and noting that failed: {error}"),
+            Err(error) => {
+                tracing::error!("writes to file {ino} are lost ({why}), and recording the loss failed: {error}")
+            }
         }
     }
 }

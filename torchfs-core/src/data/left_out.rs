@@ -61,7 +61,7 @@ pub(super) async fn report_left_out(
             } else {
                 continue;
             };
-            tracing::warn!("the dataset of {root} leaves out files such as {path}: {reason}");
+            tracing::warn!("the dataset of {root} skips files such as {path}: {reason}");
             return Ok(Some(path));
         }
     }

@@ -48,7 +48,10 @@ pub(super) async fn open_tree(client: &Client, root: RemotePath, selection: Sele
         classes = entries.into_iter().map(|entry| entry.name.into()).collect();
     }
     if let Some(first) = skipped.first() {
-        tracing::warn!("special files and links that dangle or loop are left out ({}, such as {first})", skipped.len());
+        tracing::warn!(
+            "special files and dangling or looping symlinks are skipped ({}, such as {first})",
+            skipped.len()
+        );
     }
     // Nothing in a snapshot is unfinished.
     let is_unfinished: fn(&[u8]) -> bool = if frozen.is_some() { |_| false } else { is_staging_name };

@@ -355,7 +355,7 @@ impl LockTable {
                 Some(file) => {
                     file.has_lost = true;
                     tracing::warn!(
-                        "writes to file {ino} fail until it is closed: metadata did not hear from this client"
+                        "writes to file {ino} fail until it is closed: metadata lost contact with this client"
                     );
                 }
                 None => {

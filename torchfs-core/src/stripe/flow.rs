@@ -267,7 +267,7 @@ impl FlowControl {
             }
             match self.last_progress(node) {
                 Some(progress) if progress > since => since = progress,
-                _ => return Err(Error::new(ErrorKind::Timeout, format!("no answer within {SHARD_DEADLINE:?}"))),
+                _ => return Err(Error::new(ErrorKind::Timeout, format!("no response within {SHARD_DEADLINE:?}"))),
             }
         }
     }

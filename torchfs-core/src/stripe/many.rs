@@ -164,7 +164,7 @@ impl StripeIo {
                 store.get_many(requests).await?
             };
             if answers.len() != runs.len() {
-                tracing::warn!(%node, asked = runs.len(), answered = answers.len(), "answers are missing");
+                tracing::warn!(%node, asked = runs.len(), answered = answers.len(), "responses are missing");
                 return Ok(Vec::new());
             }
             if runs[0].block.is_bare

@@ -159,7 +159,7 @@ async fn with_more_than_m_nodes_hung_a_write_fails_and_names_them() {
             assert_eq!(error.kind(), ErrorKind::Unavailable);
             assert!(began.elapsed() < 3 * SHARD_DEADLINE, "{bad:?} took {:?}", began.elapsed());
             for index in &bad {
-                assert!(error.to_string().contains(&format!("node {}: no answer", index + 1)), "{bad:?}: {error}");
+                assert!(error.to_string().contains(&format!("node {}: no response", index + 1)), "{bad:?}: {error}");
             }
         }
         bad.iter().for_each(|&index| rig.set(index as u32 + 1, None));

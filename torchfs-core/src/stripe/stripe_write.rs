@@ -395,7 +395,7 @@ impl<'a> StripeWrite<'a> {
         }
         let failed = self.spread.failed().iter().map(|(node, error)| format!("node {node}: {error}"));
         let pending = self.shards.iter().flat_map(|shard| &shard.sending_to);
-        let hanging = pending.map(|node| format!("node {node}: no answer yet"));
+        let hanging = pending.map(|node| format!("node {node}: no response yet"));
         let mut reasons: Vec<String> = failed.chain(hanging).collect();
         reasons.extend(down.iter().map(|node| format!("node {}: not up", node.record.id)));
         reasons.dedup();
@@ -441,7 +441,7 @@ pub(super) async fn delete_copies(stores: Arc<dyn ShardStores>, copies: Vec<Shar
         async move {
             let count = shards.len();
             let deleted = async { stores.store(node).await?.delete(shards).await };
-            let late = |_| Err(Error::new(ErrorKind::Timeout, format!("no answer within {SHARD_DEADLINE:?}")));
+            let late = |_| Err(Error::new(ErrorKind::Timeout, format!("no response within {SHARD_DEADLINE:?}")));
             if let Err(error) = timeout(SHARD_DEADLINE, deleted).await.unwrap_or_else(late) {
                 tracing::debug!(%node, %error, count, "shards left to garbage collection");
             }

@@ -107,7 +107,7 @@ impl VolumePublisher {
             let asked = tokio::task::spawn_blocking(move || (rustix::fs::statvfs(&point).on("examine", &point), turn));
             asked.await.map_err(|error| Status::internal(error.to_string()))?.0
         };
-        let late = |_| Status::unavailable(format!("{} does not answer", self.pods.title(&directory)));
+        let late = |_| Status::unavailable(format!("{} does not respond", self.pods.title(&directory)));
         timeout(USAGE_PATIENCE, ask).await.map_err(late)?
     }
 

@@ -130,8 +130,9 @@ fn resume(identity: &mut MetaIdentity, place: DirectoryLocation, directory: &Pat
     let is_restored = identity.place.is_some_and(|known| !known.is_same(place));
     if is_restored {
         warn!(
-            "data directory {} was copied, moved to another file system or restored from a backup, so it may lack \
-             changes that metadata node {} has acknowledged since. The node does not vote until it has caught up",
+            "data directory {} was copied, moved to another file system or restored from a backup, so it may be \
+             missing changes that metadata node {} has acknowledged since. The node does not vote until it has \
+             caught up",
             directory.display(),
             identity.id
         );

@@ -222,7 +222,7 @@ impl Consensus {
         let Ok(ready) = timeout(META_ATTEMPT_DEADLINE, self.raft.ensure_linearizable(option)).await else {
             return Err(ConsensusError::Failed(Error::new(
                 ErrorKind::Timeout,
-                "the metadata leader is too busy to answer",
+                "the metadata leader is too busy to respond",
             )));
         };
         match ready {
@@ -231,7 +231,7 @@ impl Consensus {
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(lack))) => {
                 let answering: Vec<String> = lack.got.iter().map(u64::to_string).collect();
                 let message = format!(
-                    "only metadata node {} answers, which is not a quorum: start the other nodes",
+                    "only metadata node {} responds, which is not a quorum: start the other nodes",
                     answering.join(" and ")
                 );
                 Err(ConsensusError::Failed(Error::new(ErrorKind::Unavailable, message)))

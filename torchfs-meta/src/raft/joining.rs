@@ -133,8 +133,8 @@ impl Consensus {
             if Instant::now() >= log_at {
                 error!(
                     "the data directories of all metadata nodes are empty, but {expected}. If the disks of the \
-                     metadata nodes are not mounted, stop these nodes, mount the disks and start them again. To found \
-                     a new cluster here, stop the mounts and storage nodes of the old one"
+                     metadata nodes are not mounted, stop these nodes, mount the disks and start them again. To \
+                     create a new cluster here, stop the mounts and storage nodes of the old one"
                 );
                 log_at = Instant::now() + WAITING_LOG_EVERY;
             }

@@ -209,7 +209,7 @@ fn no_majority(id: MetaId, others: &VoterCount) -> String {
     }
     let silent: Vec<String> = others.silent.iter().map(MetaId::to_string).collect();
     format!(
-        "without metadata node {id}, only {} of {} voting nodes would answer, which is not a quorum: first start \
+        "without metadata node {id}, only {} of {} voting nodes would respond, which is not a quorum: first start \
          metadata node {}",
         others.voters - others.silent.len(),
         others.voters,

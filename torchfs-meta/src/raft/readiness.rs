@@ -19,7 +19,7 @@ impl Consensus {
         }
         let Some(index) = self.committed_at_leader().await else {
             return Some(
-                "no leader answers: more than half of the metadata nodes must run to form a quorum".to_owned(),
+                "no leader responds: more than half of the metadata nodes must run to form a quorum".to_owned(),
             );
         };
         let applying = self.wait_for("entries are applied", |now| now.last_applied.is_some_and(|id| id.index >= index));

@@ -209,7 +209,9 @@ impl NodeReports {
         let levels = self.last_levels.lock();
         others.into_iter().try_fold(self.format_level, |common, peer| match levels.get(&peer) {
             Some(level) => Ok(common.min(*level)),
-            None => Err(Error::new(ErrorKind::Unavailable, format!("metadata node {peer} has not told its release"))),
+            None => {
+                Err(Error::new(ErrorKind::Unavailable, format!("metadata node {peer} has not reported its release")))
+            }
         })
     }
 

@@ -116,7 +116,9 @@ impl Consensus {
                 start.iter().for_each(|start| self.peers.levels.note(peer, *start, report.format_level));
                 Ok(report)
             }
-            Ok(_) => Err(Error::new(ErrorKind::Protocol, format!("metadata node {peer} did not answer with a report"))),
+            Ok(_) => {
+                Err(Error::new(ErrorKind::Protocol, format!("metadata node {peer} did not respond with a report")))
+            }
             Err(error) => Err(error),
         };
         self.reports.note_level(peer, &report);

@@ -81,7 +81,7 @@ impl MetadataServer {
             self.reclaim.lock().last_empty_node_step = Some(Instant::now());
             return Ok(());
         }
-        info!("storage nodes that files need are full: {} deleted or replaced files give way", inodes.len());
+        info!("storage nodes that files need are full: {} deleted or replaced files are reclaimed", inodes.len());
         self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
     }
 

@@ -82,7 +82,7 @@ impl<T: Send + Sync> CredentialRenewal for RenewableCredentials<T> {
                 return true;
             }
             Ok(_) => (),
-            Err(error) => tracing::warn!("the former credentials stay in use: {error}"),
+            Err(error) => tracing::warn!("the previous credentials stay in use: {error}"),
         }
         false
     }

@@ -255,7 +255,7 @@ pub(crate) fn note_encoding(provider: &dyn ObjectProvider, key: &str, headers: &
             provider.shown(key),
             printable(encoding.as_bytes())
         ),
-        ENCODING_WARNINGS_MAX => tracing::warn!("further objects have a Content-Encoding, and stay compressed too"),
+        ENCODING_WARNINGS_MAX => tracing::warn!("more objects have a Content-Encoding, and stay compressed too"),
         _ => (),
     }
 }

@@ -161,7 +161,7 @@ impl FileLocks {
     /// `LockLost`.
     pub fn check_client(&self, client: ClientId) -> Result<()> {
         if self.lost.contains(&client) {
-            let message = "a lock on this file was lost because metadata did not hear from this client: close the file";
+            let message = "a lock on this file was lost because metadata lost contact with this client: close the file";
             return Err(Error::new(ErrorKind::LockLost, message));
         }
         Ok(())

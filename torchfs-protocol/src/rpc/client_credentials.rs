@@ -112,7 +112,7 @@ impl ClientCredentials {
             let client = moved.map_err(|other| error.with_silence(silence.max(other.silence())))?;
             let (given, used) = (self.addrs.join(","), addrs.join(","));
             tracing::warn!(
-                "no metadata node answers at {given}; using {used}, which are those of the same cluster now"
+                "no metadata node responds at {given}; using {used}, which are those of the same cluster now"
             );
             Ok(client)
         })

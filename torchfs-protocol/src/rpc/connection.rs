@@ -304,13 +304,13 @@ where
     }
 
     fn late(&self, deadline: Duration) -> Error {
-        Error::new(ErrorKind::Timeout, format!("{} did not answer within {:.1} s", self.addr, deadline.as_secs_f64()))
+        Error::new(ErrorKind::Timeout, format!("{} did not respond within {:.1} s", self.addr, deadline.as_secs_f64()))
     }
 
     fn broken(&self, error: RpcError) -> Error {
         let error = match error {
             RpcError::Shutdown => Error::new(ErrorKind::Unavailable, "the connection was closed"),
-            RpcError::DeadlineExceeded => Error::new(ErrorKind::Timeout, "no answer within the deadline"),
+            RpcError::DeadlineExceeded => Error::new(ErrorKind::Timeout, "no response within the deadline"),
             RpcError::Server(error) if error.kind == io::ErrorKind::FileTooLarge => {
                 Error::new(ErrorKind::TooLarge, error.detail)
             }

@@ -232,7 +232,7 @@ impl MetaClient {
                     }
                     Error::new(
                         ErrorKind::Unavailable,
-                        format!("{} should be the leader but does not answer as leader", target.addr()),
+                        format!("{} should be the leader but does not respond as leader", target.addr()),
                     )
                 }
                 // At the full deadline, the error below says what each node has answered.

@@ -83,7 +83,7 @@ impl HostTable {
         let fresh = timeout(wait.saturating_sub(began.elapsed()), answer.wait_for(Option::is_some)).await;
         let fresh = fresh.ok().and_then(|answer| answer.ok()?.clone()).map(|(_, answer)| answer);
         let found = fresh.or(previous).unwrap_or_else(|| {
-            let message = format!("the name servers did not answer within {} s", RESOLVE_DEADLINE.as_secs());
+            let message = format!("the name servers did not respond within {} s", RESOLVE_DEADLINE.as_secs());
             Err(Error::new(ErrorKind::Unavailable, message))
         });
         let mut found = found.map_err(|error| error.context(format!("cannot find the host of {addr}")))?;

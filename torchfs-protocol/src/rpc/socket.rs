@@ -47,7 +47,7 @@ pub(super) fn connect(addr: &str, deadline: Duration) -> BoxFuture<'_, Result<Bo
             }
             Ok(Err(error)) => Err(Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error)),
             Err(_) => {
-                let late = unavailable(&format!("did not answer within {:.1} s", deadline.as_secs_f64()));
+                let late = unavailable(&format!("did not respond within {:.1} s", deadline.as_secs_f64()));
                 Err(late.with_silence(PeerSilence::BeforeAccept))
             }
         }

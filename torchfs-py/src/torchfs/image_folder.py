@@ -129,7 +129,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
             found = [name for name in named if f"{name}/" not in walk.snapshots and (not is_staging_name(name) or name in found)]
         classes = [name for name in found if not (self._skips_macos and is_of_macos(f"{name}/"))]
         if not classes:
-            reason = ", and snapshots are left out" if walk.snapshots else ""
+            reason = ", and snapshots are skipped" if walk.snapshots else ""
             raise FileNotFoundError(errno.ENOENT, f"there is no directory of a class{reason}", os.fspath(directory))
         return classes, {name: number for number, name in enumerate(classes)}
 

@@ -33,7 +33,7 @@ def quietly(work: Callable[..., _Result], *arguments: Any) -> _Result | None:
     try:
         return work(*arguments)
     except Exception as error:
-        warn(f"an order is not announced, but training goes on: {error}")
+        warn(f"an order is not announced, but training continues: {error}")
         return None
 
 

@@ -145,7 +145,7 @@ class EpochPlan:
         for each in epochs:
             if each["epoch"] == number and each.get("unknown"):
                 self._unknown = (
-                    f"{each['unknown']} of the samples announced lead to no file; the first is {each.get('unknown_first')}"
+                    f"{each['unknown']} of the announced samples match no file; the first is {each.get('unknown_first')}"
                 )
 
     def take_unknown(self) -> Optional[str]:

@@ -60,7 +60,7 @@ def record_reads(
     try:
         return _TableRequest(settings, samples, location, meta).open_or_record(workers)
     except _NoTableError as error:
-        warn(f"no reads are prefetched, but training goes on: {error}")
+        warn(f"no reads are prefetched, but training continues: {error}")
         return _NoReads(samples)
 
 
@@ -147,7 +147,7 @@ class _TableRequest:
         except TableError as error:
             if error.problem in ("damaged", "truncated", "replaced"):
                 raise _StaleTableError(f"cannot be used: {error.strerror}") from None
-            raise _NoTableError(f"{self._location} is left as it is: {error.strerror}") from None
+            raise _NoTableError(f"{self._location} is unchanged: {error.strerror}") from None
         except FileNotFoundError:
             raise
         except OSError as error:
@@ -177,7 +177,7 @@ class _TableRequest:
         if self._share is None:
             page_out(self._settings.devices)
             self._share = repeated_share(self._settings, self._probe)
-            finding = f"the reads of the samples do not repeat, as with random crops: {1 - self._share:.0%} of the bytes differ"
+            finding = f"the samples' reads are nondeterministic, as with random crops: {1 - self._share:.0%} of the bytes differ"
             if self._share < _REPEATED_SHARE_MIN:
                 raise _NoTableError(finding)
             if self._share < _REPEATED_SHARE_QUIET:

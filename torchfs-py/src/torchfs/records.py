@@ -32,6 +32,8 @@ RECORD_BYTES_MAX = 2**32 - 1
 
 
 class Record(NamedTuple):
+    """The location of a sample: `length` bytes at `offset` in `file`, which is a path or URL."""
+
     file: str
     offset: int
     length: int
@@ -56,7 +58,7 @@ class RecordIndex(Sequence[Record]):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         if "_versions" not in state:
-            warn("this index was saved without the versions of its files, so earlier changes go unnoticed: make it again")
+            warn("this index was saved without the versions of its files, so earlier changes are not detected: rebuild it")
             self._take_versions({})
 
     def _fill(self, records: Iterable[tuple[PathLike, int, int]], meta: str | None, known: dict[str, IndexedFile]) -> None:

@@ -66,7 +66,7 @@ def _check_loads(sampler: ResumableSampler, loads: int) -> int:
 
 
 class ResumableSampler(DistributedSampler):
-    """A DistributedSampler with a state that is the same on all ranks.
+    """A DistributedSampler that resumes mid-epoch, also with another number of ranks. Its state is the same on all ranks.
 
     It yields what DistributedSampler yields, except that it shuffles more than 2,097,152 samples in another order. That one
     is computed, so it takes no memory and begins at once. After `load_state_dict`, the kind of order is that of the state.
@@ -83,14 +83,14 @@ class ResumableSampler(DistributedSampler):
     The arguments are those of DistributedSampler. Without a process group, there is one rank.
     pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
         surplus instead. With neither, each sample is seen exactly once, and some ranks get one sample less.
-    window: bytes, or a text such as "256MiB". The sampler then has another order, which is cheaper to read and mixes less.
+    window: bytes, or a string such as "256MiB". The sampler then has another order, which is cheaper to read and mixes less.
         It shuffles runs of neighbouring samples, and then the samples within windows of this size. All ranks of the job
         share a window, and each reads its own runs. So no machine needs more than this size at a time.
         With `weights`, each rank has a window of this size for each source, except for rows of Parquet, which have their own.
     sample_bytes: the mean size of a sample, for `window`. By default, it is found from the files or records of the dataset.
     weights: one for each dataset of a `concat_dataset` or ConcatDataset. Each stretch of the order then has these proportions,
-        and a source repeats no sample before it has given all. The next epoch goes on where one ends. A state can be loaded
-        with other weights, and with further or fewer sources: each goes on at its place.
+        and a source repeats no sample before it has given all. Each epoch continues the previous one. A state can be loaded
+        with other weights, and with more or fewer sources: each resumes at its saved position.
     epoch_samples: what all ranks take of such a mix in an epoch. By default, the length of the dataset.
         A larger number at a resume extends the saved epoch, even a finished one.
     any_snapshot: accepts the state of another snapshot, for data that is unchanged. Fingerprints are still compared.
@@ -157,7 +157,7 @@ class ResumableSampler(DistributedSampler):
         self._inspection = Inspection.FULL
         tree = inspect_dataset(dataset)
         if window is not None and not shuffle:
-            raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
+            raise ValueError("window= is a way to shuffle, so it conflicts with shuffle=False")
         if sample_bytes is not None and window is None:
             raise ValueError("sample_bytes= has no effect without window=")
         if weights is not None:

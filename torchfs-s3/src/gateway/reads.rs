@@ -88,7 +88,7 @@ impl Gateway {
             let mut parts = self.read_range(file, range).await?;
             // The first bytes are read before the head is sent, so that most failures get a status.
             let first = stream::iter(parts.try_next().await?).map(Ok);
-            let rest = parts.inspect_err(|error| tracing::warn!("a download is cut off: {error}"));
+            let rest = parts.inspect_err(|error| tracing::warn!("a download was aborted: {error}"));
             let counted = first.chain(rest).inspect_ok(|bytes| metrics::S3_SENT_BYTES.increment(bytes.len() as u64));
             *response.body_mut() = StreamBody::new(counted.map_ok(Frame::data)).boxed_unsync();
         }

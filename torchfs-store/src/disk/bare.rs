@@ -74,8 +74,9 @@ impl Inner {
     pub(super) fn read_bare(&self, mut reads: Vec<BareRead>) -> Vec<Result<ShardBlocks>> {
         static WARNING: Once = Once::new();
         let queue = ReadQueue::new(reads.iter().map(|read| read.range.len() + 2 * ALIGN_BYTES).sum());
-        let warn =
-            |error: &_| WARNING.call_once(|| tracing::warn!(%error, "without io_setup(2), samples cost more time"));
+        let warn = |error: &_| {
+            WARNING.call_once(|| tracing::warn!(%error, "without io_setup(2), reads of samples are slower"))
+        };
         let mut queue = queue.inspect_err(warn).ok();
         let offsets: Vec<u32> = reads.iter().map(|read| read.range.start).collect();
         let mut answers: Vec<Option<Result<Bytes>>> = vec![None; reads.len()];

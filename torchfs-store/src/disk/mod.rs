@@ -195,7 +195,7 @@ impl DiskStore {
             job.await.map_err(|error| Error::caused(ErrorKind::Cancelled, "disk work was cancelled", error))?
         };
         let result = tokio::time::timeout(SHARD_DEADLINE, run).await.unwrap_or_else(|_| {
-            let message = format!("disk of {} did not answer within {SHARD_DEADLINE:?}", self.root().display());
+            let message = format!("disk of {} did not respond within {SHARD_DEADLINE:?}", self.root().display());
             Err(Error::new(ErrorKind::Timeout, message))
         });
         result.inspect_err(|error| self.note_failure(error))

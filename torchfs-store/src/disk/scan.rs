@@ -51,7 +51,7 @@ pub fn count(data_dir: &DataDir, space: &DiskSpace, damage: &DamagedShards) -> R
 fn log_foreign(foreign: &[std::path::PathBuf]) {
     if let Some(first) = foreign.first() {
         let others = foreign.len() - 1;
-        warn!(path = %first.display(), others, "the data directory holds files of other programs; they are left alone");
+        warn!(path = %first.display(), others, "the data directory holds files of other programs; they are ignored");
     }
 }
 

@@ -65,7 +65,7 @@ fn text_output_has_the_same_values() {
     assert_eq!(fixture.ok(["du"]), "2\t/\n");
     assert!(fixture.ok(["df"]).contains("2+1"));
     let status = fixture.ok(["status"]);
-    assert!(status.contains("leader") && status.contains("host=store-3") && status.contains("all whole"), "{status}");
+    assert!(status.contains("leader") && status.contains("host=store-3") && status.contains("all intact"), "{status}");
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn status_shows_what_repair_waits_for() {
     assert!(!healthy.contains("repair"), "{healthy}");
     fixture.cluster.stop_store(2).expect("stops");
     wait_for_status(&fixture, "not possible yet: stripes of 2+1 need 3 running storage nodes");
-    let waiting = wait_for_status(&fixture, "1 shard has no place: start another storage node");
+    let waiting = wait_for_status(&fixture, "1 shard has no eligible node: start another storage node");
     assert!(waiting.contains("repair: 1 shard (") && waiting.contains(" left to restore or move\n"), "{waiting}");
     let status: Value = serde_json::from_slice(&fixture.run(["status", "--json"]).stdout).expect("JSON");
     assert_eq!((&status["repair"]["homeless_shards"], &status["stores"][1]["shards_left"]), (&1.into(), &1.into()));
@@ -111,7 +111,7 @@ fn a_node_keeps_its_shards_if_draining_is_cancelled_or_impossible() {
     let warned = fixture.run(["node", "drain", "1"]);
     assert!(warned.stderr.contains("2+1 wants 3 storage nodes and 2 are there"), "{warned:?}");
     let blocked = fixture.fails(6, ["node", "drain", "1", "--wait"]);
-    assert!(blocked.contains("1 shard has no place: start another storage node"), "{blocked}");
+    assert!(blocked.contains("1 shard has no eligible node: start another storage node"), "{blocked}");
     fixture.ok(["node", "drain", "1", "--cancel"]);
     assert!(fixture.ok(["status"]).starts_with("HEALTHY"));
     assert!(holders(&fixture, "/file").contains(&1));
@@ -143,7 +143,7 @@ fn repair_does_not_wait_for_a_node_that_is_down() {
     let fixture = start(4, NEVER);
     let node = holders(&fixture, "/file")[1];
     fixture.cluster.stop_store(node as usize).expect("stops");
-    wait_for_status(&fixture, "is silent");
+    wait_for_status(&fixture, "is unresponsive");
     let repaired = fixture.ok(["repair", "/file"]);
     assert!(repaired.contains("1 shard unreachable\n") && repaired.ends_with("1 stripe repaired\n"), "{repaired}");
     assert!(!holders(&fixture, "/file").contains(&node));
@@ -156,7 +156,7 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     put(&fixture, "/missing");
     put(&fixture, "/damaged");
     assert_eq!(fixture.ok(["fsck"]), "3 files checked, no shard is missing; --read-data also verifies the content\n");
-    assert_eq!(fixture.ok(["fsck", "--read-data", "/"]), "3 files checked, all of them whole\n");
+    assert_eq!(fixture.ok(["fsck", "--read-data", "/"]), "3 files checked, all of them intact\n");
     let keep_nothing = ["policy", "set", "/", "--keep-deleted", "0"];
     wait_until("the format level is reached", || fixture.run(keep_nothing).code == Some(0));
     fixture.runtime.block_on(async {
@@ -180,7 +180,7 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
         )
     );
     assert!(text.contains("1 shard damaged\n  repair: `torchfs repair /damaged` restores it\n"), "{text}");
-    assert!(text.ends_with("3 files checked, 2 are not whole\n") && !text.contains("/file"), "{text}");
+    assert!(text.ends_with("3 files checked, 2 are not intact\n") && !text.contains("/file"), "{text}");
     fixture.ok(["fsck", "/file"]);
     let (repaired, checked) = (fixture.ok(["repair", "/missing", "/damaged"]), fixture.run(["fsck", "/"]));
     assert_eq!(checked.code, Some(0), "{repaired}{}", String::from_utf8_lossy(&checked.stdout));
@@ -223,12 +223,12 @@ fn fsck_names_files_with_shards_on_a_lost_node() {
     let fixture = start(4, NEVER);
     let node = holders(&fixture, "/file")[1];
     fixture.cluster.stop_store(node as usize).expect("stops");
-    wait_for_status(&fixture, "is silent");
+    wait_for_status(&fixture, "is unresponsive");
     let finished = fixture.run(["fsck"]);
     let text = String::from_utf8(finished.stdout).expect("UTF-8");
     assert_eq!(finished.code, Some(11), "{text}");
     assert!(text.starts_with("degraded     /file: ") && text.contains("1 shard unreachable\n"), "{text}");
-    assert!(text.contains("  repair: restored on other nodes in ") && text.contains(") does not answer\n"), "{text}");
+    assert!(text.contains("  repair: restored on other nodes in ") && text.contains(") does not respond\n"), "{text}");
     let json = String::from_utf8(fixture.run(["fsck", "--json"]).stdout).expect("UTF-8");
     let totals: Value = serde_json::from_str(json.lines().last().expect("the totals")).expect("JSON");
     assert_eq!((&totals["affected_files"], &totals["silent_nodes"]), (&1.into(), &serde_json::json!([node])));

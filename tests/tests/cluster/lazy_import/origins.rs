@@ -79,10 +79,10 @@ fn fsck_and_the_log_name_each_lost_object_and_a_fill_covers_earlier_versions() {
     host.put(0, &files[1]);
     host.put(1, &Bytes::from("shorter"));
     host.send("DELETE", "/train/2", "");
-    assert!(!host.torchfs(&["fsck", "/train"]).ok().contains("whole"));
+    assert!(!host.torchfs(&["fsck", "/train"]).ok().contains("intact"));
     let check = host.torchfs(&["fsck", "--read-data", "/train"]);
     let text = String::from_utf8_lossy(&check.stdout);
-    assert!(check.code == Some(7) && text.contains("5 files checked, 3 are not whole"), "{text}");
+    assert!(check.code == Some(7) && text.contains("5 files checked, 3 are not intact"), "{text}");
     let command = format!("torchfs import --lazy {URL} --endpoint http://{} --region us-east-1", host.proxy.address());
     assert!(text.contains("the object was deleted") && text.contains(&command), "{text}");
     let stranger = host.cluster.torchfs(["fsck", "--read-data", "--json", "/train/3"]);

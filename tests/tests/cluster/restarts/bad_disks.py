@@ -148,7 +148,7 @@ def damaged_staged_bytes_fail_the_save_and_damaged_orders_are_refused():
                 assert new.startswith(os.pread(file, len(new), 0)), kind
             assert (error_of(os.fsync, file), error_of(os.close, file)) == ("EIO", "EIO"), kind
         assert torchfs("cat", "/model") == b"old" and error_of(os.rename, mount / "model", mount / "best") == "EIO"
-        assert mount.stats()["cache_disk"]["set_aside"] and "is set aside" in mount.log.read_text()
+        assert mount.stats()["cache_disk"]["set_aside"] and "is disabled" in mount.log.read_text()
         save_scattered(mount / "model", new)
         assert torchfs("cat", "/model") == new
 
@@ -253,7 +253,7 @@ def jobs_go_on_and_start_with_a_dead_disk():
         os.write(log, b"line ")
         restart()
         check_reads(mount, samples)
-        assert b"SET ASIDE" in torchfs("stats", mount.point) and "set aside" in torchfs("warm", mount / "data", code=1)
+        assert b"DISABLED" in torchfs("stats", mount.point) and "disabled" in torchfs("warm", mount / "data", code=1)
         metrics = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics").read()
         assert b"\ntorchfs_cache_disk_set_aside 1\n" in metrics
     os.close(log)
@@ -261,7 +261,7 @@ def jobs_go_on_and_start_with_a_dead_disk():
     assert torchfs("cat", "/log", "/large") == b"line " * 3 + large
 
     agent = {"TORCHFS_AGENT_DIR": os.getcwd(), "TORCHFS_CACHE_DIR": str(mount.cache), "TORCHFS_AGENT_IDLE": "30s"}
-    assert "set aside" in json.loads(torchfs("agent", "start", "--json", **agent))["warnings"][0]
+    assert "disabled" in json.loads(torchfs("agent", "start", "--json", **agent))["warnings"][0]
     torchfs("agent", "stop", **agent)
     os.symlink("mnt-cache", "second-cache")
     second = Mount("second")

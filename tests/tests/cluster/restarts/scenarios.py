@@ -459,7 +459,7 @@ def a_broken_upgrade_leaves_the_old_program():
     os.write(file, b"kept")
     upgrade = partial(failure_of_upgrade, mount)
     assert "cannot read the journal" in upgrade(TORCHFS, [99]) and mount.stats()["restarts"]["count"] == 0
-    assert "the new program has ended with exit status: 1; the old program goes on" in upgrade("/bin/false", [1])
+    assert "the new program has ended with exit status: 1; the old program keeps running" in upgrade("/bin/false", [1])
     assert os.pread(file, 9, 0) == b"kept"
     assert "the new program could not run" in upgrade("/etc/passwd", [1])
     os.close(file)

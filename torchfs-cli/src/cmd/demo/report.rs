@@ -50,7 +50,7 @@ impl DemoReport {
         writeln!(out, "stored    {stored} for {bytes} of files: {factor:.2} x")?;
         writeln!(
             out,
-            "compared  \"local disk\" is the same reads without TorchFS. Here, all nodes share the readers' processors"
+            "compared  \"local disk\" is the same reads without TorchFS. Here, all nodes share the readers' CPUs"
         )?;
         if is_in_memory(&dataset.root) {
             writeln!(out, "          the dataset is on tmpfs, so both baselines read from memory")?;

@@ -100,13 +100,13 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
         // With `-o soft`, a server gives up if the cluster fails during its takeover. That is no further restart.
         let has_waited = progress.serves_since.is_none() && began.elapsed() >= SERVED_MIN && !keeper.is_on_trial();
         if has_waited && end.as_ref().is_ok_and(|end| end.status.code() == Some(Exit::Unavailable as i32)) {
-            keeper.roll_back(CommandError::new(Exit::Unavailable, "the cluster does not answer"));
+            keeper.roll_back(CommandError::new(Exit::Unavailable, "the cluster does not respond"));
             continue;
         }
         let (cause, mut what) =
             end.map_or_else(|error| ("crash", format!("could not run ({error})")), |end| end.cause());
         if progress.is_late {
-            what = format!("has not answered within {} s, for which it needs the cluster", TRIAL_DEADLINE.as_secs());
+            what = format!("has not responded within {} s, for which it needs the cluster", TRIAL_DEADLINE.as_secs());
         }
         let is_trial = keeper.is_on_trial();
         let subject = if is_trial { "the new program" } else { "the server of the mount" };
@@ -256,7 +256,7 @@ impl Keeper {
             }
             Message::Serving => {
                 progress.serves_since = Some(Instant::now());
-                self.end_rollback("the old program goes on");
+                self.end_rollback("the old program keeps running");
                 if let Some(upgrade) = self.upgrade.take_if(|upgrade| upgrade.trial_end.is_some()) {
                     self.program = upgrade.program;
                     upgrade.command.inspect(|command| command.send(&Message::Upgraded));

@@ -82,5 +82,5 @@ pub async fn run(global: &GlobalArgs, mountpoint: PathBuf) -> CommandResult {
             _ => {}
         }
     }
-    Err(CommandError::new(Exit::Unavailable, "its keeper does not answer").context(shown))
+    Err(CommandError::new(Exit::Unavailable, "its keeper does not respond").context(shown))
 }

@@ -77,7 +77,7 @@ impl MountPath {
         let shown = printable(path.as_os_str().as_bytes());
         let given = path.to_owned();
         let finding = tokio::time::timeout(DEADLINE, blocking(move || find(&given, existence))).await;
-        let hangs = |_| Err(CommandError::new(Exit::Unavailable, "the mount does not answer"));
+        let hangs = |_| Err(CommandError::new(Exit::Unavailable, "the mount does not respond"));
         finding.unwrap_or_else(hangs).map_err(|failure| failure.context(shown))
     }
 }

@@ -110,7 +110,7 @@ async fn cancel(
         }
         _ => {
             let hint = format!("`{} snapshot ls` shows its state", program());
-            remark!(global, "interrupted; a build that has begun goes on in the cluster\n  hint: {hint}");
+            remark!(global, "interrupted; a build that has begun continues in the cluster\n  hint: {hint}");
         }
     }
     CommandError::silent(Exit::Interrupted)

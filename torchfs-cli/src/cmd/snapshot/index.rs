@@ -51,7 +51,8 @@ pub fn show(global: &GlobalArgs, report: &IndexReport, is_json: bool) {
     if !report.skipped.is_empty() {
         let archives = counted(report.skipped.len() as u64, "archive", "archives");
         note!(
-            "warning: the index lacks the members of {archives}, so Python reads the headers itself, and Rust refuses them"
+            "warning: the index is missing the members of {archives}, so Python reads the headers itself, and Rust \
+             refuses them"
         );
         report.skipped.iter().for_each(|(path, reason)| note!("  {path}: {reason}"));
     }

@@ -65,7 +65,7 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
         (true, "Times are sums over all readers, which work ahead of training (docs/mount/stats.md)."),
         (true, "File access is the time to open and read files that are on this machine."),
         (has(|row| row.group_bytes > 0), "From group includes what the group first had to fetch from storage."),
-        (has_unnamed, "Unnamed reads are those of the same job that no order names. They are not prefetched."),
+        (has_unnamed, "Unnamed reads are reads that the job did not announce. They are not prefetched."),
         (has(|row| row.stats.epoch.is_none()), "An epoch in brackets has no announced order."),
         (
             has(|row| is_from_memory(&row.stats)),
@@ -153,7 +153,7 @@ fn write_rows(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
         ("storage wait", |row| micros_text(row.stats.reader_time.storage_us)),
         ("metadata wait", |row| micros_text(row.stats.reader_time.metadata_us)),
         ("file access", |row| micros_text(row.stats.reader_time.mount_us)),
-        ("processor wait", |row| micros_text(row.processor_us)),
+        ("CPU wait", |row| micros_text(row.processor_us)),
         ("computed", |row| micros_text(row.stats.reader_time.compute_us)),
         ("took", |row| micros_text(row.stats.duration_ms * 1000)),
     ];
@@ -236,24 +236,25 @@ fn reader_verdict(row: &EpochRow) -> String {
     };
     let time = &epoch.reader_time;
     let Some(bottleneck) = time.bottleneck() else {
-        return format!("{name}: this mount does not tell what its readers waited for");
+        return format!("{name}: this mount does not report what its readers waited for");
     };
     // Times are sums over all readers, several of which may wait or compute at once.
     let (waited, total) = (micros_text(time.waited_us()), micros_text(time.total_us() + row.processor_us));
     let all = format!("in {name}, all readers together waited {waited} of {total}");
     let has_many_unnamed = row.unnamed > epoch.misses + epoch.late && row.unnamed >= epoch.opens / NEGLIGIBLE_PART;
     match bottleneck {
-        _ if is_too_short(row) => format!("{all}: too short to tell what limits it"),
+        _ if is_too_short(row) => format!("{all}: too short to identify a bottleneck"),
         _ if row.lacks_processors() => format!(
-            "in {name}, processors are short: all readers together waited {} of {total} for one. Give the job more \
-             processors, or less work for each sample; further workers would not help",
+            "in {name}, the loader is CPU-bound: all readers together waited {} of {total} for a CPU. Give the job \
+             more CPUs, or do less work per sample; extra workers would not help",
             micros_text(row.processor_us)
         ),
         _ if has_many_unnamed
             && (matches!(bottleneck, Bottleneck::Storage | Bottleneck::Metadata) || epoch.opens == 0) =>
         {
             format!(
-                "{all}: its order lacks {} of its reads; announce all files of each sample, in Python with paths=",
+                "{all}: {} of the loader's reads were not announced; announce all files of each sample, in Python \
+                 with paths=",
                 count_text(row.unnamed)
             )
         }
@@ -274,8 +275,8 @@ fn reader_verdict(row: &EpochRow) -> String {
             format!("{all}: mostly compute-bound; the files were on this machine, so faster storage would not help")
         }
         Bottleneck::Mount => format!(
-            "in {name}, readers waited mostly for file access: the files were on this machine, so faster storage would not \
-             help. If training waits for its loader, use larger files, or more workers while processors are idle"
+            "in {name}, readers waited mostly for file access: the files were on this machine, so faster storage \
+             would not help. If training waits for its loader, use larger files, or more workers while CPUs are idle"
         ),
     }
 }
@@ -373,7 +374,7 @@ mod tests {
         let reader_time = ReaderTime { compute_us: 1_000, storage_us: 15_000, ..COMPUTING };
         for epoch in [Some(0), None] {
             let text = shown(&[EpochStats { epoch, reader_time, duration_ms: 16, ..EPOCH }]);
-            assert!(text.replace("\n ", "").contains("waited 15.0 ms of 16.0 ms: too short to tell"), "{text}");
+            assert!(text.replace("\n ", "").contains("waited 15.0 ms of 16.0 ms: too short to identify"), "{text}");
             assert!(!text.contains("larger cache") && !text.contains(&ANNOUNCE_HINT[..60]), "{text}");
         }
     }
@@ -425,7 +426,7 @@ mod tests {
                 "metadata-bound; requests for names and attributes took 13.6 s",
             ),
             (EpochStats { hits: 0, misses: 2000, ..of(waiting) }, "would not help"),
-            (of(ReaderTime::default()), "does not tell"),
+            (of(ReaderTime::default()), "does not report"),
         ] {
             let text = verdict(&row(None, epoch));
             assert!(text.contains(what), "{text}");
@@ -435,8 +436,8 @@ mod tests {
         assert!(verdict(&crowded).contains("mostly for file access"), "it computes for less than half of its time");
         let (mut crowded, mut with_masks) = (row(None, of(waiting)), row(None, slow));
         (crowded.processor_us, with_masks.unnamed) = (900_000, 2000);
-        assert!(verdict(&crowded).contains("processors are short") && !verdict(&crowded).contains("more workers"));
-        assert!(verdict(&with_masks).contains("its order lacks 2,000 of its reads"));
+        assert!(verdict(&crowded).contains("CPU-bound") && !verdict(&crowded).contains("more workers"));
+        assert!(verdict(&with_masks).contains("2,000 of the loader's reads were not announced"));
     }
 
     #[test]

@@ -91,8 +91,8 @@ fn say_what_is_missing(player: &TracePlayer, replayed: &json::ReplayedJson) {
     ] {
         match count {
             0 => {}
-            1 => note!("1 {one} {which} was left out"),
-            _ => note!("{} {one}s {which} were left out", count_text(count)),
+            1 => note!("1 {one} {which} was skipped"),
+            _ => note!("{} {one}s {which} were skipped", count_text(count)),
         }
     }
     if player.args.reads == ReadMode::Recorded && opens_read * 2 < opens {

@@ -164,7 +164,7 @@ fn side_of(name: &OsStr, is_local: bool) -> CommandResult<ArchiveSide> {
 /// The archives that a path or pattern names.
 async fn stored(client: &Client, path: &RemotePath) -> CommandResult<impl Iterator<Item = ArchiveSource> + use<>> {
     let found = client.expand_sources(path).await.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => CommandError::from(error).hint("for archives on this machine, leave out the quotes"),
+        ErrorKind::NotFound => CommandError::from(error).hint("for archives on this machine, omit the quotes"),
         _ => error.into(),
     });
     Ok(found.map_err(|failure| failure.context(path))?.into_iter().map(ArchiveSource::Stored))

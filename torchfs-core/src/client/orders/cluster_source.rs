@@ -112,7 +112,7 @@ impl ClusterSource {
     async fn base(&self, coming: &PendingFetch) -> Result<FileContent> {
         // Readers of the file wait for this answer, although they may already know the location.
         let asked = timeout(LEADER_SILENCE_MAX, self.reader.open_listed(coming.key().ino)).await;
-        let late = |_| Error::new(ErrorKind::Timeout, "metadata does not answer");
+        let late = |_| Error::new(ErrorKind::Timeout, "metadata does not respond");
         let file = asked.map_err(late)??;
         if file.key() != coming.key() || file.attr.size != coming.size() {
             return Err(Error::new(ErrorKind::Stale, "the file changed after its order was announced"));

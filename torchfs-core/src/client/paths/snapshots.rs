@@ -149,7 +149,7 @@ impl Client {
                 let found = match self.find_snapshot(SnapshotQuery::Progress(number)).await {
                     // `Conflict` is the outcome of a build that has ended.
                     Err(error) if error.kind().is_transient() && error.kind() != ErrorKind::Conflict => {
-                        return Err(hinted(error, "the build may go on: `torchfs snapshot ls` shows it"));
+                        return Err(hinted(error, "the build may continue: `torchfs snapshot ls` shows it"));
                     }
                     found => found?,
                 };
@@ -165,7 +165,7 @@ impl Client {
                 } else if progressed.elapsed() >= deadline {
                     let message = format!("the snapshot {problem} for {} minutes", deadline.as_secs() / 60);
                     let error = Error::new(ErrorKind::Timeout, message);
-                    return Err(hinted(error, "the build goes on: `torchfs snapshot ls` shows it"));
+                    return Err(hinted(error, "the build continues: `torchfs snapshot ls` shows it"));
                 }
                 sleep(pauses.next_pause()).await;
             }

@@ -21,7 +21,7 @@ const FILES_MAX: usize = 64;
 
 const LOSS: &str = "the mount's server ended before they were committed, and they were not in its journal, \
     which holds at most 4 MiB of a file, and a share of the memory budget for all files";
-const LOSS_AT_UNMOUNT: &str = "the mount's server ended, and the cluster did not answer before the unmount";
+const LOSS_AT_UNMOUNT: &str = "the mount's server ended, and the cluster did not respond before the unmount";
 const LOSS_OF_ACCESS: &str = "the mount's server ended, and the token of the next one may not open the file";
 
 impl Volume {
@@ -76,7 +76,7 @@ impl Volume {
             refusals.borrow().clone()
         };
         let late = |_| {
-            Error::new(ErrorKind::Timeout, format!("the cluster did not answer within {} s", kept.patience.as_secs()))
+            Error::new(ErrorKind::Timeout, format!("the cluster did not respond within {} s", kept.patience.as_secs()))
         };
         tokio::select! {
             biased;
@@ -100,7 +100,7 @@ impl Volume {
         }
         let report = move |ino| report_log_lost(&cache_dir, journal, ino, LOSS_AT_UNMOUNT);
         let reported = blocking(move || journal.logs.inodes().into_iter().try_for_each(report)).await;
-        reported.context(|| "uncommitted writes are lost, and noting that failed")
+        reported.context(|| "uncommitted writes are lost, and recording the loss failed")
     }
 
     async fn restore_file(
@@ -119,7 +119,7 @@ impl Volume {
             && let Some(cache_dir) = self.kept.as_ref().map(|kept| kept.cache_dir.clone())
             && let Err(error) = blocking(move || report_log_lost(&cache_dir, journal, ino, LOSS_OF_ACCESS)).await
         {
-            tracing::error!("writes to file {ino} are lost ({LOSS_OF_ACCESS}), and noting that failed: {error}");
+            tracing::error!("writes to file {ino} are lost ({LOSS_OF_ACCESS}), and recording the loss failed: {error}");
         }
         if let Ok(file) = reopened {
             match journal.logs.inherited(ino) {
@@ -137,7 +137,7 @@ impl Volume {
                         return Ok(());
                     }
                     Err(error) if error.kind().is_transient() => return Err(error),
-                    Err(error) => tracing::warn!("cannot repeat the uncommitted writes to file {ino}: {error}"),
+                    Err(error) => tracing::warn!("cannot replay the uncommitted writes to file {ino}: {error}"),
                 },
                 InheritedLog::Lost(known) => name = known,
             }

@@ -117,7 +117,7 @@ impl CacheState {
         if self.silent_since.is_none() {
             self.silent_since = Some(since);
             self.answers.may_be_old = true;
-            tracing::warn!("no metadata leader answers: cached files can be read, all other operations wait");
+            tracing::warn!("no metadata leader responds: cached files can be read, all other operations wait");
         }
     }
 
@@ -458,7 +458,7 @@ impl MetaCache {
         state.answers.may_be_old = false;
         let silent_since = state.silent_since.take();
         if let Some(since) = silent_since {
-            tracing::warn!("metadata answers again, after {} s", since.elapsed().as_secs());
+            tracing::warn!("metadata responds again, after {} s", since.elapsed().as_secs());
         }
         // The feed of a token leaves out what is not in its scope, and this answer may be of either token.
         let has_new_token = std::mem::take(&mut state.has_new_token);

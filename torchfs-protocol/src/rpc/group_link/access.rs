@@ -58,7 +58,7 @@ impl CacheNodeAccess {
         }
         // Before the request, so that its answer includes every token that was created for these clients.
         let seen = self.seen.tokens();
-        let late = |_| Error::new(ErrorKind::Timeout, "no metadata leader answers");
+        let late = |_| Error::new(ErrorKind::Timeout, "no metadata leader responds");
         let state = timeout(META_ATTEMPT_DEADLINE, meta.security_state()).await.map_err(late)??;
         let mut revoked = state.revoked.clone();
         if state.lists_all_access() {

@@ -29,11 +29,11 @@ impl AttemptFailures {
         };
         let (seconds, each) = (META_DEADLINE.as_secs(), failures.iter().map(said).collect::<Vec<_>>().join(", "));
         if last.is_busy() {
-            return Error::busy(format!("metadata was too busy to answer within {seconds} s: {each}"));
+            return Error::busy(format!("metadata was too busy to respond within {seconds} s: {each}"));
         }
         let message = format!(
-            "metadata did not answer within {seconds} s: {each}; more than half of the metadata nodes must run and reach \
-             each other to form a quorum"
+            "metadata did not respond within {seconds} s: {each}; more than half of the metadata nodes must run and \
+             reach each other to form a quorum"
         );
         Error::new(last.kind(), message)
     }

@@ -80,8 +80,8 @@ fn unreachable(failures: Vec<Error>) -> Error {
 /// The error while metadata nodes run, but wait for others before they form the cluster.
 fn not_formed(failures: Vec<Error>) -> Error {
     let others = match failures.is_empty() {
-        true => "their logs tell what they wait for".to_owned(),
-        false => format!("these do not answer: {}", list(&failures)),
+        true => "their logs show what they wait for".to_owned(),
+        false => format!("these do not respond: {}", list(&failures)),
     };
     let message = format!("the cluster does not exist yet: all its metadata nodes must run, and {others}");
     Error::new(ErrorKind::Unavailable, message)

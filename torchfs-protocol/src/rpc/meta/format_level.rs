@@ -99,6 +99,6 @@ impl MetaClient {
             self.ask(query()).await?;
             sleep(PAUSE_MIN).await;
         }
-        Err(Error::new(ErrorKind::Unavailable, "the metadata leader does not tell the format level of the cluster"))
+        Err(Error::new(ErrorKind::Unavailable, "the metadata leader does not report the format level of the cluster"))
     }
 }

@@ -188,7 +188,7 @@ class Connection:
         return b"".join(parts)
 
     def _timeout(self) -> OSError:
-        return OSError(errno.ETIMEDOUT, f"the agent did not answer for {self._seconds:g} s: see `torchfs agent status`")
+        return OSError(errno.ETIMEDOUT, f"the agent did not respond for {self._seconds:g} s: see `torchfs agent status`")
 
 
 def timeout_seconds() -> float:

@@ -101,7 +101,7 @@ def is_frozen_locally(path: str) -> bool:
         # The name of a snapshot has `@`.
         if error.errno == errno.ENODATA and "@" in os.path.realpath(path) and "@" in (MountTable().locate(path) or ("", ""))[1]:
             warn(
-                "the mount is too old to tell snapshots from other directories, so a dataset neither leaves them out nor "
+                "the mount is too old to distinguish snapshots from other directories, so a dataset neither skips them nor "
                 "notices that one is replaced: mount it again with a newer torchfs"
             )
         return False

@@ -50,6 +50,6 @@ def _sync_mounts() -> None:
         try:
             reason = subprocess.run(command, capture_output=True, text=True, timeout=timeout_seconds()).stdout.strip()
         except subprocess.TimeoutExpired:
-            reason = "its cluster does not answer"
+            reason = "its cluster does not respond"
         if reason:
             fail_exit(f"the mount {point} may not have stored its queued changes (write-back): {reason}; see `torchfs recover`")

@@ -31,12 +31,12 @@ class Difference(NamedTuple):
 class Snapshot:
     """A read-only copy of a directory at one point in time. Created by `snapshot`. It can be pickled.
 
-    id: a text that no other snapshot has, also not a later one with the same URL.
+    id: a unique string. A later snapshot with the same URL has another one.
     url: its root, such as `torchfs:///data@v3`.
     created: its point in time.
     files, bytes: the number of its files and links, and their sizes without holes.
-    message: the text that its maker gave it, or an empty one.
-    token, token_name: the id and the name of its maker's token, or None.
+    message: its creator's description, or an empty string.
+    token, token_name: the id and the name of its creator's token, or None.
     protected: whether it was protected when this object was made or last changed that.
 
     The methods raise OSError after its removal: ESTALE if another snapshot has its URL, else ENOENT.
@@ -118,7 +118,7 @@ class Snapshot:
         self._request({"op": "restore_snapshot", "force": force, **target})
 
     def remove(self) -> None:
-        """Removes it for good. Programs that read it get errors. Raises PermissionError if it is protected."""
+        """Removes the snapshot permanently. Programs that read it get errors. Raises PermissionError if it is protected."""
         self._request({"op": "remove_snapshot"}, repeatable=False)
 
     def build_index(self) -> None:
@@ -169,7 +169,7 @@ def snapshot(
     exist_ok: an existing snapshot with this label is returned, and one that is being built is awaited. So all ranks may
         call it at once. By default, both raise FileExistsError.
     meta: the metadata nodes of the cluster, as for `--meta`.
-    message: a text of up to 1,024 bytes in UTF-8. An existing snapshot keeps its own.
+    message: a description of up to 1,024 bytes in UTF-8. An existing snapshot keeps its own.
     protect: nobody can remove it until an administrator lifts that. An existing snapshot is protected too.
     index: whether to build its index. By default, a new one gets it from 10,000 files on, or 1 GiB of tar files.
 
@@ -180,11 +180,11 @@ def snapshot(
     if label is None and (exist_ok or details):
         raise ValueError(f"{next(iter(details), 'exist_ok')}= has no effect without a label")
     if message is not None and not isinstance(message, str):
-        raise TypeError(f"the message of a snapshot is a text, not {message!r}")
+        raise TypeError(f"the message of a snapshot is a string, not {message!r}")
     if message is not None:
         message.encode()  # Refuses surrogates.
     if label is not None and not isinstance(label, str):
-        raise TypeError(f'the label of a snapshot is a text such as "v3", not {label!r}')
+        raise TypeError(f'the label of a snapshot is a string such as "v3", not {label!r}')
     agent, path = _locate(url, meta)
     if label is not None:
         header = {"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok, **details}

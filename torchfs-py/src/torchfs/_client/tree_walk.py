@@ -99,7 +99,7 @@ class TreeWalk:
             found = self._agent.list_files(path_of(self.root))
         if not (frozen and frozen.has_index) and len(found) * _machines() > _JOB_NAMES_MAX:
             remedy = "`torchfs snapshot index`" if self.snapshot else "a snapshot with an index: `torchfs snapshot`"
-            warn(f"each of {_machines():,} machines lists the {len(found):,} files of {self.root}. Spare them that with {remedy}")
+            warn(f"each of {_machines():,} machines lists the {len(found):,} files of {self.root}. Avoid that with {remedy}")
         # An agent that counts no special files is of an earlier release, and also lists snapshots.
         has_snapshots = found.special_files is None and self.snapshot is None and b"@" in found.text
         differs = (self._follows_links and (found.links or found.special_files)) or may_have_unfinished(self._agent, found)
@@ -198,7 +198,10 @@ class TreeWalk:
     def report(self) -> None:
         """Warns of what was left out, and of live data behind a snapshot."""
         if left_out := sorted(set(self.left_out)):
-            warn(f"special files and links that dangle or loop are left out ({len(left_out)}, such as {self.path(left_out[0])})")
+            warn(
+                "special files and dangling or looping symlinks are skipped "
+                f"({len(left_out)}, such as {self.path(left_out[0])})"
+            )
         if live := sorted(set(self.live_links)):
             warn_of_live_links(len(live), self.path(live[0]))
         elif self.snapshot is None and any(SnapshotRoot.find(self._agent, each) for each in marked_directories(self.root)):
@@ -207,7 +210,7 @@ class TreeWalk:
     def require_whole(self) -> None:
         """For a copy, which must lack nothing."""
         if self.left_out:
-            reason = "this is a special file or a link that dangles or loops, so the copy would not be whole"
+            reason = "this is a special file or a link that dangles or loops, so the copy would be incomplete"
             raise OSError(errno.EINVAL, reason, self.path(self.left_out[0]))
 
     def why_empty(self, suffixes: tuple[str, ...] = ()) -> str:
@@ -216,7 +219,7 @@ class TreeWalk:
         if names:
             return why_none_ends_with(suffixes, names)
         if self.snapshots:
-            return f"it has only snapshots, which are left out: name one, such as {self.path(self.snapshots[0])}"
+            return f"it has only snapshots, which are skipped: name one, such as {self.path(self.snapshots[0])}"
         return "it has only special files, and links that dangle or loop" if self.left_out else "it has no files"
 
     def _snapshot_urls(self, urls: list[str]) -> set[str]:
@@ -225,7 +228,7 @@ class TreeWalk:
         except OSError as error:
             if error.errno != errno.EOPNOTSUPP:
                 raise
-            warn(f"if a snapshot behind the link {urls[0]} is replaced, that goes unnoticed: {error.strerror}")
+            warn(f"if a snapshot behind the link {urls[0]} is replaced, that is not detected: {error.strerror}")
             return set()
 
     def _level(

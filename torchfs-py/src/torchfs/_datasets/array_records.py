@@ -179,7 +179,7 @@ def _chosen_type(file: str, dtype: Any, stated: Any) -> Any:
     if dtype is None:
         if stated is None:
             usual = 'That is often dtype="uint16" for a vocabulary below 65,500, and "int32" for a larger one'
-            raise ValueError(f"{file} does not tell the type of its tokens: pass the one that it was written with. {usual}")
+            raise ValueError(f"{file} does not record the type of its tokens: pass the one that it was written with. {usual}")
         return stated
     kind = numpy.dtype(dtype)
     if kind.hasobject or not kind.itemsize:
@@ -211,7 +211,7 @@ def _npy_header(agent: Agent, file: str, version: IndexedFile, start: bytes) -> 
     except (LookupError, SyntaxError, TypeError, ValueError) as error:
         raise ValueError(f"the .npy header of {file} is damaged or of an unknown version") from error
     if dtype.hasobject:
-        raise ValueError(f"{file} holds pickled objects, which have no fixed place")
+        raise ValueError(f"{file} holds pickled objects, which have no fixed offset")
     if by_columns and sum(each > 1 for each in shape) > 1:
         raise ValueError(f"{file} is in Fortran order, so its rows are not contiguous: save numpy.ascontiguousarray(array)")
     if version.size < (needed := offset + math.prod(shape) * dtype.itemsize):

@@ -24,7 +24,7 @@ def snapshot_roots(tree: Node) -> list[SnapshotRoot]:
     try:
         return list(dict.fromkeys(_unchecked_roots(tree)))
     except OSError as error:
-        warn(f"if the dataset is in a snapshot, its replacement goes unnoticed: {error}")
+        warn(f"if the dataset is in a snapshot, its replacement is not detected: {error}")
         return []
 
 

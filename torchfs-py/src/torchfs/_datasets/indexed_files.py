@@ -205,7 +205,7 @@ def _read_remote(
     agent: Agent, paths: Sequence[str], versions: Sequence[IndexedFile], offsets: Sequence[int], lengths: Sequence[int]
 ) -> list[Content]:
     if not agent.can("versions"):
-        warn("the running agent is older than this package, so records are read slowly: end it with `torchfs agent stop`")
+        warn("the running agent is older than this package, so records are read slowly: stop it with `torchfs agent stop`")
         return _read_by_handles(agent, paths, versions, offsets, lengths)
     results: list[Content] = []
     for start in range(0, len(paths), _READS_MAX):

@@ -47,8 +47,8 @@ class FileChoice(NamedTuple):
         if not self.is_explicit and (found := self._first_loss(agent, directory, chosen, others)):
             name, reason = found
             warn(
-                f"{self.subject} takes only the {' and '.join(self.suffixes)} files of {directory}, and leaves out others "
-                f"such as {os.path.join(directory, name)}. {reason}. If they are no samples, name your files with a pattern"
+                f"{self.subject} takes only the {' and '.join(self.suffixes)} files of {directory}, and skips others "
+                f"such as {os.path.join(directory, name)}. {reason}. If they are not samples, name your files with a pattern"
             )
 
     def _first_loss(

@@ -45,7 +45,7 @@ def _ids(agent: Agent, paths: list[str]) -> list[str]:
         results = [error]
     # The files of a dataset may not exist yet.
     if failures := [each for each in results if isinstance(each, OSError) and each.errno != errno.ENOENT]:
-        warn(f"if the dataset is in a snapshot, the state of its sampler lacks the id: {failures[0]}")
+        warn(f"if the dataset is in a snapshot, the state of its sampler omits the snapshot id: {failures[0]}")
     return [each.id for each in results if isinstance(each, Snapshot)]
 
 

@@ -111,7 +111,7 @@ def _adapt_stateful_loader(module: ModuleType) -> None:
             return
         if loader.batch_sampler is not None and not hasattr(loader.batch_sampler, "state_dict"):
             warn(
-                "the state of this loader lacks that of its ResumableSampler, so it resumes exactly only with the same ranks, "
+                "the state of this loader omits that of its ResumableSampler, so it resumes exactly only with the same ranks, "
                 "after set_epoch of the saved epoch. Give the StatefulDataLoader sampler= and batch_size=, not batch_sampler="
             )
 

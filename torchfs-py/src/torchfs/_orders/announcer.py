@@ -341,7 +341,7 @@ class _Pass:
             if reading.files.strict:
                 raise RuntimeError(f"torchfs: the order cannot be announced: {self._obstacle}")
             announcer.rehearses = False
-            warn(f"an order is not announced, but training goes on: {self._obstacle}")
+            warn(f"an order is not announced, but training continues: {self._obstacle}")
         # Other ranks wait in `gather`, also for an empty order.
         self._part = now or Draw(())
         is_announced = quietly(announcer.begin, self._sampler, reading, self._part)
@@ -399,7 +399,7 @@ class _Pass:
         """Announces the next part. Returns False after a warning."""
         part = self._next_part()
         if part is None:
-            warn(f"the rest of an order is not announced, but training goes on: {self._obstacle}")
+            warn(f"the rest of an order is not announced, but training continues: {self._obstacle}")
             return False
         # The last part may begin with a short batch.
         part.earlier, part.batch_size = self._part, self._part.batch_size
@@ -431,8 +431,8 @@ class _Pass:
             )
         self._announcer.rehearses = False
         self._obstacle = ValueError(
-            f"{self._name} does not repeat its order: give its generator a seed. If it has one, it keeps state that TorchFS "
-            "cannot restore, and the trial run has changed its samples: do not announce it"
+            f"{self._name} has a nondeterministic order: give its generator a seed. If it has one, it keeps state that TorchFS "
+            "cannot restore, and the dry run has changed its samples: do not announce it"
         )
 
     def _real_step(self) -> AbstractContextManager[None]:

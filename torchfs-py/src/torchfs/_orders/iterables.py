@@ -71,12 +71,12 @@ def announce_order(
     if isinstance(items, _PATH):
         raise TypeError(f"announce_order takes all that is read, not one path: {items!r}")
     if name is not None and not (isinstance(name, str) and name):
-        raise TypeError(f"name is a text, not {name!r}")
+        raise TypeError(f"name is a string, not {name!r}")
     if any(kind.__name__ == "DataLoader" for kind in type(items).__mro__):
         raise TypeError("a DataLoader yields samples that are read already: pass it to `torchfs.announce`")
     epoch, dataset = whole("epoch", epoch, 0), record_dataset(dataset) if isinstance(dataset, RecordIndex) else dataset
     if stateful := _foreign_stateful(items):
-        reason = f"drawing ahead would move the state of {stateful}: use a ResumableSampler, or pass a list if you save no state"
+        reason = f"lookahead would advance the state of {stateful}: use a ResumableSampler, or pass a list if you save no state"
         if strict:
             raise ValueError(reason)
         warn(f"no order is announced, because {reason}")
@@ -254,7 +254,7 @@ class _Feed:
         except (OSError, TypeError, ValueError) as error:
             self.retire()
             self._plan = None
-            warn(f"an order is not announced, but its items still come: {error}")
+            warn(f"an order is not announced, but iteration continues: {error}")
 
     def _draw(self, entries_max: int) -> list[list[Any]]:
         part: list[list[Any]] = []

@@ -47,14 +47,16 @@ def announce(
     mount: PathLike | None = None,
     strict: bool = False,
 ) -> _Loader:
-    """Makes `loader` announce the order of each epoch to the mount of its files, and returns it. Its samples do not change.
+    """Enables prefetching for `loader`, and returns it. It then announces the order of each epoch to the mount or agent.
+
+    Its samples and their order do not change.
 
     This extends to all loaders of the same dataset, such as those that Accelerate or Fabric make from `loader`. A further call
-    reads the files of the dataset again.
+    inspects the dataset again.
 
     loader: a DataLoader, also a stateful or prepared one, a WebLoader, or a wrapper that holds one. Or a dataset with
         indices, for the loaders that are made of it later.
-    name: how `torchfs stats --epochs` calls the order. By default, the directory of the files.
+    name: the name of the order in `torchfs stats --epochs`. By default, the directory of the files.
     epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
     paths: the files or ranges of each sample, if they are not found: a list, a column or a function of the index. Or the
         result of `record_reads`, or a list of those for the parts of a concatenation.
@@ -67,14 +69,14 @@ def announce(
     """
     epoch = whole("epoch", epoch, 0)
     if name is not None and not (isinstance(name, str) and name):
-        raise TypeError(f"name is a text, not {name!r}")
+        raise TypeError(f"name is a string, not {name!r}")
     inner = torch_loader(loader)
     if "_torchfs" in getattr(inner, "__dict__", ()) and all(each is None for each in (name, epoch, paths, mount)):
         _refresh(inner, strict=strict)
         return loader
     if is_stream(loader if inner is None else inner):
         if paths is not None:
-            raise TypeError("paths= is for datasets with indices: an iterable dataset tells its shards itself")
+            raise TypeError("paths= is for datasets with indices: an iterable dataset lists its own shards")
         hook = announce_shards(loader if inner is None else inner, with_rank(name or "shards"), mount, strict=strict)
         hook.set_epoch(epoch or 0)
         if inner is not None:
@@ -298,7 +300,7 @@ def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
     if wrapper is None and not loader.persistent_workers:
         files.refresh(loader.dataset)
     if files.lines and not files.named and announcer.is_new and ranks_clash(sampler):
-        warn("the mount is too old to follow an order for each rank, so the ranks replace each other's: update it")
+        warn("the mount is too old to track an order for each rank, so the ranks replace each other's: update it")
     return announcer, _reading(loader, files, role)
 
 

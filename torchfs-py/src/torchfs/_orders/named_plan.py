@@ -69,7 +69,7 @@ class NamedPlan:
         for each in self._order.epochs():
             if each.get("unknown"):
                 first = each.get("unknown_first")
-                self._unknown = f"{each['unknown']} of the samples announced lead to no file; the first is {first}"
+                self._unknown = f"{each['unknown']} of the announced samples match no file; the first is {first}"
 
     def end_earlier(self) -> None:
         self._order.begin(self.begun or 0)

@@ -44,7 +44,7 @@ def require_names(mount: Mount) -> None:
     if not follows_names(mount):
         # An error of the mount itself, such as ENOTCONN, is the better explanation.
         mount.stats()
-        reason = "the mount is too old to follow several orders: mount it again with a newer torchfs"
+        reason = "the mount is too old to track several orders: mount it again with a newer torchfs"
         raise OSError(errno.ENOTSUP, reason, mount.point)
 
 

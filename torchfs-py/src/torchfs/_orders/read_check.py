@@ -54,7 +54,7 @@ class ReadCheck:
         elif is_due and reads and (fault := self._fault(reads, files)):
             remedy = f"`{call}, paths=lambda index: [file, other_file])`, or `{_RECORDED}` for parts of files"
             remedy = _RECORD_AGAIN if files.is_recorded else remedy
-            self._warn(f"{fault}. Announce each loader, and name all that its samples read: {remedy}")
+            self._warn(f"{fault}. Announce each loader, and include everything that its samples read: {remedy}")
 
     def _warn(self, message: str) -> None:
         self._due = self._waste_due = float("inf")
@@ -71,7 +71,7 @@ class ReadCheck:
             self._due = self._drawn + _FIRST_SAMPLES // 4
         elif examples and before != self._unnamed:
             path = url_of(examples["path"]) if examples["path"] else self._find(set(examples["inodes"]), files)
-            return f"{unnamed} of {opens + unnamed} reads in this epoch are in no order and are not prefetched, such as {path}"
+            return f"{unnamed} of {opens + unnamed} reads in this epoch were not announced and are not prefetched, such as {path}"
         if opens >= _OPENS_MIN and 2 * reads["misses"] > opens:
             return f"{reads['misses']} of {opens} reads were not prefetched, so they may not follow the announced order"
         return None
@@ -92,7 +92,7 @@ def _waste(unread_bytes: int, files: SampleFiles, call: str) -> str:
     if isinstance(files.lines, RecordLines):
         cause = "That is harmless if the page cache has these ranges. Otherwise the samples read others"
     else:
-        cause = "The order names more than its samples read. Announce only what they read"
+        cause = "More was announced than the samples read. Announce only what they read"
     remedy = _RECORD_AGAIN if files.is_recorded else f"`{call}, {_RECORDED})`"
     return f"{fact}. {cause}: {remedy}"
 

@@ -43,7 +43,7 @@ class ShardReader:
         except OSError as error:
             if not self._warned:
                 self._warned = True
-                warn(f"an order of shards is not announced, but training goes on: {error}")
+                warn(f"an order of shards is not announced, but training continues: {error}")
 
 
 class NotAnnounced(Exception):

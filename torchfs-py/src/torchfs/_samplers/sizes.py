@@ -31,7 +31,7 @@ def size_in_bytes(name: str, size: Any) -> int:
         number, letter, ending = found.groups()
         count = int(Fraction(number) * (1000 if ending == "b" else 1024) ** " kmgtp".index(letter or " "))
     elif isinstance(size, bool) or not hasattr(size, "__index__"):
-        raise TypeError(f'{name} is a whole number of bytes or a text such as "256MiB", not {size!r}')
+        raise TypeError(f'{name} is a whole number of bytes or a string such as "256MiB", not {size!r}')
     else:
         count = index(size)
     if not 0 < count < 1 << 63:
@@ -80,7 +80,7 @@ def _sizes(leaf: Leaf, positions: Sequence[int]) -> Sequence[int]:
         return [_size_of(row[0], leaf) if row else 0 for row in leaf.rows(positions)]
     except (TypeError, IndexError):
         advice = 'pass their mean, such as sample_bytes="110KB"'
-        raise TypeError(f"{leaf.class_name} does not tell the sizes of its samples: {advice}") from None
+        raise TypeError(f"{leaf.class_name} does not report the sizes of its samples: {advice}") from None
 
 
 def _size_of(file: str | Record, leaf: Leaf) -> int:

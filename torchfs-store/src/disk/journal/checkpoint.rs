@@ -63,7 +63,7 @@ fn run(journal: &Journal, store: &Weak<Inner>) {
                 // The failure was logged when it happened. The next start replays the journal.
                 Err(_) if inner.durable.poisoned().is_some() => return,
                 Err(error) => {
-                    warn!(%error, "cannot checkpoint the journal in {root}; the next attempt follows");
+                    warn!(%error, "cannot checkpoint the journal in {root}; will retry");
                     drop(inner);
                     journal.pause();
                 }

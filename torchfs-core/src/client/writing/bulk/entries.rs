@@ -140,7 +140,7 @@ fn send<'a>(namespace: &'a Namespace, entries: &'a [EntryCreation]) -> BoxFuture
             cleanups.push(cleanup);
         }
         let mut replies = namespace.publish_batch(ops).await?.into_iter();
-        let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not answer with the new entries");
+        let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not respond with the new entries");
         let (mut results, mut unlinks) = (Vec::with_capacity(entries.len()), Vec::new());
         for (entry, cleanup) in entries.iter().zip(cleanups) {
             let mut reply = replies.next().ok_or_else(unexpected)?;
