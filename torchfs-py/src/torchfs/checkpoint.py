@@ -39,7 +39,9 @@ _DIRECT_BYTES_MIN = 512 << 10
 
 
 class CheckpointWriter(FsspecWriter):
-    """`dcp.save(state, storage_writer=CheckpointWriter("torchfs:///run/step-100"))`.
+    """Saves a checkpoint of `torch.distributed.checkpoint` (DCP) to a URL.
+
+    Use it as in `dcp.save(state, storage_writer=CheckpointWriter("torchfs:///run/step-100"))`.
 
     A checkpoint at the same URL stays whole until the new one is complete: data files get new names, and one rename
     replaces the metadata. The options are those of `FileSystemWriter`, and of the file system.
@@ -77,7 +79,9 @@ class CheckpointWriter(FsspecWriter):
 
 
 class CheckpointReader(FsspecReader):
-    """`dcp.load(state, storage_reader=CheckpointReader("torchfs:///run/step-100"))`.
+    """Loads a checkpoint of `torch.distributed.checkpoint` (DCP) from a URL.
+
+    Use it as in `dcp.load(state, storage_reader=CheckpointReader("torchfs:///run/step-100"))`.
 
     A rank reads the byte ranges that its plan needs straight into its tensors, so after an error these are undefined.
     Of a stored tensor that it needs in part, it reads from the first needed element to the last. Small tensors and other

@@ -66,7 +66,7 @@ _ALL, _LIVE = _Reach(("*",)), _Reach(())
 
 
 class TorchFileSystem(AbstractFileSystem):
-    """The files of a cluster, through the agent of this machine. The methods are those of `fsspec.AbstractFileSystem`.
+    """The fsspec file system for `torchfs://` URLs. The methods are those of `fsspec.AbstractFileSystem`.
 
     `meta` has the addresses of the metadata nodes. The default is TORCHFS_META, or else the default cluster of the user.
     """
@@ -124,7 +124,7 @@ class TorchFileSystem(AbstractFileSystem):
         super().end_transaction()
 
     def invalidate_cache(self, path: str | None = None) -> None:
-        """There is none. The base class would collect the paths of all threads in one list."""
+        """Does nothing, as there is no cache here. The base class would collect the paths of all threads in one list."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -165,11 +165,11 @@ class TorchFileSystem(AbstractFileSystem):
         return found if detail else [each["name"] for each in found]
 
     def walk(self, path: str, *arguments: Any, **options: Any) -> Iterator[Any]:
-        """Leaves out the snapshots below `path`."""
+        """Walks a directory tree, without the snapshots below `path`."""
         return super().walk(path, *arguments, **{**options, "_reach": _LIVE})
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
-        """A snapshot matches only a name with `@`, or a pattern that lists one directory."""
+        """Finds paths by a pattern. A snapshot matches only a name with `@`, or a pattern that lists one directory."""
         found = self._glob(path, maxdepth, {"_reach": _listed_reach_of(path), **options})
         if not found:
             for each in self._alternatives(path):
@@ -199,7 +199,7 @@ class TorchFileSystem(AbstractFileSystem):
         _reach: _Reach | None = None,
         **_: Any,
     ) -> Any:
-        """Leaves out the snapshots below `path`, unless `maxdepth` is 1."""
+        """Lists files recursively. Leaves out the snapshots below `path`, unless `maxdepth` is 1."""
         _check_depth(maxdepth)
         try:
             found = [self.info(path)]

@@ -28,12 +28,12 @@ __all__ = ["load", "load_file", "load_metadata", "load_model", "save", "save_fil
 
 
 def save(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> bytes:
-    """The content of a file, from the library."""
+    """Serializes tensors to bytes, by calling `safetensors.torch.save`."""
     return import_module("safetensors.torch").save(tensors, metadata)
 
 
 def load(data: bytes) -> dict[str, torch.Tensor]:
-    """The tensors in the content of a file, from the library."""
+    """Deserializes tensors from bytes, by calling `safetensors.torch.load`."""
     return import_module("safetensors.torch").load(data)
 
 
@@ -44,7 +44,7 @@ def save_file(
     *,
     meta: str | None = None,
 ) -> None:
-    """Replaces the file in one step, durably. Tensors need not be contiguous. Those that share memory are each stored."""
+    """Saves tensors to a file, atomically and durably. They need not be contiguous. Those that share memory are each stored."""
     if not is_url(filename):
         _library(filename).save_file(tensors, filename, metadata)
         return
@@ -62,7 +62,7 @@ def save_file(
 def load_file(
     filename: str | os.PathLike[str], device: Any = "cpu", *, backend: str = "mmap", meta: str | None = None
 ) -> dict[str, torch.Tensor]:
-    """New tensors on `device`. A damaged file raises ValueError.
+    """Loads a safetensors file into new tensors on `device`. A damaged file raises ValueError.
 
     filename: a file, the index of a model in several files, or the directory of either.
     backend: how the library reads a local file. It has no effect on a URL.
@@ -78,7 +78,7 @@ def load_file(
 
 
 def load_metadata(filename: str | os.PathLike[str], *, meta: str | None = None) -> dict[str, str]:
-    """The `metadata` of the save. It reads no tensor."""
+    """Returns the `metadata` that the file was saved with. It reads no tensor."""
     if not is_url(filename):
         with _library(filename).safe_open(filename, "pt") as local:
             return local.metadata() or {}

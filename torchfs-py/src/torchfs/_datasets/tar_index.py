@@ -143,7 +143,7 @@ def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | N
 def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
     """The samples of uncompressed tar files as webdataset groups them, such as `{"__key__": "7", "jpg": b"...", "cls": b"3"}`.
 
-    The arguments are those of `tar_records`. `names` has the keys.
+    `files` and `meta` are as for `tar_records`. `names` has the keys.
     """
     index, archives = _open(_SampleIndex, files, None, meta)
     if archives and not index:

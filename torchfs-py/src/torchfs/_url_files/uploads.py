@@ -21,7 +21,7 @@ _BATCH_BYTES = 32 << 20
 def upload(directory: PathLike, url: PathLike, *, meta: str | None = None) -> None:
     """Makes `url` a directory with exactly the files of the local `directory`, such as one from `save_pretrained`.
 
-    It replaces an existing directory in one step, and is durable when it returns. If it fails, the old one stays whole.
+    It replaces an existing directory atomically, and is durable when it returns. If it fails, the old one stays whole.
     The directory keeps its owner, quota, policies and scopes, and the files get their local permissions.
     Symbolic links in `directory` are followed. Both need space until the old one is removed.
     meta: the metadata nodes of the cluster, as for `--meta`.
