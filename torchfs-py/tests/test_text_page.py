@@ -1,8 +1,10 @@
-"""The program of the guide's page on text: its ranks are killed, and resume with the tokens of an uninterrupted run."""
+"""The programs of the pages on text. Killed ranks of the guide resume with the tokens of an uninterrupted run."""
 
+import io
 import json
 import os
 import re
+from contextlib import redirect_stdout
 
 import fsspec
 import pytest
@@ -54,3 +56,24 @@ def test_a_killed_training_resumes_with_the_same_tokens(agent, nodes, tmp_path, 
         assert later_tokens == tokens[10:]
         assert later_losses == pytest.approx(losses[10:], abs=1e-4)
     fsspec.filesystem("torchfs").rm("/runs/text", recursive=True)
+
+
+def test_the_reference_shows_the_output_of_its_programs(agent, nodes, tmp_path):
+    corpus = tmp_path / "shown-corpus"
+    for name in ("web", "books"):
+        (corpus / name).mkdir(parents=True)
+    (corpus / "web/0.jsonl").write_text("\n".join(json.dumps({"text": f"web {number}"}) for number in range(1000)))
+    books = pyarrow.table({"text": [f"book {number}" for number in range(1000)]})
+    pyarrow.parquet.write_table(books, corpus / "books/0.parquet", row_group_size=100)
+    nodes.put(corpus)
+
+    page = "python/text-datasets.md"
+    code = "\n".join(page_code(page, "")).replace("///corpus", "///shown-corpus")
+
+    def printed():
+        with redirect_stdout(io.StringIO()) as output:
+            run_code(code, tmp_path)
+        return output.getvalue()
+
+    shown = re.findall(r"```text\n(.*?)```", (PAGES / page).read_text(), re.DOTALL)
+    assert run_ranks(printed) == ["".join(shown)]
