@@ -24,12 +24,12 @@ import torch
 import torch.distributed.checkpoint as dcp
 from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import CURRENT, FrontEnd, in_job
-from loaders import TorchFSServers, loopback_bytes, processor_seconds
+from loaders import TorchFSServers, processor_seconds
 from minio_server import ENDPOINT, REGION
 from options import parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
 from scale import peak_mib
-from work import MB, drop_page_cache, print_head, print_row, scaled
+from work import MB, drop_page_cache, loopback_bytes, print_head, print_row, scaled
 
 MODEL_BYTES, WIDTH = scaled(800) * MB, 4096
 # The rows of the weights of a transformer's layer: norms, attention and the feed-forward network.

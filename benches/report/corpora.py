@@ -19,13 +19,12 @@ import jobs
 import peers
 from harness import expect, run  # type: ignore[import-not-found,unused-ignore]
 from jobs import BATCH, DEADLINE_SECONDS, WORKERS, FrontEnd, Samples, in_job
-from loaders import loopback_bytes
 from minio_server import ENDPOINT
 from options import MIB, parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
 from scale import peak_mib
 from torch.utils.data import DataLoader
-from work import MB, print_head, print_row, scaled, start_cluster
+from work import MB, loopback_bytes, print_head, print_row, scaled, start_cluster
 
 RANKS = 2
 ROW_BYTES = 4000

@@ -22,7 +22,20 @@ from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from minio_server import ADDRESS, KEY, REGION, start_minio
 from options import parse_flags
 from runs import Figures, alternate, column, ratios, with_spread
-from work import MB, MEMORY, drop_page_cache, keep_cores_awake, print_head, print_row, scaled, start_cluster, torchfs_seconds
+from work import (
+    GB,
+    MB,
+    MEMORY,
+    cpu_seconds,
+    drop_page_cache,
+    keep_cores_awake,
+    new_page_bytes,
+    print_head,
+    print_row,
+    scaled,
+    start_cluster,
+    torchfs_seconds,
+)
 
 GATEWAY = "127.0.0.1:9001"
 SERVERS = {"TorchFS": GATEWAY, "MinIO": ADDRESS}
@@ -141,14 +154,32 @@ def fill_listed_buckets() -> None:
     os.sync()
 
 
-def start_gateway() -> None:
+def start_gateway() -> int:
+    """Returns its process id."""
     start_cluster()
     torchfs_seconds("mkdir", "/s3")
     keys = Path(tempfile.mkdtemp()) / "keys"
     keys.write_text(f"{KEY} {KEY}\n")
     command = [os.environ["TORCHFS"], "--quiet", "s3", "/s3", "--keys", str(keys), "--listen", GATEWAY]
-    output = subprocess.Popen(command, stdout=subprocess.PIPE).stdout
-    expect(output and output.readline(), "the gateway has ended")
+    process = subprocess.Popen(command, stdout=subprocess.PIPE)
+    expect(process.stdout and process.stdout.readline(), "the gateway has ended")
+    return process.pid
+
+
+def cost_of_large_gets(pid: int) -> str:
+    """Counts what the gateway needs for a GB of GETs, after a first one."""
+    content = os.urandom(LARGE_BYTES)
+    paths = ["/objects/counted"] * 4
+    transfer(GATEWAY, "PUT", paths[:1], content, 1)
+    transfer(GATEWAY, "GET", paths, content, 1)
+    cpu_before = cpu_seconds(pid)
+    pages_before = new_page_bytes(pid)
+    transfer(GATEWAY, "GET", paths, content, 1)
+
+    total_bytes = len(paths) * LARGE_BYTES
+    cpu = (cpu_seconds(pid) - cpu_before) * GB / total_bytes
+    pages = (new_page_bytes(pid) - pages_before) / total_bytes
+    return f"After the first GB, it costs the gateway {cpu:.2f} s/GB of CPU time and {pages:.2f} bytes of new pages per byte."
 
 
 def print_rates(title: str, amount: float, ours: list[Figures], theirs: list[Figures], name: str) -> None:
@@ -165,14 +196,14 @@ def main() -> None:
         results = alternate(flags, case, {name: partial(work, address) for name, address in SERVERS.items()})
         return results["TorchFS"], results["MinIO"]
 
-    start_gateway()
+    gateway_pid = start_gateway()
     start_minio()
     for address, bucket in ((GATEWAY, "/objects"), (ADDRESS, "/objects"), (ADDRESS, "/listed")):
         transfer(address, "PUT", [bucket], b"", 1)
     keep_cores_awake()
     print(f"Runs: {flags.runs}.\n")
     print_head("work", "TorchFS", "MinIO", "ratio")
-    for connections, objects in ((CONNECTIONS, SMALL_OBJECTS), (1, SMALL_OBJECTS // 8)):
+    for connections, objects in () if flags.only_large else ((CONNECTIONS, SMALL_OBJECTS), (1, SMALL_OBJECTS // 8)):
         case = f"of 12 KB, {connections} at a time"
         runs = compare(case, partial(put_and_get, objects=objects, content=os.urandom(SMALL_BYTES), connections=connections))
         for name in ("put", "get"):
@@ -181,15 +212,17 @@ def main() -> None:
     large = compare(case, partial(put_and_get, objects=1, content=os.urandom(LARGE_BYTES), connections=1))
     for name in ("put", "get"):
         print_rates(f"{name.upper()} {case}, MB/s", LARGE_BYTES / MB, *large, name)
-    # Each of these keys has an MD5, which a listing must read.
-    for address in SERVERS.values():
-        transfer(address, "PUT", ["/put"], b"", 1)
-        transfer(address, "PUT", [f"/put/{number % 10}/{number}" for number in range(PUT_KEYS)], b"x", CONNECTIONS)
-    runs = compare("listing of puts", partial(list_keys, bucket="/put", count=PUT_KEYS))
-    print_rates(f"listing of {PUT_KEYS:,} keys from puts, keys/s", PUT_KEYS, *runs, "list")
-    fill_listed_buckets()
-    print_rates(f"listing of {LISTED_KEYS:,} keys, keys/s", LISTED_KEYS, *compare("listing", list_keys), "list")
+    if not flags.only_large:
+        # Each of these keys has an MD5, which a listing must read.
+        for address in SERVERS.values():
+            transfer(address, "PUT", ["/put"], b"", 1)
+            transfer(address, "PUT", [f"/put/{number % 10}/{number}" for number in range(PUT_KEYS)], b"x", CONNECTIONS)
+        runs = compare("listing of puts", partial(list_keys, bucket="/put", count=PUT_KEYS))
+        print_rates(f"listing of {PUT_KEYS:,} keys from puts, keys/s", PUT_KEYS, *runs, "list")
+        fill_listed_buckets()
+        print_rates(f"listing of {LISTED_KEYS:,} keys, keys/s", LISTED_KEYS, *compare("listing", list_keys), "list")
     print(f"\nThe large GET has {with_spread([run['cat'] / run['get'] for run in large[0]])} times the speed of `torchfs cat`.")
+    print(cost_of_large_gets(gateway_pid))
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from jobs import BASELINE, CURRENT, DEADLINE_SECONDS, LOADER_OPTIONS, FrontEnd, 
 from options import DEFAULT_SYSTEMS, MIB, SYSTEMS, parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
 from torch.utils.data import DataLoader
-from work import MB, print_head, print_row, start_cluster
+from work import MB, loopback_bytes, print_head, print_row, start_cluster
 
 SAMPLE_BYTES = [110_000, 12_000]
 WINDOW_BYTES_MAX = 256 * MIB
@@ -204,12 +204,6 @@ def processor_seconds() -> dict[int, float]:
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             seconds[int(pid)] = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
     return seconds
-
-
-def loopback_bytes() -> int:
-    """All packets with their headers, in both directions."""
-    lines = (line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines())
-    return next(int(counts.split()[0]) for device, _, counts in lines if device.strip() == "lo")
 
 
 def print_table(results: dict[str, list[Figures]]) -> None:

@@ -47,6 +47,8 @@ JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
     "prefetching": Section("fetched bytes, CPU time and the gain of announcing, for each kind of dataset", 3600),
     "checkpoints": Section("saves and loads of a model by URL against s3torchconnector", 3600),
+    "ceilings": Section("the throughput of one agent or mount on 96 emulated cores", 3600),
+    "lazy_imports": Section("an epoch from a slow bucket against LitData's StreamingRawDataset", 3600),
     "text": Section("lines against streaming `datasets`, columns of Parquet, and the start of a mix", 1800),
     "corpora": Section("rows of Parquet against streaming `datasets`, large footers and groups, and decompression", 1800),
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
@@ -65,6 +67,7 @@ SECTIONS = {
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 600),
     "copies": Section("put, get and sync against cp", 300),
+    "listing": Section("the listing of a million keys from a bucket with slow pages", 3600),
     "gateway": Section("the S3 gateway against MinIO: small and large objects, and a listing", 1800),
     "python": Section("the Python package without a mount against a mount", 300),
     "links": Section("limited links against plain TCP", 1200),
@@ -75,7 +78,10 @@ SECTIONS = {
 # These run only if they are named, and have no table in the documents.
 FOR_MAINTAINERS = ("scale", "serial", "python")
 # These run the Python package of the baseline too.
-WITH_BASELINE_PACKAGE = ("loaders", "prefetching", "text", "scattered", "scale", "metadata", "serial", "dlio")
+WITH_BASELINE_PACKAGE = (
+    *("loaders", "prefetching", "ceilings", "lazy_imports", "text"),
+    *("scattered", "scale", "metadata", "serial", "dlio"),
+)
 
 
 def arguments() -> argparse.Namespace:
@@ -90,14 +96,14 @@ def arguments() -> argparse.Namespace:
         "environment:\n"
         "  TORCHFS           the program to measure; default: cargo builds it\n"
         "  RUST_LOADER       the program of benches/loader; default: cargo builds it\n"
-        "  BASELINE          another torchfs, for mounts, writes and the sections in the next line\n"
+        "  BASELINE          another torchfs, for mounts, writes, listing and the sections in the next line\n"
         f"  BASELINE_PACKAGE  the directory that contains its Python package, for {', '.join(WITH_BASELINE_PACKAGE)}\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
-        f"`loaders`, `checkpoints`, `text` and `corpora` install peers below {CACHE}, and MinIO with tests/servers/install.\n"
-        "`gateway` installs only MinIO, and `dlio` packages of Debian.\n"
-        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl, zstd and 3 GB of memory for /dev/shm.",
+        f"`loaders`, `checkpoints`, `lazy_imports`, `text` and `corpora` install peers below {CACHE},\n"
+        "and MinIO with tests/servers/install. `gateway` installs only MinIO, and `dlio` packages of Debian.\n"
+        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl, zstd, a C compiler and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -111,6 +117,8 @@ def arguments() -> argparse.Namespace:
         parser.error(f"no section {', '.join(unknown)}: choose from {', '.join(SECTIONS)}")
     if options.write and options.tiny:
         parser.error("the figures of --tiny do not belong in the documents")
+    if options.write and (options.rows or options.only_large):
+        parser.error("--write replaces whole tables: leave out --rows and --only-large")
     if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
         parser.error("needs root and /dev/fuse")
     if missing := [program for program in ("unshare", "ip", "tc") if not shutil.which(program)]:
@@ -207,7 +215,7 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         return ["env", f"SERVERS={servers}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
-        if name in ("loaders", "checkpoints", "text", "corpora"):
+        if name in ("loaders", "checkpoints", "lazy_imports", "text", "corpora"):
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
             if name == "loaders" and "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):
@@ -287,9 +295,7 @@ def main() -> None:
             write_part(results, name, text)
             if not failure and name == "mounts":
                 write_part(REPOSITORY / "README.md", name, mount_rows(text))
-            if not failure and name in ("loaders", "checkpoints"):
-                drawing = plot.draw(read_part(results, "loaders"), read_part(results, "checkpoints"))
-                (HERE.parent / "figures/peers.svg").write_text(drawing)
+            plot.write_figures()
     sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
 
 

@@ -16,13 +16,18 @@ ENDPOINT = f"http://{ADDRESS}"
 KEY = "benchmark-benchmark"
 
 
-def start_minio() -> subprocess.Popen[bytes]:
-    """This process and its jobs get its keys, and none of the user's."""
+def use_local_endpoint() -> str:
+    """This process and its jobs get the keys for `ENDPOINT`, and none of the user's. Returns their new home directory."""
     directory = tempfile.mkdtemp(prefix="minio-")
     for name in [name for name in os.environ if name.startswith(("AWS_", "MINIO_")) or name.lower().endswith("_proxy")]:
         del os.environ[name]
     os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=KEY, AWS_DEFAULT_REGION=REGION, HOME=directory)
     os.environ.update(AWS_ENDPOINT_URL=ENDPOINT, AWS_EC2_METADATA_DISABLED="true")
+    return directory
+
+
+def start_minio() -> subprocess.Popen[bytes]:
+    directory = use_local_endpoint()
     settings = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": KEY, "MINIO_STORAGE_CLASS_STANDARD": "EC:2"}
     # MINIO_CI_CD allows drives on the root disk.
     settings.update(MINIO_CI_CD="1", MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_SCANNER_SPEED="slowest")

@@ -32,10 +32,11 @@ CHECKPOINT_BYTES = scaled(512 * MB)
 WARM_EPOCHS = 3
 
 
-def writing(system: LocalDisk) -> Iterator[tuple[str, float]]:
+def writing(system: LocalDisk, images: list[str]) -> Iterator[tuple[str, float]]:
     with system.mounted(is_read_only=False) as root:
         seconds("dd", f"if={MEMORY}/checkpoint", f"of={root}/checkpoint", "bs=4M", "conv=fsync", "status=none")
-        yield "import images, files/s", IMAGES / system.import_seconds(MEMORY / "images", root)
+        if images:
+            yield "import images, files/s", IMAGES / system.import_seconds(MEMORY / "images", root)
 
 
 def reading(system: LocalDisk, images: list[str]) -> Iterator[tuple[str, float]]:
@@ -47,6 +48,8 @@ def reading(system: LocalDisk, images: list[str]) -> Iterator[tuple[str, float]]
     with system.mounted(is_read_only=False) as root:
         yield "read the checkpoint, cold, MB/s", CHECKPOINT_BYTES / MB / read_seconds(root, ["checkpoint"], CHECKPOINT_BYTES)
         expect_same(MEMORY / "checkpoint", root / "checkpoint")
+        if not images:
+            return
         yield "cold epoch, 1 reader, read-write mount, files/s", IMAGES / read_seconds(root, order, IMAGE_BYTES)
         yield "warm epoch, read-write mount, files/s", warm_rate()
         expect_same(MEMORY / "images", root / "images")
@@ -67,7 +70,7 @@ def run(start: Callable[[], LocalDisk], images: list[str], titles: dict[str, str
     """Each run has new servers, because SeaweedFS cannot run beside another system. Notes the title of the system."""
     with contextlib.closing(start()) as system:
         titles[name] = system.name
-        return dict([*writing(system), *reading(system, images)])
+        return dict([*writing(system, images), *reading(system, images)])
 
 
 def main() -> None:
@@ -79,7 +82,7 @@ def main() -> None:
         starts["SeaweedFS"] = partial(SeaweedFS, weed)
     starts["local"] = LocalDisk
     (MEMORY / "checkpoint").write_bytes(os.urandom(CHECKPOINT_BYTES))
-    images = make_files(MEMORY / "images", IMAGES, IMAGE_BYTES)
+    images = [] if flags.only_large else make_files(MEMORY / "images", IMAGES, IMAGE_BYTES)
     keep_cores_awake()
     titles: dict[str, str] = {}
     results = alternate(flags, "mounts", {name: partial(run, start, images, titles, name) for name, start in starts.items()})

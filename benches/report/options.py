@@ -23,6 +23,7 @@ SYSTEMS = {
     "local": "local disk",
 }
 DEFAULT_SYSTEMS = ["torchfs", "rust", "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
+CEILING_ROWS = ("load", "save", "shards", "load-stream", "save-stream", "shards-stream", "load-18")
 # The default window has an eighth of the samples, and a window needs 64.
 SAMPLES_MIN = 640
 
@@ -49,9 +50,15 @@ def systems(text: str) -> list[str]:
     return [name for name in SYSTEMS if name in text.split(",")]
 
 
+def ceiling_rows(text: str) -> list[str]:
+    if unknown := [name for name in text.split(",") if name not in CEILING_ROWS]:
+        raise argparse.ArgumentTypeError(f"no row '{unknown[0]}': choose from {', '.join(CEILING_ROWS)}")
+    return text.split(",")
+
+
 def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("sections that repeat their runs").add_argument
-    add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; `slices` 3; with --tiny 1)")
+    add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; fewer in long sections)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
     add = parser.add_argument_group("loaders, prefetching, scattered and serial").add_argument
     add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000 and 12000, or one of them)")
@@ -60,13 +67,20 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")
     add("--window", type=positive, metavar="MIB", help="window of the sampler in MiB (default: half the cache, at most 256)")
+    add = parser.add_argument_group("ceilings").add_argument
+    add("--rows", type=ceiling_rows, metavar="NAME,...", help=f"some of {', '.join(CEILING_ROWS)}")
+    add("--slowdown", type=positive, metavar="N", help="how many times slower an emulated core is (default 25 to 100, by row)")
+    add("--longer", type=positive, default=1, metavar="N", help="transfer N times 512 MiB in the emulated pass")
+    add = parser.add_argument_group("mounts and gateway").add_argument
+    add("--only-large", action="store_true", help="measure only the large file or object")
     add = parser.add_argument_group("text").add_argument
     add("--only-lines", action="store_true", help="leave out Parquet and the mixes")
     add = parser.add_argument_group("dlio").add_argument
     add("--shapes", type=lambda text: text.split(","), metavar="NAME,...", help="some of resnet50, cosmoflow, retinanet")
     add("--no-compute", action="store_true", help="leave out the runs with an emulated accelerator")
-    add = parser.add_argument_group("scale, metadata, index and restarts").add_argument
-    add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000; for `index` 10000,1000000)")
+    add = parser.add_argument_group("scale, metadata, index, restarts and listing").add_argument
+    default = "100000,1000000; `index` 10000,1000000; `listing` 1000000"
+    add("--files", type=numbers, metavar="N,...", help=f"sizes of the dataset (default {default})")
 
 
 def parse_flags(default_runs: int = 5) -> argparse.Namespace:

@@ -16,13 +16,12 @@ import jobs
 import peers
 from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import DEADLINE_SECONDS, LOADER_OPTIONS, FrontEnd, Samples, in_job, mark
-from loaders import loopback_bytes
 from minio_server import ENDPOINT
 from options import parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
 from scale import peak_mib
 from torch.utils.data import DataLoader
-from work import MB, MEMORY, print_head, print_row, scaled, start_cluster
+from work import MB, MEMORY, loopback_bytes, print_head, print_row, scaled, start_cluster
 
 LINES, LINE_BYTES, FILES = scaled(100_000), 4000, 20
 SOURCES, SOURCE_RECORDS, SMALL_RECORDS = 100, scaled(10_000_000), 10_000

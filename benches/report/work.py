@@ -21,6 +21,7 @@ IS_TINY = "--tiny" in sys.argv
 MEMORY = Path("/dev/shm")
 DIRECTORIES = 40
 MB = 1_000_000
+GB = 1000 * MB
 CLUSTER_NUMBERS = itertools.count(1)
 
 
@@ -112,6 +113,26 @@ def start_reader(paths: list[bytes], file_bytes: int) -> int:
         traceback.print_exc()
         os._exit(1)
     os._exit(0)
+
+
+def loopback_bytes() -> int:
+    """All packets with their headers, in both directions."""
+    lines = (line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines())
+    return next(int(counts.split()[0]) for device, _, counts in lines if device.strip() == "lo")
+
+
+def cpu_seconds(pid: int) -> float:
+    """User and system time of a process."""
+    return sum(map(int, stat_fields(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
+def new_page_bytes(pid: int) -> int:
+    """The minor faults of a process, times the size of a page."""
+    return int(stat_fields(pid)[7]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def stat_fields(pid: int) -> list[str]:
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 def print_head(*titles: str) -> None:
