@@ -240,16 +240,23 @@ async fn find(client: &Client, request: AgentRequest) -> RequestResult {
     let paths = required(request.paths, "paths")?;
     check_entries(paths.len())?;
     let lookups: Vec<_> =
-        paths.into_iter().map(|path| async move { client.snapshot_info(path.0.as_slice()).await }.boxed()).collect();
-    let results: Vec<Result<Option<SnapshotInfo>>> = stream::iter(lookups).buffered(LOOKUPS_AT_A_TIME).collect().await;
-    let item = |result: &Result<Option<SnapshotInfo>>| match result {
-        Ok(Some(snapshot)) => described(snapshot),
-        _ => "null".to_owned(),
-    };
-    let snapshots = results.iter().map(item).collect::<Vec<_>>().join(",");
+        paths.into_iter().map(|path| async move { describe_around(client, &path.0).await }.boxed()).collect();
+    let results: Vec<Result<String>> = stream::iter(lookups).buffered(LOOKUPS_AT_A_TIME).collect().await;
+    let snapshots = results.iter().map(|result| result.as_deref().unwrap_or("null")).collect::<Vec<_>>().join(",");
     let errors = results.into_iter().collect::<EntryErrors>().header();
     let errors = errors.strip_prefix('{').unwrap_or(&errors);
     Ok(format!(r#"{{"snapshots":[{snapshots}],{errors}"#))
+}
+
+/// The snapshot that a path is in, as JSON. A received one has the ids of its originals.
+async fn describe_around(client: &Client, path: &[u8]) -> Result<String> {
+    let Some(snapshot) = client.snapshot_info(path).await? else { return Ok("null".to_owned()) };
+    let mut object = described(&snapshot);
+    let originals = client.snapshot_originals(path).await?;
+    if !originals.is_empty() {
+        object.insert_str(1, &format!(r#""originals":{},"#, json!(originals)));
+    }
+    Ok(object)
 }
 
 async fn list(client: &Client, mut answer: AnswerList<'_>) -> RequestResult {

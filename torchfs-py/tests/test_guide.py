@@ -30,7 +30,7 @@ DOCS = PACKAGE.parent / "docs"
 PAGES = re.findall(r"\((guide/\S+\.md)\)", (DOCS / "SUMMARY.md").read_text())
 # test_pages.py, test_shard_pages.py, test_text_page.py and test_slices_page.py run these, and check what they announce.
 FRAMEWORK_PAGES = ["guide/frameworks.md", "guide/streams.md", "guide/text.md", "guide/slices.md"]
-MACHINES = ["bucket", "laptop", "node1", "node2", "node3", "node4", "gpu1", "gpu2", "lab1"]
+MACHINES = ["bucket", "laptop", "node1", "node2", "node3", "node4", "gpu1", "gpu2", "lab1", "standby"]
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(sh|python)\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
 # The exit code for "try again later". A user is slower than this test, whose nodes may still be starting.
 UNAVAILABLE = 6

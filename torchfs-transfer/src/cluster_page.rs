@@ -53,25 +53,30 @@ pub async fn list_one(namespace: &Namespace, attr: Attr) -> Result<PageWithXattr
 /// `Protocol` for a link without a target.
 pub fn listed(entry: &DirEntry, xattrs: Option<&Xattrs>) -> Result<ListedEntry> {
     let attr = &entry.attr;
+    let mut xattrs = xattrs.cloned().unwrap_or_default();
+    xattrs.sort_unstable();
+    Ok(ListedEntry {
+        name: entry.name.clone(),
+        size: (attr.kind == FileKind::File).then_some(attr.size),
+        linked: (attr.kind != FileKind::Directory && attr.nlink > 1).then(|| FileId::in_cluster(attr.ino)),
+        inode: new_inode(attr, entry.target.as_deref())?,
+        xattrs,
+        has_source_content: None,
+    })
+}
+
+/// The inode of an exact copy. `target` is that of a symbolic link.
+pub fn new_inode(attr: &Attr, target: Option<&[u8]>) -> Result<NewInode> {
     let kind = match attr.kind {
         FileKind::File => NewKind::File,
         FileKind::Directory => NewKind::Directory,
-        FileKind::Symlink => NewKind::Symlink(entry.target.clone().ok_or_else(no_target)?),
+        FileKind::Symlink => NewKind::Symlink(target.ok_or_else(no_target)?.to_vec()),
         FileKind::Fifo => NewKind::Fifo,
         FileKind::Socket => NewKind::Socket,
         FileKind::CharDevice => NewKind::CharDevice(attr.rdev),
         FileKind::BlockDevice => NewKind::BlockDevice(attr.rdev),
     };
-    let mut xattrs = xattrs.cloned().unwrap_or_default();
-    xattrs.sort_unstable();
-    Ok(ListedEntry {
-        name: entry.name.clone(),
-        size: (kind == NewKind::File).then_some(attr.size),
-        linked: (kind != NewKind::Directory && attr.nlink > 1).then(|| FileId::in_cluster(attr.ino)),
-        inode: NewInode { kind, mode: attr.mode, uid: attr.uid, gid: attr.gid, mtime: Some(attr.mtime) },
-        xattrs,
-        has_source_content: None,
-    })
+    Ok(NewInode { kind, mode: attr.mode, uid: attr.uid, gid: attr.gid, mtime: Some(attr.mtime) })
 }
 
 /// The error for a symbolic link that metadata lists without its target.

@@ -3,6 +3,7 @@
 //! [`sync_from_objects`] and [`sync_to_objects`] do that for buckets. [`copy_tree`] and [`sync_within_cluster`] copy
 //! inside a cluster, and move no data. [`diff_trees`] compares two directories of a cluster, and [`restore_snapshot`]
 //! makes one equal to a snapshot. [`index_snapshot`] lets large jobs start without a listing.
+//! [`export_snapshot`] and [`receive_snapshot`] copy a snapshot to another site, with the same digest.
 //!
 //! Copies leave out the snapshots below their source, and delete none in their target.
 //!
@@ -41,6 +42,7 @@ mod links;
 mod local_file;
 mod local_tree;
 mod objects;
+mod offsite;
 mod op_queue;
 mod options;
 mod put;
@@ -51,6 +53,7 @@ mod restore_target;
 mod rig_test;
 #[cfg(test)]
 mod room_test;
+mod scratch;
 mod sharing;
 #[doc(hidden)]
 pub mod snapshot_paths;
@@ -82,8 +85,14 @@ pub use import::{import_lazy, import_object_lazy};
 pub use index::index_large_snapshot;
 pub use index::{IndexReport, index_snapshot, remove_snapshot_index};
 pub use links::{LinkCount, SourceLinks, links_out_of};
+#[doc(hidden)]
+pub use objects::report::MANIFEST_KEY;
 pub use objects::report::{ObjectReport, SkipReason};
 pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_to_objects};
+pub use offsite::export::export_snapshot;
+pub use offsite::receive::{ReceiveOptions, receive_snapshot};
+pub use offsite::report::SnapshotSyncReport;
+pub use offsite::source::SnapshotSender;
 pub use options::{Progress, SourceLink, TreeOptions};
 pub use put::{put_tree, put_tree_outcome};
 pub use report::{CopyOutcome, TreeReport};

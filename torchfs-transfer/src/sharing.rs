@@ -5,7 +5,14 @@
 use torchfs_core::Result;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::content::{FileContent, FileRange};
-use torchfs_core::layout::Stripe;
+use torchfs_core::layout::{Extent, Stripe};
+
+/// The path, size and extents of a file. Stripes never change, so equal keys mean equal content.
+pub type LayoutKey = (Vec<u8>, u64, Vec<Extent>);
+
+pub fn layout_key(path: &[u8], size: u64, extents: &[Extent]) -> LayoutKey {
+    (path.to_vec(), size, extents.to_vec())
+}
 
 /// All content of a file.
 ///

@@ -1,5 +1,6 @@
 //! Limits of concurrent work, and the results of its tasks.
 
+use bytes::Bytes;
 use torchfs_core::layout::Profile;
 use torchfs_core::stripe::content_bytes_per_stripe;
 use torchfs_core::{Client, Error, ErrorKind, Result};
@@ -24,6 +25,12 @@ pub async fn blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'stati
     // Callers with the same result share one type of task.
     let run: Box<dyn FnOnce() -> T + Send> = Box::new(run);
     joined(tokio::task::spawn_blocking(run).await)
+}
+
+/// Adds its hash to each content that was read.
+pub async fn hash_each(contents: Vec<Result<Bytes>>) -> Result<Vec<Result<(Bytes, blake3::Hash)>>> {
+    let with_hash = |bytes: Bytes| (bytes.clone(), blake3::hash(&bytes));
+    blocking(move || contents.into_iter().map(|content| content.map(with_hash)).collect()).await
 }
 
 /// Returns the result of a task. Resumes its panic.

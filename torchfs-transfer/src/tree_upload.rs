@@ -14,6 +14,8 @@ mod task;
 use crate::op_queue::{OpKind, OpQueue, PendingOp};
 use crate::options::{ExistingPermissions, TreeOptions};
 use crate::report::{CopyOutcome, TreeReport};
+use crate::scratch::ScratchTable;
+use crate::sharing::LayoutKey;
 use crate::source::{FileItem, StripeSplitter};
 use crate::source_walk::Destination;
 use crate::tasks::{joined, stripes_in_flight};
@@ -77,6 +79,7 @@ pub struct TreeUpload<'a> {
     ops: OpQueue,
     commits: JoinSet<BatchReply>,
     directories: Vec<(PathBuf, InodeSlot, AttrChange)>,
+    committed: Option<&'a ScratchTable<LayoutKey, ()>>,
 }
 
 impl<'a> TreeUpload<'a> {
@@ -113,12 +116,18 @@ impl<'a> TreeUpload<'a> {
             ops: OpQueue::new(destination.parent),
             commits: JoinSet::new(),
             directories: Vec::new(),
+            committed: None,
         }
     }
 
     /// Prepares the upload of a sync: existing directories were handled, and files get the permissions of their source.
     pub fn for_sync(self) -> Self {
         TreeUpload { existing_target: None, existing_permissions: ExistingPermissions::Ignore, ..self }
+    }
+
+    /// Adds each file that is committed to a table.
+    pub fn recording(self, committed: &'a ScratchTable<LayoutKey, ()>) -> Self {
+        TreeUpload { committed: Some(committed), ..self }
     }
 
     /// Copies until nothing more is found.

@@ -114,7 +114,7 @@ pub enum EntryContent {
     /// The bytes of a file that is small enough to be packed. The sender counts it in the totals of the progress.
     Memory(Bytes),
     /// Content that is on storage nodes already. The sender counts it in the totals and bytes of the progress.
-    Stored(Box<WrittenContent>),
+    Stored { written: Box<WrittenContent>, size: u64 },
     /// An object that stays at its origin. The sender counts it in the totals of the progress.
     Lazy(Box<OriginObject>),
     /// The content of a file of the same cluster.

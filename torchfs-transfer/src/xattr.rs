@@ -19,12 +19,17 @@ fn is_users(name: &[u8]) -> bool {
     name.starts_with(USER_PREFIX.as_bytes())
 }
 
+/// Whether copies of a file in the cluster get this attribute.
+pub fn is_copied(name: &XattrName) -> bool {
+    is_users(name.as_bytes()) && !is_digest_attribute(name)
+}
+
 /// Fetches the attributes of all inodes that have any. Attributes that are removed in the meantime are skipped.
 pub async fn fetch(namespace: &Namespace, inodes: impl Iterator<Item = &Attr>) -> Result<HashMap<InodeId, Xattrs>> {
     // The operating system allows `user.*` attributes only on files and directories.
     let can_have = |attr: &&Attr| matches!(attr.kind, FileKind::File | FileKind::Directory);
     let reading = namespace.xattrs_of_all(inodes.filter(can_have), USER_PREFIX);
-    let listed = |all: Xattrs| all.into_iter().filter(|(name, _)| !is_digest_attribute(name)).collect();
+    let listed = |all: Xattrs| all.into_iter().filter(|(name, _)| is_copied(name)).collect();
     Ok(reading.await?.into_iter().map(|(ino, (_, all))| (ino, listed(all))).collect())
 }
 

@@ -19,6 +19,9 @@ Examples:
   torchfs sync --exclude '*.tmp' --exclude /build . /projects/a
   torchfs sync s3://datasets/train /train        from a bucket
   torchfs sync /runs/7 gs://results/runs/7       into a bucket
+  torchfs sync /data@v2 s3://vault/v2            export a snapshot
+  torchfs sync s3://vault/v2 /data@v2            restore it as a snapshot
+  torchfs sync /data@v2 /data@v2 --to-meta far:7100
 
 URLs:
   s3://BUCKET/PREFIX          Amazon S3; other providers with --endpoint
@@ -38,7 +41,11 @@ Files with the same size and modification time are skipped, as with rsync. Use -
 Copies from and to buckets compare ETags and versions too. So after an interruption, the same command copies the rest. \
 Files that only DST has stay there, unless --delete is given; the summary says how many.
 
-Permissions of copies follow the umask, as with put and get. Credentials for URLs come from the usual environment variables and profiles.")]
+A snapshot is exported with a manifest of its hashes, links and attributes. A DST of the form DIR@LABEL receives it from \
+such an export, or from another cluster. DIR becomes equal to the snapshot, which appears when all files are verified. \
+Only content that the latest snapshot of DIR lacks is transferred.
+
+Permissions of other copies follow the umask, as with put and get. Credentials for URLs come from the usual environment variables and profiles.")]
 pub struct SyncArgs {
     /// Delete what DST has and SRC does not have
     #[arg(long)]
@@ -61,6 +68,12 @@ pub struct SyncArgs {
     /// Copy device nodes out of TorchFS; requires root
     #[arg(long)]
     pub devices: bool,
+    /// Metadata nodes of another cluster, which receives the snapshot SRC as DST. `torchfs connect` stores the credentials of each cluster
+    #[arg(long, value_name = "ADDR,...", value_delimiter = ',')]
+    pub to_meta: Vec<String>,
+    /// Receive DIR@LABEL even if DIR has changes that are in no snapshot; they are overwritten or deleted
+    #[arg(long)]
+    pub force: bool,
     /// Print a JSON object
     #[arg(long)]
     pub json: bool,
@@ -81,7 +94,7 @@ pub enum SyncPaths {
     Up { source: PathBuf, target: RemotePath },
     /// From TorchFS to this machine.
     Down { source: RemotePath, target: PathBuf },
-    /// Between two directories of one cluster.
+    /// Between two directories in TorchFS.
     Within { source: RemotePath, target: RemotePath },
     /// From a URL to TorchFS.
     FromObjects { source: ObjectUrl, target: RemotePath },
@@ -90,6 +103,16 @@ pub enum SyncPaths {
 }
 
 impl SyncPaths {
+    /// The target, if it is in TorchFS.
+    pub fn remote_target(&self) -> Option<&RemotePath> {
+        match self {
+            SyncPaths::Up { target, .. } | SyncPaths::Within { target, .. } | SyncPaths::FromObjects { target, .. } => {
+                Some(target)
+            }
+            SyncPaths::Down { .. } | SyncPaths::ToObjects { .. } => None,
+        }
+    }
+
     /// Finds out which path is in TorchFS. Guesses nothing, because a wrong direction could delete files.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! `torchfs sync`: copies what has changed in a directory or bucket, into, out of or inside TorchFS.
 
+mod snapshots;
+
 use super::get::{below, note_left_out};
 use super::objects::{
     abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url,
@@ -23,13 +25,21 @@ use torchfs_core::config::url_path;
 use torchfs_core::{Client, Error, ErrorKind};
 use torchfs_objects::{Access, ObjectSource, ObjectTarget, ObjectUrl};
 use torchfs_transfer::{
-    CopyOutcome, Exclusions, LinkCount, ObjectReport, PlannedAction, SourceLinks, SyncOptions, SyncReport, TreeOptions,
-    sync_from_cluster, sync_from_objects, sync_to_cluster_outcome, sync_to_objects, sync_within_cluster_outcome,
+    CopyOutcome, Exclusions, LinkCount, ObjectReport, PlannedAction, SnapshotSender, SnapshotSyncReport, SourceLinks,
+    SyncOptions, SyncReport, TreeOptions, export_snapshot, sync_from_cluster, sync_from_objects,
+    sync_to_cluster_outcome, sync_to_objects, sync_within_cluster_outcome,
 };
 
 /// Copies until done or interrupted, then deletes uncommitted data in the cluster and incomplete uploads.
 pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) -> CommandResult {
-    let (global, paths) = find_paths(global, &args).await?;
+    let mut state = SyncState::default();
+    let (global, paths) = if args.to_meta.is_empty() {
+        find_paths(global, &args).await?
+    } else {
+        let (global, paths, sender) = Box::pin(snapshots::between_clusters(global, &args)).await?;
+        state.other_cluster = Some(sender);
+        (global, paths)
+    };
     if args.dereference && !matches!(paths, SyncPaths::Up { .. }) {
         let failure = CommandError::usage("-L needs a SRC on this machine, outside of mounts, and a DST in TorchFS");
         return Err(failure.hint("without -L, the links of a directory in TorchFS are copied as links"));
@@ -48,10 +58,14 @@ pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) ->
         exclusions: Exclusions::new(&args.exclude)?,
     };
     let summary = Summary::start(global).unless_json(args.json);
-    let (state, progress) = (SyncState::default(), options.copy.progress.clone());
+    let progress = options.copy.progress.clone();
     let outcome = stop.before(Box::pin(sync(global, &args, &paths, options, &state))).await;
     if let Some(client) = state.client.get() {
         client.release_uncommitted(CLEANUP_DEADLINE).await;
+        if outcome.is_none() {
+            // Otherwise the lock of a receive lasts until it expires.
+            tokio::time::timeout(CLEANUP_DEADLINE, client.namespace().locks().finish_requests()).await.ok();
+        }
     }
     if let Some(bucket) = state.bucket.get() {
         bucket.finish_aborts().await;
@@ -61,9 +75,45 @@ pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) ->
         return summary.interrupted(&progress, target_text(&paths), next_step);
     };
     let style = ReportStyle { command: "sync", is_json: args.json, is_dry_run: args.dry_run, is_quiet: global.quiet };
-    let (report, dangling) = synced?;
-    let shown = show_report(report, &paths, summary, style);
-    warn_of_dangling(&dangling);
+    match synced? {
+        SyncResult::Files(report, dangling) => {
+            let shown = show_report(report, &paths, summary, style);
+            warn_of_dangling(&dangling);
+            shown
+        }
+        SyncResult::Snapshot(report) => show_snapshot_report(*report, &paths, summary, style),
+    }
+}
+
+fn show_snapshot_report(
+    mut report: SnapshotSyncReport,
+    paths: &SyncPaths,
+    summary: Summary,
+    style: ReportStyle,
+) -> CommandResult {
+    let mut files = ObjectReport::default();
+    files.sync = std::mem::take(&mut report.sync);
+    if style.is_json {
+        json::print(&json::object! {
+            #[serde(flatten)]
+            files: report_json(&files, style.is_dry_run),
+            #[serde(flatten)]
+            snapshot: snapshots::snapshot_json(&report),
+        })?;
+        return report_failures(style.command, files.sync, paths);
+    }
+
+    let shown = show_report(files, paths, summary, style);
+    if report.shared_files > 0 && !style.is_quiet {
+        note!("{} shared with the latest snapshot", output::counted(report.shared_files, "file", "files"));
+    }
+    match report.digest {
+        Some(digest) if !style.is_quiet => note!("{} is complete; digest {digest}", target_text(paths)),
+        None if !style.is_dry_run => {
+            note!("{} was not completed; the same command retries the failed files", target_text(paths))
+        }
+        _ => {}
+    }
     shown
 }
 
@@ -87,7 +137,8 @@ async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(Glob
             if let (Some(source), Some(target)) = (marked_or_mounted(&source).await?, marked_or_mounted(&target).await?)
             {
                 // Found together, because both must be in one cluster.
-                let RemotePaths { global, paths, .. } = RemotePaths::find(global, &[source, target]).await?;
+                let found = RemotePaths::find(global, &[source, target]).await;
+                let RemotePaths { global, paths, .. } = found.map_err(snapshots::suggest_to_meta)?;
                 return Ok((global, SyncPaths::Within { source: paths[0].clone(), target: paths[1].clone() }));
             }
             let (global, source) = mark_mounted(global, &source).await?;
@@ -120,18 +171,38 @@ pub async fn beside_url(global: &GlobalArgs, argument: &OsStr) -> CommandResult<
 struct SyncState {
     client: OnceCell<Client>,
     bucket: OnceCell<ObjectTarget>,
+    /// The source, with `--to-meta`.
+    other_cluster: Option<SnapshotSender>,
 }
 
-/// Returns the report, and the copied links that dangle in the cluster.
+#[expect(clippy::large_enum_variant, reason = "a command has one")]
+enum SyncResult {
+    /// With the copied links that dangle in the cluster.
+    Files(ObjectReport, LinkCount),
+    Snapshot(Box<SnapshotSyncReport>),
+}
+
 async fn sync(
     global: &GlobalArgs,
     args: &SyncArgs,
     paths: &SyncPaths,
     options: SyncOptions,
     state: &SyncState,
-) -> CommandResult<(ObjectReport, LinkCount)> {
+) -> CommandResult<SyncResult> {
     let client = state.client.get_or_try_init(|| connect(global)).await?;
+    let sender = match &state.other_cluster {
+        Some(sender) => Some(sender.clone()),
+        None => snapshots::find_export(client, args, paths).await?,
+    };
     let bar = ProgressDisplay::start("sync", options.copy.progress.clone(), global);
+    if let (Some(sender), Some(target)) = (sender, paths.remote_target()) {
+        let report = snapshots::receive(client, &sender, target, args, &options).await?;
+        return Ok(SyncResult::Snapshot(Box::new(report)));
+    }
+    if args.force {
+        return Err(CommandError::usage("--force applies only when DST is DIR@LABEL and receives a snapshot"));
+    }
+
     let (mut report, mut dangling, access) = (ObjectReport::default(), LinkCount::default(), args.bucket.access());
     match paths {
         SyncPaths::Up { source, target } => {
@@ -161,6 +232,10 @@ async fn sync(
         }
         SyncPaths::ToObjects { source, target } => {
             let bucket = state.bucket.get_or_try_init(|| async { ObjectTarget::open(target, &access) }).await?;
+            if snapshots::is_export(global, client, args, source).await? {
+                let report = export_snapshot(client, source.bytes(), bucket, options).await.map_err(copy_failure)?;
+                return Ok(SyncResult::Snapshot(Box::new(report)));
+            }
             report = sync_to_objects(client, source.bytes(), bucket, options).await.map_err(copy_failure)?;
         }
     }
@@ -172,7 +247,7 @@ async fn sync(
     {
         note_snapshots_left_out(client, std::slice::from_ref(source)).await;
     }
-    Ok((report, dangling))
+    Ok(SyncResult::Files(report, dangling))
 }
 
 /// The report of a sync. A quota or a full cluster becomes its first failure, because the counts are exact then.

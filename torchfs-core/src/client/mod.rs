@@ -76,9 +76,11 @@ pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
 pub use paths::snapshot_indexing::IndexBuild;
 pub use paths::snapshots::SnapshotOptions;
 #[doc(hidden)]
-pub use paths::sorted_walk::{SortedStep, SortedWalk};
+pub use paths::sorted_walk::{SortedEntry, SortedStep, SortedWalk};
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
+#[doc(hidden)]
+pub use paths::{snapshot_digest::digest_record, snapshot_lineage::SnapshotLineage};
 pub use publishing::directory::StagedDirectory;
 pub(crate) use publishing::directory::split_staged;
 pub use publishing::options::{LinkHandling, PublishCondition, PublishOptions, ReceiptState};

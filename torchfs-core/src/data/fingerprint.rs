@@ -3,7 +3,7 @@
 //! Whole files count by their names. Ranges also count by their offsets and lengths, and by some of their content: the same
 //! ranges of another file are other samples.
 
-use super::identity::{DataIdentity, DataSummary, joined};
+use super::identity::{DataIdentity, DataSummary, ancestor, joined};
 use super::ranges::{LOOKUPS_AT_A_TIME, RangeFiles};
 use super::rows::SampleRows;
 use super::sample_set::SampleTable;
@@ -13,7 +13,7 @@ use crate::meta::FROZEN_VERSION;
 use crate::remote_path::RemotePath;
 use bytes::Bytes;
 use futures::future::try_join_all;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
 const PROBED_ROWS: usize = 64;
@@ -24,6 +24,9 @@ const CONTENT_PROBE_LEN: u32 = 4096;
 
 /// Rows that are examined between two turns of other tasks.
 const ROWS_AT_A_TIME: usize = 1024;
+
+/// The ids of the snapshots of a dataset, each with those of its originals.
+type Lineages = BTreeMap<String, Vec<String>>;
 
 impl DataSummary {
     pub async fn of(client: &Client, table: &SampleTable) -> Result<DataSummary> {
@@ -61,10 +64,11 @@ impl DataSummary {
 
         let of_directory = table.frozen.as_ref().map(|directory| directory.snapshot_id());
         let earlier_identity = DataIdentity { fingerprint: earlier_hasher.finalize().into(), snapshot: of_directory };
-        let snapshot = match &earlier_identity.snapshot {
-            Some(id) => Some(id.clone()),
-            None => snapshot_ids(client, named.frozen.into_values().collect()).await?,
+        let lineages = match &table.frozen {
+            Some(directory) => [(directory.snapshot_id(), client.originals_around(directory.ino()).await?)].into(),
+            None => find_lineages(client, named.frozen.into_values().collect()).await?,
         };
+        let snapshot = joined(lineages.keys().cloned().collect());
         let contents = match files {
             Some(files) if files.versions.iter().any(|(_, file)| file.key.version != FROZEN_VERSION) => {
                 probe_contents(client, table, files).await
@@ -86,7 +90,23 @@ impl DataSummary {
         let window_obstacle = arrays.filter(|arrays| arrays.overlap()).map(|_| {
             "neighbouring samples overlap by more than half, so a window would repeat the same tokens: use a longer stride"
         });
-        Ok(DataSummary { samples, identity, earlier_identity, mean_bytes: mean_bytes as u64, window_obstacle })
+        let mean_bytes = mean_bytes as u64;
+        let own =
+            DataSummary { samples, identity, earlier_identity, mean_bytes, window_obstacle, originals: Vec::new() };
+        let generations = lineages.values().map(Vec::len).max().unwrap_or(0);
+        let originals = (0..generations).map(|generation| own.original(&lineages, generation)).collect();
+        Ok(DataSummary { originals, ..own })
+    }
+
+    fn original(&self, lineages: &Lineages, generation: usize) -> DataSummary {
+        let ids = joined(lineages.iter().map(|(id, originals)| ancestor(id, originals, generation).clone()).collect());
+        let mut original = self.clone();
+        for identity in [&mut original.identity, &mut original.earlier_identity] {
+            if identity.snapshot.is_some() {
+                identity.snapshot.clone_from(&ids);
+            }
+        }
+        original
     }
 }
 
@@ -138,22 +158,23 @@ impl NamedFiles {
     }
 }
 
-async fn snapshot_ids(client: &Client, mut files: Vec<RemotePath>) -> Result<Option<String>> {
-    let mut ids = BTreeSet::new();
+async fn find_lineages(client: &Client, mut files: Vec<RemotePath>) -> Result<Lineages> {
+    let mut lineages = Lineages::new();
     // Usually, the snapshot of one file has all others.
     let mut at_a_time = 1;
     while !files.is_empty() {
         let asked = files.split_off(files.len().saturating_sub(at_a_time));
-        let requests = Vec::from_iter(asked.into_iter().map(|path| client.snapshot_info(path)));
-        for snapshot in try_join_all(requests).await?.into_iter().flatten() {
-            if ids.insert(snapshot.id()) {
+        let requests = Vec::from_iter(asked.iter().map(|path| client.snapshot_info(path.clone())));
+        for (file, snapshot) in asked.iter().zip(try_join_all(requests).await?) {
+            if let Some(snapshot) = snapshot.filter(|snapshot| !lineages.contains_key(&snapshot.id())) {
+                lineages.insert(snapshot.id(), client.snapshot_originals(file.bytes()).await?);
                 let directory = RemotePath::new(&snapshot.path).join(b"");
                 files.retain(|path| !path.bytes().starts_with(directory.bytes()));
             }
         }
         at_a_time = LOOKUPS_AT_A_TIME;
     }
-    Ok(joined(ids))
+    Ok(lineages)
 }
 
 /// These reads pass the cache, so they count for no epoch.

@@ -20,6 +20,8 @@ pub(super) struct DataSummary {
     pub mean_bytes: u64,
     /// Why windows would not keep its neighbours together.
     pub window_obstacle: Option<&'static str>,
+    /// If its snapshots were received: the same dataset on the site that sent them, on the one before, and so on.
+    pub originals: Vec<DataSummary>,
 }
 
 impl DataIdentity {
@@ -43,6 +45,11 @@ impl DataIdentity {
 }
 
 impl DataSummary {
+    /// All that a saved state of this data may have.
+    pub fn identities(&self) -> impl Iterator<Item = &DataIdentity> {
+        std::iter::once(self).chain(&self.originals).flat_map(|data| [&data.identity, &data.earlier_identity])
+    }
+
     pub fn subset(&self, indices: &[usize]) -> DataSummary {
         let unsorted =
             "a window needs the samples in the order in which they are stored: sort the indices of the subset";
@@ -52,6 +59,7 @@ impl DataSummary {
             earlier_identity: self.earlier_identity.subset(indices),
             mean_bytes: self.mean_bytes,
             window_obstacle: self.window_obstacle.or((!indices.is_sorted()).then_some(unsorted)),
+            originals: self.originals.iter().map(|original| original.subset(indices)).collect(),
         }
     }
 
@@ -64,14 +72,25 @@ impl DataSummary {
         let snapshot = joined(snapshots.flat_map(|ids| ids.split(',')).map(str::to_owned).collect());
         let samples: usize = parts.iter().map(|part| part.samples).sum();
         let bytes: u128 = parts.iter().map(|part| part.samples as u128 * u128::from(part.mean_bytes)).sum();
+        let generations = parts.iter().map(|part| part.originals.len()).max().unwrap_or(0);
+        let original = |generation| {
+            let parts = parts.iter().map(|part| ancestor(*part, &part.originals, generation));
+            DataSummary::concat(&Vec::from_iter(parts))
+        };
         DataSummary {
             samples,
+            originals: (0..generations).map(original).collect(),
             identity: DataIdentity { fingerprint: fingerprint(|part| &part.identity), snapshot },
             earlier_identity: DataIdentity { fingerprint: fingerprint(|part| &part.earlier_identity), snapshot: None },
             mean_bytes: (bytes / samples.max(1) as u128) as u64,
             window_obstacle: parts.iter().find_map(|part| part.window_obstacle),
         }
     }
+}
+
+/// One of the originals of a copy, or the oldest that there is.
+pub(super) fn ancestor<'a, T>(copy: &'a T, originals: &'a [T], generation: usize) -> &'a T {
+    originals.get(generation).or(originals.last()).unwrap_or(copy)
 }
 
 pub(super) fn joined(ids: BTreeSet<String>) -> Option<String> {

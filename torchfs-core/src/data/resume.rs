@@ -14,6 +14,8 @@ impl Sampler {
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
     /// batches may have changed. Behind the last batch of an epoch, it is still in that epoch, with no samples left.
     ///
+    /// A snapshot that `torchfs sync` has received from another site accepts the states of its original.
+    ///
     /// A mix may have other weights, and further or fewer sources. Each source resumes at its saved position.
     /// More [`epoch_samples`](Sampler::epoch_samples) extend the saved epoch, even a finished one.
     ///
@@ -44,17 +46,19 @@ impl Sampler {
         self.resume(state)
     }
 
-    /// Replaces the identities that release 0.5 gave to this data.
+    /// Replaces the identities that release 0.5 gave to this data, and those of the originals of its snapshots.
     fn upgrade(&self, state: &mut SamplerState) {
-        let earlier = &self.data.earlier_identity;
-        if state.fingerprint == earlier.fingerprint_text() && state.snapshot == earlier.snapshot {
+        if self.data.identities().any(|it| state.fingerprint == it.fingerprint_text() && state.snapshot == it.snapshot)
+        {
             state.snapshot.clone_from(&self.start.snapshot);
             state.fingerprint.clone_from(&self.start.fingerprint);
         }
         if let Some(mix) = &mut state.mix {
-            for source in self.sources.iter() {
-                let earlier = source.earlier_identity.source_id(source.samples);
-                mix.replace_id(&earlier, &source.identity.source_id(source.samples));
+            let present = Vec::from_iter(self.sources.iter().map(|source| source.identity.source_id(source.samples)));
+            for (source, id) in self.sources.iter().zip(&present) {
+                let earlier = source.identities().map(|identity| identity.source_id(source.samples));
+                // A mix may have both a copy and its original.
+                earlier.filter(|earlier| !present.contains(earlier)).for_each(|earlier| mix.replace_id(&earlier, id));
             }
         }
     }

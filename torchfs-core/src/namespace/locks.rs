@@ -211,6 +211,13 @@ impl LockTable {
         }
     }
 
+    /// Waits for the requests in the background, such as the release of a dropped file's lock. For a process that ends.
+    #[doc(hidden)]
+    pub async fn finish_requests(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
     /// Ends all requests. Called when the session with metadata ends, which also ends all locks.
     pub fn end(&self) {
         self.is_ended.cancel();

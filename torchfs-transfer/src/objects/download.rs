@@ -8,7 +8,7 @@ use super::cluster_entry::ClusterEntry;
 use super::comparison::{ComparedName, ListingComparison, check_options, sorted_in_memory, sorted_listing};
 use super::etag::{etag_xattr, is_better_copy, is_copy_of, mtime_of};
 use super::failed_urls::FailedUrls;
-use super::report::{ObjectReport, SkipReason};
+use super::report::{MANIFEST_KEY, ObjectReport, SkipReason};
 use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
 use crate::cluster_page::list_one;
 use crate::options::{Progress, TreeOptions};
@@ -32,10 +32,10 @@ use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
 
 /// Fetched files that may wait for the packer.
-const FETCHED_MAX: usize = 32;
+pub const FETCHED_MAX: usize = 32;
 
 /// Files of one packed stripe. A full stripe of tiny files takes so many requests that an interruption would lose much.
-const PACKED_FILES_MAX: u64 = 4096;
+pub const PACKED_FILES_MAX: u64 = 4096;
 
 /// The step that gives a new file its content.
 pub trait FileMaker: Send + Sync + 'static {
@@ -374,6 +374,9 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
                     self.create_directory(path, parent, name, slots).await?;
                 }
                 ComparedName::Leave => drop(open.pop()),
+                ComparedName::Object { object, .. } if object.key == MANIFEST_KEY => {
+                    self.report.skipped.push((object.key.into(), SkipReason::Manifest));
+                }
                 ComparedName::Object { name, object, there: Some(there) } if there.is_directory() => {
                     let may_go = (self.options.is_delete && !is_protected(&there)) || there.is_empty_directory();
                     if obstacles == ObstaclePolicy::Remove && may_go {

@@ -104,7 +104,7 @@ impl ObjectFetcher {
             self.progress.bytes.fetch_sub(bytes, Relaxed);
             return Ok(Err(error));
         }
-        Ok(stored.map(|content| EntryContent::Stored(Box::new(content))))
+        Ok(stored.map(|content| EntryContent::Stored { size: content.data_bytes(), written: Box::new(content) }))
     }
 }
 

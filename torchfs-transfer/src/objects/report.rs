@@ -4,6 +4,9 @@ use crate::sync::report::SyncReport;
 use std::fmt;
 use std::path::PathBuf;
 
+/// The key of the manifest of an exported snapshot.
+pub const MANIFEST_KEY: &str = ".torchfs-manifest";
+
 /// The result of a copy between objects and the cluster. Paths are relative to source and target.
 #[derive(Debug, Default)]
 #[non_exhaustive]
@@ -34,6 +37,8 @@ pub enum SkipReason {
     SpecialFile,
     /// The few bytes in an object whose key ends with `/`. The directory is created.
     DirectoryPlaceholder,
+    /// The manifest of an [exported snapshot](crate::export_snapshot).
+    Manifest,
 }
 
 impl fmt::Display for SkipReason {
@@ -44,6 +49,7 @@ impl fmt::Display for SkipReason {
             SkipReason::SymbolicLink => "a bucket has no symbolic links",
             SkipReason::SpecialFile => "a bucket has no pipes, sockets or devices",
             SkipReason::DirectoryPlaceholder => "the placeholder text in the object of a directory",
+            SkipReason::Manifest => "the manifest of a snapshot; sync to DIR@LABEL restores its links and attributes",
         })
     }
 }

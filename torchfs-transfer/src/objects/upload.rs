@@ -8,7 +8,7 @@ use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
 use super::report::{ObjectReport, SkipReason};
-use super::window::{FILE_BYTES_MIN, FailureStreak, QUERIES_MAX, TaskWindow};
+use super::window::{FILE_BYTES_MIN, FailureStreak, GROUP_BYTES, QUERIES_MAX, TaskWindow};
 use crate::options::Progress;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::PlannedAction;
@@ -24,9 +24,6 @@ use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, ErrorKind, Result, Version};
 use torchfs_objects::{ObjectInfo, ObjectTarget};
-
-/// Room in the window for small files that are read from the cluster together: up to 64 files.
-const GROUP_BYTES: u64 = 64 * FILE_BYTES_MIN;
 
 /// The version of a file whose content has not changed since its creation.
 const FIRST_VERSION: Version = Version(1);
@@ -99,10 +96,10 @@ pub fn upload_file<'a>(
 
 /// A regular file, and the object with its key.
 #[derive(Debug)]
-struct UploadedFile {
-    key: String,
-    content: FileContent,
-    object: Option<ObjectInfo>,
+pub struct UploadedFile {
+    pub key: String,
+    pub content: FileContent,
+    pub object: Option<ObjectInfo>,
 }
 
 /// What became of a key.
@@ -149,8 +146,8 @@ impl ObjectUpload<'_> {
             }
             let (there, object) = match compared {
                 ComparedName::Enter { there, .. } => (there.filter(|there| !there.is_directory()), None),
-                ComparedName::Object { object, there: Some(there), .. } if !there.is_directory() => {
-                    self.add(there, Some(object)).await?;
+                ComparedName::Object { object, there: Some(there), .. } if there.entry.attr.kind == FileKind::File => {
+                    self.add_file(there, Some(object)).await?;
                     continue;
                 }
                 ComparedName::Object { object, there, .. } => (there, Some(object)),
@@ -195,7 +192,7 @@ impl ObjectUpload<'_> {
                     let namespace = self.writer.client.namespace();
                     directories.push(ClusterEntries::new(namespace, Some(there.entry.attr.ino), there.path));
                 }
-                Some(there) => self.add(there, None).await?,
+                Some(there) => self.add(there).await?,
                 None => drop(directories.pop()),
             }
             let Some(directory) = directories.last_mut() else { return Ok(()) };
@@ -204,9 +201,9 @@ impl ObjectUpload<'_> {
     }
 
     /// Adds an entry with nothing below it.
-    async fn add(&mut self, there: ClusterEntry, object: Option<ObjectInfo>) -> Result<()> {
+    async fn add(&mut self, there: ClusterEntry) -> Result<()> {
         let reason = match there.entry.attr.kind {
-            FileKind::File => return self.add_file(there, object).await,
+            FileKind::File => return self.add_file(there, None).await,
             FileKind::Directory => SkipReason::EmptyDirectory,
             FileKind::Symlink => SkipReason::SymbolicLink,
             _ => SkipReason::SpecialFile,
@@ -286,10 +283,10 @@ impl ObjectUpload<'_> {
 }
 
 /// The work on objects, which runs as tasks.
-struct ObjectWriter {
-    client: Client,
-    target: ObjectTarget,
-    progress: Arc<Progress>,
+pub struct ObjectWriter {
+    pub client: Client,
+    pub target: ObjectTarget,
+    pub progress: Arc<Progress>,
     is_dry_run: bool,
     queries: Semaphore,
     source: Vec<u8>,
@@ -297,7 +294,7 @@ struct ObjectWriter {
 }
 
 impl ObjectWriter {
-    fn new(client: &Client, source: &[u8], target: &ObjectTarget, progress: &Arc<Progress>) -> Self {
+    pub fn new(client: &Client, source: &[u8], target: &ObjectTarget, progress: &Arc<Progress>) -> Self {
         let (client, target, progress) = (client.clone(), target.clone(), Arc::clone(progress));
         let (queries, source, filled) = (Semaphore::new(QUERIES_MAX), source.to_vec(), OnceCell::new());
         ObjectWriter { client, target, progress, is_dry_run: false, queries, source, filled }
@@ -388,12 +385,12 @@ impl ObjectWriter {
         }
     }
 
-    fn count_found(&self, content: &FileContent) {
+    pub fn count_found(&self, content: &FileContent) {
         self.progress.files_total.fetch_add(1, Relaxed);
         self.progress.bytes_total.fetch_add(content.attr().size, Relaxed);
     }
 
-    async fn is_unchanged(&self, file: &UploadedFile) -> Result<bool> {
+    pub async fn is_unchanged(&self, file: &UploadedFile) -> Result<bool> {
         let attr = file.content.attr();
         let Some(object) = file.object.as_ref().filter(|object| object.size == attr.size) else { return Ok(false) };
         let turn = self.queries.acquire().await;
@@ -417,7 +414,7 @@ impl ObjectWriter {
     }
 
     /// Names the content of a file. Its time would not do: `unpack` and `cp -p` give different files the same one.
-    fn label(&self, attr: &Attr) -> String {
+    pub fn label(&self, attr: &Attr) -> String {
         let cluster = self.client.cluster_id().map(|cluster| cluster.to_string()).unwrap_or_default();
         format!("{}/{cluster}/{}/{}", time_label(attr.mtime), attr.ino, attr.version)
     }
@@ -447,7 +444,7 @@ impl ObjectWriter {
     }
 }
 
-async fn read_part(client: Client, range: Result<FileRange>, progress: Arc<Progress>) -> Result<Bytes> {
+pub async fn read_part(client: Client, range: Result<FileRange>, progress: Arc<Progress>) -> Result<Bytes> {
     let mut pieces = client.content().read_pieces(range?).await?;
     let part = if pieces.len() == 1 { pieces.remove(0) } else { Bytes::from(pieces.concat()) };
     progress.bytes.fetch_add(part.len() as u64, Relaxed);

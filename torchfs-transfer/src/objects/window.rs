@@ -14,6 +14,9 @@ const WINDOW_BYTES: u64 = 256 << 20;
 /// What a file counts at least. It allows 1,024 files, which is more than a server gets requests at a time.
 pub const FILE_BYTES_MIN: u64 = WINDOW_BYTES / 1024;
 
+/// Room in the window for small files that are read from the cluster together: up to 64 files.
+pub const GROUP_BYTES: u64 = 64 * FILE_BYTES_MIN;
+
 /// What a file counts at most, because a large one is transferred in parts.
 const FILE_BYTES_MAX: u64 = WINDOW_BYTES / 2;
 

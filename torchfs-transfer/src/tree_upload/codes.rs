@@ -37,7 +37,7 @@ impl TreeUpload<'_> {
         }
         let stripes = match &entry.what {
             EntryContent::Plain | EntryContent::LinkTo(_) | EntryContent::Lazy(_) => return Ok(()),
-            EntryContent::Stored(stored) => &stored.stripes[..],
+            EntryContent::Stored { written, .. } => &written.stripes[..],
             EntryContent::Shared(shared) => shared.stored.as_ref().map_or(&[][..], |stored| &stored.stripes),
             _ => &[],
         };

@@ -3,6 +3,7 @@
 use super::TreeUpload;
 use crate::op_queue::{CopySource, OpKind, OpOutcome, PendingOp};
 use crate::options::ExistingPermissions;
+use crate::sharing::layout_key;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::replace_entries;
@@ -51,7 +52,10 @@ impl TreeUpload<'_> {
             });
             for outcome in outcomes {
                 match outcome {
-                    OpOutcome::Done(op) => self.count(&op),
+                    OpOutcome::Done(op) => {
+                        self.count(&op);
+                        self.record(&op)?;
+                    }
                     OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
                     OpOutcome::Taken(op) => taken.push(op),
                     OpOutcome::Outdated(source, op) => self.locate(source, op),
@@ -59,6 +63,13 @@ impl TreeUpload<'_> {
             }
         }
         stop.map_or(Ok(taken), Err)
+    }
+
+    fn record(&self, op: &PendingOp) -> Result<()> {
+        let (Some(committed), OpKind::Create { content: Some(content), .. }) = (self.committed, &op.what) else {
+            return Ok(());
+        };
+        committed.insert(&layout_key(op.path.as_os_str().as_encoded_bytes(), content.size_min, &content.extents), &())
     }
 
     fn count(&mut self, op: &PendingOp) {

@@ -67,9 +67,10 @@ impl TreeUpload<'_> {
                 let (len, file) = (data.len() as u32, (Box::new(entry), ContentPart::at(0, data)));
                 self.tasks.extend(self.memory_packer.push(file, len).map(UploadTask::PackMemory));
             }
-            EntryContent::Stored(written) => {
+            EntryContent::Stored { written, size } => {
                 self.uncommitted_bytes += written.data_bytes();
-                self.create_dense(entry, *written);
+                let content = written.into_file(size, entry.inode.mtime);
+                self.create(entry, Some(content));
             }
             EntryContent::Lazy(object) => self.create_lazy(entry, object),
             EntryContent::Shared(content) => self.create_shared(entry, *content),

@@ -7,6 +7,7 @@ pub(super) mod removal;
 mod settings;
 pub(super) mod snapshot_digest;
 pub(super) mod snapshot_indexing;
+pub(super) mod snapshot_lineage;
 pub(super) mod snapshots;
 pub(super) mod sorted_walk;
 pub(super) mod tree;

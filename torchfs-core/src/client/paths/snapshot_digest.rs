@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
-use crate::meta::{ContentHash, ExtendedOp, FROZEN_HASHES_MAX, FileKind, SnapshotOp};
+use crate::meta::{ContentHash, ExtendedOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::namespace::shown;
 use crate::remote_path::RemotePath;
@@ -23,9 +23,6 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
-
-/// A batch of entries ends at this size. That limits its extents, and the work that an interruption loses.
-const BATCH_BYTES_MAX: u64 = 4 << 30;
 
 /// Most bytes that are read together: one full shard.
 const GROUP_BYTES_MAX: u64 = 4 << 20;
@@ -94,18 +91,16 @@ impl Client {
         &self,
         path: impl AsPath<F>,
         options: DigestOptions,
-        mut progress: impl FnMut(u64, u64) + Send,
-        mut manifest: impl FnMut(&[u8]) + Send,
+        progress: impl FnMut(u64, u64) + Send,
+        manifest: impl FnMut(&[u8]) + Send,
     ) -> Result<SnapshotDigest> {
         let call = async {
             let path = path.path_bytes();
             let run = DigestRun {
-                client: self,
                 options,
-                progress: &mut progress,
-                manifest: &mut manifest,
-                may_store: true,
-                result: SnapshotDigest { digest: [0; 32], files: 0, files_read: 0, bytes_read: 0 },
+                progress: Box::new(progress),
+                manifest: Box::new(manifest),
+                ..DigestRun::new(self)
             };
             Box::pin(run.digest(path)).await.context(|| shown(path))
         };
@@ -113,18 +108,71 @@ impl Client {
     }
 }
 
+/// The steps of a digest, for copies between sites.
+#[doc(hidden)]
+impl Client {
+    /// The hashes that metadata has for frozen inodes, in order.
+    pub async fn stored_hashes(&self, inodes: &[InodeId]) -> Result<Vec<Option<ContentHash>>> {
+        let stored = self.meta().frozen_hashes(inodes).await?;
+        if stored.len() != inodes.len() {
+            let message = format!("metadata sent {} hashes for {} files", stored.len(), inodes.len());
+            return Err(Error::new(ErrorKind::Protocol, message));
+        }
+        Ok(stored)
+    }
+
+    /// The hashes of the files of a batch that are not empty. Missing ones are computed and stored.
+    pub fn frozen_file_hashes<'a>(
+        &'a self,
+        batch: &'a [Arc<SortedEntry>],
+    ) -> BoxFuture<'a, Result<HashMap<InodeId, ContentHash>>> {
+        Box::pin(async move { DigestRun::new(self).file_hashes(batch).await })
+    }
+
+    /// Reads files that are not empty, and returns their hashes in order.
+    pub fn hash_files<'a>(&'a self, files: &'a [Arc<SortedEntry>]) -> BoxFuture<'a, Result<Vec<ContentHash>>> {
+        Box::pin(async move { DigestRun::new(self).hash_files(files).await })
+    }
+
+    /// Stores hashes or a digest, if this client may. Fails with `Corrupt` if metadata has others.
+    pub fn store_hashes(&self, op: SnapshotOp) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { DigestRun::new(self).store(op).await })
+    }
+}
+
+/// What an entry adds to a [`SnapshotDigest`]. Without a hash, it has that of `target`, which only links have.
+#[doc(hidden)]
+#[must_use]
+pub fn digest_record(kind: FileKind, hash: Option<ContentHash>, target: &[u8], path: &[u8]) -> Vec<u8> {
+    let hash = hash.map_or_else(|| blake3::hash(target), Hash::from_bytes);
+    [&[kind_letter(kind), b' '], hash.to_hex().as_bytes(), b" ", path, b"\0"].concat()
+}
+
+type RecordSink<'a> = Box<dyn FnMut(&[u8]) + Send + 'a>;
+
 /// One computation of a digest.
 struct DigestRun<'a> {
     client: &'a Client,
     options: DigestOptions,
-    progress: &'a mut (dyn FnMut(u64, u64) + Send),
-    manifest: &'a mut (dyn FnMut(&[u8]) + Send),
+    progress: Box<dyn FnMut(u64, u64) + Send + 'a>,
+    manifest: RecordSink<'a>,
     /// False once metadata has refused to store a hash.
     may_store: bool,
     result: SnapshotDigest,
 }
 
-impl DigestRun<'_> {
+impl<'a> DigestRun<'a> {
+    fn new(client: &'a Client) -> Self {
+        DigestRun {
+            client,
+            options: DigestOptions::default(),
+            progress: Box::new(|_, _| {}),
+            manifest: Box::new(|_| {}),
+            may_store: true,
+            result: SnapshotDigest { digest: [0; 32], files: 0, files_read: 0, bytes_read: 0 },
+        }
+    }
+
     async fn digest(mut self, path: &[u8]) -> Result<SnapshotDigest> {
         let attr = self.client.existing(path).await?;
         if attr.kind != FileKind::Directory {
@@ -155,9 +203,9 @@ impl DigestRun<'_> {
         Box::pin(async move {
             let (mut walk, mut hasher) =
                 (SortedWalk::of_snapshot(self.client.namespace(), TreeRoot::whole(root)), Box::new(Hasher::new()));
-            let mut batch = next_batch(&mut walk).await?;
+            let mut batch = walk.next_batch().await?;
             while !batch.is_empty() {
-                let (next, records) = try_join(Box::pin(next_batch(&mut walk)), Box::pin(self.records(&batch))).await?;
+                let (next, records) = try_join(walk.next_batch(), Box::pin(self.records(&batch))).await?;
                 let update = move || {
                     hasher.update(&records);
                     Ok(hasher)
@@ -175,17 +223,10 @@ impl DigestRun<'_> {
         let mut records = Vec::new();
         for entry in batch {
             let attr = entry.content.attr();
-            let hash = match hashes.get(&attr.ino) {
-                Some(hash) => Hash::from_bytes(*hash),
-                None => blake3::hash(entry.target.as_deref().unwrap_or_default()),
-            };
-            let start = records.len();
-            records.extend_from_slice(&[kind_letter(attr.kind), b' ']);
-            records.extend_from_slice(hash.to_hex().as_bytes());
-            records.push(b' ');
-            records.extend_from_slice(&entry.path);
-            records.push(0);
-            (self.manifest)(&records[start..]);
+            let target = entry.target.as_deref().unwrap_or_default();
+            let record = digest_record(attr.kind, hashes.get(&attr.ino).copied(), target, &entry.path);
+            (self.manifest)(&record);
+            records.extend(record);
             self.result.files += u64::from(attr.kind != FileKind::Directory);
         }
         (self.progress)(self.result.files, self.result.bytes_read);
@@ -202,11 +243,7 @@ impl DigestRun<'_> {
                 inodes.push(attr.ino);
             }
         }
-        let stored = self.client.meta().frozen_hashes(&inodes).await?;
-        if stored.len() != inodes.len() {
-            let message = format!("metadata sent {} hashes for {} files", stored.len(), inodes.len());
-            return Err(Error::new(ErrorKind::Protocol, message));
-        }
+        let stored = self.client.stored_hashes(&inodes).await?;
         let (mut hashes, mut unread) = (HashMap::new(), Vec::new());
         for ((file, ino), stored) in files.into_iter().zip(inodes).zip(stored) {
             hashes.extend(stored.map(|hash| (ino, hash)));
@@ -275,17 +312,6 @@ impl DigestRun<'_> {
             _ => Err(error),
         }
     }
-}
-
-/// The next entries, whose hashes fit into one request. It is empty at the end.
-async fn next_batch(walk: &mut SortedWalk) -> Result<Vec<Arc<SortedEntry>>> {
-    let (mut batch, mut bytes) = (Vec::new(), 0_u64);
-    while batch.len() < FROZEN_HASHES_MAX && bytes < BATCH_BYTES_MAX {
-        let Some(entry) = walk.next_entry().await? else { break };
-        bytes = bytes.saturating_add(entry.content.attr().size);
-        batch.push(Arc::new(entry));
-    }
-    Ok(batch)
 }
 
 /// Ranges of files that are read together.

@@ -8,7 +8,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
 use crate::meta::{
-    ExtendedOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
+    Attr, ExtendedOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
     SnapshotTotals, check_snapshot_message, snapshot_name,
 };
 use crate::namespace::{has_wildcards, plain, shown};
@@ -190,6 +190,16 @@ impl Client {
         let resolved = self.namespace().resolve(path).await.context(|| shown(path))?;
         let Some(found) = self.snapshot_around(&resolved).await.context(|| shown(path))? else { return Ok(None) };
         self.with_details(found).await.map(Some).context(|| shown(path))
+    }
+
+    /// The snapshot whose top directory this is, with its details.
+    #[doc(hidden)]
+    pub async fn whole_snapshot(&self, root: &Attr) -> Result<Option<SnapshotInfo>> {
+        if root.kind != FileKind::Directory || !root.is_frozen() {
+            return Ok(None);
+        }
+        let Some(found) = self.snapshot_of_root(root.ino).await? else { return Ok(None) };
+        self.with_details(found).await.map(Some)
     }
 
     async fn with_details(&self, mut snapshot: SnapshotInfo) -> Result<SnapshotInfo> {

@@ -6,12 +6,16 @@
 use crate::content::{FileContent, ListedStripes};
 use crate::error::{ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, DirEntry, FileKind, Name};
+use crate::meta::{Attr, DirEntry, FROZEN_HASHES_MAX, FileKind, Name};
 use crate::namespace::walk::{ENTRIES_WITH_EXTENTS, LISTINGS, PAGES_AHEAD_MAX, TreeRoot};
 use crate::namespace::{DirectoryPages, Namespace};
 use crate::settings::NAME_BYTES_MAX;
 use futures::future::{BoxFuture, try_join, try_join_all};
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+/// A batch of entries ends at this size. That limits its extents, and the work that an interruption loses.
+const BATCH_BYTES_MAX: u64 = 4 << 30;
 
 /// Entries that are asked for at least, because the caller may pass over some.
 const PAGE_ENTRIES_MIN: usize = 16;
@@ -40,7 +44,10 @@ pub enum SortedStep {
 }
 
 /// A file, directory or other entry with its extents.
-pub(super) struct SortedEntry {
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct SortedEntry {
+    pub parent: InodeId,
     pub path: Vec<u8>,
     /// The target of a symbolic link.
     pub target: Option<Vec<u8>>,
@@ -77,7 +84,7 @@ struct SortedLevel {
 
 impl SortedWalk {
     /// All of a snapshot, with the extents of its files.
-    pub(super) fn of_snapshot(namespace: &Namespace, root: TreeRoot) -> Self {
+    pub fn of_snapshot(namespace: &Namespace, root: TreeRoot) -> Self {
         Self::new(LevelSource {
             namespace: namespace.clone(),
             root,
@@ -107,12 +114,27 @@ impl SortedWalk {
             match step {
                 SortedStep::Content(path, attr) => self.enter(path, &attr).await?,
                 SortedStep::Entry(path, entry) => {
-                    let content = FileContent::of_entry(&entry, &self.levels[self.levels.len() - 1].stripes);
-                    return Ok(Some(SortedEntry { path, target: entry.target, content }));
+                    let level = &self.levels[self.levels.len() - 1];
+                    let content = FileContent::of_entry(&entry, &level.stripes);
+                    return Ok(Some(SortedEntry { parent: level.ino, path, target: entry.target, content }));
                 }
             }
         }
         Ok(None)
+    }
+
+    /// The next entries, whose hashes fit into one request. It is empty at the end.
+    pub fn next_batch(&mut self) -> BoxFuture<'_, Result<Vec<Arc<SortedEntry>>>> {
+        Box::pin(async move {
+            let mut batch = Vec::new();
+            let mut bytes = 0_u64;
+            while batch.len() < FROZEN_HASHES_MAX && bytes < BATCH_BYTES_MAX {
+                let Some(entry) = self.next_entry().await? else { break };
+                bytes = bytes.saturating_add(entry.content.attr().size);
+                batch.push(Arc::new(entry));
+            }
+            Ok(batch)
+        })
     }
 
     /// Returns `None` at the end.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from torchfs._client.agent import Agent, agent_for
@@ -18,13 +18,31 @@ from torchfs.notices import warn
 
 def snapshot_ids(tree: Node) -> str:
     """The ids, sorted and separated by commas. Empty for live data. Warns if they cannot be found."""
-    mounts = MountTable()
-    asked: dict[Agent, set[str]] = {}
     known: set[str] = set()
+    unbound = []
     for leaf in (node for node in tree.walk() if isinstance(node, Leaf)):
         if bound_to := getattr(leaf.records, "_snapshot_id", None) if leaf.listed is None else leaf.listed.snapshot_id:
             known.add(bound_to)
-            continue
+        else:
+            unbound.append(leaf)
+    return ",".join(sorted(known.union(each.id for each in _snapshots_of_leaves(unbound))))
+
+
+def received_copies(tree: Node) -> dict[str, str]:
+    """For the snapshots that `torchfs sync` has received: the id of each original, and that of its copy in the dataset."""
+    found = _snapshots_of_leaves(node for node in tree.walk() if isinstance(node, Leaf))
+    present = {each.id for each in found}
+    return {original: each.id for each in found for original in each._originals if original not in present}
+
+
+def replace_ids(ids: str, copies: Mapping[str, str]) -> str:
+    return ",".join(sorted({copies.get(each, each) for each in ids.split(",")}))
+
+
+def _snapshots_of_leaves(leaves: Iterable[Leaf]) -> list[Snapshot]:
+    mounts = MountTable()
+    asked: dict[Agent, set[str]] = {}
+    for leaf in leaves:
         agent = leaf.agent if leaf.records is None else leaf.records._agent
         for directory in leaf_directories(leaf):
             if is_url(directory):
@@ -32,10 +50,10 @@ def snapshot_ids(tree: Node) -> str:
             # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
             elif (found := mounts.locate(directory)) and "@" in found[1]:
                 asked.setdefault(agent_for(found[0]), set()).add(found[1])
-    return ",".join(sorted(known.union(each for agent, paths in asked.items() for each in _ids(agent, sorted(paths)))))
+    return [each for agent, paths in asked.items() for each in _snapshots_at(agent, sorted(paths))]
 
 
-def _ids(agent: Agent, paths: list[str]) -> list[str]:
+def _snapshots_at(agent: Agent, paths: list[str]) -> list[Snapshot]:
     try:
         results = snapshots_of(agent, paths)
     except OSError as error:
@@ -46,7 +64,7 @@ def _ids(agent: Agent, paths: list[str]) -> list[str]:
     # The files of a dataset may not exist yet.
     if failures := [each for each in results if isinstance(each, OSError) and each.errno != errno.ENOENT]:
         warn(f"if the dataset is in a snapshot, the state of its sampler omits the snapshot id: {failures[0]}")
-    return [each.id for each in results if isinstance(each, Snapshot)]
+    return [each for each in results if isinstance(each, Snapshot)]
 
 
 def leaf_directories(leaf: Leaf) -> set[str]:

@@ -17,7 +17,7 @@ from itertools import accumulate, count
 from typing import Any, NamedTuple
 
 from torchfs._datasets.fingerprints import fingerprint
-from torchfs._datasets.snapshot_ids import snapshot_ids
+from torchfs._datasets.snapshot_ids import replace_ids, snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers.group_order import GroupOrder
 from torchfs._samplers.partition import RankPartition
@@ -114,6 +114,14 @@ class Mix:
         except (KeyError, TypeError, ValueError):
             pass
         raise ValueError("its 'mix' or 'samples' is missing or damaged")
+
+    def on_copies(self, copies: Mapping[str, str]) -> Mix:
+        """The same mix, with the snapshots of `received_copies` in place of their originals."""
+
+        def moved(source: MixSource) -> MixSource:
+            return source._replace(id=f"{_without_snapshot(source.id)} {replace_ids(_snapshot_in(source.id), copies)}".strip())
+
+        return replace(self, sources=tuple(map(moved, self.sources)), absent=tuple(map(moved, self.absent)))
 
     def place(self, epoch: int, consumed: int) -> int:
         return ((epoch - self.since[0]) * self.epoch_samples + consumed - self.since[1]) % PLACES

@@ -1,0 +1,337 @@
+"""Snapshots leave their cluster: through MinIO, and to a second cluster. TORCHFS_OFFSITE_SEEDS is the number of random trees."""
+
+import copy
+import json
+import os
+import select
+import shutil
+import signal
+import socket
+import socketserver
+import subprocess
+import threading
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import pytest
+from agents import private_agent
+from cluster import BINARY, Cluster
+from gateway import SECRET, minio
+from random_trees import change_tree
+from torch.utils.data import ConcatDataset
+
+import torchfs
+
+pytestmark = pytest.mark.skipif(not BINARY or not shutil.which("rsync"), reason="it needs a binary in TORCHFS, and rsync")
+
+MANIFEST = ".torchfs-manifest"
+LOCK = ".torchfs-upload-receive-0000000000000000"
+NUMBERS = count()
+
+
+class Site(Cluster):
+    def __init__(self, folder, s3):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TORCHFS_CREDENTIALS", str(folder / "credentials"))
+            super().__init__(folder)
+        self.meta = self.environment["TORCHFS_META"]
+        self.environment = {name: value for name, value in self.environment.items() if not name.startswith("AWS_")}
+        self.environment.update(AWS_ENDPOINT_URL=f"http://{s3.host}", AWS_REGION="us-east-1")
+        self.environment.update(AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY=SECRET)
+
+    def start(self, *arguments):
+        command = [BINARY, *map(str, arguments)]
+        return subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+    def exits_with(self, code, *arguments):
+        process = self.start(*arguments)
+        _, errors = process.communicate(timeout=120)
+        assert process.returncode == code, errors
+        return errors
+
+    def sync(self, *arguments):
+        return json.loads(self.run("sync", "--json", *arguments))
+
+    def publish(self, local, snapshot, *options):
+        self.sync("-p", "--checksum", "--delete", local, "/" + snapshot.partition("@")[0])
+        self.run("snapshot", snapshot, *options)
+
+    def digest(self, snapshot):
+        return self.run("snapshot", "digest", "--verify", snapshot).strip()
+
+    def assert_equals(self, path, local):
+        copied = self.folder / f"copy-{next(NUMBERS)}"
+        self.sync("-p", f"/{path}", copied)
+        for one, other in [(local, copied), (copied, local)]:
+            assert subprocess.check_output(["rsync", "-naHXci", "--modify-window=-1", f"{one}/", f"{other}/"]) == b""
+
+    def token(self, *options):
+        return self.run("token", "create", "client", *options, tries=60, reason="counting").strip()
+
+    def machine(self, *tokens):
+        """A user of this site who has only these tokens."""
+        machine = copy.copy(self)
+        machine.environment = {**self.environment, "TORCHFS_CREDENTIALS": str(self.folder / f"machine-{next(NUMBERS)}")}
+        for token in tokens:
+            machine.run("connect", token)
+        return machine
+
+    @contextmanager
+    def agent(self):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TORCHFS_CREDENTIALS", self.environment["TORCHFS_CREDENTIALS"])
+            with private_agent(self):
+                yield
+
+
+@contextmanager
+def running_site(tmp_path_factory, s3):
+    site = Site(tmp_path_factory.mktemp("site"), s3)
+    try:
+        site.run("put", __file__, "/ready", tries=60)
+        yield site
+    finally:
+        site.stop()
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory):
+    install = Path(__file__).parents[2] / "tests/servers/install"
+    programs = subprocess.run([install], stdout=subprocess.PIPE, text=True, check=False)
+    if programs.returncode:
+        pytest.skip("no MinIO: tests/servers/install failed")
+    with minio(Path(programs.stdout.strip(), "minio"), tmp_path_factory.mktemp("minio")) as server:
+        server("PUT", "/vault").close()
+        yield server
+
+
+@pytest.fixture(scope="module")
+def near(tmp_path_factory, s3):
+    with running_site(tmp_path_factory, s3) as site:
+        yield site
+
+
+@pytest.fixture(scope="module")
+def far(tmp_path_factory, s3):
+    with running_site(tmp_path_factory, s3) as site:
+        yield site
+
+
+def write_samples(local, files):
+    (local / "train").mkdir(exist_ok=True)
+    for number in range(files):
+        (local / f"train/{number}").write_bytes(Random(number).randbytes(2000))
+
+
+@pytest.fixture
+def data(near, tmp_path):
+    """A directory like `tmp_path`. Its snapshot v1 is exported to the same path in the bucket."""
+    path = f"/data-{next(NUMBERS)}"
+    write_samples(tmp_path, 20)
+    (tmp_path / "large").write_bytes(Random(0).randbytes(9 << 20))
+    near.publish(tmp_path, f"{path}@v1")
+    near.sync(f"{path}@v1", f"s3://vault{path}")
+    return path
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("TORCHFS_OFFSITE_SEEDS", "1"))))
+def test_random_trees_survive_the_loss_of_their_cluster(tmp_path_factory, tmp_path, s3, far, seed):
+    random = Random(seed)
+    digests = {}
+    top = f"/random-{seed}"
+    far.run("mkdir", "-p", f"{top}/direct")
+    with running_site(tmp_path_factory, s3) as lost:
+        lost.run("mkdir", "/data")
+        both = lost.machine(lost.token("--read", "/data"), far.token("--write", f"{top}/direct"))
+        for label in ("v1", "v2", "v3"):
+            change_tree(tmp_path / "live", random, 60)
+            # New entries inherit the group of a setgid directory. The second copy gives most of them their own.
+            lost.sync("-p", "--delete", tmp_path / "live", "//data")
+            lost.publish(tmp_path / "live", f"/data@{label}", "-m", f"labels of {label}")
+            lost.sync("-p", f"//data@{label}", tmp_path / label)
+            both.sync(f"/data@{label}", f"{top}/direct@{label}", "--to-meta", far.meta)
+            lost.sync(f"/data@{label}", f"s3://vault{top}/{label}")
+            lost.sync("--delete", f"/data@{label}", f"s3://vault{top}/latest")
+            far.sync(f"s3://vault{top}/latest", f"{top}/followed@{label}")
+            digests[label] = lost.digest(f"/data@{label}")
+
+    for label, digest in reversed(digests.items()):
+        assert far.sync(f"s3://vault{top}/{label}", f"{top}/restored@{label}")["digest"] == digest
+        for way in ("direct", "followed", "restored"):
+            assert far.digest(f"{top}/{way}@{label}") == digest
+            far.assert_equals(f"{top}/{way}@{label}", tmp_path / label)
+    far.assert_equals(f"{top}/direct", tmp_path / "v3")
+    assert far.run("snapshot", "ls", top).count("labels of v2") == 3
+
+
+def test_a_later_version_moves_only_its_changes(near, far, s3, data, tmp_path):
+    url = f"s3://vault{data}"
+    far.sync(url, f"{data}@v1")
+    assert far.sync(f"{data}@v1", url)["copied_files"] == 0
+    (tmp_path / "train/3").write_bytes(b"new")
+    (tmp_path / "train").rename(tmp_path / "moved")
+    near.publish(tmp_path, f"{data}@v2")
+
+    manifest = s3("GET", f"/vault{data}/{MANIFEST}").read()
+    for flags in (["--dry-run"], []):
+        assert s3("GET", f"/vault{data}/{MANIFEST}").read() == manifest
+        report = near.sync(*flags, "--delete", f"{data}@v2", url)
+        assert (report["copied_files"], report["unchanged"], report["deleted"]) == (20, 1, 20)
+    assert s3("GET", f"/vault{data}/moved/3").read() == b"new"
+
+    # A receiver that fetched these would fail.
+    for key in ("large", "moved/4"):
+        s3("DELETE", f"/vault{data}/{key}").close()
+    for flags in (["--dry-run"], []):
+        far.exits_with(3, "stat", f"{data}/moved")
+        report = far.sync(*flags, url, f"{data}@v2")
+        assert (report["copied_bytes"], report["shared_files"], report["deleted"]) == (3, 19, 21)
+    far.assert_equals(f"{data}@v2", tmp_path)
+
+
+def test_missing_and_altered_objects_are_named_and_leave_no_snapshot(near, far, s3, data, tmp_path):
+    url = f"s3://vault{data}"
+    s3("DELETE", f"/vault{data}/train/1").close()
+    for key, size in [("train/2", 2000), ("train/3", 1999), ("large", 9 << 20)]:
+        s3("PUT", f"/vault{data}/{key}", bytes(size)).close()
+    errors = far.exits_with(7, "sync", url, f"{data}@v1")
+    assert all(f"{url}/{key}:" in errors for key in ("train/1", "train/2", "train/3", "large")), errors
+    far.exits_with(3, "stat", f"{data}@v1")
+
+    assert near.sync(f"{data}@v1", url)["copied_files"] == 4
+    far.run("put", __file__, f"{data}/own-work")
+    assert "own-work" in far.exits_with(10, "sync", url, f"{data}@v1")
+    far.run("rm", f"{data}/own-work")
+    assert far.sync(url, f"{data}@v1")["copied_files"] == 4
+    far.assert_equals(f"{data}@v1", tmp_path)
+
+
+def test_an_export_without_an_intact_manifest_is_only_imported(near, far, s3, data):
+    url = f"s3://vault{data}"
+    key = f"/vault{data}/{MANIFEST}"
+    assert far.sync(url, f"{data}-plain")["copied_files"] == 21
+    s3("PUT", key, s3("GET", key).read().replace(b'"train/9"', b'"train/../../outside"')).close()
+    assert "train/../../outside" in far.exits_with(7, "sync", url, f"{data}@v1")
+    s3("DELETE", key).close()
+    assert MANIFEST in far.exits_with(3, "sync", url, f"{data}@v1")
+    far.exits_with(3, "stat", data)
+
+    far.run("mkdir", f"{data}@live")
+    assert far.sync(url, f"{data}@live")["copied_files"] == 21
+    assert near.sync(f"{data}@v1", url)["copied_files"] == 0
+    assert far.sync(url, f"{data}@v1")["digest"]
+
+
+def test_a_receive_overwrites_no_work_without_force(far, data, tmp_path):
+    url = f"s3://vault{data}"
+    far.sync(url, data)
+    assert "--force" in far.exits_with(10, "sync", url, f"{data}@v1")
+    assert far.sync("--force", url, f"{data}@v1")["copied_bytes"] == 0
+    far.assert_equals(f"{data}@v1", tmp_path)
+
+    far.run("put", __file__, f"{data}/train/0")
+    assert far.sync(url, f"{data}@v1")["unchanged"] == 21
+    assert "train/0" in far.exits_with(10, "sync", url, f"{data}@v2")
+    far.run("snapshot", data, "own")
+    far.exits_with(4, "sync", "--force", url, f"{data}@own")
+    far.exits_with(2, "sync", "--exclude", "large", url, f"{data}@v2")
+    assert far.sync(url, f"{data}@v2")["copied_files"] == 1
+
+
+def test_two_receivers_take_turns(far, data, tmp_path):
+    receivers = [far.start("sync", "--json", f"s3://vault{data}", f"{data}@{label}") for label in ("a", "a", "b")]
+    outputs = [receiver.communicate(timeout=120) for receiver in receivers]
+    assert [receiver.returncode for receiver in receivers] == [0, 0, 0], outputs
+    assert sorted(json.loads(report)["copied_files"] for report, _ in outputs) == [0, 0, 21]
+    for label in "ab":
+        far.assert_equals(f"{data}@{label}", tmp_path)
+
+
+def test_a_plain_export_deletes_the_object_of_a_file_that_became_a_link(near, s3, data):
+    near.run("rm", f"{data}/large")
+    near.run("ln", "-s", "train/0", f"{data}/large")
+    near.sync("--delete", data, f"s3://vault{data}")
+    with pytest.raises(OSError, match="NoSuchKey"):
+        s3("GET", f"/vault{data}/large")
+
+
+@contextmanager
+def stalling_proxy(s3, key):
+    """Yields an endpoint for MinIO that never passes a request for `key`, and an event for the first of those."""
+    stalled = threading.Event()
+    host, port = s3.host.split(":")
+
+    class Relay(socketserver.BaseRequestHandler):
+        def handle(self):
+            with socket.create_connection((host, int(port))) as server, suppress(ConnectionError):
+                peers = {self.request: server, server: self.request}
+                is_stalled = False
+                while (ready := select.select(peers, [], [], 120)[0]) and (chunk := ready[0].recv(1 << 16)):
+                    is_stalled |= f"/{key} HTTP/1.1".encode() in chunk
+                    if is_stalled:
+                        stalled.set()
+                    else:
+                        peers[ready[0]].sendall(chunk)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Relay) as proxy:
+        proxy.socket.listen(128)
+        threading.Thread(target=proxy.serve_forever, args=[0.05]).start()
+        try:
+            yield f"http://127.0.0.1:{proxy.server_address[1]}", stalled
+        finally:
+            proxy.shutdown()
+
+
+def interrupt(site, s3, how, source, target):
+    with stalling_proxy(s3, "train/9") as (endpoint, stalled):
+        process = site.start("sync", "--endpoint", endpoint, source, target)
+        has_stalled = stalled.wait(60)
+        process.send_signal(how)
+        _, errors = process.communicate(timeout=60)
+        assert has_stalled and process.returncode in (130, -how), errors
+
+
+@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+def test_an_interrupted_transfer_leaves_no_snapshot_and_resumes(near, far, s3, data, tmp_path, how):
+    url = f"s3://vault{data}"
+    far.sync(url, f"{data}@v1")
+    (tmp_path / "train/9").write_bytes(b"new")
+    near.publish(tmp_path, f"{data}@v2")
+    interrupt(near, s3, how, f"{data}@v2", url)
+    far.exits_with(3, "sync", url, f"{data}@v2")
+    assert near.sync(f"{data}@v2", url)["copied_files"] == 1
+
+    interrupt(far, s3, how, url, f"{data}@v2")
+    far.exits_with(3, "stat", f"{data}@v2")
+    if how == signal.SIGKILL:
+        # This saves the 30 seconds until the lock expires.
+        far.run("rm", f"{data}/{LOCK}")
+    assert "waiting" not in far.exits_with(0, "sync", url, f"{data}@v2")
+    far.assert_equals(f"{data}@v2", tmp_path)
+
+
+def samplers(root):
+    files = torchfs.file_dataset(f"torchfs://{root}/train")
+    lines = torchfs.record_dataset(torchfs.line_records(f"torchfs://{root}/text.jsonl"))
+    both = ConcatDataset([files, lines])
+    return [*map(torchfs.ResumableSampler, (files, lines, both)), torchfs.ResumableSampler(both, weights=[1, 3])]
+
+
+def test_a_job_resumes_on_a_restored_snapshot(near, far, tmp_path):
+    write_samples(tmp_path, 20)
+    (tmp_path / "text.jsonl").write_text("".join(f"{number}\n" for number in range(30)))
+    near.publish(tmp_path, "/job@v1", "--index")
+    with near.agent():
+        saved = [({**sampler.state_dict(), "consumed": 7}, list(sampler)[7:]) for sampler in samplers("/job@v1")]
+    near.sync("/job@v1", "s3://vault/job")
+    far.sync("s3://vault/job", "/restored@first")
+    far.run("snapshot", "/restored", "later")
+
+    with far.agent():
+        for (state, rest), restored, later in zip(saved, samplers("/restored@first"), samplers("/restored@later")):
+            restored.load_state_dict(state)
+            assert list(restored) == rest
+            with pytest.raises(ValueError, match="any_snapshot"):
+                later.load_state_dict(state)

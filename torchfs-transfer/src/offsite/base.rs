@@ -1,0 +1,39 @@
+//! [`BaseSnapshot`]: the latest snapshot of a receiving directory, whose content need not be fetched or read again.
+
+use super::walk::{ManifestWalk, WalkHashes};
+use crate::scratch::ScratchTable;
+use crate::sharing::LayoutKey;
+use torchfs_core::meta::{ContentHash, NewKind, SnapshotInfo};
+use torchfs_core::{Client, InodeId, Result};
+
+pub struct BaseSnapshot {
+    /// A frozen file for each hash and size.
+    pub files: ScratchTable<(ContentHash, u64), InodeId>,
+    /// The kind and hash of each entry.
+    pub entries: ScratchTable<LayoutKey, (NewKind, Option<ContentHash>)>,
+}
+
+impl BaseSnapshot {
+    /// Without a snapshot, the tables are empty.
+    pub async fn load(client: &Client, snapshot: Option<&SnapshotInfo>) -> Result<Self> {
+        let count = snapshot.map_or(0, |snapshot| snapshot.files);
+        let base = BaseSnapshot { files: ScratchTable::new(count)?, entries: ScratchTable::new(count)? };
+        let Some(snapshot) = snapshot else { return Ok(base) };
+
+        let root = client.stat(snapshot.path.as_slice()).await?;
+        let mut walk = ManifestWalk::new(client, &root, WalkHashes::All, count)?;
+        while let Some(walked) = walk.next().await? {
+            // Many equal files would make one long chain.
+            if let Some(hash) = walked.entry.hash
+                && walked.entry.size > 0
+                && !base.files.contains(&(hash, walked.entry.size))?
+            {
+                base.files.insert(&(hash, walked.entry.size), &walked.attr().ino)?;
+            }
+            if let Some(layout) = walked.layout()? {
+                base.entries.insert(&layout, &(walked.entry.inode.kind, walked.entry.hash))?;
+            }
+        }
+        Ok(base)
+    }
+}

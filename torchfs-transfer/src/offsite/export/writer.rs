@@ -1,0 +1,193 @@
+//! [`ExportWriter`]: the tasks of an export. A file is hashed on its way to the bucket, so a new one is read once.
+
+use super::inventory::{ExistingObject, ManifestRecord, PrefixInventory};
+use crate::objects::report::MANIFEST_KEY;
+use crate::objects::upload::{ObjectWriter, UploadedFile, read_part};
+use crate::offsite::walk::WalkedEntry;
+use crate::scratch::scratch_error;
+use crate::sync::options::SyncOptions;
+use crate::tasks::{blocking, hash_each};
+use blake3::{Hash, Hasher};
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, join, join_all, try_join_all};
+use parking_lot::Mutex;
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::OnceCell;
+use torchfs_core::meta::ContentHash;
+use torchfs_core::settings::PACK_BYTES_MAX;
+use torchfs_core::{Client, Error, Result};
+use torchfs_objects::{ObjectInfo, ObjectTarget};
+
+/// An entry of any kind, and the object with its key.
+pub struct ExportItem {
+    pub walked: WalkedEntry,
+    pub object: Option<ExistingObject>,
+    pub outcome: ExportOutcome,
+}
+
+pub enum ExportOutcome {
+    Unchanged,
+    /// It must be written. Only a dry run ends with this.
+    Due,
+    Written {
+        hash: ContentHash,
+        etag: String,
+    },
+    Failed(Error),
+}
+
+pub struct ExportWriter {
+    objects: ObjectWriter,
+    is_dry_run: bool,
+    /// Set once the prefix has no manifest.
+    invalidation: OnceCell<Result<()>>,
+}
+
+impl ExportWriter {
+    pub fn new(
+        client: &Client,
+        path: &[u8],
+        target: &ObjectTarget,
+        options: &SyncOptions,
+        inventory: &PrefixInventory,
+    ) -> Self {
+        ExportWriter {
+            objects: ObjectWriter::new(client, path, target, &options.copy.progress),
+            is_dry_run: options.is_dry_run,
+            invalidation: OnceCell::new_with((!inventory.has_manifest).then_some(Ok(()))),
+        }
+    }
+
+    pub fn write_group(self: Arc<Self>, mut items: Vec<ExportItem>) -> BoxFuture<'static, Result<Vec<ExportItem>>> {
+        Box::pin(async move {
+            self.hash_candidates(&mut items).await?;
+            let comparisons = Vec::from_iter(items.iter_mut().map(|item| self.compare(item).boxed()));
+            try_join_all(comparisons).await?;
+            let due = Vec::from_iter(items.iter_mut().filter(|item| matches!(item.outcome, ExportOutcome::Due)));
+            if self.is_dry_run || due.is_empty() {
+                return Ok(items);
+            }
+
+            self.delete_manifest().await?;
+            due.iter().for_each(|item| self.objects.count_found(&item.walked.listed.content));
+            let (small, large): (Vec<_>, Vec<_>) =
+                due.into_iter().partition(|item| item.walked.entry.size <= PACK_BYTES_MAX);
+            let write_large = async {
+                for item in large {
+                    item.outcome = self.write_large(&item.walked).await.unwrap_or_else(ExportOutcome::Failed);
+                }
+            };
+            let (written, ()) = join(self.write_small(small).boxed(), write_large.boxed()).await;
+            written.map(|()| items)
+        })
+    }
+
+    /// Hashes the files that may equal their objects.
+    async fn hash_candidates(&self, items: &mut [ExportItem]) -> Result<()> {
+        let mut unhashed = Vec::new();
+        for ExportItem { walked, object, .. } in items.iter_mut() {
+            object.take_if(|object| object.size != walked.entry.size);
+            if object.is_some() && walked.entry.hash.is_none() {
+                unhashed.push(walked.listed.clone());
+            }
+        }
+        let hashes = self.objects.client.frozen_file_hashes(&unhashed).await?;
+        for ExportItem { walked, .. } in items {
+            walked.entry.hash = walked.entry.hash.or(hashes.get(&walked.attr().ino).copied());
+        }
+        Ok(())
+    }
+
+    async fn compare(&self, item: &mut ExportItem) -> Result<()> {
+        let WalkedEntry { entry, listed } = &mut item.walked;
+        let mut is_unchanged = !entry.is_file();
+        if let Some(ExistingObject { size, etag, record }) = item.object.take() {
+            is_unchanged = match record {
+                ManifestRecord::Hash(hash) => entry.hash == Some(hash),
+                ManifestRecord::Outdated => false,
+                // An interrupted or plain export may have written it.
+                ManifestRecord::Absent => {
+                    let object = Some(ObjectInfo::new(entry.key(), size, &etag));
+                    let file = UploadedFile { key: entry.key(), content: listed.content.clone(), object };
+                    self.objects.is_unchanged(&file).await?
+                }
+            };
+            entry.etag = etag;
+        }
+        if !is_unchanged {
+            item.outcome = ExportOutcome::Due;
+        }
+        Ok(())
+    }
+
+    async fn write_small(&self, items: Vec<&mut ExportItem>) -> Result<()> {
+        let ranges: Result<_> =
+            items.iter().map(|item| item.walked.listed.content.range(0..item.walked.entry.size)).collect();
+        let contents = hash_each(self.objects.client.content().read_many(ranges?).await).await?;
+        let mut writes = Vec::new();
+        for (item, content) in items.into_iter().zip(contents) {
+            writes.push(async move {
+                item.outcome = self.put(&item.walked, content).await.unwrap_or_else(ExportOutcome::Failed);
+            });
+        }
+        join_all(writes).await;
+        Ok(())
+    }
+
+    async fn put(&self, file: &WalkedEntry, content: Result<(Bytes, Hash)>) -> Result<ExportOutcome> {
+        let (bytes, hash) = content?;
+        file.entry.verify(hash)?;
+        let etag = self.objects.target.put(&file.entry.key(), bytes, &self.objects.label(file.attr())).await?;
+        self.objects.progress.files.fetch_add(1, Relaxed);
+        self.objects.progress.bytes.fetch_add(file.entry.size, Relaxed);
+        Ok(ExportOutcome::Written { hash: hash.into(), etag })
+    }
+
+    async fn write_large(&self, file: &WalkedEntry) -> Result<ExportOutcome> {
+        let hasher = Arc::new(Mutex::new(Hasher::new()));
+        let read = |range| self.read_hashed(file, range, hasher.clone()).boxed();
+        let label = self.objects.label(file.attr());
+        let etag = self.objects.target.upload(&file.entry.key(), file.entry.size, &label, read).await?;
+        self.objects.progress.files.fetch_add(1, Relaxed);
+        Ok(ExportOutcome::Written { hash: hasher.lock().finalize().into(), etag })
+    }
+
+    /// A hash mismatch fails the last part, so that the object does not appear.
+    async fn read_hashed(&self, file: &WalkedEntry, range: Range<u64>, hasher: Arc<Mutex<Hasher>>) -> Result<Bytes> {
+        assert_eq!(hasher.lock().count(), range.start, "an upload reads each part once, in order");
+        let is_last = range.end == file.entry.size;
+        let ObjectWriter { client, progress, .. } = &self.objects;
+        let part = read_part(client.clone(), file.listed.content.range(range), progress.clone()).await?;
+        let (hash, part) = blocking(move || (hasher.lock().update(&part).finalize(), part)).await?;
+        if is_last {
+            file.entry.verify(hash)?;
+        }
+        Ok(part)
+    }
+
+    pub async fn delete(self: Arc<Self>, key: String) -> Result<()> {
+        self.delete_manifest().await?;
+        self.objects.target.delete(&key).await
+    }
+
+    async fn delete_manifest(&self) -> Result<()> {
+        self.invalidation.get_or_init(|| self.objects.target.delete(MANIFEST_KEY).boxed()).await.clone()
+    }
+
+    pub async fn write_manifest(&self, text: File) -> Result<()> {
+        let size = text.metadata().map_err(scratch_error)?.len();
+        let text = Arc::new(text);
+        let read = |range| read_range(text.clone(), range).boxed();
+        self.objects.target.upload(MANIFEST_KEY, size, "", read).await.map(drop)
+    }
+}
+
+async fn read_range(file: Arc<File>, range: Range<u64>) -> Result<Bytes> {
+    let mut part = vec![0; (range.end - range.start) as usize];
+    blocking(move || file.read_exact_at(&mut part, range.start).map(|()| part.into())).await?.map_err(scratch_error)
+}

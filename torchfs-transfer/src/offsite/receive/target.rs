@@ -1,0 +1,100 @@
+//! [`ReceiveTarget`]: the `DIR@LABEL` of a receive, and the state of its directory.
+
+use crate::diff::diff_trees;
+use crate::snapshot_paths::{real_path, split_label};
+use crate::sync::report::frozen_target;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+use torchfs_core::client::{SnapshotLineage, SortedWalk};
+use torchfs_core::meta::{Attr, FileKind, MetaOp, Name, SnapshotInfo, SnapshotState, XattrMode, snapshot_name};
+use torchfs_core::text::printable;
+use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result};
+
+pub struct ReceiveTarget<'a> {
+    client: &'a Client,
+    /// That of the snapshot, without links.
+    pub path: RemotePath,
+    pub directory: RemotePath,
+    pub label: String,
+}
+
+impl<'a> ReceiveTarget<'a> {
+    pub async fn locate(client: &'a Client, given: &[u8]) -> Result<Self> {
+        let path = real_path(client, &RemotePath::new(given)).await?;
+        let invalid = || Error::new(ErrorKind::InvalidInput, format!("{path}: the target must be DIR@LABEL"));
+        let (directory, label) = split_label(path.bytes()).ok_or_else(invalid)?;
+        let label = String::from_utf8(label.to_vec()).map_err(|_| invalid())?;
+        let name = match directory.bytes() {
+            b"/" => None,
+            _ if directory.has_trailing_slash() => return Err(invalid()),
+            bytes => bytes.rsplit(|&byte| byte == b'/').next().map(Name::new).transpose()?,
+        };
+        snapshot_name(name.as_ref(), &label)?;
+        Ok(ReceiveTarget { client, path, directory, label })
+    }
+
+    /// `None` if the directory does not exist.
+    pub async fn root(&self) -> Result<Option<Attr>> {
+        match self.client.lstat(self.directory.bytes()).await.if_found()? {
+            Some(attr) if attr.kind != FileKind::Directory => {
+                Err(Error::new(ErrorKind::NotDirectory, format!("{}: is not a directory", self.directory)))
+            }
+            Some(attr) if attr.is_frozen() => Err(frozen_target().context(&self.directory)),
+            root => Ok(root),
+        }
+    }
+
+    /// The snapshot with the target's path. It waits for a build that an interrupted receiver has begun.
+    pub async fn existing(&self) -> Result<Option<SnapshotInfo>> {
+        let mut snapshots = self.client.snapshots().await?;
+        snapshots.retain(|snapshot| snapshot.path == self.path.bytes() && snapshot.state != SnapshotState::Removing);
+        if let Some(snapshot) = snapshots.pop() {
+            return self.client.wait_for_snapshot(snapshot.number, |_| {}).await.map(Some);
+        }
+        let Some(attr) = self.client.lstat(self.path.bytes()).await.if_found()? else { return Ok(None) };
+        let taken = || Error::new(ErrorKind::Exists, format!("{}: exists, and is not a snapshot", self.path));
+        self.client.whole_snapshot(&attr).await?.ok_or_else(taken).map(Some)
+    }
+
+    pub async fn latest_snapshot(&self) -> Result<Option<SnapshotInfo>> {
+        let mut snapshots = self.client.snapshots().await?;
+        snapshots.retain(|snapshot| {
+            snapshot.state == SnapshotState::Ready
+                && split_label(&snapshot.path).is_some_and(|(source, _)| source.bytes() == self.directory.bytes())
+        });
+        Ok(snapshots.into_iter().max_by_key(|snapshot| snapshot.number))
+    }
+
+    /// Fails unless the directory is empty, or equal to its latest snapshot.
+    pub async fn check_unchanged(&self, root: &Attr, latest: Option<&SnapshotInfo>) -> Result<()> {
+        if SortedWalk::after(self.client.namespace(), root.into(), Vec::new()).next_step().await?.is_none() {
+            return Ok(());
+        }
+        let Some(latest) = latest else { return Err(self.refusal("is not empty, and has no snapshot")) };
+        let mut diff = diff_trees(self.client, &latest.path, self.directory.bytes(), Arc::default()).await?;
+        let Some(change) = diff.next_change().await? else { return Ok(()) };
+        let example = self.directory.join(change.path.as_os_str().as_bytes());
+        Err(self.refusal(&format!("has changed since its latest snapshot {}, at {example}", printable(&latest.path))))
+    }
+
+    pub fn refusal(&self, reason: &str) -> Error {
+        Error::new(ErrorKind::NotEmpty, format!("{}: {reason}", self.directory))
+    }
+
+    /// The lineage attribute, which the directory has during a receive. It is empty until all files are verified.
+    pub async fn marker(&self, root: InodeId) -> Result<Option<Vec<u8>>> {
+        match self.client.namespace().xattr(root, SnapshotLineage::attribute()?).await {
+            Err(error) if error.kind() == ErrorKind::NoAttribute => Ok(None),
+            value => value.map(Some),
+        }
+    }
+
+    pub async fn set_marker(&self, ino: InodeId, value: Option<Vec<u8>>) -> Result<()> {
+        let name = SnapshotLineage::attribute()?;
+        let op = match value {
+            Some(value) => MetaOp::SetXattr { ino, name, value, mode: XattrMode::Either },
+            None => MetaOp::RemoveXattr { ino, name },
+        };
+        self.client.namespace().apply(op).await.map(drop)
+    }
+}
