@@ -20,7 +20,6 @@ use crate::fs::signals::{ExitingThreads, Interrupts};
 use crate::fs::special::{COMMIT_ATTRIBUTE, CREDENTIALS_ATTRIBUTE, ControlInode};
 use crate::fs::volume::{OpenReply, ReaddirEntry, SeekTarget, Volume, WritePosition};
 use crate::journal::is_resent;
-use bytes::Bytes;
 use convert::{call, caller, new_inode, open_request};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
@@ -371,7 +370,7 @@ impl Filesystem for Adapter {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (len, data) = (data.len() as u64, Bytes::copy_from_slice(data));
+        let (len, data) = (data.len() as u64, torchfs_core::buffer_pool::concat(&[data]));
         let writer = WritingThread { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
         let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(writer);
         let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len).timing_out(caller.is_some());

@@ -3,12 +3,19 @@
 //! A new buffer of 1 MiB costs 256 page faults, which is more than filling it. A shared buffer returns to the pool when its
 //! last slice is dropped. The size of the pool is bounded.
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
+use std::borrow::Borrow;
 use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::ops::{Range, RangeInclusive};
 
 /// The unit of pooled buffers. The allocator serves smaller ones without page faults.
 pub(crate) const POOLED_BYTES_MIN: usize = 64 << 10;
+
+/// The lengths of content that [`fill`] takes from the pool. Rounding wastes at most an eighth of the shortest. Longer content
+/// than a stripe would displace the buffers of shards.
+const FILLED_BYTES: RangeInclusive<usize> = 8 * POOLED_BYTES_MIN..=16 << 20;
 
 static POOL: Mutex<BufferPool> = Mutex::new(BufferPool::new());
 
@@ -17,16 +24,23 @@ struct BufferPool {
     idle: VecDeque<Vec<u8>>,
     idle_bytes: usize,
     idle_bytes_max: usize,
+    /// Whether a client has set that limit.
+    has_budget: bool,
 }
 
 impl BufferPool {
     const fn new() -> Self {
-        BufferPool { idle: VecDeque::new(), idle_bytes: 0, idle_bytes_max: 64 << 20 }
+        BufferPool { idle: VecDeque::new(), idle_bytes: 0, idle_bytes_max: 64 << 20, has_budget: false }
     }
 
-    /// Returns the newest buffer that is large enough, and less than twice too large.
-    fn take(&mut self, capacity: usize) -> Option<Vec<u8>> {
-        let at = self.idle.iter().rposition(|buffer| (capacity..2 * capacity).contains(&buffer.capacity()))?;
+    fn limit(&mut self, bytes: usize) {
+        self.idle_bytes_max = if self.has_budget { self.idle_bytes_max.min(bytes) } else { bytes };
+        self.has_budget = true;
+    }
+
+    /// Returns the newest buffer with one of these capacities.
+    fn take(&mut self, capacities: Range<usize>) -> Option<Vec<u8>> {
+        let at = self.idle.iter().rposition(|buffer| capacities.contains(&buffer.capacity()))?;
         self.idle.remove(at).inspect(|buffer| self.idle_bytes -= buffer.capacity())
     }
 
@@ -45,15 +59,14 @@ impl BufferPool {
     }
 }
 
-/// Lowers the bytes of unused buffers that this process keeps.
+/// Limits the bytes of unused buffers that this process keeps. Of several calls, the lowest counts.
 #[doc(hidden)]
 pub fn limit_receive_buffers(bytes: usize) {
-    let mut pool = POOL.lock();
-    pool.idle_bytes_max = pool.idle_bytes_max.min(bytes);
+    POOL.lock().limit(bytes);
 }
 
 fn take_idle(bytes: usize) -> Option<Vec<u8>> {
-    if bytes < POOLED_BYTES_MIN { None } else { POOL.lock().take(bytes) }
+    if bytes < POOLED_BYTES_MIN { None } else { POOL.lock().take(bytes..2 * bytes) }
 }
 
 fn capacity_for(bytes: usize) -> usize {
@@ -77,6 +90,42 @@ pub fn take_zeroed(len: usize) -> Vec<u8> {
 /// Returns a buffer of at least `len` bytes, which may be earlier data.
 pub(crate) fn take_filled(len: usize) -> Vec<u8> {
     take_idle(len).map_or_else(|| vec![0; capacity_for(len)], |buffer| padded(buffer, len))
+}
+
+/// Returns `len` bytes in a buffer of about that size. `write` must overwrite all of them, because they may be earlier data.
+///
+/// # Errors
+/// That of `write`.
+pub fn fill<E>(len: usize, write: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
+    if !FILLED_BYTES.contains(&len) {
+        let mut buffer = vec![0; len];
+        write(&mut buffer)?;
+        return Ok(buffer.into());
+    }
+    let idle = POOL.lock().take(len..len + len / 4);
+    let mut buffer = PooledBuffer(idle.map_or_else(|| vec![0; capacity_for(len)], |idle| padded(idle, len)));
+    write(&mut buffer.0[..len])?;
+    Ok(Bytes::from_owner(buffer).slice(..len))
+}
+
+/// Copies pieces into one buffer, which keeps none of theirs in memory.
+#[must_use]
+pub fn concat(pieces: &[impl Borrow<[u8]>]) -> Bytes {
+    let len = pieces.iter().map(|piece| piece.borrow().len()).sum();
+    if !FILLED_BYTES.contains(&len) {
+        return pieces.concat().into();
+    }
+    let Ok(joined) = fill::<Infallible>(len, |mut rest| {
+        pieces.iter().for_each(|piece| rest.put_slice(piece.borrow()));
+        Ok(())
+    });
+    joined
+}
+
+/// As [`concat()`], but a single piece is not copied.
+#[must_use]
+pub fn join(mut pieces: Vec<Bytes>) -> Bytes {
+    if pieces.len() == 1 { pieces.swap_remove(0) } else { concat(&pieces) }
 }
 
 /// `Vec::resize` writes single bytes unless it is optimised.
@@ -127,10 +176,30 @@ mod tests {
         let mut pool = BufferPool::new();
         (0..100).for_each(|_| drop(pool.release(vec![0; 1 << 20])));
         assert_eq!(pool.idle_bytes, pool.idle_bytes_max);
-        assert!(pool.take(4 << 20).is_none() && pool.take(1 << 19).is_none());
+        assert!(pool.take(4 << 20..8 << 20).is_none() && pool.take(1 << 19..1 << 20).is_none());
         pool.release(vec![0; 4 << 20]);
-        assert!(pool.take(3 << 20).is_some());
+        assert!(pool.take(3 << 20..6 << 20).is_some());
         assert_eq!(pool.idle_bytes, pool.idle_bytes_max - (4 << 20));
+    }
+
+    #[test]
+    fn the_first_budget_may_raise_the_limit_and_later_ones_only_lower_it() {
+        let mut pool = BufferPool::new();
+        for (budget, limit) in [(1 << 30, 1 << 30), (4 << 20, 4 << 20), (64 << 20, 4 << 20)] {
+            pool.limit(budget);
+            assert_eq!(pool.idle_bytes_max, limit);
+        }
+    }
+
+    #[test]
+    fn joined_pieces_have_no_bytes_of_earlier_buffers() {
+        use rand::{Rng, SeedableRng};
+        let mut random = rand::rngs::StdRng::seed_from_u64(1);
+        for count in (0..8).cycle().take(200) {
+            let pieces: Vec<Vec<u8>> =
+                (0..count).map(|_| vec![random.random(); random.random_range(0..400_000)]).collect();
+            assert!(concat(&pieces) == pieces.concat());
+        }
     }
 
     #[test]

@@ -24,6 +24,9 @@ const SHARES: u64 = 36;
 /// The share of short requests grows to this size.
 const SHORT_SHARE_BYTES_MAX: u64 = 4 << 20;
 
+/// A request may take this much of the spare memory, or a quarter of it.
+const GROWTH_BYTES_MIN: u64 = 36 << 20;
+
 /// What a request needs memory for.
 #[derive(Clone, Copy, Debug)]
 pub enum MemoryPurpose {
@@ -120,7 +123,10 @@ impl BodyReservation {
     }
 
     /// Grows to a size, or to the largest of its halves that needs no waiting.
-    pub fn grow_towards(&mut self, mut bytes: u64) {
+    pub fn grow_towards(&mut self, bytes: u64) {
+        // Later requests need a part too.
+        let free = self.spare.available_permits() as u64 * UNIT_BYTES;
+        let mut bytes = bytes.min(self.bytes + (free / 4).max(GROWTH_BYTES_MIN));
         while !self.try_grow_to(bytes) {
             bytes /= 2;
         }

@@ -5,6 +5,7 @@ use super::epoch_detector::SLICED_BYTES_MIN;
 use super::readahead::Readahead;
 use super::reading::Reading;
 use super::{ByteSource, CHUNK_BYTES, DataFile, Shared};
+use crate::buffer_pool;
 use crate::error::Result;
 use crate::policy::AnnouncedOpen;
 use bytes::Bytes;
@@ -82,8 +83,7 @@ impl CachedFile {
     pub(crate) fn ready_content(&self) -> Option<Bytes> {
         self.use_ready(|in_memory, len| {
             in_memory.or_else(|| {
-                let mut content = vec![0; len];
-                self.hold.read_nonblocking(&mut content, 0).then(|| content.into())
+                buffer_pool::fill(len, |content| self.hold.read_nonblocking(content, 0).then_some(()).ok_or(())).ok()
             })
         })
     }
@@ -116,6 +116,11 @@ impl CachedFile {
     /// # Errors
     /// What `source` reports. A failure of the cache is not an error.
     pub async fn read(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Bytes> {
+        self.read_pieces(source, range).await.map(buffer_pool::join)
+    }
+
+    /// [`CachedFile::read`] without a copy.
+    pub(crate) async fn read_pieces(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Vec<Bytes>> {
         let EntryHold { shared, entry } = &self.hold;
         entry.tally().inspect(|tally| tally.note_read(&range));
         if self.is_unannounced && entry.len >= SLICED_BYTES_MIN && !range.is_empty() {

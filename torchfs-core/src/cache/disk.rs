@@ -16,6 +16,7 @@ use super::chunks::uncovered;
 use super::disk_health::DiskHealth;
 use super::index_file::{IndexFile, IndexRecord, MEMBER_BYTES_MAX, StoredIndex};
 use super::instance_dir::{CacheLock, check_without_index, parse_hex};
+use crate::buffer_pool;
 use crate::direct_io::{AlignedBuffer, direct_alignment};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
@@ -23,9 +24,8 @@ use crate::private_dir::list;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use rustix::buffer::spare_capacity;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with};
-use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
+use rustix::io::{ReadWriteFlags, preadv2};
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io::IoSliceMut;
@@ -396,17 +396,7 @@ pub(super) fn read_nonblocking(file: &File, out: &mut [u8], offset: u64) -> bool
 /// What the operating system reports, or `Io` if the file ends before.
 pub(super) fn read_range(file: &File, range: Range<u64>) -> Result<Bytes> {
     let len = (range.end - range.start) as usize;
-    let mut bytes = Vec::with_capacity(len);
-    while bytes.len() < len {
-        let at = range.start + bytes.len() as u64;
-        match pread(file, spare_capacity(&mut bytes), at) {
-            Ok(0) => return Err(Error::io("read from the cache", std::io::ErrorKind::UnexpectedEof.into())),
-            Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => return Err(Error::io("read from the cache", error.into())),
-        }
-    }
-    bytes.truncate(len);
-    Ok(bytes.into())
+    buffer_pool::fill(len, |bytes| file.read_exact_at(bytes, range.start)).io(|| "read from the cache")
 }
 
 fn file_path(files: &Path, name: u64) -> PathBuf {

@@ -12,8 +12,9 @@ use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::FetchedRange;
 use super::machine_cache::{DiskWait, MachineCache};
 use super::{CHUNK_BYTES, Shared, disk};
+use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
@@ -47,12 +48,12 @@ fn is_damage(error: &Error) -> bool {
 impl EntryHold {
     /// Reads a range that was stored a moment ago.
     pub async fn read(&self, range: Range<u64>) -> DiskRead {
-        let mut out = BytesMut::zeroed((range.end - range.start) as usize);
+        let len = (range.end - range.start) as usize;
         // Waking another thread takes longer than this.
-        let read = if self.read_nonblocking(&mut out, range.start) {
-            DiskRead::Bytes(out.freeze())
+        let ready = buffer_pool::fill(len, |out| self.read_nonblocking(out, range.start).then_some(()).ok_or(()));
+        let read = if let Ok(bytes) = ready {
+            DiskRead::Bytes(bytes)
         } else {
-            drop(out);
             let hold = self.clone();
             self.shared.disk.health.run(move || Ok(hold.read_blocking(range))).await.unwrap_or(DiskRead::Unavailable)
         };
@@ -93,12 +94,8 @@ impl EntryHold {
         if wide == range {
             return read(out);
         }
-        let mut bytes = vec![0; (wide.end - wide.start) as usize];
-        let is_read = read(&mut bytes);
-        if is_read {
-            out.copy_from_slice(self.wanted_part(&check, &bytes, &range));
-        }
-        is_read
+        let bytes = buffer_pool::fill((wide.end - wide.start) as usize, |bytes| read(bytes).then_some(()).ok_or(()));
+        bytes.map(|bytes| out.copy_from_slice(self.wanted_part(&check, &bytes, &range))).is_ok()
     }
 
     /// The machine cache, unless the entry has a file of its own.
@@ -121,7 +118,7 @@ impl EntryHold {
 
     /// As [`EntryHold::write`], into a machine cache.
     pub fn write_shared(&self, machine: &MachineCache, fetched: &FetchedRange) -> Result<u64> {
-        let content = |range| fetched.slices(range).collect::<Vec<_>>().concat().into();
+        let content = |range| buffer_pool::concat(&fetched.slices(range).collect::<Vec<_>>());
         if !machine.put(self.entry.file(), &fetched.range, content, &self.shared.disk) {
             return Err(Error::new(ErrorKind::NoSpace, "the shared cache is full of pages that are in use"));
         }
@@ -167,7 +164,7 @@ impl EntryHold {
         };
         let damage = match file.and_then(|file| read_verified(&file, start, &check)) {
             Ok(Ok(bytes)) if check.range() == range => return DiskRead::Bytes(bytes),
-            Ok(Ok(bytes)) => return DiskRead::Bytes(Bytes::copy_from_slice(self.wanted_part(&check, &bytes, &range))),
+            Ok(Ok(bytes)) => return DiskRead::Bytes(buffer_pool::concat(&[self.wanted_part(&check, &bytes, &range)])),
             Ok(Err(chunks)) => Ok(chunks),
             Err(error) if is_damage(&error) => Err(error),
             Err(_) => return DiskRead::Unavailable,

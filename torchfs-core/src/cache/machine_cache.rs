@@ -10,6 +10,7 @@ mod recency;
 use super::chunks::{PAGE_BYTES, widen};
 use super::disk::{self, Disk};
 use super::disk_health::DiskHealth;
+use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::ClusterId;
 use crate::policy::DataFile;
@@ -173,7 +174,7 @@ impl MachineCache {
             pieces.push(bytes.slice(start..(range.end.min(pages.end) - pages.start) as usize));
         }
         let is_exact = widen(range, PAGE_BYTES, file.bytes) == *range;
-        if is_exact && pieces.len() == 1 { pieces.pop() } else { Some(pieces.concat().into()) }
+        if is_exact && pieces.len() == 1 { pieces.pop() } else { Some(buffer_pool::concat(&pieces)) }
     }
 
     /// Reserves space for pages that could not be read. Readers wanted `missed_bytes` of them.
@@ -315,8 +316,8 @@ impl MachineCache {
                 .inspect_err(|error| _ = error.os_error().is_some() && self.health.note(error))
                 .ok()?,
             DiskWait::Never => {
-                let mut content = vec![0; bytes as usize];
-                disk::read_nonblocking(&self.pages, &mut content, position).then(|| Bytes::from(content))?
+                let read = |content: &mut [u8]| disk::read_nonblocking(&self.pages, content, position);
+                buffer_pool::fill(bytes as usize, |content| read(content).then_some(()).ok_or(())).ok()?
             }
         };
         for (page, content) in run.iter().zip(content.chunks(PAGE_BYTES as usize)) {

@@ -357,3 +357,16 @@ async fn readers_get_right_bytes_while_their_parts_are_evicted() {
     let stats = rig.cache.stats();
     assert!(stats.cache_bytes > 0 && stats.used_bytes <= 3 * MIB, "{stats:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_read_to_its_end_opens_the_window_of_one_later_file() {
+    let rig = PartsRig::new(512 * MIB);
+    rig.open(1, 32 * MIB).scan(0..32 * MIB).await;
+    rig.fetched().await;
+    for (ino, expected) in [(2, 8 * MIB..=33 * MIB), (3, MIB..=3 * MIB)] {
+        let shard = rig.open(ino, 64 * MIB);
+        shard.scan(0..MIB).await;
+        let fetched = rig.fetched().await;
+        assert!(expected.contains(&fetched), "{fetched} bytes of file {ino}");
+    }
+}

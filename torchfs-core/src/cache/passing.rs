@@ -15,6 +15,7 @@ use super::entry_file::DiskRead;
 use super::inflight::{FetchedRange, SharedFetch};
 use super::{Cache, Shared};
 use crate::blocking::blocking;
+use crate::buffer_pool;
 use crate::error::Result;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
@@ -212,7 +213,7 @@ impl PassingGroup<'_> {
         if arrived.iter().map(|(_, bytes)| bytes.len() as u64).sum::<u64>() == wanted.end - wanted.start {
             arrived.sort_unstable_by_key(|(offset, _)| *offset);
             let pieces: Vec<Bytes> = arrived.drain(..).map(|(_, bytes)| bytes).collect();
-            self.source.deliver(piece.number, Some(pieces.concat().into()));
+            self.source.deliver(piece.number, Some(buffer_pool::concat(&pieces)));
         }
     }
 }
@@ -221,7 +222,7 @@ fn cut_out(fetched: &FetchedRange, range: &Range<u64>) -> Bytes {
     let slices: Vec<Bytes> = fetched.slices(range.clone()).collect();
     match &slices[..] {
         [only] if fetched.bytes() as usize - only.len() <= only.len() / SURPLUS_PART => only.clone(),
-        _ => slices.concat().into(),
+        _ => buffer_pool::concat(&slices),
     }
 }
 

@@ -6,7 +6,7 @@
 use super::budget::{BufferBudget, BufferUse, MemoryPermit};
 use super::chunks::{cut, uncovered};
 use super::inflight::SharedFetch;
-use super::stream::{REORDER_BYTES_MAX, ReadStream};
+use super::stream::{REORDER_BYTES_MAX, RUN_BYTES_MAX, ReadStream};
 use crate::waits::ReadPriority;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -47,6 +47,8 @@ pub(crate) struct ReadBuffers {
     ticks: AtomicU64,
     /// Whether the last reader that began at the start of a large file went on elsewhere, as for a clip of a recording.
     expects_headers: AtomicBool,
+    /// For the next stream from the start of a large file: see [`ReadStream::inherited_bytes`].
+    inheritable_bytes: AtomicU64,
     /// Each stream that needs a share of the budget has a clone.
     shares: Arc<()>,
     /// The files that have had buffers, and when they were last swept.
@@ -157,6 +159,7 @@ impl ReadBuffers {
             backlog: BufferBudget::new(limit_bytes / BACKLOG_PART),
             ticks: AtomicU64::new(1),
             expects_headers: false.into(),
+            inheritable_bytes: 0.into(),
             shares: Arc::default(),
             files,
         })
@@ -183,6 +186,17 @@ impl ReadBuffers {
         let wanted = (busy_bytes / streams).max(busy_bytes.min(SHARE_BYTES_MIN));
         // Less than readahead may take: the part of a buffer that was read counts until all of it is read.
         wanted.min(self.budget.bytes_max(BufferUse::Prefetch) / streams)
+    }
+
+    /// Passes the run of a stream that ends with this read to one later stream.
+    fn hand_on_run(&self, stream: &mut ReadStream, read: &Range<u64>, file_bytes: u64) {
+        if read.end == file_bytes {
+            if let Some(bytes) = stream.inheritable_bytes() {
+                self.inheritable_bytes.store(bytes, Ordering::Relaxed);
+            }
+        } else if read.start == 0 && file_bytes > RUN_BYTES_MAX {
+            stream.inherited_bytes += self.inheritable_bytes.swap(0, Ordering::Relaxed);
+        }
     }
 
     /// Ends the shares of idle streams.
@@ -230,6 +244,7 @@ impl Readahead {
         let (stream, since) = (state.streams[at].began, state.streams[at].since(now));
         state.drop_failed(&range);
         let len = fetcher.file_bytes();
+        self.all.hand_on_run(&mut state.streams[at].reads, &range, len);
         // A random reader of the file has left many streams.
         if range.start == 0 && range.end < len && len <= fetcher.whole_bytes_max() && state.streams.len() <= 3 {
             for run in state.unbuffered(0..len).into_iter().flat_map(|gap| fetcher.missing(gap)) {

@@ -8,6 +8,7 @@ use super::inflight::{FetchedRange, SharedFetch};
 use super::readahead::{FetchRequest, Fetcher, PieceOrigin, ReadBuffers, ReadPiece, Readahead};
 use super::stream::RUN_BYTES_MAX;
 use super::{ByteSource, CHUNK_BYTES, Cache, READAHEAD_BYTES_DEFAULT, SMALL_FILE_BYTES_MAX, Shared};
+use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::waits::{ReadPriority, WaitCause, waiting_for};
 use bytes::Bytes;
@@ -46,7 +47,8 @@ impl UncachedFile {
     /// What `source` reports.
     pub async fn read(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Bytes> {
         let shared = self.cache.as_ref().map(|cache| &cache.shared);
-        Reading { readahead: &self.readahead, source, len: self.len, hold: None, shared }.read(range).await
+        let reading = Reading { readahead: &self.readahead, source, len: self.len, hold: None, shared };
+        reading.read(range).await.map(buffer_pool::join)
     }
 }
 
@@ -62,9 +64,11 @@ pub(super) struct Reading<'a> {
 }
 
 impl Reading<'_> {
+    /// Returns the bytes in the pieces in which it has found them.
+    ///
     /// # Errors
     /// What the source reports. A failure of the cache is not an error.
-    pub fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Bytes>> {
+    pub fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Vec<Bytes>>> {
         Box::pin(async move {
             let (mut out, mut has_waited) = (Vec::new(), false);
             for part in cut(range, PART_BYTES) {
@@ -73,7 +77,7 @@ impl Reading<'_> {
             if let Some(shared) = self.counting() {
                 if has_waited { &shared.counters.misses } else { &shared.counters.hits }.add(1);
             }
-            Ok(if out.len() == 1 { out.swap_remove(0) } else { out.concat().into() })
+            Ok(out)
         })
     }
 

@@ -24,6 +24,9 @@ const FROM_START_BYTES: u64 = 128 * KIB;
 /// Any other stream is taken for one after this many bytes. Until then it may be a large sample.
 const LONG_RUN_BYTES: u64 = 8 * MIB;
 
+/// A shorter run is not inherited.
+const INHERITED_BYTES_MIN: u64 = 32 * MIB;
+
 /// A run counts up to this length, so that the window closes soon when the reader begins to skip.
 const COUNTED_BYTES_MAX: u64 = 256 * MIB;
 
@@ -38,6 +41,8 @@ pub(super) struct ReadStream {
     is_from_start: bool,
     /// Whether the start of a file gets no readahead until the stream is a scan.
     pub may_be_header: bool,
+    /// The run of an earlier stream that has read a large file to its end. A loader reads its next shard in the same way.
+    pub inherited_bytes: u64,
     /// Bytes that it has read, less those that it has skipped.
     run_bytes: u64,
     /// Skipped bytes that may still be read out of order.
@@ -55,6 +60,7 @@ impl ReadStream {
             position: read.end,
             is_from_start,
             may_be_header: false,
+            inherited_bytes: 0,
             run_bytes,
             skipped_bytes: 0,
             reads: 1,
@@ -92,6 +98,11 @@ impl ReadStream {
         self.run_bytes >= MIB
     }
 
+    /// What the next stream inherits if this one has reached the end of its file.
+    pub fn inheritable_bytes(&self) -> Option<u64> {
+        (self.is_from_start && self.run_bytes >= INHERITED_BYTES_MIN).then_some(self.run_bytes)
+    }
+
     /// Whether it has read only the start of its file.
     pub fn is_header(&self) -> bool {
         self.is_from_start && !self.is_scan()
@@ -106,7 +117,8 @@ impl ReadStream {
         if (self.is_from_start && run >= FROM_START_BYTES) || (self.reads > 2 && run >= LONG_RUN_BYTES) {
             let is_growing = self.reads > 1 && run >= 2 * FROM_START_BYTES;
             let steps = if is_growing { (self.waited.as_millis() / WAIT_STEP.as_millis()) as u64 } else { 0 };
-            return run.saturating_mul(steps.saturating_pow(2).max(1)).max(MIB);
+            let inherited = if self.is_from_start && is_growing { self.inherited_bytes } else { 0 };
+            return run.saturating_mul(steps.saturating_pow(2).max(1)).max(MIB).max(inherited);
         }
         match self.reads {
             // A header and a body.

@@ -5,6 +5,7 @@ use super::indexed::{IndexedExtents, is_plausible};
 use super::location::{FileRange, Location, stripe_range};
 use super::origin_parts::{OriginParts, PartContent};
 use super::origin_runs::OriginRun;
+use crate::buffer_pool;
 use crate::cache::ByteSource;
 use crate::cache_group::{GroupReader, ReadIntent};
 use crate::error::{Error, ErrorKind, Result};
@@ -388,13 +389,18 @@ impl PartialRange {
         }
         self.arrived.push((offset, part));
         (self.arrived.len() == self.parts).then(|| {
-            let mut joined = BytesMut::zeroed(self.len);
             self.arrived.sort_unstable_by_key(|(offset, _)| *offset);
-            for (offset, part) in self.arrived.drain(..) {
-                let part = part?;
-                joined[offset..offset + part.len()].copy_from_slice(&part);
-            }
-            Ok(joined.freeze())
+            buffer_pool::fill(self.len, |joined| {
+                let mut end = 0;
+                for (offset, part) in self.arrived.drain(..) {
+                    let part = part?;
+                    joined[end..offset].fill(0);
+                    end = offset + part.len();
+                    joined[offset..end].copy_from_slice(&part);
+                }
+                joined[end..].fill(0);
+                Ok(())
+            })
         })
     }
 }

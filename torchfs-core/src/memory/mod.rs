@@ -14,8 +14,11 @@ const MIB: u64 = 1 << 20;
 /// The default budget is this part of what the process may use. The rest is for the training and the page cache.
 const LIMIT_PART: u64 = 4;
 
-/// The window of writes is at least this part of a budget.
-const WRITE_WINDOW_PART: u64 = 128;
+/// The windows of reads and writes are at least this part of a budget.
+const WINDOW_PART: u64 = 128;
+
+/// The most that the pool and an agent's answers each get of a surplus: what 100 Gbit/s carry in 60 ms.
+const LINK_SURPLUS_BYTES_MAX: u64 = 768 * MIB;
 
 /// The memory that a [`Client`](crate::Client) and its program may use for buffers and caches.
 ///
@@ -91,7 +94,7 @@ pub enum MemoryUse {
     AgentUploads,
     /// Small appends that share a commit.
     AgentAppends,
-    /// Large send buffers of sockets. They also get a quarter of what exceeds the largest caps of all uses.
+    /// Large send buffers of sockets. They share a quarter of what exceeds all largest caps with answers and the pool.
     AgentSockets,
     /// Samples that wait for their turn, beyond those in the read buffers. They get the other three quarters.
     AgentSamples,
@@ -178,10 +181,10 @@ impl MemoryBudget {
         if self.bytes.is_some() { self.for_agent() } else { self }.share_bytes(MemoryUse::AgentSamples)
     }
 
-    /// The content of stripes that a client may have in flight, however few nodes it has. A machine with much memory also
-    /// has the cores and the link for many.
-    pub(crate) fn write_window_bytes(self) -> u64 {
-        (self.bytes.unwrap_or(0) / WRITE_WINDOW_PART).min(self.share_bytes(MemoryUse::SentStripes))
+    /// The content of stripes that a client may have in flight within its shares, however few nodes it has. A machine with
+    /// much memory also has the cores and the link for many.
+    pub(crate) fn window_bytes(self) -> u64 {
+        self.bytes.unwrap_or(0) / WINDOW_PART
     }
 
     fn within(limit: Option<ProcessLimit>) -> Self {
@@ -223,9 +226,12 @@ impl MemoryBudget {
     pub fn share_bytes(self, purpose: MemoryUse) -> u64 {
         let Some(&(_, min, max, _)) = self.rows().find(|row| row.0 == purpose) else { return 0 };
         let (bytes, (least, most)) = (self.bytes.unwrap_or(u64::MAX), self.sums());
+        let quarter = bytes.saturating_sub(most) / 4;
+        let for_link = if self.bytes.is_some() { (quarter / 3).min(LINK_SURPLUS_BYTES_MAX) } else { 0 };
         let surplus = match purpose {
-            MemoryUse::AgentSockets => bytes.saturating_sub(most) / 4,
-            MemoryUse::AgentSamples => bytes.saturating_sub(most) / 4 * 3,
+            MemoryUse::ReceiveBuffers | MemoryUse::AgentAnswers => for_link,
+            MemoryUse::AgentSockets => quarter - 2 * for_link,
+            MemoryUse::AgentSamples => quarter * 3,
             _ => 0,
         };
         min * MIB + (max - min) * bytes.min(most).saturating_sub(least) / ((most - least) / MIB) + surplus
@@ -292,10 +298,15 @@ mod tests {
     #[test]
     fn a_machine_of_20_gib_has_the_caps_of_a_client_without_a_budget() {
         let budget = MemoryBudget::within(Some(ProcessLimit { bytes: 20 << 30, source: "machine" }));
-        for (budget, none) in [(budget, MemoryBudget::default()), (budget.for_agent(), both(u64::MAX)[1])] {
+        for (budget, none) in
+            [(budget, MemoryBudget::default()), (budget.for_agent(), MemoryBudget::default().for_agent())]
+        {
             let has_cap = |row: &&ShareRow| !matches!(row.0, MemoryUse::AgentSockets | MemoryUse::AgentSamples);
             for &(purpose, _, max, _) in budget.rows().filter(has_cap) {
-                assert_eq!((budget.share_bytes(purpose), none.share_bytes(purpose)), (max * MIB, max * MIB));
+                assert_eq!(none.share_bytes(purpose), max * MIB);
+                let has_surplus = matches!(purpose, MemoryUse::ReceiveBuffers | MemoryUse::AgentAnswers);
+                let surplus = budget.share_bytes(purpose).checked_sub(max * MIB).expect("is at least the cap");
+                assert_eq!(surplus > 0, has_surplus, "{purpose:?}");
             }
         }
         let read_buffers = MemoryBudget::default().share_bytes(MemoryUse::ReadBuffers);

@@ -6,6 +6,7 @@
 //! | another part of a shard | one spare shard must agree with the k sources |
 //! | such a part, without a spare shard | an [audit](super::parity_audit) of the stripe |
 
+use crate::buffer_pool;
 use crate::erasure::ErasureCode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::{FileHash, ShardHash};
@@ -140,7 +141,7 @@ pub(super) fn decode_with_spare(
     sources[spare_index..].fill(None);
     let mut decoded = code.reconstruct(&sources, len, &[lost, &[spare_index]].concat())?;
 
-    let verdict = if decoded.pop().is_none_or(|computed| computed != spare) {
+    let verdict = if decoded.pop().is_none_or(|computed| buffer_pool::share(computed) != spare) {
         SpareVerdict::Differs
     } else if spare.chunks(HASH_CHUNK_BYTES).any(|chunk| chunk == &[0; HASH_CHUNK_BYTES][..chunk.len()]) {
         // Parity that was never computed is zero. It agrees with other such parity wherever the remaining data is zero too.

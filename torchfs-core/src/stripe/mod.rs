@@ -69,6 +69,7 @@ pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_strip
 pub(crate) use parity_audit::find_wrong_parity;
 
 use crate::blocking::spawn_blocking;
+use crate::buffer_pool;
 use crate::erasure::ChosenCodes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -79,7 +80,7 @@ use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, CLIENT_USED_BYTES
 use crate::settings::SHARD_BYTES_MAX;
 use crate::shard::ShardStores;
 use crate::traffic::TrafficStats;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
 use lookups::StripeLookups;
 use parity_audit::ParityAudits;
@@ -117,6 +118,7 @@ struct StripeIoState {
     codes: ChosenCodes,
     meta: MetaSession,
     stores: Arc<dyn ShardStores>,
+    read_window_bytes_min: u64,
     read_window_bytes_max: u64,
     write_window_bytes_min: u64,
     write_window_bytes_max: u64,
@@ -179,8 +181,9 @@ impl StripeIo {
             releases: ReleaseQueue::new(meta.clone(), stores.clone()),
             meta,
             stores,
+            read_window_bytes_min: memory.window_bytes().max(READ_WINDOW_BYTES_MIN),
             read_window_bytes_max: memory.share_bytes(MemoryUse::Prefetches),
-            write_window_bytes_min: memory.write_window_bytes().max(WRITE_WINDOW_BYTES_MIN),
+            write_window_bytes_min: memory.window_bytes().max(WRITE_WINDOW_BYTES_MIN),
             write_window_bytes_max: memory.share_bytes(MemoryUse::SentStripes),
             reads,
             sends,
@@ -203,6 +206,7 @@ impl StripeIo {
             codes: own.codes.clone(),
             meta: own.meta.clone(),
             stores: own.stores.clone(),
+            read_window_bytes_min: own.read_window_bytes_min,
             read_window_bytes_max: own.read_window_bytes_max,
             write_window_bytes_min: own.write_window_bytes_min,
             write_window_bytes_max: own.write_window_bytes_max,
@@ -256,7 +260,11 @@ impl StripeIo {
     /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.
     #[must_use]
     pub fn read_window_bytes(&self) -> u64 {
-        self.shared.reads.ordered_busy_bytes().max(READ_WINDOW_BYTES_MIN).min(self.shared.read_window_bytes_max)
+        self.shared
+            .reads
+            .ordered_busy_bytes()
+            .max(self.shared.read_window_bytes_min)
+            .min(self.shared.read_window_bytes_max)
     }
 
     /// Makes [`StripeIo::read_window_bytes`] count the nodes of a stripe that is about to be read.
@@ -296,12 +304,7 @@ pub(crate) async fn join(mut pieces: Vec<Bytes>) -> Result<Bytes> {
         return Ok(pieces.swap_remove(0));
     }
     let len = pieces.iter().map(Bytes::len).sum();
-    let copy = move || {
-        let mut joined = BytesMut::with_capacity(len);
-        pieces.iter().for_each(|piece| joined.extend_from_slice(piece));
-        joined.freeze()
-    };
-    if len <= INLINE_BYTES_MAX { Ok(copy()) } else { offload(len, copy).await }
+    offload(len, move || buffer_pool::concat(&pieces)).await
 }
 
 /// Runs work on `bytes` bytes, on another thread if it would block the runtime.

@@ -20,6 +20,7 @@ use super::decoding::{DecodeRules, ShardPieces, SpareVerdict, decode_with_spare,
 use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
+use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
 use crate::meta::StripeCondition;
@@ -507,7 +508,7 @@ impl<'a> StripeRangeRead<'a> {
             });
         }
         for (index, bytes) in lost.into_iter().zip(restored) {
-            self.shards[index].held.push(VerifiedRange { start: range.start, bytes: bytes.into() });
+            self.shards[index].held.push(VerifiedRange { start: range.start, bytes: buffer_pool::share(bytes) });
         }
         Ok(())
     }

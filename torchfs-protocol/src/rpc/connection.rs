@@ -143,6 +143,17 @@ where
         Connection { progress: ConnectionProgress::counting(received_bytes), ..self }
     }
 
+    /// Creates another connection to the same peer, without opening it.
+    pub(super) fn sibling(&self) -> Self {
+        let new = Connection::new(self.addr.clone(), self.service, self.endpoint.clone());
+        Connection { node: self.node, progress: self.progress.sibling(), ..new }
+    }
+
+    /// Whether it was established, and has not been lost since.
+    pub(super) fn is_open(&self) -> bool {
+        self.state.lock().live.get().is_some_and(|live| !live.dispatch.is_finished())
+    }
+
     /// `host:port`.
     pub(super) fn addr(&self) -> &str {
         &self.addr

@@ -35,6 +35,9 @@ mod meta_test;
 mod network;
 #[cfg(test)]
 mod overload_test;
+mod parallel_connections;
+#[cfg(test)]
+mod parallel_connections_test;
 pub(crate) mod payload;
 mod peer_report;
 mod peers;

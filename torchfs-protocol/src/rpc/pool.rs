@@ -1,4 +1,4 @@
-//! [`StorePool`]: connections to the storage nodes of a cluster, one per node. It follows the cluster map.
+//! [`StorePool`]: a client for each storage node of a cluster. It follows the cluster map.
 
 use super::resolver::is_first_lookup_recent;
 use super::{Endpoint, Security, StoreClient};

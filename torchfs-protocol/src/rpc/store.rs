@@ -2,6 +2,7 @@
 
 use super::authorization::{self, Authorizer, Peer};
 use super::connection::Connection;
+use super::parallel_connections::{ParallelConnections, SMALL_REQUEST_BYTES_MAX, StoreConnection};
 use super::request_handler::RequestHandler;
 use super::shard_writers::ShardWriters;
 use super::store_message::{ExtendedStoreRequest, StoreMessage};
@@ -28,27 +29,22 @@ const BUSY_PAUSE_MIN: Duration = Duration::from_millis(40);
 /// Maximum pause while a node is busy.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Larger shards are stored over a connection of their own.
-const SMALL_PUT_BYTES_MAX: usize = 256 * 1024;
-
-type StoreConnection = Connection<StoreMessage, StoreRpcResponse>;
-
 /// A client of the storage node at one address. It connects with its first request.
 ///
 /// It passes checksums on without checking them. The user of the bytes checks them.
 #[derive(Debug)]
 pub struct StoreClient {
-    connection: StoreConnection,
-    /// For large shards that are stored, so that no other request waits behind them. It is opened for the first one.
-    uploads: StoreConnection,
+    requests: ParallelConnections,
+    /// For large shards that are stored, so that no other request waits behind them. They are opened on demand.
+    uploads: ParallelConnections,
 }
 
 macro_rules! answer {
     ($client:expr, $request:expr, $variant:ident) => {
-        answer!($client, &$client.connection, $request, $variant)
+        answer!($client, &$client.requests, 0, $request, $variant)
     };
-    ($client:expr, $connection:expr, $request:expr, $variant:ident) => {
-        match $client.call($connection, $request).await? {
+    ($client:expr, $connections:expr, $bytes:expr, $request:expr, $variant:ident) => {
+        match $client.call($connections, $bytes, $request).await? {
             StoreRpcResponse::$variant(result) => result,
             _ => Err(super::mismatch($client.addr())),
         }
@@ -59,28 +55,29 @@ impl StoreClient {
     /// Creates a client for `host:port`.
     #[must_use]
     pub fn new(addr: impl Into<String>, endpoint: Endpoint) -> Self {
-        let addr = addr.into();
-        let connection = || Connection::new(addr.clone(), Service::Store, endpoint.clone());
-        StoreClient { connection: connection(), uploads: connection() }
+        StoreClient::over(Connection::new(addr.into(), Service::Store, endpoint))
+    }
+
+    fn over(connection: StoreConnection) -> Self {
+        let uploads = ParallelConnections::new(connection.sibling());
+        StoreClient { requests: ParallelConnections::new(connection), uploads }
     }
 
     /// Refuses another storage node at the address, because nodes may change addresses.
     #[must_use]
     pub fn of_node(self, node: &NodeRecord) -> Self {
-        let [connection, uploads] = [self.connection, self.uploads].map(|each| each.of_node(node.id, node.uuid));
-        StoreClient { connection, uploads }
+        StoreClient::over(self.requests.first().sibling().of_node(node.id, node.uuid))
     }
 
     /// Adds all bytes from the node to a counter.
     pub(super) fn counting(self, received_bytes: &Arc<InstanceCounter>) -> Self {
-        let [connection, uploads] = [self.connection, self.uploads].map(|each| each.counting(received_bytes.clone()));
-        StoreClient { connection, uploads }
+        StoreClient::over(self.requests.first().sibling().counting(received_bytes.clone()))
     }
 
     /// `host:port`.
     #[must_use]
     pub fn addr(&self) -> &str {
-        self.connection.addr()
+        self.requests.first().addr()
     }
 
     /// Connects now instead of with the first request.
@@ -93,42 +90,44 @@ impl StoreClient {
     }
 
     fn connect_boxed(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.connection.connect().await.map(drop) })
+        Box::pin(async move { self.requests.first().connect().await.map(drop) })
     }
 
     /// When bytes last moved to or from the node.
     pub(super) fn last_progress(&self) -> Option<Instant> {
-        self.connection.progress().last().max(self.uploads.progress().last())
+        self.requests.last_progress().max(self.uploads.last_progress())
     }
 
-    /// Sends a request. While the node is busy, the request is repeated.
+    /// Sends a request that moves about `bytes`. While the node is busy, the request is repeated.
     async fn call<R: Into<StoreMessage>>(
         &self,
-        connection: &StoreConnection,
+        connections: &ParallelConnections,
+        bytes: usize,
         make: impl Fn() -> R,
     ) -> Result<StoreRpcResponse> {
         let (end, mut pauses) = (Instant::now() + SHARD_DEADLINE, Backoff::new(BUSY_PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
             let pause = pauses.next_pause();
-            match connection.call(|| make().into(), SHARD_DEADLINE).await {
+            match connections.call(bytes, || make().into()).await {
                 Err(error) if error.is_busy() && Instant::now() + pause < end => sleep(pause).await,
                 answer => return answer,
             }
         }
     }
 
-    /// Sends reads in as few requests as their answers fit into. `bytes` is the maximum size of an answer.
+    /// Sends reads in as few requests as their answers fit into.
     async fn get_in_parts<T: Clone + Sync>(
         &self,
         reads: &[T],
-        bytes: fn(&T) -> usize,
+        read_of: fn(&T) -> &ShardRead,
         request: fn(Vec<T>) -> StoreMessage,
     ) -> Result<Vec<Result<ShardBlocks>>> {
         let mut answers = Vec::with_capacity(reads.len());
         let mut rest = reads;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(fitting(rest.iter().map(bytes)));
-            let part: Vec<_> = answer!(self, || request(now.to_vec()), GetMany)?;
+            let (now, later) = rest.split_at(fitting(rest.iter().map(read_of).map(read_bytes)));
+            let bytes: usize = now.iter().map(|each| read_of(each).range.len()).sum();
+            let part: Vec<_> = answer!(self, &self.requests, bytes, || request(now.to_vec()), GetMany)?;
             if part.len() != now.len() {
                 let message = format!("{} sent {} answers to {} reads", self.addr(), part.len(), now.len());
                 return Err(Error::new(ErrorKind::Protocol, message));
@@ -156,21 +155,21 @@ impl StoreClient {
 impl ShardStore for StoreClient {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let request = || StoreRpcRequest::Put { shard, data: data.clone(), checksums: checksums.clone() };
-        let connection = if data.len() > SMALL_PUT_BYTES_MAX { &self.uploads } else { &self.connection };
-        answer!(self, connection, request, Put)
+        let connections = if data.len() > SMALL_REQUEST_BYTES_MAX { &self.uploads } else { &self.requests };
+        answer!(self, connections, data.len(), request, Put)
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
-        answer!(self, || StoreRpcRequest::Get { read: read.clone() }, Get)
+        answer!(self, &self.requests, read.range.len(), || StoreRpcRequest::Get { read: read.clone() }, Get)
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
-        self.get_in_parts(&reads[..], read_bytes, |reads| StoreMessage::Base(StoreRpcRequest::GetMany { reads })).await
+        self.get_in_parts(&reads[..], |read| read, |reads| StoreMessage::Base(StoreRpcRequest::GetMany { reads })).await
     }
 
     async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
         let request: fn(_) -> _ = |reads| StoreMessage::New(ExtendedStoreRequest::GetWithKeys(reads));
-        self.get_in_parts(&reads[..], keyed_read_bytes, request).await
+        self.get_in_parts(&reads[..], |keyed| &keyed.read, request).await
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {

@@ -1,5 +1,6 @@
 //! [`BatchFile`]: one version of a file, from which batches and orders of records read ranges.
 
+use crate::buffer_pool;
 use crate::cache::ByteSource;
 use crate::content::{FileContent, FileRange, Location, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
@@ -42,7 +43,7 @@ struct PlacedFile {
 #[async_trait]
 impl ByteSource for PlacedFile {
     async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
-        Ok(self.fetch_pieces(range).await?.concat().into())
+        Ok(buffer_pool::concat(&self.fetch_pieces(range).await?))
     }
 
     async fn fetch_pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {

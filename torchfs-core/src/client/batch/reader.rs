@@ -2,6 +2,7 @@
 //!
 //! Entries are read in groups. A group whose bytes are all in memory needs no task, and any other group needs one.
 
+use crate::buffer_pool;
 use crate::cache::CachedFile;
 use crate::client::Client;
 use crate::client::batch::file::{BatchFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
@@ -88,7 +89,7 @@ pub(super) enum EntrySource {
 struct PartsToRead {
     /// Index and length of each part, with its bytes if they were in memory.
     parts: Vec<(usize, u64, Option<Bytes>)>,
-    /// Reads the other parts.
+    /// Reads the other parts. It returns the consecutive pieces of each, or one error.
     task: Option<AbortOnDropHandle<Vec<Result<Bytes>>>>,
     bytes: u64,
     /// Whether the task waits for bytes that the cache does not count.
@@ -197,12 +198,18 @@ impl BatchReader {
             cache.ranges_awaited(began.elapsed());
         }
         let lost = || Err(Error::new(ErrorKind::Cancelled, "the read was cancelled"));
-        let part = |(index, len, ready): (usize, u64, Option<Bytes>)| BatchPart {
-            index,
-            len,
-            bytes: ready.map(Ok).or_else(|| fetched.next()).unwrap_or_else(lost),
-        };
-        let parts: Vec<BatchPart> = group.parts.into_iter().map(part).collect();
+        let mut parts = Vec::with_capacity(group.parts.len());
+        for (index, mut left, mut ready) in group.parts {
+            loop {
+                let bytes = ready.take().map(Ok).or_else(|| fetched.next()).unwrap_or_else(lost);
+                let len = bytes.as_ref().map_or(left, |bytes| bytes.len() as u64);
+                parts.push(BatchPart { index, len, bytes });
+                if len >= left {
+                    break;
+                }
+                left -= len;
+            }
+        }
         self.client.stripes().note_used(parts.iter().filter(|part| part.bytes.is_ok()).map(|part| part.len).sum());
         Some(parts)
     }
@@ -220,8 +227,7 @@ impl BatchReader {
                 }
             }
         }
-        let join = |mut pieces: Vec<Bytes>| if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
-        entries.into_iter().map(|pieces| pieces.map(join)).collect()
+        entries.into_iter().map(|pieces| pieces.map(buffer_pool::join)).collect()
     }
 
     fn start_group(&mut self, bytes_max: u64) -> PartsToRead {
@@ -308,15 +314,31 @@ impl LocatedEntry {
     }
 
     /// Reads through the cache, or waits for the record or the piece. `None` leaves the entry to storage.
-    async fn read_prefetched(&self, client: &Client, shared: Option<&Arc<SharedFetches>>) -> Option<Result<Bytes>> {
+    async fn read_prefetched(
+        &self,
+        client: &Client,
+        shared: Option<&Arc<SharedFetches>>,
+    ) -> Option<Result<Vec<Bytes>>> {
         match &self.source {
             EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached, shared)).await),
-            EntrySource::Record(record) => record.bytes(&self.range).await.map(Ok),
-            EntrySource::Piece(claim) => {
-                Some(Box::pin(claim.read(async { fetch_uncached(client, &[self]).await.remove(0) })).await)
-            }
+            EntrySource::Record(record) => record.bytes(&self.range).await.map(|bytes| Ok(vec![bytes])),
+            EntrySource::Piece(claim) => Some(Box::pin(claim.read(self.fetch_pieces(client))).await),
             _ => None,
         }
+    }
+
+    /// [`fetch_uncached`] of a large entry, whose pieces are not joined.
+    async fn fetch_pieces(&self, client: &Client) -> Result<Vec<Bytes>> {
+        let cache = client.inner.cache.as_ref();
+        if cache.is_some_and(|cache| cache.is_shared()) {
+            return fetch_uncached(client, &[self]).await.into_iter().collect();
+        }
+        let located = self.file.locate(client.content(), self.range.clone()).await?;
+        let pieces = client.content().read_pieces(located).await?;
+        if let Some(cache) = cache {
+            cache.ranges_fetched(self.len());
+        }
+        Ok(pieces)
     }
 
     /// Bytes of an origin take long, and would delay the others.
@@ -331,19 +353,20 @@ impl LocatedEntry {
         client: &Client,
         cached: &CachedFile,
         shared: Option<&Arc<SharedFetches>>,
-    ) -> Result<Bytes> {
+    ) -> Result<Vec<Bytes>> {
         let source = match shared.filter(|_| self.shares_fetch()) {
             Some(shared) => Arc::new(SharingFile(self.file.clone(), shared.clone())),
             None => self.file.source(client.content()).await?,
         };
-        cached.read(&source, self.range.clone()).await
+        let pieces = cached.read_pieces(&source, self.range.clone()).await?;
+        Ok(if self.len() > SHARING_BYTES_MAX { pieces } else { vec![buffer_pool::join(pieces)] })
     }
 
     /// Repeats a failed read: compaction may have moved the bytes, or the storage nodes may come back.
-    async fn repeat_failed(&self, client: &Client, read: Result<Bytes>) -> Result<Bytes> {
+    async fn repeat_failed(&self, client: &Client, read: Result<Vec<Bytes>>) -> Result<Vec<Bytes>> {
         let patience = &client.inner.patience;
         let may_succeed = |error: &Error| error.kind() == ErrorKind::Stale || patience.repeats_after(error);
-        let attempt = || async { fetch_uncached(client, &[self]).await.remove(0) };
+        let attempt = || async { fetch_uncached(client, &[self]).await.into_iter().collect::<Result<Vec<_>>>() };
         match read {
             Err(error) if may_succeed(&error) => Box::pin(patience.repeat(WaitCause::Storage, attempt)).await,
             read => read,
@@ -357,7 +380,9 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
     if entries.iter().all(LocatedEntry::is_record) {
         let mut records = Vec::with_capacity(entries.len());
         for entry in &entries {
-            records.extend(entry.read_prefetched(&client, None).await);
+            if let EntrySource::Record(record) = &entry.source {
+                records.extend(record.bytes(&entry.range).await.map(Ok));
+            }
         }
         if records.len() == entries.len() {
             return records;
@@ -369,7 +394,7 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
         entries.iter().filter(|entry| entry.shares_fetch()).nth(1).map(|_| shared_fetches(client.content().clone()));
     let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&client, shared.as_ref())));
     let (prefetched, direct) = tokio::join!(prefetched, fetch_uncached(&client, &direct));
-    let mut direct = direct.into_iter();
+    let mut direct = direct.into_iter().map(|read| read.map(|bytes| vec![bytes]));
     let mut finishing = Vec::with_capacity(entries.len());
     for (entry, read) in entries.iter().zip(prefetched) {
         let read = if is_direct(&entry) { direct.next() } else { read };
@@ -377,7 +402,18 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
         let read = read.unwrap_or_else(|| Err(Error::new(ErrorKind::Stale, "the record was not prefetched")));
         finishing.push(entry.repeat_failed(&client, read));
     }
-    join_all(finishing).await
+    let mut all = Vec::with_capacity(entries.len());
+    for (entry, read) in entries.iter().zip(join_all(finishing).await) {
+        match read {
+            // Only their lengths tell the pieces of two entries apart.
+            Ok(pieces) if pieces.iter().map(|piece| piece.len() as u64).sum::<u64>() != entry.len() => {
+                all.push(Err(Error::new(ErrorKind::Corrupt, "the read has another length than its range")));
+            }
+            Ok(pieces) => all.extend(pieces.into_iter().filter(|piece| !piece.is_empty()).map(Ok)),
+            Err(error) => all.push(Err(error)),
+        }
+    }
+    all
 }
 
 /// Reads entries that this process has not cached. Another one may have.

@@ -40,7 +40,7 @@ struct SharedPiece {
     unread: watch::Sender<()>,
     shared_since: OnceLock<Instant>,
     /// Readers take turns, so one of them fetches.
-    content: tokio::sync::Mutex<Option<Bytes>>,
+    content: tokio::sync::Mutex<Option<Vec<Bytes>>>,
     memory: tokio::sync::OnceCell<Option<(OwnedSemaphorePermit, RecordMemory)>>,
 }
 
@@ -79,14 +79,15 @@ impl SharedPieces {
 
 impl PieceClaim {
     /// Returns the bytes that another claim has left, or else those of `fetch`. An error is not shared.
-    pub async fn read(&self, fetch: impl Future<Output = Result<Bytes>>) -> Result<Bytes> {
+    pub async fn read(&self, fetch: impl Future<Output = Result<Vec<Bytes>>>) -> Result<Vec<Bytes>> {
         let piece = &self.piece;
         drop(self.unread.lock().take());
         let bytes = match &mut *piece.content.lock().await {
             Some(bytes) => bytes.clone(),
             none => none.insert(fetch.await?).clone(),
         };
-        if piece.memory.get_or_init(|| piece.reserve(bytes.len())).await.is_none() && !piece.unread.is_closed() {
+        let len = bytes.iter().map(Bytes::len).sum();
+        if piece.memory.get_or_init(|| piece.reserve(len)).await.is_none() && !piece.unread.is_closed() {
             *piece.content.lock().await = None;
         }
         Ok(bytes)

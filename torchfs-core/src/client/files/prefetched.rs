@@ -1,6 +1,7 @@
 //! Reads of an open file from the entries that orders hold in memory.
 
 use super::File;
+use crate::buffer_pool;
 use crate::cache::ByteSource;
 use crate::client::orders::records::{PrefetchedRecord, ReadTurn, WeakRecord};
 use crate::content::{FileContent, Provenance};
@@ -69,8 +70,7 @@ impl File {
         for (range, record) in pieces {
             reads.push(self.read_exactly(file, source, range, record));
         }
-        let join = |mut pieces: Vec<Bytes>| if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
-        Some(try_join_all(reads).await.map(join))
+        Some(try_join_all(reads).await.map(buffer_pool::join))
     }
 
     /// Bytes beside an announced range must not evict announced ones.

@@ -3,6 +3,7 @@
 use super::File;
 use super::shared::OpenFileState;
 use crate::blocking::blocking;
+use crate::buffer_pool;
 use crate::cache::{ByteSource, CachedFile, UncachedFile};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::content::{FileContent, Provenance, StoredVersion};
@@ -55,7 +56,7 @@ impl File {
                                 parts.iter().map(|part| self.read_part(&base, part).boxed()).collect();
                             let pieces =
                                 stream::iter(reads).buffered(PIECES_AT_A_TIME).try_collect::<Vec<Bytes>>().await;
-                            pieces.map(|pieces| pieces.concat().into())
+                            pieces.map(buffer_pool::join)
                         }
                     };
                     if read.is_ok() || !self.is_outdated(&base).await {

@@ -66,3 +66,31 @@ async fn bytes_without_a_valid_location_are_an_error_and_not_zeros() {
     assert_eq!(refusal(|content| content.extents[0].stripe_offset = u32::MAX), ErrorKind::Corrupt);
     assert_eq!(FileContent::new(attr, content).range(0..101).expect_err("too long").kind(), ErrorKind::InvalidInput);
 }
+
+#[tokio::test]
+async fn large_ranges_of_a_sparse_file_have_no_bytes_of_earlier_reads() {
+    const LEN: usize = 3_000_000;
+    let client = ClientRig::new().await.client().await;
+    let mut random = StdRng::seed_from_u64(2);
+    let file = open_or_create(&client, "/f").await;
+    let mut expected = vec![0; LEN];
+    for seed in 0..12 {
+        let bytes = pattern(seed, random.random_range(1..300_000));
+        let offset = random.random_range(0..LEN - bytes.len());
+        expected[offset..offset + bytes.len()].copy_from_slice(&bytes);
+        file.write_at(offset as u64, bytes).await.expect("writes");
+        file.truncate(LEN as u64).await.expect("extends");
+        file.commit().await.expect("commits");
+    }
+    let version = client.open_snapshot("/f").await.expect("opens");
+    for _ in 0..20 {
+        let ranges = [700_000, 0, 900, 600_000].map(|len| (random.random_range(0..2_300_000i64), len));
+        let offsets = ranges.map(|(start, len)| start as u64..start as u64 + len);
+        let joined = version.read_ranges(&offsets).await.expect("reads");
+        let in_pieces = version.open_batch(&ranges).read_to_end().await;
+        for ((range, joined), in_pieces) in offsets.iter().zip(joined).zip(in_pieces) {
+            let expected = &expected[range.start as usize..range.end as usize];
+            assert!(joined == expected && in_pieces.expect("reads") == expected, "{range:?}");
+        }
+    }
+}

@@ -29,6 +29,11 @@ impl ConnectionProgress {
         ConnectionProgress { last: Arc::default(), received_bytes: Some(received_bytes) }
     }
 
+    /// That of another connection, with the same counter.
+    pub(in crate::rpc) fn sibling(&self) -> Self {
+        ConnectionProgress { last: Arc::default(), received_bytes: self.received_bytes.clone() }
+    }
+
     pub(in crate::rpc) fn last(&self) -> Option<Instant> {
         *self.last.lock()
     }

@@ -32,6 +32,9 @@ _HELLO_SECONDS_MAX = 60.0
 _SLICED_ENTRY_BYTES_MAX = 16 << 10
 _SLICED_BYTES_MAX = 4 << 20
 
+# With the default of 208 KiB, a writer and the agent wake each other for each small part of a shard.
+_SEND_BUFFER_BYTES = 2 << 20
+
 # glibc ignores blocks above 32 MiB.
 _RETAINED_BYTES_MAX = 31 << 20
 _retained_bytes = 0
@@ -136,6 +139,7 @@ class Connection:
         # Blocking, also after socket.setdefaulttimeout. The kernel keeps the deadline, which saves a poll(2) for each call.
         self._socket.settimeout(None)
         self._set_timeout(seconds)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         try:
             self._socket.connect(path)
         except BlockingIOError:
