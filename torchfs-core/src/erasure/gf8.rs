@@ -13,7 +13,6 @@ mod x86;
 
 use super::ErasureCode;
 use super::check::{check_encode, check_reconstruct};
-use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::Profile;
 use reed_solomon_erasure::galois_8::{self, ReedSolomon};
@@ -129,7 +128,7 @@ impl ErasureCode for Gf8 {
         let inputs: Vec<&[u8]> = chosen.iter().map(|&(_, bytes)| bytes).collect();
         // Each piece is computed in cached memory and then appended. So new memory is written once, and not zeroed
         // first.
-        let mut restored: Vec<Vec<u8>> = wanted.iter().map(|_| buffer_pool::take(len)).collect();
+        let mut restored: Vec<Vec<u8>> = wanted.iter().map(|_| shard_buffer(len)).collect();
         let mut scratch = vec![0; PIECE_BYTES.min(len) * wanted.len()];
         for start in (0..len).step_by(PIECE_BYTES) {
             let piece = start..len.min(start + PIECE_BYTES);
@@ -140,6 +139,15 @@ impl ErasureCode for Gf8 {
         }
         Ok(restored)
     }
+}
+
+/// An empty buffer for a restored shard. The codes alone have no pool.
+fn shard_buffer(len: usize) -> Vec<u8> {
+    #[cfg(feature = "cache")]
+    let allocate = crate::buffer_pool::take;
+    #[cfg(not(feature = "cache"))]
+    let allocate = Vec::with_capacity;
+    allocate(len)
 }
 
 /// Computes each output as the sum of all inputs, each multiplied by the factor in the output's row. Inputs count as
