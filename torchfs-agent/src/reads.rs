@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::meta::FROZEN_VERSION;
 use torchfs_core::settings::PATH_BYTES_MAX;
@@ -19,6 +20,12 @@ use torchfs_core::{BatchEntry, BatchReader, FileKey};
 
 /// Memory for one entry of a batch besides its path: its file, extents and stripe, or its error.
 pub const ENTRY_BYTES: usize = 1024;
+
+/// The sockets over which a peer should spread a large read. Filling one takes longer than emptying it.
+const STREAMS_MAX: u64 = 3;
+
+/// Fewer cores cannot receive and verify more than one socket carries.
+const STREAMS_CORES_MIN: usize = 8;
 
 /// Sent in place of bytes that could not be read.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -99,11 +106,12 @@ fn take_ranges(payload: &mut &[u8], count: usize) -> RequestResult<Vec<(i64, u64
     offsets.iter().zip(lengths).map(range).collect()
 }
 
-/// Sends the answer to a `read`, each part as soon as it is there.
+/// Sends the answer to a `read`, each part as soon as it is there. The peer has split its plan into `streams` such reads.
 pub async fn send_batch(
     agent: &AgentState,
     batch: BatchReader,
     mut details: ReadDetails,
+    streams: u64,
     stream: &mut FrameStream,
 ) -> io::Result<()> {
     details.begin(&batch);
@@ -123,7 +131,7 @@ pub async fn send_batch(
     }
     agent.counters.entries_read.fetch_add(lengths.len() as u64, Relaxed);
     let mut left = total - table_bytes;
-    let (mut batch, _memory) = with_window(agent, batch, left);
+    let (mut batch, _memory) = with_window(agent, batch, left, streams);
     // A small answer takes one system call.
     let mut pieces = vec![Bytes::from(table)];
     while let Some(parts) = batch.next_parts().await {
@@ -154,8 +162,13 @@ fn zeros(len: usize) -> impl Iterator<Item = Bytes> {
 }
 
 /// Gives a batch of so many bytes its share of the memory for answers. It never waits: with less, it reads less ahead.
-fn with_window(agent: &AgentState, batch: BatchReader, bytes: u64) -> (BatchReader, Option<OwnedSemaphorePermit>) {
-    let share = agent.answer_pool.free_bytes() as u64 / 4;
+fn with_window(
+    agent: &AgentState,
+    batch: BatchReader,
+    bytes: u64,
+    streams: u64,
+) -> (BatchReader, Option<OwnedSemaphorePermit>) {
+    let share = agent.answer_pool.free_bytes() as u64 / 4 / streams;
     let wanted = Some(bytes.min(share) as usize).filter(|&wanted| wanted > OWN_BYTES);
     let memory = wanted.and_then(|wanted| agent.answer_pool.try_reserve(wanted));
     let granted = memory.as_ref().map_or(OWN_BYTES, OwnedSemaphorePermit::num_permits) as u64;
@@ -174,5 +187,7 @@ pub async fn open(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let attributes = attributes(attr);
     let handle = peer.agent.handles.insert(peer.connection, AgentHandle::File(Arc::new(file)))?;
     peer.agent.counters.opens.fetch_add(1, Relaxed);
-    Ok(format!(r#"{{"handle":{handle},"attributes":{attributes}}}"#))
+    let has_room = Handle::current().metrics().num_workers() >= STREAMS_CORES_MIN && !peer.client.memory().is_tight();
+    let streams = if has_room { STREAMS_MAX } else { 1 };
+    Ok(format!(r#"{{"handle":{handle},"attributes":{attributes},"streams":{streams}}}"#))
 }

@@ -135,6 +135,7 @@ pub struct AgentRequest {
     pub handle: Option<u64>,
     pub handles: Option<Vec<u64>>,
     pub count: Option<usize>,
+    pub streams: Option<u64>,
     pub size: Option<u64>,
     pub ranges: bool,
     pub versions: bool,

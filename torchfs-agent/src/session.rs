@@ -108,10 +108,11 @@ impl AgentSession {
         if request.bound.is_none() && op.uses_live_data() {
             peer.agent.use_live_data().await;
         }
+        let streams = request.streams.unwrap_or(1).max(1);
         let header = match op {
             AgentOp::Hello => self.hello(&request).await,
             AgentOp::Read => match open_read(peer, request, &payload).await {
-                Ok((batch, details)) => return reads::send_batch(&peer.agent, batch, details, stream).await,
+                Ok((batch, details)) => return reads::send_batch(&peer.agent, batch, details, streams, stream).await,
                 Err(error) => Err(error),
             },
             AgentOp::List => {

@@ -116,14 +116,24 @@ class Connection:
 
     def receive_into(self, lengths: Sequence[int], buffers: Iterable[memoryview]) -> Header:
         """The answer to a `read` of entries with these lengths. Their bytes fill the buffers, one after the other."""
-        if self._number("<Q"):
-            if self._receive(8 * len(lengths)) != struct.pack(f"<{len(lengths)}q", *lengths):
-                raise OSError(errno.EPROTO, "the agent sends other ranges than those requested")
+        if self.begin_entries(lengths):
             for buffer in buffers:
-                self._fill(buffer)
+                self.fill(buffer)
+        return self.end_entries()
+
+    def begin_entries(self, lengths: Sequence[int]) -> bool:
+        """Whether the bytes of these entries follow. Otherwise the header has an error."""
+        if not self._number("<Q"):
+            return False
+        if self._receive(8 * len(lengths)) != struct.pack(f"<{len(lengths)}q", *lengths):
+            raise OSError(errno.EPROTO, "the agent sends other ranges than those requested")
+        return True
+
+    def end_entries(self) -> Header:
         return self._header()
 
-    def _fill(self, buffer: memoryview) -> None:
+    def fill(self, buffer: memoryview) -> None:
+        """Receives the next bytes of entries."""
         try:
             while buffer:
                 if not (count := self._socket.recv_into(buffer, 0, socket.MSG_WAITALL)):

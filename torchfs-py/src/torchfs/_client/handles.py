@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from torchfs._client import url_reads
+from torchfs._client import striped_reads, url_reads
 from torchfs._client.agent import Agent, contents, errors_of, header_parts, range_columns
 from torchfs._client.connection import Header
 from torchfs._client.urls import url_of
@@ -106,13 +106,23 @@ class OpenFile:
                     lengths.append(0)
                 gaps.append(span.offset - offsets[-1] - lengths[-1])
                 lengths[-1] += gaps[-1] + span.length
-            self._read_into([*offsets, 0], [*lengths, 0], partial(_buffers_of, some, gaps))
+            into = partial(_buffers_of, some, gaps)
+            if not self._read_striped(offsets, lengths, into):
+                self._read_into([*offsets, 0], [*lengths, 0], into)
 
     def close(self) -> None:
         """Frees the handle. A later read opens the same version again."""
         handle, self._handle = self._handle, None
         if handle:
             handle.close()
+
+    def _read_striped(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]) -> bool:
+        """False leaves the read to a single request, which can also open the file again in a new agent."""
+        handle = self._handle
+        if handle is None or url_reads.log is not None:
+            return False
+        pieces = striped_reads.pieces_of(offsets, lengths) if handle.answer.get("streams", 1) > 1 else []
+        return bool(pieces) and striped_reads.read(self.agent, self.path, handle.answer, pieces, into())
 
     def _read_into(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]) -> None:
         self._read(offsets, lengths, partial(self.agent.read_into, path=self.path, lengths=lengths, into=into))

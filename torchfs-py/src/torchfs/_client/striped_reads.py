@@ -1,0 +1,74 @@
+"""A large read over several sockets. The agent fills them in parallel, and the calling thread empties them in turn."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, closing
+from itertools import cycle
+from typing import NamedTuple
+
+from torchfs._client.agent import Agent, range_columns
+from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+
+# A full shard, which is also the unit that replicas share in the agent.
+_PIECE_BYTES = 4 << 20
+# A shorter read does not repay new connections.
+_BYTES_MIN = 32 << 20
+# Each piece takes memory in the agent. The requests of one read must not wait for each other there.
+_PIECES_MAX = 12_000
+
+
+class Piece(NamedTuple):
+    offset: int
+    length: int
+
+
+def pieces_of(offsets: Sequence[int], lengths: Sequence[int]) -> list[Piece]:
+    """The ranges, cut at the ends of shards. Empty if one socket should carry them."""
+    if sum(lengths) < _BYTES_MIN:
+        return []
+    pieces = []
+    for offset, length in zip(offsets, lengths):
+        position = offset
+        while position < offset + length:
+            end = min(offset + length, (position // _PIECE_BYTES + 1) * _PIECE_BYTES)
+            pieces.append(Piece(position, end - position))
+            position = end
+    return pieces if len(pieces) <= _PIECES_MAX else []
+
+
+def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffers: Iterable[memoryview]) -> bool:
+    """Fills the buffers. `opened` is the response to `open`. False if the agent has ended, or refuses a request."""
+    streams = opened["streams"]
+    # The empty range keeps a lone piece out of the cache.
+    plans = [[*pieces[number::streams], Piece(0, 0)] for number in range(streams)]
+    try:
+        with ExitStack() as stack:
+            connections = [stack.enter_context(closing(agent.connect())) for _ in plans]
+            for connection, plan in zip(connections, plans):
+                header = {"op": "read", "count": len(plan), "ranges": True, "handle": opened["handle"], "streams": streams}
+                columns = range_columns([piece.offset for piece in plan], [piece.length for piece in plan])
+                connection.send(header, [columns], timeout_seconds())
+            if not all(each.begin_entries([piece.length for piece in plan]) for each, plan in zip(connections, plans)):
+                return False
+            _fill_in_turn(connections, pieces, buffers)
+            errors = [error for each in connections for error in each.end_entries().get("errors", ())]
+    except AgentLostError:
+        return False
+    if errors:
+        raise os_error(errors[0], path)
+    return True
+
+
+def _fill_in_turn(connections: Sequence[Connection], pieces: Sequence[Piece], buffers: Iterable[memoryview]) -> None:
+    turns = zip(cycle(connections), (piece.length for piece in pieces))
+    connection, left = next(turns)
+    for buffer in buffers:
+        filled = 0
+        while filled < len(buffer):
+            if not left:
+                connection, left = next(turns)
+            part = buffer[filled : filled + left]
+            connection.fill(part)
+            filled += len(part)
+            left -= len(part)

@@ -1,0 +1,84 @@
+"""Large reads over several sockets, from an agent with many cores."""
+
+import errno
+import random
+from functools import partial
+
+import pytest
+from agents import kill, private_agent
+
+from torchfs._client import striped_reads
+from torchfs._client.handles import OpenFile, Span, put
+
+SIZE = 50_000_000
+
+
+@pytest.fixture(scope="module")
+def content(agent):
+    data = random.Random(1).randbytes(SIZE)
+    assert put(agent, [("/striped", data)]) == [None]
+    yield data
+    agent.remove(["/striped"])
+
+
+@pytest.fixture
+def large(nodes, content, monkeypatch):
+    monkeypatch.setenv("TOKIO_WORKER_THREADS", "8")
+    monkeypatch.setenv("TORCHFS_MEMORY", "64G")
+    with private_agent(nodes) as private:
+        yield private
+
+
+@pytest.fixture
+def outcomes(monkeypatch):
+    found = []
+    read = striped_reads.read
+
+    def noted(*arguments):
+        found.append(read(*arguments))
+        return found[-1]
+
+    monkeypatch.setattr(striped_reads, "read", noted)
+    return found
+
+
+def cut(view, chance):
+    while view:
+        length = chance.choice([0, 1, 70_000, 4 << 20, 13_000_000])
+        yield view[:length]
+        view = view[length:]
+
+
+def test_random_plans_get_their_bytes(large, content, outcomes):
+    file = OpenFile(large, "/striped")
+    for seed in range(6):
+        chance = random.Random(seed)
+        wanted = []
+        offset = 0
+        while sum(len(target) for _, target in wanted) < 34 << 20:
+            offset = chance.choice([offset, offset + 100, chance.randrange(SIZE)]) % SIZE
+            length = min(chance.choice([0, 5, 300_000, 4 << 20, 15_000_000]), SIZE - offset)
+            wanted.append((offset, bytearray(length)))
+            offset += length
+        file.read_spans([Span(at, len(target), partial(cut, memoryview(target), chance)) for at, target in wanted])
+        assert [at for at, target in wanted if target != content[at : at + len(target)]] == []
+    assert outcomes == [True] * 6
+
+
+def test_a_read_outlasts_its_agent(large, content, outcomes):
+    target = bytearray(SIZE)
+
+    def buffers():
+        yield memoryview(target)[:1000]
+        if not outcomes:
+            kill(large)
+        yield memoryview(target)[1000:]
+
+    OpenFile(large, "/striped").read_spans([Span(0, SIZE, buffers)])
+    assert (outcomes, target == content) == ([False], True)
+
+
+def test_a_range_beyond_the_end_is_an_error(large):
+    with pytest.raises(OSError, match="other ranges") as raised:
+        OpenFile(large, "/striped").read_spans([Span(1, SIZE, lambda: [memoryview(bytearray(SIZE))])])
+    assert raised.value.errno == errno.EPROTO
