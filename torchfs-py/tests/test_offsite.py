@@ -240,6 +240,40 @@ def test_a_receive_overwrites_no_work_without_force(far, data, tmp_path):
     assert far.sync(url, f"{data}@v2")["copied_files"] == 1
 
 
+def test_plain_objects_are_imported_into_a_new_directory_with_an_at_sign(near, far, data):
+    near.sync(f"{data}/train", f"s3://vault{data}-plain")
+    assert "not a snapshot" in far.exits_with(0, "sync", f"s3://vault{data}-plain", f"{data}@2x")
+    far.run("rm", f"{data}@2x/0")
+
+
+def test_a_local_copy_of_an_interrupted_export_is_refused(far, tmp_path):
+    (tmp_path / f"{MANIFEST}.begun").touch()
+    assert MANIFEST in far.exits_with(3, "sync", tmp_path, "//interrupted@v1")
+    far.exits_with(3, "stat", "/interrupted@v1")
+
+
+def test_a_receive_leaves_a_hard_link_outside_its_directory_alone(near, far, data):
+    def replicate(mode):
+        near.run("chmod", mode, f"{data}/twin")
+        near.run("snapshot", data, mode)
+        near.sync(f"{data}@{mode}", f"s3://vault{data}")
+        return far.sync(f"s3://vault{data}", f"{data}@{mode}")
+
+    near.run("ln", f"{data}/train/0", f"{data}/twin")
+    replicate("600")
+    far.run("ln", f"{data}/twin", f"{data}-outside")
+    assert replicate("666")["copied_bytes"] == 0
+    assert "-rw-rw-rw- 2" in far.run("ls", "-l", f"{data}/twin")
+    assert "-rw------- 1" in far.run("ls", "-l", f"{data}-outside")
+
+
+def test_a_link_with_the_name_of_the_lock_is_not_followed(far, data):
+    far.run("mkdir", data)
+    far.run("ln", "-s", f"..{data}-outside", f"{data}/{LOCK}")
+    assert LOCK in far.exits_with(4, "sync", f"s3://vault{data}", f"{data}@v1")
+    far.exits_with(3, "stat", f"{data}-outside")
+
+
 def test_two_receivers_take_turns(far, data, tmp_path):
     receivers = [far.start("sync", "--json", f"s3://vault{data}", f"{data}@{label}") for label in ("a", "a", "b")]
     outputs = [receiver.communicate(timeout=120) for receiver in receivers]

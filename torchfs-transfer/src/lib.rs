@@ -86,7 +86,7 @@ pub use index::index_large_snapshot;
 pub use index::{IndexReport, index_snapshot, remove_snapshot_index};
 pub use links::{LinkCount, SourceLinks, links_out_of};
 #[doc(hidden)]
-pub use objects::report::MANIFEST_KEY;
+pub use objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY};
 pub use objects::report::{ObjectReport, SkipReason};
 pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_to_objects};
 pub use offsite::export::export_snapshot;

@@ -8,7 +8,7 @@ use super::cluster_entry::ClusterEntry;
 use super::comparison::{ComparedName, ListingComparison, check_options, sorted_in_memory, sorted_listing};
 use super::etag::{etag_xattr, is_better_copy, is_copy_of, mtime_of};
 use super::failed_urls::FailedUrls;
-use super::report::{MANIFEST_KEY, ObjectReport, SkipReason};
+use super::report::{EXPORT_MARKER_KEY, MANIFEST_KEY, ObjectReport, SkipReason};
 use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
 use crate::cluster_page::list_one;
 use crate::options::{Progress, TreeOptions};
@@ -374,6 +374,7 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
                     self.create_directory(path, parent, name, slots).await?;
                 }
                 ComparedName::Leave => drop(open.pop()),
+                ComparedName::Object { object, .. } if object.key == EXPORT_MARKER_KEY => {}
                 ComparedName::Object { object, .. } if object.key == MANIFEST_KEY => {
                     self.report.skipped.push((object.key.into(), SkipReason::Manifest));
                 }

@@ -7,6 +7,9 @@ use std::path::PathBuf;
 /// The key of the manifest of an exported snapshot.
 pub const MANIFEST_KEY: &str = ".torchfs-manifest";
 
+/// An empty object that an export writes first. It tells an interrupted export from a prefix with plain objects.
+pub const EXPORT_MARKER_KEY: &str = ".torchfs-manifest.begun";
+
 /// The result of a copy between objects and the cluster. Paths are relative to source and target.
 #[derive(Debug, Default)]
 #[non_exhaustive]

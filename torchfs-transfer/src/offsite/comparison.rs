@@ -58,10 +58,19 @@ pub struct ManifestComparison<'a> {
     /// The files that have the content of the manifest's entry with their path.
     verified: &'a ScratchTable<LayoutKey, ()>,
     has_owners: bool,
+    stage: ReceiveStage,
     /// Kept inodes with several names, each with its first name in the manifest.
     linked: ScratchTable<InodeId, Vec<u8>>,
     removed_directories: ScratchTable<InodeId, ()>,
     plan: ReceivePlan,
+}
+
+/// How far the receiver has changed the tree, which tells whether it has made a hard link itself.
+#[derive(Clone, Copy)]
+pub enum ReceiveStage {
+    New,
+    Resumed,
+    Filled,
 }
 
 impl<'a> ManifestComparison<'a> {
@@ -72,6 +81,7 @@ impl<'a> ManifestComparison<'a> {
         root: Option<Attr>,
         base: &'a BaseSnapshot,
         verified: &'a ScratchTable<LayoutKey, ()>,
+        stage: ReceiveStage,
     ) -> BoxFuture<'a, Result<ReceivePlan>> {
         Box::pin(async move {
             let count = manifest.entries.count();
@@ -92,6 +102,7 @@ impl<'a> ManifestComparison<'a> {
                 base,
                 verified,
                 has_owners: matches!(OwnerPolicy::of(client), OwnerPolicy::Kept),
+                stage,
                 linked: ScratchTable::new(count)?,
                 removed_directories: ScratchTable::new(count)?,
                 plan,
@@ -196,8 +207,16 @@ impl<'a> ManifestComparison<'a> {
             return Ok(wanted.link_to() == first_name.as_deref());
         }
         // Its other names may be outside the tree, and must keep their attributes.
-        let would_change_others =
-            is_linked && wanted.first_name.is_none() && !self.attribute_ops(wanted, present).is_empty();
+        let is_from_before = match self.stage {
+            ReceiveStage::New => true,
+            ReceiveStage::Resumed => match present.layout()? {
+                Some(layout) => self.base.entries.contains(&layout)?,
+                None => false,
+            },
+            ReceiveStage::Filled => false,
+        };
+        let may_be_linked_outside = is_linked && (is_from_before || wanted.first_name.is_none());
+        let would_change_others = may_be_linked_outside && !self.attribute_ops(wanted, present).is_empty();
         Ok(pair.has_same_content && first_name.is_none() && !would_change_others)
     }
 

@@ -10,9 +10,11 @@ use super::manifest::ManifestWriter;
 use super::report::{SnapshotSyncReport, tolerate_damage};
 use super::walk::{ManifestWalk, SentSnapshot, WalkHashes};
 use crate::objects::comparison::check_options;
+use crate::objects::report::EXPORT_MARKER_KEY;
 use crate::objects::window::{FILE_BYTES_MIN, GROUP_BYTES, TaskWindow};
 use crate::sync::options::SyncOptions;
 use crate::sync::report::{PlannedAction, SyncReport};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use inventory::PrefixInventory;
 use std::mem::take;
@@ -57,6 +59,9 @@ fn export<'a>(
         }
         let SentSnapshot { root, info, header } = SentSnapshot::open(client, path).await?;
         let inventory = PrefixInventory::load(target.source(), info.files).await?;
+        if !inventory.has_marker && !options.is_dry_run {
+            Box::pin(target.put(EXPORT_MARKER_KEY, Bytes::new(), "")).await?;
+        }
         let mut export = SnapshotExport {
             client,
             options,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use torchfs_core::meta::{Attr, AttrChange, LockMode, Name, SetTime};
+use torchfs_core::meta::{Attr, AttrChange, FileKind, LockMode, Name, SetTime};
 use torchfs_core::settings::LOCK_EXPIRY;
 use torchfs_core::{Client, Error, ErrorKind, File, IfFound, InodeId, OpenOptions, RemotePath, Result};
 
@@ -36,6 +36,9 @@ impl ReceiveLock {
     async fn try_acquire(client: &Client, directory: &RemotePath) -> Result<Option<Self>> {
         let before = client.stat(directory.bytes()).await?;
         let path = directory.join(LOCK_NAME.as_bytes());
+        if client.lstat(path.bytes()).await.if_found()?.is_some_and(|named| named.kind != FileKind::File) {
+            return Err(Error::new(ErrorKind::Exists, format!("its lock {LOCK_NAME} is not a regular file")));
+        }
         let options = OpenOptions::new().write(true).create(true);
         let Some(file) = options.open(client, path.bytes()).await.if_found()? else { return Ok(None) };
         // The previous holder removes the file before it unlocks.

@@ -7,7 +7,7 @@ mod changes;
 mod target;
 
 use super::base::BaseSnapshot;
-use super::comparison::{ManifestComparison, ReceivePlan};
+use super::comparison::{ManifestComparison, ReceivePlan, ReceiveStage};
 use super::creation::ManifestCreation;
 use super::entry::{report_path, split_path};
 use super::lock::{LOCK_NAME, ReceiveLock};
@@ -175,7 +175,8 @@ impl SnapshotReceiver<'_> {
         }
 
         let base = BaseSnapshot::load(self.client, latest.as_ref()).await?;
-        let plan = self.compare(root, &base).await?;
+        let stage = if is_resumed { ReceiveStage::Resumed } else { ReceiveStage::New };
+        let plan = self.compare(root, &base, stage).await?;
         if let Some(path) = plan.first_unsaved.as_ref().filter(|_| is_resumed) {
             let reason =
                 format!("'{}' would be lost: neither the latest snapshot nor the new one has it", printable(path));
@@ -184,8 +185,8 @@ impl SnapshotReceiver<'_> {
         Ok((base, plan))
     }
 
-    async fn compare(&mut self, root: Option<Attr>, base: &BaseSnapshot) -> Result<ReceivePlan> {
-        ManifestComparison::run(self.client, &mut self.manifest, root, base, &self.verified).await
+    async fn compare(&mut self, root: Option<Attr>, base: &BaseSnapshot, stage: ReceiveStage) -> Result<ReceivePlan> {
+        ManifestComparison::run(self.client, &mut self.manifest, root, base, &self.verified, stage).await
     }
 
     async fn list_changes(&mut self, base: &BaseSnapshot, plan: &mut ReceivePlan) -> Result<SnapshotSyncReport> {
@@ -206,7 +207,7 @@ impl SnapshotReceiver<'_> {
     /// Verifies the directory, and makes its snapshot. No lock excludes other writers, so the snapshot is verified too.
     async fn freeze(&mut self, root: InodeId, base: &BaseSnapshot) -> Result<SnapshotInfo> {
         let client = self.client;
-        let mut plan = self.compare(Some(client.namespace().attr(root).await?), base).await?;
+        let mut plan = self.compare(Some(client.namespace().attr(root).await?), base, ReceiveStage::Filled).await?;
         if let Some(path) = &plan.first_difference {
             return Err(self.conflict(path));
         }
@@ -219,7 +220,7 @@ impl SnapshotReceiver<'_> {
         let snapshot = client.wait_for_snapshot(number, |_| {}).await.context(|| &self.target.path)?;
 
         let frozen = client.stat(snapshot.path.as_slice()).await?;
-        let mut plan = self.compare(Some(frozen.clone()), base).await?;
+        let mut plan = self.compare(Some(frozen.clone()), base, ReceiveStage::Filled).await?;
         let first_update = plan.updates.read()?.next().transpose()?.map(|(path, _)| path);
         if let Some(path) = plan.first_difference.or(first_update) {
             client.remove_snapshot(snapshot.path.as_slice()).await?;

@@ -10,7 +10,7 @@ use torchfs_core::{Client, ErrorKind, IfFound};
 use torchfs_objects::ObjectSource;
 use torchfs_transfer::snapshot_paths::split_label;
 use torchfs_transfer::{
-    MANIFEST_KEY, ReceiveOptions, SnapshotSender, SnapshotSyncReport, SyncOptions, receive_snapshot,
+    EXPORT_MARKER_KEY, MANIFEST_KEY, ReceiveOptions, SnapshotSender, SnapshotSyncReport, SyncOptions, receive_snapshot,
 };
 
 /// The source for `--to-meta`, and the flags that lead to the receiving cluster.
@@ -58,20 +58,26 @@ pub async fn find_export(client: &Client, args: &SyncArgs, paths: &SyncPaths) ->
     if existing.as_ref().is_some_and(|attr| !attr.is_frozen()) {
         return Ok(None);
     }
+    let keys = [MANIFEST_KEY, EXPORT_MARKER_KEY];
     match paths {
         SyncPaths::FromObjects { source, .. } if source.is_writable() => {
-            Ok(Some(SnapshotSender::Export(ObjectSource::open(source, &args.bucket.access())?)))
-        }
-        SyncPaths::Up { source, .. } if source.join(MANIFEST_KEY).exists() => {
-            Ok(Some(SnapshotSender::LocalExport(source.clone())))
-        }
-        _ => {
-            if existing.is_none() {
-                note!("warning: {target} will be a plain directory, not a snapshot: SRC is not an export");
+            let objects = ObjectSource::open(source, &args.bucket.access())?;
+            for key in keys {
+                let found = objects.head(key).await.if_found().map_err(copy_failure)?;
+                if found.is_some() {
+                    return Ok(Some(SnapshotSender::Export(objects)));
+                }
             }
-            Ok(None)
         }
+        SyncPaths::Up { source, .. } if keys.iter().any(|key| source.join(key).exists()) => {
+            return Ok(Some(SnapshotSender::LocalExport(source.clone())));
+        }
+        _ => {}
     }
+    if existing.is_none() {
+        note!("warning: {target} will be a plain directory, not a snapshot: SRC is not an export");
+    }
+    Ok(None)
 }
 
 pub async fn receive(

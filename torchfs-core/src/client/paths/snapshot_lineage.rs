@@ -44,7 +44,7 @@ impl SnapshotLineage {
 #[doc(hidden)]
 impl Client {
     /// [`SnapshotLineage::originals`] of the snapshot that a path is in. It is empty if the snapshot was made here, or
-    /// if this client cannot read its root.
+    /// if it has no stored digest, or if this client cannot read its root.
     pub fn snapshot_originals<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Vec<String>>> {
         Box::pin(async move {
             let resolved = self.namespace().resolve(path).await?;
@@ -72,8 +72,7 @@ impl Client {
         let value = self.namespace().xattr(root, SnapshotLineage::attribute()?).await?;
         let Some(snapshot) = self.snapshot_of_root(root).await? else { return Ok(Vec::new()) };
         let lineage = SnapshotLineage::decode(&value).filter(|lineage| {
-            snapshot.path.ends_with(format!("@{}", lineage.label).as_bytes())
-                && snapshot.digest.is_none_or(|digest| digest == lineage.digest)
+            snapshot.path.ends_with(format!("@{}", lineage.label).as_bytes()) && snapshot.digest == Some(lineage.digest)
         });
         Ok(lineage.map(|lineage| lineage.originals).unwrap_or_default())
     }

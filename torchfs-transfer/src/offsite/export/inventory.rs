@@ -1,6 +1,6 @@
 //! [`PrefixInventory`]: the objects below a prefix before an export, and what their manifest says about them.
 
-use crate::objects::report::MANIFEST_KEY;
+use crate::objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY};
 use crate::offsite::source::download_manifest;
 use crate::scratch::{ScratchList, ScratchTable};
 use futures::TryStreamExt;
@@ -27,7 +27,8 @@ pub enum ManifestRecord {
 
 pub struct PrefixInventory {
     pub has_manifest: bool,
-    /// Without the manifest, and without keys that cannot be files.
+    pub has_marker: bool,
+    /// Without the manifest and the marker, and without keys that cannot be files.
     pub keys: ScratchList<String>,
     /// The keys that the new export has too.
     pub claimed: ScratchTable<str, ()>,
@@ -39,10 +40,13 @@ impl PrefixInventory {
         let mut keys = ScratchList::new()?;
         let objects = ScratchTable::<str, _>::new(expected_objects)?;
         let mut manifest = None;
+        let mut has_marker = false;
         let mut listing = source.list();
         while let Some(object) = listing.try_next().await? {
             if object.key == MANIFEST_KEY {
                 manifest = Some(object);
+            } else if object.key == EXPORT_MARKER_KEY {
+                has_marker = true;
             } else if object.key.split('/').all(|name| Name::new(name).is_ok()) {
                 let ObjectInfo { key, size, etag, .. } = object;
                 objects.insert(&key, &ExistingObject { size, etag, record: ManifestRecord::Absent })?;
@@ -51,7 +55,7 @@ impl PrefixInventory {
         }
 
         let claimed = ScratchTable::new(expected_objects)?;
-        let inventory = PrefixInventory { has_manifest: manifest.is_some(), keys, claimed, objects };
+        let inventory = PrefixInventory { has_manifest: manifest.is_some(), has_marker, keys, claimed, objects };
         if let Some(manifest) = manifest {
             inventory.add_records(source, &manifest).await?;
         }
