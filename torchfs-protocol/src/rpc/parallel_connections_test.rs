@@ -105,8 +105,8 @@ async fn a_fast_link_gets_four_connections_in_each_direction_and_an_idle_one_kee
     node.read_at_full_speed(&client).await;
     assert_eq!(node.open(), 4);
     let checksums = block_checksums(&node.content);
-    for round in 1..=8 {
-        let put = |number| client.put(shard(8 * round + number), node.content.clone().into(), checksums.clone());
+    for round in 1..=8u64 {
+        let put = |number: u64| client.put(shard(8 * round + number), node.content.clone().into(), checksums.clone());
         assert!(join_all((0..8).map(put)).await.iter().all(Result::is_ok));
     }
     assert_eq!(node.open(), 8);
