@@ -1,7 +1,7 @@
 //! A drop has no result, so the calls that declare a save complete report the writes that it has discarded.
 //!
-//! Those are `sync`, `shutdown`, `rename` and the publication of a staged directory. Another process may publish, so a
-//! discarded write also leaves a *mark*: an extended attribute of its staging directory.
+//! Those are `sync`, `shutdown`, `rename`, a snapshot and the publication of a staged directory. Another process may
+//! publish, so a discarded write also leaves a *mark*: an extended attribute of its staging directory.
 
 use super::Client;
 use super::publishing::directory::split_staged;
@@ -28,7 +28,13 @@ fn still_open(path: &[u8]) -> Error {
 impl Client {
     pub(super) fn note_discarded(&self, target: SaveTarget) {
         tracing::warn!("{}", target.discard_error());
-        self.inner.writing.saves.lock().add_discarded(target);
+        self.inner.writing.saves.lock().add_discarded(DiscardedWrite { target, is_reported: false, is_marked: false });
+        self.inner.reporter.note_discarded();
+    }
+
+    /// An aborted writer leaves its new file empty. The program knows that, but the file must not replace a good one.
+    pub(super) fn note_left_empty(&self, target: SaveTarget) {
+        self.inner.writing.saves.lock().add_discarded(DiscardedWrite { target, is_reported: true, is_marked: false });
         self.inner.reporter.note_discarded();
     }
 
@@ -144,11 +150,16 @@ impl Client {
         paths.iter().find(|path| is_within(path, top)).map_or(Ok(()), |path| Err(still_open(path)))
     }
 
+    /// Fails for a discarded write at or below a normalised path, unless the program knows of it.
+    pub(super) async fn require_reported(&self, top: &[u8]) -> Result<()> {
+        self.require_repeated(|write| !write.is_reported && is_within(&write.target.path, top)).await
+    }
+
     /// Refuses a rename or copy that would complete a save without its bytes. An open file commits what was flushed first.
     pub(super) fn require_saved<'a>(&'a self, from: &'a [u8], to: &'a [u8]) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let from = plain(from);
-            self.require_repeated(|write| !write.is_reported && is_within(&write.target.path, &from)).await?;
+            self.require_reported(&from).await?;
 
             // A log with committed content may be rotated while it is written.
             let files = self.open_files().all();

@@ -325,7 +325,7 @@ impl File {
     }
 
     /// Drops it on purpose: no later call reports the uncommitted writes that end with its last clone. A file that its open
-    /// has created stays, empty.
+    /// has created stays, empty. It cannot be renamed or published until it is written again.
     pub fn abort(self) {
         if let Some(writer) = &self.reader.writer {
             writer.abort();

@@ -71,9 +71,13 @@ impl Drop for OpenWriter {
         drop(state);
         drop(abandoned);
 
-        if is_discarded && !self.is_aborted.load(SeqCst) {
+        let is_aborted = self.is_aborted.load(SeqCst);
+        if is_discarded && !is_aborted {
             self.client.vfs().note_dropped(file, &old, &target.discard_error());
             self.client.note_discarded(target);
+        } else if is_aborted && is_replacing && old.version == Version::NEW {
+            self.client.vfs().note_dropped(file, &old, &target.discard_error());
+            self.client.note_left_empty(target);
         }
     }
 }

@@ -63,6 +63,7 @@ impl Client {
     ///   snapshot
     /// - `Unsupported` until all metadata nodes are upgraded, and then `Conflict` until they have counted the existing
     ///   files
+    /// - `Io` if writes below the directory were discarded, until [`Client::sync`] has reported that
     /// - `TooLarge` if the token or the cluster has too many snapshots or builds; `Conflict` if the build is cancelled
     /// - `Timeout` after an hour behind other snapshots, or ten minutes without progress. The build goes on.
     pub async fn create_snapshot<F>(&self, path: impl AsPath<F>, label: &str) -> Result<SnapshotInfo> {
@@ -111,6 +112,7 @@ impl Client {
                 return Err(Error::new(ErrorKind::NotDirectory, "only a directory can have a snapshot"));
             }
             snapshot_name(name.as_ref(), label)?;
+            self.require_reported(&plain(path)).await?;
             let parent_path = String::from_utf8_lossy(RemotePath::new(&plain(path)).parent().bytes()).into_owned();
             let (source, label) = (name, label.to_owned());
             let op = if *options == SnapshotOptions::default() {

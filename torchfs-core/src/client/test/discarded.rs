@@ -170,6 +170,43 @@ fn no_client_publishes_a_directory_until_its_discarded_write_is_repeated() {
 }
 
 #[test]
+fn an_aborted_new_file_replaces_nothing() {
+    for case in all_cases().filter(|(_, end)| *end == WriterEnd::Abort) {
+        let (client, other) = two_clients();
+        let temporary = &RemotePath::new(b"/temporary");
+        save(&client, temporary, case, || ());
+        assert!(client.rename(temporary, "/a/data/labels").is_err(), "{case:?}");
+
+        let staged = client.stage_directory("/a/data").unwrap();
+        let resumed = other.resume_directory("/a/data", staged.path(), staged.ino()).unwrap();
+        let path = &staged.path().join(b"labels");
+        save(&client, path, case, || ());
+        client.sync().unwrap();
+        if client.stat(path).is_ok() {
+            assert!(block_on(resumed.publish()).is_err() && staged.publish().is_err(), "{case:?}");
+            assert_eq!(client.read_file("/a/data/labels").unwrap(), "cat dog");
+            client.unlink(path).unwrap();
+        }
+        staged.publish().unwrap();
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
+fn a_snapshot_reports_the_discarded_writes_below_its_directory() {
+    for case @ (_, end) in all_cases() {
+        let (client, _) = two_clients();
+        let snapshot = |path: &str, label| client.block_on(client.as_async().create_snapshot(path, label));
+        client.mkdir_all("/other").unwrap();
+        save(&client, &RemotePath::new(b"/a/data/fresh"), case, || ());
+        snapshot("/other", "v1").unwrap();
+        assert_eq!(snapshot("/a", "v1").is_err(), end.is_loss(), "{case:?}");
+        assert_eq!(client.sync().is_err(), end.is_loss(), "{case:?}");
+        snapshot("/a", "v2").unwrap();
+    }
+}
+
+#[test]
 fn shutdown_reports_an_open_writer_but_none_in_an_aborted_directory() {
     for case in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
         let (client, _) = two_clients();

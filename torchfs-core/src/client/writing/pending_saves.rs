@@ -23,7 +23,7 @@ pub(in crate::client) struct SaveTarget {
 #[derive(Clone, Debug)]
 pub(in crate::client) struct DiscardedWrite {
     pub target: SaveTarget,
-    /// Whether `sync` or `shutdown` has returned its error.
+    /// Whether the program knows of it: it has aborted the writer, or got the error from `sync` or `shutdown`.
     pub is_reported: bool,
     /// Whether other clients can know of it.
     pub is_marked: bool,
@@ -61,20 +61,25 @@ impl PendingSaves {
         self.discarded.len() < before
     }
 
-    pub fn add_discarded(&mut self, target: SaveTarget) {
+    pub fn add_discarded(&mut self, write: DiscardedWrite) {
         if self.discarded.len() == DISCARDED_MAX
             && let Some((_, oldest)) = self.discarded.pop_first()
         {
             self.overflow += usize::from(!oldest.is_reported);
         }
         self.last_number += 1;
-        self.discarded.insert(self.last_number, DiscardedWrite { target, is_reported: false, is_marked: false });
+        self.discarded.insert(self.last_number, write);
     }
 }
 
 impl SaveTarget {
     pub fn discard_error(&self) -> Error {
-        let cause = "its writer was dropped without `close`, `commit` or `abort`";
+        let cause = match self.file {
+            Some((_, Version::NEW)) => {
+                "its writer ended without `close`, so the file is empty. Write it again, or remove it"
+            }
+            _ => "its writer was dropped without `close`, `commit` or `abort`",
+        };
         Error::new(ErrorKind::Io, format!("writes to {} are lost: {cause}", shown(&self.path)))
     }
 }
