@@ -1,11 +1,16 @@
 """Large reads over several sockets, from an agent with many cores."""
 
 import errno
+import os
 import random
+import signal
+import subprocess
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 
 import pytest
-from agents import kill, private_agent
+from agents import kill, pid_of, private_agent
+from cluster import BINARY
 
 from torchfs._client import striped_reads
 from torchfs._client.handles import OpenFile, Span, put
@@ -76,6 +81,35 @@ def test_a_read_outlasts_its_agent(large, content, outcomes):
 
     OpenFile(large, "/striped").read_spans([Span(0, SIZE, buffers)])
     assert (outcomes, target == content) == ([False], True)
+
+
+def test_a_read_needs_no_new_connection(large, content, outcomes):
+    subprocess.run(["sh", "-c", 'ulimit -n 128 && "$0" agent start', BINARY], capture_output=True, timeout=120, check=True)
+    file = OpenFile(large, "/striped")
+    file.read(0, 1)
+    target = bytearray(SIZE)
+    with ExitStack() as stack:
+        with suppress(OSError):
+            for _ in range(128):
+                stack.enter_context(closing(large.connect()))
+        file.read_spans([Span(0, SIZE, lambda: [memoryview(target)])])
+    assert (outcomes, target == content) == ([False], True)
+
+
+def test_a_timeout_names_the_file(large, monkeypatch):
+    file = OpenFile(large, "/striped")
+    pid = pid_of(large)
+
+    def buffers():
+        os.kill(pid, signal.SIGSTOP)
+        yield memoryview(bytearray(SIZE))
+
+    monkeypatch.setenv("TORCHFS_SOCKET_TIMEOUT", "3")
+    try:
+        with pytest.raises(TimeoutError, match="torchfs:///striped"):
+            file.read_spans([Span(0, SIZE, buffers)])
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def test_a_range_beyond_the_end_is_an_error(large):

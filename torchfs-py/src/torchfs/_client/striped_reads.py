@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from torchfs._client.agent import Agent, range_columns
 from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._client.urls import url_of
 
 # A full shard, which is also the unit that replicas share in the agent.
 _PIECE_BYTES = 4 << 20
@@ -38,13 +39,17 @@ def pieces_of(offsets: Sequence[int], lengths: Sequence[int]) -> list[Piece]:
 
 
 def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffers: Iterable[memoryview]) -> bool:
-    """Fills the buffers. `opened` is the response to `open`. False if the agent has ended, or refuses a request."""
+    """Fills the buffers. `opened` is the response to `open`. False if a connection fails, or a request is refused."""
     streams = opened["streams"]
     # The empty range keeps a lone piece out of the cache.
     plans = [[*pieces[number::streams], Piece(0, 0)] for number in range(streams)]
     try:
         with ExitStack() as stack:
-            connections = [stack.enter_context(closing(agent.connect())) for _ in plans]
+            try:
+                connections = [stack.enter_context(closing(agent.connect())) for _ in plans]
+            except OSError:
+                # At a limit on connections or open files, an idle connection still works.
+                return False
             for connection, plan in zip(connections, plans):
                 header = {"op": "read", "count": len(plan), "ranges": True, "handle": opened["handle"], "streams": streams}
                 columns = range_columns([piece.offset for piece in plan], [piece.length for piece in plan])
@@ -55,6 +60,10 @@ def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffe
             errors = [error for each in connections for error in each.end_entries().get("errors", ())]
     except AgentLostError:
         return False
+    except OSError as error:
+        if not error.errno:
+            raise
+        raise OSError(error.errno, error.strerror, url_of(path)) from None
     if errors:
         raise os_error(errors[0], path)
     return True
