@@ -53,20 +53,20 @@ macro_rules! table {
 table! {
     // Clients: mounts, commands and programs with the library.
     CLIENT_REQUEST_SECONDS: Histogram["request"] = "torchfs_client_request_seconds",
-        "time from a request to its answer";
+        "time from a request to its response";
     CLIENT_REQUEST_FAILURES: Counter["request"] = "torchfs_client_request_failures_total",
         "requests that failed; \"file not found\" is not a failure";
-    CLIENT_READ_BYTES: Counter = "torchfs_client_read_bytes_total", "bytes of shards and Merkle proofs in answers that a read waited for";
+    CLIENT_READ_BYTES: Counter = "torchfs_client_read_bytes_total", "bytes of shards and Merkle proofs in responses that a read waited for";
     CLIENT_RECEIVED_BYTES: Counter = "torchfs_client_received_bytes_total",
-        "all bytes received from storage nodes, with answers that came too late";
+        "all bytes received from storage nodes, with responses that came too late";
     CLIENT_USED_BYTES: Counter = "torchfs_client_used_bytes_total", "bytes of files that readers got, from the network or a cache";
     CLIENT_WRITTEN_BYTES: Counter = "torchfs_client_written_bytes_total", "bytes stored on storage nodes, with parity";
     CLIENT_CHECKSUM_FAILURES: Counter = "torchfs_client_checksum_failures_total",
-        "answers of storage nodes with a wrong checksum";
+        "responses of storage nodes with a wrong checksum";
     CLIENT_SPARE_REQUESTS: Counter = "torchfs_client_spare_requests_total",
         "hedged reads: requests for other shards, sent because a shard was late, missing or damaged";
-    CLIENT_SPARES_WON: Counter = "torchfs_client_spares_won_total", "hedged reads whose answer a read used";
-    CLIENT_METADATA_HITS: Counter = "torchfs_client_metadata_hits_total", "metadata requests answered from memory";
+    CLIENT_SPARES_WON: Counter = "torchfs_client_spares_won_total", "hedged reads whose response a read used";
+    CLIENT_METADATA_HITS: Counter = "torchfs_client_metadata_hits_total", "metadata requests served from memory";
 
     // The disk cache of a client.
     CACHE_HITS: Counter = "torchfs_cache_hits_total", "reads that did not wait for a fetch";
@@ -98,12 +98,12 @@ table! {
     // Mounts.
     MOUNT_OPENS: Counter = "torchfs_mount_opens_total", "opened files";
     MOUNT_OPERATION_SECONDS: Histogram["operation"] = "torchfs_mount_operation_seconds",
-        "time from a request of the kernel to its answer";
+        "time from a request of the kernel to its response";
     MOUNT_RESTARTS: Counter["cause"] = "torchfs_mount_restarts_total", "restarts of the mount's server";
 
     // S3 gateways.
     S3_REQUEST_SECONDS: Histogram["call"] = "torchfs_s3_request_seconds",
-        "time from a request to the head of its answer";
+        "time from a request to the head of its response";
     S3_REQUEST_FAILURES: Counter["code"] = "torchfs_s3_request_failures_total",
         "requests that got an error, by its code in S3";
     S3_RECEIVED_BYTES: Counter = "torchfs_s3_received_bytes_total", "bytes of objects and parts that clients sent";
@@ -159,8 +159,8 @@ table! {
     META_BACKUP_LOST_DATA: Gauge["node"] = "torchfs_meta_backup_lost_data",
         "1 if deleted files of the latest backup were reclaimed, else 0";
     META_LEASES: Gauge["node"] = "torchfs_meta_leases", "clients with a lease; each change waits for all of them";
-    META_WATCHES: Counter = "torchfs_meta_watches_total", "answered watches: requests of clients that wait for changes";
-    META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that asked for a lease and got none";
+    META_WATCHES: Counter = "torchfs_meta_watches_total", "completed watches: requests of clients that wait for changes";
+    META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that requested a lease and got none";
     META_PROPOSAL_SECONDS: Histogram = "torchfs_meta_proposal_seconds",
         "time from the proposal of a change until a quorum has stored it and the leader has applied it";
 }
