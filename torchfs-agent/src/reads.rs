@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::meta::FROZEN_VERSION;
-use torchfs_core::settings::PATH_BYTES_MAX;
+use torchfs_core::settings::{PATH_BYTES_MAX, SHARD_BYTES_MAX};
 use torchfs_core::{BatchEntry, BatchReader, FileKey};
 
 /// Memory for one entry of a batch besides its path: its file, extents and stripe, or its error.
@@ -168,12 +168,18 @@ fn with_window(
     bytes: u64,
     streams: u64,
 ) -> (BatchReader, Option<OwnedSemaphorePermit>) {
-    let share = agent.answer_pool.free_bytes() as u64 / 4 / streams;
+    let share = window_share(agent.answer_pool.free_bytes() as u64, streams);
     let wanted = Some(bytes.min(share) as usize).filter(|&wanted| wanted > OWN_BYTES);
     let memory = wanted.and_then(|wanted| agent.answer_pool.try_reserve(wanted));
     let granted = memory.as_ref().map_or(OWN_BYTES, OwnedSemaphorePermit::num_permits) as u64;
     // If all of it fits, all of it may be requested at once.
     (if granted >= bytes { batch } else { batch.with_window_bytes(granted) }, memory)
+}
+
+/// The streams of one read divide a quarter of the free memory. Replicas share no fetch with less than a full shard.
+fn window_share(free_bytes: u64, streams: u64) -> u64 {
+    let quarter = free_bytes / 4;
+    (quarter / streams).max(quarter.min(SHARD_BYTES_MAX as u64))
 }
 
 pub async fn open(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
@@ -190,4 +196,20 @@ pub async fn open(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let has_room = Handle::current().metrics().num_workers() >= STREAMS_CORES_MIN && !peer.client.memory().is_tight();
     let streams = if has_room { STREAMS_MAX } else { 1 };
     Ok(format!(r#"{{"handle":{handle},"attributes":{attributes},"streams":{streams}}}"#))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stream_of_eight_replicas_has_room_for_a_shared_piece() {
+        // The smallest pool of an agent that offers several streams.
+        let mut free_bytes = 256 << 20;
+        for stream in 0..8 * STREAMS_MAX {
+            let share = window_share(free_bytes, STREAMS_MAX);
+            assert!(share >= SHARD_BYTES_MAX as u64, "stream {stream} gets {share} bytes");
+            free_bytes -= share;
+        }
+    }
 }
