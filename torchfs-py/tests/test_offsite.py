@@ -208,6 +208,40 @@ def test_missing_and_altered_objects_are_named_and_leave_no_snapshot(near, far, 
     far.assert_equals(f"{data}@v1", tmp_path)
 
 
+def test_a_receive_resumes_after_it_has_linked_a_file_whose_mode_changes(near, far, s3, data, tmp_path):
+    url = f"s3://vault{data}"
+    far.sync(url, f"{data}@v1")
+    (tmp_path / "train/0").chmod(0o600)
+    (tmp_path / "train/9").write_bytes(b"new")
+    os.link(tmp_path / "train/0", tmp_path / "twin")
+    near.publish(tmp_path, f"{data}@v2")
+    near.sync(f"{data}@v2", url)
+    s3("DELETE", f"/vault{data}/train/9").close()
+    far.exits_with(7, "sync", url, f"{data}@v2")
+
+    near.sync(f"{data}@v2", url)
+    assert far.sync(url, f"{data}@v2")["copied_files"] == 1
+    far.assert_equals(f"{data}@v2", tmp_path)
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_a_restore_replaces_the_files_that_its_cluster_has_lost(tmp_path_factory, s3, data, tmp_path, has_snapshot):
+    url = f"s3://vault{data}"
+    with running_site(tmp_path_factory, s3) as site:
+        site.sync(url, "/data@v1")
+        for shard in site.folder.glob("data/store-*/data/*/*"):
+            if shard.stat().st_size > 100_000:
+                shard.unlink()
+        assert "large" in site.exits_with(7, "snapshot", "digest", "--verify", "/data@v1")
+
+        if has_snapshot:
+            assert "large" in site.exits_with(7, "sync", "--checksum", url, "/data@v1")
+        else:
+            site.run("snapshot", "rm", "/data@v1")
+        assert site.sync("--checksum" if has_snapshot else "--force", url, "/data@again")["copied_files"] == 1
+        site.assert_equals("/data@again", tmp_path)
+
+
 def test_an_export_without_an_intact_manifest_is_only_imported(near, far, s3, data):
     url = f"s3://vault{data}"
     key = f"/vault{data}/{MANIFEST}"
@@ -244,6 +278,11 @@ def test_plain_objects_are_imported_into_a_new_directory_with_an_at_sign(near, f
     near.sync(f"{data}/train", f"s3://vault{data}-plain")
     assert "not a snapshot" in far.exits_with(0, "sync", f"s3://vault{data}-plain", f"{data}@2x")
     far.run("rm", f"{data}@2x/0")
+
+
+def test_a_plain_copy_of_an_export_into_a_live_directory_with_a_label_warns(far, data):
+    far.run("mkdir", f"{data}@v1")
+    assert "not a snapshot" in far.exits_with(0, "sync", "--json", f"s3://vault{data}", f"{data}@v1")
 
 
 def test_a_local_copy_of_an_interrupted_export_is_refused(far, tmp_path):

@@ -9,19 +9,19 @@ use torchfs_core::{Client, InodeId, Result};
 pub struct BaseSnapshot {
     /// A frozen file for each hash and size.
     pub files: ScratchTable<(ContentHash, u64), InodeId>,
-    /// The kind and hash of each entry.
+    /// The kind and hash of each entry. A damaged file has no hash, so it equals no file of a manifest.
     pub entries: ScratchTable<LayoutKey, (NewKind, Option<ContentHash>)>,
 }
 
 impl BaseSnapshot {
     /// Without a snapshot, the tables are empty.
-    pub async fn load(client: &Client, snapshot: Option<&SnapshotInfo>) -> Result<Self> {
+    pub async fn load(client: &Client, snapshot: Option<&SnapshotInfo>, hashes: WalkHashes) -> Result<Self> {
         let count = snapshot.map_or(0, |snapshot| snapshot.files);
         let base = BaseSnapshot { files: ScratchTable::new(count)?, entries: ScratchTable::new(count)? };
         let Some(snapshot) = snapshot else { return Ok(base) };
 
         let root = client.stat(snapshot.path.as_slice()).await?;
-        let mut walk = ManifestWalk::new(client, &root, WalkHashes::All, count)?;
+        let mut walk = ManifestWalk::new(client, &root, hashes, count)?;
         while let Some(walked) = walk.next().await? {
             // Many equal files would make one long chain.
             if let Some(hash) = walked.entry.hash

@@ -5,7 +5,7 @@
 use super::base::BaseSnapshot;
 use super::entry::ManifestEntry;
 use super::manifest::Manifest;
-use super::walk::{ManifestWalk, WalkHashes, WalkedEntry};
+use super::walk::{ManifestWalk, WalkHashes, WalkedEntry, hash_readable};
 use crate::scratch::{ScratchList, ScratchTable};
 use crate::sharing::LayoutKey;
 use crate::walk::OwnerPolicy;
@@ -190,9 +190,9 @@ impl<'a> ManifestComparison<'a> {
             }
         }
 
-        let hashes = self.client.hash_files(&unread).await?;
+        let hashes = hash_readable(self.client, &unread).await?;
         for ((has_same_content, expected, layout), hash) in undecided.into_iter().zip(hashes) {
-            if expected == Some(hash) {
+            if hash.is_some() && hash == expected {
                 *has_same_content = true;
                 self.verified.insert(&layout, &())?;
             }
@@ -240,7 +240,9 @@ impl<'a> ManifestComparison<'a> {
         let WalkedEntry { entry, listed } = present;
         self.plan.first_difference.get_or_insert_with(|| entry.path.clone());
         self.plan.extra_names += u64::from(pair.wanted.is_none());
-        if self.plan.first_unsaved.is_none() && !pair.has_same_content {
+        // An interrupted receive may have made this link. The first name of its inode decides whether content is lost.
+        let is_wanted_link = entry.link_to().is_some() && pair.wanted.as_ref().is_some_and(|it| it.link_to().is_some());
+        if self.plan.first_unsaved.is_none() && !pair.has_same_content && !is_wanted_link {
             let saved = present.layout()?.map(|layout| self.base.entries.get(&layout)).transpose()?.flatten();
             if saved.is_none_or(|(kind, _)| kind != entry.inode.kind) {
                 self.plan.first_unsaved = Some(entry.path.clone());

@@ -14,7 +14,7 @@ use super::lock::{LOCK_NAME, ReceiveLock};
 use super::manifest::Manifest;
 use super::report::SnapshotSyncReport;
 use super::source::SnapshotSender;
-use super::walk::ManifestWalk;
+use super::walk::{ManifestWalk, WalkHashes};
 use crate::index::index_snapshot;
 use crate::options::Progress;
 use crate::scratch::ScratchTable;
@@ -29,7 +29,7 @@ use torchfs_core::client::SnapshotLineage;
 use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, SnapshotInfo, SnapshotOp};
 use torchfs_core::text::printable;
-use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, InodeId, Result, SnapshotOptions};
+use torchfs_core::{Client, Context, DigestOptions, Error, ErrorKind, IfFound, InodeId, Result, SnapshotOptions};
 
 /// Options of [`receive_snapshot`].
 #[derive(Clone, Debug, Default)]
@@ -41,6 +41,9 @@ pub struct ReceiveOptions {
     pub is_dry_run: bool,
     /// Replaces the content of a directory that differs from its latest snapshot.
     pub is_forced: bool,
+    /// Reads the directory's latest snapshot instead of trusting its stored hashes, and fetches its damaged files again.
+    /// An existing target is read too, and fails if it is damaged.
+    pub is_checksum: bool,
 }
 
 /// Makes the snapshot `target`, such as `/data@v2`, with the digest, message and index of the sender's.
@@ -174,7 +177,8 @@ impl SnapshotReceiver<'_> {
             }
         }
 
-        let base = BaseSnapshot::load(self.client, latest.as_ref()).await?;
+        let hashes = if self.options.is_checksum { WalkHashes::Reread } else { WalkHashes::All };
+        let base = BaseSnapshot::load(self.client, latest.as_ref(), hashes).await?;
         let stage = if is_resumed { ReceiveStage::Resumed } else { ReceiveStage::New };
         let plan = self.compare(root, &base, stage).await?;
         if let Some(path) = plan.first_unsaved.as_ref().filter(|_| is_resumed) {
@@ -233,7 +237,9 @@ impl SnapshotReceiver<'_> {
 
     /// Accepts an existing snapshot with the same digest.
     async fn confirm(&self, snapshot: SnapshotInfo) -> Result<SnapshotSyncReport> {
-        let actual = self.client.snapshot_digest(snapshot.path.as_slice()).await?;
+        let mut options = DigestOptions::default();
+        options.verifies = self.options.is_checksum;
+        let actual = self.client.snapshot_digest_with(snapshot.path.as_slice(), options, |_, _| {}, |_| {}).await?;
         let expected = self.manifest.digest;
         if expected != actual.digest {
             let message =

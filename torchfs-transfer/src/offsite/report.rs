@@ -25,11 +25,15 @@ pub struct SnapshotSyncReport {
 
 /// Lets a transfer continue after a damaged file, so that it saves the others.
 pub fn tolerate_damage(error: &Error, earlier_failures: usize) -> Result<()> {
-    match error.kind() {
-        ErrorKind::Corrupt | ErrorKind::DataLoss if earlier_failures < DAMAGED_FILES_MAX => Ok(()),
-        ErrorKind::Corrupt | ErrorKind::DataLoss => {
-            Err(error.clone().context(format!("stopped after {DAMAGED_FILES_MAX} other damaged files")))
-        }
-        _ => Err(error.clone()),
+    if !is_damage(error) {
+        return Err(error.clone());
     }
+    if earlier_failures >= DAMAGED_FILES_MAX {
+        return Err(error.clone().context(format!("stopped after {DAMAGED_FILES_MAX} other damaged files")));
+    }
+    Ok(())
+}
+
+pub fn is_damage(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::DataLoss)
 }

@@ -3,6 +3,7 @@
 use super::entry::ManifestEntry;
 use super::manifest::IDS_MAX;
 use super::manifest_line::ManifestHeader;
+use super::report::is_damage;
 use crate::cluster_page::new_inode;
 use crate::scratch::ScratchTable;
 use crate::sharing::{LayoutKey, layout_key};
@@ -24,6 +25,8 @@ pub enum WalkHashes {
     Stored,
     /// The others are read.
     All,
+    /// All are read, and a damaged one gets none.
+    Reread,
 }
 
 pub struct WalkedEntry {
@@ -118,6 +121,14 @@ impl ManifestWalk {
                 let hashes = self.client.frozen_file_hashes(batch).await?;
                 Ok(inodes.iter().map(|ino| hashes.get(ino).copied()).collect())
             }
+            WalkHashes::Reread => {
+                let files = Vec::from_iter(batch.iter().filter(|listed| has_content(listed)).cloned());
+                let mut hashes = hash_readable(&self.client, &files).await?.into_iter();
+                Ok(batch
+                    .iter()
+                    .map(|listed| if has_content(listed) { hashes.next().flatten() } else { None })
+                    .collect())
+            }
         }
     }
 
@@ -131,6 +142,27 @@ impl ManifestWalk {
         self.first_names.insert(&attr.ino, &path.to_vec())?;
         Ok(Some(path.to_vec()))
     }
+}
+
+/// Reads files that are not empty, and returns their hashes in order. A damaged one has none.
+pub async fn hash_readable(client: &Client, files: &[Arc<SortedEntry>]) -> Result<Vec<Option<ContentHash>>> {
+    match client.hash_files(files).await {
+        Err(error) if is_damage(&error) => {}
+        hashes => return Ok(hashes?.into_iter().map(Some).collect()),
+    }
+    let mut hashes = Vec::new();
+    for file in files {
+        match client.hash_files(std::slice::from_ref(file)).await {
+            Err(error) if is_damage(&error) => hashes.push(None),
+            hash => hashes.push(hash?.pop()),
+        }
+    }
+    Ok(hashes)
+}
+
+fn has_content(listed: &SortedEntry) -> bool {
+    let attr = listed.content.attr();
+    attr.kind == FileKind::File && attr.size > 0
 }
 
 /// A whole snapshot that is sent.

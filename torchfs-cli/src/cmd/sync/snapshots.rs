@@ -54,10 +54,24 @@ pub async fn find_export(client: &Client, args: &SyncArgs, paths: &SyncPaths) ->
     if !has_label {
         return Ok(None);
     }
+
     let existing = client.stat(target.bytes()).await.if_found()?;
-    if existing.as_ref().is_some_and(|attr| !attr.is_frozen()) {
+    let export = open_export(args, paths).await?;
+    if export.is_some() && existing.as_ref().is_some_and(|attr| !attr.is_frozen()) {
+        note!(
+            "warning: {target} exists and is not a snapshot, so it gets a plain copy without links and attributes; to \
+             restore the snapshot, remove it or choose another label"
+        );
         return Ok(None);
     }
+    if export.is_none() && existing.is_none() {
+        note!("warning: {target} will be a plain directory, not a snapshot: SRC is not an export");
+    }
+    Ok(export)
+}
+
+/// The source, if it is an export. That may be incomplete.
+async fn open_export(args: &SyncArgs, paths: &SyncPaths) -> CommandResult<Option<SnapshotSender>> {
     let keys = [MANIFEST_KEY, EXPORT_MARKER_KEY];
     match paths {
         SyncPaths::FromObjects { source, .. } if source.is_writable() => {
@@ -73,9 +87,6 @@ pub async fn find_export(client: &Client, args: &SyncArgs, paths: &SyncPaths) ->
             return Ok(Some(SnapshotSender::LocalExport(source.clone())));
         }
         _ => {}
-    }
-    if existing.is_none() {
-        note!("warning: {target} will be a plain directory, not a snapshot: SRC is not an export");
     }
     Ok(None)
 }
@@ -95,6 +106,7 @@ pub async fn receive(
     options.progress = sync.copy.progress.clone();
     options.is_dry_run = args.dry_run;
     options.is_forced = args.force;
+    options.is_checksum = args.checksum;
     receive_snapshot(client, sender, target.bytes(), options).await.map_err(|error| match error.kind() {
         ErrorKind::NotEmpty if !args.force => CommandError::from(error)
             .hint("make a snapshot of the directory first, or replace its content with --force"),
