@@ -408,3 +408,13 @@ def test_a_job_resumes_on_a_restored_snapshot(near, far, tmp_path):
             assert list(restored) == rest
             with pytest.raises(ValueError, match="any_snapshot"):
                 later.load_state_dict(state)
+
+    # The job is lost again, with the copy on which it has saved its next states.
+    with far.agent():
+        saved = [({**sampler.state_dict(), "consumed": 9}, list(sampler)[9:]) for sampler in samplers("/restored@first")]
+    near.sync("s3://vault/job", "/sibling@again")
+    with near.agent():
+        for root in ("/sibling@again", "/job@v1"):
+            for (state, rest), sampler in zip(saved, samplers(root)):
+                sampler.load_state_dict(state)
+                assert list(sampler) == rest

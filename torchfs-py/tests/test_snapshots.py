@@ -255,11 +255,10 @@ def test_the_ids_are_found_through_wrappers_in_one_request(source, monkeypatch):
         ([f"{each}/0/00.bin" for each in (source, first.url, second.url)], both),
     ]
     sent = sent_requests(monkeypatch)
-    # A dataset by URL in a snapshot knows its id.
-    for (dataset, expected), requests in zip(cases, (1, 1, 0, 1)):
+    for dataset, expected in cases:
         sent.clear()
         assert ResumableSampler(dataset).state_dict().get("snapshot") == expected
-        assert [header["op"] for header in sent if "snapshot" in header["op"]] == ["find_snapshots"] * requests
+        assert [header["op"] for header in sent if "snapshot" in header["op"]] == ["find_snapshots"]
 
 
 class Lookups:

@@ -45,6 +45,11 @@ impl DataIdentity {
 }
 
 impl DataSummary {
+    /// What a new state names: the first original, which all its copies accept.
+    pub fn saved_identity(&self) -> &DataIdentity {
+        &self.originals.last().unwrap_or(self).identity
+    }
+
     /// All that a saved state of this data may have.
     pub fn identities(&self) -> impl Iterator<Item = &DataIdentity> {
         std::iter::once(self).chain(&self.originals).flat_map(|data| [&data.identity, &data.earlier_identity])

@@ -14,7 +14,7 @@ impl Sampler {
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
     /// batches may have changed. Behind the last batch of an epoch, it is still in that epoch, with no samples left.
     ///
-    /// A snapshot that `torchfs sync` has received from another site accepts the states of its original.
+    /// A snapshot and the copies that `torchfs sync` has made of it on other sites accept each other's states.
     ///
     /// A mix may have other weights, and further or fewer sources. Each source resumes at its saved position.
     /// More [`epoch_samples`](Sampler::epoch_samples) extend the saved epoch, even a finished one.
@@ -46,7 +46,7 @@ impl Sampler {
         self.resume(state)
     }
 
-    /// Replaces the identities that release 0.5 gave to this data, and those of the originals of its snapshots.
+    /// Replaces the identities that release 0.5 gave to this data, and those of other copies of its snapshots.
     fn upgrade(&self, state: &mut SamplerState) {
         if self.data.identities().any(|it| state.fingerprint == it.fingerprint_text() && state.snapshot == it.snapshot)
         {
@@ -54,11 +54,11 @@ impl Sampler {
             state.fingerprint.clone_from(&self.start.fingerprint);
         }
         if let Some(mix) = &mut state.mix {
-            let present = Vec::from_iter(self.sources.iter().map(|source| source.identity.source_id(source.samples)));
-            for (source, id) in self.sources.iter().zip(&present) {
-                let earlier = source.identities().map(|identity| identity.source_id(source.samples));
-                // A mix may have both a copy and its original.
-                earlier.filter(|earlier| !present.contains(earlier)).for_each(|earlier| mix.replace_id(&earlier, id));
+            for source in self.sources.iter() {
+                let present = source.saved_identity().source_id(source.samples);
+                for identity in source.identities() {
+                    mix.replace_id(&identity.source_id(source.samples), &present);
+                }
             }
         }
     }

@@ -160,7 +160,8 @@ impl Sampler {
         if self.custom.is_some() {
             return Err(invalid("a custom order takes no weights"));
         }
-        let sources = Vec::from_iter(self.sources.iter().map(|it| (it.identity.source_id(it.samples), it.samples)));
+        let sources =
+            Vec::from_iter(self.sources.iter().map(|it| (it.saved_identity().source_id(it.samples), it.samples)));
         self.start.mix = Some(MixState::new(&sources, &Vec::from_iter(weights.into_iter().map(Into::into)))?);
         match self.start.windows().map(|windows| windows.bytes) {
             Some(bytes) => self.window(bytes),

@@ -56,8 +56,8 @@ impl SamplerState {
             epoch: 0,
             consumed: 0,
             samples: data.samples,
-            fingerprint: data.identity.fingerprint_text(),
-            snapshot: data.identity.snapshot.clone(),
+            fingerprint: data.saved_identity().fingerprint_text(),
+            snapshot: data.saved_identity().snapshot.clone(),
             mix: None,
         }
     }

@@ -20,7 +20,7 @@ from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
 from torchfs._datasets.fingerprints import fingerprint, is_probed, needs_probes
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.inspection import Inspection, inspect_dataset
-from torchfs._datasets.snapshot_ids import received_copies, replace_ids, snapshot_ids
+from torchfs._datasets.snapshot_ids import first_originals, replace_ids, snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers import worker_copies
 from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, prepared_loader, stateful_iterator
@@ -336,7 +336,7 @@ class ResumableSampler(DistributedSampler):
             if not 0 <= state["consumed"] <= saved.epoch_samples:
                 raise ValueError(f"it has consumed {state['consumed']} of {saved.epoch_samples} samples")
             if self._mix.snapshots not in ("", saved.snapshots):
-                saved = saved.on_copies(received_copies(inspect_dataset(self.dataset)))
+                saved = saved.on_originals(first_originals(inspect_dataset(self.dataset)))
             found = self._find_sources(saved, state)
             self._mix.check_windows(saved, found)
         except ValueError as error:
@@ -418,7 +418,7 @@ class ResumableSampler(DistributedSampler):
         # Another snapshot may have got the path since the sampler was made.
         self._snapshot = snapshot_ids(inspect_dataset(self.dataset))
         if self._snapshot not in ("", saved):
-            saved = replace_ids(str(saved), received_copies(inspect_dataset(self.dataset)))
+            saved = replace_ids(str(saved), first_originals(inspect_dataset(self.dataset)))
         if saved == self._snapshot:
             return
         # An earlier release may have found other parts of the dataset, but no other snapshot for the same part.

@@ -108,3 +108,24 @@ async fn a_state_resumes_on_copies_of_its_snapshot_and_on_no_other() {
         }
     }
 }
+
+#[tokio::test]
+async fn the_state_of_a_copy_resumes_on_its_original_and_on_other_copies() {
+    let near = site_with_data().await.client;
+    let far = TransferRig::new().await.client;
+    send(&near, "/data@v1", &far, "/first@copy").await.unwrap();
+    send(&far, "/first@copy", &far, "/child@copy").await.unwrap();
+    send(&near, "/data@v1", &far, "/sibling@copy").await.unwrap();
+    let mut saved = Vec::new();
+    for (data, sampler) in samplers(&far, "/child@copy").await {
+        let state = data.batches(&sampler, 4).try_next().await.unwrap().unwrap().state();
+        saved.push((state, Vec::from_iter(sampler.indices().skip(4))));
+    }
+
+    for (client, root) in [(&near, "/data@v1"), (&far, "/first@copy"), (&far, "/sibling@copy")] {
+        for ((_, mut sampler), (state, rest)) in samplers(client, root).await.into_iter().zip(&saved) {
+            sampler.resume(state.clone()).unwrap();
+            assert_eq!(&Vec::from_iter(sampler.indices()), rest, "{root}");
+        }
+    }
+}

@@ -17,54 +17,71 @@ from torchfs.notices import warn
 
 
 def snapshot_ids(tree: Node) -> str:
-    """The ids, sorted and separated by commas. Empty for live data. Warns if they cannot be found."""
-    known: set[str] = set()
-    unbound = []
-    for leaf in (node for node in tree.walk() if isinstance(node, Leaf)):
-        if bound_to := getattr(leaf.records, "_snapshot_id", None) if leaf.listed is None else leaf.listed.snapshot_id:
-            known.add(bound_to)
-        else:
-            unbound.append(leaf)
-    return ",".join(sorted(known.union(each.id for each in _snapshots_of_leaves(unbound))))
+    """The ids, sorted and separated by commas. Empty for live data. Warns if they cannot be found.
+
+    A snapshot that `torchfs sync` has received counts as its first original, which all copies know.
+    """
+    leaves = [node for node in tree.walk() if isinstance(node, Leaf)]
+    bound = [leaf for leaf in leaves if _bound_id(leaf)]
+    unbound = _cluster_paths(leaf for leaf in leaves if not _bound_id(leaf))
+    found = _find_snapshots(unbound | _cluster_paths(bound))
+    # The path of a bound leaf may belong to another snapshot by now.
+    ids = {*map(_bound_id, bound), *(found[path].id for path in unbound & found.keys())}
+    return replace_ids(",".join(ids), _first_originals(found.values()))
 
 
-def received_copies(tree: Node) -> dict[str, str]:
-    """For the snapshots that `torchfs sync` has received: the id of each original, and that of its copy in the dataset."""
-    found = _snapshots_of_leaves(node for node in tree.walk() if isinstance(node, Leaf))
-    present = {each.id for each in found}
-    return {original: each.id for each in found for original in each._originals if original not in present}
+def first_originals(tree: Node) -> dict[str, str]:
+    """For the received snapshots of a dataset and for their originals: the id of the first original."""
+    paths = _cluster_paths(node for node in tree.walk() if isinstance(node, Leaf))
+    return _first_originals(_find_snapshots(paths).values())
 
 
-def replace_ids(ids: str, copies: Mapping[str, str]) -> str:
-    return ",".join(sorted({copies.get(each, each) for each in ids.split(",")}))
+def replace_ids(ids: str, originals: Mapping[str, str]) -> str:
+    return ",".join(sorted({originals.get(each, each) for each in ids.split(",")}))
 
 
-def _snapshots_of_leaves(leaves: Iterable[Leaf]) -> list[Snapshot]:
+def _first_originals(snapshots: Iterable[Snapshot]) -> dict[str, str]:
+    return {copy: each._originals[-1] for each in snapshots if each._originals for copy in (each.id, *each._originals)}
+
+
+def _bound_id(leaf: Leaf) -> str:
+    return (getattr(leaf.records, "_snapshot_id", None) if leaf.listed is None else leaf.listed.snapshot_id) or ""
+
+
+def _cluster_paths(leaves: Iterable[Leaf]) -> set[tuple[Agent, str]]:
     mounts = MountTable()
-    asked: dict[Agent, set[str]] = {}
+    paths: set[tuple[Agent, str]] = set()
     for leaf in leaves:
         agent = leaf.agent if leaf.records is None else leaf.records._agent
         for directory in leaf_directories(leaf):
             if is_url(directory):
-                asked.setdefault(agent or agent_for(), set()).add(path_of(directory))
+                paths.add((agent or agent_for(), path_of(directory)))
             # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
             elif (found := mounts.locate(directory)) and "@" in found[1]:
-                asked.setdefault(agent_for(found[0]), set()).add(found[1])
-    return [each for agent, paths in asked.items() for each in _snapshots_at(agent, sorted(paths))]
+                paths.add((agent_for(found[0]), found[1]))
+    return paths
 
 
-def _snapshots_at(agent: Agent, paths: list[str]) -> list[Snapshot]:
+def _find_snapshots(paths: set[tuple[Agent, str]]) -> dict[tuple[Agent, str], Snapshot]:
+    found = {}
+    for agent in {agent for agent, _ in paths}:
+        for path, snapshot in _snapshots_at(agent, sorted(path for its, path in paths if its == agent)).items():
+            found[agent, path] = snapshot
+    return found
+
+
+def _snapshots_at(agent: Agent, paths: list[str]) -> dict[str, Snapshot]:
     try:
         results = snapshots_of(agent, paths)
     except OSError as error:
         # With an agent of an earlier release, live data works as before.
         if error.errno == errno.EOPNOTSUPP and not any("@" in path for path in paths):
-            return []
+            return {}
         results = [error]
     # The files of a dataset may not exist yet.
     if failures := [each for each in results if isinstance(each, OSError) and each.errno != errno.ENOENT]:
         warn(f"if the dataset is in a snapshot, the state of its sampler omits the snapshot id: {failures[0]}")
-    return [each for each in results if isinstance(each, Snapshot)]
+    return {path: each for path, each in zip(paths, results) if isinstance(each, Snapshot)}
 
 
 def leaf_directories(leaf: Leaf) -> set[str]:

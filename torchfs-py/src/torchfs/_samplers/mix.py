@@ -115,11 +115,11 @@ class Mix:
             pass
         raise ValueError("its 'mix' or 'samples' is missing or damaged")
 
-    def on_copies(self, copies: Mapping[str, str]) -> Mix:
-        """The same mix, with the snapshots of `received_copies` in place of their originals."""
+    def on_originals(self, originals: Mapping[str, str]) -> Mix:
+        """The same mix, with the ids of `first_originals` in place of those of their copies."""
 
         def moved(source: MixSource) -> MixSource:
-            return source._replace(id=f"{_without_snapshot(source.id)} {replace_ids(_snapshot_in(source.id), copies)}".strip())
+            return source._replace(id=f"{_without_snapshot(source.id)} {replace_ids(_snapshot_in(source.id), originals)}".strip())
 
         return replace(self, sources=tuple(map(moved, self.sources)), absent=tuple(map(moved, self.absent)))
 
