@@ -13,6 +13,9 @@ use torchfs_transfer::{
     EXPORT_MARKER_KEY, MANIFEST_KEY, ReceiveOptions, SnapshotSender, SnapshotSyncReport, SyncOptions, receive_snapshot,
 };
 
+/// The lock of a receive takes a lease, with which the client would cache each file that it creates.
+const METADATA_CACHE_BYTES: usize = 4 << 20;
+
 /// The source for `--to-meta`, and the flags that lead to the receiving cluster.
 pub async fn between_clusters(
     global: &GlobalArgs,
@@ -102,6 +105,8 @@ pub async fn receive(
         let failure = CommandError::usage("a snapshot is received whole, so --exclude and -L do not apply");
         return Err(failure.hint("to copy some files of an export, name a DST without '@'"));
     }
+    client.namespace().limit_cache(METADATA_CACHE_BYTES);
+
     let mut options = ReceiveOptions::default();
     options.progress = sync.copy.progress.clone();
     options.is_dry_run = args.dry_run;
