@@ -81,7 +81,7 @@ fn commands_make_compare_restore_and_remove_snapshots() {
     assert_eq!(records, [("f", "a"), ("d", "d"), ("f", "d/b")]);
 
     let copied = cluster.torchfs(["cp", "-r", "/link/", "/copy"]);
-    assert_eq!(copied.stderr.matches("2 snapshots left out").count(), 1, "{copied:?}");
+    assert_eq!(copied.stderr.matches("2 snapshots skipped").count(), 1, "{copied:?}");
     assert_eq!(ok(&["ls", "/copy"]), "data\n");
     for path in ["/team/data@v1", "/team"] {
         assert!(cluster.torchfs(["rm", "-r", path]).failed_with(READ_ONLY).contains("torchfs snapshot rm"));
