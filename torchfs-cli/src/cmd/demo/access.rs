@@ -90,8 +90,11 @@ impl DatasetAccess {
 
     /// Unmounts and deletes the cache.
     pub async fn close(&self) -> CommandResult {
-        if let DatasetAccess::Mount { mounted, .. } = self {
-            mounted.unmount().await?;
+        match self {
+            DatasetAccess::Mount { mounted, .. } => mounted.unmount().await?,
+            // The cache would still write prefetched files while it is removed.
+            DatasetAccess::Library { client, .. } => client.clone().shutdown().await?,
+            DatasetAccess::Source(_) => {}
         }
         if let Some(cache) = self.client().and_then(Client::cache_dir).map(Path::to_owned) {
             blocking(move || fs::remove_dir_all(cache).io(|| "remove the cache")).await?;
