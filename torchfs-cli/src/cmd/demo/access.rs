@@ -90,13 +90,14 @@ impl DatasetAccess {
 
     /// Unmounts and deletes the cache.
     pub async fn close(&self) -> CommandResult {
-        match self {
-            DatasetAccess::Mount { mounted, .. } => mounted.unmount().await?,
-            // The cache would still write prefetched files while it is removed.
-            DatasetAccess::Library { client, .. } => client.clone().shutdown().await?,
-            DatasetAccess::Source(_) => {}
+        if let DatasetAccess::Mount { mounted, .. } = self {
+            mounted.unmount().await?;
         }
-        if let Some(cache) = self.client().and_then(Client::cache_dir).map(Path::to_owned) {
+        let Some(client) = self.client() else { return Ok(()) };
+
+        // The cache writes files after they were read, also after an unmount.
+        client.clone().shutdown().await?;
+        if let Some(cache) = client.cache_dir().map(Path::to_owned) {
             blocking(move || fs::remove_dir_all(cache).io(|| "remove the cache")).await?;
         }
         Ok(())
