@@ -50,6 +50,7 @@ pub struct ReceiveOptions {
 ///
 /// The directory `/data` becomes equal to it first. Content that its latest snapshot has under any name is shared. The
 /// rest is fetched, and verified by its hash. A repeated call resumes. Owners are restored only by root.
+/// The new files fill the metadata cache of `client`, up to its share of the client's memory budget.
 ///
 /// ```
 /// use torchfs_core::{Client, RemotePath};

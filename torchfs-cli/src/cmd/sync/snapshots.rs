@@ -13,7 +13,7 @@ use torchfs_transfer::{
     EXPORT_MARKER_KEY, MANIFEST_KEY, ReceiveOptions, SnapshotSender, SnapshotSyncReport, SyncOptions, receive_snapshot,
 };
 
-/// The lock of a receive takes a lease, with which the client would cache each file that it creates.
+/// A client that holds a lock watches for changes, and then caches the metadata of each file that it creates.
 const METADATA_CACHE_BYTES: usize = 4 << 20;
 
 /// The source for `--to-meta`, and the flags that lead to the receiving cluster.
