@@ -4,7 +4,7 @@ use crate::compact::check_moves_allowed;
 use crate::options::{Progress, TreeOptions};
 use crate::report::CopyOutcome;
 use crate::restore_target::in_no_snapshot;
-use crate::snapshot_paths::{part_below, real_path};
+use crate::snapshot_paths::part_below;
 use crate::sync::cluster_target::SyncPass;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::SyncReport;
@@ -98,7 +98,7 @@ async fn fits_quotas(client: &Client, snapshot: &RemotePath, target: &RemotePath
         Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
         quotas => quotas?,
     };
-    let target = real_path(client, target).await?;
+    let target = client.real_path(target).await?;
     for quota in quotas {
         let (frozen, live) = match part_below(target.bytes(), &quota.path) {
             Some(below) => (snapshot.join(below), RemotePath::new(&quota.path)),

@@ -3,7 +3,7 @@
 //! The rule: without force, only the directory that a snapshot was made of loses entries. Metadata knows it by its inode.
 //! Its path says nothing, because a link or another directory may have that by now.
 
-use crate::snapshot_paths::{live_path, part_below, real_path};
+use crate::snapshot_paths::{live_path, part_below};
 use futures::future::BoxFuture;
 use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
@@ -32,7 +32,7 @@ pub fn choose_restore_target<'a>(
 ) -> BoxFuture<'a, Result<RestoreTarget>> {
     Box::pin(async move {
         let live = live_path(client, snapshot).await?.ok_or_else(|| in_no_snapshot(snapshot))?;
-        let path = real_path(client, to.unwrap_or(&live)).await?;
+        let path = client.real_path(to.unwrap_or(&live)).await?;
         let (is_source, verdict) = match is_source(client, snapshot, &path).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 (false, "the cluster cannot name the source of a snapshot until all metadata nodes are upgraded")
@@ -59,7 +59,7 @@ async fn is_source(client: &Client, frozen: &RemotePath, target: &RemotePath) ->
         return Ok(true);
     }
     let root = client.snapshot_info(frozen.bytes()).await?.ok_or_else(|| in_no_snapshot(frozen))?.path;
-    let real = real_path(client, frozen).await?;
+    let real = client.real_path(frozen).await?;
     let below = part_below(&root, real.bytes()).filter(|below| !below.is_empty());
     match below.and_then(|below| target.bytes().strip_suffix(below)).filter(|above| above.ends_with(b"/")) {
         Some(above) => is_copy_of(client, &root, above).await,

@@ -1,41 +1,8 @@
 //! Relates paths to snapshots: which snapshots lie below a path, and which path is that of a source.
 
-use torchfs_core::meta::FileKind;
-use torchfs_core::settings::LINKS_FOLLOWED_MAX;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
 
-/// A path without symbolic links, `.` and `..`, as the list of snapshots has them. It need not exist.
-///
-/// # Errors
-/// Errors of metadata.
-pub async fn real_path(client: &Client, path: &RemotePath) -> Result<RemotePath> {
-    let reversed = |path: &[u8]| path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let (mut real, mut names, mut links) = (RemotePath::new(b"/"), reversed(path.bytes()), 0);
-    while let Some(name) = names.pop() {
-        let next = match &name[..] {
-            b"" | b"." => continue,
-            b".." => real.parent(),
-            name => real.join(name),
-        };
-        let found = client.lstat(next.bytes()).await.if_found()?;
-        let Some(link) = found.filter(|attr| attr.kind == FileKind::Symlink) else {
-            real = next;
-            continue;
-        };
-        links += 1;
-        if links > LINKS_FOLLOWED_MAX {
-            return Err(Error::new(ErrorKind::InvalidInput, format!("{path}: too many symbolic links")));
-        }
-        let target = client.namespace().read_link(link.ino).await?;
-        if target.starts_with(b"/") {
-            real = RemotePath::new(b"/");
-        }
-        names.extend(reversed(&target));
-    }
-    Ok(real)
-}
-
-/// The part of `path` below `directory`, which is empty for the directory itself. Both are [real](real_path).
+/// The part of `path` below `directory`, which is empty for the directory itself. Both are [real](Client::real_path).
 pub fn part_below<'a>(directory: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
     let rest = path.strip_prefix(directory)?;
     if rest.is_empty() || directory == b"/" { Some(rest) } else { rest.strip_prefix(b"/") }
@@ -55,7 +22,7 @@ pub fn split_label(snapshot: &[u8]) -> Option<(RemotePath, &[u8])> {
 /// `NotFound`, or other errors of metadata.
 pub async fn live_path(client: &Client, path: &RemotePath) -> Result<Option<RemotePath>> {
     let Some(snapshot) = client.snapshot_info(path.bytes()).await? else { return Ok(None) };
-    let real = real_path(client, path).await?;
+    let real = client.real_path(path).await?;
     match (split_label(&snapshot.path), part_below(&snapshot.path, real.bytes())) {
         (Some((source, _)), Some([])) => Ok(Some(source)),
         (Some((source, _)), Some(rest)) => Ok(Some(source.join(rest))),

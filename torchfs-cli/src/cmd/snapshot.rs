@@ -15,7 +15,7 @@ use crate::signal::StopSignals;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use torchfs_core::meta::{SnapshotInfo, SnapshotState};
-use torchfs_transfer::snapshot_paths::{part_below, real_path, split_label};
+use torchfs_transfer::snapshot_paths::{part_below, split_label};
 
 pub async fn run(global: &GlobalArgs, args: SnapshotArgs, stop: &mut StopSignals) -> CommandResult {
     let SnapshotArgs { action, path, label, options, json: is_json } = args;
@@ -58,7 +58,7 @@ async fn list(global: &GlobalArgs, given: Option<&OsStr>, is_json: bool) -> Comm
         Some(given) => find_path(global, given).await?,
         None => (connect(global).await?, RemotePath::new(b"/")),
     };
-    let (mut snapshots, real) = (client.snapshots().await?, real_path(&client, &path).await?);
+    let (mut snapshots, real) = (client.snapshots().await?, client.real_path(&path).await?);
     snapshots.retain(|snapshot| {
         part_below(real.bytes(), &snapshot.path).is_some()
             || part_below(&snapshot.path, real.bytes()).is_some()

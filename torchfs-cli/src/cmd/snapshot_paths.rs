@@ -4,7 +4,7 @@ use crate::args::RemotePath;
 use crate::output::{counted, printable};
 use torchfs_core::meta::{SnapshotInfo, SnapshotState};
 use torchfs_core::{Client, ErrorKind, Result};
-use torchfs_transfer::snapshot_paths::{part_below, real_path};
+use torchfs_transfer::snapshot_paths::part_below;
 
 /// Says once that a copy of these directories has left out snapshots, if it has. The copy is complete, so a failure of
 /// this remark is only logged.
@@ -30,7 +30,7 @@ async fn snapshots_below(client: &Client, directories: &[RemotePath]) -> Result<
     }
     let mut real = Vec::with_capacity(directories.len());
     for directory in directories {
-        real.push(real_path(client, directory).await?);
+        real.push(client.real_path(directory).await?);
     }
     snapshots.retain(|snapshot| {
         real.iter().any(|directory| part_below(directory.bytes(), &snapshot.path).is_some_and(|rest| !rest.is_empty()))

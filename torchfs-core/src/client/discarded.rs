@@ -2,8 +2,11 @@
 //!
 //! Those are `sync`, `shutdown`, `rename`, a snapshot and the publication of a staged directory. Another process may
 //! publish, so a discarded write also leaves a *mark*: an extended attribute of its staging directory.
+//!
+//! Writers keep their paths as the program has spelled them. Symbolic links are resolved only when a check needs that.
 
 use super::Client;
+use super::files::shared::SharedFile;
 use super::publishing::directory::split_staged;
 use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
 use crate::RemotePath;
@@ -12,6 +15,7 @@ use crate::ids::InodeId;
 use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -142,17 +146,14 @@ impl Client {
         Ok(())
     }
 
-    /// Fails if a writer of this client at or below a normalised path has uncommitted bytes.
-    pub(super) fn require_closed(&self, top: &[u8]) -> Result<()> {
-        let files = self.open_files().all();
-        let mut paths = Vec::from_iter(files.iter().filter_map(|file| file.uncommitted_path().map(<[u8]>::to_vec)));
-        paths.extend(self.inner.writing.saves.lock().uploads.values().cloned());
-        paths.iter().find(|path| is_within(path, top)).map_or(Ok(()), |path| Err(still_open(path)))
+    /// Fails if a writer of this client has uncommitted bytes.
+    pub(super) fn require_closed(&self) -> Result<()> {
+        self.uncommitted_paths().first().map_or(Ok(()), |path| Err(still_open(path)))
     }
 
     /// Fails for a discarded write at or below a normalised path, unless the program knows of it.
     pub(super) async fn require_reported(&self, top: &[u8]) -> Result<()> {
-        self.require_repeated(|write| !write.is_reported && is_within(&write.target.path, top)).await
+        self.require_repeated(top, |write| !write.is_reported).await
     }
 
     /// Refuses a rename or copy that would complete a save without its bytes. An open file commits what was flushed first.
@@ -163,17 +164,19 @@ impl Client {
 
             // A log with committed content may be rotated while it is written.
             let files = self.open_files().all();
-            for file in files.iter().filter(|file| file.uncommitted_path() == Some(&from)) {
-                let has_content = file.state().visible() > 0;
-                if !has_content
-                    && self.lstat(&from).await?.ino == file.ino
-                    && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino)
-                {
-                    if file.has_buffered_bytes() {
-                        return Err(still_open(&from));
-                    }
-                    self.open_inode(file.ino).await?.commit().await?;
+            let is_unsaved = |file: &&Arc<SharedFile>| file.uncommitted_path().is_some() && file.state().visible() == 0;
+            let unsaved = Vec::from_iter(files.iter().filter(is_unsaved));
+            if unsaved.is_empty() {
+                return Ok(());
+            }
+            let source = self.lstat(&from).await.if_found()?.map(|attr| attr.ino);
+            if let Some(file) = unsaved.iter().find(|file| Some(file.ino) == source)
+                && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino)
+            {
+                if file.has_buffered_bytes() {
+                    return Err(still_open(&from));
                 }
+                self.open_inode(file.ino).await?.commit().await?;
             }
             Ok(())
         })
@@ -182,8 +185,12 @@ impl Client {
     /// Refuses the publication of a staged directory that lacks written bytes. `staging` is the directory above it.
     pub(super) async fn require_complete(&self, staged: &RemotePath, staging: &Attr) -> Result<()> {
         let top = plain(staged.bytes());
-        self.require_closed(&top)?;
-        self.require_repeated(|write| is_within(&write.target.path, &top)).await?;
+        for path in self.uncommitted_paths() {
+            if self.leads_within(&path, &top).await? {
+                return Err(still_open(&path));
+            }
+        }
+        self.require_repeated(&top, |_| true).await?;
         if staging.xattr_bytes == 0 {
             return Ok(());
         }
@@ -206,7 +213,8 @@ impl Client {
     }
 
     async fn mark_staging(&self, number: u64, target: SaveTarget) -> Result<()> {
-        let Some((staged, below)) = split_staged(&target.path) else { return Ok(()) };
+        let path = self.staged_spelling(&target.path).await?;
+        let Some((staged, below)) = split_staged(&path) else { return Ok(()) };
         let staging = self.stat(RemotePath::new(staged).parent()).await?;
         let name = XattrName::new(format!("{}{number}", self.own_mark_prefix()))?;
         let value = postcard::to_allocvec(&SaveTarget { path: below.to_vec(), ..target })
@@ -215,9 +223,36 @@ impl Client {
     }
 
     async fn unmark_staging(&self, number: u64, path: &[u8]) -> Result<()> {
-        let Some((staged, _)) = split_staged(path) else { return Ok(()) };
+        let path = self.staged_spelling(path).await?;
+        let Some((staged, _)) = split_staged(&path) else { return Ok(()) };
         let staging = self.stat(RemotePath::new(staged).parent()).await?;
         self.namespace().remove_xattr(staging.ino, XattrName::new(format!("{}{number}", self.own_mark_prefix()))?).await
+    }
+
+    /// A spelling of a path that names its staged directory, if it is in one.
+    async fn staged_spelling(&self, path: &[u8]) -> Result<Vec<u8>> {
+        if split_staged(path).is_some() { Ok(path.to_vec()) } else { self.without_links(path).await }
+    }
+
+    /// Whether a path is `top` or below it, as it is spelled or where its links lead. Both are normalised.
+    async fn leads_within(&self, path: &[u8], top: &[u8]) -> Result<bool> {
+        Ok(is_within(path, top) || is_within(&self.without_links(path).await?, &self.without_links(top).await?))
+    }
+
+    /// A path that leads nowhere any more has only its own spelling.
+    async fn without_links(&self, path: &[u8]) -> Result<Vec<u8>> {
+        match self.real_path(&RemotePath::new(path)).await {
+            Ok(real) => Ok(plain(real.bytes()).into_owned()),
+            Err(error) if error.kind().is_transient() => Err(error),
+            Err(_) => Ok(path.to_vec()),
+        }
+    }
+
+    fn uncommitted_paths(&self) -> Vec<Vec<u8>> {
+        let files = self.open_files().all();
+        let mut paths = Vec::from_iter(files.iter().filter_map(|file| file.uncommitted_path().map(<[u8]>::to_vec)));
+        paths.extend(self.inner.writing.saves.lock().uploads.values().cloned());
+        paths
     }
 
     fn own_mark_prefix(&self) -> String {
@@ -230,9 +265,17 @@ impl Client {
         wanted.map(|(number, write)| (*number, write.target.clone())).collect()
     }
 
-    async fn require_repeated(&self, is_wanted: impl Fn(&DiscardedWrite) -> bool + Copy) -> Result<()> {
-        self.forget_repeated(is_wanted).await?;
-        self.discarded(is_wanted).first().map_or(Ok(()), |(_, target)| Err(target.discard_error()))
+    async fn require_repeated(&self, top: &[u8], is_wanted: impl Fn(&DiscardedWrite) -> bool) -> Result<()> {
+        for (number, target) in self.discarded(is_wanted) {
+            if !self.leads_within(&target.path, top).await? {
+                continue;
+            }
+            if self.lacks_bytes(&target).await.context(|| shown(&target.path))? {
+                return Err(target.discard_error());
+            }
+            self.forget_settled(|other, _| other == number);
+        }
+        Ok(())
     }
 
     async fn forget_repeated(&self, is_wanted: impl Fn(&DiscardedWrite) -> bool) -> Result<()> {

@@ -253,7 +253,7 @@ impl Client {
     pub fn shutdown(self) -> BoxFuture<'static, Result<()>> {
         self.home().clone().boxed(async move {
             self.forget_announced();
-            let synced = self.sync().await.and(self.require_closed(b""));
+            let synced = self.sync().await.and(self.require_closed());
             // What misses its deadline is fetched again, or expires.
             self.finish_filling(CLEANUP_DEADLINE).await;
             self.release_uncommitted(CLEANUP_DEADLINE).await;

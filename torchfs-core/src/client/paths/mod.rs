@@ -2,6 +2,7 @@
 
 mod line_scan;
 mod quotas;
+mod real_path;
 mod record_hashes;
 pub(super) mod removal;
 mod settings;

@@ -207,6 +207,63 @@ fn a_snapshot_reports_the_discarded_writes_below_its_directory() {
 }
 
 #[test]
+fn each_spelling_of_a_path_finds_its_discarded_write() {
+    let spellings = ["/a/data", "/latest", "/relative/data", "/a/data/train/.."];
+    let pairs = spellings.into_iter().flat_map(|written| spellings.map(|named| (written, named)));
+    let cases = Vec::from_iter(all_cases().filter(|(_, end)| end.is_loss()));
+    for (number, (written, named)) in pairs.enumerate() {
+        // The object store refuses `..`.
+        let is_possible =
+            |(kind, _): &&(WriterKind, _)| !(matches!(kind, WriterKind::Multipart) && written.contains(".."));
+        for &case in cases.iter().filter(is_possible).skip(number % 3).step_by(3) {
+            let (client, _) = two_clients();
+            let shared = client.as_async();
+            block_on(shared.symlink("/a/data", "/latest")).unwrap();
+            block_on(shared.symlink("a", "/relative")).unwrap();
+            if number % 2 == 1 {
+                block_on(shared.set_write_back("/a", Some(true))).unwrap();
+                block_on(shared.allow_write_back());
+            }
+            client.write_file("/a/data/temporary", "of an earlier save").unwrap();
+            save(&client, &RemotePath::new(format!("{written}/temporary").as_bytes()), case, || ());
+
+            let snapshot = |path: String| client.block_on(shared.create_snapshot(path, "v1"));
+            let is_refused = |error: crate::Error| error.to_string().contains("/temporary are lost");
+            let (source, what) = (format!("{named}/temporary"), (written, named, case));
+            assert!(snapshot(named.to_owned()).is_err_and(is_refused), "{what:?}");
+            assert!(block_on(shared.copy_file(&source, "/a/data/labels")).is_err_and(is_refused), "{what:?}");
+            assert!(client.rename(&source, "/a/data/labels").is_err_and(is_refused), "{what:?}");
+            assert!(client.rename("/a", "/b").is_err_and(is_refused), "{what:?}");
+            snapshot(format!("{named}/train")).unwrap();
+
+            client.write_file(&source, "new").unwrap();
+            snapshot(named.to_owned()).unwrap();
+            client.shutdown().unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_write_through_a_link_keeps_its_staged_directory_from_being_published() {
+    for case @ (kind, _) in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
+        let (client, other) = two_clients();
+        let staged = client.stage_directory("/a/data").unwrap();
+        let resumed = other.resume_directory("/a/data", staged.path(), staged.ino()).unwrap();
+        block_on(client.as_async().symlink(staged.path(), "/next")).unwrap();
+        let path = &RemotePath::new(b"/next/labels");
+        save(&client, path, case, || assert!(staged.publish().is_err(), "{case:?}"));
+        assert!(client.sync().is_err());
+        for refused in [block_on(resumed.publish()), staged.publish()] {
+            assert!(refused.is_err_and(|error| error.to_string().contains("/labels are lost")), "{case:?}");
+        }
+
+        save(&client, path, (kind, WriterEnd::Commit), || ());
+        block_on(resumed.publish()).unwrap();
+        assert_eq!(client.read_file("/a/data/labels").unwrap(), "new");
+    }
+}
+
+#[test]
 fn shutdown_reports_an_open_writer_but_none_in_an_aborted_directory() {
     for case in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
         let (client, _) = two_clients();

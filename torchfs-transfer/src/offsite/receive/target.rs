@@ -1,7 +1,7 @@
 //! [`ReceiveTarget`]: the `DIR@LABEL` of a receive, and the state of its directory.
 
 use crate::diff::diff_trees;
-use crate::snapshot_paths::{real_path, split_label};
+use crate::snapshot_paths::split_label;
 use crate::sync::report::frozen_target;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct ReceiveTarget<'a> {
 
 impl<'a> ReceiveTarget<'a> {
     pub async fn locate(client: &'a Client, given: &[u8]) -> Result<Self> {
-        let path = real_path(client, &RemotePath::new(given)).await?;
+        let path = client.real_path(&RemotePath::new(given)).await?;
         let invalid = || Error::new(ErrorKind::InvalidInput, format!("{path}: the target must be DIR@LABEL"));
         let (directory, label) = split_label(path.bytes()).ok_or_else(invalid)?;
         let label = String::from_utf8(label.to_vec()).map_err(|_| invalid())?;
