@@ -96,6 +96,30 @@ def test_a_read_needs_no_new_connection(large, content, outcomes):
     assert (outcomes, target == content) == ([False], True)
 
 
+def test_an_exception_of_a_signal_handler_ends_a_read_that_connects(large, monkeypatch):
+    file = OpenFile(large, "/striped")
+    file.read(0, 1)
+    connect = large.connect
+    error = TimeoutError("too late")
+
+    def handler(*_):
+        raise error
+
+    def interrupted():
+        monkeypatch.setattr(large, "connect", connect)
+        signal.raise_signal(signal.SIGUSR1)
+        return connect()
+
+    monkeypatch.setattr(large, "connect", interrupted)
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(TimeoutError) as raised:
+            file.read_spans([Span(0, SIZE, lambda: [memoryview(bytearray(SIZE))])])
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert raised.value is error
+
+
 def test_a_timeout_names_the_file(large, monkeypatch):
     file = OpenFile(large, "/striped")
     pid = pid_of(large)

@@ -47,7 +47,10 @@ def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffe
         with ExitStack() as stack:
             try:
                 connections = [stack.enter_context(closing(agent.connect())) for _ in plans]
-            except OSError:
+            except OSError as error:
+                # Without a number, it comes from a signal handler of the program.
+                if not error.errno:
+                    raise
                 # At a limit on connections or open files, an idle connection still works.
                 return False
             for connection, plan in zip(connections, plans):
