@@ -5,6 +5,7 @@ use crate::frame::{FrameStream, header_pieces};
 use crate::indexes::positions;
 use crate::request::{AgentRequest, check_entries, required, split_paths};
 use crate::state::AgentPeer;
+use crate::state_ids::state_ids;
 use futures::FutureExt;
 use rustix::io::Errno;
 use serde_json::json;
@@ -67,6 +68,11 @@ async fn open_shared(
     // This counts as a use, however long the scan was.
     let data = agent.datasets.get(&id)?;
 
+    let state_ids = match found.snapshot_id().zip(found.files.first()) {
+        Some((snapshot, file)) => Some(state_ids(snapshot, &client.snapshot_originals(file.path.bytes()).await?)),
+        None => None,
+    };
+
     let rows = rows_of(&data)?;
     let files: Vec<String> =
         found.files.iter().zip(rows.counts()).map(|(file, count)| described(file, count)).collect();
@@ -74,6 +80,7 @@ async fn open_shared(
         "dataset": id,
         "indexed": found.is_indexed(),
         "snapshot": found.snapshot_id(),
+        "state_ids": state_ids,
         "skipped": found.skipped.len(),
         "warnings": Vec::from_iter(rows.warnings()),
     });

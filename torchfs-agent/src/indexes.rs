@@ -3,6 +3,7 @@
 use crate::answer::{RequestError, RequestResult, quoted};
 use crate::frame::{FrameStream, header_pieces};
 use crate::request::{AgentRequest, check_entries, required, required_path, take_column};
+use crate::state_ids::state_ids;
 use rustix::io::Errno;
 use serde_json::json;
 use std::io;
@@ -47,10 +48,19 @@ pub async fn open(client: &Client, request: AgentRequest) -> RequestResult<(Stri
         Some(select) => directory.view(select).await?,
         None => None,
     };
-    let (summary, totals) = (directory.summary(), view.as_ref().map(|view| view.totals()));
+    let id = directory.snapshot_id();
+    // A bound request needs no metadata, and its sender has these ids.
+    let state_ids = match request.bound {
+        Some(_) => None,
+        None => Some(state_ids(&id, &client.snapshot_originals(&path).await?)),
+    };
+
+    let summary = directory.summary();
+    let totals = view.as_ref().map(|view| view.totals());
     let fields = json!({
         "inode": directory.ino().0,
-        "snapshot": directory.snapshot_id(),
+        "snapshot": id,
+        "state_ids": state_ids,
         "index": summary.clone().and_then(Result::ok).map(|it| {
             json!({"links": it.links, "special_files": it.special_files, "has_uploads": false})
         }),

@@ -24,6 +24,7 @@ mod session;
 mod snapshots;
 mod staged;
 mod state;
+mod state_ids;
 mod writes;
 
 #[cfg(test)]

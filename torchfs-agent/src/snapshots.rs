@@ -5,6 +5,7 @@ use crate::frame::FrameStream;
 use crate::indexes;
 use crate::request::{AgentOp, AgentRequest, check_entries, required, required_path};
 use crate::state::{AgentPeer, OWN_BYTES};
+use crate::state_ids::state_ids;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use rustix::io::Errno;
@@ -256,6 +257,7 @@ async fn describe_around(client: &Client, path: &[u8]) -> Result<String> {
     if !originals.is_empty() {
         object.insert_str(1, &format!(r#""originals":{},"#, json!(originals)));
     }
+    object.insert_str(1, &format!(r#""state_ids":{},"#, json!(state_ids(&snapshot.id(), &originals))));
     Ok(object)
 }
 

@@ -202,7 +202,7 @@ def test_two_ranks_get_the_losses_of_the_local_disk_without_a_listing(make, data
         stats = agent.stats()
     assert list(remote) == run_ranks(partial(train, make, data[0]), 2) and len(set(remote[0] + remote[1])) >= 16
     assert all(ops & {"open_frozen", "open_dataset"} for ops in requests)
-    assert not set.union(*requests) & {"stat", "list_files", "list_directories"}
+    assert not set.union(*requests) & {"stat", "list_files", "list_directories", "find_snapshots"}
     assert sum(epoch["opens"] for epoch in stats["epochs"]) >= stats["agent"]["entries_read"] - 64 > 0, "orders were followed"
 
 

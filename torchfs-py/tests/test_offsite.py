@@ -21,6 +21,7 @@ from cluster import BINARY, Cluster
 from gateway import SECRET, minio
 from random_trees import change_tree
 from torch.utils.data import ConcatDataset
+from urls import sent_requests
 
 import torchfs
 
@@ -418,3 +419,37 @@ def test_a_job_resumes_on_a_restored_snapshot(near, far, tmp_path):
             for (state, rest), sampler in zip(saved, samplers(root)):
                 sampler.load_state_dict(state)
                 assert list(sampler) == rest
+
+
+def test_a_job_resumes_on_a_mix_of_a_copy_and_its_original(near, tmp_path, monkeypatch):
+    (tmp_path / "text.jsonl").write_text("".join(f"{number}\n" for number in range(30)))
+    near.publish(tmp_path, "/twins@v1", "--index")
+    near.sync("/twins@v1", "s3://vault/twins")
+    near.sync("s3://vault/twins", "/twin@v1")
+
+    with near.agent():
+        parts = [torchfs.record_dataset(torchfs.line_records(f"torchfs:///{name}@v1/text.jsonl")) for name in ("twins", "twin")]
+        both = ConcatDataset(parts)
+        assert [int(sample) for sample in both] == 2 * list(range(30))
+        original_id, copy_id = (torchfs.snapshot(f"torchfs:///{name}@v1").id for name in ("twins", "twin"))
+        sent = sent_requests(monkeypatch)
+        for weights, from_copy in [(None, 30), ([1, 3], 45)]:
+            saved = torchfs.ResumableSampler(both, weights=weights)
+            state = {**saved.state_dict(), "consumed": 7}
+            order = list(saved)
+            assert sum(index >= 30 for index in order) == from_copy
+            assert state["snapshot"] == original_id
+            # A job that cannot see the lineage saves the id of the copy.
+            for loaded in (state, json.loads(json.dumps(state).replace(original_id, copy_id))):
+                resumed = torchfs.ResumableSampler(both, weights=weights)
+                resumed.load_state_dict(loaded)
+                assert list(resumed) == order[7:]
+        assert "find_snapshots" not in [header["op"] for header in sent]
+
+        # With other weights, each source continues its own pass.
+        reweighted = torchfs.ResumableSampler(both, weights=[3, 1])
+        reweighted.load_state_dict(state)
+        samples = order[:7] + list(reweighted)
+        assert sorted([index for index in samples if index < 30][:30]) == list(range(30))
+        copied = [index for index in samples if index >= 30]
+        assert copied == [index for index in order if index >= 30][: len(copied)]

@@ -255,10 +255,11 @@ def test_the_ids_are_found_through_wrappers_in_one_request(source, monkeypatch):
         ([f"{each}/0/00.bin" for each in (source, first.url, second.url)], both),
     ]
     sent = sent_requests(monkeypatch)
-    for dataset, expected in cases:
+    # A dataset by URL in a snapshot knows its id.
+    for (dataset, expected), requests in zip(cases, (1, 1, 0, 1)):
         sent.clear()
         assert ResumableSampler(dataset).state_dict().get("snapshot") == expected
-        assert [header["op"] for header in sent if "snapshot" in header["op"]] == ["find_snapshots"]
+        assert [header["op"] for header in sent if "snapshot" in header["op"]] == ["find_snapshots"] * requests
 
 
 class Lookups:

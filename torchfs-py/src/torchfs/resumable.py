@@ -20,13 +20,13 @@ from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
 from torchfs._datasets.fingerprints import fingerprint, is_probed, needs_probes
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.inspection import Inspection, inspect_dataset
-from torchfs._datasets.snapshot_ids import first_originals, replace_ids, snapshot_ids
+from torchfs._datasets.snapshot_ids import find_state_ids, replace_ids, snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers import worker_copies
 from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, prepared_loader, stateful_iterator
 from torchfs._samplers.group_order import GroupOrder, row_indexes
 from torchfs._samplers.lookahead import DRAWING, Deferred
-from torchfs._samplers.mix import PLACES, Mix, listed_weights, source_ids, sources_of
+from torchfs._samplers.mix import PLACES, Mix, identify_sources, listed_weights, sources_of
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import SHUFFLE_COMPUTED, SHUFFLE_STORED, loadable
@@ -178,7 +178,7 @@ class ResumableSampler(DistributedSampler):
         self._identify(tree)
         self._snapshot_roots = snapshot_roots(tree)
         bind_loaders(dataset, self._snapshot_roots)
-        self._snapshot = self._mix.snapshots if self._mix else snapshot_ids(tree)
+        self._snapshot = self._mix.snapshots if self._mix else snapshot_ids(find_state_ids(tree))
         if not pad and not drop_last:
             self.total_size = self._length()
             self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
@@ -336,7 +336,7 @@ class ResumableSampler(DistributedSampler):
             if not 0 <= state["consumed"] <= saved.epoch_samples:
                 raise ValueError(f"it has consumed {state['consumed']} of {saved.epoch_samples} samples")
             if self._mix.snapshots not in ("", saved.snapshots):
-                saved = saved.on_originals(first_originals(inspect_dataset(self.dataset)))
+                saved = saved.on_snapshots(self._mix.state_ids)
             found = self._find_sources(saved, state)
             self._mix.check_windows(saved, found)
         except ValueError as error:
@@ -362,7 +362,8 @@ class ResumableSampler(DistributedSampler):
             sources = sources_of(inspect_dataset(self.dataset, inspection), len(self.dataset), is_single=len(ids) == 1)
             if len(sources) == len(ids):
                 with suppress(ValueError):
-                    return saved.find_sources(source_ids(sources), any_snapshot=any_snapshot)
+                    earlier_ids, _ = identify_sources(sources)
+                    return saved.find_sources(earlier_ids, any_snapshot=any_snapshot)
         return saved.find_sources(ids, any_snapshot=any_snapshot)
 
     def _expect_state(self, loader_state: Any) -> bool:
@@ -416,15 +417,16 @@ class ResumableSampler(DistributedSampler):
         if saved is None or self._any_snapshot:
             return
         # Another snapshot may have got the path since the sampler was made.
-        self._snapshot = snapshot_ids(inspect_dataset(self.dataset))
+        snapshots = find_state_ids(inspect_dataset(self.dataset))
+        self._snapshot = snapshot_ids(snapshots)
         if self._snapshot not in ("", saved):
-            saved = replace_ids(str(saved), first_originals(inspect_dataset(self.dataset)))
+            saved = replace_ids(str(saved), snapshots)
         if saved == self._snapshot:
             return
         # An earlier release may have found other parts of the dataset, but no other snapshot for the same part.
         saved_ids = set(str(saved).split(","))
         present_ids = set(self._snapshot.split(",")) - {""}
-        earlier = (snapshot_ids(inspect_dataset(self.dataset, each)) for each in self._fitting_inspections(state))
+        earlier = (snapshot_ids(find_state_ids(inspect_dataset(self.dataset, each))) for each in self._fitting_inspections(state))
         if not ((saved_ids < present_ids or present_ids < saved_ids) and saved in earlier):
             present = f"the snapshot {self._snapshot}" if self._snapshot else "no known snapshot"
             raise ValueError(

@@ -47,6 +47,8 @@ class FrozenDirectory:
     has_index: bool
     # Whether the index has no links, special files or unfinished uploads below it.
     is_plain: bool
+    # As in agent-protocol.md. An agent of an earlier release reports none.
+    state_ids: tuple[str, ...] = ()
 
     @staticmethod
     def open(agent: Agent, path: str) -> FrozenDirectory | None:
@@ -63,7 +65,8 @@ class FrozenDirectory:
             warn(f"{url_of(path)} is listed without its index: {reason}")
         index = answer["index"]
         is_plain = index is not None and not (index["links"] or index["special_files"] or index["has_uploads"])
-        return FrozenDirectory(agent, path, answer["inode"], answer["snapshot"], index is not None, is_plain)
+        state_ids = tuple(answer.get("state_ids") or ())
+        return FrozenDirectory(agent, path, answer["inode"], answer["snapshot"], index is not None, is_plain, state_ids)
 
     def select(self, of: str, suffixes: Sequence[str] | None) -> tuple[IndexedListing, list[RowGroup]] | None:
         """Rows of the index and their groups, as `select` in agent-protocol.md. None if a walk may find others."""

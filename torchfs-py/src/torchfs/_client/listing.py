@@ -28,9 +28,10 @@ class Listing:
     digest: str | None = None
     # The number of pipes, sockets and devices, which are not listed. An agent of an earlier release does not tell it.
     special_files: int | None = None
-    # The inode of its directory in a snapshot, to which requests are bound, and the id of that snapshot.
+    # The inode of its directory in a snapshot, to which requests are bound, and the ids of that snapshot.
     bound: int | None = None
     snapshot_id: str | None = None
+    state_ids: tuple[str, ...] = ()
 
     @staticmethod
     def of(names: Iterable[str], errors: str = "surrogatepass") -> Listing:

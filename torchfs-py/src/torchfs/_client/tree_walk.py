@@ -94,7 +94,7 @@ class TreeWalk:
         """The agent's own listing of a URL, which takes no object for a file. None if it differs from `files`."""
         if frozen := self.frozen:
             found = self._agent.list_files(frozen.path, bound=frozen.inode)
-            found = replace(found, bound=frozen.inode, snapshot_id=frozen.snapshot_id)
+            found = replace(found, bound=frozen.inode, snapshot_id=frozen.snapshot_id, state_ids=frozen.state_ids)
         else:
             found = self._agent.list_files(path_of(self.root))
         if not (frozen and frozen.has_index) and len(found) * _machines() > _JOB_NAMES_MAX:

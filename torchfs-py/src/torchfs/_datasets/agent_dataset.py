@@ -44,6 +44,7 @@ class AgentDataset:
     # Whether the index of a snapshot has any of its files.
     is_indexed: bool = True
     snapshot_id: str | None = None
+    state_ids: tuple[str, ...] = ()
     has_skipped: bool = False
     warnings: list[str] = field(default_factory=list)
 
@@ -67,6 +68,7 @@ class AgentDataset:
             id=answer["dataset"],
             is_indexed=answer["indexed"],
             snapshot_id=answer["snapshot"],
+            state_ids=tuple(answer.get("state_ids") or ()),
             has_skipped=answer["skipped"] > 0,
             warnings=answer["warnings"],
         )

@@ -56,6 +56,7 @@ class _LineIndex(OpenedIndex, FileRunsIndex):
             del self._lines
             files = [(file, self._versions[number]) for number, file in enumerate(self.files)]
             dataset = AgentDataset(self._agent, {"of": "lines"}, files, self._starts[1:], snapshot_id=self._snapshot_id)
+            dataset.state_ids = self._state_ids
             self._attach(dataset, range(len(files)))
 
     def _copy_rows(self, dataset: AgentDataset) -> None:

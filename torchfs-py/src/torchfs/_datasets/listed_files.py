@@ -88,6 +88,10 @@ class ListedFiles(Sequence[str]):
         return (self.listing.directory if isinstance(self.listing, IndexedListing) else self.listing).snapshot_id
 
     @property
+    def state_ids(self) -> tuple[str, ...]:
+        return (self.listing.directory if isinstance(self.listing, IndexedListing) else self.listing).state_ids
+
+    @property
     def directory(self) -> str:
         """The path in the cluster, if the prefix is a URL."""
         return self.prefix[len(PREFIX) : -1] or "/"

@@ -23,6 +23,7 @@ class OpenedIndex(RecordIndex):
     _dataset: AgentDataset | None = None
     # Whether only `_dataset` has the rows.
     _is_indexed = False
+    _state_ids: tuple[str, ...] = ()
 
     def __iter__(self) -> Iterator[Record]:
         found = (each for span in spans(len(self)) for each in self._ranges(range(len(self))[span]))
@@ -34,6 +35,7 @@ class OpenedIndex(RecordIndex):
         self._file_numbers = file_numbers
         self._opened_files = self.files
         self._snapshot_id = dataset.snapshot_id
+        self._state_ids = dataset.state_ids
         self._is_indexed = True
         if not dataset.is_indexed:
             self._ask(self._copy_rows)

@@ -1,10 +1,10 @@
-"""`snapshot_ids`: the snapshots that a dataset reads. It takes one request for each cluster, and fails no training."""
+"""`find_state_ids`: the snapshots that a dataset reads. It takes at most one request for each cluster, and fails no training."""
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 
 from torchfs._client.agent import Agent, agent_for
@@ -15,73 +15,70 @@ from torchfs._datasets.indexed_files import CANDIDATES_MAX
 from torchfs._datasets.tree import Leaf, Node, entry_path, spread
 from torchfs.notices import warn
 
-
-def snapshot_ids(tree: Node) -> str:
-    """The ids, sorted and separated by commas. Empty for live data. Warns if they cannot be found.
-
-    A snapshot that `torchfs sync` has received counts as its first original, which all copies know.
-    """
-    leaves = [node for node in tree.walk() if isinstance(node, Leaf)]
-    bound = [leaf for leaf in leaves if _bound_id(leaf)]
-    unbound = _cluster_paths(leaf for leaf in leaves if not _bound_id(leaf))
-    found = _find_snapshots(unbound | _cluster_paths(bound))
-    # The path of a bound leaf may belong to another snapshot by now.
-    ids = {*map(_bound_id, bound), *(found[path].id for path in unbound & found.keys())}
-    return replace_ids(",".join(ids), _first_originals(found.values()))
+# `state_ids` of agent-protocol.md: the id that a new state has for a snapshot, and then the others that a resume accepts.
+StateIds = tuple[str, ...]
 
 
-def first_originals(tree: Node) -> dict[str, str]:
-    """For the received snapshots of a dataset and for their originals: the id of the first original."""
-    paths = _cluster_paths(node for node in tree.walk() if isinstance(node, Leaf))
-    return _first_originals(_find_snapshots(paths).values())
+def find_state_ids(tree: Node) -> frozenset[StateIds]:
+    """Those of each snapshot that the dataset reads. Warns if they cannot be found."""
+    known = set()
+    unbound = []
+    for leaf in (node for node in tree.walk() if isinstance(node, Leaf)):
+        if ids := _bound_ids(leaf):
+            known.add(ids)
+        else:
+            unbound.append(leaf)
+    return frozenset(known.union(each._state_ids or (each.id,) for each in _snapshots_of_leaves(unbound)))
 
 
-def replace_ids(ids: str, originals: Mapping[str, str]) -> str:
-    return ",".join(sorted({originals.get(each, each) for each in ids.split(",")}))
+def snapshot_ids(snapshots: Iterable[StateIds]) -> str:
+    """The ids in a new state, sorted and separated by commas. Empty for live data."""
+    return ",".join(sorted({ids[0] for ids in snapshots}))
 
 
-def _first_originals(snapshots: Iterable[Snapshot]) -> dict[str, str]:
-    return {copy: each._originals[-1] for each in snapshots if each._originals for copy in (each.id, *each._originals)}
+def replace_ids(saved: str, snapshots: Iterable[StateIds]) -> str:
+    """The ids of a saved state, as a new state of these snapshots has them."""
+    # An id that new states have stays as it is.
+    present = sorted(snapshots)
+    new_ids = {each: ids[0] for ids in present for each in ids} | {ids[0]: ids[0] for ids in present}
+    return ",".join(sorted({new_ids.get(each, each) for each in saved.split(",")}))
 
 
-def _bound_id(leaf: Leaf) -> str:
-    return (getattr(leaf.records, "_snapshot_id", None) if leaf.listed is None else leaf.listed.snapshot_id) or ""
+def _bound_ids(leaf: Leaf) -> StateIds:
+    """Empty unless the leaf is bound to a snapshot. An agent of an earlier release reports only the snapshot's own id."""
+    if leaf.listed is not None:
+        own_id, state_ids = leaf.listed.snapshot_id, leaf.listed.state_ids
+    else:
+        own_id, state_ids = getattr(leaf.records, "_snapshot_id", None), getattr(leaf.records, "_state_ids", ())
+    return (state_ids or (own_id,)) if own_id else ()
 
 
-def _cluster_paths(leaves: Iterable[Leaf]) -> set[tuple[Agent, str]]:
+def _snapshots_of_leaves(leaves: Iterable[Leaf]) -> list[Snapshot]:
     mounts = MountTable()
-    paths: set[tuple[Agent, str]] = set()
+    asked: dict[Agent, set[str]] = {}
     for leaf in leaves:
         agent = leaf.agent if leaf.records is None else leaf.records._agent
         for directory in leaf_directories(leaf):
             if is_url(directory):
-                paths.add((agent or agent_for(), path_of(directory)))
+                asked.setdefault(agent or agent_for(), set()).add(path_of(directory))
             # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
             elif (found := mounts.locate(directory)) and "@" in found[1]:
-                paths.add((agent_for(found[0]), found[1]))
-    return paths
+                asked.setdefault(agent_for(found[0]), set()).add(found[1])
+    return [each for agent, paths in asked.items() for each in _snapshots_at(agent, sorted(paths))]
 
 
-def _find_snapshots(paths: set[tuple[Agent, str]]) -> dict[tuple[Agent, str], Snapshot]:
-    found = {}
-    for agent in {agent for agent, _ in paths}:
-        for path, snapshot in _snapshots_at(agent, sorted(path for its, path in paths if its == agent)).items():
-            found[agent, path] = snapshot
-    return found
-
-
-def _snapshots_at(agent: Agent, paths: list[str]) -> dict[str, Snapshot]:
+def _snapshots_at(agent: Agent, paths: list[str]) -> list[Snapshot]:
     try:
         results = snapshots_of(agent, paths)
     except OSError as error:
         # With an agent of an earlier release, live data works as before.
         if error.errno == errno.EOPNOTSUPP and not any("@" in path for path in paths):
-            return {}
+            return []
         results = [error]
     # The files of a dataset may not exist yet.
     if failures := [each for each in results if isinstance(each, OSError) and each.errno != errno.ENOENT]:
         warn(f"if the dataset is in a snapshot, the state of its sampler omits the snapshot id: {failures[0]}")
-    return {path: each for path, each in zip(paths, results) if isinstance(each, Snapshot)}
+    return [each for each in results if isinstance(each, Snapshot)]
 
 
 def leaf_directories(leaf: Leaf) -> set[str]:

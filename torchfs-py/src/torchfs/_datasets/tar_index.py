@@ -48,6 +48,7 @@ class TarIndex(OpenedIndex):
             self._suffixes = old.listing.suffixes
             files = [(self.files[number], self._versions[number]) for number in old.numbers]
             dataset = AgentDataset(self._agent, old.listing.fields["select"], files, old.ends, snapshot_id=self._snapshot_id)
+            dataset.state_ids = self._state_ids
             self._attach(dataset, old.numbers)
 
     @cached_property

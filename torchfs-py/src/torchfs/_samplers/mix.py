@@ -17,7 +17,7 @@ from itertools import accumulate, count
 from typing import Any, NamedTuple
 
 from torchfs._datasets.fingerprints import fingerprint
-from torchfs._datasets.snapshot_ids import replace_ids, snapshot_ids
+from torchfs._datasets.snapshot_ids import StateIds, find_state_ids, replace_ids, snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers.group_order import GroupOrder
 from torchfs._samplers.partition import RankPartition
@@ -74,12 +74,16 @@ class Mix:
     version: int = 0
     # The places of a round: the number of ranks if any source has a window.
     round: int = 1
+    # Those of the snapshots of all sources. States do not have them.
+    state_ids: frozenset[StateIds] = frozenset()
 
     @staticmethod
     def of(sources: list[tuple[Node, int]], weights: list[float], epoch_samples: int | None) -> Mix:
         lengths = [length for _, length in sources]
         shares = shares_of(weights, lengths)
-        return Mix(tuple(map(MixSource, source_ids(sources), lengths, count(), shares)), epoch_samples or sum(lengths), version=1)
+        ids, state_ids = identify_sources(sources)
+        mixed = tuple(map(MixSource, ids, lengths, count(), shares))
+        return Mix(mixed, epoch_samples or sum(lengths), version=1, state_ids=state_ids)
 
     def with_windows(self, orders: Sequence[GroupOrder | None], ranks: int) -> Mix:
         sources = (source._replace(window=order.description) if order else source for source, order in zip(self.sources, orders))
@@ -115,11 +119,11 @@ class Mix:
             pass
         raise ValueError("its 'mix' or 'samples' is missing or damaged")
 
-    def on_originals(self, originals: Mapping[str, str]) -> Mix:
-        """The same mix, with the ids of `first_originals` in place of those of their copies."""
+    def on_snapshots(self, snapshots: frozenset[StateIds]) -> Mix:
+        """The same mix, with the ids that a new state of these snapshots has."""
 
         def moved(source: MixSource) -> MixSource:
-            return source._replace(id=f"{_without_snapshot(source.id)} {replace_ids(_snapshot_in(source.id), originals)}".strip())
+            return source._replace(id=f"{_without_snapshot(source.id)} {replace_ids(_snapshot_in(source.id), snapshots)}".strip())
 
         return replace(self, sources=tuple(map(moved, self.sources)), absent=tuple(map(moved, self.absent)))
 
@@ -168,7 +172,7 @@ class Mix:
         has_same_places = self.epoch_samples == saved.epoch_samples and self.round == saved.round
         if has_same_places and weights == list(enumerate(each.share for each in saved.sources)):
             renamed = tuple(old._replace(id=new.id) for old, new in zip(saved.sources, self.sources))
-            return replace(saved, sources=renamed, version=self.version)
+            return replace(saved, sources=renamed, version=self.version, state_ids=self.state_ids)
 
         earlier = [source._replace(taken=(source.taken + given) % PLACES) for source, given in zip(saved.sources, counts)]
         earlier += saved.absent
@@ -264,8 +268,15 @@ def sources_of(tree: Node, length: int, *, is_single: bool) -> list[tuple[Node, 
     return [(part, int(end - start)) for part, start, end in zip(tree.parts, [0, *tree.ends], tree.ends)]
 
 
-def source_ids(sources: list[tuple[Node, int]]) -> list[str]:
-    return [f"{length} {fingerprint(tree, probed=True):x} {snapshot_ids(tree)}".strip() for tree, length in sources]
+def identify_sources(sources: list[tuple[Node, int]]) -> tuple[list[str], frozenset[StateIds]]:
+    """The id of each source, and the snapshots of all."""
+    ids = []
+    state_ids: set[StateIds] = set()
+    for tree, length in sources:
+        snapshots = find_state_ids(tree)
+        ids.append(f"{length} {fingerprint(tree, probed=True):x} {snapshot_ids(snapshots)}".strip())
+        state_ids |= snapshots
+    return ids, frozenset(state_ids)
 
 
 def _without_snapshot(source_id: str) -> str:
