@@ -386,6 +386,14 @@ def test_an_interrupted_transfer_leaves_no_snapshot_and_resumes(near, far, s3, d
     far.assert_equals(f"{data}@v2", tmp_path)
 
 
+def test_only_a_plain_copy_refuses_to_preserve_permissions(near, far, data):
+    url = f"s3://vault/preserved{data}"
+    near.sync("-p", f"{data}@v1", url)
+    far.sync("-p", url, f"{data}@v1")
+    assert "DIR@LABEL" in far.exits_with(2, "sync", "-p", url, f"{data}-plain")
+    assert "whole snapshot" in near.exits_with(2, "sync", "-p", data, url)
+
+
 def samplers(root):
     files = torchfs.file_dataset(f"torchfs://{root}/train")
     lines = torchfs.record_dataset(torchfs.line_records(f"torchfs://{root}/text.jsonl"))

@@ -43,7 +43,7 @@ Files that only DST has stay there, unless --delete is given; the summary says h
 
 A snapshot is exported with a manifest of its hashes, links and attributes. A DST of the form DIR@LABEL receives it from \
 such an export, or from another cluster. DIR becomes equal to the snapshot, which appears when all files are verified. \
-Only content that the latest snapshot of DIR lacks is transferred.
+Only content that the latest snapshot of DIR lacks is transferred. Exports and receives always preserve permissions and times.
 
 Permissions of other copies follow the umask, as with put and get. Credentials for URLs come from the usual environment variables and profiles.")]
 pub struct SyncArgs {
@@ -56,7 +56,7 @@ pub struct SyncArgs {
     /// Leave out matching files and directories, with the rules of .gitignore. DST keeps its own. Can be repeated
     #[arg(long, value_name = "PATTERN")]
     pub exclude: Vec<String>,
-    /// Read files with the same size on both sides and compare their content, instead of their modification time
+    /// Read files with the same size on both sides and compare their content, instead of their modification time. For a DST of the form DIR@LABEL: read the latest snapshot of DIR instead of trusting its hashes, and fetch its damaged files again. If DIR@LABEL exists, verify it
     #[arg(short, long)]
     pub checksum: bool,
     /// Copy permissions exactly, including setuid and setgid bits

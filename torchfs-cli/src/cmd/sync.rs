@@ -120,8 +120,7 @@ fn show_snapshot_report(
 /// Finds out what is on which side, and the flags that lead to the cluster.
 async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(GlobalArgs, SyncPaths)> {
     let urls = (parse_url(&args.source)?, parse_url(&args.target)?);
-    let attribute_flags = [("-p", args.preserve_permissions), ("--devices", args.devices)];
-    check_flags(urls != (None, None), &args.bucket, &attribute_flags)?;
+    check_flags(urls != (None, None), &args.bucket, &[])?;
     let (source, target) = (marked_url(&args.source), marked_url(&args.target));
     match urls {
         (Some(_), Some(_)) => Err(not_in_torchfs("copy into TorchFS first, and then out of it")),
@@ -221,6 +220,10 @@ async fn sync(
             report.sync = report_with_stop(outcome)?;
         }
         SyncPaths::FromObjects { source, target } => {
+            check_attribute_flags(
+                args,
+                "to restore an export with its permissions and special files, write DST as DIR@LABEL",
+            )?;
             let objects = ObjectSource::open(source, &access)?;
             report = match sync_from_objects(client, &objects, target.bytes(), options).await {
                 Err(error) if error.kind() == ErrorKind::NotFound && is_one_object(source, &access).await => {
@@ -236,6 +239,7 @@ async fn sync(
                 let report = export_snapshot(client, source.bytes(), bucket, options).await.map_err(copy_failure)?;
                 return Ok(SyncResult::Snapshot(Box::new(report)));
             }
+            check_attribute_flags(args, "the export of a whole snapshot keeps permissions and special files")?;
             report = sync_to_objects(client, source.bytes(), bucket, options).await.map_err(copy_failure)?;
         }
     }
@@ -248,6 +252,14 @@ async fn sync(
         note_snapshots_left_out(client, std::slice::from_ref(source)).await;
     }
     Ok(SyncResult::Files(report, dangling))
+}
+
+/// Refuses `-p` and `--devices` for a plain copy from or to a URL. Exports and receives imply both.
+fn check_attribute_flags(args: &SyncArgs, hint: &str) -> CommandResult {
+    let flags = [("-p", args.preserve_permissions), ("--devices", args.devices)];
+    let Some((flag, _)) = flags.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+    let message = format!("{flag} does not apply to a plain copy with a URL: objects have only content and a time");
+    Err(CommandError::usage(message).hint(hint))
 }
 
 /// The report of a sync. A quota or a full cluster becomes its first failure, because the counts are exact then.
