@@ -109,10 +109,10 @@ fn say_default(global: &GlobalArgs, keyring: &Keyring) -> CommandResult {
 
 async fn list(keyring: &Keyring, as_json: bool) -> CommandResult {
     let contexts = keyring.contexts()?;
-    let states = join_all(contexts.iter().map(state)).await;
+    let states = join_all(contexts.iter().map(reachability)).await;
     if as_json {
         let rows = contexts.iter().zip(states).enumerate();
-        let rows: Vec<_> = rows.map(|(at, (known, state))| json::context(known, at == 0, state)).collect();
+        let rows: Vec<_> = rows.map(|(at, (known, state))| json::context(known, at == 0, state.json())).collect();
         return Ok(json::print(&rows)?);
     }
     if contexts.is_empty() {
@@ -123,16 +123,42 @@ async fn list(keyring: &Keyring, as_json: bool) -> CommandResult {
         let role = context.role.map_or("anyone, without TLS".to_owned(), |role| role.to_string());
         let mark = if at == 0 { "default" } else { "" };
         let addrs = context.metadata_addrs.join(",");
-        rows.add_row([mark.to_owned(), addrs, state.to_owned(), role, context.cluster.to_string()]);
+        rows.add_row([mark.to_owned(), addrs, state.text().to_owned(), role, context.cluster.to_string()]);
     }
     Ok(output::print_table(&rows)?)
 }
 
-/// Whether a metadata node of the cluster answers.
-async fn state(context: &ClusterContext) -> &'static str {
+async fn reachability(context: &ClusterContext) -> ClusterReachability {
     match config::answers(context).await {
-        true => "answers",
-        false if context.is_stopped => "stopped",
-        false => "no answer",
+        true => ClusterReachability::Reachable,
+        false if context.is_stopped => ClusterReachability::Stopped,
+        false => ClusterReachability::Unreachable,
+    }
+}
+
+/// Whether a metadata node of a cluster responds.
+#[derive(Clone, Copy)]
+enum ClusterReachability {
+    Reachable,
+    Stopped,
+    Unreachable,
+}
+
+impl ClusterReachability {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Reachable => "reachable",
+            Self::Stopped => "stopped",
+            Self::Unreachable => "unreachable",
+        }
+    }
+
+    /// Scripts compare these values.
+    fn json(self) -> &'static str {
+        match self {
+            Self::Reachable => "answers",
+            Self::Stopped => "stopped",
+            Self::Unreachable => "no answer",
+        }
     }
 }

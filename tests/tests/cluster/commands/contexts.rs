@@ -33,8 +33,11 @@ fn the_cluster_of_torchfs_up_is_the_default_while_it_runs() {
     assert_eq!(say(&["ls"]), "second\n");
     let list = say(&["connect", "--list"]);
     let lines: Vec<&str> = list.lines().collect();
-    assert!(lines[1].starts_with("default") && lines[1].contains(&up_addr) && lines[1].contains("answers"), "{list}");
-    assert!(lines[2].contains(&first_addr) && lines[2].contains("answers"), "{list}");
+    assert!(
+        lines[1].starts_with("default") && lines[1].contains(&up_addr) && lines[1].contains(" reachable"),
+        "{list}"
+    );
+    assert!(lines[2].contains(&first_addr) && lines[2].contains(" reachable"), "{list}");
 
     say(&["connect", "--default", &first_addr]);
     assert_eq!(say(&["ls"]), "first\n");
