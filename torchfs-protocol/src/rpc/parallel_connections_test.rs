@@ -1,12 +1,20 @@
 //! Extra connections, as a relay in front of the node counts them. The clock stands still, so each test sets its bandwidth.
 
-use super::parallel_connections::IDLE_INTERVAL;
-use super::store_test::{Running, shard};
-use super::{Endpoint, StoreClient};
+use super::connection::Connection;
+use super::limits::ServerLimits;
+use super::parallel_connections::{IDLE_INTERVAL, ParallelConnections};
+use super::store_message::{ExtendedStoreRequest, StoreMessage};
+use super::store_test::{Gated, Running, content, shard, whole};
+use super::{Endpoint, Service, StoreClient, StoreRpcRequest, StoreRpcResponse};
 use crate::checksum::block_checksums;
-use crate::ids::ClusterId;
+use crate::error::Result;
+use crate::ids::{ClusterId, NodeUuid};
+use crate::integrity::{ReadKey, ShardHash};
+use crate::security::{
+    CertificateAuthority, ClientAccess, Encryption, PendingKey, Role, Subject, TlsConfig, TlsCredentials, TokenId,
+};
 use crate::shard::memory::MemoryStore;
-use crate::shard::{ShardRead, ShardStore};
+use crate::shard::{KeyedRead, ScrubRequest, ShardRead, ShardStore};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -18,11 +26,15 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::yield_now;
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::advance;
 use tokio_util::task::AbortOnDropHandle;
 
 const REQUEST_BYTES: usize = 512 << 10;
+/// The size that a small request declares in order to earn all extra connections at once.
+const DECLARED_BYTES: usize = 32 << 20;
+const SMALL_SHARD_BYTES: usize = 100;
+const CLUSTER: ClusterId = ClusterId(7);
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
@@ -44,14 +56,17 @@ struct RelayedNode {
 impl RelayedNode {
     /// Refuses all connections after the first `accepted_max`.
     async fn start(accepted_max: usize) -> RelayedNode {
-        let (_clock_holder, held) = mpsc::channel();
-        tokio::task::spawn_blocking(move || held.recv_timeout(PATIENCE));
         let mut content = vec![0; 2 * REQUEST_BYTES];
         StdRng::seed_from_u64(1).fill_bytes(&mut content);
         let store = Arc::new(MemoryStore::default());
         store.put(shard(0), content.clone().into(), block_checksums(&content)).await.expect("stored");
         let node = Running::start(|server| server.store(store)).await;
+        RelayedNode::in_front_of(node, content, accepted_max).await
+    }
 
+    async fn in_front_of(node: Running, content: Vec<u8>, accepted_max: usize) -> RelayedNode {
+        let (_clock_holder, held) = mpsc::channel();
+        tokio::task::spawn_blocking(move || held.recv_timeout(PATIENCE));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let addr = listener.local_addr().expect("bound").to_string();
         let relay = Arc::<RelayState>::default();
@@ -60,7 +75,7 @@ impl RelayedNode {
     }
 
     fn client(&self) -> StoreClient {
-        StoreClient::new(&self.addr, Endpoint::of_cluster(ClusterId(7)))
+        StoreClient::new(&self.addr, Endpoint::of_cluster(CLUSTER))
     }
 
     /// Reads up to eight different ranges at the same time.
@@ -77,6 +92,10 @@ impl RelayedNode {
         for _ in 0..16 {
             self.read(client, 8).await;
         }
+    }
+
+    fn opened(&self) -> usize {
+        self.relay.connections.lock().len()
     }
 
     fn open(&self) -> usize {
@@ -98,6 +117,48 @@ impl RelayState {
     }
 }
 
+/// Waits without moving the clock. It gives up silently, so that the caller's assertion shows the values.
+async fn yield_until(condition: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !condition() && began.elapsed() < PATIENCE / 10 {
+        yield_now().await;
+    }
+}
+
+fn node_endpoint(authority: &CertificateAuthority) -> Endpoint {
+    let subject = Subject { cluster: CLUSTER, role: Role::Store(NodeUuid(1)), token: TokenId(9) };
+    let credentials = TlsCredentials::issued_by(authority, &subject).expect("issued");
+    Endpoint::of_cluster(CLUSTER).secured(TlsConfig::new(credentials, Encryption::Remote).expect("valid"))
+}
+
+fn scoped_endpoint(authority: &CertificateAuthority, token: TokenId) -> Endpoint {
+    let subject = Subject { cluster: CLUSTER, role: Role::Client(ClientAccess::ReadOnly), token };
+    let key = PendingKey::generate().expect("a key");
+    let certificate = authority.issue_scoped(&subject, &[], &key.public_key()).expect("issued");
+    let credentials = key.certified(certificate.to_vec(), authority.certificate()).expect("ours");
+    Endpoint::of_cluster(CLUSTER).secured(TlsConfig::new(credentials, Encryption::Remote).expect("valid"))
+}
+
+/// A request that does not wait for the store.
+async fn request_status(client: &ParallelConnections) -> Result<StoreRpcResponse> {
+    client.call(DECLARED_BYTES, || StoreRpcRequest::Scrub { request: ScrubRequest::Status }.into()).await
+}
+
+/// Reads the small shard. Unlike [`StoreClient`], it does not repeat the request if the node is busy.
+fn spawn_read(client: &Arc<ParallelConnections>) -> JoinHandle<Result<()>> {
+    let client = client.clone();
+    let key = ReadKey::of(shard(0), &ShardHash::of(&content(SMALL_SHARD_BYTES)));
+    let reads = vec![KeyedRead { read: whole(0, SMALL_SHARD_BYTES), key }];
+    let request = move || StoreMessage::New(ExtendedStoreRequest::GetWithKeys(reads.clone()));
+    tokio::spawn(async move {
+        let StoreRpcResponse::GetMany(answers) = client.call(DECLARED_BYTES, request).await? else {
+            panic!("an answer of another type");
+        };
+        assert_eq!(answers?.remove(0)?.data.0, content(SMALL_SHARD_BYTES));
+        Ok(())
+    })
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_fast_link_gets_four_connections_in_each_direction_and_an_idle_one_keeps_one() {
     let node = RelayedNode::start(usize::MAX).await;
@@ -115,10 +176,7 @@ async fn a_fast_link_gets_four_connections_in_each_direction_and_an_idle_one_kee
         advance(IDLE_INTERVAL * 11 / 10).await;
         node.read(&client, 1).await;
     }
-    let began = Instant::now();
-    while node.open() > 2 && began.elapsed() < PATIENCE / 10 {
-        yield_now().await;
-    }
+    yield_until(|| node.open() <= 2).await;
     assert_eq!((node.open(), node.relay.attempts.load(Relaxed)), (2, 8));
 }
 
@@ -149,4 +207,62 @@ async fn each_of_300_clients_of_a_node_with_100_gbit_has_one_connection() {
         advance(Duration::from_secs_f64((clients.len() * 2 * REQUEST_BYTES) as f64 / 12.5e9)).await;
     }
     assert_eq!(node.relay.attempts.load(Relaxed), clients.len());
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn extra_connections_of_300_clients_stay_within_the_share_of_their_token() {
+    crate::descriptors::raise_limit().expect("is raised");
+    let limits = ServerLimits { connections: 400, requests: 1024, ..ServerLimits::default() };
+    let data = content(SMALL_SHARD_BYTES);
+    let store = Gated::new(Arc::default());
+    store.inner.put(shard(0), data.clone().into(), block_checksums(&data)).await.expect("stored");
+    let authority = CertificateAuthority::create(CLUSTER).expect("an authority");
+    let node = Running::start_with(node_endpoint(&authority), |server| server.store(store.clone()).limits(limits));
+    let node = RelayedNode::in_front_of(node.await, data, usize::MAX).await;
+    let client_of = |token| {
+        let endpoint = scoped_endpoint(&authority, TokenId(token));
+        Arc::new(ParallelConnections::new(Connection::new(node.addr.clone(), Service::Store, endpoint)))
+    };
+    let in_progress = || store.now.load(Relaxed);
+
+    // Each client earns its extra connections, and keeps its first one busy.
+    let crowd: Vec<_> = (0..300).map(|_| client_of(1)).collect();
+    let mut reads = Vec::new();
+    for client in &crowd {
+        request_status(client).await.expect("answered");
+        reads.push(spawn_read(client));
+    }
+    yield_until(|| in_progress() == crowd.len()).await;
+
+    // Each opens three more. At the limit, they replace idle ones.
+    let mut opened = crowd.len();
+    for client in &crowd {
+        assert!(join_all((0..3).map(|_| request_status(client))).await.iter().all(Result::is_ok));
+        opened += 3;
+        let counts = || (node.opened(), node.open());
+        let expected = (opened, opened.min(limits.connections));
+        yield_until(|| counts() == expected).await;
+        assert_eq!(counts(), expected, "connections that were opened, and that are open");
+    }
+
+    // All connections of the token have one share of the requests. The last clients still have their extra ones.
+    reads.extend(crowd.iter().rev().flat_map(|client| [client; 3]).map(spawn_read));
+    let refused = || reads.iter().filter(|read| read.is_finished()).count();
+    yield_until(|| in_progress() + refused() == reads.len()).await;
+    assert_eq!(in_progress(), limits.requests);
+    for read in reads.extract_if(.., |read| read.is_finished()) {
+        assert!(read.await.expect("no panic").expect_err("refused").is_busy());
+    }
+
+    let other = client_of(2);
+    request_status(&other).await.expect("another token is served");
+    let other_reads = [&other; 8].map(spawn_read);
+    yield_until(|| in_progress() >= limits.requests + other_reads.len()).await;
+    yield_until(|| node.open() == limits.connections).await;
+    assert_eq!(node.open(), limits.connections);
+    store.gate.add_permits(1 << 20);
+    for read in other_reads {
+        read.await.expect("no panic").expect("another token has its own share");
+    }
 }
