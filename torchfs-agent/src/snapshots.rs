@@ -249,14 +249,11 @@ async fn find(client: &Client, request: AgentRequest) -> RequestResult {
     Ok(format!(r#"{{"snapshots":[{snapshots}],{errors}"#))
 }
 
-/// The snapshot that a path is in, as JSON. A received one has the ids of its originals.
+/// The snapshot that a path is in, as JSON with its `state_ids`.
 async fn describe_around(client: &Client, path: &[u8]) -> Result<String> {
     let Some(snapshot) = client.snapshot_info(path).await? else { return Ok("null".to_owned()) };
     let mut object = described(&snapshot);
     let originals = client.snapshot_originals(path).await?;
-    if !originals.is_empty() {
-        object.insert_str(1, &format!(r#""originals":{},"#, json!(originals)));
-    }
     object.insert_str(1, &format!(r#""state_ids":{},"#, json!(state_ids(&snapshot.id(), &originals))));
     Ok(object)
 }
