@@ -320,7 +320,9 @@ async fn a_snapshot_is_made_once_found_listed_and_removed() {
     assert_eq!(peer.read("p/d@v1/a".into(), &[(0, -1)]).await, [bytes("old")]);
 
     let found = peer.last_answer(json!({"op": "find_snapshots", "paths": ["p/d@v1/e/b", "p/d@taken", "inner"]})).await;
-    assert_eq!((&found["snapshots"], &found["errors"][0]["index"]), (&json!([made, null, null]), &json!(2)));
+    let mut expected = made.clone();
+    expected["state_ids"] = json!([made["id"]]);
+    assert_eq!((&found["snapshots"], &found["errors"][0]["index"]), (&json!([expected, null, null]), &json!(2)));
     assert_eq!(peer.done(json!({"op": "list_snapshots"})).await["snapshots"], json!([made]));
     peer.done(json!({"op": "remove_snapshot", "path": "/p/d@v1", "id": made["id"]})).await;
     assert_eq!(peer.done(json!({"op": "list_snapshots"})).await["snapshots"], json!([]));
