@@ -136,7 +136,7 @@ def test_a_rank_holds_nothing_for_each_sample(make, options):
 class AgentListing(Length):
     """The listing of an index. It refuses to tell all names or sizes."""
 
-    is_indexed, digest, bound, snapshot_id = True, "0", None, None
+    is_indexed, digest, bound, snapshot_id, state_ids = True, "0", None, None, ()
 
     def __init__(self, length, pattern="{:09}"):
         super().__init__(length)
