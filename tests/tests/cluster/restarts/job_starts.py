@@ -40,7 +40,9 @@ def a_crowd_of_commands_and_ranks_starts_at_once():
     subprocess.run([sys.executable, "-c", "from torchfs import read_many"], check=True)
     gate, opener = os.pipe()
     os.dup2(gate, 0)
-    crowd = [start(["sh", "-c", 'read line; exec "$@"', "sh", *command]) for command in [COMMAND] * 200 + [RANK] * 64]
+    # A real cluster has its own CPUs. With equal priority, the crowd would starve the metadata node.
+    waiter = ["nice", "-n", "10", "sh", "-c", 'read line; exec "$@"', "sh"]
+    crowd = [start([*waiter, *command]) for command in [COMMAND] * 200 + [RANK] * 64]
     os.close(opener)
     check(crowd)
 
