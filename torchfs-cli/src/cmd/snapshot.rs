@@ -58,7 +58,8 @@ async fn list(global: &GlobalArgs, given: Option<&OsStr>, is_json: bool) -> Comm
         Some(given) => find_path(global, given).await?,
         None => (connect(global).await?, RemotePath::new(b"/")),
     };
-    let (mut snapshots, real) = (client.snapshots().await?, client.real_path(&path).await?);
+    let mut snapshots = client.snapshots().await?;
+    let real = client.real_path(&path).await?;
     snapshots.retain(|snapshot| {
         part_below(real.bytes(), &snapshot.path).is_some()
             || part_below(&snapshot.path, real.bytes()).is_some()
