@@ -159,7 +159,7 @@ impl AgentConnection {
     async fn receive(&mut self) -> io::Result<Value> {
         let receive = async {
             if self.socket.read_u64_le().await? != 0 {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "the answer has an unexpected payload"));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "the response has an unexpected payload"));
             }
             let mut header = vec![0; self.socket.read_u32_le().await? as usize];
             self.socket.read_exact(&mut header).await?;

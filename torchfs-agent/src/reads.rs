@@ -119,7 +119,7 @@ pub async fn send_batch(
     let table_bytes = 8 * lengths.len() as u64;
     let Some(total) = lengths.iter().flatten().try_fold(table_bytes, |sum, len| sum.checked_add(*len)) else {
         return stream
-            .answer(RequestError::new(Errno::TOOBIG, "the files are too large for one answer").header())
+            .answer(RequestError::new(Errno::TOOBIG, "the files are too large for one response").header())
             .await;
     };
     let mut errors: EntryErrors = lengths.iter().cloned().collect();

@@ -178,7 +178,7 @@ async fn send(request: RequestBuilder) -> Result<Response> {
     }
     let code = if status == StatusCode::NOT_FOUND { Code::NotFound } else { Code::Unavailable };
     let answer = body(response).await.unwrap_or_default();
-    Err(Status::new(code, format!("the API server answers {status}: {}", text(&answer["message"]))))
+    Err(Status::new(code, format!("the API server responded with {status}: {}", text(&answer["message"]))))
 }
 
 async fn body(response: Response) -> Result<Value> {

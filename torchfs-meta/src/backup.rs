@@ -117,7 +117,7 @@ async fn read_first_part(cluster: &dyn MetaStore, transfer: u64) -> Result<Backu
 async fn read_part(cluster: &dyn MetaStore, transfer: u64, offset: u64) -> Result<BackupPart> {
     match cluster.change_members(MembersRequest::Backup { transfer, offset }).await? {
         MembersReply::Backup(part) => Ok(part),
-        _ => Err(Error::new(ErrorKind::Protocol, "the metadata leader answered with another kind of message")),
+        _ => Err(Error::new(ErrorKind::Protocol, "the metadata leader responded with another kind of message")),
     }
 }
 

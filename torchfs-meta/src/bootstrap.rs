@@ -135,7 +135,7 @@ pub async fn find_peers(config: &MetaConfig, others: &[String]) -> Result<BTreeM
         MembersReply::Members { members, .. } => {
             Ok(members.into_iter().map(|member| (member.status.id, member.status.addr)).collect())
         }
-        _ => Err(Error::new(ErrorKind::Protocol, "the metadata leader answered with another kind of message")),
+        _ => Err(Error::new(ErrorKind::Protocol, "the metadata leader responded with another kind of message")),
     }
 }
 

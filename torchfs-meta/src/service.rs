@@ -203,7 +203,7 @@ impl MetadataServer {
                 Ok(())
             }
             other => {
-                Err(Error::new(ErrorKind::Protocol, format!("a stripe reservation was answered with {other:?}")).into())
+                Err(Error::new(ErrorKind::Protocol, format!("a stripe reservation got the response {other:?}")).into())
             }
         }
     }

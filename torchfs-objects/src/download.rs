@@ -277,7 +277,7 @@ impl ObjectDownload {
                 };
                 body.chunk = chunk.ok_or_else(|| match is_whole {
                     true => changed(format!("it has {} bytes, not {}", body.offset, self.object.size)),
-                    false => Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset)),
+                    false => Error::new(ErrorKind::Unavailable, format!("the response ended at byte {}", body.offset)),
                 })?;
                 self.provider.transport().outage.record_progress();
                 body.check_chunk()?;
@@ -330,7 +330,7 @@ impl ObjectDownload {
 }
 
 fn wrong_range(reason: String) -> Error {
-    Error::new(ErrorKind::Protocol, format!("the answer {reason}"))
+    Error::new(ErrorKind::Protocol, format!("the response {reason}"))
 }
 
 fn changed(reason: String) -> Error {

@@ -247,7 +247,7 @@ fn protocol_error(error: object_store::Error) -> Error {
 
 fn etag_of(result: object_store::Result<PutResult>) -> Result<String> {
     let result = result.map_err(protocol_error)?;
-    result.e_tag.as_deref().map(bare_etag).ok_or_else(|| Error::new(ErrorKind::Protocol, "the answer has no ETag"))
+    result.e_tag.as_deref().map(bare_etag).ok_or_else(|| Error::new(ErrorKind::Protocol, "the response has no ETag"))
 }
 
 /// The transport signs the requests of the store. The store has empty credentials, so it never looks for any.

@@ -52,5 +52,5 @@ pub(crate) fn walk(document: &[u8], mut visit: impl FnMut(&XmlElement<'_>) -> Re
 }
 
 fn malformed(reason: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Protocol, format!("the answer is not the expected XML: {reason}"))
+    Error::new(ErrorKind::Protocol, format!("the response is not the expected XML: {reason}"))
 }

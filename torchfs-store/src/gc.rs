@@ -137,7 +137,7 @@ async fn abandoned(meta: &MetaSession, shards: &[ShardId]) -> Result<BTreeSet<St
         QueryReply::Stripes(stripes) => Ok(stripes.into_iter().collect()),
         other => Err(Error::new(
             ErrorKind::Protocol,
-            format!("unexpected answer of metadata to a query for stripes: {other:?}"),
+            format!("unexpected response of metadata to a query for stripes: {other:?}"),
         )),
     }
 }

@@ -123,7 +123,7 @@ impl NodeRegistrar {
             other => {
                 return Err(Error::new(
                     ErrorKind::Protocol,
-                    format!("unexpected answer of metadata to a registration: {other:?}"),
+                    format!("unexpected response of metadata to a registration: {other:?}"),
                 ));
             }
         };

@@ -58,5 +58,5 @@ async fn change_members(client: &Client, request: MembersRequest) -> Result<Memb
 }
 
 fn unexpected(reply: &MembersReply) -> Error {
-    Error::new(ErrorKind::Protocol, format!("the metadata leader answered with {reply:?}"))
+    Error::new(ErrorKind::Protocol, format!("the metadata leader responded with {reply:?}"))
 }

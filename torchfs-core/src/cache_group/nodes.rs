@@ -221,7 +221,7 @@ impl GroupNodes {
         sent: Instant,
     ) -> Result<Vec<ChunksAnswer>> {
         if answers.len() != wanted.len() {
-            let message = format!("{} answers to {} reads", answers.len(), wanted.len());
+            let message = format!("{} responses to {} reads", answers.len(), wanted.len());
             return Err(Error::new(ErrorKind::Protocol, message));
         }
         let (mut bytes, mut failure, took) = (0, None, sent.elapsed());

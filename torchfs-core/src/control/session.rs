@@ -145,7 +145,7 @@ impl ControlSession {
         let SessionState::Request(input) = &mut *self.state.lock().await else {
             return Err(Error::new(
                 ErrorKind::InvalidInput,
-                "the request is already being answered: open .torchfs/control again for each request",
+                "the request already has a response: open .torchfs/control again for each request",
             ));
         };
         input.write(offset, data)

@@ -19,7 +19,7 @@ pub(crate) trait ChangeAcceptor: SessionLayer {
 }
 
 fn unexpected(reply: &OpReply) -> Error {
-    Error::new(ErrorKind::Protocol, format!("metadata gave an answer of the wrong kind: {reply:?}"))
+    Error::new(ErrorKind::Protocol, format!("metadata sent a response of the wrong kind: {reply:?}"))
 }
 
 /// These changes may be [queued](crate::Client::allow_write_back). Those of the [session](crate::Client::meta) never

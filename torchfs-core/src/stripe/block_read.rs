@@ -89,7 +89,7 @@ impl BlockRead {
         let answer = if stores.is_scoped() {
             let reads = vec![self.keyed_request()?];
             let answer = store.get_with_keys(reads).await?.pop();
-            answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "the node has not answered the read"))??
+            answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "the node sent no response to the read"))??
         } else {
             store.get(self.request()).await?
         };

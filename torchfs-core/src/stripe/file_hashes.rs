@@ -57,7 +57,7 @@ pub(crate) async fn find_file_hashes(
         let asked = &rest[..rest.len().min(STRIPES_AT_A_TIME)];
         let tables = match meta.store().query_extended(ExtendedQuery::FileHashes(asked.to_vec())).await {
             Ok(ExtendedAnswer::FileHashes(tables)) if (1..=asked.len()).contains(&tables.len()) => tables,
-            Ok(_) => return Err(Error::new(ErrorKind::Protocol, "metadata has not answered with hashes of files")),
+            Ok(_) => return Err(Error::new(ErrorKind::Protocol, "metadata has not responded with hashes of files")),
             Err(error) if error.kind() == ErrorKind::Unsupported => break,
             Err(error) => return Err(error),
         };

@@ -63,7 +63,7 @@ async fn conditions(
     while !unknown.is_empty() {
         let fates = meta.stripe_fates(unknown.clone()).await?;
         if !(1..=unknown.len()).contains(&fates.len()) {
-            return Err(Error::new(ErrorKind::Protocol, "metadata has answered for other stripes"));
+            return Err(Error::new(ErrorKind::Protocol, "metadata has responded for other stripes"));
         }
         for ((id, _), fate) in unknown.drain(..fates.len()).zip(fates) {
             found.insert(id, fate.condition);

@@ -105,7 +105,7 @@ impl ProvingStore {
         for some in parts.chunks(GET_MANY_MAX) {
             let answers = self.inner.get_many(some.to_vec()).await?;
             if answers.len() != some.len() {
-                let message = format!("{} answers to {} reads", answers.len(), some.len());
+                let message = format!("{} responses to {} reads", answers.len(), some.len());
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
             received.extend(some.iter().map(key).zip(answers));

@@ -52,7 +52,7 @@ impl ControllerLease<'_> {
 
     /// Renews the lease. Returns when it may be lost.
     pub async fn hold(&self, mut since: Instant) -> Status {
-        let mut cause = "no answer".to_owned();
+        let mut cause = "no response".to_owned();
         loop {
             let renew = async {
                 sleep(INTERVAL).await;

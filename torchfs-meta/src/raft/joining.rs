@@ -284,7 +284,7 @@ impl Consensus {
             Ok(_) => Err(Error::new(
                 ErrorKind::Protocol,
                 format!(
-                    "metadata node {peer} answered a greeting with another kind of \
+                    "metadata node {peer} responded to a greeting with another kind of \
                      message"
                 ),
             )),

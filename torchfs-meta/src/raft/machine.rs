@@ -271,7 +271,7 @@ impl StateStore {
             }
             Ok(_) => Err(Error::new(
                 ErrorKind::Protocol,
-                "the state answered a query for the cluster map with another kind \
+                "the state responded to a query for the cluster map with another kind \
                  of message",
             )),
             // The cluster is not founded yet.

@@ -311,7 +311,7 @@ impl RaftPeers {
                     format!("metadata node {target} was restarted in the meantime"),
                 ));
             }
-            decode(&answer?, "a peer's answer").map_err(|error: Error| error.with_kind(ErrorKind::Protocol))
+            decode(&answer?, "a peer's response").map_err(|error: Error| error.with_kind(ErrorKind::Protocol))
         })
     }
 
@@ -480,5 +480,5 @@ fn failed(answer: Result<PeerResponse>) -> RPCError<TypeConfig> {
 }
 
 fn unexpected() -> Error {
-    Error::new(ErrorKind::Protocol, "a metadata node gave an answer of the wrong kind")
+    Error::new(ErrorKind::Protocol, "a metadata node sent a response of the wrong kind")
 }

@@ -14,7 +14,7 @@ impl Consensus {
     pub(crate) async fn waiting_for(&self) -> Option<String> {
         if !self.incarnations.is_admitted() {
             let reason = "this node does not vote yet: its data directory is new or a copy, so it waits until all other \
-                          metadata nodes have answered, and then catches up";
+                          metadata nodes have responded, and then catches up";
             return Some(reason.to_owned());
         }
         let Some(index) = self.committed_at_leader().await else {

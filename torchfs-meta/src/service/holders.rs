@@ -106,7 +106,7 @@ impl HolderTracker {
             if now.saturating_sub(heard) > if delegation.is_recalled { RECALL_EXPIRY } else { DELEGATION_EXPIRY } {
                 expired.push((*delegation, "is silent"));
             } else if record.stalled > STALL_EXPIRY {
-                expired.push((*delegation, "answers but stores nothing"));
+                expired.push((*delegation, "responds but stores nothing"));
             } else if record.recall.is_some_and(|(_, at)| now.saturating_sub(at) > DELEGATION_EXPIRY) {
                 expired.push((*delegation, "has kept others waiting for too long"));
             }

@@ -48,7 +48,7 @@ pub(super) fn recall(tx: &Tx<'_>, command: &Command) -> TxResult<Option<Result<E
     }
     let client: Option<ClientRecord> = tx.get(&keys::client(request.client))?;
     if client.is_some_and(|client| request.sequence < client.floor) {
-        let message = format!("request {} of client {} was answered long ago", request.sequence, request.client);
+        let message = format!("request {} of client {} was completed long ago", request.sequence, request.client);
         return fail(ErrorKind::Stale, message);
     }
     Ok(None)

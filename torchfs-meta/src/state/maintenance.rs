@@ -142,7 +142,7 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
             };
             MaintenanceAnswer::Authors(versions.iter().map(of).collect::<TxResult<_>>()?)
         }
-        _ => return fail(ErrorKind::Unsupported, "the state alone cannot answer this"),
+        _ => return fail(ErrorKind::Unsupported, "the state alone cannot serve this request"),
     })
 }
 

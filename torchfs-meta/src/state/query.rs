@@ -85,7 +85,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(origin::totals(tx)?),
         ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(delegation::setting(tx, *ino)?),
         ExtendedQuery::Holders | ExtendedQuery::Machines | ExtendedQuery::Changes { .. } => {
-            return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot answer this"));
+            return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot serve this request"));
         }
         ExtendedQuery::IsDelegated(id) => ExtendedAnswer::IsDelegated(delegation::exists(tx, *id)?),
         ExtendedQuery::Names { holder, query } => {
@@ -195,7 +195,7 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         | MetaQuery::Abandoned(_)
         | MetaQuery::StripeConditions(_)
         | MetaQuery::NodeShards { .. }
-        | MetaQuery::Security => fail(ErrorKind::Unsupported, "the state alone cannot answer this"),
+        | MetaQuery::Security => fail(ErrorKind::Unsupported, "the state alone cannot serve this request"),
     }
 }
 

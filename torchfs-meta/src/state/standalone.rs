@@ -295,7 +295,7 @@ impl MetaStore for StandaloneMetaStore {
         self.place(StripeId(0), 0, &[])?;
         match self.apply_internal(&mut inner, InternalOp::ReserveStripes { count: request.stripes })? {
             OpReply::Stripes(first) => self.place(first, request.stripes, &request.avoid),
-            other => Err(Error::new(ErrorKind::Protocol, format!("reserving stripes was answered with {other:?}"))),
+            other => Err(Error::new(ErrorKind::Protocol, format!("a stripe reservation got the response {other:?}"))),
         }
     }
 

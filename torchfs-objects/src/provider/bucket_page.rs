@@ -135,7 +135,7 @@ pub(super) fn parameter(name: &str, value: &str) -> Option<String> {
 fn below_root<'a>(element: &XmlElement<'a>, root: &str) -> Result<&'a [&'a str]> {
     match element.path {
         [first, rest @ ..] if *first == root => Ok(rest),
-        _ => Err(Error::new(ErrorKind::Protocol, "the answer is not the listing of a bucket")),
+        _ => Err(Error::new(ErrorKind::Protocol, "the response is not the listing of a bucket")),
     }
 }
 

@@ -216,5 +216,5 @@ fn is_hash(text: &str) -> bool {
 }
 
 fn unexpected(reason: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Protocol, format!("the answer is not that of a Hugging Face Hub: {reason}"))
+    Error::new(ErrorKind::Protocol, format!("the response is not that of a Hugging Face Hub: {reason}"))
 }

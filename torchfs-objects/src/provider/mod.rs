@@ -314,7 +314,7 @@ pub(crate) fn content_range(headers: &HeaderMap) -> Result<(Range<u64>, Option<u
         (!range.is_empty() && size.is_none_or(|size| range.end <= size)).then_some((range, size))
     };
     let range = header(headers, "content-range").and_then(parse);
-    range.ok_or_else(|| Error::new(ErrorKind::Protocol, "a partial answer has no valid Content-Range"))
+    range.ok_or_else(|| Error::new(ErrorKind::Protocol, "a partial response has no valid Content-Range"))
 }
 
 /// An ETag without its quotes and its mark of weakness.

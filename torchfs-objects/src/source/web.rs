@@ -49,7 +49,7 @@ impl ObjectSource {
             let answer = send_for_object(provider, &mut request, None, &mut RetryBudget::new()).await?;
             let answer = answer.map_err(|refusal| transport.error(&refusal))?;
             if answer.response.status() != 200 || (size.is_none() && !has_framing(answer.response.headers())) {
-                let message = "the file differs in each answer, and the server does not say where it ends";
+                let message = "the file differs in each response, and the server does not say where it ends";
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
             Ok(answer)

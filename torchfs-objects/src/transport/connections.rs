@@ -81,7 +81,7 @@ pub(crate) async fn read_body(response: &mut reqwest::Response, bytes_max: usize
     while let Some(chunk) = next_chunk(response).await? {
         body.extend_from_slice(&chunk);
         if body.len() > bytes_max {
-            return Err(Error::new(ErrorKind::Protocol, format!("the answer has more than {bytes_max} bytes")));
+            return Err(Error::new(ErrorKind::Protocol, format!("the response has more than {bytes_max} bytes")));
         }
     }
     Ok(body.into())

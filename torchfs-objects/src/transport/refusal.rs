@@ -69,7 +69,7 @@ impl HttpRefusal {
             (400..500, _) => ErrorKind::InvalidInput,
             _ => ErrorKind::Protocol,
         };
-        let mut text = format!("the server answered {}", self.status);
+        let mut text = format!("the server responded with {}", self.status);
         for detail in [&self.code, &self.message] {
             let line: String = detail.lines().next().unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect();
             if !line.is_empty() {
@@ -133,6 +133,6 @@ mod tests {
         let body = b"<Error><Code>ExpiredToken</Code><Message>Expired.</Message><Token-0>SECRET</Token-0></Error>";
         let error = HttpRefusal::new(StatusCode::BAD_REQUEST, &HeaderMap::new(), body).to_error("hint");
         assert_eq!(error.kind(), ErrorKind::PermissionDenied);
-        assert_eq!(error.to_string(), "the server answered 400 Bad Request: ExpiredToken: Expired; hint");
+        assert_eq!(error.to_string(), "the server responded with 400 Bad Request: ExpiredToken: Expired; hint");
     }
 }

@@ -39,7 +39,7 @@ async fn get_is_asked_if_head_has_no_length_or_fails() {
 async fn only_200_and_206_are_content() {
     for status in [201, 202, 203, 204, 205] {
         let error = fetch_from(move |_| MockResponse::new(status, "")).await.unwrap_err().to_string();
-        assert!(error.contains(&format!("answered {status}")) && error.contains("not the content"), "{error}");
+        assert!(error.contains(&format!("responded with {status}")) && error.contains("not the content"), "{error}");
     }
 }
 

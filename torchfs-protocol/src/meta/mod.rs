@@ -228,6 +228,6 @@ async fn query_as(store: &dyn MetaStore, holder: Option<ClientId>, query: MetaQu
     let Some(holder) = holder.filter(|_| query.reads_names()) else { return store.query(query).await };
     match store.query_extended(ExtendedQuery::Names { holder, query }).await? {
         ExtendedAnswer::Names(reply) => Ok(reply),
-        _ => Err(Error::new(ErrorKind::Protocol, "metadata gave an answer of the wrong kind")),
+        _ => Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
     }
 }

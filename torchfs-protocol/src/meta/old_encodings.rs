@@ -196,7 +196,7 @@ impl AddedQuery {
     /// `Protocol` for another reply.
     pub fn answer<T: DeserializeOwned>(reply: &QueryReply) -> Result<T> {
         let answer = if let QueryReply::Bytes(bytes) = reply { postcard::from_bytes(bytes).ok() } else { None };
-        answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "metadata gave an answer of the wrong kind"))
+        answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind"))
     }
 }
 
@@ -308,7 +308,7 @@ impl Serialize for NoBatch {
 
 impl<'de> Deserialize<'de> for NoBatch {
     fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
-        Err(D::Error::custom("a batch inside the answers to a batch"))
+        Err(D::Error::custom("a batch inside the responses to a batch"))
     }
 }
 

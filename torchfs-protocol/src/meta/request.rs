@@ -141,7 +141,7 @@ impl MetaResponse {
 }
 
 fn mismatch(asked: &str, response: &MetaResponse) -> Error {
-    Error::new(ErrorKind::Protocol, format!("metadata answered {asked} with {response:?}"))
+    Error::new(ErrorKind::Protocol, format!("metadata responded to {asked} with {response:?}"))
 }
 
 impl From<MetaOp> for MetaRequest {

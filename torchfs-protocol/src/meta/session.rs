@@ -51,7 +51,7 @@ struct RequestSender {
 }
 
 pub(super) fn unexpected<T>(answer: impl std::fmt::Debug) -> Result<T> {
-    Err(Error::new(ErrorKind::Protocol, format!("metadata gave an answer of the wrong kind: {answer:?}")))
+    Err(Error::new(ErrorKind::Protocol, format!("metadata sent a response of the wrong kind: {answer:?}")))
 }
 
 macro_rules! expect_variant {

@@ -169,7 +169,7 @@ impl Subdirectory {
 }
 
 fn wrong<T>() -> Result<T> {
-    Err(Error::new(ErrorKind::Protocol, "metadata gave an answer of the wrong kind"))
+    Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind"))
 }
 
 fn attr(answer: QueryReply) -> Result<Attr> {

@@ -85,7 +85,7 @@ impl CacheNodeService for CacheNodeClient {
             Err(error) => return Err(error),
         };
         if answers.len() != reads {
-            let message = format!("{} sent {} answers to {reads} reads", self.addr(), answers.len());
+            let message = format!("{} sent {} responses to {reads} reads", self.addr(), answers.len());
             return Err(Error::new(ErrorKind::Protocol, message));
         }
         Ok(answers)
@@ -128,7 +128,7 @@ impl CacheNodeHandler {
     async fn read(&self, request: GroupRequest) -> Result<Vec<GroupAnswer>> {
         request.check()?;
         if answer_bytes(&request) > ANSWER_BYTES_MAX {
-            let message = format!("the answer would be larger than {ANSWER_BYTES_MAX} bytes: split the request");
+            let message = format!("the response would be larger than {ANSWER_BYTES_MAX} bytes: split the request");
             return Err(Error::new(ErrorKind::TooLarge, message));
         }
         self.0.read(request).await

@@ -240,5 +240,5 @@ pub trait RaftRpc {
 
 /// The error for an answer of the wrong type.
 fn mismatch(addr: &str) -> Error {
-    Error::new(ErrorKind::Protocol, format!("{addr} sent an answer of the wrong type"))
+    Error::new(ErrorKind::Protocol, format!("{addr} sent a response of the wrong type"))
 }

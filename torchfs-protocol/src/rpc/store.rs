@@ -129,7 +129,7 @@ impl StoreClient {
             let bytes: usize = now.iter().map(|each| read_of(each).range.len()).sum();
             let part: Vec<_> = answer!(self, &self.requests, bytes, || request(now.to_vec()), GetMany)?;
             if part.len() != now.len() {
-                let message = format!("{} sent {} answers to {} reads", self.addr(), part.len(), now.len());
+                let message = format!("{} sent {} responses to {} reads", self.addr(), part.len(), now.len());
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
             answers.extend(part);
@@ -203,7 +203,7 @@ fn check_sizes(sizes: impl ExactSizeIterator<Item = usize>) -> Result<()> {
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
     if fitting(sizes) < count {
-        let message = format!("the answer would be larger than {ANSWER_BYTES_MAX} bytes: split the request");
+        let message = format!("the response would be larger than {ANSWER_BYTES_MAX} bytes: split the request");
         return Err(Error::new(ErrorKind::TooLarge, message));
     }
     Ok(())

@@ -122,7 +122,7 @@ impl FaultyStore {
 
 fn lose_reply<T>(fault: Option<Fault>, answer: Result<T>) -> Result<T> {
     match fault {
-        Some(Fault::LoseReply) => Err(Error::new(ErrorKind::Timeout, "answer lost by an injected fault")),
+        Some(Fault::LoseReply) => Err(Error::new(ErrorKind::Timeout, "response lost by an injected fault")),
         _ => answer,
     }
 }

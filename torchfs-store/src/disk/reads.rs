@@ -173,7 +173,8 @@ impl Inner {
 }
 
 fn too_many_bytes() -> Error {
-    let message =
-        format!("the answer is limited to {ANSWER_BYTES_MAX} bytes, which earlier reads fill; request this one again");
+    let message = format!(
+        "the response is limited to {ANSWER_BYTES_MAX} bytes, which earlier reads fill; request this one again"
+    );
     Error::new(ErrorKind::TooLarge, message)
 }

@@ -50,7 +50,7 @@ impl MetaCache {
         if self.state().changes_refused.is_none_or(|at| at.elapsed() >= UNSUPPORTED_TIME) {
             match self.store.query_extended(ExtendedQuery::Changes { client, seen }).await {
                 Ok(ExtendedAnswer::Changes { answer, last }) => return Ok((answer, last)),
-                Ok(_) => return Err(Error::new(ErrorKind::Protocol, "metadata gave an answer of the wrong kind")),
+                Ok(_) => return Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
                     self.state().changes_refused = Some(Instant::now());
                 }

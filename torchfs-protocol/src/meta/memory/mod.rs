@@ -327,7 +327,7 @@ impl NamespaceModel {
                 return answer.clone();
             }
             if sequence < known.floor {
-                return fail(ErrorKind::Stale, format!("request {sequence} was answered long ago"));
+                return fail(ErrorKind::Stale, format!("request {sequence} was completed long ago"));
             }
         }
         // A sequence never waits. The answer to another request that must wait is not stored.
