@@ -236,7 +236,10 @@ impl Client {
 
     /// Whether a path is `top` or below it, as it is spelled or where its links lead. Both are normalised.
     async fn leads_within(&self, path: &[u8], top: &[u8]) -> Result<bool> {
-        Ok(is_within(path, top) || is_within(&self.without_links(path).await?, &self.without_links(top).await?))
+        if is_within(path, top) && !path[top.len()..].split(|&byte| byte == b'/').any(|name| name == b"..") {
+            return Ok(true);
+        }
+        Ok(is_within(&self.without_links(path).await?, &self.without_links(top).await?))
     }
 
     /// A path that leads nowhere any more has only its own spelling.

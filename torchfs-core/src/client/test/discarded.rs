@@ -234,8 +234,7 @@ fn each_spelling_of_a_path_finds_its_discarded_write() {
             assert!(block_on(shared.copy_file(&source, "/a/data/labels")).is_err_and(is_refused), "{what:?}");
             assert!(client.rename(&source, "/a/data/labels").is_err_and(is_refused), "{what:?}");
             assert!(client.rename("/a", "/b").is_err_and(is_refused), "{what:?}");
-            client.mkdir_all("/a/data/other").unwrap();
-            snapshot(format!("{named}/other")).unwrap();
+            snapshot(format!("{named}/train")).unwrap();
 
             client.write_file(&source, "new").unwrap();
             snapshot(named.to_owned()).unwrap();
