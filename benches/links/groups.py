@@ -35,7 +35,7 @@ RANKS, EPOCHS = 8, 3
 # The cache of a rank, besides what it gives to the group.
 OWN_CACHE_BYTES = 16 * MIB
 READ_DEADLINE = 900
-MODEL_TITLES = ("case", "seconds", "slowest machine", "times sooner", "from storage", "between machines", "processors busy")
+MODEL_TITLES = ("case", "seconds", "slowest machine", "times sooner", "from storage", "between machines", "CPUs busy")
 EPOCH_TITLES = ("case", "--group-size", "--cache-size", "epoch", "seconds", "bytes from storage", "of the dataset")
 
 
@@ -180,7 +180,7 @@ def known_nodes(mount: Mount) -> int:
 
 
 def idle_seconds() -> float:
-    """For how long the average processor has been idle, or has waited for a disk."""
+    """For how long the average CPU has been idle, or has waited for a disk."""
     idle, waiting = Path("/proc/stat").read_text().split()[4:6]
     return (int(idle) + int(waiting)) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
 

@@ -80,7 +80,7 @@ class Bench:
         self.row(f"{what}, files/s", rate, "read-only mount", baseline)
         self.row(f"{what}, files/s", rate, "`get -r`", median(get))
         time_used, baseline = (median(each.processor_us_per_sample for each in epochs) for epochs in (agent, mount))
-        self.row(f"{what}, processor µs/file", time_used, "read-only mount", baseline)
+        self.row(f"{what}, CPU µs/file", time_used, "read-only mount", baseline)
 
     def records(self) -> None:
         total = self.sizes.records * RECORD_BYTES
@@ -246,7 +246,7 @@ def main() -> None:
     print(
         f"Each epoch is shuffled and begins with an empty cache that can hold a quarter of the data. {WORKERS} workers of a "
         f"DataLoader only read, in batches of {BATCH}. All orders are announced, except that of records on the mount, which "
-        "takes none. An epoch excludes the listing; `get -r` includes it, and writes to memory. Processor time is that of the "
+        "takes none. An epoch excludes the listing; `get -r` includes it, and writes to memory. CPU time is that of the "
         f"loader and the agent or mount together. The wire is loopback with an MTU of {MTU}, with all headers. "
         f"Figures for files are medians of {sizes.rounds} alternating runs.\n"
     )
