@@ -29,6 +29,11 @@ fn still_open(path: &[u8]) -> Error {
     Error::new(ErrorKind::Io, format!("writes to {} are not stored: `close` or `commit` its writer first", shown(path)))
 }
 
+/// Whether the spelling of a path shows that it is `top` or below it. A later `..` may leave `top` again.
+fn is_spelled_within(path: &[u8], top: &[u8]) -> bool {
+    is_within(path, top) && !path[top.len()..].split(|&byte| byte == b'/').any(|name| name == b"..")
+}
+
 impl Client {
     pub(super) fn note_discarded(&self, target: SaveTarget) {
         tracing::warn!("{}", target.discard_error());
@@ -47,7 +52,7 @@ impl Client {
         let top = plain(top);
         // A file may have moved out before. Its inode tells, except in a staged directory, whose files are removed later.
         let is_known_by_path = |target: &SaveTarget| target.file.is_none() || split_staged(&target.path).is_some();
-        self.forget_settled(|_, target| is_within(&target.path, &top) && is_known_by_path(target));
+        self.forget_settled(|_, target| is_spelled_within(&target.path, &top) && is_known_by_path(target));
     }
 
     fn forget_settled(&self, is_settled: impl Fn(u64, &SaveTarget) -> bool) {
@@ -236,7 +241,7 @@ impl Client {
 
     /// Whether a path is `top` or below it, as it is spelled or where its links lead. Both are normalised.
     async fn leads_within(&self, path: &[u8], top: &[u8]) -> Result<bool> {
-        if is_within(path, top) && !path[top.len()..].split(|&byte| byte == b'/').any(|name| name == b"..") {
+        if is_spelled_within(path, top) {
             return Ok(true);
         }
         Ok(is_within(&self.without_links(path).await?, &self.without_links(top).await?))

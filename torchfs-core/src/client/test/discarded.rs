@@ -244,6 +244,20 @@ fn each_spelling_of_a_path_finds_its_discarded_write() {
 }
 
 #[test]
+fn removing_a_directory_settles_only_the_discarded_writes_in_it() {
+    let paths = [("/a/data/train/fresh", false), ("/a/data/fresh", true), ("/a/data/train/../fresh", true)];
+    // The object store refuses `..`.
+    for case in all_cases().filter(|(kind, end)| end.is_loss() && !matches!(kind, WriterKind::Multipart)) {
+        for (path, is_reported) in paths {
+            let (client, _) = two_clients();
+            save(&client, &RemotePath::new(path.as_bytes()), case, || ());
+            client.remove_all("/a/data/train").unwrap();
+            assert_eq!(client.sync().is_err(), is_reported, "{path} {case:?}");
+        }
+    }
+}
+
+#[test]
 fn a_write_through_a_link_keeps_its_staged_directory_from_being_published() {
     for case @ (kind, _) in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
         let (client, other) = two_clients();
