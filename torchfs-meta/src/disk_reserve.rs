@@ -136,7 +136,7 @@ impl DiskReserve {
     }
 
     fn held(&self) -> Result<u64> {
-        let file = std::fs::metadata(self.path()).io(|| format!("look at {}", self.path().display())).if_found()?;
+        let file = std::fs::metadata(self.path()).io(|| format!("stat {}", self.path().display())).if_found()?;
         Ok(file.map_or(0, |file| file.len()))
     }
 }

@@ -53,7 +53,7 @@ struct DownloadBody {
 impl DownloadBody {
     fn check_chunk(&self) -> Result<()> {
         match self.end.filter(|end| self.offset + self.chunk.len() as u64 > *end) {
-            Some(end) => Err(wrong_range(format!("goes on after the end of its range at byte {end}"))),
+            Some(end) => Err(wrong_range(format!("continues past the end of its range at byte {end}"))),
             None => Ok(()),
         }
     }

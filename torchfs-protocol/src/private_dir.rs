@@ -60,7 +60,7 @@ pub fn make_private(directory: &Path) -> Result<bool> {
 /// # Errors
 /// The error of the operating system.
 pub fn restrict(directory: &Path) -> Result<()> {
-    let found = std::fs::metadata(directory).io(|| format!("look at {}", directory.display()))?;
+    let found = std::fs::metadata(directory).io(|| format!("stat {}", directory.display()))?;
     let mode = found.mode() & 0o7777;
     let may_set = is_root() || found.uid() == rustix::process::geteuid().as_raw();
     if mode & 0o077 == 0 || !may_set {
@@ -104,7 +104,7 @@ fn check_owners(path: &Path) -> Result<()> {
 
 /// Refuses an object of another user, and a link to one. Returns the object's metadata.
 fn check_owner(place: &Path) -> Result<Metadata> {
-    let found = std::fs::symlink_metadata(place).io(|| format!("look at {}", place.display()))?;
+    let found = std::fs::symlink_metadata(place).io(|| format!("stat {}", place.display()))?;
     if !is_trusted(found.uid()) {
         let (shown, uid) = (place.display(), found.uid());
         let message = format!(
@@ -119,7 +119,7 @@ fn check_owner(place: &Path) -> Result<Metadata> {
     let target = std::fs::read_link(place).io(|| format!("read link {}", place.display()))?;
     let target = place.parent().unwrap_or(place).join(target);
     check_owners(&target)?;
-    std::fs::metadata(&target).io(|| format!("look at {}", target.display()))
+    std::fs::metadata(&target).io(|| format!("stat {}", target.display()))
 }
 
 /// Returns the name of a foreign file in a directory. A program that is about to fill the directory must refuse it

@@ -219,7 +219,7 @@ impl LocalFile {
             set_owner_and_mode(file, &permissions, &self.path, |mode| rustix::fs::fchmod(file, mode))?;
             rustix::fs::futimens(file, &times(attr)).io(|| shown("set times of", &self.path))?;
             temporary_file.publish(file, directory, name).io(|| shown("create", &self.path))?;
-            FileId::of(file).map(Some).io(|| shown("look at", &self.path))
+            FileId::of(file).map(Some).io(|| shown("stat", &self.path))
         });
         match finished {
             Ok(Some(id)) => {
@@ -383,7 +383,7 @@ fn open_or_create_directory(tree: &LocalTree, path: &Path) -> Result<Option<File
         Err(error) => return Err(error).io(|| shown("make directory", path)),
     };
     let directory = open_directory(&above, name, path)?;
-    is_new.then(|| FileId::of(directory)).transpose().io(|| shown("look at", path))
+    is_new.then(|| FileId::of(directory)).transpose().io(|| shown("stat", path))
 }
 
 /// Sets the attributes of a directory that is completely filled.
@@ -392,7 +392,7 @@ pub fn finish_directory(tree: &LocalTree, new: &NewDirectory) -> Result<()> {
     let (above, name) = tree.locate(path)?;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let directory = rustix::fs::openat(above, name, flags, Mode::empty()).io(|| shown("open directory", path))?;
-    let found = rustix::fs::fstat(&directory).io(|| shown("look at", path))?;
+    let found = rustix::fs::fstat(&directory).io(|| shown("stat", path))?;
     let changed = Timestamp { seconds: found.st_ctime, nanos: found.st_ctime_nsec as u32 };
     if complete_since.is_some_and(|since| since == changed) {
         return Ok(());
@@ -405,7 +405,7 @@ pub fn finish_directory(tree: &LocalTree, new: &NewDirectory) -> Result<()> {
 pub fn update_file(tree: &LocalTree, path: &Path, metadata: &FileMetadata, id: FileId) -> Result<()> {
     let (directory, name) = tree.locate(path)?;
     let file = open_source(directory, Path::new(name), path)?;
-    let found = rustix::fs::fstat(&file).io(|| shown("look at", path))?;
+    let found = rustix::fs::fstat(&file).io(|| shown("stat", path))?;
     // A further name may be one that another user has made for a file which that user cannot change.
     if FileId::from(&found) != id || found.st_nlink != 1 {
         return Err(replaced(path));
@@ -455,12 +455,12 @@ fn make_node(directory: &OwnedFd, name: &OsStr, attr: &Attr, path: &Path) -> Res
 fn open_made(directory: &OwnedFd, name: &OsStr, kind: FileType, path: &Path) -> Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let made = rustix::fs::openat(directory, name, flags, Mode::empty()).io(|| shown("open", path))?;
-    let found = rustix::fs::fstat(&made).io(|| shown("look at", path))?;
+    let found = rustix::fs::fstat(&made).io(|| shown("stat", path))?;
     if FileType::from_raw_mode(found.st_mode) == kind && found.st_nlink == 1 { Ok(made) } else { Err(replaced(path)) }
 }
 
 fn check_id(found: rustix::io::Result<FileId>, made: FileId, path: &Path) -> Result<()> {
-    if found.io(|| shown("look at", path))? == made { Ok(()) } else { Err(replaced(path)) }
+    if found.io(|| shown("stat", path))? == made { Ok(()) } else { Err(replaced(path)) }
 }
 
 fn replaced(path: &Path) -> Error {

@@ -63,7 +63,7 @@ pub fn put_tree_outcome<'a>(
 
 /// Returns the path and metadata of the source, after resolving a link if links are followed.
 fn resolve_source(source: PathBuf, link: SourceLink) -> Result<(PathBuf, Metadata)> {
-    let what = || format!("look at {}", source.display());
+    let what = || format!("stat {}", source.display());
     let path = match link {
         SourceLink::Copy => source.clone(),
         SourceLink::Follow => std::fs::canonicalize(&source).io(what)?,

@@ -98,7 +98,7 @@ fn read_ranges(entry: &SourceEntry, content: &SourceContent, ranges: &[Range<u64
 }
 
 fn check_unchanged(file: &File, stamp: FileStamp) -> Result<()> {
-    let now = FileStamp::from(&rustix::fs::fstat(file).io(|| "look at an open file")?);
+    let now = FileStamp::from(&rustix::fs::fstat(file).io(|| "stat an open file")?);
     if now == stamp { Ok(()) } else { Err(changed()) }
 }
 

@@ -253,7 +253,7 @@ fn no_directory(path: &str) -> Error {
 
 /// Opens a directory after following links. Returns its path without links, too.
 fn open_directory(path: &Path) -> Result<(PathBuf, OwnedFd)> {
-    let found = path.canonicalize().io(|| format!("look at {}", path.display()))?;
+    let found = path.canonicalize().io(|| format!("stat {}", path.display()))?;
     if !found.is_dir() {
         return Err(no_directory(&path.display().to_string()));
     }

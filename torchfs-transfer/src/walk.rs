@@ -508,7 +508,7 @@ impl SourceTree {
 impl EntryRef<'_> {
     fn look(&self) -> Result<Stat> {
         let found = rustix::fs::statat(self.directory, self.name, AtFlags::SYMLINK_NOFOLLOW);
-        found.io(|| format!("look at {}", self.path.display()))
+        found.io(|| format!("stat {}", self.path.display()))
     }
 
     fn inode_on_mount(&self, cluster: ClusterId) -> Option<InodeId> {

@@ -61,7 +61,7 @@ impl ArchiveFile {
                 }
             }
             ArchiveFile::Local(file, found) => {
-                let now = file.metadata().io(|| "look at it")?;
+                let now = file.metadata().io(|| "stat it")?;
                 now.len() == found.len() && now.modified().ok() == found.modified().ok()
             }
         };

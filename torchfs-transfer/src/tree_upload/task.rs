@@ -101,7 +101,7 @@ pub(super) async fn work(
 /// Opens a file that is read until its end.
 fn open_stream(path: &Path, found: FileId) -> Result<std::fs::File> {
     let file = open_source(rustix::fs::CWD, path, path)?;
-    if FileId::of(&file).io(|| format!("look at {}", path.display()))? == found {
+    if FileId::of(&file).io(|| format!("stat {}", path.display()))? == found {
         return Ok(file);
     }
     Err(Error::new(ErrorKind::Conflict, "the file was replaced by another one during the copy"))

@@ -57,8 +57,8 @@ fn open(client: &Client, archive: &ArchiveSource, progress: &Progress) -> Result
         ArchiveSource::Local(path) => File::open(path).io(|| "open it")?,
         ArchiveSource::Stdin => File::from(io::stdin().as_fd().try_clone_to_owned().io(|| "open it")?),
     };
-    let found = file.metadata().io(|| "look at it")?;
-    if !found.is_file() || file.stream_position().io(|| "look at it")? > 0 {
+    let found = file.metadata().io(|| "stat it")?;
+    if !found.is_file() || file.stream_position().io(|| "stat it")? > 0 {
         return Ok(OpenArchive::Pipe(file));
     }
     if *archive == ArchiveSource::Stdin {

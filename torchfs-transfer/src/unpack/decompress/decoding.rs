@@ -50,7 +50,7 @@ impl InputDecoder {
             InputLocation::Local(tree, path) => {
                 let (directory, name) = tree.locate(&path)?;
                 let file = open_source(directory, Path::new(name), &path)?;
-                let found = file.metadata().io(|| "look at it")?;
+                let found = file.metadata().io(|| "stat it")?;
                 ArchiveFile::Local(file, Box::new(found))
             }
             InputLocation::Object(objects, object) => {

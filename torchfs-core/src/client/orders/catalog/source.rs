@@ -192,7 +192,7 @@ impl CatalogSource {
     async fn find_directory(&self, namespace: &Namespace, path: &[u8]) -> Result<Attr> {
         let (reader, attr) = (&self.reader, namespace.find(&self.reader, path).await?);
         if attr.kind != FileKind::Directory {
-            return Err(Error::new(ErrorKind::NotDirectory, "this is not a folder"));
+            return Err(Error::new(ErrorKind::NotDirectory, "this is not a directory"));
         }
         let is_open = reader.may_search(&attr) && (matches!(self.scope, Scope::Folders(_)) || reader.may_read(&attr));
         let denied = || Error::new(ErrorKind::PermissionDenied, "the directory may not be read");
