@@ -117,14 +117,16 @@ class TorchFileSystem(AbstractFileSystem):
         return super().start_transaction()
 
     def end_transaction(self) -> None:
-        """Only the thread that has started a transaction can end it. Success in another one would hide that nothing is stored."""
+        """Commits the transaction. Only the thread that has started it can end it."""
+        # Success in another thread would hide that nothing is stored.
         if not self._intrans and any(slot.is_active and slot.process == os.getpid() for slot in self._started.copy()):
             raise RuntimeError("this thread has no transaction: call end_transaction in the thread of start_transaction")
         self._started.discard(self._slot)
         super().end_transaction()
 
     def invalidate_cache(self, path: str | None = None) -> None:
-        """Does nothing, as there is no cache here. The base class would collect the paths of all threads in one list."""
+        """Does nothing: this file system caches no listings."""
+        # The base class would collect the paths of all threads in one list.
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:

@@ -8,4 +8,4 @@ __all__ = ["AnnounceCallback"]
 
 
 class AnnounceCallback(LightningHooks, Callback):
-    """Announces the orders of all loaders of a trainer to their mounts: `Trainer(callbacks=[AnnounceCallback()])`."""
+    """Announces the orders of all loaders of a trainer: `Trainer(callbacks=[AnnounceCallback()])`."""

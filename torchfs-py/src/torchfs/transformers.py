@@ -16,7 +16,7 @@ __all__ = ["AnnounceCallback", "CheckpointCallback"]
 
 
 class AnnounceCallback(TrainerCallback):
-    """Announces the orders of all loaders of a trainer to their mounts: `Trainer(..., callbacks=[AnnounceCallback()])`.
+    """Announces the orders of all loaders of a trainer: `Trainer(..., callbacks=[AnnounceCallback()])`.
 
     Raises ValueError at the start if `output_dir` is a URL, which the trainer would take for a local path. Raises
     OSError if it is on a mount that takes no checkpoints.

@@ -62,7 +62,7 @@ class Mount:
         return descriptor
 
     def announced(self) -> dict[str, Any]:
-        """The announced orders as reported by the mount. Empty if it does not answer."""
+        """The announced orders as reported by the mount. Empty if it does not respond."""
         try:
             report = self._read("schedule")
         except (OSError, ValueError):

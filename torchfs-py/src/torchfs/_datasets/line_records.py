@@ -24,7 +24,7 @@ from torchfs.notices import warn
 from torchfs.records import Range
 
 _JSON_SUFFIXES = (".jsonl", ".ndjson")
-_TEXT_SUFFIXES = (".txt", *_JSON_SUFFIXES)
+_TEXT_SUFFIXES = (".txt", ".jsonl", ".ndjson")
 
 # So many files of one line are examined for an array, each with so many bytes.
 _ARRAY_PROBES = 64
