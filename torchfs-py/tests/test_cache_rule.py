@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import random
+import time
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,41 @@ def test_a_later_epoch_fetches_what_the_simulator_predicts(cluster, content, ran
     assert fetched == pytest.approx(predicted["storage_bytes_per_epoch"], abs=0.03 * len(content))
     assert [(row["opens"], row["misses"], row["unnamed"]) for row in stats["epochs"]] == [(COUNT, 0, 0)] * 3
     assert stats["cache"]["evictions"] == 0
+
+
+def test_cached_files_are_loaded_only_while_the_page_cache_lacks_them(cluster, tmp_path):
+    files = {f"warm/{number}": random.Random(number).randbytes(SIZE) for number in range(1000)}
+    (tmp_path / "warm").mkdir()
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    cluster.run("sync", tmp_path / "warm", "//warm", tries=60)
+
+    with cluster.mount() as point:
+
+        def loaded_share(epoch, reader, awaited_share=0):
+            """The share of the dataset that the mount reads from its cache disk in an epoch."""
+            order = random.Random(epoch).sample(list(files), len(files))
+            before = torchfs.stats(point)["cache"]["cache_bytes"]
+
+            def share():
+                return (torchfs.stats(point)["cache"]["cache_bytes"] - before) / (len(files) * SIZE)
+
+            torchfs.Mount(point).announce({"name": "train", "epoch": epoch, "begins": True}, order)
+            deadline = time.monotonic() + 30
+            while share() < awaited_share:
+                assert time.monotonic() < deadline, "the files are not loaded before their reads"
+                time.sleep(0.01)
+            for name in order:
+                assert reader(Path(point, name)) == files[name]
+            return share()
+
+        for epoch in (0, 1):
+            loaded_share(epoch, Path.read_bytes)
+        assert loaded_share(2, Path.read_bytes) < 0.2
+        for epoch in (3, 4):
+            loaded_share(epoch, lambda path: read(path, 0))
+        loaded_share(5, Path.read_bytes, awaited_share=0.9)
+        assert [row["misses"] for row in torchfs.stats(point)["epochs"][1:]] == [0] * 5
 
 
 def test_wrong_ranges_are_named(cluster, content):

@@ -30,6 +30,10 @@ const PROBE_PART: u64 = 8;
 /// page cache of a busy machine soon loses a small dataset again.
 const PAGE_CACHE_BYTES_FREE: u64 = 256 << 20;
 
+/// After so many files in a row that were opened and not read, the page cache seems to hold the dataset. From then on, one
+/// of so many cached files is still loaded, to notice when that ends.
+const PAGE_CACHE_RUN_FILES: u64 = 32;
+
 /// What an account may fetch during its [`FileTrial`].
 const TRIAL_BYTES: u64 = 2 << 20;
 
@@ -108,6 +112,10 @@ pub(crate) struct PrefetchBackoff {
     /// Since the last report.
     unread_bytes: AtomicU64,
     page_cache_bytes: AtomicU64,
+    /// The latest entries in a row that were opened and not read.
+    unread_opens: AtomicU64,
+    /// The files that were offered during such runs.
+    offered_files: AtomicU64,
     is_excusing: AtomicBool,
 }
 
@@ -126,6 +134,8 @@ impl PrefetchBackoff {
             paused: 0.into(),
             unread_bytes: 0.into(),
             page_cache_bytes: 0.into(),
+            unread_opens: 0.into(),
+            offered_files: 0.into(),
             is_excusing: false.into(),
         })
     }
@@ -137,6 +147,12 @@ impl PrefetchBackoff {
     /// Whether an entry of this length is left to its reader.
     pub fn declines(&self, len: u64) -> bool {
         self.is_paused(len) && !self.probes.allows(len)
+    }
+
+    /// Whether the next whole file is left on the cache disk, if it is there. Its reader will find it in the page cache.
+    pub fn declines_cached_file(&self) -> bool {
+        self.unread_opens.load(Relaxed) >= PAGE_CACHE_RUN_FILES
+            && !self.offered_files.fetch_add(1, Relaxed).is_multiple_of(PAGE_CACHE_RUN_FILES)
     }
 
     /// Call this when an entry is prefetched. It has `len` bytes together with the entries that overlap it.
@@ -221,6 +237,12 @@ impl ReadTally {
 impl Drop for ReadTally {
     fn drop(&mut self) {
         let backoff = &self.backoff;
+        if self.read_bytes.load(Relaxed) > 0 {
+            backoff.unread_opens.store(0, Relaxed);
+        } else if self.is_opened.load(Relaxed) {
+            backoff.unread_opens.fetch_add(1, Relaxed);
+        }
+
         let fetched = self.fetched_bytes.load(Relaxed).min(self.len);
         if fetched == 0 || backoff.is_excusing.load(Relaxed) {
             return;

@@ -299,6 +299,11 @@ impl RecordOrders {
         self.fetcher.cache.as_ref().is_some_and(|cache| cache.is_announced(file.key))
     }
 
+    /// Whether the cache has all of a file. It then counts as used, so that it stays there.
+    fn touch_cached(&self, file: DataFile) -> bool {
+        self.fetcher.cache.as_ref().is_some_and(|cache| cache.open_range(file, &(0..file.bytes)).is_some())
+    }
+
     /// Counts reads in the statistics of their epochs.
     fn count<'a>(&self, reads: impl IntoIterator<Item = (DataFile, &'a TakenEntry)>) {
         let Some(cache) = &self.fetcher.cache else { return };
@@ -365,6 +370,7 @@ impl RecordOrders {
             let ranged_file = part.entries.ranged_file(at).cloned();
             match ranged_file {
                 Some(_) => {}
+                None if order.backoff.declines_cached_file() && self.touch_cached(table.files.file(number)) => continue,
                 None if order.trial.admits(len) => table.note_fetched(number),
                 None => continue,
             }

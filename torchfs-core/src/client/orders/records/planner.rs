@@ -33,6 +33,9 @@ const UNBEGUN_PART: u64 = 8;
 /// The coalescing distance in places.
 const COALESCING_RECORDS: u64 = 1 << 16;
 
+/// A whole file of this length takes no neighbours along. Their memory would cost more CPU time than their requests.
+const LONE_FILE_BYTES_MIN: u64 = 256 << 10;
+
 /// The records within the prefetch depth are fetched in this many groups or more. Each group needs few requests for
 /// each node.
 const GROUPS_AHEAD: u64 = 8;
@@ -244,7 +247,8 @@ impl<T: Clone> RecordPlanner<T> {
             self.follower.index.unoffered.remove(&(site, place));
             group.push((place, key));
             room = room.saturating_sub(len);
-            if self.coalescing_bytes() > 0 {
+            let is_whole_file = || self.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_none());
+            if self.coalescing_bytes() > 0 && (len < LONE_FILE_BYTES_MIN || !is_whole_file()) {
                 self.add_run((site, place), len, &mut room, &mut group);
             }
         }

@@ -5,13 +5,15 @@ use crate::client::batch::file::BatchFile;
 use crate::client::orders::file_table::FileTable;
 use crate::client::orders::records::part::EntryList;
 use crate::error::ErrorKind;
-use crate::ids::FileKey;
+use crate::ids::{FileKey, StripeId};
+use crate::layout::{Profile, Stripe, StripeShape};
 use crate::policy::DataFile;
 use crate::policy::follower::UNBEGUN_PLACES;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
+use std::sync::Arc;
 
 const FILE: FileKey = FileKey::new(7, 1);
 
@@ -236,6 +238,32 @@ fn records_per_range(share_bytes: u64) -> f64 {
 fn a_window_within_the_coalescing_distance_is_fetched_in_whole_runs() {
     let (coalesced, without) = (records_per_range(512 << 20), records_per_range(PREFETCH_DEPTH_BYTES));
     assert!(coalesced > 20.0 && without < 1.2, "{coalesced} and {without}");
+}
+
+/// The bytes that are fetched before the first read of 2,000 shuffled files, ten in each stripe.
+fn first_bytes_of_files(len: u32) -> u64 {
+    let file = |number: u32| {
+        let shape = StripeShape::for_content(Profile::DEFAULT, 1);
+        let stripe = Stripe { id: StripeId((number / 10).into()), shape, nodes: Vec::new(), hashes: Vec::new() };
+        let file = DataFile { key: FileKey::new(u64::from(number) + 1, 1), bytes: len.into() };
+        BatchFile::listed(Box::default(), file, Some((Arc::new(stripe), number % 10 * len)))
+    };
+    let mut entries = EntryList::default();
+    let table = entries.add_table(&FileTable::of_files((0..2000).map(file)).unwrap().into(), false);
+    let mut numbers: Vec<u32> = (0..2000).collect();
+    numbers.shuffle(&mut StdRng::seed_from_u64(1));
+    numbers.into_iter().for_each(|number| entries.push(table, number, None));
+
+    let mut planner = with_share(1 << 30);
+    planner.announce(OrderPart { epoch: 0, continues: false, turn_records: 1, entries }).unwrap();
+    fetch(&mut planner);
+    planner.follower.index.ahead_bytes
+}
+
+#[test]
+fn only_small_files_take_their_neighbours_along() {
+    assert!(first_bytes_of_files(110_000) > 2 * PREFETCH_DEPTH_BYTES);
+    assert!((PREFETCH_DEPTH_BYTES / 2..PREFETCH_DEPTH_BYTES + 323_000).contains(&first_bytes_of_files(323_000)));
 }
 
 #[test]
