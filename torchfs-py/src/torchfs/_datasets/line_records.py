@@ -24,6 +24,7 @@ from torchfs.notices import warn
 from torchfs.records import Range
 
 _JSON_SUFFIXES = (".jsonl", ".ndjson")
+# Spelled out, because the API reference shows this default as it is written.
 _TEXT_SUFFIXES = (".txt", ".jsonl", ".ndjson")
 
 # So many files of one line are examined for an array, each with so many bytes.
