@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
+from cluster import wait_for_fetches
 
 import torchfs
 
@@ -59,13 +60,47 @@ def test_a_later_epoch_fetches_what_the_simulator_predicts(cluster, content, ran
     assert stats["cache"]["evictions"] == 0
 
 
-def test_cached_files_are_loaded_only_while_the_page_cache_lacks_them(cluster, tmp_path):
+@pytest.fixture(scope="module")
+def files(cluster, tmp_path_factory):
+    """So many that the mount notices within an epoch that the page cache serves them."""
+    local = tmp_path_factory.mktemp("files")
     files = {f"warm/{number}": random.Random(number).randbytes(SIZE) for number in range(1000)}
-    (tmp_path / "warm").mkdir()
+    (local / "warm").mkdir()
     for name, data in files.items():
-        (tmp_path / name).write_bytes(data)
-    cluster.run("sync", tmp_path / "warm", "//warm", tries=60)
+        (local / name).write_bytes(data)
+    cluster.run("sync", local / "warm", "//warm", tries=60)
+    return files
 
+
+def read_with_page_cache(point, files, epoch, parts=1):
+    order = random.Random(epoch).sample(list(files), len(files))
+    length = len(order) // parts
+    for first in range(0, len(order), length):
+        part = order[first : first + length]
+        torchfs.Mount(point).announce({"name": "train", "epoch": epoch, "continues" if first else "begins": True}, part)
+        wait_for_fetches(torchfs.Mount(point))
+        for name in part:
+            assert Path(point, name).read_bytes() == files[name]
+
+
+def test_a_full_cache_keeps_the_files_that_the_page_cache_serves(cluster, files):
+    with cluster.mount("--cache-size", len(files) * SIZE // 2) as point:
+        for epoch in range(6):
+            read_with_page_cache(point, files, epoch, parts=8)
+        assert torchfs.stats(point)["cache"]["evictions"] == 0
+
+
+def test_files_that_the_page_cache_has_served_make_room_for_another_dataset(cluster, files, content):
+    with cluster.mount("--cache-size", len(files) * SIZE) as point:
+        for epoch in range(4):
+            read_with_page_cache(point, files, epoch)
+        cluster.run("warm", Path(point, "rule"))
+        before = torchfs.stats(point)["cache"]["storage_bytes"]
+        assert Path(point, "rule/all").read_bytes() == content
+        assert torchfs.stats(point)["cache"]["storage_bytes"] == before
+
+
+def test_cached_files_are_loaded_only_while_the_page_cache_lacks_them(cluster, files):
     with cluster.mount() as point:
 
         def loaded_share(epoch, reader, awaited_share=0):

@@ -53,6 +53,12 @@ impl CachedFile {
         self.reads_ahead
     }
 
+    /// Records a use of the whole file without reading it, so that it is not evicted as unused.
+    pub(crate) fn touch(&self) {
+        let EntryHold { shared, entry } = &self.hold;
+        entry.state().chunks.touch(&(0..entry.len), shared.buffers.tick());
+    }
+
     /// Whether an announced order contained the file when it was [opened](super::Cache::opened).
     #[must_use]
     pub fn is_announced(&self) -> bool {

@@ -18,7 +18,7 @@ pub(super) use part::EntryList;
 
 use super::entries::OrderPlace;
 use crate::cache::{
-    Availability, BackoffReport, Cache, FileTrial, PrefetchBackoff, ProbeBudget, ReadBuffers, RecordRead,
+    Availability, BackoffReport, Cache, CachedFile, FileTrial, PrefetchBackoff, ProbeBudget, ReadBuffers, RecordRead,
 };
 use crate::client::batch::file::BatchFile;
 use crate::content::RangeReader;
@@ -301,7 +301,8 @@ impl RecordOrders {
 
     /// Whether the cache has all of a file. It then counts as used, so that it stays there.
     fn touch_cached(&self, file: DataFile) -> bool {
-        self.fetcher.cache.as_ref().is_some_and(|cache| cache.open_range(file, &(0..file.bytes)).is_some())
+        let cached = self.fetcher.cache.as_ref().and_then(|cache| cache.open_range(file, &(0..file.bytes)));
+        cached.inspect(CachedFile::touch).is_some()
     }
 
     /// Counts reads in the statistics of their epochs.
@@ -370,7 +371,10 @@ impl RecordOrders {
             let ranged_file = part.entries.ranged_file(at).cloned();
             match ranged_file {
                 Some(_) => {}
-                None if order.backoff.declines_cached_file() && self.touch_cached(table.files.file(number)) => continue,
+                None if order.backoff.declines_cached_file() && self.touch_cached(table.files.file(number)) => {
+                    table.note_fetched(number);
+                    continue;
+                }
                 None if order.trial.admits(len) => table.note_fetched(number),
                 None => continue,
             }
