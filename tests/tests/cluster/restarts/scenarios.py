@@ -85,7 +85,7 @@ def programs_keep_their_files_mappings_and_directories():
 def calls_take_effect_once_wherever_the_server_dies():
     seed, steps = int(os.environ.get("TORCHFS_RESTART_SEED", "1")), int(os.environ.get("TORCHFS_RESTART_STEPS", "700"))
     print(f"TORCHFS_RESTART_SEED={seed}")
-    mount = Mount("mnt", "-o", "commit=1", TORCHFS_TEST_CRASH_POINTS=str(300 + seed))
+    mount = Mount("mnt", "-o", "commit=1", TORCHFS_TEST_CRASH_POINTS=str(300 + seed % 100))
     Path("local").mkdir()
     real, expected = model.Program(mount.point, seed), model.Program(Path("local").absolute(), seed)
     for step in range(steps):
@@ -95,7 +95,9 @@ def calls_take_effect_once_wherever_the_server_dies():
         for file in program.files:
             os.close(file)
     assert model.tree(Mount("other").point) == model.tree(expected.root)
-    assert int(os.getxattr(mount.point, "system.torchfs.restarts")) > steps / 20 and mount.unsaved() == []
+    assert mount.unsaved() == []
+    restarts = int(os.getxattr(mount.point, "system.torchfs.restarts"))
+    assert restarts > steps / 20, restarts
 
 
 def a_call_that_the_kernel_is_copying_outlasts_a_kill():
