@@ -17,6 +17,7 @@ mod config;
 mod damage_monitor;
 mod damaged_log;
 mod disk_reserve;
+mod even_shares;
 mod gauges;
 mod identity;
 pub mod kv;

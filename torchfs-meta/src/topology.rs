@@ -3,6 +3,7 @@
 //! Shards are spread over the widest domains first, unless a stripe then survives fewer machine failures. A rack is
 //! everything that a label says above the host.
 
+use crate::even_shares::{self, DomainRoom};
 use std::collections::BTreeMap;
 use torchfs_protocol::NodeId;
 use torchfs_protocol::layout::Profile;
@@ -174,9 +175,9 @@ impl Topology {
         Tolerance { nodes: 0, machines, racks }
     }
 
-    /// The content that fits into stripes that are whole and not crowded. `None` with fewer nodes than shards.
+    /// About the content that fits into stripes that are whole and not crowded. `None` with fewer nodes than shards.
     pub(crate) fn writable_bytes(&self, nodes: &[Candidate], profile: Profile) -> Option<u64> {
-        let (ideal, shards) = (self.ideal(profile).0, profile.shards() as u128);
+        let ((ideal, spreading), shards) = (self.ideal(profile), profile.shards() as u128);
         let most = |tolerated: u32| if tolerated > 0 { profile.parity.into() } else { shards };
         // Whether each shard of a stripe can have so many bytes in all.
         let fits = |bytes: u128| {
@@ -190,8 +191,23 @@ impl Topology {
             }
             racks.values().map(|room| (bytes * most(ideal.racks)).min(*room)).sum::<u128>() >= bytes * shards
         };
-        let bytes = (0..58).rev().fold(0, |found: u64, bit| found | u64::from(fits((found | 1 << bit).into())) << bit);
-        (nodes.len() >= profile.shards()).then(|| bytes.saturating_mul(profile.data.into()))
+        let mut bytes = even_shares::largest(fits);
+        if ideal.machines > 0 {
+            let is_by_racks = ideal.racks > 0 && spreading == Spreading::RacksFirst;
+            let rooms = self.rooms(if is_by_racks { FailureUnit::Rack } else { FailureUnit::Machine }, nodes);
+            bytes = bytes.min(even_shares::bytes_per_shard(rooms, shards, profile.parity.into()));
+        }
+        (nodes.len() >= profile.shards()).then(|| u64::try_from(bytes * u128::from(profile.data)).unwrap_or(u64::MAX))
+    }
+
+    fn rooms(&self, unit: FailureUnit, nodes: &[Candidate]) -> Vec<DomainRoom> {
+        let mut rooms = BTreeMap::<NodeId, DomainRoom>::new();
+        for node in nodes.iter().filter(|node| node.free_bytes() > 0) {
+            let room = rooms.entry(self.unit_of(unit, node.node)).or_default();
+            room.free_bytes += u128::from(node.free_bytes());
+            room.nodes += 1;
+        }
+        rooms.into_values().collect()
     }
 }
 
@@ -240,6 +256,8 @@ pub(crate) fn survivable_losses<T: Ord>(units: impl Iterator<Item = T>, spare: u
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
     use torchfs_protocol::NodeUuid;
     use torchfs_protocol::placement::LeastLoaded;
 
@@ -292,11 +310,58 @@ pub(crate) mod tests {
             ("aaaabbbbcc", &[100; 10], Some(400)),
             ("abc def gh", &[100; 8], Some(400)),
             ("abcde", &[100; 5], None),
+            ("aabbccddeeff", &[100, 100, 100, 100, 10, 10, 10, 10, 10, 10, 10, 10], Some(80)),
         ] {
             let mut records = records(layout);
             records.iter_mut().zip(free).for_each(|(record, free)| record.capacity_bytes = *free);
             let found = Topology::new(&records).writable_bytes(&candidates(&records), Profile::DEFAULT);
             assert_eq!(found, writable, "{layout}");
+        }
+    }
+
+    /// Places stripes until one is incomplete or crowded. Returns their content.
+    fn written_bytes(records: &[NodeRecord], profile: Profile) -> u64 {
+        const SHARD_BYTES: u64 = 1 << 20;
+        let (topology, mut nodes) = (&Topology::new(records), candidates(records));
+        let (least, machine_safe) =
+            (topology.wanted(&[], profile), MachineSafePlacement { policy: &LeastLoaded, topology, profile });
+        // Repair moves a stripe that is crowded in a rack to where the plain policy puts it.
+        let policy: &dyn PlacementPolicy = match topology.ideal(profile).1 {
+            Spreading::RacksFirst => &LeastLoaded,
+            Spreading::MachinesFirst => &machine_safe,
+        };
+        let mut place = |key| {
+            let order = policy.place(&nodes, &Placing { shards: profile.shards(), shard_bytes: SHARD_BYTES, key });
+            let holders = order.get(..profile.shards())?;
+            holders.iter().for_each(|node| nodes[node.0 as usize - 1].used_bytes += SHARD_BYTES);
+            Some(topology.tolerance(holders, profile.parity.into()))
+        };
+        let stripes = (0..).take_while(|key| place(*key).is_some_and(|tolerance| !tolerance.is_below(least))).count();
+        stripes as u64 * SHARD_BYTES * u64::from(profile.data)
+    }
+
+    #[test]
+    fn placement_reaches_the_writable_bytes_on_unequal_machines() {
+        for seed in 0..100 {
+            let random = &mut StdRng::seed_from_u64(seed);
+            let (data, parity) = [(2, 1), (4, 2), (6, 3)][random.random_range(0..3)];
+            let (profile, racks) =
+                (Profile { data, parity, ..Profile::DEFAULT }, [1, 1, 3, 4, 5][random.random_range(0..5)]);
+            let mut layout = vec![String::new(); racks];
+            for (at, machine) in ('a'..).take(random.random_range(racks.max(3)..=12)).enumerate() {
+                layout[at % racks].extend(std::iter::repeat_n(machine, random.random_range(3..=4)));
+            }
+            let mut records = records(&layout.join(" "));
+            for machine in records.chunk_by_mut(|one, next| one.domain == next.domain) {
+                let capacity_bytes = [10, 20, 100][random.random_range(0..3)] << 20;
+                machine.iter_mut().for_each(|record| record.capacity_bytes = capacity_bytes);
+            }
+
+            let promised =
+                Topology::new(&records).writable_bytes(&candidates(&records), profile).expect("enough nodes");
+            let share = written_bytes(&records, profile) as f64 / promised as f64;
+            // The policy draws at random, and so wastes some of the space that even shares could use.
+            assert!((0.7..1.1).contains(&share), "seed {seed}: {share:.2} of the promise fits into {layout:?}");
         }
     }
 }
