@@ -101,7 +101,11 @@ impl Topology {
     }
 
     pub(crate) fn has_racks(&self) -> bool {
-        self.0.values().any(|place| self.0.keys().next() != Some(&place.domains[RACK]))
+        self.differs_at(RACK)
+    }
+
+    fn differs_at(&self, level: usize) -> bool {
+        self.0.values().any(|place| self.0.keys().next() != Some(&place.domains[level]))
     }
 
     /// The nodes whose stripes may have another tolerance than before.
@@ -191,21 +195,34 @@ impl Topology {
             }
             racks.values().map(|room| (bytes * most(ideal.racks)).min(*room)).sum::<u128>() >= bytes * shards
         };
-        let mut bytes = even_shares::largest(fits);
-        if ideal.machines > 0 {
-            let is_by_racks = ideal.racks > 0 && spreading == Spreading::RacksFirst;
-            let rooms = self.rooms(if is_by_racks { FailureUnit::Rack } else { FailureUnit::Machine }, nodes);
-            bytes = bytes.min(even_shares::bytes_per_shard(rooms, shards, profile.parity.into()));
-        }
+        let rooms = self.widest_rooms(nodes, spreading, [ideal.machines, ideal.racks].map(most));
+        let bytes = even_shares::largest(fits).min(even_shares::bytes_per_shard(rooms, shards));
         (nodes.len() >= profile.shards()).then(|| u64::try_from(bytes * u128::from(profile.data)).unwrap_or(u64::MAX))
     }
 
-    fn rooms(&self, unit: FailureUnit, nodes: &[Candidate]) -> Vec<DomainRoom> {
+    /// The domains over which stripes are spread first. A machine and a rack may have so many shards of one.
+    fn widest_rooms(
+        &self,
+        nodes: &[Candidate],
+        spreading: Spreading,
+        [per_machine, per_rack]: [u128; 2],
+    ) -> Vec<DomainRoom> {
+        let level =
+            (0..HOST).find(|level| spreading == Spreading::RacksFirst && self.differs_at(*level)).unwrap_or(HOST);
         let mut rooms = BTreeMap::<NodeId, DomainRoom>::new();
+        let (mut in_machines, mut in_racks) = (BTreeMap::<_, u128>::new(), BTreeMap::<_, u128>::new());
         for node in nodes.iter().filter(|node| node.free_bytes() > 0) {
-            let room = rooms.entry(self.unit_of(unit, node.node)).or_default();
+            let domains = self.place(node.node).domains;
+            let room = rooms.entry(domains[level]).or_default();
             room.free_bytes += u128::from(node.free_bytes());
             room.nodes += 1;
+            let in_machine = in_machines.entry(domains[HOST]).or_default();
+            let in_rack = in_racks.entry(domains[level.max(RACK)]).or_default();
+            if *in_machine < per_machine && *in_rack < per_rack {
+                *in_machine += 1;
+                *in_rack += 1;
+                room.shards_max += 1;
+            }
         }
         rooms.into_values().collect()
     }
@@ -317,6 +334,18 @@ pub(crate) mod tests {
             let found = Topology::new(&records).writable_bytes(&candidates(&records), Profile::DEFAULT);
             assert_eq!(found, writable, "{layout}");
         }
+    }
+
+    #[test]
+    fn a_zone_with_many_small_racks_is_writable_in_full() {
+        let mut records = records("aabbccdd eeffgghh ii jj kk ll");
+        for (at, record) in records.iter_mut().enumerate() {
+            record.domain = format!("zone=z{},{}", at / 8, record.domain).parse().expect("a domain");
+            record.capacity_bytes = 100 << 20;
+        }
+        let promised = Topology::new(&records).writable_bytes(&candidates(&records), Profile::DEFAULT);
+        assert_eq!(promised, Some(1600 << 20));
+        assert_eq!(written_bytes(&records, Profile::DEFAULT), 1600 << 20);
     }
 
     /// Places stripes until one is incomplete or crowded. Returns their content.
