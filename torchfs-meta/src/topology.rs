@@ -179,9 +179,10 @@ impl Topology {
         Tolerance { nodes: 0, machines, racks }
     }
 
-    /// About the content that fits into stripes that are whole and not crowded. `None` with fewer nodes than shards.
+    /// Estimates the content that fits into whole stripes that are not crowded. `None` with fewer nodes than shards.
     pub(crate) fn writable_bytes(&self, nodes: &[Candidate], profile: Profile) -> Option<u64> {
-        let ((ideal, spreading), shards) = (self.ideal(profile), profile.shards() as u128);
+        let (ideal, spreading) = self.ideal(profile);
+        let shards = profile.shards() as u128;
         let most = |tolerated: u32| if tolerated > 0 { profile.parity.into() } else { shards };
         // Whether each shard of a stripe can have so many bytes in all.
         let fits = |bytes: u128| {
@@ -195,7 +196,8 @@ impl Topology {
             }
             racks.values().map(|room| (bytes * most(ideal.racks)).min(*room)).sum::<u128>() >= bytes * shards
         };
-        let rooms = self.widest_rooms(nodes, spreading, [ideal.machines, ideal.racks].map(most));
+        let rooms = self.widest_rooms(nodes, spreading, most(ideal.machines), most(ideal.racks));
+        // The first bound sees each node, but assumes the best placement. The second sees only the widest domains.
         let bytes = even_shares::largest(fits).min(even_shares::bytes_per_shard(rooms, shards));
         (nodes.len() >= profile.shards()).then(|| u64::try_from(bytes * u128::from(profile.data)).unwrap_or(u64::MAX))
     }
@@ -205,18 +207,21 @@ impl Topology {
         &self,
         nodes: &[Candidate],
         spreading: Spreading,
-        [per_machine, per_rack]: [u128; 2],
+        per_machine: u128,
+        per_rack: u128,
     ) -> Vec<DomainRoom> {
         let level =
             (0..HOST).find(|level| spreading == Spreading::RacksFirst && self.differs_at(*level)).unwrap_or(HOST);
         let mut rooms = BTreeMap::<NodeId, DomainRoom>::new();
-        let (mut in_machines, mut in_racks) = (BTreeMap::<_, u128>::new(), BTreeMap::<_, u128>::new());
+        let mut in_machines = BTreeMap::<NodeId, u128>::new();
+        let mut in_racks = BTreeMap::<NodeId, u128>::new();
         for node in nodes.iter().filter(|node| node.free_bytes() > 0) {
             let domains = self.place(node.node).domains;
             let room = rooms.entry(domains[level]).or_default();
             room.free_bytes += u128::from(node.free_bytes());
             room.nodes += 1;
             let in_machine = in_machines.entry(domains[HOST]).or_default();
+            // If the rooms are machines, they share no limit of their rack.
             let in_rack = in_racks.entry(domains[level.max(RACK)]).or_default();
             if *in_machine < per_machine && *in_rack < per_rack {
                 *in_machine += 1;
@@ -348,12 +353,13 @@ pub(crate) mod tests {
         assert_eq!(written_bytes(&records, Profile::DEFAULT), 1600 << 20);
     }
 
-    /// Places stripes until one is incomplete or crowded. Returns their content.
+    /// Places stripes until one is incomplete or crowded. Returns their content. All nodes must be up.
     fn written_bytes(records: &[NodeRecord], profile: Profile) -> u64 {
         const SHARD_BYTES: u64 = 1 << 20;
-        let (topology, mut nodes) = (&Topology::new(records), candidates(records));
-        let (least, machine_safe) =
-            (topology.wanted(&[], profile), MachineSafePlacement { policy: &LeastLoaded, topology, profile });
+        let topology = &Topology::new(records);
+        let mut nodes = candidates(records);
+        let least = topology.wanted(&[], profile);
+        let machine_safe = MachineSafePlacement { policy: &LeastLoaded, topology, profile };
         // Repair moves a stripe that is crowded in a rack to where the plain policy puts it.
         let policy: &dyn PlacementPolicy = match topology.ideal(profile).1 {
             Spreading::RacksFirst => &LeastLoaded,
@@ -374,8 +380,8 @@ pub(crate) mod tests {
         for seed in 0..100 {
             let random = &mut StdRng::seed_from_u64(seed);
             let (data, parity) = [(2, 1), (4, 2), (6, 3)][random.random_range(0..3)];
-            let (profile, racks) =
-                (Profile { data, parity, ..Profile::DEFAULT }, [1, 1, 3, 4, 5][random.random_range(0..5)]);
+            let profile = Profile { data, parity, ..Profile::DEFAULT };
+            let racks = [1, 1, 3, 4, 5][random.random_range(0..5)];
             let mut layout = vec![String::new(); racks];
             for (at, machine) in ('a'..).take(random.random_range(racks.max(3)..=12)).enumerate() {
                 layout[at % racks].extend(std::iter::repeat_n(machine, random.random_range(3..=4)));

@@ -103,6 +103,7 @@ impl Client {
 
     /// The content that can still be written with the full redundancy of an erasure code. Deleted data gives way beyond
     /// that. `None` while fewer storage nodes run than the code has shards, or if metadata runs an earlier release.
+    /// With machines of unequal size, it is an estimate.
     ///
     /// # Errors
     /// `Unavailable`.
