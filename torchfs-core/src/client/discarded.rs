@@ -12,6 +12,7 @@ use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
 use crate::RemotePath;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
+use crate::messages::print_without_log;
 use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
@@ -41,8 +42,21 @@ impl Client {
         self.inner.reporter.note_discarded();
     }
 
-    /// An aborted writer leaves its new file empty. The program knows that, but the file must not replace a good one.
-    pub(super) fn note_left_empty(&self, target: SaveTarget) {
+    /// A drop cancels an upload, as programs of release 0.5 expect. In a panic or in a staged directory, it is a loss.
+    pub(super) fn note_dropped_upload(&self, target: SaveTarget) {
+        if std::thread::panicking() || split_staged(&target.path).is_some() {
+            return self.note_discarded(target);
+        }
+        let path = shown(&target.path);
+        let message = format!("the upload to {path} was dropped, which cancels it: call `commit` or `abort`");
+        tracing::warn!("{message}");
+        print_without_log(&message);
+        // A link may lead into a staged directory.
+        self.note_known_loss(target);
+    }
+
+    /// The program has given up its writer. An empty new file, or a staged directory, must still not replace a good one.
+    pub(super) fn note_known_loss(&self, target: SaveTarget) {
         self.inner.writing.saves.lock().add_discarded(DiscardedWrite { target, is_reported: true, is_marked: false });
         self.inner.reporter.note_discarded();
     }

@@ -77,7 +77,7 @@ impl Drop for OpenWriter {
             self.client.note_discarded(target);
         } else if is_aborted && is_replacing && old.version == Version::NEW {
             self.client.vfs().note_dropped(file, &old, &target.discard_error());
-            self.client.note_left_empty(target);
+            self.client.note_known_loss(target);
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Each kind of writer, ended in each way: its bytes are stored, or a call fails and the good file stays.
+//! Each kind of writer, ended in each way: its bytes are stored, or the good file stays.
+//!
+//! A call reports each loss, but the drop of an upload outside of a staged directory is a cancellation.
 
 use super::pattern;
 use super::snapshots::start;
@@ -39,6 +41,12 @@ impl WriterEnd {
     fn is_loss(self) -> bool {
         !matches!(self, WriterEnd::Commit | WriterEnd::Abort)
     }
+}
+
+/// Whether a later call fails for it, outside of a staged directory.
+fn is_reported((kind, end): (WriterKind, WriterEnd)) -> bool {
+    let is_file = matches!(kind, WriterKind::SyncFile | WriterKind::File | WriterKind::FileWriter);
+    end == WriterEnd::Panic || (is_file && end.is_loss())
 }
 
 /// Writes "new", calls `meanwhile`, and ends the writer.
@@ -119,7 +127,7 @@ fn a_discarded_write_is_reported_once_and_leaves_the_old_file() {
         for path in ["/a/data/labels", "/fresh"] {
             save(&client, &RemotePath::new(path.as_bytes()), case, || ());
             let error = client.sync().err().map(|error| error.to_string());
-            assert_eq!(error.map(|text| text.contains(path)), end.is_loss().then_some(true), "{case:?}");
+            assert_eq!(error.map(|text| text.contains(path)), is_reported(case).then_some(true), "{case:?}");
         }
         let expected = if end == WriterEnd::Commit { "new" } else { "cat dog" };
         assert_eq!(client.read_file("/a/data/labels").unwrap(), expected, "{case:?}");
@@ -128,8 +136,23 @@ fn a_discarded_write_is_reported_once_and_leaves_the_old_file() {
 }
 
 #[test]
+fn dropping_an_upload_cancels_it_as_in_release_0_5() {
+    for case in all_cases().filter(|&case @ (_, end)| end.is_loss() && !is_reported(case)) {
+        let (client, _) = two_clients();
+        let cancel = |path: &str| save(&client, &RemotePath::new(path.as_bytes()), case, || ());
+        cancel("/a/data/labels");
+        client.rename("/a", "/b").unwrap();
+        cancel("/b/data/fresh");
+        client.block_on(client.as_async().create_snapshot("/b", "v1")).unwrap();
+        assert_eq!(client.read_file("/b@v1/data/labels").unwrap(), "cat dog", "{case:?}");
+        assert!(client.stat("/b/data/fresh").is_err(), "{case:?}");
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
 fn a_temporary_file_without_its_bytes_replaces_nothing() {
-    for case @ (kind, _) in all_cases().filter(|(_, end)| end.is_loss()) {
+    for case @ (kind, _) in all_cases().filter(|&case| is_reported(case)) {
         let (client, _) = two_clients();
         let path = &RemotePath::new(b"/temporary");
         let rename = || client.rename(path, "/a/data/labels");
@@ -194,14 +217,14 @@ fn an_aborted_new_file_replaces_nothing() {
 
 #[test]
 fn a_snapshot_reports_the_discarded_writes_below_its_directory() {
-    for case @ (_, end) in all_cases() {
+    for case in all_cases() {
         let (client, _) = two_clients();
         let snapshot = |path: &str, label| client.block_on(client.as_async().create_snapshot(path, label));
         client.mkdir_all("/other").unwrap();
         save(&client, &RemotePath::new(b"/a/data/fresh"), case, || ());
         snapshot("/other", "v1").unwrap();
-        assert_eq!(snapshot("/a", "v1").is_err(), end.is_loss(), "{case:?}");
-        assert_eq!(client.sync().is_err(), end.is_loss(), "{case:?}");
+        assert_eq!(snapshot("/a", "v1").is_err(), is_reported(case), "{case:?}");
+        assert_eq!(client.sync().is_err(), is_reported(case), "{case:?}");
         snapshot("/a", "v2").unwrap();
     }
 }
@@ -210,7 +233,7 @@ fn a_snapshot_reports_the_discarded_writes_below_its_directory() {
 fn each_spelling_of_a_path_finds_its_discarded_write() {
     let spellings = ["/a/data", "/latest", "/relative/data", "/a/data/train/.."];
     let pairs = spellings.into_iter().flat_map(|written| spellings.map(|named| (written, named)));
-    let cases = Vec::from_iter(all_cases().filter(|(_, end)| end.is_loss()));
+    let cases = Vec::from_iter(all_cases().filter(|&case| is_reported(case)));
     for (number, (written, named)) in pairs.enumerate() {
         // The object store refuses `..`.
         let is_possible =
@@ -247,7 +270,7 @@ fn each_spelling_of_a_path_finds_its_discarded_write() {
 fn removing_a_directory_settles_only_the_discarded_writes_in_it() {
     let paths = [("/a/data/train/fresh", false), ("/a/data/fresh", true), ("/a/data/train/../fresh", true)];
     // The object store refuses `..`.
-    for case in all_cases().filter(|(kind, end)| end.is_loss() && !matches!(kind, WriterKind::Multipart)) {
+    for case in all_cases().filter(|&case @ (kind, _)| is_reported(case) && !matches!(kind, WriterKind::Multipart)) {
         for (path, is_reported) in paths {
             let (client, _) = two_clients();
             save(&client, &RemotePath::new(path.as_bytes()), case, || ());
@@ -266,7 +289,7 @@ fn a_write_through_a_link_keeps_its_staged_directory_from_being_published() {
         block_on(client.as_async().symlink(staged.path(), "/next")).unwrap();
         let path = &RemotePath::new(b"/next/labels");
         save(&client, path, case, || assert!(staged.publish().is_err(), "{case:?}"));
-        assert!(client.sync().is_err());
+        assert_eq!(client.sync().is_err(), is_reported(case), "{case:?}");
         for refused in [block_on(resumed.publish()), staged.publish()] {
             assert!(refused.is_err_and(|error| error.to_string().contains("/labels are lost")), "{case:?}");
         }
@@ -292,9 +315,12 @@ fn shutdown_reports_an_open_writer_but_none_in_an_aborted_directory() {
 #[test]
 fn a_later_append_does_not_make_up_for_a_discarded_one() {
     let (client, _) = two_clients();
-    let append = || client.upload_with("/a/data/labels", UploadOptions::default().existing(ExistingFile::Append));
+    let staged = client.stage_directory("/a/data").unwrap();
+    let path = &staged.path().join(b"labels");
+    client.write_file(path, "cat dog").unwrap();
+    let append = || client.upload_with(path, UploadOptions::default().existing(ExistingFile::Append));
     append().unwrap().write_all(b" cow").unwrap();
-    client.open_writer("/a/data/labels", OpenOptions::new().append(true)).unwrap().write_all(b" hen").unwrap();
+    client.open_writer(path, OpenOptions::new().append(true)).unwrap().write_all(b" hen").unwrap();
     let mut last = append().unwrap();
     last.write_all(b" pig").unwrap();
     last.commit().unwrap();
@@ -304,7 +330,7 @@ fn a_later_append_does_not_make_up_for_a_discarded_one() {
 #[test]
 fn only_a_whole_content_makes_up_for_a_discarded_write() {
     let path = &RemotePath::new(b"/f");
-    for case @ (kind, _) in all_cases().filter(|(_, end)| *end == WriterEnd::Drop) {
+    for case @ (kind, _) in all_cases().filter(|(_, end)| *end == WriterEnd::Panic) {
         let (client, _) = two_clients();
         save(&client, path, case, || ());
         let mut rest = client.open_writer(path, OpenOptions::new().create(true).append(true)).unwrap();

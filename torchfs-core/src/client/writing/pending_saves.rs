@@ -23,7 +23,7 @@ pub(in crate::client) struct SaveTarget {
 #[derive(Clone, Debug)]
 pub(in crate::client) struct DiscardedWrite {
     pub target: SaveTarget,
-    /// Whether the program knows of it: it has aborted the writer, or got the error from `sync` or `shutdown`.
+    /// Whether the program knows of it: it has cancelled the writer, or got the error from `sync` or `shutdown`.
     pub is_reported: bool,
     /// Whether other clients can know of it.
     pub is_marked: bool,

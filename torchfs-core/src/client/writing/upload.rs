@@ -93,8 +93,8 @@ impl UploadOptions {
 
 /// A staged file: content that has no name yet. Full stripes are sent while it is written.
 ///
-/// Dropping it discards the content. [`Client::sync`] or [`Client::shutdown`] then fails, and so does the publication of a
-/// staged directory above it. [`Upload::abort`] discards it on purpose.
+/// [`Upload::abort`] discards the content. So does a drop, with a warning. After a drop in a panic or in a staged directory,
+/// [`Client::sync`] or [`Client::shutdown`] fails, and so does the publication of that directory.
 ///
 /// ```
 /// use torchfs_core::{Client, UploadOptions};
@@ -246,7 +246,7 @@ impl Upload {
         }
     }
 
-    /// Discards the content on purpose, so that no later call reports it.
+    /// Discards the content on purpose, without a warning or a later error.
     pub fn abort(mut self) {
         self.guard.disarm();
     }

@@ -41,7 +41,7 @@ impl Drop for UploadGuard {
         if let Some(upload) = &self.0
             && (upload.number.is_some() || std::thread::panicking())
         {
-            upload.client.note_discarded(upload.target.clone());
+            upload.client.note_dropped_upload(upload.target.clone());
         }
         self.disarm();
     }
