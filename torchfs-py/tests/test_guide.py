@@ -10,8 +10,11 @@
 | `<!-- fails: NAME -->`, `<!-- replaced: NAME -->` | before the block, this machine loses power, or gets empty disks |
 
 All machines share their working directory. `/srv` and `/mnt` stand for directories of each machine.
+
+Commands in the sentences of the whole manual run too, if they have a path. The flags of all others are compared with `--help`.
 """
 
+import functools
 import itertools
 import re
 import shlex
@@ -35,6 +38,31 @@ BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(sh|python)\n(.*?)^```\n(?:\n``
 # The exit code for "try again later". A user is slower than this test, whose nodes may still be starting.
 UNAVAILABLE = 6
 
+# For the commands in sentences: what they find, and what a reader would put for their placeholders.
+PROSE_SETUP = '''torchfs up --data /srv/torchfs &
+mkdir -p /mnt/torchfs data && echo sample > data/base.ckpt && tar -cf shard.tar data
+torchfs mkdir -p /data /images /models /runs/7 /runs/first /shards /teams/vision /users/ada
+for path in /data/file /data/gone /runs/7/last.ckpt /runs/first/best.pt /shards/0.tar; do torchfs put shard.tar $path; done
+torchfs get /data/file s3://corpora/base.ckpt && torchfs rm /data/gone
+torchfs mount --background /mnt/torchfs'''
+PROSE_VALUES = {
+    r"sync DIR /mnt/data/DIR": "sync data /mnt/torchfs/copy",
+    r"s3://\w+": "s3://corpora",
+    r"DIR URL": "/data s3://corpora/data",
+    r"ARCHIVE\.\.\.|SOURCE\.\.\.": "shard.tar",
+    r"(?<=chown )(:GROUP|:vision|ada)": ":root",
+    r"(?<=--ec)$": " 2+1",
+    r"(?<=--keep-deleted)$": " 7d",
+    r"(?<=warm )/images": "/mnt/torchfs/images",
+    r"MOUNT(POINT)?|(?<=--upgrade )DIR|(?<=umount )DIR|((?<=pin )|(?<=warm )|(?<=--check ))PATH": "/mnt/torchfs",
+    r"DIR|PATH": "/data",
+    r"FILE": "/data/file",
+}
+# These need the internet, an outage or a stopped node, or they serve until they are stopped.
+PROSE_NOT_RUN = re.compile(r"hf://|recover|--metadata-dir|ADDRS|torchfs (up|s3|mount --cache-group) ")
+# These would make later commands fail.
+PROSE_LAST = re.compile(r"umount|snapshot protect")
+
 pytestmark = pytest.mark.skipif(not BINARY, reason="TORCHFS names no binary")
 
 
@@ -51,6 +79,19 @@ class Block:
 
 def blocks(page):
     return [Block(*found) for found in BLOCK.findall((DOCS / page).read_text())]
+
+
+def prose_commands():
+    pages = re.findall(r"\(((?:guide|data|mount|operations|python|reference|rust)/\S+\.md)\)", (DOCS / "SUMMARY.md").read_text())
+    sentences = (re.sub(r"(?s)```.*?```", "", (DOCS / page).read_text()) for page in ["../README.md", *pages])
+    spans = (" ".join(span.split()) for text in sentences for span in re.findall(r"`([^`]+)`", text))
+    return list(dict.fromkeys(span for span in spans if span.startswith("torchfs ")))
+
+
+@functools.cache
+def flags_of(*subcommand):
+    usage = subprocess.run([BINARY, *subcommand, "--help"], stdout=subprocess.PIPE, text=True, check=True).stdout
+    return re.findall(r"(?<!\S)--?[\w-]*", usage)
 
 
 class Reader:
@@ -134,6 +175,18 @@ def test_a_reader_can_follow_the_guide(network):
                 reader.follow(block)
 
 
+def test_the_commands_in_sentences_work(network):
+    reader = Reader(network)
+    reader.follow(Block("", "sh", f"# on laptop\n{PROSE_SETUP}", ""))
+    commands = [command for command in prose_commands() if re.search(r"/|\b(DIR|PATH|FILE|MOUNT)", command)]
+    assert len(commands) > 40
+    for command in sorted(commands, key=lambda command: bool(PROSE_LAST.search(command))):
+        if not PROSE_NOT_RUN.search(command):
+            for placeholder, value in PROSE_VALUES.items():
+                command = re.sub(placeholder, value, command)
+            reader.run(command, "")
+
+
 def test_each_block_has_a_language_that_says_whether_it_runs():
     for page in PAGES:
         text = (DOCS / page).read_text()
@@ -145,13 +198,12 @@ def test_each_block_has_a_language_that_says_whether_it_runs():
 
 def test_commands_that_are_not_run_have_flags_that_exist():
     skipped = [block for page in PAGES for block in blocks(page) if block.mark.startswith("not run") and block.language == "sh"]
-    lines = [line for block in skipped for line in block.commands()]
-    calls = [found[1].split() for line in lines if (found := re.match(r"(?:sudo )?(?:torchfs|admin) ([^#]*)", line))]
+    lines = [line for block in skipped for line in block.commands()] + prose_commands()
+    calls = [found[1].split() for line in lines if (found := re.match(r"(?:sudo )?(?:torchfs|admin) ([^#&]*)", line))]
     assert calls
     for words in calls:
-        subcommand = itertools.takewhile(str.isalpha, words)
-        usage = subprocess.run([BINARY, *subcommand, "--help"], stdout=subprocess.PIPE, text=True, check=True).stdout
-        assert all(word in usage.replace(",", " ").split() for word in words if word.startswith("-")), words
+        subcommand = itertools.takewhile(re.compile("[a-z][a-z0-9]*").fullmatch, words)
+        assert {word for word in words if word.startswith("-") and word != "-"} <= {*flags_of(*subcommand)}, words
 
 
 def test_the_reference_of_commands_is_that_of_the_program():
