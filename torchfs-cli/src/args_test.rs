@@ -320,6 +320,7 @@ fn the_command_lines_of_the_releases_are_accepted() {
         include_str!("../../tests/compatibility/8caee39a/commands.txt"),
         include_str!("../../tests/compatibility/5e6ab2dd/commands.txt"),
         include_str!("../../tests/compatibility/35e6f473/commands.txt"),
+        include_str!("../../tests/compatibility/78fa5d87/commands.txt"),
     ];
     for line in lists.into_iter().flat_map(str::lines).collect::<std::collections::BTreeSet<_>>() {
         let words: Vec<&str> = line.split(' ').collect();

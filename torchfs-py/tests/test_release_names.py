@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from urls import run_python
 
-RELEASES = ("d3f96c7", "babc8cd3", "8caee39a", "5e6ab2dd", "35e6f473")
+RELEASES = ("d3f96c7", "babc8cd3", "8caee39a", "5e6ab2dd", "35e6f473", "78fa5d87")
 LISTS = [Path(__file__).parents[2] / f"tests/compatibility/{release}/python.jsonl" for release in RELEASES]
 NAMES = [json.loads(line) for line in sorted({line for listed in LISTS for line in listed.read_text().splitlines()})]
 

@@ -6,10 +6,12 @@ another payload or lacks a field. It uses no code of the Python package, which c
 
 from __future__ import annotations
 
+import io
 import json
 import socket
 import struct
 import sys
+import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
@@ -148,6 +150,19 @@ REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "read", "dataset": DIGEST, "count": 2, "fields": True}, struct.pack("<2I", 0, 3)),
     ({"op": "read", "dataset": DIGEST, "count": 1}, struct.pack("<I", 4)),
     ({"op": "read", "dataset": "unknown", "count": 1}, struct.pack("<I", 0)),
+    ({"op": "open_dataset", "select": {"of": "samples", "suffixes": None}, "count": 1}, b"/shard.tar"),
+    ({"op": "read", "dataset": DIGEST, "count": 1, "fields": True}, struct.pack("<I", 0)),
+    (
+        {
+            "op": "announce_indices", "name": "files and ranges", "epoch": 0, "count": 2, "begins": True,
+            "sources": [{**FROZEN_ROWS, "path": "/text@v1", "count": 1}, {"files": 1, "count": 1}],
+        },
+        struct.pack("<2IQII", 1, 0, 1, 3, 0) + b"/data/a",
+    ),
+    ({"op": "announce"}, b'{"name": "slices", "epoch": 0, "begins": true, "ranges": true}\n["data/a", 1, 3]\n'),
+    ({"op": "announce"}, b'{"name": "slices", "epoch": 0, "loop_time": {"batches": 1, "waited_us": 2, "total_us": 3}}\n'),
+    ({"op": "open", "path": "/data/a"}, b""),
+    ({"op": "read", "count": 1, "ranges": True, "handle": HANDLE, "streams": 3}, struct.pack("<2q", 1, 3)),
     ({"op": "unpublish", "path": "/text"}, b""),
     ({"op": "stop"}, b""),
 ]
@@ -224,6 +239,14 @@ def check(client: AgentClient, listed: str) -> None:
             raise SystemExit(f"the answer to {request} has the payload {content!r} instead of {line['answer_payload']!r}")
 
 
+def write_shard(path: Path) -> None:
+    """An archive with one sample of WebDataset."""
+    with tarfile.open(path, "w") as archive:
+        member = tarfile.TarInfo("key.txt")
+        member.size = 4
+        archive.addfile(member, io.BytesIO(b"text"))
+
+
 def main(program: str, listed: str | None = None) -> None:
     # The path of a socket has at most 107 bytes.
     with tempfile.TemporaryDirectory(dir="/tmp") as directory, Cluster(program, Path(directory), metas=1, stores=3) as cluster:
@@ -233,6 +256,8 @@ def main(program: str, listed: str | None = None) -> None:
         source.mkdir()
         (source / "link").symlink_to("target")
         cluster.run("put", "-r", source, "/")
+        write_shard(cluster.directory / "shard.tar")
+        cluster.run("put", cluster.directory / "shard.tar", "/")
         cluster.run("mkdir", "/write-back")
         cluster.run("policy", "set", "/write-back", "--write-back")
         try:

@@ -21,6 +21,9 @@ from torchfs._client.indexes import FrozenDirectory
 
 SAMPLES_PER_FILE = 6
 
+# The default window has a 64th of the row groups, from 4 to 16. It has 4 for the first file, 6 for the second, and 16 for all.
+GROUPS_BY_FILE = [24, 400, 700]
+
 # A local directory, a live one, and snapshots without and with an index.
 PLACES = {"local": "{directory}/data", "url": "torchfs:///data", "snapshot": "torchfs:///data@v1", "index": "torchfs:///data@v2"}
 
@@ -52,6 +55,19 @@ class PathReader(Dataset):
         return torchfs.read_many([getattr(self, self.attribute)[index]])
 
 
+class SliceReader(Dataset):
+    """As a library reads parts of large files. Its samples fill several blocks of a read table."""
+
+    def __len__(self) -> int:
+        return 70
+
+    def ranges(self, index: int) -> list[tuple[str, int, int]]:
+        return [(f"{PLACES['url']}/tokens/{(index + part) % 2}.bin", 50 * index + 20 * part, 3 + index % 7) for part in range(2)]
+
+    def __getitem__(self, index: int) -> Any:
+        return torchfs.read_many(self.ranges(index))
+
+
 def write_files(root: Path) -> None:
     # After PyTorch, which brings a newer libstdc++.
     import pyarrow.parquet
@@ -80,6 +96,12 @@ def write_files(root: Path) -> None:
         new(f"megatron/{part}.idx").write_bytes(struct.pack(f"<9sQBQQ{count}i{2 * count + 1}q", b"MMIDIDX", *fields))
         numpy.arange(part * 2000, (part + 1) * 2000, dtype="<u2").tofile(new(f"tokens/{part}.bin"))
 
+    for part, groups in enumerate(GROUPS_BY_FILE):
+        # The last group is shorter.
+        table = pyarrow.table({"id": range(10_000 * part, 10_000 * part + 3 * groups - 1)})
+        plain = {"compression": "none", "use_dictionary": False, "write_statistics": False}
+        pyarrow.parquet.write_table(table, new(f"rows/{part}.parquet"), row_group_size=3, **plain)
+
 
 def datasets(place: str, directory: Path) -> dict[str, Any]:
     root = PLACES[place].format(directory=directory)
@@ -105,6 +127,7 @@ def datasets(place: str, directory: Path) -> dict[str, Any]:
     records = {name: torchfs.record_dataset(index) for name, index in indexes.items()}
     return {
         **records,
+        **(row_datasets(root, records["jsonl"]) if (directory / "data/rows").exists() else {}),
         "files": files,
         "changed paths": listed,
         "images": images,
@@ -122,6 +145,24 @@ def datasets(place: str, directory: Path) -> dict[str, Any]:
     }
 
 
+def row_datasets(root: str, lines: Any) -> dict[str, Any]:
+    """Rows of Parquet. Recordings have their files from 0.6 on."""
+
+    def rows(files: str, window_groups: int | None = None) -> Any:
+        return torchfs.record_dataset(torchfs.parquet_records(f"{root}/rows/{files}", rows=True, window_groups=window_groups))
+
+    few = rows("0.parquet")
+    return {
+        "rows": few,
+        "rows in windows of 2": rows("0.parquet", 2),
+        "rows in windows of 7": rows("0.parquet", 7),
+        "rows of 400 groups": rows("1.parquet"),
+        "rows of 1124 groups": rows("*.parquet"),
+        "wrapped subset of rows": Wrapper(Subset(few, range(5, 65))),
+        "rows and lines": torchfs.concat_dataset([few, lines]),
+    }
+
+
 def sampler_options(kind: str) -> Iterator[dict[str, Any]]:
     yield {}
     if kind == "files":
@@ -132,6 +173,27 @@ def sampler_options(kind: str) -> Iterator[dict[str, Any]]:
         yield {"window": 3000}
     if kind in ("concatenation", "ConcatDataset"):
         yield from ({"weights": [5, 3, 1]}, {"weights": [1, 1, 2], "epoch_samples": 50, "shuffle": False})
+    if kind == "concatenation":
+        yield {"weights": [5, 3, 1], "window": "1MiB"}
+    if kind == "rows":
+        yield {"shuffle": False}
+    if kind == "rows and lines":
+        yield from ({"weights": [3, 1]}, {"weights": [3, 1], "window": "1MiB"})
+
+
+# The place, the kind and the sampler's options of each `PackedLoader`.
+PACKED: list[tuple[str, str, dict[str, Any]]] = [
+    ("url", "jsonl", {}),
+    ("index", "jsonl", {"shuffle": False}),
+    ("url", "megatron", {}),
+    ("snapshot", "rows", {}),
+    ("url", "rows in windows of 7", {}),
+    ("index", "rows and lines", {"weights": [3, 1], "epoch_samples": 10}),
+]
+
+
+def tokenize(sample: Any) -> list[int]:
+    return [*json.dumps(sample).encode(), 0] if isinstance(sample, dict) else sample
 
 
 def digest_of(dataset: Any) -> str:

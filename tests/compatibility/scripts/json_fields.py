@@ -127,6 +127,7 @@ def observe_snapshots(cluster: Cluster, observer: Observer) -> None:
             observer.command(words, "/data@v1")
         indexed = ["--index", "--protect", "--message", "a text"]
         observer.observe("snapshot create", lambda: cluster.json("snapshot", "create", "/data", next(labels), *indexed))
+    observe_export(cluster, observer)
     observer.command("snapshot diff", "/data@v1", "/cold")
     for words in ["snapshot restore --dry-run", "snapshot restore"]:
         observer.command(words, "/data@v1", "--to", "/clone")
@@ -134,6 +135,34 @@ def observe_snapshots(cluster: Cluster, observer: Observer) -> None:
     observer.command("snapshot rm", "/data@v1")
     cluster.run("token", "create", "client", "--name", "team", "--write", "/clone", "--read", "/data")
     observer.command("token ls", when="with a name and a scope")
+
+
+def observe_export(cluster: Cluster, observer: Observer) -> None:
+    if not observer.is_recording and "sync to an export" not in observer.expected:
+        return
+    cluster.run("mkdir", "-p", "/buckets/vault")
+    with cluster.gateway("/buckets") as wrapper:
+        observer.observe("sync to an export", lambda: cluster.json("sync", "//data@v1", "s3://vault/v1", wrapper=wrapper))
+        observer.observe("sync from an export", lambda: cluster.json("sync", "s3://vault/v1", "//received@v1", wrapper=wrapper))
+
+
+def observe_read_table(cluster: Cluster, observer: Observer) -> None:
+    """The Python package of one release may run the program of a later one."""
+    if not observer.is_recording and "read-table write" not in observer.expected:
+        return
+
+    def observe(operation: str, when: str = "", **request: object) -> Any:
+        response = json.loads(cluster.run("read-table", stdin=json.dumps({operation: request}, default=str)))
+        observer.observe(f"read-table {operation} {when}".strip(), lambda: [response])
+        return response
+
+    part = cluster.directory / "part"
+    table = cluster.directory / "table"
+    observe("write", output=part, notes="{}", files=[["data/a", 100, [[0, 8]]]], samples=[[[0, 10, 5]]])
+    observe("join", input=part, part_bytes=[part.stat().st_size], output=table)
+    header = observe("describe", path=table, in_cluster=False)
+    observe("lookup", path=table, in_cluster=False, identity=header["identity"], indices=[0])
+    observe("describe", when="of another file", path="/data/a", in_cluster=True)
 
 
 def observe_sources(cluster: Cluster, observer: Observer) -> None:
@@ -237,6 +266,7 @@ def main(program: str, *lists: str) -> None:
         cluster.start()
         observe_files(cluster, observer)
         observe_snapshots(cluster, observer)
+        observe_read_table(cluster, observer)
         observe_sources(cluster, observer)
         observe_agent(cluster, observer)
         observe_group(cluster, observer)

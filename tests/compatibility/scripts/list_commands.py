@@ -108,7 +108,7 @@ def lines(program: str, command: str) -> Iterator[str]:
             yield from (f"{base.removesuffix(values[0])}{value}" for value in values[1:])
             if usage.endswith(f"<{placeholder}>..."):
                 yield f"{base} {values[0]}"
-    for flags, has_equals, placeholder, values in entries(text, "Options"):
+    for flags, has_equals, placeholder, values in [*entries(text, "Options"), *entries(text, "Access to buckets")]:
         # The options of the program are listed once.
         is_global = flags[-1] in ("--meta", "--quiet", "--encryption", "--log")
         if flags[-1] in ("--help", "--version") or flags[-1] in base.split() or is_global != (not command):

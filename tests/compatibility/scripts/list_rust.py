@@ -23,6 +23,9 @@ Json = Any
 # Traits that are unstable, or that programs do not use as bounds.
 UNCHECKED_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone", "Drop"}
 
+# A function takes these only by reference.
+UNSIZED_TYPES = {"str", "[u8]", "std::path::Path"}
+
 # Public paths of foreign items. The others are `crate::Name`, or `crate::module::Name` in MODULAR_CRATES.
 FOREIGN_PATHS = {
     "BoxFuture": "futures::future::BoxFuture",
@@ -243,7 +246,10 @@ class Crate:
         for number, ((type, parameters, clause), bounds) in enumerate(traits.items()):
             type = type.replace("'_", "'static")
             bound = re.sub("&(?!')", "&'static ", " + ".join(bounds).replace("'_", "'static"))
-            yield f"fn has_{number}{parameters}(x: {type}) -> impl {bound}{clause} {{ x }}"
+            if type in UNSIZED_TYPES or re.search(rf"\b{re.escape(type)}: [^,]*\?Sized", parameters + clause):
+                yield f"fn has_{number}{parameters}(x: &{type}) -> &(impl {bound} + ?Sized){clause} {{ x }}"
+            else:
+                yield f"fn has_{number}{parameters}(x: {type}) -> impl {bound}{clause} {{ x }}"
 
     def is_nameable(self, value: Json) -> bool:
         """Whether the generated code can name all items that occur in a part of the JSON."""

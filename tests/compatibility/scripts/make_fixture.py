@@ -1,6 +1,6 @@
 """make_fixture.py PROGRAM STEM: lets a release write a cluster and a cache into STEM.tar.gz, and lists the files in STEM.txt.
 
-It needs root and /dev/fuse. tests/tests/cluster/upgrade.rs opens the result.
+It needs root, /dev/fuse, and the release's examples/epoch beside PROGRAM. tests/tests/cluster/upgrade.rs opens the result.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from agent_protocol import AgentClient
-from processes import DEADLINE_SECONDS, Cluster, wait_until
+from processes import DEADLINE_SECONDS, S3_KEY_ID, S3_SECRET, Cluster, wait_until
 
 KINDS = {stat.S_IFREG: "File", stat.S_IFDIR: "Directory", stat.S_IFLNK: "Symlink", stat.S_IFIFO: "Fifo"}
 
@@ -159,24 +159,21 @@ def fill_segment_cache(cluster: Cluster) -> None:
         wait_until("the files are cached", lambda: cluster.json("stats", "torchfs://")[0]["cache"]["files"] == 3)
     cluster.run("agent", "stop")
     # Here, a mount can open it.
-    next((cluster.directory / "agents").iterdir()).rename(cluster.directory / "segment-cache")
+    (index,) = cluster.directory.glob("agents/*/index")
+    index.parent.rename(cluster.directory / "segment-cache")
 
 
 def put_object(cluster: Cluster) -> None:
     """An object with headers. The file `etag` has the ETag that its writer got."""
-    keys, addr = cluster.directory / "keys", f"{cluster.host}:9000"
-    keys.write_text(f"fixture {'0' * 40}\n")
-    keys.chmod(0o600)
     cluster.run("mkdir", "-p", "/buckets/b")
-    cluster.spawn("s3", "s3", "/buckets", "--keys", keys, "--listen", addr)
-    curl = ["curl", "-q", "--silent", "--fail", "--noproxy", "*", "--retry", "10", "--retry-connrefused", "--request", "PUT"]
-    curl += ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"fixture:{'0' * 40}", "--write-out", "%header{etag}"]
+    curl = ["curl", "-q", "--silent", "--fail", "--noproxy", "*", "--request", "PUT"]
+    curl += ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{S3_KEY_ID}:{S3_SECRET}", "--write-out", "%header{etag}"]
     for header in ["x-amz-content-sha256: UNSIGNED-PAYLOAD", "content-type: text/csv", "x-amz-meta-split: train"]:
         curl += ["--header", header]
-    etag = subprocess.check_output([*curl, "--data-binary", "a,b", f"http://{addr}/b/below/object"], timeout=DEADLINE_SECONDS)
+    curl += ["--data-binary", "a,b", f"http://{cluster.host}:9000/b/below/object"]
+    with cluster.gateway("/buckets"):
+        etag = subprocess.check_output(curl, timeout=DEADLINE_SECONDS)
     (cluster.directory / "etag").write_bytes(etag)
-    cluster.kill("s3")
-    keys.unlink()
 
 
 def write_hashed_files_and_lines(cluster: Cluster) -> None:
@@ -192,6 +189,61 @@ def write_hashed_files_and_lines(cluster: Cluster) -> None:
     cluster.run("snapshot", "/text", "v1", "--index")
     cluster.run("repair", "--rate", "50M")
     cluster.run("meta", "backup", cluster.directory / "backup")
+
+
+def write_samples(cluster: Cluster) -> None:
+    """The dataset of the example `epoch`, and an indexed snapshot of it."""
+    samples = cluster.directory / "samples"
+    samples.mkdir()
+    for number, length in enumerate([100, 4096, 9000, 300_000, 1_200_000]):
+        (samples / str(number)).write_bytes(content(f"sample {number}", length))
+    cluster.run("put", "-r", samples, "/samples")
+    shutil.rmtree(samples)
+    cluster.run("snapshot", "/samples", "v1", "--index")
+
+
+def recode_samples(cluster: Cluster) -> None:
+    """After a backup, this pins the old stripes. It also leaves forwards, and renews the index."""
+    cluster.run("policy", "set", "/samples", "--ec", "2+2")
+    cluster.run("compact", "--recode", "/samples")
+
+
+def fill_machine_cache(cluster: Cluster) -> None:
+    """Two Rust programs read the samples into their default cache."""
+    variables = {"TORCHFS_CACHE_DIR": str(cluster.directory / "machine-cache"), "TORCHFS_CACHE_SIZE": "16MiB"}
+    for rank in range(2):
+        example = Path(cluster.program).parent / "examples/epoch"
+        cluster.processes[f"rank-{rank}"] = subprocess.Popen([example], env=cluster.env | variables, stdout=subprocess.DEVNULL)
+    for rank in range(2):
+        if cluster.processes[f"rank-{rank}"].wait(DEADLINE_SECONDS) != 0:
+            raise SystemExit("the example `epoch` has failed")
+
+
+def export_snapshot(cluster: Cluster) -> None:
+    """`export` has the objects of /exported@v1, and `export.json` its id and digest. /received@v1 is made from them."""
+    tree = cluster.mountpoint / "exported"
+    (tree / "below/empty").mkdir(parents=True)
+    (tree / "below/file").write_bytes(content("exported", 70_000))
+    os.setxattr(tree / "below/file", "user.label", b"100%")
+    os.chmod(tree / "below/file", 0o640)
+    os.link(tree / "below/file", tree / "hard")
+    os.symlink("below/file", tree / "link")
+    os.mkfifo(tree / "fifo")
+    (tree / "empty").touch()
+    (tree / "with space, % and é").write_text("an odd name")
+    (tree / ".torchfs-manifest-notes").write_text("a hashed key")
+    with open(tree / "sparse", "wb") as sparse:
+        sparse.seek(1_100_000)
+        sparse.write(b"!")
+    cluster.run("snapshot", "/exported", "v1", "--index", "--message", "for the vault")
+
+    cluster.run("mkdir", "-p", "/vaults/vault")
+    with cluster.gateway("/vaults") as wrapper:
+        cluster.run("sync", "//exported@v1", "s3://vault/v1", wrapper=wrapper)
+        cluster.run("sync", "s3://vault/v1", "//received@v1", wrapper=wrapper)
+    cluster.run("get", "-r", "/vaults/vault/v1", cluster.directory / "export")
+    cluster.run("rm", "-r", "/vaults")
+    (cluster.directory / "export.json").write_text(cluster.run("snapshot", "digest", "--json", "/exported@v1"))
 
 
 def origin_addr(stem: str) -> str:
@@ -212,7 +264,11 @@ def main(program: str, stem: str) -> None:
             write_indexed_snapshot(cluster)
             fill_segment_cache(cluster)
             put_object(cluster)
+            write_samples(cluster)
             write_hashed_files_and_lines(cluster)
+            recode_samples(cluster)
+            fill_machine_cache(cluster)
+            export_snapshot(cluster)
             cluster.run("pin", cluster.mountpoint / "data/images")
             cluster.run("warm", cluster.mountpoint / "data/large.bin")
             # Listed while it is closed: a mount shows times of open files that it has not stored.

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 DEADLINE_SECONDS = 120
+
+S3_KEY_ID = "fixture"
+S3_SECRET = "0" * 40
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
@@ -25,12 +30,13 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
 class Cluster:
     """Metadata nodes, storage nodes with 2+1, and a mount. All end with the `with` block."""
 
-    def __init__(self, program: str, directory: Path, metas: int, stores: int) -> None:
+    def __init__(self, program: str, directory: Path, metas: int, stores: int, meta_port: int = 7100) -> None:
         self.program, self.directory, self.metas, self.stores = program, directory, metas, stores
+        self.meta_port = meta_port
         self.mountpoint, self.cache = directory / "mount", directory / "mount-cache"
         # No cluster of tests/src has such an address.
         self.host = f"127.251.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
-        addrs = ",".join(f"{self.host}:{7100 + number}" for number in range(metas))
+        addrs = ",".join(f"{self.host}:{meta_port + number}" for number in range(metas))
         self.env = {**os.environ, "TORCHFS_META": addrs, "TORCHFS_CREDENTIALS": str(directory / "credentials")}
         self.env |= {"TORCHFS_AGENT_DIR": str(directory / "agent"), "TORCHFS_AGENT_IDLE": "1m"}
         self.mountpoint.mkdir()
@@ -44,9 +50,9 @@ class Cluster:
         self.run("umount", "--lazy", self.mountpoint, check=False)
 
     def start(self) -> None:
-        peers = ",".join(f"{number + 1}={self.host}:{7100 + number}" for number in range(self.metas))
+        peers = ",".join(f"{number + 1}={self.host}:{self.meta_port + number}" for number in range(self.metas))
         for number in range(self.metas):
-            name, addr = f"meta-{number + 1}", f"{self.host}:{7100 + number}"
+            name, addr = f"meta-{number + 1}", f"{self.host}:{self.meta_port + number}"
             options = ["--id", number + 1, "--peers", peers, "--ec", "2+1"]
             self.spawn(name, "meta", "--listen", addr, "--data", self.directory / name, *options)
         # A storage node without a certificate joins with the credentials that a metadata node writes at its start.
@@ -62,6 +68,27 @@ class Cluster:
         self.processes["origin"] = subprocess.Popen(command, stdout=subprocess.PIPE)
         assert self.processes["origin"].stdout is not None
         return self.processes["origin"].stdout.readline().decode().strip()
+
+    @contextmanager
+    def gateway(self, directory: str) -> Iterator[list[str]]:
+        """Serves `directory` at port 9000. Yields the wrapper with which a command reaches it as `s3://`."""
+        keys = self.directory / "keys"
+        keys.write_text(f"{S3_KEY_ID} {S3_SECRET}\n")
+        keys.chmod(0o600)
+        self.spawn("s3", "s3", directory, "--keys", keys, "--listen", f"{self.host}:9000")
+
+        def is_listening() -> bool:
+            with socket.socket() as connection:
+                return connection.connect_ex((self.host, 9000)) == 0
+
+        wait_until("the gateway listens", is_listening)
+        # No proxy, profile or endpoint of the user applies.
+        variables = {name: self.env[name] for name in ("TORCHFS_META", "TORCHFS_CREDENTIALS")}
+        variables |= {"HOME": str(self.directory), "AWS_ENDPOINT_URL": f"http://{self.host}:9000", "AWS_REGION": "us-east-1"}
+        variables |= {"AWS_ACCESS_KEY_ID": S3_KEY_ID, "AWS_SECRET_ACCESS_KEY": S3_SECRET}
+        yield ["env", "-i", *(f"{name}={value}" for name, value in variables.items())]
+        self.kill("s3")
+        keys.unlink()
 
     def stores_in(self, state: str) -> int:
         return sum(store["state"] == state for status in self.json("status") for store in status["stores"])
@@ -86,9 +113,11 @@ class Cluster:
         for name in names:
             self.processes.pop(name).wait()
 
-    def run(self, *args: object, check: bool = True, wrapper: Sequence[str] = ()) -> str:
+    def run(self, *args: object, check: bool = True, wrapper: Sequence[str] = (), stdin: str | None = None) -> str:
         words = [*wrapper, self.program, *map(str, args)]
-        done = subprocess.run(words, env=self.env, capture_output=True, text=True, errors="replace", timeout=DEADLINE_SECONDS)
+        done = subprocess.run(
+            words, input=stdin, env=self.env, capture_output=True, text=True, errors="replace", timeout=DEADLINE_SECONDS
+        )
         if check and done.returncode != 0:
             raise SystemExit(f"{words} failed: {done.stderr}")
         return done.stdout

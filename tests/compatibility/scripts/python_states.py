@@ -1,7 +1,8 @@
 """python_states.py PROGRAM DIRECTORY: records what the package in PYTHONPATH saves, for test_release_states.py.
 
-states.jsonl has states of samplers, each with the orders that follow it. pickles.tar.gz has pickled datasets and samplers,
-and the cluster and the local files that all of them refer to.
+states.jsonl has states of samplers, each with the orders that follow it. packed.jsonl has states of packed loaders, each with
+the batches that follow it. pickles.tar.gz has pickled datasets and samplers, and the cluster and the local files that all of them
+refer to. That cluster also has a read table.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ import pickle
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from dataset_kinds import PLACES, datasets, digest_of, sampler_options, write_files
+from dataset_kinds import PACKED, PLACES, SliceReader, datasets, digest_of, sampler_options, tokenize, write_files
 from processes import Cluster
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -28,12 +29,18 @@ import torchfs
 # What is recorded of each pass.
 ORDER_LENGTH_MAX = 20
 
+READ_TABLE = "torchfs:///slices.reads"
+
+# The package keeps its connections by the address of the cluster, so each cluster of a process has its own.
+META_PORTS = count(7100)
+
 
 @contextmanager
 def running(program: str, directory: Path) -> Iterator[Cluster]:
     """The cluster in `directory`, which URLs then use."""
+    cluster = Cluster(program, directory, metas=1, stores=3, meta_port=next(META_PORTS))
     # The path of a socket has at most 107 bytes.
-    with Cluster(program, directory, metas=1, stores=3) as cluster, tempfile.TemporaryDirectory(dir="/tmp") as agent:
+    with cluster, tempfile.TemporaryDirectory(dir="/tmp") as agent:
         cluster.env |= {"TORCHFS_BIN": program, "TORCHFS_AGENT_DIR": f"{agent}/run", "TORCHFS_CACHE_DIR": f"{agent}/cache"}
         cluster.start()
         try:
@@ -106,6 +113,40 @@ def record(dataset: Any, options: dict[str, Any]) -> tuple[dict[str, Any], dict[
     return {"state": state, "orders": orders, "next_batch": next(batches), "digest": digest_of(dataset)}, objects
 
 
+def packed_loader(dataset: Any, options: dict[str, Any], rank: int) -> Any:
+    """That of one of two ranks."""
+    sampler = torchfs.ResumableSampler(dataset, 2, rank, seed=7, **options)
+    return torchfs.PackedLoader(sampler, tokenize, length=7, batch_size=2, steps=8)
+
+
+def as_lists(batches: Iterable[dict[str, Any]]) -> list[dict[str, list[list[int]]]]:
+    return [{name: tensor.tolist() for name, tensor in batch.items()} for batch in batches]
+
+
+def record_packed(place: str, kind: str, options: dict[str, Any], directory: Path) -> str:
+    """A line of packed.jsonl: the union of the ranks' states after three steps, and the other batches of each rank."""
+    dataset = datasets(place, directory)[kind]
+    state: dict[str, str] = {}
+    following = []
+    for rank in range(2):
+        loader = packed_loader(dataset, options, rank)
+        batches = iter(loader)
+        list(islice(batches, 3))
+        state |= loader.state_dict()
+        following.append(as_lists(batches))
+    line = {"place": place, "kind": kind, "options": options, "state": state, "batches": following}
+    return json.dumps(line, separators=(",", ":")) + "\n"
+
+
+def record_read_table(directory: Path) -> None:
+    dataset = SliceReader()
+    table = torchfs.record_reads(dataset, READ_TABLE, workers=1)
+    if table.rows(range(len(dataset))) != list(map(dataset.ranges, range(len(dataset)))):
+        raise SystemExit("the read table has other ranges than its dataset")
+    with open(directory / "pickles/read-table", "wb") as file:
+        PortablePickler(file, directory).dump(table)
+
+
 def main(program: str, lists: str) -> None:
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary)
@@ -124,6 +165,8 @@ def main(program: str, lists: str) -> None:
                         lines.append(json.dumps(line, separators=(",", ":")) + "\n")
                         with open(directory / line["pickle"], "wb") as file:
                             PortablePickler(file, directory).dump(objects)
+            Path(lists, "packed.jsonl").write_text("".join(record_packed(*case, directory) for case in PACKED))
+            record_read_table(directory)
 
         Path(lists, "states.jsonl").write_text("".join(lines))
         # Certificates expire. The format keeps the nanoseconds of times, by which an index knows a local file.

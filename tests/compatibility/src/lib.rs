@@ -22,3 +22,7 @@ mod release_0_4 {
 mod release_0_5 {
     include!("../35e6f473/rust.rs");
 }
+
+mod release_0_6 {
+    include!("../78fa5d87/rust.rs");
+}

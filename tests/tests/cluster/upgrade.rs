@@ -6,6 +6,7 @@
 
 use crate::quotas::assert_usage_equals_a_walk;
 use futures::TryStreamExt;
+use rustix::process::{getegid, geteuid};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::io::Read;
@@ -13,7 +14,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::cache::Cache;
-use torchfs_core::data::Source;
+use torchfs_core::data::{Sampler, Source};
 use torchfs_core::meta::{Attr, FileKind, XattrName};
 use torchfs_core::{Client, EpochOrder, InodeId};
 use torchfs_tests::{Cluster, ClusterOptions, GatewayProcess, Mount, binary, exit, fuse_or_skip, run, wait_until};
@@ -28,6 +29,13 @@ struct RecordedRelease {
     cached_files: u64,
     /// What `torchfs recover` shows before the inode of the unsaved write. Empty if the mount saved no name.
     unsaved_name: &'static str,
+}
+
+impl RecordedRelease {
+    fn lines_below(&self, directory: &str) -> impl Iterator<Item = &'static str> {
+        let prefix = format!("{directory}/");
+        self.listing.lines().filter(move |line| line.starts_with(&prefix))
+    }
 }
 
 const RELEASE_0_1: RecordedRelease = RecordedRelease {
@@ -69,6 +77,14 @@ const RELEASE_0_5: RecordedRelease = RecordedRelease {
     unsaved_name: "",
 };
 
+/// Also has a recode after the backup, an export in `export`, a snapshot received from that, and `machine-cache`.
+const RELEASE_0_6: RecordedRelease = RecordedRelease {
+    archive: "format-12-78fa5d87.tar.gz",
+    listing: include_str!("../../fixtures/format-12-78fa5d87.txt"),
+    cached_files: 68,
+    unsaved_name: "",
+};
+
 fn script(name: &str) -> Command {
     let mut python = Command::new("python3");
     python.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/compatibility")).arg("-B").arg(format!("scripts/{name}"));
@@ -80,12 +96,16 @@ fn cluster(fixture: &'static str) -> Cluster {
     Cluster::start_with(ClusterOptions { stores: 4, ec: "2+1", fixture, ..ClusterOptions::default() })
 }
 
-/// Returns one line for each path below `/`: attributes, then the CRC32C of the content or the target of the link.
 async fn list_tree(client: &Client) -> String {
+    list_below(client, "").await
+}
+
+/// Returns one line for each path below `root`: attributes, then the CRC32C of the content or the target of the link.
+async fn list_below(client: &Client, root: &str) -> String {
     let mut text = String::new();
-    let mut directories = vec![Vec::new()];
+    let mut directories = vec![root.as_bytes().to_vec()];
     while let Some(directory) = directories.pop() {
-        for entry in client.list([b"/", &directory[..]].concat()).await.expect("lists") {
+        for entry in client.list([&directory[..], b"/"].concat()).await.expect("lists") {
             let path = [&directory[..], b"/", entry.name.as_bytes()].concat();
             let content = match entry.attr.kind {
                 FileKind::File => {
@@ -177,9 +197,77 @@ async fn everything_that_0_4_stored_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_that_0_5_stored_is_there() {
-    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_5, "127.252.0.11:7300").await;
-    assert_index_and_object_are_whole(&cluster);
+    assert_lines_and_backup_are_whole(&assert_release_with_origin_is_whole(&RELEASE_0_5, "127.252.0.11:7300").await)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_that_0_6_stored_is_there() {
+    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_6, "127.252.0.12:7300").await;
+    assert_lines_and_backup_are_whole(&cluster).await;
+    assert_machine_cache_has_the_samples(&cluster, &RELEASE_0_6).await;
+    assert_export_is_restored(&cluster, &RELEASE_0_6).await;
+
+    let client = cluster.client_builder().connect().await.expect("connects");
+    assert_samples_are_whole(&client, "/samples@v1", &RELEASE_0_6).await;
+}
+
+/// Reads `directory` as a dataset, and compares each sample with the list.
+async fn assert_samples_are_whole(client: &Client, directory: &str, release: &RecordedRelease) {
+    let listed: Vec<_> = release.lines_below(directory).collect();
+    let data = client.dataset(Source::files(directory)).await.expect("opens");
+    let batches: Vec<_> = data.batches(&Sampler::shuffled(&data, 1), 2).try_collect().await.expect("reads");
+    let samples: Vec<_> = batches.iter().flatten().collect();
+    assert_eq!((samples.len(), listed.len()), (5, 5));
+    for sample in samples {
+        let line = listed[sample.index()];
+        assert!(line.ends_with(&format!(" {:08x}", crc32c::crc32c(sample.bytes()))), "{line}");
+    }
+}
+
+/// Two Rust programs of the release have read `/samples` into their default cache.
+async fn assert_machine_cache_has_the_samples(cluster: &Cluster, release: &RecordedRelease) {
+    let mut caches = std::fs::read_dir(cluster.dir().join("machine-cache")).expect("lists");
+    let dir = caches.next().expect("a cache").expect("lists").path();
+    // Another limit would empty it.
+    let cache = Cache::builder(dir).max_bytes(16 << 20).shared();
+    let client = cluster.client_builder().cache(cache).connect().await.expect("connects");
+    assert_samples_are_whole(&client, "/samples", release).await;
+
+    let stats = client.cache_stats().expect("a cache");
+    // `misses` depends on timing: it also counts a read that waits for the shared pages.
+    assert!(stats.storage_bytes == 0 && stats.cache_bytes + stats.sibling_bytes >= 1_500_000, "{stats:?}");
+}
+
+/// The release has exported `/exported@v1`, and has received that as `/received@v1`.
+async fn assert_export_is_restored(cluster: &Cluster, release: &RecordedRelease) {
+    let original = std::fs::read(cluster.dir().join("export.json")).expect("reads");
+    let original: Value = serde_json::from_slice(&original).expect("JSON");
+    let report = json(cluster.command(["sync"]).arg(cluster.dir().join("export")).arg("//restored@v1"));
+    assert!(report["digest"] == original["digest"] && report["shared_files"] == 0, "{report}");
+    let snapshot = &json(&mut cluster.command(["snapshot", "ls", "/restored"]))["snapshots"][0];
+    assert_eq!(snapshot["message"], "for the vault");
+
+    let client = cluster.client_builder().connect().await.expect("connects");
+    // Only root restores owners.
+    let owner = format!(" {}:{} ", geteuid().as_raw(), getegid().as_raw());
+    let restored = |line: &str| line.replace("/exported@", "/restored@").replace(" 0:0 ", &owner) + "\n";
+    let expected: String = release.lines_below("/exported@v1").map(restored).collect();
+    assert_eq!(list_below(&client, "/restored@v1").await, expected);
+
+    for path in ["/restored@v1", "/received@v1"] {
+        assert_eq!(json(&mut cluster.command(["snapshot", "digest", "--verify", path]))["digest"], original["digest"]);
+        // States of samplers on the original resume by this id.
+        let originals = client.snapshot_originals(path.as_bytes()).await.expect("reads");
+        assert_eq!(json!(originals), json!([original["id"]]), "{path}");
+    }
+}
+
+/// What releases have from 0.5 on.
+async fn assert_lines_and_backup_are_whole(cluster: &Cluster) {
+    assert_index_and_object_are_whole(cluster);
     let status = cluster.status();
     assert!(status["repair_rate"] == 50 << 20 && status["backup"].is_object(), "{status}");
 
@@ -278,7 +366,9 @@ async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedReleas
 #[ignore = "long tier"]
 fn the_caches_of_the_releases_have_their_files_and_pins() {
     if fuse_or_skip() {
-        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5].iter().for_each(assert_cache_is_whole);
+        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6]
+            .iter()
+            .for_each(assert_cache_is_whole);
     }
 }
 
@@ -288,9 +378,9 @@ fn the_segments_that_the_agents_of_the_releases_cached_have_their_files() {
     if !fuse_or_skip() {
         return;
     }
-    for release in [RELEASE_0_4, RELEASE_0_5] {
+    for release in [RELEASE_0_4, RELEASE_0_5, RELEASE_0_6] {
         let cluster = cluster(release.archive);
-        let listing: Vec<_> = release.listing.lines().filter(|line| line.starts_with("/indexed/")).collect();
+        let listing: Vec<_> = release.lines_below("/indexed").collect();
         assert_read_from_cache(&Mount::start(&cluster, "segment"), &listing.join("\n"), 3);
     }
 }
@@ -342,6 +432,7 @@ fn the_json_fields_of_the_releases_are_there() {
             "8caee39a/json.txt",
             "5e6ab2dd/json.txt",
             "35e6f473/json.txt",
+            "78fa5d87/json.txt",
         ]))
         .ok();
     }
