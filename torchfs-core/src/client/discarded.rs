@@ -220,7 +220,11 @@ impl Client {
             if !name.as_bytes().starts_with(MARK_PREFIX.as_bytes()) || name.as_bytes().starts_with(own.as_bytes()) {
                 continue;
             }
-            let value = self.namespace().xattr(staging.ino, name).await?;
+            let value = match self.namespace().xattr(staging.ino, name).await {
+                // Its client has repeated the write meanwhile.
+                Err(error) if error.kind() == ErrorKind::NoAttribute => continue,
+                value => value?,
+            };
             let mut target: SaveTarget = postcard::from_bytes(&value)
                 .map_err(|error| Error::caused(ErrorKind::Corrupt, "read the mark of a discarded write", error))?;
             target.path = [&top[..], b"/", &target.path].concat();

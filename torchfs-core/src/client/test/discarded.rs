@@ -4,11 +4,14 @@
 
 use super::pattern;
 use super::snapshots::start;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
+use crate::meta::{MetaQuery, MetaStore, QueryReply};
 use crate::{Client, ExistingFile, OpenOptions, RemotePath, UploadOptions, sync};
 use futures::executor::block_on;
 use object_store::ObjectStoreExt;
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 
 #[derive(Clone, Copy, Debug)]
@@ -190,6 +193,43 @@ fn no_client_publishes_a_directory_until_its_discarded_write_is_repeated() {
         assert_eq!(client.read_file("/a/data/labels").unwrap(), "new");
         client.shutdown().unwrap();
     }
+}
+
+/// Repeats a discarded write when a publisher asks for its mark.
+#[derive(Debug)]
+struct LateRetry {
+    meta: Arc<dyn MetaStore>,
+    writer: Client,
+    path: RemotePath,
+}
+
+#[async_trait::async_trait]
+impl MetaHooks for LateRetry {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.meta
+    }
+
+    async fn query(&self, query: MetaQuery) -> crate::Result<QueryReply> {
+        if matches!(&query, MetaQuery::Xattr { name, .. } if name.as_bytes().starts_with(b"user.discarded")) {
+            self.writer.write_file(&self.path, "new").await?;
+            self.writer.sync().await?;
+        }
+        self.meta.query(query).await
+    }
+}
+
+#[tokio::test]
+async fn a_mark_that_is_removed_during_a_publication_does_not_fail_it() {
+    let (rig, writer) = start().await;
+    let staged = writer.stage_directory("/a/data").await.unwrap();
+    let path = staged.path().join(b"labels");
+    writer.upload(&path, UploadOptions::default()).await.unwrap().write("lost".into()).await.unwrap();
+    writer.sync().await.unwrap_err();
+
+    let meta = HookedMeta::new(Arc::new(LateRetry { meta: rig.meta, writer, path }));
+    let publisher = Client::builder().build_with(meta, rig.stores).await.unwrap();
+    publisher.resume_directory("/a/data", staged.path(), staged.ino()).unwrap().publish().await.unwrap();
+    assert_eq!(publisher.read_file("/a/data/labels").await.unwrap(), "new");
 }
 
 #[test]

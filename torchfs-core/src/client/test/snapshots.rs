@@ -17,8 +17,8 @@ use torchfs_meta::state::StandaloneMetaStore;
 
 /// A cluster in memory. The hooks of a `ClientRig` pass no request for snapshots on.
 pub(super) struct SnapshotRig {
-    meta: Arc<StandaloneMetaStore>,
-    stores: Arc<MemoryStores>,
+    pub meta: Arc<StandaloneMetaStore>,
+    pub stores: Arc<MemoryStores>,
     nodes: Vec<Arc<MemoryStore>>,
 }
 
