@@ -40,16 +40,19 @@ UNAVAILABLE = 6
 
 # For the commands in sentences: what they find, and what a reader would put for their placeholders.
 PROSE_SETUP = '''torchfs up --data /srv/torchfs &
-mkdir -p /mnt/torchfs data && echo sample > data/base.ckpt && tar -cf shard.tar data
+mkdir -p /mnt/torchfs data && echo sample > data/base.ckpt && tar -czf shard.tar.gz data
 torchfs mkdir -p /data /images /models /runs/7 /runs/first /shards /teams/vision /users/ada
-for path in /data/file /data/gone /runs/7/last.ckpt /runs/first/best.pt /shards/0.tar; do torchfs put shard.tar $path; done
+for path in /data/file /data/gone /runs/7/last.ckpt /runs/first/best.pt /shards/0.tar.gz; do torchfs put shard.tar.gz $path; done
+for label in old kept test1; do torchfs snapshot /data $label; done
 torchfs get /data/file s3://corpora/base.ckpt && torchfs rm /data/gone
-torchfs mount --background /mnt/torchfs'''
+torchfs agent start && torchfs mount --background /mnt/torchfs'''
 PROSE_VALUES = {
     r"sync DIR /mnt/data/DIR": "sync data /mnt/torchfs/copy",
     r"s3://\w+": "s3://corpora",
+    r"@v3(?= ')": "@old",
+    r"(?<=protect /data@)v3": "kept",
     r"DIR URL": "/data s3://corpora/data",
-    r"ARCHIVE\.\.\.|SOURCE\.\.\.": "shard.tar",
+    r"ARCHIVE\.\.\.|SOURCE\.\.\.": "shard.tar.gz",
     r"(?<=chown )(:GROUP|:vision|ada)": ":root",
     r"(?<=--ec)$": " 2+1",
     r"(?<=--keep-deleted)$": " 7d",
@@ -61,7 +64,7 @@ PROSE_VALUES = {
 # These need the internet, an outage or a stopped node, or they serve until they are stopped.
 PROSE_NOT_RUN = re.compile(r"hf://|recover|--metadata-dir|ADDRS|torchfs (up|s3|mount --cache-group) ")
 # These would make later commands fail.
-PROSE_LAST = re.compile(r"umount|snapshot protect")
+PROSE_LAST = re.compile(r"umount|snapshot rm")
 
 pytestmark = pytest.mark.skipif(not BINARY, reason="TORCHFS names no binary")
 
@@ -202,7 +205,7 @@ def test_commands_that_are_not_run_have_flags_that_exist():
     calls = [found[1].split() for line in lines if (found := re.match(r"(?:sudo )?(?:torchfs|admin) ([^#&]*)", line))]
     assert calls
     for words in calls:
-        subcommand = itertools.takewhile(re.compile("[a-z][a-z0-9]*").fullmatch, words)
+        subcommand = itertools.takewhile(re.compile("[a-z][a-z0-9]*").fullmatch, words[:1] if words[0] == "chown" else words)
         assert {word for word in words if word.startswith("-") and word != "-"} <= {*flags_of(*subcommand)}, words
 
 
