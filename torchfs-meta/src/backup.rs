@@ -170,6 +170,15 @@ impl Drop for NewFile {
 /// `Corrupt` if the file is damaged, `InvalidInput` if it is no backup or `directory` is not empty, and errors of the
 /// disk.
 pub fn restore(path: &Path, directory: &Path) -> Result<RestoredNode> {
+    restore_on(&FjallEngine, path, directory)
+}
+
+/// As [`restore`], with the log and the state in another key-value store.
+///
+/// # Errors
+/// As [`restore`].
+#[doc(hidden)]
+pub fn restore_on(engine: &dyn KvEngine, path: &Path, directory: &Path) -> Result<RestoredNode> {
     let (BackupHeader { backup, authority }, start) = read_header(path)?;
     let authority = authority.map(|AuthorityPem(text)| CertificateAuthority::from_pem(&text)).transpose()?;
     let snapshot = BackupSnapshot::open(path, start)?;
@@ -184,8 +193,8 @@ pub fn restore(path: &Path, directory: &Path) -> Result<RestoredNode> {
             authority::save(directory, authority)?;
         }
         let [log_options, state_options] = store_options(directory, DamagePolicy::Refuse)?;
-        let log = FjallEngine.open(&directory.join("log"), &log_options)?;
-        let state = FjallEngine.open(&directory.join("state"), &state_options)?;
+        let log = engine.open(&directory.join("log"), &log_options)?;
+        let state = engine.open(&directory.join("state"), &state_options)?;
         let closing = [log.closing(), state.closing()];
         let restored = StateStore::open(state, &directory.join("snapshots"))
             .and_then(|state| snapshot.restore(id, backup, &*log, &state));

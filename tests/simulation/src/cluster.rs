@@ -1,12 +1,10 @@
 //! [`Machines`]: the machines of a simulated cluster, and what runs on them.
 
 use crate::committed::CommittedState;
-use crate::disk::SimulatedDisk;
 use crate::invariants::one_version::VersionLog;
-use crate::kv::SimulatedKvEngine;
+use crate::invariants::referenced_shards::DeletionCheck;
 use crate::model::FileModel;
 use crate::network::{Connections, SimulatedListener};
-use crate::trace::Trace;
 use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -23,6 +21,9 @@ use torchfs_core::shard::ScrubRequest;
 use torchfs_core::{Client, ClientBuilder, ClusterId, IoContext, MetaId, Result, ShardId};
 use torchfs_meta::raft::Compaction;
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
+use torchfs_simulation::disk::SimulatedDisk;
+use torchfs_simulation::kv::SimulatedKvEngine;
+use torchfs_simulation::trace::Trace;
 use torchfs_store::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
 use tracing::info;
 
@@ -102,7 +103,8 @@ impl Machines {
     #[must_use]
     pub fn new(directory: PathBuf, stores: usize, operations: u64, has_bug: bool, has_tls: bool) -> Arc<Self> {
         let (trace, committed) = (Arc::<Trace>::default(), Arc::<CommittedState>::default());
-        let disk = || Arc::new(SimulatedDisk::new(&directory, committed.clone(), trace.clone()));
+        let check = Arc::new(DeletionCheck { committed: committed.clone(), trace: trace.clone() });
+        let disk = || Arc::new(SimulatedDisk::new(&directory).observed_by(check.clone()));
         Arc::new(Machines {
             connections: Arc::new(Connections::new(trace.clone())),
             kvs: (0..METAS).map(|_| SimulatedKvEngine::with_stale_views(has_bug)).collect(),

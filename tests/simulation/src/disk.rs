@@ -1,13 +1,11 @@
 //! [`SimulatedDisk`]: the disk of a storage node, in memory. A power cut takes shards whose write was not acknowledged.
 
-use crate::committed::CommittedState;
-use crate::invariants::referenced_shards::check_deletion;
-use crate::trace::Trace;
 use async_trait::async_trait;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +32,13 @@ pub struct SimulatedDisk {
     shards: MemoryStore,
     monitor: Arc<DiskMonitor>,
     content: Mutex<DiskContent>,
-    committed: Arc<CommittedState>,
-    trace: Arc<Trace>,
+    observer: Option<Arc<dyn DeletionObserver>>,
+}
+
+/// Checks what a disk deletes.
+pub trait DeletionObserver: Debug + Send + Sync {
+    /// The node `own` deletes a shard with this hash; `None` if it is damaged or missing.
+    fn before_deletion(&self, own: NodeId, shard: ShardId, hash: Option<ShardHash>);
 }
 
 #[derive(Debug)]
@@ -43,6 +46,8 @@ struct DiskContent {
     identity: StoreIdentity,
     last_scrub: Option<u64>,
     capacity_bytes: u64,
+    /// The space of each shard.
+    allocated: BTreeMap<ShardId, u64>,
     unsynced: BTreeSet<ShardId>,
     /// Damaged shards that were read, and whether the leader knows them.
     damaged: BTreeMap<ShardId, bool>,
@@ -51,16 +56,23 @@ struct DiskContent {
 impl SimulatedDisk {
     /// Creates an empty disk. `directory` exists, and only its probes use it.
     #[must_use]
-    pub fn new(directory: &Path, committed: Arc<CommittedState>, trace: Arc<Trace>) -> Self {
+    pub fn new(directory: &Path) -> Self {
         let content = DiskContent {
             identity: StoreIdentity::new(),
             last_scrub: None,
             capacity_bytes: CAPACITY_BYTES,
+            allocated: BTreeMap::new(),
             unsynced: BTreeSet::new(),
             damaged: BTreeMap::new(),
         };
         let monitor = Arc::new(DiskMonitor::new(directory, Duration::from_secs(15)));
-        SimulatedDisk { shards: MemoryStore::default(), monitor, content: Mutex::new(content), committed, trace }
+        SimulatedDisk { shards: MemoryStore::default(), monitor, content: Mutex::new(content), observer: None }
+    }
+
+    /// Shows each deletion to an observer.
+    #[must_use]
+    pub fn observed_by(self, observer: Arc<dyn DeletionObserver>) -> Self {
+        SimulatedDisk { observer: Some(observer), ..self }
     }
 
     /// Loses some of the shards that were not synchronised, and what the process knew.
@@ -69,6 +81,7 @@ impl SimulatedDisk {
         for shard in std::mem::take(&mut content.unsynced) {
             if rng.random() {
                 self.shards.lose(shard);
+                content.allocated.remove(&shard);
             }
         }
         content.damaged.clear();
@@ -76,7 +89,7 @@ impl SimulatedDisk {
 
     /// Fills the disk, or frees it again.
     pub fn set_full(&self, is_full: bool) {
-        self.content.lock().capacity_bytes = if is_full { self.shards.used_bytes() } else { CAPACITY_BYTES };
+        self.resize(if is_full { self.used_bytes() } else { CAPACITY_BYTES });
     }
 
     /// Gives the disk another size.
@@ -115,6 +128,10 @@ impl SimulatedDisk {
         Some(self.content.lock().identity.registration?.node)
     }
 
+    fn used_bytes(&self) -> u64 {
+        self.content.lock().allocated.values().sum()
+    }
+
     fn note<T>(&self, shard: ShardId, result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corrupt) {
             self.content.lock().damaged.entry(shard.proven_shard().unwrap_or(shard)).or_insert(false);
@@ -126,12 +143,15 @@ impl SimulatedDisk {
 #[async_trait]
 impl ShardStore for SimulatedDisk {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        let (used, capacity) = (self.shards.used_bytes(), self.content.lock().capacity_bytes);
-        if used + data.len() as u64 > capacity && !self.shards.held().contains(&shard) {
+        let bytes = allocated_bytes(data.len() as u64);
+        let used = self.used_bytes();
+        let capacity = self.content.lock().capacity_bytes;
+        if used + bytes > capacity && !self.shards.held().contains(&shard) {
             return Err(node_is_full(used, capacity));
         }
         let is_new = self.shards.stat(shard).await.is_err();
         self.shards.put(shard, data, checksums).await?;
+        self.content.lock().allocated.insert(shard, bytes);
         if is_new {
             self.content.lock().unsynced.insert(shard);
         }
@@ -154,12 +174,13 @@ impl ShardStore for SimulatedDisk {
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
-        if let Some(own) = self.node() {
-            let wrong =
-                shards.iter().filter_map(|&shard| check_deletion(&self.committed, own, shard, self.hash(shard)));
-            wrong.for_each(|description| self.trace.violation(&description));
+        if let Some(observer) = &self.observer
+            && let Some(own) = self.node()
+        {
+            shards.iter().for_each(|&shard| observer.before_deletion(own, shard, self.hash(shard)));
         }
         self.content.lock().damaged.retain(|shard, _| !shards.contains(shard));
+        self.content.lock().allocated.retain(|shard, _| !shards.contains(shard));
         self.shards.delete(shards).await
     }
 
@@ -188,7 +209,8 @@ impl StorageEngine for SimulatedDisk {
     }
 
     fn load(&self) -> Result<NodeLoad> {
-        let (used_bytes, shards) = (self.shards.used_bytes(), self.shards.held().len() as u64);
+        let used_bytes = self.used_bytes();
+        let shards = self.content.lock().allocated.len() as u64;
         let capacity_bytes = self.content.lock().capacity_bytes;
         Ok(NodeLoad { capacity_bytes, used_bytes, shards, requests: 0, write_us: 0 })
     }
@@ -262,4 +284,10 @@ impl StorageEngine for SimulatedDisk {
     }
 
     async fn close(&self) {}
+}
+
+/// What a shard takes on a real disk: whole blocks for its header and its bytes, and about a hundredth for a page table.
+fn allocated_bytes(shard_bytes: u64) -> u64 {
+    let table_bytes = if shard_bytes < 256 << 10 { 0 } else { shard_bytes / 110 };
+    (512 + shard_bytes).next_multiple_of(4096) + table_bytes.next_multiple_of(4096)
 }

@@ -3,20 +3,23 @@
 use imbl::OrdMap;
 use parking_lot::Mutex;
 use rand::Rng;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
 use torchfs_core::{Error, IoContext, Result};
 use torchfs_meta::kv::{ClosedSignal, Durability, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch};
 
-type Space = OrdMap<Vec<u8>, Vec<u8>>;
+/// Each write copies some nodes of the tree, with all their keys and values.
+type Space = OrdMap<Arc<[u8]>, Arc<[u8]>>;
 type Spaces = OrdMap<String, Space>;
 
-/// Stores in memory, by path. They outlive the node.
+/// The file in the directory of a store that has its number. So the store is deleted or moved with its directory.
+const NUMBER_FILE: &str = "simulated";
+
+/// Stores in memory. They outlive the node.
 #[derive(Clone, Debug, Default)]
 pub struct SimulatedKvEngine {
-    stores: Arc<Mutex<BTreeMap<PathBuf, Arc<Mutex<StoreVersions>>>>>,
+    stores: Arc<Mutex<Vec<Arc<Mutex<StoreVersions>>>>>,
     has_stale_views: bool,
 }
 
@@ -61,7 +64,7 @@ impl SimulatedKvEngine {
 
     /// Loses a random number of the latest writes that were not synchronised.
     pub fn cut_power(&self, rng: &mut impl Rng) {
-        for history in self.stores.lock().values() {
+        for history in self.stores.lock().iter() {
             let versions = &mut history.lock().0;
             versions.truncate(rng.random_range(1..=versions.len()));
             versions.drain(..versions.len() - 1);
@@ -71,14 +74,20 @@ impl SimulatedKvEngine {
 
 impl KvEngine for SimulatedKvEngine {
     fn exists(&self, path: &Path) -> Result<bool> {
-        Ok(self.stores.lock().contains_key(path))
+        Ok(path.join(NUMBER_FILE).exists())
     }
 
     fn open(&self, path: &Path, options: &StoreOptions) -> Result<Arc<dyn KvStore>> {
-        // The log has a small file of its own beside the store.
-        std::fs::create_dir_all(path).io(|| format!("make {}", path.display()))?;
-        let empty = || Arc::new(Mutex::new(StoreVersions(vec![Spaces::new()])));
-        let history = self.stores.lock().entry(path.to_owned()).or_insert_with(empty).clone();
+        let file = path.join(NUMBER_FILE);
+        let mut stores = self.stores.lock();
+        if !file.exists() {
+            std::fs::create_dir_all(path).io(|| format!("make {}", path.display()))?;
+            std::fs::write(&file, stores.len().to_string()).io(|| format!("write {}", file.display()))?;
+            stores.push(Arc::new(Mutex::new(StoreVersions(vec![Spaces::new()]))));
+        }
+
+        let number = std::fs::read_to_string(&file).io(|| format!("read {}", file.display()))?;
+        let history = stores[number.parse::<usize>().expect("this engine has written it")].clone();
         let damage = watch::channel(None).0;
         Ok(Arc::new(SimulatedKvStore {
             path: path.to_owned(),
@@ -166,8 +175,8 @@ impl Kv for SimulatedKv {
             let space = spaces.entry(self.name.clone()).or_default();
             for (key, value) in batch.changes {
                 match value {
-                    Some(value) => space.insert(key, value),
-                    None => space.remove(&key),
+                    Some(value) => space.insert(key.into(), value.into()),
+                    None => space.remove(&key[..]),
                 };
             }
         });
@@ -194,12 +203,12 @@ impl KvRead for SimulatedKv {
 
 impl KvRead for SimulatedView {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        Ok(self.0.get(key).cloned())
+        Ok(self.0.get(key).map(|value| value.to_vec()))
     }
 
     fn visit(&self, from: &[u8], to: &[u8], limit: usize, found: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
         if from < to {
-            self.0.range(from.to_vec()..to.to_vec()).take(limit).for_each(|(key, value)| found(key, value));
+            self.0.range(Arc::<[u8]>::from(from)..Arc::from(to)).take(limit).for_each(|(key, value)| found(key, value));
         }
         Ok(())
     }

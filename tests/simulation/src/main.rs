@@ -20,17 +20,14 @@
 mod bandwidth;
 mod cluster;
 mod committed;
-mod disk;
 mod faults;
 mod invariants;
-mod kv;
 mod links;
 mod lost_disks;
 mod model;
 mod network;
 mod snapshots;
 mod teams;
-mod trace;
 mod workload;
 mod write_back;
 

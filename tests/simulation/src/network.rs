@@ -2,7 +2,6 @@
 
 use crate::STEP;
 use crate::links::{SimulatedLinks, TURN_BYTES};
-use crate::trace::Trace;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::io;
@@ -14,6 +13,7 @@ use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use torchfs_core::rpc::{Dialer, Listener, Socket};
+use torchfs_simulation::trace::Trace;
 use turmoil::net::{TcpListener, TcpStream};
 
 /// The network of all simulated nodes.

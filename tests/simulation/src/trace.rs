@@ -12,7 +12,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Adds an event at the current time.
+    /// Adds an event. Within turmoil, it has the current time.
     pub fn add(&self, event: &[u8]) {
         let time = turmoil::sim_elapsed().unwrap_or_default().as_nanos() as u64;
         let hash = crc32c::crc32c_append(self.hash.load(Ordering::Relaxed), &time.to_le_bytes());

@@ -1,10 +1,9 @@
-//! The same job in Rust and in Python gets the same samples, and makes the storage nodes send equally many bytes.
+//! The same job in Rust and in Python gets the same samples. The scenario `job_traffic` compares their bytes.
 //!
 //! Each rank is a process. After each batch it reports to the test and waits for the others, as in an all-reduce.
 
-#![expect(clippy::disallowed_methods, reason = "outages and steps take a fixed time, and the test has no runtime")]
+#![expect(clippy::disallowed_methods, reason = "an outage takes a fixed time, and the test has no runtime")]
 
-use crate::metrics::MetricsPage;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
@@ -14,16 +13,14 @@ use std::process::Command;
 use std::time::Duration;
 use torchfs_core::Client;
 use torchfs_core::data::{Batch, Sampler, SamplerState, Source, TokenLayout};
-use torchfs_tests::{Cluster, ClusterOptions, run, wait_until};
+use torchfs_tests::{Cluster, run, wait_until};
 
 const TESTS: &str = env!("CARGO_MANIFEST_DIR");
-const TEST_NAME: &str = "one_job::rust_and_python_get_the_same_samples_for_the_same_traffic";
+const TEST_NAME: &str = "one_job::rust_and_python_get_the_same_samples";
 const STORES: usize = 3;
 
 /// Longer than a client without the settings of a job waits.
 const OUTAGE: Duration = Duration::from_secs(20);
-/// The emulated computation.
-const STEP_TIME: Duration = Duration::from_millis(10);
 /// It is in the second epoch of four ranks.
 const RESUME_STEP: usize = 20;
 const STEP_DEADLINE: Duration = Duration::from_secs(180);
@@ -31,9 +28,8 @@ const STEP_DEADLINE: Duration = Duration::from_secs(180);
 /// The training has 12 MiB, and the validation 3.
 const PLAIN: Job = Job { form: SampleForm::Files, ranks: 1, cache_mib: 6, validates: false, window: None, event: None };
 
-const JOBS: [Job; 6] = [
+const JOBS: [Job; 5] = [
     Job { validates: true, event: Some(JobEvent::Outage), ..PLAIN },
-    Job { ranks: 4, validates: true, ..PLAIN },
     Job { ranks: 4, cache_mib: 32, validates: true, event: Some(JobEvent::Resume { ranks: 3 }), ..PLAIN },
     Job { form: SampleForm::Members, ranks: 4, cache_mib: 32, ..PLAIN },
     Job { form: SampleForm::Rows, validates: true, ..PLAIN },
@@ -100,22 +96,16 @@ struct StepReport {
 
 #[test]
 #[ignore = "long tier"]
-fn rust_and_python_get_the_same_samples_for_the_same_traffic() {
+fn rust_and_python_get_the_same_samples() {
     if let (Ok(launch), Ok(rank)) = (std::env::var("JOB_LAUNCH"), std::env::var("JOB_RANK")) {
         return run_rank(serde_json::from_str(&launch).unwrap(), rank.parse().unwrap()).unwrap();
     }
     let mut rig = JobRig::start();
-    let mut unequal = Vec::new();
     for job in JOBS {
-        let (rust_samples, rust_bytes) = rig.run_job(job, JobLanguage::Rust);
-        let (python_samples, python_bytes) = rig.run_job(job, JobLanguage::Python);
-        assert!(rust_samples.concat().len() > 7000 && rust_samples == python_samples, "{job:?}");
-        writeln!(std::io::stderr(), "{job:?}: Rust {rust_bytes}, Python {python_bytes}").unwrap();
-        if !(0.9..=1.1).contains(&(rust_bytes / python_bytes)) {
-            unequal.push(job);
-        }
+        let in_rust = rig.run_job(job, JobLanguage::Rust);
+        let in_python = rig.run_job(job, JobLanguage::Python);
+        assert!(in_rust.concat().len() > 4000 && in_rust == in_python, "{job:?}");
     }
-    assert!(unequal.is_empty(), "the bytes differ by more than 10 %: {unequal:?}");
 }
 
 fn run_rank(launch: JobLaunch, rank: usize) -> Result<(), Box<dyn std::error::Error>> {
@@ -174,15 +164,12 @@ fn run_rank(launch: JobLaunch, rank: usize) -> Result<(), Box<dyn std::error::Er
 struct JobRig {
     cluster: Cluster,
     python: String,
-    /// What the nodes had sent before their restarts.
-    earlier_bytes: f64,
 }
 
 impl JobRig {
     fn start() -> JobRig {
         let python = run(&mut Command::new(format!("{TESTS}/../torchfs-py/environment"))).ok().trim().to_owned();
-        let cluster = Cluster::start_with(ClusterOptions { has_store_metrics: true, ..ClusterOptions::small() });
-        let rig = JobRig { cluster, python, earlier_bytes: 0.0 };
+        let rig = JobRig { cluster: Cluster::start_small(), python };
         let data = rig.cluster.dir().join("data");
         run(rig.python().arg(&data)).ok();
         run(rig.cluster.command(["put", "-r"]).arg(data).arg("/data")).ok();
@@ -199,12 +186,11 @@ impl JobRig {
         python
     }
 
-    /// Returns all batches, and the bytes that storage nodes have sent.
-    fn run_job(&mut self, job: Job, language: JobLanguage) -> (Vec<Vec<String>>, f64) {
+    /// Returns all batches.
+    fn run_job(&mut self, job: Job, language: JobLanguage) -> Vec<Vec<String>> {
         let directory = tempfile::tempdir().expect("creates");
-        let before = self.sent_bytes();
         let socket = directory.path().join("steps");
-        let mut launch = JobLaunch { job, ranks: job.ranks, epochs: 5, batch_size: 32, socket, state: None };
+        let mut launch = JobLaunch { job, ranks: job.ranks, epochs: 3, batch_size: 32, socket, state: None };
         let mut reports = self.launch(&launch, language, directory.path());
         if let Some(JobEvent::Resume { ranks }) = job.event {
             launch.job.event = None;
@@ -215,7 +201,7 @@ impl JobRig {
         if matches!(language, JobLanguage::Python) {
             run(&mut self.agent_stop(job, directory.path())).ok();
         }
-        (reports.into_iter().map(|report| report.samples).collect(), self.sent_bytes() - before)
+        reports.into_iter().map(|report| report.samples).collect()
     }
 
     /// The ranks have the environment of this command.
@@ -262,7 +248,6 @@ impl JobRig {
         let mut reports = Vec::new();
         if matches!(event, Some(JobEvent::Outage)) {
             reports.extend(ranks.iter_mut().filter_map(next_report));
-            self.earlier_bytes = self.sent_bytes();
             (0..STORES).for_each(|number| self.cluster.kill_store(number));
             release(&mut ranks);
             std::thread::scope(|scope| {
@@ -276,11 +261,6 @@ impl JobRig {
             return reports;
         }
         take_steps(ranks, if event.is_some() { RESUME_STEP } else { usize::MAX })
-    }
-
-    fn sent_bytes(&self) -> f64 {
-        let pages = (0..STORES).map(|number| MetricsPage::fetch(&self.cluster.store_metrics_addr(number)));
-        self.earlier_bytes + pages.map(|page| page.value("torchfs_server_read_bytes_total")).sum::<f64>()
     }
 }
 
@@ -305,6 +285,5 @@ fn next_report(rank: &mut BufReader<UnixStream>) -> Option<StepReport> {
 }
 
 fn release(ranks: &mut [BufReader<UnixStream>]) {
-    std::thread::sleep(STEP_TIME);
     ranks.iter_mut().for_each(|rank| writeln!(rank.get_mut()).expect("a rank waits"));
 }

@@ -7,7 +7,7 @@ mod rules;
 
 use crate::cluster::{content, until};
 use crate::fleet::{Fleet, FleetDisk, rack_of};
-use crate::search::chosen_seeds;
+use crate::seeded::{scenario, seed};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -170,12 +170,11 @@ impl AgeingRun {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn tolerated_failures_lose_nothing_after_any_step() {
-    for seed in chosen_seeds("TORCHFS_AGEING_SEEDS", 1) {
-        println!("seed {seed}");
-        let (fleet, random) = (Fleet::start(4 << 20).await, StdRng::seed_from_u64(seed));
+fn tolerated_failures_lose_nothing_after_any_step() {
+    scenario(async {
+        let (fleet, random) = (Fleet::start(4 << 20).await, StdRng::seed_from_u64(seed()));
         let mut run = AgeingRun { fleet, random, files: BTreeMap::new() };
         run.fleet.client.mkdir("/data").await.expect("creates");
         run.add_files().await;
@@ -193,5 +192,5 @@ async fn tolerated_failures_lose_nothing_after_any_step() {
         Box::pin(run.churn()).await;
         Box::pin(run.reboot(12)).await;
         Box::pin(run.replace_disk()).await;
-    }
+    });
 }

@@ -1,7 +1,8 @@
 //! Cache groups of real clients: reads while cache nodes and leaders fail, and the predictions of `torchfs sim`.
 
 use crate::cluster::{PATIENCE, TestCluster, content, until};
-use crate::network::{cut_off, is_listening, new_addr, sent_bytes};
+use crate::network::{cut_off, is_listening, new_addr};
+use crate::seeded::{scenario_with_real_files, seed};
 use bytes::Bytes;
 use futures::future::join_all;
 use rand::rngs::StdRng;
@@ -218,10 +219,9 @@ enum NodeFault {
     CutOff,
 }
 
-/// The seed decides the faults and the reads. The ids of nodes, and so the owners, differ in each run.
-async fn read_under_faults(seed: u64) {
+async fn read_under_faults() {
     const NODES: usize = 4;
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut random = StdRng::seed_from_u64(seed());
     let mut cluster = TestCluster::with_storage(3, Profile::DEFAULT, MetaSettings::default()).await;
     let files = StoredFiles::put(&cluster, 100, 12).await;
     let idle_tasks = alive_tasks();
@@ -240,7 +240,7 @@ async fn read_under_faults(seed: u64) {
     for (round, fault) in faults.into_iter().enumerate() {
         sleep(Duration::from_millis(random.random_range(500..3000))).await;
         let killed = if round == 1 || random.random_bool(0.3) { Some(cluster.leader().await) } else { None };
-        println!("seed {seed}, round {round}: {fault:?}, killed leader {killed:?}");
+        println!("round {round}: {fault:?}, killed leader {killed:?}");
         if let Some(leader) = killed {
             cluster.kill(leader);
         }
@@ -285,17 +285,12 @@ async fn read_under_faults(seed: u64) {
 #[test]
 #[ignore = "long tier"]
 fn all_reads_end_with_the_right_bytes_while_cache_nodes_and_leaders_fail() {
-    for seed in crate::search::chosen_seeds("TORCHFS_GROUP_SEEDS", 1) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-        runtime.expect("a runtime").block_on(Box::pin(read_under_faults(seed)));
-        println!("seed {seed} has passed");
-    }
+    scenario_with_real_files(read_under_faults());
 }
 
 /// Lets each client read its share of the announced epochs. Returns the bytes that storage nodes sent in each.
 async fn train(cluster: &TestCluster, files: &StoredFiles, workload: &Workload, clients: &[Client]) -> Vec<u64> {
-    let addrs: Vec<SocketAddr> = cluster.stores.iter().map(|store| store.addr().parse().expect("an address")).collect();
-    let sent = || addrs.iter().copied().map(sent_bytes).sum::<u64>();
+    let sent = || cluster.stores_sent_bytes();
     let shares: Vec<Workload> =
         (0..clients.len()).map(|rank| workload.of_rank(rank, clients.len()).expect("has files")).collect();
     let mut epochs = Vec::new();
@@ -308,41 +303,44 @@ async fn train(cluster: &TestCluster, files: &StoredFiles, workload: &Workload, 
     epochs
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn the_simulator_predicts_what_storage_sends_to_eight_machines() {
-    const MACHINES: usize = 8;
-    let cluster = TestCluster::with_storage(1, Profile::DEFAULT, MetaSettings::default()).await;
-    let files = StoredFiles::put(&cluster, 256, 64).await;
-    let workload = Workload::shuffled(&files.sizes, 2, 1).expect("a workload");
-    let bytes = workload.dataset().bytes();
+fn the_simulator_predicts_what_storage_sends_to_eight_machines() {
+    scenario_with_real_files(async {
+        const MACHINES: usize = 8;
+        let cluster = TestCluster::with_storage(1, Profile::DEFAULT, MetaSettings::default()).await;
+        let files = StoredFiles::put(&cluster, 256, 64).await;
+        let workload = Workload::shuffled(&files.sizes, 2, 1).expect("a workload");
+        let bytes = workload.dataset().bytes();
 
-    // Room for a fifth each, for half in all, and the same caches without a group.
-    for (group, group_bytes) in [(Some("fifth"), bytes / 5), (Some("half"), bytes / 16), (None, bytes / 16)] {
-        let mut clients = Vec::new();
-        for _ in 0..MACHINES {
-            let mut builder = with_cache(&cluster, &new_directory(&cluster), 2 * group_bytes);
-            if let Some(group) = group {
-                builder = builder.cache_group(node_options(group, group_bytes).0);
+        // Room for a fifth each, for half in all, and the same caches without a group.
+        for (group, group_bytes) in [(Some("fifth"), bytes / 5), (Some("half"), bytes / 16), (None, bytes / 16)] {
+            let mut clients = Vec::new();
+            for _ in 0..MACHINES {
+                let mut builder = with_cache(&cluster, &new_directory(&cluster), 2 * group_bytes);
+                if let Some(group) = group {
+                    builder = builder.cache_group(node_options(group, group_bytes).0);
+                }
+                clients.push(Box::pin(builder.connect()).await.expect("connects"));
             }
-            clients.push(Box::pin(builder.connect()).await.expect("connects"));
-        }
-        let knows_all = |client: &Client| group.is_none() || group_stats(client).nodes as usize == MACHINES;
-        until("all machines know each other", async || clients.iter().all(knows_all)).await;
-        let sent = train(&cluster, &files, &workload, &clients).await;
+            let knows_all = |client: &Client| group.is_none() || group_stats(client).nodes as usize == MACHINES;
+            until("all machines know each other", async || clients.iter().all(knows_all)).await;
+            let sent = train(&cluster, &files, &workload, &clients).await;
 
-        let settings = SimulationSettings { cache_bytes: 2 * group_bytes, ..SimulationSettings::default() };
-        let machines = MachineSettings { machines: MACHINES, reads_same_data: false, group_bytes };
-        let epochs = simulate_machines(&workload, &settings, &machines, |_| {}).expect("simulates");
-        let sources = epochs.iter().map(|epoch| if group.is_some() { epoch.with_group } else { epoch.without_group });
-        let predicted: Vec<u64> = sources.map(|sources| sources.storage_bytes).collect();
-        let figures = format!("group {group:?}, {bytes} bytes of files: sent {sent:?}, predicted {predicted:?}");
-        println!("{figures}");
-        let agree = |sent: u64, predicted: u64| sent.abs_diff(predicted) <= sent / 10;
-        assert!(agree(sent.iter().sum(), predicted.iter().sum()), "{figures}");
-        for (&sent, &predicted) in sent.iter().zip(&predicted) {
-            // If storage is almost idle, the rest depends on the ids of the nodes.
-            assert!(agree(sent, predicted) || sent.max(predicted) < bytes / 20, "{figures}");
+            let settings = SimulationSettings { cache_bytes: 2 * group_bytes, ..SimulationSettings::default() };
+            let machines = MachineSettings { machines: MACHINES, reads_same_data: false, group_bytes };
+            let epochs = simulate_machines(&workload, &settings, &machines, |_| {}).expect("simulates");
+            let sources =
+                epochs.iter().map(|epoch| if group.is_some() { epoch.with_group } else { epoch.without_group });
+            let predicted: Vec<u64> = sources.map(|sources| sources.storage_bytes).collect();
+            let figures = format!("group {group:?}, {bytes} bytes of files: sent {sent:?}, predicted {predicted:?}");
+            println!("{figures}");
+            let agree = |sent: u64, predicted: u64| sent.abs_diff(predicted) <= sent / 10;
+            assert!(agree(sent.iter().sum(), predicted.iter().sum()), "{figures}");
+            for (&sent, &predicted) in sent.iter().zip(&predicted) {
+                // If storage is almost idle, the rest depends on the ids of the nodes.
+                assert!(agree(sent, predicted) || sent.max(predicted) < bytes / 20, "{figures}");
+            }
         }
-    }
+    });
 }

@@ -1,27 +1,32 @@
 //! [`TestCluster`]: the nodes of one test.
 
-use crate::network::{MemoryDialer, MemoryListener, new_addr};
+use crate::network::{MemoryListener, new_addr, sent_bytes};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::time::Instant;
 use torchfs_core::{Client, ClientBuilder};
+use torchfs_meta::kv::{FjallEngine, KvEngine};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings, backup};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{IfExists, MetaOp, MetaSession, MetaStore, Name, NewInode, NewKind, NodeState};
-use torchfs_protocol::rpc::{Endpoint, MetaClient, set_dialer};
+use torchfs_protocol::rpc::{Endpoint, MetaClient};
 use torchfs_protocol::security::{CertificateAuthority, Encryption, Keyring};
-use torchfs_protocol::{InodeId, MetaId, blocking};
+use torchfs_protocol::{InodeId, MetaId};
+use torchfs_simulation::disk::SimulatedDisk;
+use torchfs_simulation::kv::SimulatedKvEngine;
 use torchfs_store::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
 
 /// Maximum simulated time of every wait. An election may need several rounds.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How far the wall time of a node can run ahead. It follows simulated time between two comparisons of the clocks.
-const WALL_TIME_LEAD_MAX: Duration = Duration::from_secs(2);
+/// The time of a restore. The new cluster takes its first numbers from the wall clock.
+const RESTORE_TIME: Duration = Duration::from_secs(2);
 
 /// Metadata nodes, some of which may be stopped, and storage nodes.
 pub struct TestCluster {
@@ -38,6 +43,10 @@ pub struct TestCluster {
     /// The capacity of storage nodes that start from now on.
     pub store_bytes: u64,
     pub stores: Vec<StoreNode>,
+    /// Has the logs and the states of the metadata nodes.
+    pub engine: Arc<dyn KvEngine>,
+    /// The disks of storage nodes, by their data directories.
+    pub disks: Mutex<BTreeMap<PathBuf, Arc<SimulatedDisk>>>,
     // Declared last, so that it is removed after the nodes have stopped.
     pub directory: TempDir,
 }
@@ -48,11 +57,14 @@ impl TestCluster {
         TestCluster { is_insecure: true, ..TestCluster::new(count, settings) }.started().await
     }
 
+    /// As [`TestCluster::start`], with real files that a test can copy or damage.
+    pub async fn start_on_fjall(count: u64, settings: MetaSettings) -> TestCluster {
+        let engine = Arc::new(FjallEngine);
+        TestCluster { is_insecure: true, engine, ..TestCluster::new(count, settings) }.started().await
+    }
+
     /// Prepares `count` metadata nodes with certificates.
     pub fn new(count: u64, settings: MetaSettings) -> TestCluster {
-        // The paused clock would not wait for other threads or for the kernel's sockets.
-        blocking::use_tasks();
-        set_dialer(MemoryDialer);
         TestCluster {
             peers: (1..=count).map(|id| (MetaId(id), new_addr().to_string())).collect(),
             settings,
@@ -63,6 +75,8 @@ impl TestCluster {
             profile: Profile::DEFAULT,
             store_bytes: 1 << 30,
             stores: Vec::new(),
+            engine: Arc::new(SimulatedKvEngine::default()),
+            disks: Mutex::default(),
             directory: tempfile::tempdir().expect("directory"),
         }
     }
@@ -89,8 +103,18 @@ impl TestCluster {
     pub async fn add_stores(&mut self, count: usize) {
         for _ in 0..count {
             let config = self.store_config(&format!("store-{}", self.stores.len() + 1));
-            self.stores.push(StoreNode::start(config, MemoryListener::bind(new_addr())).await.expect("starts"));
+            self.stores.push(self.start_store(config, new_addr()).await);
         }
+    }
+
+    /// Starts a storage node with the disk that its data directory has had, or with an empty one.
+    pub async fn start_store(&self, config: StoreConfig, addr: SocketAddr) -> StoreNode {
+        let Capacity::Bytes(capacity_bytes) = config.capacity else { panic!("a simulated disk needs a size") };
+        std::fs::create_dir_all(&config.data).expect("creates");
+        let empty = || Arc::new(SimulatedDisk::new(&config.data));
+        let disk = self.disks.lock().entry(config.data.clone()).or_insert_with(empty).clone();
+        disk.resize(capacity_bytes);
+        StoreNode::start_with_disk(disk, config, MemoryListener::bind(addr)).await.expect("starts")
     }
 
     pub fn store_config(&self, name: &str) -> StoreConfig {
@@ -106,6 +130,11 @@ impl TestCluster {
             encryption: Encryption::default(),
             background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
         }
+    }
+
+    /// The bytes that the running storage nodes have sent.
+    pub fn stores_sent_bytes(&self) -> u64 {
+        self.stores.iter().map(|store| sent_bytes(store.addr().parse().expect("an address"))).sum()
     }
 
     pub fn addrs(&self) -> Vec<String> {
@@ -139,15 +168,15 @@ impl TestCluster {
         // The tasks of a killed node end meanwhile, and release its address and its stores.
         tokio::time::sleep(Duration::from_millis(10)).await;
         let listener = MemoryListener::bind(self.peers[&id].parse().expect("an address"));
-        let node = MetaNode::start_with(self.config(id), self.settings, listener).await.expect("starts");
+        let node =
+            MetaNode::start_on(self.engine.clone(), self.config(id), self.settings, listener).await.expect("starts");
         self.nodes.insert(id, node);
     }
 
     /// Starts a stopped node from a backup, in a directory that does not exist.
-    #[expect(clippy::disallowed_methods, reason = "numbers follow from the wall clock, which is not simulated")]
     pub async fn start_from_backup(&mut self, id: MetaId, file: &Path) -> backup::RestoredNode {
-        std::thread::sleep(WALL_TIME_LEAD_MAX);
-        let restored = backup::restore(file, &self.data(id)).expect("restores");
+        tokio::time::sleep(RESTORE_TIME).await;
+        let restored = backup::restore_on(&*self.engine, file, &self.data(id)).expect("restores");
         self.restart(id).await;
         restored
     }
@@ -260,8 +289,8 @@ pub async fn keep_no_versions(session: &MetaSession) {
 
 /// Content that differs by `seed`, and whose period divides no size of a shard.
 pub fn content(seed: usize, len: usize) -> Bytes {
-    let period: Vec<u8> = (0..100_003).map(|at: usize| (at * 31 + at / 997 + seed) as u8).collect();
-    Bytes::from(period.repeat(len.div_ceil(period.len()))).slice(..len)
+    let period: Vec<u8> = (0..len.min(100_003)).map(|at| (at * 31 + at / 997 + seed) as u8).collect();
+    Bytes::from(period.repeat(len.div_ceil(100_003))).slice(..len)
 }
 
 /// Creates a directory in the root.

@@ -3,6 +3,7 @@
 
 use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
 use crate::network::{MemoryListener, new_addr};
+use crate::seeded::scenario_with_real_files;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -93,188 +94,200 @@ async fn roles(cluster: &TestCluster) -> (MetaId, MetaId, MetaId) {
     (leader, others[0], others[1])
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_copy_of_any_node_does_not_run_beside_its_original() {
-    let cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let session = cluster.session().await;
-    mkdir(&session, "before").await;
-    let (leader, follower, _) = roles(&cluster).await;
-    for id in [leader, follower] {
-        cluster.settle().await;
-        let (second, config) = start_copy(&cluster, id).await;
-        let error = end(&second).await;
-        assert_eq!(error.kind(), ErrorKind::Exists);
-        assert!(error.to_string().contains(&cluster.peers[&id]), "names the original's address: {error}");
-        assert!(!is_admitted(&config.data));
-        second.shutdown().await;
-        std::fs::remove_dir_all(&config.data).expect("removes");
-        // The original continues to work.
-        mkdir(&session, &format!("beside-{id}")).await;
-        cluster.settle().await;
-        assert!(is_admitted(&cluster.data(id)));
-    }
-    assert_eq!(cluster.leader().await, leader, "nobody was disturbed");
-    assert_eq!(names(&session).await.len(), 3);
+fn a_copy_of_any_node_does_not_run_beside_its_original() {
+    scenario_with_real_files(async {
+        let cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        let session = cluster.session().await;
+        mkdir(&session, "before").await;
+        let (leader, follower, _) = roles(&cluster).await;
+        for id in [leader, follower] {
+            cluster.settle().await;
+            let (second, config) = start_copy(&cluster, id).await;
+            let error = end(&second).await;
+            assert_eq!(error.kind(), ErrorKind::Exists);
+            assert!(error.to_string().contains(&cluster.peers[&id]), "names the original's address: {error}");
+            assert!(!is_admitted(&config.data));
+            second.shutdown().await;
+            std::fs::remove_dir_all(&config.data).expect("removes");
+            // The original continues to work.
+            mkdir(&session, &format!("beside-{id}")).await;
+            cluster.settle().await;
+            assert!(is_admitted(&cluster.data(id)));
+        }
+        assert_eq!(cluster.leader().await, leader, "nobody was disturbed");
+        assert_eq!(names(&session).await.len(), 3);
+    });
 }
 
 /// The same with an empty directory: a second node with the same id.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_second_node_with_an_empty_directory_does_not_run_beside_the_first() {
-    let cluster = TestCluster::start(3, MetaSettings::default()).await;
-    mkdir(&cluster.session().await, "before").await;
-    let id = cluster.leader().await;
-    let config = MetaConfig { data: cluster.directory.path().join("second"), ..cluster.config(id) };
-    let listener = MemoryListener::bind(new_addr());
-    let second = MetaNode::start_with(config, cluster.settings, listener).await.expect("starts");
-    assert_eq!(end(&second).await.kind(), ErrorKind::Exists);
-    assert_eq!(cluster.leader().await, id);
+fn a_second_node_with_an_empty_directory_does_not_run_beside_the_first() {
+    scenario_with_real_files(async {
+        let cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        mkdir(&cluster.session().await, "before").await;
+        let id = cluster.leader().await;
+        let config = MetaConfig { data: cluster.directory.path().join("second"), ..cluster.config(id) };
+        let listener = MemoryListener::bind(new_addr());
+        let second = MetaNode::start_with(config, cluster.settings, listener).await.expect("starts");
+        assert_eq!(end(&second).await.kind(), ErrorKind::Exists);
+        assert_eq!(cluster.leader().await, id);
+    });
 }
 
 /// Two nodes have a name. One of them is rolled back to an earlier state, the other is stopped. The third node never
 /// had the name, and must not lead together with the node that has forgotten it.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_backup_in_place_of_what_was_newer_does_not_vote() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let session = cluster.session().await;
-    mkdir(&session, "before").await;
-    let (leader, old, behind) = roles(&cluster).await;
-    cluster.settle().await;
-    let backup = cluster.directory.path().join("backup");
-    // The backup is made while the node runs, and the node is not restarted before the loss. So no start id
-    // distinguishes the two.
-    copy(&cluster.data(old), &backup);
-    cluster.stop(behind).await;
-    mkdir(&session, "acknowledged").await;
-    cluster.stop(old).await;
-    cluster.stop(leader).await;
-    restore(&cluster.data(old), &backup);
-    cluster.restart(old).await;
-    cluster.restart(behind).await;
-    // Longer than several elections.
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    for node in cluster.nodes.values() {
-        assert!(node.leader().is_none_or(|id| id == leader), "nobody else can know what was acknowledged");
-    }
-    assert!(!is_admitted(&cluster.data(old)));
-    cluster.restart(leader).await;
-    let session = cluster.session().await;
-    assert_eq!(names(&session).await, expected(&["before", "acknowledged"]));
-    wait_until_admitted(&cluster.data(old)).await;
-    cluster.kill(leader);
-    mkdir(&session, "after").await;
-    assert_eq!(names(&session).await, expected(&["before", "acknowledged", "after"]));
+fn a_backup_in_place_of_what_was_newer_does_not_vote() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        let session = cluster.session().await;
+        mkdir(&session, "before").await;
+        let (leader, old, behind) = roles(&cluster).await;
+        cluster.settle().await;
+        let backup = cluster.directory.path().join("backup");
+        // The backup is made while the node runs, and the node is not restarted before the loss. So no start id
+        // distinguishes the two.
+        copy(&cluster.data(old), &backup);
+        cluster.stop(behind).await;
+        mkdir(&session, "acknowledged").await;
+        cluster.stop(old).await;
+        cluster.stop(leader).await;
+        restore(&cluster.data(old), &backup);
+        cluster.restart(old).await;
+        cluster.restart(behind).await;
+        // Longer than several elections.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        for node in cluster.nodes.values() {
+            assert!(node.leader().is_none_or(|id| id == leader), "nobody else can know what was acknowledged");
+        }
+        assert!(!is_admitted(&cluster.data(old)));
+        cluster.restart(leader).await;
+        let session = cluster.session().await;
+        assert_eq!(names(&session).await, expected(&["before", "acknowledged"]));
+        wait_until_admitted(&cluster.data(old)).await;
+        cluster.kill(leader);
+        mkdir(&session, "after").await;
+        assert_eq!(names(&session).await, expected(&["before", "acknowledged", "after"]));
+    });
 }
 
 /// A disk that was rolled back to an older image looks like the same directory, but its peers know a later start.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_disk_that_was_set_back_does_not_vote() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let session = cluster.session().await;
-    mkdir(&session, "before").await;
-    let (leader, old, behind) = roles(&cluster).await;
-    cluster.stop(old).await;
-    let image = cluster.directory.path().join("image");
-    copy(&cluster.data(old), &image);
-    cluster.restart(old).await;
-    mkdir(&session, "later").await;
-    cluster.settle().await;
-    wait_until_known(&cluster, old, behind).await;
-    cluster.stop(behind).await;
-    mkdir(&session, "acknowledged").await;
-    cluster.stop(old).await;
-    set_back(&cluster.data(old), &image);
-    cluster.stop(leader).await;
-    cluster.restart(behind).await;
-    cluster.restart(old).await;
-    let error = end(&cluster.nodes[&old]).await;
-    assert_eq!(error.kind(), ErrorKind::Exists);
-    assert!(error.to_string().contains("out of date"), "{error}");
-    assert!(cluster.nodes[&behind].leader().is_none_or(|id| id == leader));
-    // The error says that the node may be started again.
-    cluster.stop(old).await;
-    cluster.restart(old).await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(!is_admitted(&cluster.data(old)) && cluster.nodes[&behind].leader().is_none_or(|id| id == leader));
-    cluster.restart(leader).await;
-    wait_until_admitted(&cluster.data(old)).await;
-    assert_eq!(names(&cluster.session().await).await, expected(&["before", "later", "acknowledged"]));
+fn a_disk_that_was_set_back_does_not_vote() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        let session = cluster.session().await;
+        mkdir(&session, "before").await;
+        let (leader, old, behind) = roles(&cluster).await;
+        cluster.stop(old).await;
+        let image = cluster.directory.path().join("image");
+        copy(&cluster.data(old), &image);
+        cluster.restart(old).await;
+        mkdir(&session, "later").await;
+        cluster.settle().await;
+        wait_until_known(&cluster, old, behind).await;
+        cluster.stop(behind).await;
+        mkdir(&session, "acknowledged").await;
+        cluster.stop(old).await;
+        set_back(&cluster.data(old), &image);
+        cluster.stop(leader).await;
+        cluster.restart(behind).await;
+        cluster.restart(old).await;
+        let error = end(&cluster.nodes[&old]).await;
+        assert_eq!(error.kind(), ErrorKind::Exists);
+        assert!(error.to_string().contains("out of date"), "{error}");
+        assert!(cluster.nodes[&behind].leader().is_none_or(|id| id == leader));
+        // The error says that the node may be started again.
+        cluster.stop(old).await;
+        cluster.restart(old).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert!(!is_admitted(&cluster.data(old)) && cluster.nodes[&behind].leader().is_none_or(|id| id == leader));
+        cluster.restart(leader).await;
+        wait_until_admitted(&cluster.data(old)).await;
+        assert_eq!(names(&cluster.session().await).await, expected(&["before", "later", "acknowledged"]));
+    });
 }
 
 /// Two processes claim to be the same node, and each of two peers reaches a different one.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let session = cluster.session().await;
-    mkdir(&session, "before").await;
-    let (leader, original, far) = roles(&cluster).await;
-    cluster.settle().await;
-    let data = cluster.directory.path().join("copy");
-    copy(&cluster.data(original), &data);
-    mkdir(&session, "acknowledged").await;
-    cluster.stop(far).await;
-    // The copy and `far` reach each other on ports that the other two nodes do not know. Where these look for the
-    // leader, no process listens.
-    let peers: BTreeMap<MetaId, String> = [original, far, leader].map(|id| (id, new_addr().to_string())).into();
-    let listener = MemoryListener::bind(peers[&original].parse().expect("an address"));
-    let whole = std::mem::replace(&mut cluster.peers, peers);
-    let config = MetaConfig { data: data.clone(), ..cluster.config(original) };
-    let second = MetaNode::start_with(config, cluster.settings, listener).await.expect("starts");
-    cluster.restart(far).await;
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(!is_admitted(&data));
-    assert!(second.leader().is_none_or(|id| id == leader), "no second leader");
-    mkdir(&session, "still").await;
-    second.shutdown().await;
-    cluster.stop(far).await;
-    // The network is whole again. The node that accepted the copy refuses the original until that has caught up.
-    cluster.peers = whole;
-    cluster.restart(far).await;
-    assert_eq!(end(&cluster.nodes[&original]).await.kind(), ErrorKind::Exists);
-    cluster.stop(original).await;
-    cluster.restart(original).await;
-    wait_until_admitted(&cluster.data(original)).await;
-    cluster.stop(leader).await;
-    mkdir(&session, "after").await;
-    assert_eq!(names(&session).await, expected(&["before", "acknowledged", "still", "after"]));
+fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        let session = cluster.session().await;
+        mkdir(&session, "before").await;
+        let (leader, original, far) = roles(&cluster).await;
+        cluster.settle().await;
+        let data = cluster.directory.path().join("copy");
+        copy(&cluster.data(original), &data);
+        mkdir(&session, "acknowledged").await;
+        cluster.stop(far).await;
+        // The copy and `far` reach each other on ports that the other two nodes do not know. Where these look for the
+        // leader, no process listens.
+        let peers: BTreeMap<MetaId, String> = [original, far, leader].map(|id| (id, new_addr().to_string())).into();
+        let listener = MemoryListener::bind(peers[&original].parse().expect("an address"));
+        let whole = std::mem::replace(&mut cluster.peers, peers);
+        let config = MetaConfig { data: data.clone(), ..cluster.config(original) };
+        let second = MetaNode::start_with(config, cluster.settings, listener).await.expect("starts");
+        cluster.restart(far).await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert!(!is_admitted(&data));
+        assert!(second.leader().is_none_or(|id| id == leader), "no second leader");
+        mkdir(&session, "still").await;
+        second.shutdown().await;
+        cluster.stop(far).await;
+        // The network is whole again. The node that accepted the copy refuses the original until that has caught up.
+        cluster.peers = whole;
+        cluster.restart(far).await;
+        assert_eq!(end(&cluster.nodes[&original]).await.kind(), ErrorKind::Exists);
+        cluster.stop(original).await;
+        cluster.restart(original).await;
+        wait_until_admitted(&cluster.data(original)).await;
+        cluster.stop(leader).await;
+        mkdir(&session, "after").await;
+        assert_eq!(names(&session).await, expected(&["before", "acknowledged", "still", "after"]));
+    });
 }
 
 /// A cluster that was moved to other disks: all directories are copies, and two are older than the third.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_cluster_of_copies_goes_on_from_the_one_that_has_most() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let session = cluster.session().await;
-    mkdir(&session, "before").await;
-    cluster.settle().await;
-    let (leader, one, other) = roles(&cluster).await;
-    let backup = |id: MetaId| cluster.directory.path().join(format!("backup-{id}"));
-    copy(&cluster.data(one), &backup(one));
-    copy(&cluster.data(other), &backup(other));
-    mkdir(&session, "later").await;
-    copy(&cluster.data(leader), &backup(leader));
-    let backups = [leader, one, other].map(|id| (id, backup(id)));
-    cluster.stop_all().await;
-    for (id, backup) in backups {
-        restore(&cluster.data(id), &backup);
-        cluster.restart(id).await;
-    }
-    let session = cluster.session().await;
-    mkdir(&session, "after").await;
-    assert_eq!(names(&session).await, expected(&["before", "later", "after"]));
-    for id in [leader, one, other] {
-        wait_until_admitted(&cluster.data(id)).await;
-    }
-    // The nodes are now ordinary nodes again.
-    cluster.stop_all().await;
-    for id in [one, other] {
-        cluster.restart(id).await;
-    }
-    assert_eq!(names(&cluster.session().await).await.len(), 3);
+fn a_cluster_of_copies_goes_on_from_the_one_that_has_most() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        let session = cluster.session().await;
+        mkdir(&session, "before").await;
+        cluster.settle().await;
+        let (leader, one, other) = roles(&cluster).await;
+        let backup = |id: MetaId| cluster.directory.path().join(format!("backup-{id}"));
+        copy(&cluster.data(one), &backup(one));
+        copy(&cluster.data(other), &backup(other));
+        mkdir(&session, "later").await;
+        copy(&cluster.data(leader), &backup(leader));
+        let backups = [leader, one, other].map(|id| (id, backup(id)));
+        cluster.stop_all().await;
+        for (id, backup) in backups {
+            restore(&cluster.data(id), &backup);
+            cluster.restart(id).await;
+        }
+        let session = cluster.session().await;
+        mkdir(&session, "after").await;
+        assert_eq!(names(&session).await, expected(&["before", "later", "after"]));
+        for id in [leader, one, other] {
+            wait_until_admitted(&cluster.data(id)).await;
+        }
+        // The nodes are now ordinary nodes again.
+        cluster.stop_all().await;
+        for id in [one, other] {
+            cluster.restart(id).await;
+        }
+        assert_eq!(names(&cluster.session().await).await.len(), 3);
+    });
 }
 
 /// Replaces the directories of some nodes of a stopped cluster by copies.
@@ -286,82 +299,90 @@ fn move_to_other_disks(cluster: &TestCluster, ids: &[MetaId]) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_cluster_works_after_two_of_three_directories_were_moved_to_other_disks() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    mkdir(&cluster.session().await, "before").await;
-    let all = <[MetaId; 3]>::from(roles(&cluster).await);
-    cluster.settle().await;
-    // At once and without a new leader, which would write an entry that the others lack.
-    futures::future::join_all(std::mem::take(&mut cluster.nodes).into_values().map(MetaNode::shutdown)).await;
-    move_to_other_disks(&cluster, &all[..2]);
-    for id in all {
-        cluster.restart(id).await;
-    }
-    mkdir(&cluster.session().await, "after").await;
-    assert_eq!(names(&cluster.session().await).await, expected(&["before", "after"]));
-    for id in all {
-        wait_until_admitted(&cluster.data(id)).await;
-    }
+fn a_cluster_works_after_two_of_three_directories_were_moved_to_other_disks() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        mkdir(&cluster.session().await, "before").await;
+        let all = <[MetaId; 3]>::from(roles(&cluster).await);
+        cluster.settle().await;
+        // At once and without a new leader, which would write an entry that the others lack.
+        futures::future::join_all(std::mem::take(&mut cluster.nodes).into_values().map(MetaNode::shutdown)).await;
+        move_to_other_disks(&cluster, &all[..2]);
+        for id in all {
+            cluster.restart(id).await;
+        }
+        mkdir(&cluster.session().await, "after").await;
+        assert_eq!(names(&cluster.session().await).await, expected(&["before", "after"]));
+        for id in all {
+            wait_until_admitted(&cluster.data(id)).await;
+        }
+    });
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_cluster_of_copies_works_although_one_of_them_is_damaged() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    mkdir(&cluster.session().await, "before").await;
-    let all = <[MetaId; 3]>::from(roles(&cluster).await);
-    cluster.settle().await;
-    cluster.stop_all().await;
-    move_to_other_disks(&cluster, &all);
-    for space in std::fs::read_dir(cluster.data(all[0]).join("state/keyspaces")).expect("lists") {
-        std::fs::write(space.expect("lists").path().join("current"), [0xff; 20]).expect("damages");
-    }
-    for id in all {
-        cluster.restart(id).await;
-    }
-    assert_eq!(names(&cluster.session().await).await, expected(&["before"]));
-    for id in all {
-        wait_until_admitted(&cluster.data(id)).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long tier"]
-async fn a_majority_starts_without_the_others_and_those_come_back_later() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    mkdir(&cluster.session().await, "before").await;
-    cluster.settle().await;
-    let all: Vec<MetaId> = cluster.peers.keys().copied().collect();
-    for away in &all {
+fn a_cluster_of_copies_works_although_one_of_them_is_damaged() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        mkdir(&cluster.session().await, "before").await;
+        let all = <[MetaId; 3]>::from(roles(&cluster).await);
+        cluster.settle().await;
         cluster.stop_all().await;
-        // The stopped node does not learn of these starts.
-        for _ in 0..3 {
-            for id in all.iter().filter(|id| *id != away) {
+        move_to_other_disks(&cluster, &all);
+        for space in std::fs::read_dir(cluster.data(all[0]).join("state/keyspaces")).expect("lists") {
+            std::fs::write(space.expect("lists").path().join("current"), [0xff; 20]).expect("damages");
+        }
+        for id in all {
+            cluster.restart(id).await;
+        }
+        assert_eq!(names(&cluster.session().await).await, expected(&["before"]));
+        for id in all {
+            wait_until_admitted(&cluster.data(id)).await;
+        }
+    });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_majority_starts_without_the_others_and_those_come_back_later() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        mkdir(&cluster.session().await, "before").await;
+        cluster.settle().await;
+        let all: Vec<MetaId> = cluster.peers.keys().copied().collect();
+        for away in &all {
+            cluster.stop_all().await;
+            // The stopped node does not learn of these starts.
+            for _ in 0..3 {
+                for id in all.iter().filter(|id| *id != away) {
+                    cluster.restart(*id).await;
+                }
+                mkdir(&cluster.session().await, &format!("without-{away}-{}", rand::random::<u64>())).await;
+                cluster.stop_all().await;
+            }
+            for id in &all {
                 cluster.restart(*id).await;
             }
-            mkdir(&cluster.session().await, &format!("without-{away}-{}", rand::random::<u64>())).await;
-            cluster.stop_all().await;
+            cluster.leader().await;
+            cluster.settle().await;
         }
-        for id in &all {
-            cluster.restart(*id).await;
-        }
-        cluster.leader().await;
-        cluster.settle().await;
-    }
-    assert_eq!(names(&cluster.session().await).await.len(), 10);
+        assert_eq!(names(&cluster.session().await).await.len(), 10);
+    });
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_single_node_goes_on_from_a_copy() {
-    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
-    mkdir(&cluster.session().await, "before").await;
-    cluster.stop(MetaId(1)).await;
-    let backup = cluster.directory.path().join("backup");
-    std::fs::rename(cluster.data(MetaId(1)), &backup).expect("moves");
-    copy_with("--sparse=never", &backup, &cluster.data(MetaId(1)));
-    cluster.restart(MetaId(1)).await;
-    assert_eq!(names(&cluster.session().await).await, expected(&["before"]));
+fn a_single_node_goes_on_from_a_copy() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(1, MetaSettings::default()).await;
+        mkdir(&cluster.session().await, "before").await;
+        cluster.stop(MetaId(1)).await;
+        let backup = cluster.directory.path().join("backup");
+        std::fs::rename(cluster.data(MetaId(1)), &backup).expect("moves");
+        copy_with("--sparse=never", &backup, &cluster.data(MetaId(1)));
+        cluster.restart(MetaId(1)).await;
+        assert_eq!(names(&cluster.session().await).await, expected(&["before"]));
+    });
 }

@@ -2,6 +2,7 @@
 
 use crate::cluster::{TestCluster, directory, name, until};
 use crate::network::{handled_messages, set_message_cost};
+use crate::seeded::scenario;
 use bytes::Bytes;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::{FutureExt, StreamExt, stream};
@@ -137,153 +138,162 @@ fn queries(client: &Client) -> u64 {
     client.request_stats().metadata_reads.requests
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_reader_without_a_lease_sends_one_request_for_a_batch_and_sees_each_change() {
-    let mut crowd = Crowd::start(0).await;
-    // It needs one of the leases, which a subscriber keeps.
-    let holder = crowd.cluster.file_client().await;
-    holder.allow_write_back().await;
-    let mut subscription = holder.namespace().subscribe();
-    subscription.keep_lease();
-    let mut confirming = JoinSet::new();
-    confirming.spawn(async move {
-        loop {
-            subscription.next().await;
+fn a_reader_without_a_lease_sends_one_request_for_a_batch_and_sees_each_change() {
+    scenario(async {
+        let mut crowd = Crowd::start(0).await;
+        // It needs one of the leases, which a subscriber keeps.
+        let holder = crowd.cluster.file_client().await;
+        holder.allow_write_back().await;
+        let mut subscription = holder.namespace().subscribe();
+        subscription.keep_lease();
+        let mut confirming = JoinSet::new();
+        confirming.spawn(async move {
+            loop {
+                subscription.next().await;
+            }
+        });
+        crowd.add_readers(client_count(), crowd.cluster.keyring()).await;
+        crowd.read_all().await;
+        for part in 0..8 {
+            let ((), sent) = tokio::join!(crowd.import(part, 20), crowd.read_all());
+            assert_eq!(sent.iter().max(), Some(&1));
+            assert!(sent.iter().sum::<u64>() >= (crowd.readers.len() - LEASES) as u64);
         }
-    });
-    crowd.add_readers(client_count(), crowd.cluster.keyring()).await;
-    crowd.read_all().await;
-    for part in 0..8 {
-        let ((), sent) = tokio::join!(crowd.import(part, 20), crowd.read_all());
-        assert_eq!(sent.iter().max(), Some(&1));
-        assert!(sent.iter().sum::<u64>() >= (crowd.readers.len() - LEASES) as u64);
-    }
 
-    let reader = crowd.readers.iter().find(|reader| !reader.namespace().has_lease()).expect("one has no lease");
-    let before = queries(reader);
-    assert!(join_all((0..16).map(|_| read_batch(reader))).await.iter().all(Result::is_ok));
-    assert!(queries(reader) - before <= 2, "batches that wait share a request");
+        let reader = crowd.readers.iter().find(|reader| !reader.namespace().has_lease()).expect("one has no lease");
+        let before = queries(reader);
+        assert!(join_all((0..16).map(|_| read_batch(reader))).await.iter().all(Result::is_ok));
+        assert!(queries(reader) - before <= 2, "batches that wait share a request");
 
-    crowd.remove_and_read(0).await;
-
-    crowd.writer.set_write_back("/data/1", Some(true)).await.expect("sets");
-    let mut made = 0;
-    until("the holder queues its changes", async || {
-        made += 1;
-        holder.mkdir(format!("/data/1/{made}")).await.expect("creates");
-        holder.meta().has_queued_changes()
-    })
-    .await;
-    holder.unlink(removable_path(1)).await.expect("removes");
-    crowd.assert_removed(1).await;
-
-    let leader = crowd.cluster.leader().await;
-    crowd.cluster.kill(leader);
-    crowd.remove_and_read(2).await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long tier"]
-async fn a_reader_with_a_scope_sees_each_change_without_a_lease_also_at_the_format_level_before() {
-    for format_level in [FORMAT_LEVEL_0_4 - 1, FORMAT_LEVEL_0_4] {
-        let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
-        let settings = MetaSettings { format_level, lease: Duration::ZERO, ..MetaSettings::default() };
-        let cluster =
-            TestCluster { authority: Some(authority.clone()), profile: PROFILE, ..TestCluster::new(1, settings) };
-        let mut cluster = cluster.started().await;
-        cluster.wait_for_format_level(format_level).await;
-        let admin = KnownCluster::administered(&authority, cluster.addrs()).expect("issues");
-        cluster.keyring().save(&admin).expect("saves");
-        cluster.add_stores(2).await;
-        let mut crowd = Crowd::on(cluster).await;
-        let (access, options) = (ClientAccess::ReadWrite, TokenOptions::default().write("/data"));
-        let token = create_token_with(&crowd.writer, TokenGrant::Client(access), 100 * LEASE_IDLE, &options).await;
-        let (credentials, _) = join(&token.expect("creates"), Role::Client(access)).await.expect("joins");
-        let keyring = Keyring::at(crowd.cluster.directory.path().join("team"));
-        keyring.save(&KnownCluster { credentials, metadata_addrs: crowd.cluster.addrs() }).expect("saves");
-        crowd.add_readers(1, keyring).await;
-        for _ in 0..30 {
-            sleep(STEP).await;
-            // Earlier nodes are asked with watches, which do not count as queries.
-            assert_eq!(crowd.read_all().await, [u64::from(format_level == FORMAT_LEVEL_0_4)]);
-        }
         crowd.remove_and_read(0).await;
 
-        // The removal is behind more changes than one answer has, and the scope hides them.
+        crowd.writer.set_write_back("/data/1", Some(true)).await.expect("sets");
+        let mut made = 0;
+        until("the holder queues its changes", async || {
+            made += 1;
+            holder.mkdir(format!("/data/1/{made}")).await.expect("creates");
+            holder.meta().has_queued_changes()
+        })
+        .await;
+        holder.unlink(removable_path(1)).await.expect("removes");
+        crowd.assert_removed(1).await;
+
+        let leader = crowd.cluster.leader().await;
+        crowd.cluster.kill(leader);
+        crowd.remove_and_read(2).await;
+    });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_reader_with_a_scope_sees_each_change_without_a_lease_also_at_the_format_level_before() {
+    scenario(async {
+        for format_level in [FORMAT_LEVEL_0_4 - 1, FORMAT_LEVEL_0_4] {
+            let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
+            let settings = MetaSettings { format_level, lease: Duration::ZERO, ..MetaSettings::default() };
+            let cluster =
+                TestCluster { authority: Some(authority.clone()), profile: PROFILE, ..TestCluster::new(1, settings) };
+            let mut cluster = cluster.started().await;
+            cluster.wait_for_format_level(format_level).await;
+            let admin = KnownCluster::administered(&authority, cluster.addrs()).expect("issues");
+            cluster.keyring().save(&admin).expect("saves");
+            cluster.add_stores(2).await;
+            let mut crowd = Crowd::on(cluster).await;
+            let (access, options) = (ClientAccess::ReadWrite, TokenOptions::default().write("/data"));
+            let token = create_token_with(&crowd.writer, TokenGrant::Client(access), 100 * LEASE_IDLE, &options).await;
+            let (credentials, _) = join(&token.expect("creates"), Role::Client(access)).await.expect("joins");
+            let keyring = Keyring::at(crowd.cluster.directory.path().join("team"));
+            keyring.save(&KnownCluster { credentials, metadata_addrs: crowd.cluster.addrs() }).expect("saves");
+            crowd.add_readers(1, keyring).await;
+            for _ in 0..30 {
+                sleep(STEP).await;
+                // Earlier nodes are asked with watches, which do not count as queries.
+                assert_eq!(crowd.read_all().await, [u64::from(format_level == FORMAT_LEVEL_0_4)]);
+            }
+            crowd.remove_and_read(0).await;
+
+            // The removal is behind more changes than one answer has, and the scope hides them.
+            sleep(2 * LEASE_IDLE).await;
+            for part in 0..5 {
+                crowd.import(part, BATCH_OPS_MAX).await;
+            }
+            crowd.remove_and_read(1).await;
+            let client = crowd.readers[0].meta();
+            let query = ExtendedQuery::Changes { client: client.client(), seen: client.seen() };
+            crowd.import(5, 1).await;
+            match client.store().query_extended(query).await {
+                Ok(ExtendedAnswer::Changes { answer, .. }) => assert_eq!(answer.changed, Some(Vec::new())),
+                other => assert!(format_level < FORMAT_LEVEL_0_4 && other.is_err(), "{other:?}"),
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn after_an_overflow_of_the_feed_the_next_batch_lists_again_once() {
+    scenario(async {
+        let settings = MetaSettings { lease: Duration::ZERO, ..MetaSettings::default() };
+        let mut crowd = Crowd::on(TestCluster::with_storage(1, PROFILE, settings).await).await;
+        crowd.add_readers(1, crowd.cluster.keyring()).await;
+        let (reader, listing) = (&crowd.readers[0], queries(&crowd.readers[0]));
         sleep(2 * LEASE_IDLE).await;
-        for part in 0..5 {
+        crowd.writer.unlink(removable_path(0)).await.expect("removes");
+        for part in 0..17 {
             crowd.import(part, BATCH_OPS_MAX).await;
         }
-        crowd.remove_and_read(1).await;
-        let client = crowd.readers[0].meta();
-        let query = ExtendedQuery::Changes { client: client.client(), seen: client.seen() };
-        crowd.import(5, 1).await;
-        match client.store().query_extended(query).await {
-            Ok(ExtendedAnswer::Changes { answer, .. }) => assert_eq!(answer.changed, Some(Vec::new())),
-            other => assert!(format_level < FORMAT_LEVEL_0_4 && other.is_err(), "{other:?}"),
+        assert!(!crowd.cluster.nodes.values().any(|node| node.state().feed().remembers(reader.meta().seen())));
+        let before = queries(reader);
+        assert!(join_all((0..8).map(|_| read_batch(reader))).await.iter().all(Result::is_ok));
+        let sent = queries(reader) - before;
+        assert!(sent < 2 * listing + 3 * 8, "{sent}; a listing takes {listing}");
+        for _ in 0..10 {
+            sleep(STEP).await;
+            assert_eq!(crowd.read_all().await, [1]);
         }
-    }
+        crowd.assert_removed(0).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "long tier"]
-async fn after_an_overflow_of_the_feed_the_next_batch_lists_again_once() {
-    let settings = MetaSettings { lease: Duration::ZERO, ..MetaSettings::default() };
-    let mut crowd = Crowd::on(TestCluster::with_storage(1, PROFILE, settings).await).await;
-    crowd.add_readers(1, crowd.cluster.keyring()).await;
-    let (reader, listing) = (&crowd.readers[0], queries(&crowd.readers[0]));
-    sleep(2 * LEASE_IDLE).await;
-    crowd.writer.unlink(removable_path(0)).await.expect("removes");
-    for part in 0..17 {
-        crowd.import(part, BATCH_OPS_MAX).await;
-    }
-    assert!(!crowd.cluster.nodes.values().any(|node| node.state().feed().remembers(reader.meta().seen())));
-    let before = queries(reader);
-    assert!(join_all((0..8).map(|_| read_batch(reader))).await.iter().all(Result::is_ok));
-    let sent = queries(reader) - before;
-    assert!(sent < 2 * listing + 3 * 8, "{sent}; a listing takes {listing}");
-    for _ in 0..10 {
-        sleep(STEP).await;
-        assert_eq!(crowd.read_all().await, [1]);
-    }
-    crowd.assert_removed(0).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn idle_clients_get_no_changes_and_see_them_when_they_read_again() {
-    let mut crowd = Crowd::start(0).await;
-    let leader = crowd.leader_addr().await;
-    let work_of = async |task: LocalBoxFuture<'_, ()>| {
-        let before = handled_messages(leader);
-        task.await;
-        handled_messages(leader) - before
-    };
-    let changes = async |crowd: &Crowd, first: usize| {
-        for part in first..first + 30 {
-            crowd.import(part, 1).await;
+#[test]
+fn idle_clients_get_no_changes_and_see_them_when_they_read_again() {
+    scenario(async {
+        let mut crowd = Crowd::start(0).await;
+        let leader = crowd.leader_addr().await;
+        let work_of = async |task: LocalBoxFuture<'_, ()>| {
+            let before = handled_messages(leader);
+            task.await;
+            handled_messages(leader) - before
+        };
+        let changes = async |crowd: &Crowd, first: usize| {
+            for part in first..first + 30 {
+                crowd.import(part, 1).await;
+            }
+        };
+        let (alone, minute_alone) =
+            (work_of(changes(&crowd, 0).boxed_local()).await, work_of(sleep(MINUTE).boxed_local()).await);
+        // The gate would spend most of its time on the watches before the clients are idle.
+        let count = if client_count() < 2 * LEASES { 16 } else { client_count() };
+        crowd.add_readers(count, crowd.cluster.keyring()).await;
+        let watched = work_of(changes(&crowd, 100).boxed_local()).await;
+        for _ in 0..4 {
+            sleep(LEASE_IDLE / 3).await;
+            join_all(crowd.readers.iter().map(|reader| reader.stat("/data"))).await;
         }
-    };
-    let (alone, minute_alone) =
-        (work_of(changes(&crowd, 0).boxed_local()).await, work_of(sleep(MINUTE).boxed_local()).await);
-    // The gate would spend most of its time on the watches before the clients are idle.
-    let count = if client_count() < 2 * LEASES { 16 } else { client_count() };
-    crowd.add_readers(count, crowd.cluster.keyring()).await;
-    let watched = work_of(changes(&crowd, 100).boxed_local()).await;
-    for _ in 0..4 {
-        sleep(LEASE_IDLE / 3).await;
-        join_all(crowd.readers.iter().map(|reader| reader.stat("/data"))).await;
-    }
-    let (idle, minute) =
-        (work_of(changes(&crowd, 200).boxed_local()).await, work_of(sleep(MINUTE).boxed_local()).await);
-    println!("messages for 30 changes: {alone} alone, {watched} beside readers, {idle} beside idle clients");
-    println!("messages in a minute: {minute_alone} alone, {minute} with {count} idle clients");
-    assert!(idle <= 2 * alone && watched > 4 * alone);
-    assert!(minute <= minute_alone + 2 * 3 * count as u64, "at most three requests of each");
+        let (idle, minute) =
+            (work_of(changes(&crowd, 200).boxed_local()).await, work_of(sleep(MINUTE).boxed_local()).await);
+        println!("messages for 30 changes: {alone} alone, {watched} beside readers, {idle} beside idle clients");
+        println!("messages in a minute: {minute_alone} alone, {minute} with {count} idle clients");
+        assert!(idle <= 2 * alone && watched > 4 * alone);
+        assert!(minute <= minute_alone + 2 * 3 * count as u64, "at most three requests of each");
 
-    crowd.remove_and_read(0).await;
-    let has_lease = |reader: &&Client| reader.namespace().has_lease();
-    until("they have leases again", async || crowd.readers.iter().filter(has_lease).count() == count.min(LEASES)).await;
+        crowd.remove_and_read(0).await;
+        let has_lease = |reader: &&Client| reader.namespace().has_lease();
+        until("they have leases again", async || crowd.readers.iter().filter(has_lease).count() == count.min(LEASES))
+            .await;
+    });
 }
 
 /// The readers read for a while, and the writer changes something as often as it can. Returns the fewest batches that a
@@ -312,26 +322,30 @@ async fn progress_within(crowd: &Crowd, time: Duration) -> (u32, usize, u32) {
     (fewest, read.iter().filter(|(_, has_failed)| *has_failed).count(), changes)
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_leader_with_too_little_processor_time_stays_leader_and_answers_everyone() {
-    let crowd = Crowd::start(client_count()).await;
-    let term = || crowd.cluster.nodes.values().map(|node| node.consensus().term()).max();
-    // One request of each reader takes a second. The readers would send ten in that time, and watches too.
-    let cost = Duration::from_secs(1) / (2 * crowd.readers.len() as u32);
-    let term_before = term();
-    set_message_cost(crowd.leader_addr().await, cost);
-    let (batches, failed, changes) = progress_within(&crowd, MINUTE / 2).await;
-    println!("under overload: at least {batches} batches of each reader, {failed} with an outage, {changes} changes");
-    assert_eq!(term(), term_before);
-    assert!(batches >= 8 && changes >= 2);
-    assert_eq!(failed, 0);
+fn a_leader_with_too_little_processor_time_stays_leader_and_answers_everyone() {
+    scenario(async {
+        let crowd = Crowd::start(client_count()).await;
+        let term = || crowd.cluster.nodes.values().map(|node| node.consensus().term()).max();
+        // One request of each reader takes a second. The readers would send ten in that time, and watches too.
+        let cost = Duration::from_secs(1) / (2 * crowd.readers.len() as u32);
+        let term_before = term();
+        set_message_cost(crowd.leader_addr().await, cost);
+        let (batches, failed, changes) = progress_within(&crowd, MINUTE / 2).await;
+        println!(
+            "under overload: at least {batches} batches of each reader, {failed} with an outage, {changes} changes"
+        );
+        assert_eq!(term(), term_before);
+        assert!(batches >= 8 && changes >= 2);
+        assert_eq!(failed, 0);
 
-    // With all nodes on that one processor, clients may see an outage. It ends by itself.
-    let addrs = || crowd.cluster.peers.values().map(|addr| addr.parse().expect("an address"));
-    addrs().for_each(|addr| set_message_cost(addr, cost));
-    progress_within(&crowd, MINUTE / 6).await;
-    addrs().for_each(|addr| set_message_cost(addr, Duration::ZERO));
-    until("no reader sees an outage", async || crowd.readers.iter().all(|it| it.meta().outage().is_none())).await;
-    crowd.remove_and_read(0).await;
+        // With all nodes on that one processor, clients may see an outage. It ends by itself.
+        let addrs = || crowd.cluster.peers.values().map(|addr| addr.parse().expect("an address"));
+        addrs().for_each(|addr| set_message_cost(addr, cost));
+        progress_within(&crowd, MINUTE / 6).await;
+        addrs().for_each(|addr| set_message_cost(addr, Duration::ZERO));
+        until("no reader sees an outage", async || crowd.readers.iter().all(|it| it.meta().outage().is_none())).await;
+        crowd.remove_and_read(0).await;
+    });
 }

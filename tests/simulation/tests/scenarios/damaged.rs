@@ -1,6 +1,7 @@
 //! Metadata nodes whose disks have lost a sector. No acknowledged change is lost.
 
 use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
+use crate::seeded::scenario_with_real_files;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -57,7 +58,7 @@ async fn survives_lost_sectors(journals: &[&str]) {
 
 /// The same for any loss. `expected` is the node's error if it cannot vote with its remaining data.
 async fn survives(lose: impl Fn(&Path), expected: Option<&str>) {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
     let leader = cluster.leader().await;
     let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != leader).collect();
     let (damaged, stale) = (others[0], others[1]);
@@ -86,128 +87,138 @@ async fn survives(lose: impl Fn(&Path), expected: Option<&str>) {
     assert_eq!(timeout(PATIENCE, count(&cluster)).await.expect("two nodes work"), DIRECTORIES);
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn directories_survive_a_lost_sector_of_the_raft_log() {
-    survives_lost_sectors(&["log/0.jnl"]).await;
+fn directories_survive_a_lost_sector_of_the_raft_log() {
+    scenario_with_real_files(survives_lost_sectors(&["log/0.jnl"]));
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn directories_survive_lost_sectors_of_the_raft_log_and_the_state() {
-    survives_lost_sectors(&["log/0.jnl", "state/0.jnl"]).await;
+fn directories_survive_lost_sectors_of_the_raft_log_and_the_state() {
+    scenario_with_real_files(survives_lost_sectors(&["log/0.jnl", "state/0.jnl"]));
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn directories_survive_a_lost_sector_of_the_state() {
-    survives_lost_sectors(&["state/0.jnl"]).await;
+fn directories_survive_a_lost_sector_of_the_state() {
+    scenario_with_real_files(survives_lost_sectors(&["state/0.jnl"]));
 }
 
 /// A disk is not mounted, or a directory is only half restored. Only the file `node` shows that the node has voted.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn directories_survive_the_loss_of_the_raft_log_and_the_state() {
-    let lose = |data: &Path| {
-        let remove = |store| std::fs::remove_dir_all(data.join(store)).expect("removes");
-        ["log", "state", "snapshots"].into_iter().for_each(remove);
-    };
-    survives(lose, Some("the Raft log in")).await;
+fn directories_survive_the_loss_of_the_raft_log_and_the_state() {
+    scenario_with_real_files(async {
+        let lose = |data: &Path| {
+            let remove = |store| std::fs::remove_dir_all(data.join(store)).expect("removes");
+            ["log", "state", "snapshots"].into_iter().for_each(remove);
+        };
+        survives(lose, Some("the Raft log in")).await;
+    });
 }
 
 /// Two logs are damaged. One of them was damaged after more directories were created.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_has() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let worse = cluster.leader().await;
-    let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != worse).collect();
-    let (better, stale) = (others[0], others[1]);
-    cluster.settle().await;
-    cluster.stop(stale).await;
-    make_directories(&cluster).await;
-    cluster.settle().await;
-    cluster.stop_all().await;
-    for (id, batches) in [(worse, 80), (better, 20)] {
-        ["log/0.jnl", "state/0.jnl"].iter().for_each(|journal| lose_sector(&cluster.data(id).join(journal), batches));
-    }
-    for id in [worse, better, stale] {
-        cluster.restart(id).await;
-    }
-    let begin = Instant::now();
-    let expected = format!("start node {better} with --accept-damage");
-    while !cluster.nodes[&stale].consensus().advice().is_some_and(|advice| advice.contains(&expected)) {
-        let advice = || cluster.nodes.values().map(|node| node.consensus().advice()).collect::<Vec<_>>();
-        assert!(begin.elapsed() < PATIENCE, "the log does not say what to do: {:?}", advice());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    cluster.stop(worse).await;
-    cluster.accept_damage = true;
-    cluster.restart(worse).await;
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    for node in cluster.nodes.values() {
-        node.consensus().read_barrier().await.expect_err("nobody leads, since the other log reaches further");
-    }
-    cluster.stop(worse).await;
-    cluster.accept_damage = false;
-    cluster.restart(worse).await;
-    cluster.stop(better).await;
-    cluster.accept_damage = true;
-    cluster.restart(better).await;
-    let left = count(&cluster).await;
-    assert!(left > DIRECTORIES / 2, "{left} directories are left");
-    wait_until_restored(&cluster, worse).await;
-    assert!(cluster.data(worse).join("damaged-kept/log").exists(), "what was not used is kept");
+fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_has() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        let worse = cluster.leader().await;
+        let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != worse).collect();
+        let (better, stale) = (others[0], others[1]);
+        cluster.settle().await;
+        cluster.stop(stale).await;
+        make_directories(&cluster).await;
+        cluster.settle().await;
+        cluster.stop_all().await;
+        for (id, batches) in [(worse, 80), (better, 20)] {
+            ["log/0.jnl", "state/0.jnl"]
+                .iter()
+                .for_each(|journal| lose_sector(&cluster.data(id).join(journal), batches));
+        }
+        for id in [worse, better, stale] {
+            cluster.restart(id).await;
+        }
+        let begin = Instant::now();
+        let expected = format!("start node {better} with --accept-damage");
+        while !cluster.nodes[&stale].consensus().advice().is_some_and(|advice| advice.contains(&expected)) {
+            let advice = || cluster.nodes.values().map(|node| node.consensus().advice()).collect::<Vec<_>>();
+            assert!(begin.elapsed() < PATIENCE, "the log does not say what to do: {:?}", advice());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        cluster.stop(worse).await;
+        cluster.accept_damage = true;
+        cluster.restart(worse).await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        for node in cluster.nodes.values() {
+            node.consensus().read_barrier().await.expect_err("nobody leads, since the other log reaches further");
+        }
+        cluster.stop(worse).await;
+        cluster.accept_damage = false;
+        cluster.restart(worse).await;
+        cluster.stop(better).await;
+        cluster.accept_damage = true;
+        cluster.restart(better).await;
+        let left = count(&cluster).await;
+        assert!(left > DIRECTORIES / 2, "{left} directories are left");
+        wait_until_restored(&cluster, worse).await;
+        assert!(cluster.data(worse).join("damaged-kept/log").exists(), "what was not used is kept");
+    });
 }
 
 /// Two of three logs are damaged, and the third node did not lead. It cannot know whether it has every change, until an
 /// operator decides to continue.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_cluster_without_an_undamaged_majority_waits_for_the_operator() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    make_directories(&cluster).await;
-    cluster.settle().await;
-    let leader = cluster.leader().await;
-    let other = *cluster.peers.keys().find(|id| **id != leader).expect("a follower");
-    cluster.stop_all().await;
-    for id in [leader, other] {
-        lose_sector(&cluster.data(id).join("log/0.jnl"), 60);
-    }
-    let ids: Vec<MetaId> = cluster.peers.keys().copied().collect();
-    for id in ids {
-        cluster.restart(id).await;
-    }
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    for node in cluster.nodes.values() {
-        node.consensus().read_barrier().await.expect_err("nobody can lead");
-    }
-    assert!(damage(&cluster, leader).is_some() && damage(&cluster, other).is_some());
-    cluster.stop(other).await;
-    cluster.accept_damage = true;
-    cluster.restart(other).await;
-    assert_eq!(count(&cluster).await, DIRECTORIES, "the third one has them all");
-    wait_until_restored(&cluster, other).await;
-    wait_until_restored(&cluster, leader).await;
+fn a_cluster_without_an_undamaged_majority_waits_for_the_operator() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
+        make_directories(&cluster).await;
+        cluster.settle().await;
+        let leader = cluster.leader().await;
+        let other = *cluster.peers.keys().find(|id| **id != leader).expect("a follower");
+        cluster.stop_all().await;
+        for id in [leader, other] {
+            lose_sector(&cluster.data(id).join("log/0.jnl"), 60);
+        }
+        let ids: Vec<MetaId> = cluster.peers.keys().copied().collect();
+        for id in ids {
+            cluster.restart(id).await;
+        }
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        for node in cluster.nodes.values() {
+            node.consensus().read_barrier().await.expect_err("nobody can lead");
+        }
+        assert!(damage(&cluster, leader).is_some() && damage(&cluster, other).is_some());
+        cluster.stop(other).await;
+        cluster.accept_damage = true;
+        cluster.restart(other).await;
+        assert_eq!(count(&cluster).await, DIRECTORIES, "the third one has them all");
+        wait_until_restored(&cluster, other).await;
+        wait_until_restored(&cluster, leader).await;
+    });
 }
 
 /// Otherwise the node would count as new and found an empty cluster.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_damaged_single_node_does_not_begin_anew() {
-    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
-    make_directories(&cluster).await;
-    let id = MetaId(1);
-    cluster.stop(id).await;
-    lose_sector(&cluster.data(id).join("log/0.jnl"), 60);
-    cluster.restart(id).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.nodes[&id].consensus().read_barrier().await.expect_err("it does not lead");
-    assert!(damage(&cluster, id).is_some());
-    cluster.stop(id).await;
-    cluster.accept_damage = true;
-    cluster.restart(id).await;
-    let left = count(&cluster).await;
-    assert!((1..=DIRECTORIES).contains(&left), "what was written before the damage is there: {left}");
-    wait_until_restored(&cluster, id).await;
+fn a_damaged_single_node_does_not_begin_anew() {
+    scenario_with_real_files(async {
+        let mut cluster = TestCluster::start_on_fjall(1, MetaSettings::default()).await;
+        make_directories(&cluster).await;
+        let id = MetaId(1);
+        cluster.stop(id).await;
+        lose_sector(&cluster.data(id).join("log/0.jnl"), 60);
+        cluster.restart(id).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.nodes[&id].consensus().read_barrier().await.expect_err("it does not lead");
+        assert!(damage(&cluster, id).is_some());
+        cluster.stop(id).await;
+        cluster.accept_damage = true;
+        cluster.restart(id).await;
+        let left = count(&cluster).await;
+        assert!((1..=DIRECTORIES).contains(&left), "what was written before the damage is there: {left}");
+        wait_until_restored(&cluster, id).await;
+    });
 }

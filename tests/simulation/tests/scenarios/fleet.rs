@@ -1,7 +1,7 @@
 //! [`Fleet`]: a cluster whose storage nodes are the disks of machines in racks.
 
 use crate::cluster::{TestCluster, until};
-use crate::network::{MemoryListener, new_addr};
+use crate::network::new_addr;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -67,7 +67,7 @@ impl Fleet {
             domain: format!("rack=r{},host=m{machine}", rack_of(machine)).parse().expect("a domain"),
             ..self.cluster.store_config(&format!("disk-{}", addr.port()))
         };
-        let node = StoreNode::start(config.clone(), MemoryListener::bind(addr)).await.expect("starts");
+        let node = self.cluster.start_store(config.clone(), addr).await;
         self.disks.push(FleetDisk { id: node.id(), machine, node: Some(node), addr, config });
     }
 
@@ -76,7 +76,7 @@ impl Fleet {
         let disk = self.disks.iter_mut().find(|disk| disk.id == id).expect("is a disk");
         disk.config.data.set_extension(format!("after-{id}"));
         let config = StoreConfig { replaces_node: true, ..disk.config.clone() };
-        let node = StoreNode::start(config, MemoryListener::bind(disk.addr)).await.expect("starts");
+        let node = self.cluster.start_store(config, disk.addr).await;
         disk.id = node.id();
         disk.node = Some(node);
     }
@@ -87,8 +87,7 @@ impl Fleet {
             if is_off(disk) {
                 disk.node = None;
             } else if disk.node.is_none() {
-                let node = StoreNode::start(disk.config.clone(), MemoryListener::bind(disk.addr));
-                disk.node = Some(node.await.expect("starts"));
+                disk.node = Some(self.cluster.start_store(disk.config.clone(), disk.addr).await);
             }
         }
         let running: Vec<NodeId> = self.disks.iter().flat_map(|disk| &disk.node).map(StoreNode::id).collect();

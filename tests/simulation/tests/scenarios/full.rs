@@ -1,6 +1,7 @@
 //! What gives way when a write finds the cluster full.
 
 use crate::cluster::{TestCluster, content};
+use crate::seeded::scenario;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -34,68 +35,76 @@ async fn assert_restorable(client: &Client) {
 }
 
 /// Regression: each step took 1,024 files of the snapshot that freed nothing, and then earlier versions came first.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_removed_snapshot_gives_way_before_deleted_files() {
-    let (_cluster, client) = small_cluster().await;
-    let small = (0..2100).map(|number| (format!("/busy/{number}").into_bytes(), Bytes::from_static(b"live")));
-    let results = client.write_files(small.collect(), UploadOptions::default()).await;
-    assert!(results.iter().all(Result::is_ok));
-    client.write_file("/busy/old", content(1, 14 * MIB)).await.expect("writes");
-    client.create_snapshot("/busy", "v1").await.expect("builds");
-    let old = client.stat("/busy/old").await.expect("is there").ino;
-    client.unlink("/busy/old").await.expect("removes");
-    client.meta().apply_for_done(torchfs_core::meta::MetaOp::DropVersions(vec![old])).await.expect("drops");
-    tokio::time::sleep(Duration::from_secs(15)).await;
+fn a_removed_snapshot_gives_way_before_deleted_files() {
+    scenario(async {
+        let (_cluster, client) = small_cluster().await;
+        let small = (0..2100).map(|number| (format!("/busy/{number}").into_bytes(), Bytes::from_static(b"live")));
+        let results = client.write_files(small.collect(), UploadOptions::default()).await;
+        assert!(results.iter().all(Result::is_ok));
+        client.write_file("/busy/old", content(1, 14 * MIB)).await.expect("writes");
+        client.create_snapshot("/busy", "v1").await.expect("builds");
+        let old = client.stat("/busy/old").await.expect("is there").ino;
+        client.unlink("/busy/old").await.expect("removes");
+        client.meta().apply_for_done(torchfs_core::meta::MetaOp::DropVersions(vec![old])).await.expect("drops");
+        tokio::time::sleep(Duration::from_secs(15)).await;
 
-    client.remove_snapshot("/busy@v1").await.expect("removes");
-    let began = Instant::now();
-    client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
-    assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
-    assert_restorable(&client).await;
+        client.remove_snapshot("/busy@v1").await.expect("removes");
+        let began = Instant::now();
+        client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
+        assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
+        assert_restorable(&client).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_team_that_keeps_overwriting_displaces_only_its_own_versions() {
-    let (_cluster, client) = small_cluster().await;
-    for round in 0..6 {
-        client.write_file("/busy/checkpoint", content(round, 6 * MIB)).await.expect("gets the space");
-    }
-    assert_restorable(&client).await;
+#[test]
+fn a_team_that_keeps_overwriting_displaces_only_its_own_versions() {
+    scenario(async {
+        let (_cluster, client) = small_cluster().await;
+        for round in 0..6 {
+            client.write_file("/busy/checkpoint", content(round, 6 * MIB)).await.expect("gets the space");
+        }
+        assert_restorable(&client).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_data_of_a_backup_gives_way_and_status_says_so() {
-    let (cluster, client) = small_cluster().await;
-    client.set_retention("/busy", Some(Duration::ZERO)).await.expect("sets");
-    client.write_file("/busy/old", content(1, 14 * MIB)).await.expect("writes");
-    let file = cluster.directory.path().join("backup");
-    torchfs_meta::backup::save(&**client.meta().store(), &file).await.expect("saves");
-    client.unlink("/busy/old").await.expect("removes");
-    client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let warnings = Box::pin(torchfs_core::admin::health(&client)).await.expect("answers").warnings;
-    assert!(warnings.concat().contains("the latest backup names deleted files"), "{warnings:?}");
-    assert_restorable(&client).await;
+#[test]
+fn the_data_of_a_backup_gives_way_and_status_says_so() {
+    scenario(async {
+        let (cluster, client) = small_cluster().await;
+        client.set_retention("/busy", Some(Duration::ZERO)).await.expect("sets");
+        client.write_file("/busy/old", content(1, 14 * MIB)).await.expect("writes");
+        let file = cluster.directory.path().join("backup");
+        torchfs_meta::backup::save(&**client.meta().store(), &file).await.expect("saves");
+        client.unlink("/busy/old").await.expect("removes");
+        client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let warnings = Box::pin(torchfs_core::admin::health(&client)).await.expect("answers").warnings;
+        assert!(warnings.concat().contains("the latest backup names deleted files"), "{warnings:?}");
+        assert_restorable(&client).await;
+    });
 }
 
 /// Regression: compaction must write before it frees anything, and found no space.
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_full_cluster_compacts() {
-    let (_cluster, client) = small_cluster().await;
-    let mut files = 0;
-    while client.write_file(format!("/busy/{files}"), content(files, 60_000)).await.is_ok() {
-        files += 1;
-    }
-    let (overview, space) =
-        (client.meta().overview().await.expect("answers"), client.fs_stat().await.expect("answers"));
-    assert!(overview.compactable_bytes > 12 << 20 && overview.is_worth_compacting(space.used_bytes));
-    assert!(!overview.is_worth_compacting(100 * space.used_bytes));
-    let report = torchfs_transfer::compact_tree(&client, "/", Default::default(), &Default::default()).await;
-    assert_eq!(report.expect("compacts").failed.first().map(|(path, error)| format!("{path}: {error}")), None);
-    client.write_file("/busy/new", content(0, 6 * MIB)).await.expect("gets the space");
-    for file in 0..files {
-        assert!(client.read_file(format!("/busy/{file}")).await.expect("reads") == content(file, 60_000));
-    }
+fn a_full_cluster_compacts() {
+    scenario(async {
+        let (_cluster, client) = small_cluster().await;
+        let mut files = 0;
+        while client.write_file(format!("/busy/{files}"), content(files, 60_000)).await.is_ok() {
+            files += 1;
+        }
+        let (overview, space) =
+            (client.meta().overview().await.expect("answers"), client.fs_stat().await.expect("answers"));
+        assert!(overview.compactable_bytes > 12 << 20 && overview.is_worth_compacting(space.used_bytes));
+        assert!(!overview.is_worth_compacting(100 * space.used_bytes));
+        let report = torchfs_transfer::compact_tree(&client, "/", Default::default(), &Default::default()).await;
+        assert_eq!(report.expect("compacts").failed.first().map(|(path, error)| format!("{path}: {error}")), None);
+        client.write_file("/busy/new", content(0, 6 * MIB)).await.expect("gets the space");
+        for file in 0..files {
+            assert!(client.read_file(format!("/busy/{file}")).await.expect("reads") == content(file, 60_000));
+        }
+    });
 }

@@ -1,7 +1,7 @@
 //! Scripted scenarios of elections, expiry and recovery on simulated time. The load of the machine does not affect them.
 //!
 //! Each test runs its nodes and clients on one thread with tokio's paused clock, which advances only when no task has
-//! work. The network is in memory. Disks, fjall, TLS and the wall clock are real.
+//! work. The network and the disks are in memory, and a seed decides all random numbers (`seeded.rs`).
 
 mod ageing;
 mod cache_groups;
@@ -14,6 +14,7 @@ mod elections;
 mod fleet;
 mod full;
 mod indexes;
+mod job_traffic;
 mod lock_expiry;
 mod maintenance;
 mod members;
@@ -23,7 +24,9 @@ mod restore;
 #[path = "../search/mod.rs"]
 mod search;
 mod security;
+mod seeded;
 mod slow_steps;
+mod system_calls;
 mod training;
 mod uncommitted;
 mod wiped;

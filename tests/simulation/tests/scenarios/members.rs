@@ -2,6 +2,7 @@
 
 use crate::cluster::{PATIENCE, TestCluster, mkdir, name, names};
 use crate::network::{MemoryListener, new_addr};
+use crate::seeded::scenario;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -92,88 +93,97 @@ fn write(session: MetaSession, is_over: Arc<AtomicBool>) -> tokio::task::JoinHan
     })
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_dead_node_is_replaced_while_clients_write() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
-    wait_until_ready(&session).await;
-    let writer = write(cluster.session().await, is_over.clone());
-    let leader = cluster.leader().await;
-    let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != leader).collect();
-    let (dead, other) = (others[0], others[1]);
-    cluster.kill(dead);
-    wait_for("its failure is noticed", &session, |members| members.iter().any(|one| one.status.state == "down")).await;
-    for id in [leader, other] {
-        let refused = request(&session, MembersRequest::Remove(id)).await.expect_err("no majority would be left");
-        assert_eq!(refused.kind(), ErrorKind::Conflict);
-        assert!(refused.to_string().contains(&format!("first start metadata node {dead}")), "{refused}");
-    }
-    assert_eq!(request(&session, MembersRequest::Remove(dead)).await, Ok(MembersReply::Done));
-    assert_eq!(request(&session, MembersRequest::Remove(dead)).await, Ok(MembersReply::Done), "it can be repeated");
-    let (peers, new) = (cluster.peers.clone(), add(&mut cluster, &session).await);
-    assert_eq!(new, MetaId(4), "no id is used again");
-
-    // Each of the old nodes can fail now. The members are in the log, so the flags of the first start still work.
-    let (now, then) = (std::mem::replace(&mut cluster.peers, peers), Instant::now());
-    for id in [leader, other] {
-        cluster.stop(id).await;
-        mkdir(&session, &format!("without-{id}")).await;
-        cluster.restart(id).await;
-        wait_for("it is back", &session, |members| members.iter().all(|one| one.status.state != "down")).await;
-    }
-    is_over.store(true, Ordering::Relaxed);
-    let written = timeout(PATIENCE, writer).await.expect("in time").expect("writes");
-    assert_eq!(names(&session).await.len() as u64, written + 2, "{:?}", then.elapsed());
-
-    cluster.restart(dead).await;
-    let ended = timeout(PATIENCE, cluster.nodes[&dead].wait()).await.expect("it notices").expect_err("it is removed");
-    assert!(ended.to_string().contains("was removed from its cluster"), "{ended}");
-    cluster.nodes.remove(&dead);
-    cluster.peers = now;
-    cluster.stop_all().await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long tier"]
-async fn the_leader_can_be_removed_and_stops() {
-    let cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let session = cluster.session().await;
-    wait_until_ready(&session).await;
-    mkdir(&session, "before").await;
-    let leader = cluster.leader().await;
-    assert_eq!(request(&session, MembersRequest::Remove(leader)).await, Ok(MembersReply::Done));
-    mkdir(&session, "after").await;
-    let ended = timeout(PATIENCE, cluster.nodes[&leader].wait()).await.expect("it notices").expect_err("it is removed");
-    assert!(ended.to_string().contains("was removed from its cluster"), "{ended}");
-    let (members, _) = list(&session).await;
-    assert!(members.len() == 2 && members.iter().all(|member| member.status.id != leader), "{members:?}");
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long tier"]
-async fn a_leader_that_stops_alone_hands_over_first() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
-    let writer = write(cluster.session().await, is_over.clone());
-    let leader = cluster.leader().await;
-    let term = cluster.nodes[&leader].consensus().term();
-    let begin = Instant::now();
-    // The leader keeps its role if a peer answers late.
-    let next = loop {
-        cluster.nodes[&leader].hand_over().await;
-        if let Some(next) = cluster.nodes[&leader].leader().filter(|next| *next != leader) {
-            break next;
+fn a_dead_node_is_replaced_while_clients_write() {
+    scenario(async {
+        let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
+        let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
+        wait_until_ready(&session).await;
+        let writer = write(cluster.session().await, is_over.clone());
+        let leader = cluster.leader().await;
+        let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != leader).collect();
+        let (dead, other) = (others[0], others[1]);
+        cluster.kill(dead);
+        wait_for("its failure is noticed", &session, |members| members.iter().any(|one| one.status.state == "down"))
+            .await;
+        for id in [leader, other] {
+            let refused = request(&session, MembersRequest::Remove(id)).await.expect_err("no majority would be left");
+            assert_eq!(refused.kind(), ErrorKind::Conflict);
+            assert!(refused.to_string().contains(&format!("first start metadata node {dead}")), "{refused}");
         }
-        assert!(begin.elapsed() < PATIENCE, "the leader does not hand over");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
-    assert!(cluster.nodes[&next].consensus().term() > term);
-    cluster.stop(leader).await;
-    mkdir(&session, "after").await;
-    is_over.store(true, Ordering::Relaxed);
-    let written = timeout(PATIENCE, writer).await.expect("in time").expect("writes");
-    assert_eq!(names(&session).await.len() as u64, written + 1);
+        assert_eq!(request(&session, MembersRequest::Remove(dead)).await, Ok(MembersReply::Done));
+        assert_eq!(request(&session, MembersRequest::Remove(dead)).await, Ok(MembersReply::Done), "it can be repeated");
+        let (peers, new) = (cluster.peers.clone(), add(&mut cluster, &session).await);
+        assert_eq!(new, MetaId(4), "no id is used again");
+
+        // Each of the old nodes can fail now. The members are in the log, so the flags of the first start still work.
+        let (now, then) = (std::mem::replace(&mut cluster.peers, peers), Instant::now());
+        for id in [leader, other] {
+            cluster.stop(id).await;
+            mkdir(&session, &format!("without-{id}")).await;
+            cluster.restart(id).await;
+            wait_for("it is back", &session, |members| members.iter().all(|one| one.status.state != "down")).await;
+        }
+        is_over.store(true, Ordering::Relaxed);
+        let written = timeout(PATIENCE, writer).await.expect("in time").expect("writes");
+        assert_eq!(names(&session).await.len() as u64, written + 2, "{:?}", then.elapsed());
+
+        cluster.restart(dead).await;
+        let ended =
+            timeout(PATIENCE, cluster.nodes[&dead].wait()).await.expect("it notices").expect_err("it is removed");
+        assert!(ended.to_string().contains("was removed from its cluster"), "{ended}");
+        cluster.nodes.remove(&dead);
+        cluster.peers = now;
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_leader_can_be_removed_and_stops() {
+    scenario(async {
+        let cluster = TestCluster::start(3, MetaSettings::default()).await;
+        let session = cluster.session().await;
+        wait_until_ready(&session).await;
+        mkdir(&session, "before").await;
+        let leader = cluster.leader().await;
+        assert_eq!(request(&session, MembersRequest::Remove(leader)).await, Ok(MembersReply::Done));
+        mkdir(&session, "after").await;
+        let ended =
+            timeout(PATIENCE, cluster.nodes[&leader].wait()).await.expect("it notices").expect_err("it is removed");
+        assert!(ended.to_string().contains("was removed from its cluster"), "{ended}");
+        let (members, _) = list(&session).await;
+        assert!(members.len() == 2 && members.iter().all(|member| member.status.id != leader), "{members:?}");
+    });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_leader_that_stops_alone_hands_over_first() {
+    scenario(async {
+        let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
+        let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
+        let writer = write(cluster.session().await, is_over.clone());
+        let leader = cluster.leader().await;
+        let term = cluster.nodes[&leader].consensus().term();
+        let begin = Instant::now();
+        // The leader keeps its role if a peer answers late.
+        let next = loop {
+            cluster.nodes[&leader].hand_over().await;
+            if let Some(next) = cluster.nodes[&leader].leader().filter(|next| *next != leader) {
+                break next;
+            }
+            assert!(begin.elapsed() < PATIENCE, "the leader does not hand over");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        };
+        assert!(cluster.nodes[&next].consensus().term() > term);
+        cluster.stop(leader).await;
+        mkdir(&session, "after").await;
+        is_over.store(true, Ordering::Relaxed);
+        let written = timeout(PATIENCE, writer).await.expect("in time").expect("writes");
+        assert_eq!(names(&session).await.len() as u64, written + 1);
+    });
 }
 
 /// The reply to a storage node that has nothing to report.
@@ -202,71 +212,81 @@ async fn register(session: &MetaSession) -> NodeId {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_new_cluster_starts_from_a_backup() {
-    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));
-    let node = register(&session).await;
-    mkdir(&session, "before").await;
-    list(&session).await;
-    let saved = backup::save(&**session.store(), &file).await.expect("saves");
-    mkdir(&session, "later").await;
-    let lost = session.lookup(InodeId::ROOT, name("later")).await.expect("exists");
-    let watched = cluster.nodes[&cluster.leader().await].state().feed().last_change();
-    cluster.stop_all().await;
+fn a_new_cluster_starts_from_a_backup() {
+    scenario(async {
+        let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
+        let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));
+        let node = register(&session).await;
+        mkdir(&session, "before").await;
+        list(&session).await;
+        let saved = backup::save(&**session.store(), &file).await.expect("saves");
+        mkdir(&session, "later").await;
+        let lost = session.lookup(InodeId::ROOT, name("later")).await.expect("exists");
+        let watched = cluster.nodes[&cluster.leader().await].state().feed().last_change();
+        cluster.stop_all().await;
 
-    let id = MetaId(1);
-    let refused = backup::restore(&file, &cluster.data(id)).expect_err("the directory is not empty");
-    assert_eq!(refused.kind(), ErrorKind::InvalidInput);
-    cluster.peers.keys().for_each(|id| std::fs::remove_dir_all(cluster.data(*id)).expect("removes"));
-    let restored = cluster.start_from_backup(id, &file).await;
-    assert_eq!((restored.id, restored.backup), (id, saved));
-    let session = cluster.session().await;
-    assert_eq!(names(&session).await, ["before".to_owned()].into());
-    assert_eq!(list(&session).await.1, Some(saved));
-    let feed = cluster.nodes[&id].state().feed();
-    assert!(!feed.remembers(Some(watched)), "a client that watched the lost cluster drops its cache");
+        let id = MetaId(1);
+        let refused =
+            backup::restore_on(&*cluster.engine, &file, &cluster.data(id)).expect_err("the directory is not empty");
+        assert_eq!(refused.kind(), ErrorKind::InvalidInput);
+        cluster.peers.keys().for_each(|id| std::fs::remove_dir_all(cluster.data(*id)).expect("removes"));
+        let restored = cluster.start_from_backup(id, &file).await;
+        assert_eq!((restored.id, restored.backup), (id, saved));
+        let session = cluster.session().await;
+        assert_eq!(names(&session).await, ["before".to_owned()].into());
+        assert_eq!(list(&session).await.1, Some(saved));
+        let feed = cluster.nodes[&id].state().feed();
+        assert!(!feed.remembers(Some(watched)), "a client that watched the lost cluster drops its cache");
 
-    mkdir(&session, "new").await;
-    let new = session.lookup(InodeId::ROOT, name("new")).await.expect("exists");
-    assert!(new.ino > lost.ino, "{} was used for a lost directory", new.ino);
-    let reply = beat(&session, node).await.expect("is known");
-    assert!(reply.delete.is_empty() && reply.horizon == StripeId(0), "nothing may be deleted");
-    assert_eq!(request(&session, MembersRequest::ConfirmRestore).await, Ok(MembersReply::Done));
-    assert!(beat(&session, node).await.expect("is known").horizon > StripeId(0));
-    assert_eq!(list(&session).await.1, None);
+        mkdir(&session, "new").await;
+        let new = session.lookup(InodeId::ROOT, name("new")).await.expect("exists");
+        assert!(new.ino > lost.ino, "{} was used for a lost directory", new.ino);
+        let reply = beat(&session, node).await.expect("is known");
+        assert!(reply.delete.is_empty() && reply.horizon == StripeId(0), "nothing may be deleted");
+        assert_eq!(request(&session, MembersRequest::ConfirmRestore).await, Ok(MembersReply::Done));
+        assert!(beat(&session, node).await.expect("is known").horizon > StripeId(0));
+        assert_eq!(list(&session).await.1, None);
 
-    assert_eq!(add(&mut cluster, &session).await, MetaId(104), "the lost cluster may have added nodes");
-    assert_eq!(names(&session).await.len(), 2);
-    cluster.settle().await;
-    cluster.stop_all().await;
+        assert_eq!(add(&mut cluster, &session).await, MetaId(104), "the lost cluster may have added nodes");
+        assert_eq!(names(&session).await.len(), 2);
+        cluster.settle().await;
+        cluster.stop_all().await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn damage_of_a_backup_is_noticed_before_anything_is_restored() {
-    let cluster = TestCluster::start(1, MetaSettings::default()).await;
-    let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));
-    list(&session).await;
-    backup::save(&**session.store(), &file).await.expect("saves");
-    let (bytes, target) = (std::fs::read(&file).expect("reads"), cluster.directory.path().join("restored"));
-    for at in (0..bytes.len()).step_by(97).chain([bytes.len() - 1]) {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 1;
-        std::fs::write(&file, &damaged).expect("writes");
-        let error: Error = backup::restore(&file, &target).expect_err("is damaged");
-        assert!(error.to_string().contains("backup") && !target.exists(), "byte {at}: {error}");
-    }
-    std::fs::write(&file, &bytes[..bytes.len() / 2]).expect("writes");
-    assert_eq!(backup::restore(&file, &target).expect_err("is cut off").kind(), ErrorKind::Corrupt);
+fn damage_of_a_backup_is_noticed_before_anything_is_restored() {
+    scenario(async {
+        let cluster = TestCluster::start(1, MetaSettings::default()).await;
+        let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));
+        list(&session).await;
+        backup::save(&**session.store(), &file).await.expect("saves");
+        let (bytes, target) = (std::fs::read(&file).expect("reads"), cluster.directory.path().join("restored"));
+        for at in (0..bytes.len()).step_by(97).chain([bytes.len() - 1]) {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            std::fs::write(&file, &damaged).expect("writes");
+            let error: Error = backup::restore_on(&*cluster.engine, &file, &target).expect_err("is damaged");
+            assert!(error.to_string().contains("backup") && !target.exists(), "byte {at}: {error}");
+        }
+        std::fs::write(&file, &bytes[..bytes.len() / 2]).expect("writes");
+        assert_eq!(
+            backup::restore_on(&*cluster.engine, &file, &target).expect_err("is cut off").kind(),
+            ErrorKind::Corrupt
+        );
+    });
 }
 
 /// Without `--peers`, an empty directory belongs to no cluster.
-#[tokio::test(start_paused = true)]
-async fn a_new_node_must_know_other_nodes() {
-    let cluster = TestCluster::new(1, MetaSettings::default());
-    let config = MetaConfig { peers: Default::default(), ..cluster.config(MetaId(1)) };
-    let refused = MetaNode::start(config, MemoryListener::bind(new_addr())).await.expect_err("refused");
-    assert!(refused.to_string().contains("--peers"), "{refused}");
+#[test]
+fn a_new_node_must_know_other_nodes() {
+    scenario(async {
+        let cluster = TestCluster::new(1, MetaSettings::default());
+        let config = MetaConfig { peers: Default::default(), ..cluster.config(MetaId(1)) };
+        let refused = MetaNode::start(config, MemoryListener::bind(new_addr())).await.expect_err("refused");
+        assert!(refused.to_string().contains("--peers"), "{refused}");
+    });
 }

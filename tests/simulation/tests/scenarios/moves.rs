@@ -1,7 +1,8 @@
 //! Recoding, compaction and draining cost no write, no earlier version, no redundancy and no file of the latest backup.
 
 use crate::cluster::{TestCluster, content};
-use crate::network::{MemoryListener, new_addr};
+use crate::network::new_addr;
+use crate::seeded::scenario;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -10,7 +11,6 @@ use torchfs_core::meta::maintenance::confirming_transfer;
 use torchfs_core::meta::{FORMAT_LEVEL, MembersRequest};
 use torchfs_core::{Client, ErrorKind, InodeId, MetaId, NodeId, Result, admin};
 use torchfs_meta::{MetaSettings, backup};
-use torchfs_store::StoreNode;
 use torchfs_transfer::{CompactOptions, Progress, RecodeReport, TreeOptions, compact_tree, copy_tree, recode_tree};
 
 const FILE_BYTES: usize = 256 << 10;
@@ -73,167 +73,186 @@ impl MoveRig {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_recode_with_a_snapshot_needs_the_peak_of_its_dry_run() {
-    let rig = MoveRig::start(FILES).await;
-    rig.client.create_snapshot("/data", "v1").await.expect("snapshots");
-    let stored_bytes = async || rig.client.status().await.expect("answers").stored_bytes;
-    let before = stored_bytes().await;
-    let peak_bytes = rig.recode(true).await.expect("plans").peak_bytes;
-    assert_eq!(peak_bytes, FILE_BYTES as u64 * 3 / 2);
+#[test]
+fn a_recode_with_a_snapshot_needs_the_peak_of_its_dry_run() {
+    scenario(async {
+        let rig = MoveRig::start(FILES).await;
+        rig.client.create_snapshot("/data", "v1").await.expect("snapshots");
+        let stored_bytes = async || rig.client.status().await.expect("answers").stored_bytes;
+        let before = stored_bytes().await;
+        let peak_bytes = rig.recode(true).await.expect("plans").peak_bytes;
+        assert_eq!(peak_bytes, FILE_BYTES as u64 * 3 / 2);
 
-    let watch = async {
-        while stored_bytes().await <= before + peak_bytes {
-            sleep(Duration::from_millis(20)).await;
+        let watch = async {
+            while stored_bytes().await <= before + peak_bytes {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::select! {
+            report = rig.recode(false) => assert_eq!(report.expect("recodes").moves.moved, 2 * FILES as u64),
+            () = watch => panic!("it takes more space"),
         }
-    };
-    tokio::select! {
-        report = rig.recode(false) => assert_eq!(report.expect("recodes").moves.moved, 2 * FILES as u64),
-        () = watch => panic!("it takes more space"),
-    }
-    rig.assert_nothing_is_displaced().await;
+        rig.assert_nothing_is_displaced().await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn moves_that_do_not_fit_stop_early() {
-    let rig = MoveRig::start(FILES).await;
-    rig.client.set_profile("/data", Profile::new(2, 4).expect("a code")).await.expect("sets");
-    let stop = rig.recode(false).await.expect_err("needs twice the space").to_string();
-    assert!(stop.contains("stopped after") && stop.contains("add a storage node"), "{stop}");
-    rig.assert_nothing_is_displaced().await;
-    let mut drain = Ok(());
-    for node in (1..=3).map(NodeId) {
-        drain = drain.and(rig.client.meta().set_draining(node, true).await);
-    }
-    assert_eq!(drain.expect_err("would fill the others").kind(), ErrorKind::NoSpace);
+#[test]
+fn moves_that_do_not_fit_stop_early() {
+    scenario(async {
+        let rig = MoveRig::start(FILES).await;
+        rig.client.set_profile("/data", Profile::new(2, 4).expect("a code")).await.expect("sets");
+        let stop = rig.recode(false).await.expect_err("needs twice the space").to_string();
+        assert!(stop.contains("stopped after") && stop.contains("add a storage node"), "{stop}");
+        rig.assert_nothing_is_displaced().await;
+        let mut drain = Ok(());
+        for node in (1..=3).map(NodeId) {
+            drain = drain.and(rig.client.meta().set_draining(node, true).await);
+        }
+        assert_eq!(drain.expect_err("would fill the others").kind(), ErrorKind::NoSpace);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_recode_asks_for_new_backups_and_the_latest_one_survives_a_full_cluster() {
-    let mut rig = MoveRig::start(FILES).await;
-    rig.back_up().await;
-    assert_eq!(rig.recode(true).await.expect("plans").peak_bytes, (FILES * FILE_BYTES * 3 / 2) as u64);
-    let stop = rig.recode(false).await.expect_err("cannot keep both copies").to_string();
-    assert!(stop.contains("torchfs meta backup"), "{stop}");
-    rig.assert_nothing_is_displaced().await;
+#[test]
+fn a_recode_asks_for_new_backups_and_the_latest_one_survives_a_full_cluster() {
+    scenario(async {
+        let mut rig = MoveRig::start(FILES).await;
+        rig.back_up().await;
+        assert_eq!(rig.recode(true).await.expect("plans").peak_bytes, (FILES * FILE_BYTES * 3 / 2) as u64);
+        let stop = rig.recode(false).await.expect_err("cannot keep both copies").to_string();
+        assert!(stop.contains("torchfs meta backup"), "{stop}");
+        rig.assert_nothing_is_displaced().await;
 
-    let mut file = PathBuf::new();
-    for round in 0.. {
-        file = rig.back_up().await;
-        let Err(stop) = rig.recode(false).await else { break };
-        assert!(round < FILES, "{stop}");
-    }
-    let refused = rig.client.write_file("/large", content(0, 6 << 20)).await.expect_err("does not fit").to_string();
-    assert!(refused.contains("torchfs meta backup"), "{refused}");
+        let mut file = PathBuf::new();
+        for round in 0.. {
+            file = rig.back_up().await;
+            let Err(stop) = rig.recode(false).await else { break };
+            assert!(round < FILES, "{stop}");
+        }
+        let refused = rig.client.write_file("/large", content(0, 6 << 20)).await.expect_err("does not fit").to_string();
+        assert!(refused.contains("torchfs meta backup"), "{refused}");
 
-    rig.cluster.stop_all().await;
-    std::fs::remove_dir_all(rig.cluster.data(MetaId(1))).expect("loses the disk");
-    rig.cluster.start_from_backup(MetaId(1), &file).await;
-    rig.cluster.wait_for_stores().await;
-    rig.read_all().await;
+        rig.cluster.stop_all().await;
+        std::fs::remove_dir_all(rig.cluster.data(MetaId(1))).expect("loses the disk");
+        rig.cluster.start_from_backup(MetaId(1), &file).await;
+        rig.cluster.wait_for_stores().await;
+        rig.read_all().await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn nodes_that_the_backup_needs_leave_only_after_a_new_one() {
-    let mut rig = MoveRig::start(1).await;
-    let ino = rig.client.stat("/data/0").await.expect("exists").ino;
-    let (_, stored) = rig.client.meta().open(ino).await.expect("opens");
-    let holders: Vec<NodeId> = stored.stripes[0].nodes.iter().flatten().copied().collect();
-    rig.back_up().await;
-    rig.recode(false).await.expect("recodes");
+#[test]
+fn nodes_that_the_backup_needs_leave_only_after_a_new_one() {
+    scenario(async {
+        let mut rig = MoveRig::start(1).await;
+        let ino = rig.client.stat("/data/0").await.expect("exists").ino;
+        let (_, stored) = rig.client.meta().open(ino).await.expect("opens");
+        let holders: Vec<NodeId> = stored.stripes[0].nodes.iter().flatten().copied().collect();
+        rig.back_up().await;
+        rig.recode(false).await.expect("recodes");
 
-    rig.client.meta().set_draining(holders[0], true).await.expect("leaves two of three shards");
-    let drain = rig.client.meta().set_draining(holders[1], true).await.expect_err("leaves one");
-    drop(rig.cluster.stores.remove(holders[1].0 as usize - 1));
-    sleep(Duration::from_secs(5)).await;
-    let removal = admin::remove_node(&rig.client, holders[1], |_| {}).await.expect_err("leaves one");
-    for refusal in [drain, removal] {
-        assert!(refusal.to_string().contains("torchfs meta backup"), "{refusal}");
-    }
-    rig.back_up().await;
-    admin::remove_node(&rig.client, holders[1], |_| {}).await.expect("removes");
+        rig.client.meta().set_draining(holders[0], true).await.expect("leaves two of three shards");
+        let drain = rig.client.meta().set_draining(holders[1], true).await.expect_err("leaves one");
+        drop(rig.cluster.stores.remove(holders[1].0 as usize - 1));
+        sleep(Duration::from_secs(5)).await;
+        let removal = admin::remove_node(&rig.client, holders[1], |_| {}).await.expect_err("leaves one");
+        for refusal in [drain, removal] {
+            assert!(refusal.to_string().contains("torchfs meta backup"), "{refusal}");
+        }
+        rig.back_up().await;
+        admin::remove_node(&rig.client, holders[1], |_| {}).await.expect("removes");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_first_lost_shard_of_an_old_copy_asks_for_a_new_backup() {
-    let mut rig = MoveRig::start(1).await;
-    let ino = rig.client.stat("/data/0").await.expect("exists").ino;
-    let (_, stored) = rig.client.meta().open(ino).await.expect("opens");
-    let holder = stored.stripes[0].nodes[0].expect("a whole stripe");
-    rig.back_up().await;
-    rig.recode(false).await.expect("recodes");
+#[test]
+fn the_first_lost_shard_of_an_old_copy_asks_for_a_new_backup() {
+    scenario(async {
+        let mut rig = MoveRig::start(1).await;
+        let ino = rig.client.stat("/data/0").await.expect("exists").ino;
+        let (_, stored) = rig.client.meta().open(ino).await.expect("opens");
+        let holder = stored.stripes[0].nodes[0].expect("a whole stripe");
+        rig.back_up().await;
+        rig.recode(false).await.expect("recodes");
 
-    drop(rig.cluster.stores.remove(holder.0 as usize - 1));
-    sleep(Duration::from_secs(5)).await;
-    admin::remove_node(&rig.client, holder, |_| {}).await.expect("leaves two of three shards");
-    let backup = async || rig.client.meta().overview().await.expect("answers").backup.expect("a backup");
-    assert!(backup().await.has_lost_data);
-    rig.back_up().await;
-    assert!(!backup().await.has_lost_data);
+        drop(rig.cluster.stores.remove(holder.0 as usize - 1));
+        sleep(Duration::from_secs(5)).await;
+        admin::remove_node(&rig.client, holder, |_| {}).await.expect("leaves two of three shards");
+        let backup = async || rig.client.meta().overview().await.expect("answers").backup.expect("a backup");
+        assert!(backup().await.has_lost_data);
+        rig.back_up().await;
+        assert!(!backup().await.has_lost_data);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_backup_counts_once_its_client_has_confirmed_it() {
-    let rig = MoveRig::start(0).await;
-    let age = async || rig.client.meta().overview().await.expect("answers").backup.map(|backup| backup.age_seconds);
-    let store = rig.client.meta().store();
-    backup::save(&**store, &rig.cluster.directory.path().join("missing/backup")).await.expect_err("cannot write");
-    store
-        .change_members(MembersRequest::Backup { transfer: confirming_transfer(1), offset: 0 })
-        .await
-        .expect("sends all");
-    assert_eq!(age().await, None);
+#[test]
+fn a_backup_counts_once_its_client_has_confirmed_it() {
+    scenario(async {
+        let rig = MoveRig::start(0).await;
+        let age = async || rig.client.meta().overview().await.expect("answers").backup.map(|backup| backup.age_seconds);
+        let store = rig.client.meta().store();
+        backup::save(&**store, &rig.cluster.directory.path().join("missing/backup")).await.expect_err("cannot write");
+        store
+            .change_members(MembersRequest::Backup { transfer: confirming_transfer(1), offset: 0 })
+            .await
+            .expect("sends all");
+        assert_eq!(age().await, None);
 
-    store.change_members(MembersRequest::Backup { transfer: 2, offset: 0 }).await.expect("sends all");
-    assert!(age().await.is_some(), "a client of release 0.5 confirms nothing");
+        store.change_members(MembersRequest::Backup { transfer: 2, offset: 0 }).await.expect("sends all");
+        assert!(age().await.is_some(), "a client of release 0.5 confirms nothing");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_recode_writes_a_new_copy_if_the_earlier_one_is_lost_unnoticed() {
-    let rig = MoveRig::start(1).await;
-    copy_tree(&rig.client, "/data/0", "/clone", TreeOptions::default()).await.expect("copies");
-    let ino = rig.client.stat("/clone").await.expect("exists").ino;
-    let (_, clone) = rig.client.meta().open(ino).await.expect("opens");
-    for (index, node) in clone.stripes[0].nodes.iter().flatten().enumerate().take(3) {
-        let store = rig.cluster.stores[node.0 as usize - 1].store();
-        store.delete(vec![clone.stripes[0].shard(index)]).await.expect("deletes");
-    }
-    assert_eq!(rig.recode(false).await.expect("recodes").moves.moved, 1);
-    rig.read_all().await;
+#[test]
+fn a_recode_writes_a_new_copy_if_the_earlier_one_is_lost_unnoticed() {
+    scenario(async {
+        let rig = MoveRig::start(1).await;
+        copy_tree(&rig.client, "/data/0", "/clone", TreeOptions::default()).await.expect("copies");
+        let ino = rig.client.stat("/clone").await.expect("exists").ino;
+        let (_, clone) = rig.client.meta().open(ino).await.expect("opens");
+        for (index, node) in clone.stripes[0].nodes.iter().flatten().enumerate().take(3) {
+            let store = rig.cluster.stores[node.0 as usize - 1].store();
+            store.delete(vec![clone.stripes[0].shard(index)]).await.expect("deletes");
+        }
+        assert_eq!(rig.recode(false).await.expect("recodes").moves.moved, 1);
+        rig.read_all().await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn compaction_waits_for_a_node_that_is_down() {
-    let mut rig = MoveRig::start(0).await;
-    for number in 0..8 {
-        rig.client.write_file(format!("/data/{number}"), content(number, 50_000)).await.expect("writes");
-    }
-    rig.cluster.stores.pop();
-    sleep(Duration::from_secs(5)).await;
-    let report = compact_tree(&rig.client, "/", CompactOptions::default(), &Progress::default()).await.expect("ends");
-    assert_eq!((report.moved, report.failed[0].1.kind()), (0, ErrorKind::Conflict));
+#[test]
+fn compaction_waits_for_a_node_that_is_down() {
+    scenario(async {
+        let mut rig = MoveRig::start(0).await;
+        for number in 0..8 {
+            rig.client.write_file(format!("/data/{number}"), content(number, 50_000)).await.expect("writes");
+        }
+        rig.cluster.stores.pop();
+        sleep(Duration::from_secs(5)).await;
+        let report =
+            compact_tree(&rig.client, "/", CompactOptions::default(), &Progress::default()).await.expect("ends");
+        assert_eq!((report.moved, report.failed[0].1.kind()), (0, ErrorKind::Conflict));
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn small_files_still_survive_one_of_two_machines_after_compaction() {
-    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
-    cluster.wait_for_format_level(FORMAT_LEVEL).await;
-    for number in 0..6 {
-        let listener = MemoryListener::bind(([127, 0, 1, 1 + number / 3], new_addr().port()).into());
-        let config = cluster.store_config(&format!("store-{number}"));
-        cluster.stores.push(StoreNode::start(config, listener).await.expect("starts"));
-    }
-    cluster.wait_for_stores().await;
-    let client = cluster.file_client().await;
-    for number in 0..10 {
-        client.write_file(format!("/{number}"), content(number, 50_000)).await.expect("writes");
-    }
+#[test]
+fn small_files_still_survive_one_of_two_machines_after_compaction() {
+    scenario(async {
+        let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
+        cluster.wait_for_format_level(FORMAT_LEVEL).await;
+        for number in 0..6 {
+            let addr = ([127, 0, 1, 1 + number / 3], new_addr().port()).into();
+            let config = cluster.store_config(&format!("store-{number}"));
+            cluster.stores.push(cluster.start_store(config, addr).await);
+        }
+        cluster.wait_for_stores().await;
+        let client = cluster.file_client().await;
+        for number in 0..10 {
+            client.write_file(format!("/{number}"), content(number, 50_000)).await.expect("writes");
+        }
 
-    let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("ends");
-    assert!(report.failed[0].1.to_string().contains("no machine failure"), "{report:?}");
-    cluster.stores.truncate(3);
-    let client = cluster.file_client().await;
-    for number in 0..10 {
-        assert!(client.read_file(format!("/{number}")).await.expect("reads") == content(number, 50_000));
-    }
+        let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("ends");
+        assert!(report.failed[0].1.to_string().contains("no machine failure"), "{report:?}");
+        cluster.stores.truncate(3);
+        let client = cluster.file_client().await;
+        for number in 0..10 {
+            assert!(client.read_file(format!("/{number}")).await.expect("reads") == content(number, 50_000));
+        }
+    });
 }

@@ -1,5 +1,6 @@
 //! Connections in memory. Each message takes simulated time, so a node can stop while requests are in flight.
 
+use crate::system_calls::elapsed;
 use async_trait::async_trait;
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -7,14 +8,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader, DuplexStream, ReadBuf, duplex};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, advance, sleep, sleep_until};
 use torchfs_protocol::rpc::{Dialer, Listener, Socket};
+use torchfs_simulation::trace::Trace;
 
 const LATENCY: Duration = Duration::from_millis(1);
 
@@ -30,10 +32,12 @@ const CONNECTION_MESSAGES: u32 = 10;
 /// This many bytes cost as much as a message.
 const MESSAGE_BYTES: usize = 4096;
 
-/// The listeners of all tests in this process.
+/// The time of each write, and the port of the peer. Not its bytes: they have signatures, process ids, and the free space of the real disk.
+pub static TRACE: LazyLock<Trace> = LazyLock::new(Trace::default);
+
 static LISTENERS: Mutex<BTreeMap<SocketAddr, mpsc::Sender<MemorySocket>>> = Mutex::new(BTreeMap::new());
 
-/// The addresses that were used, in all tests of this process.
+/// The addresses that were used.
 static PORTS: Mutex<BTreeMap<SocketAddr, MemoryPort>> = Mutex::new(BTreeMap::new());
 
 /// What the connections to one address share.
@@ -201,6 +205,7 @@ impl AsyncRead for MemorySocket {
 impl AsyncWrite for MemorySocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        TRACE.add(&[elapsed().as_nanos(), self.peer.port().into()].map(u128::to_le_bytes).concat());
         self.port.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
         self.port.work(written.div_ceil(MESSAGE_BYTES) as u32);
         Poll::Ready(Ok(written))

@@ -3,6 +3,7 @@
 
 use crate::cluster::{PATIENCE, TestCluster, directory, mkdir, name};
 use crate::network::cut_off;
+use crate::seeded::scenario;
 use std::time::Duration;
 use tokio::time::{Instant, advance, sleep};
 use torchfs_core::meta::{
@@ -45,38 +46,44 @@ fn copied_files(node: &MetaNode, number: u64, before: u64) -> Option<u64> {
     None
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_step_that_times_out_does_not_restart_the_build() {
-    let cluster = TestCluster::start(1, MetaSettings::default()).await;
-    let number = begin_snapshot(&cluster).await;
-    let (mut before, mut stalls) = (0, 0);
-    while let Some(files) = copied_files(&cluster.nodes[&MetaId(1)], number, before) {
-        // The state has a step a moment before its proposer has the answer.
-        stalls += u32::from(files > before);
-        advance(if files > before { 2 * META_ATTEMPT_DEADLINE } else { Duration::from_micros(100) }).await;
-        before = files;
-    }
-    assert!(stalls > 1, "{stalls} stalls");
+#[test]
+fn a_step_that_times_out_does_not_restart_the_build() {
+    scenario(async {
+        let cluster = TestCluster::start(1, MetaSettings::default()).await;
+        let number = begin_snapshot(&cluster).await;
+        let (mut before, mut stalls) = (0, 0);
+        while let Some(files) = copied_files(&cluster.nodes[&MetaId(1)], number, before) {
+            // The state has a step a moment before its proposer has the answer.
+            stalls += u32::from(files > before);
+            advance(if files > before { 2 * META_ATTEMPT_DEADLINE } else { Duration::from_micros(100) }).await;
+            before = files;
+        }
+        assert!(stalls > 1, "{stalls} stalls");
+    });
 }
 
 /// Regression: a leader refuses changes while no quorum answers it, and the build took that for another leader.
-#[tokio::test(start_paused = true)]
-async fn followers_that_answer_late_do_not_restart_the_build() {
-    let cluster = TestCluster::start(3, MetaSettings::default()).await;
-    let (session, number) = (cluster.session().await, begin_snapshot(&cluster).await);
-    let leader = &cluster.nodes[&cluster.leader().await];
-    let (mut before, end) = (0, Instant::now() + PATIENCE);
-    while let Some(files) = copied_files(leader, number, before) {
-        if before == 0 && files > 0 {
-            // Neither follower can be elected: one stays away, and the other lacks the leader's last entry.
-            let followers = cluster.nodes.values().filter(|node| node.id() != leader.id());
-            followers.zip([2 * META_ATTEMPT_DEADLINE, PATIENCE]).for_each(|(node, time)| cut_off(node.addr(), time));
-            let session = session.clone();
-            tokio::spawn(async move { mkdir(&session, "last").await });
+#[test]
+fn followers_that_answer_late_do_not_restart_the_build() {
+    scenario(async {
+        let cluster = TestCluster::start(3, MetaSettings::default()).await;
+        let (session, number) = (cluster.session().await, begin_snapshot(&cluster).await);
+        let leader = &cluster.nodes[&cluster.leader().await];
+        let (mut before, end) = (0, Instant::now() + PATIENCE);
+        while let Some(files) = copied_files(leader, number, before) {
+            if before == 0 && files > 0 {
+                // Neither follower can be elected: one stays away, and the other lacks the leader's last entry.
+                let followers = cluster.nodes.values().filter(|node| node.id() != leader.id());
+                followers
+                    .zip([2 * META_ATTEMPT_DEADLINE, PATIENCE])
+                    .for_each(|(node, time)| cut_off(node.addr(), time));
+                let session = session.clone();
+                tokio::spawn(async move { mkdir(&session, "last").await });
+            }
+            assert!(Instant::now() < end, "the build stands at {files} files");
+            sleep(Duration::from_millis(1)).await;
+            before = files;
         }
-        assert!(Instant::now() < end, "the build stands at {files} files");
-        sleep(Duration::from_millis(1)).await;
-        before = files;
-    }
-    assert!(before > 0, "the followers were never late");
+        assert!(before > 0, "the followers were never late");
+    });
 }

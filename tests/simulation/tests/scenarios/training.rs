@@ -2,6 +2,7 @@
 //! fewest possible storage requests and no metadata requests. Only messages and the work on a file take time.
 
 use crate::cluster::{PATIENCE, TestCluster, content};
+use crate::seeded::scenario_with_real_files;
 use futures::TryStreamExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -184,56 +185,69 @@ fn small_profile() -> Profile {
     Profile::new(2, 1).expect("a profile")
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn announced_epochs_hit_fetch_the_least_and_ask_metadata_nothing() {
-    // So few files that each node holds only one or two of each prefetch batch.
-    train_with_announced_orders(Dataset::put(Profile::DEFAULT, 400, 64 << 10).await, 400).await;
+fn announced_epochs_hit_fetch_the_least_and_ask_metadata_nothing() {
+    scenario_with_real_files(async {
+        // So few files that each node holds only one or two of each prefetch batch.
+        train_with_announced_orders(Dataset::put(Profile::DEFAULT, 400, 64 << 10).await, 400).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn small_files_of_an_announced_epoch_are_fetched_many_at_a_time() {
-    // A batch is a share of the cache, so the number of requests does not grow with the number of files.
-    train_with_announced_orders(Dataset::put(small_profile(), 3000, 8 << 10).await, 300).await;
+fn small_files_of_an_announced_epoch_are_fetched_many_at_a_time() {
+    scenario_with_real_files(async {
+        // A batch is a share of the cache, so the number of requests does not grow with the number of files.
+        train_with_announced_orders(Dataset::put(small_profile(), 3000, 8 << 10).await, 300).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
-    let dataset = Dataset::put(small_profile(), 900, 8 << 10).await;
-    let order: Vec<u32> = (0..dataset.files as u32).collect();
-    let sequential = dataset.trainer(|cache| cache.eviction(EvictionKind::Fifo).prefetch(Prefetch::Sequential)).await;
-    // With the default policies, a quarter stays in the cache once the order has repeated.
-    for (trainer, percents_fetched) in [(sequential, [101; 3]), (dataset.trainer(|cache| cache).await, [101, 101, 78])]
-    {
-        trainer.list().await;
-        for percent in percents_fetched {
-            let epoch = trainer.read_epoch(None, &order).await;
-            println!("{epoch:?}");
-            assert!(epoch.hits * 100 >= 98 * order.len() as u64, "files are late: {epoch:?}");
-            assert!(epoch.misses * 100 <= order.len() as u64, "{epoch:?}");
-            assert!(epoch.storage_bytes * 100 <= percent * dataset.total_bytes(), "{epoch:?}");
+fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
+    scenario_with_real_files(async {
+        let dataset = Dataset::put(small_profile(), 900, 8 << 10).await;
+        let order: Vec<u32> = (0..dataset.files as u32).collect();
+        let sequential =
+            dataset.trainer(|cache| cache.eviction(EvictionKind::Fifo).prefetch(Prefetch::Sequential)).await;
+        // With the default policies, a quarter stays in the cache once the order has repeated.
+        for (trainer, percents_fetched) in
+            [(sequential, [101; 3]), (dataset.trainer(|cache| cache).await, [101, 101, 78])]
+        {
+            trainer.list().await;
+            for percent in percents_fetched {
+                let epoch = trainer.read_epoch(None, &order).await;
+                println!("{epoch:?}");
+                assert!(epoch.hits * 100 >= 98 * order.len() as u64, "files are late: {epoch:?}");
+                assert!(epoch.misses * 100 <= order.len() as u64, "{epoch:?}");
+                assert!(epoch.storage_bytes * 100 <= percent * dataset.total_bytes(), "{epoch:?}");
+            }
         }
-    }
+    });
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn a_reader_in_no_order_costs_no_more_than_without_prefetch() {
-    let dataset = Dataset::put(small_profile(), 450, 8 << 10).await;
-    let train = async |prefetch| {
-        let trainer = dataset.trainer(|cache| cache.prefetch(prefetch)).await;
-        trainer.list().await;
-        for epoch in 0..2 {
-            trainer.read_epoch(None, &dataset.shuffled(epoch)).await;
-        }
-        (trainer.counts(), trainer.client.cache_stats().expect("a cache").ahead_files)
-    };
-    let ((none, nothing), (auto, ahead)) = (train(Prefetch::None).await, train(Prefetch::Auto).await);
-    assert_eq!(nothing, 0);
-    assert!(auto.storage_bytes * 100 <= none.storage_bytes * 101, "{auto:?}, {ahead} files ahead; without {none:?}");
-    let opens = 2 * dataset.files as u64;
-    assert!(auto.misses <= none.misses + opens / 100, "{auto:?} {none:?}");
-    assert!(none.hits > 0 && auto.hits + auto.misses <= opens, "{auto:?} {none:?}");
+fn a_reader_in_no_order_costs_no_more_than_without_prefetch() {
+    scenario_with_real_files(async {
+        let dataset = Dataset::put(small_profile(), 450, 8 << 10).await;
+        let train = async |prefetch| {
+            let trainer = dataset.trainer(|cache| cache.prefetch(prefetch)).await;
+            trainer.list().await;
+            for epoch in 0..2 {
+                trainer.read_epoch(None, &dataset.shuffled(epoch)).await;
+            }
+            (trainer.counts(), trainer.client.cache_stats().expect("a cache").ahead_files)
+        };
+        let ((none, nothing), (auto, ahead)) = (train(Prefetch::None).await, train(Prefetch::Auto).await);
+        assert_eq!(nothing, 0);
+        assert!(
+            auto.storage_bytes * 100 <= none.storage_bytes * 101,
+            "{auto:?}, {ahead} files ahead; without {none:?}"
+        );
+        let opens = 2 * dataset.files as u64;
+        assert!(auto.misses <= none.misses + opens / 100, "{auto:?} {none:?}");
+        assert!(none.hits > 0 && auto.hits + auto.misses <= opens, "{auto:?} {none:?}");
+    });
 }

@@ -1,6 +1,7 @@
 //! What clients with a scope store and do not commit is limited, and is freed without their help.
 
 use crate::cluster::{TestCluster, content, until};
+use crate::seeded::scenario;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -56,54 +57,59 @@ fn shards(cluster: &TestCluster) -> u64 {
     cluster.stores.iter().map(|node| node.store().load().expect("measures").shards).sum()
 }
 
-#[tokio::test(start_paused = true)]
-async fn uncommitted_stripes_of_a_team_are_limited_and_freed() {
-    let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
-    let (settings, profile) =
-        (MetaSettings { open_files_expiry: EXPIRY, ..MetaSettings::default() }, Profile::new(2, 1));
-    let cluster = TestCluster { authority: Some(authority.clone()), ..TestCluster::new(1, settings) };
-    let mut cluster = TestCluster { profile: profile.expect("is valid"), ..cluster }.started().await;
-    cluster.wait_for_format_level(FORMAT_LEVEL).await;
-    cluster.keyring().save(&KnownCluster::administered(&authority, cluster.addrs()).expect("issues")).expect("saves");
-    cluster.add_stores(3).await;
-    let admin = cluster.file_client().await;
-    let (a, b) = (Team::new(&cluster, &admin, "/a").await, Team::new(&cluster, &admin, "/b").await);
+#[test]
+fn uncommitted_stripes_of_a_team_are_limited_and_freed() {
+    scenario(async {
+        let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
+        let (settings, profile) =
+            (MetaSettings { open_files_expiry: EXPIRY, ..MetaSettings::default() }, Profile::new(2, 1));
+        let cluster = TestCluster { authority: Some(authority.clone()), ..TestCluster::new(1, settings) };
+        let mut cluster = TestCluster { profile: profile.expect("is valid"), ..cluster }.started().await;
+        cluster.wait_for_format_level(FORMAT_LEVEL).await;
+        cluster
+            .keyring()
+            .save(&KnownCluster::administered(&authority, cluster.addrs()).expect("issues"))
+            .expect("saves");
+        cluster.add_stores(3).await;
+        let admin = cluster.file_client().await;
+        let (a, b) = (Team::new(&cluster, &admin, "/a").await, Team::new(&cluster, &admin, "/b").await);
 
-    // A client that goes on gives up what was refused or dropped, while another upload is open.
-    let client = b.client(&cluster).await;
-    let begin_upload = async |path| {
-        let mut upload = client.upload(path, UploadOptions::default()).await.expect("begins");
-        upload.write(content(2, 2 * MIB)).await.expect("writes");
-        upload.flush().await.expect("stores");
-        upload
-    };
-    let (dropped, slow) = (begin_upload("/b/dropped").await, begin_upload("/b/slow").await);
-    assert!(client.write_file("/b/refused", content(3, 5 * MIB)).await.expect_err("is too large").is_over_quota());
-    let began = Instant::now();
-    drop(dropped);
-    until("only the open upload has shards", async || shards(&cluster) == 3).await;
-    assert!(began.elapsed() < EXPIRY / 4);
+        // A client that goes on gives up what was refused or dropped, while another upload is open.
+        let client = b.client(&cluster).await;
+        let begin_upload = async |path| {
+            let mut upload = client.upload(path, UploadOptions::default()).await.expect("begins");
+            upload.write(content(2, 2 * MIB)).await.expect("writes");
+            upload.flush().await.expect("stores");
+            upload
+        };
+        let (dropped, slow) = (begin_upload("/b/dropped").await, begin_upload("/b/slow").await);
+        assert!(client.write_file("/b/refused", content(3, 5 * MIB)).await.expect_err("is too large").is_over_quota());
+        let began = Instant::now();
+        drop(dropped);
+        until("only the open upload has shards", async || shards(&cluster) == 3).await;
+        assert!(began.elapsed() < EXPIRY / 4);
 
-    // Killed clients: twice the quota and 32 MiB have room for five stripes. A new leader knows them.
-    for _ in 0..5 {
-        a.write_and_die(&cluster, 8 * MIB).await.expect("is within the limit");
-    }
-    let leader = cluster.leader().await;
-    cluster.kill(leader);
-    cluster.restart(leader).await;
-    let refused = a.write_and_die(&cluster, 8 * MIB).await.expect_err("is beyond the limit");
-    assert!(refused.is_over_quota() && refused.to_string().contains("uncommitted"), "{refused}");
-    assert_eq!(shards(&cluster), 3 + 5 * 3);
-    until("the stripes of killed clients expire", async || shards(&cluster) == 3).await;
+        // Killed clients: twice the quota and 32 MiB have room for five stripes. A new leader knows them.
+        for _ in 0..5 {
+            a.write_and_die(&cluster, 8 * MIB).await.expect("is within the limit");
+        }
+        let leader = cluster.leader().await;
+        cluster.kill(leader);
+        cluster.restart(leader).await;
+        let refused = a.write_and_die(&cluster, 8 * MIB).await.expect_err("is beyond the limit");
+        assert!(refused.is_over_quota() && refused.to_string().contains("uncommitted"), "{refused}");
+        assert_eq!(shards(&cluster), 3 + 5 * 3);
+        until("the stripes of killed clients expire", async || shards(&cluster) == 3).await;
 
-    // A revocation does not wait for that, and leaves other tokens alone.
-    a.write_and_die(&cluster, 2 * MIB).await.expect("has room again");
-    let began = Instant::now();
-    revoke_token(&admin, a.token).await.expect("revokes");
-    until("the stripe of the revoked token is deleted", async || shards(&cluster) == 3).await;
-    assert!(began.elapsed() < EXPIRY / 4);
+        // A revocation does not wait for that, and leaves other tokens alone.
+        a.write_and_die(&cluster, 2 * MIB).await.expect("has room again");
+        let began = Instant::now();
+        revoke_token(&admin, a.token).await.expect("revokes");
+        until("the stripe of the revoked token is deleted", async || shards(&cluster) == 3).await;
+        assert!(began.elapsed() < EXPIRY / 4);
 
-    sleep(EXPIRY).await;
-    slow.commit().await.expect("was retained");
-    assert!(admin.read_file("/b/slow").await.expect("reads") == content(2, 2 * MIB));
+        sleep(EXPIRY).await;
+        slow.commit().await.expect("was retained");
+        assert!(admin.read_file("/b/slow").await.expect("reads") == content(2, 2 * MIB));
+    });
 }

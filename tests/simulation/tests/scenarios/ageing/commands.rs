@@ -5,7 +5,7 @@ use super::restored::RestoredCopy;
 use super::rules::{CheckedFleet, FILE_BYTES};
 use crate::cluster::{directory, name};
 use crate::fleet::Fleet;
-use crate::search::chosen_seeds;
+use crate::seeded::{scenario, seed};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -247,15 +247,10 @@ impl CheckedFleet {
         self.backup = Some((Box::pin(RestoredCopy::of(&file)).await, self.files.clone()));
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the age of a backup follows the wall clock, which is not simulated")]
     async fn fail_backup(&mut self) {
         let client = self.fleet.client.clone();
         let age = async || client.meta().overview().await.expect("answers").backup.expect("is known").age_seconds;
-        // The leader's clock may step back by two seconds.
-        while age().await < 4 {
-            std::thread::sleep(Duration::from_millis(500));
-            sleep(Duration::from_millis(500)).await;
-        }
+        sleep(Duration::from_secs(4)).await;
         let file = self.fleet.cluster.directory.path().join("not mounted/backup");
         backup::save(&**client.meta().store(), &file).await.expect_err("has no directory");
         if age().await == 0 {
@@ -291,12 +286,11 @@ impl CheckedFleet {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "long tier"]
-async fn no_command_costs_a_file_or_a_backup() {
-    for seed in chosen_seeds("TORCHFS_AGEING_SEEDS", 1) {
-        println!("seed {seed}");
-        let mut run = Box::pin(CheckedFleet::start(seed)).await;
+fn no_command_costs_a_file_or_a_backup() {
+    scenario(async {
+        let mut run = Box::pin(CheckedFleet::start(seed())).await;
         Box::pin(run.fill()).await;
         Box::pin(run.check_files()).await;
         for (number, step) in draw_steps(&mut run.random).into_iter().enumerate() {
@@ -305,6 +299,6 @@ async fn no_command_costs_a_file_or_a_backup() {
             Box::pin(run.check_files()).await;
         }
         Box::pin(run.lose_a_file()).await;
-        assert!(run.violations.is_empty(), "seed {seed}: {:#?}", run.violations);
-    }
+        assert!(run.violations.is_empty(), "{:?}", run.violations);
+    });
 }

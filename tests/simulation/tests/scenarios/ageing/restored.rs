@@ -19,7 +19,7 @@ pub struct RestoredCopy(Arc<StandaloneMetaStore>);
 impl RestoredCopy {
     pub async fn of(file: &Path) -> Self {
         let mut cluster = TestCluster { is_insecure: true, ..TestCluster::new(1, MetaSettings::default()) };
-        backup::restore(file, &cluster.data(MetaId(1))).expect("restores");
+        backup::restore_on(&*cluster.engine, file, &cluster.data(MetaId(1))).expect("restores");
         cluster.restart(MetaId(1)).await;
         let records = cluster.nodes[&MetaId(1)].state().view().and_then(|view| view.scan(&[0], &[0xff], 1 << 20));
         cluster.stop_all().await;
