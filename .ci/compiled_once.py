@@ -24,7 +24,7 @@ def builds() -> set[tuple[str, ...]]:
         name, _, rest = command.partition(" ")
         arguments = f"{ALIASES.get(name, name)} {rest}".partition(" -- ")[0]
         # Filters select no other code.
-        selection = re.findall(r"(?:-p|--test) \S+|--(?:workspace|lib|tests)\b", arguments)
+        selection = re.findall(r"(?:-p|--test|--features) \S+|--(?:workspace|lib|tests)\b", arguments)
         found.add((*(["build"] if name == "run" else ["test", "--no-run"]), *" ".join(selection).split()))
     return found
 
