@@ -1,10 +1,11 @@
-"""Prints the end of the gate's output: the seconds of each module, the slow tests, those left out, and each failure.
+"""Prints the end of the gate's output: the seconds of each step and module, the slow tests, those left out, and each failure.
 
 Usage: report.py DIRECTORY PART...
 
 The directory has three files for each part of the tests: PART.log with its output, PART.status with its exit code, and
-PART.xml with its results as JUnit. PART.left names the tests that the time limit has left out. The exit code is 1 unless each
-part has passed, and has run tests or left them out.
+PART.xml with its results as JUnit. PART.left names the tests that the time limit has left out. Each line of `steps`
+has the second at which a step began, and its name. The exit code is 1 unless each part has passed, and has run tests or left
+them out.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 SLOW_SECONDS = 30
+MODULES_MAX = 20
 LINE_CHARACTERS = 160
 FAILURE_LINES_MAX = 75
 REASON_CHARACTERS_MAX = 400
@@ -98,15 +100,21 @@ def part_results(directory: Path, part: str) -> list[TestResult]:
     return results
 
 
+def print_steps(directory: Path) -> None:
+    steps = [line.split(" ", 1) for line in read(directory / "steps").splitlines()]
+    print("Seconds of each step:")
+    for (began, name), (ended, _) in zip(steps, steps[1:]):
+        print(f"{int(ended) - int(began):6} s  {name}")
+
+
 def print_modules(results: list[TestResult]) -> None:
-    programs: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+    modules: dict[str, list[float]] = defaultdict(list)
     for result in results:
         if result.program:
-            programs[result.program][result.module] += result.seconds
-    print("Seconds of each module. Tests run beside each other, so the sum is more than the time of the gate:")
-    for program, modules in sorted(programs.items(), key=lambda item: -sum(item[1].values())):
-        times = " ".join(f"{name}={seconds:.0f}" for name, seconds in sorted(modules.items(), key=lambda item: -item[1]))
-        print(textwrap.fill(f"{sum(modules.values()):6.0f} s  {program}: {times}", LINE_CHARACTERS, subsequent_indent=" " * 12))
+            modules[f"{result.program} {result.module}"].append(result.seconds)
+    print(f"The {MODULES_MAX} longest modules. Tests run beside each other, so the sum is more than the time of the gate:")
+    for name, seconds in sorted(modules.items(), key=lambda item: -sum(item[1]))[:MODULES_MAX]:
+        print(f"{sum(seconds):6.0f} s  {name}, {len(seconds)} tests")
 
 
 def print_left_out(names: list[str]) -> None:
@@ -122,6 +130,7 @@ def print_left_out(names: list[str]) -> None:
 
 def main(directory: Path, parts: list[str]) -> int:
     results = [result for part in parts for result in part_results(directory, part)]
+    print_steps(directory)
     print_modules(results)
     slow = [result for result in results if result.seconds > SLOW_SECONDS]
     print(f"Tests over {SLOW_SECONDS} s: {len(slow)}. {directory} has all times and logs.")
@@ -134,7 +143,7 @@ def main(directory: Path, parts: list[str]) -> int:
     for first in range(0, len(failures), per_line):
         print(" | ".join(failures[first : first + per_line]))
     print(f"{len(results) - len(failures)} passed, {len(failures)} failed", end="")
-    print(f", {len(missing)} left out by the time limit" if missing else "")
+    print(f", {len(missing)} left out by the time limit: this run is NOT WHOLE" if missing else "")
     return 1 if failures else 0
 
 

@@ -64,6 +64,13 @@ def refuse_skip(report):
     return report
 
 
+@pytest.fixture(autouse=True, scope="module")
+def frozen_libraries():
+    """Otherwise each collection visits the objects of all libraries, and in a forked worker also copies their pages."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def alone(monkeypatch):
     """As torchrun says it where one rank is on each machine."""

@@ -38,7 +38,7 @@ def test_without_time_the_report_names_what_did_not_run_and_keeps_failures(tmp_p
     assert ran == ["test_release_x.py"]
     left_out = [line for line in report.splitlines() if line.startswith("LEFT OUT")]
     assert left_out == [f"LEFT OUT python {name}::test_it" for name in FILES[:3]]
-    assert report.endswith("3 left out by the time limit\n") and code == bool(failing)
+    assert report.endswith("3 left out by the time limit: this run is NOT WHOLE\n") and code == bool(failing)
 
 
 def test_a_test_of_releases_that_does_not_end_fails_the_gate(tmp_path):
