@@ -4,7 +4,6 @@ use crate::error::Error;
 use crate::meta::Timestamp;
 use std::error::Error as _;
 use std::fmt;
-use std::io::Write;
 use std::time::Duration;
 
 /// What the user can do about an error. It is the end of the error's text.
@@ -22,13 +21,6 @@ impl std::error::Error for Hint {}
 /// Appends to an error what the user can do next.
 pub(crate) fn hinted(error: Error, hint: impl Into<String>) -> Error {
     Error::caused(error.kind(), error.to_string(), Hint(hint.into())).with_detail(error.detail())
-}
-
-/// Prints a message that no call can return, if the program has no subscriber for its log.
-pub(crate) fn print_without_log(message: &str) {
-    if !tracing::enabled!(tracing::Level::ERROR) {
-        writeln!(std::io::stderr(), "torchfs: {message}").ok();
-    }
 }
 
 /// What helps if an erasure code needs more storage nodes than these.

@@ -32,7 +32,8 @@ class Length:
 
 def test_the_permutation_is_a_bijection_for_all_small_sizes():
     assert list(KeyedPermutation(0, 0, 0).samples(range(0))) == []
-    for length in range(1, 10_001):
+    # The network has a near-square number of cells.
+    for length in [*range(1, 2000), *(side * side + more for side in range(45, 101) for more in (-1, 0, 1, side, side + 1))]:
         counts = KeyedPermutation(length, length % 7, 0).at(torch.arange(length)).bincount()
         assert len(counts) == length and counts.all(), length
 

@@ -46,7 +46,7 @@ def epochs(data, sampler, workers, method, persistent):
 @pytest.mark.parametrize("name, workers, method, persistent", CASES)
 def test_loaders_read_what_is_announced(name, workers, method, persistent, mount, train):
     data = torchfs.file_dataset(train, path_and_process)
-    plain, _ = epochs(data, SAMPLERS[name](data), workers, method, persistent)
+    plain, _ = epochs(data, SAMPLERS[name](data), workers, "fork" if workers else None, persistent)
     wrapped = ScheduledSampler(SAMPLERS[name](data), data, mount=mount, num_workers=workers, batch_size=4)
     read, processes = epochs(data, wrapped, workers, method, persistent)
     assert read == plain and read[0] != read[1]

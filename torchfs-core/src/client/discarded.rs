@@ -12,10 +12,10 @@ use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
 use crate::RemotePath;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::messages::print_without_log;
 use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -49,8 +49,13 @@ impl Client {
         }
         let path = shown(&target.path);
         let message = format!("the upload to {path} was dropped, which cancels it: call `commit` or `abort`");
-        tracing::warn!("{message}");
-        print_without_log(&message);
+        if tracing::enabled!(tracing::Level::WARN) {
+            tracing::warn!("{message}");
+        } else {
+            // No call will report a forgotten commit.
+            writeln!(std::io::stderr(), "torchfs: {message}").ok();
+        }
+
         // A link may lead into a staged directory.
         self.note_known_loss(target);
     }

@@ -3,11 +3,11 @@
 use crate::blocking::poll_to_end;
 use crate::client::Client;
 use crate::error::{IoContext, Result};
-use crate::messages::print_without_log;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::cell::Cell;
 use std::fmt;
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -76,12 +76,19 @@ impl Drop for RuntimeHost {
         let Some((client, runtime)) = self.parts.take() else { return };
         outside_runtimes(move || {
             if let Err(error) = runtime.block_on(client.shutdown()) {
-                let message = format!("a dropped client has not stored its changes: {error}");
-                tracing::error!("{message}");
-                print_without_log(&message);
+                report_without_result(&format!("a dropped client has not stored its changes: {error}"));
             }
             runtime.shutdown_timeout(END_DEADLINE);
         });
+    }
+}
+
+/// A small program has no subscriber for its log.
+fn report_without_result(message: &str) {
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{message}");
+    } else {
+        writeln!(std::io::stderr(), "torchfs: {message}").ok();
     }
 }
 

@@ -58,6 +58,7 @@ fn run(kind: ScenarioKind, body: LocalBoxFuture<'_, ()>) {
     let thread = std::thread::current();
     let test = thread.name().expect("the thread of a test has its name");
     let runs = std::env::var("TORCHFS_SCENARIO_RUNS").map_or(1, |runs| runs.parse().expect("a number of runs"));
+    assert!(runs > 0, "TORCHFS_SCENARIO_RUNS is zero");
     let mut failures = Vec::new();
     for seed in chosen_seeds("TORCHFS_SCENARIO_SEEDS", 1) {
         let outcomes: Vec<RunOutcome> = (0..runs).map(|_| run_in_process(test, seed)).collect();

@@ -11,6 +11,7 @@ pub fn chosen_seeds(variable: &str, usual_count: u64) -> impl Iterator<Item = u6
     let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
     let number = |text: &str| text.parse::<u64>().unwrap_or_else(|_| panic!("{variable} is not COUNT or FIRST-LAST"));
     let (first, last) = (number(first), number(last));
+    assert!(first <= last, "{variable} names no seed");
     let seconds = std::env::var("TORCHFS_SEARCH_SECONDS").ok().map(|text| text.parse().expect("a number of seconds"));
     let end = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
     (first..=last).take_while(move |seed| seed - first < SEEDS_MIN || end.is_none_or(|end| Instant::now() < end))
