@@ -9,10 +9,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 ALIASES = dict(re.findall(r'(?m)^(test-\w+) = "(.*)"$', (ROOT / ".cargo/config.toml").read_text()))
-# Tests of clusters run these for the program and the examples.
+# Tests of clusters run these for the program and the examples, and ./demo runs the last one.
 NESTED = {
     ("test", "--no-run", "--workspace", "--test", "offline"),
     ("build", "--workspace", "--examples"),
+    ("build", "--workspace", "--bin", "torchfs"),
 }
 
 
