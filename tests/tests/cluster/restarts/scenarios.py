@@ -605,7 +605,9 @@ def a_server_that_waits_in_the_kernel_is_replaced():
         os.truncate(Mount("other") / "file", MIB - 1)
         wait_until("the server waits", lambda: "D" in thread_states(mount.server()))
         first = mount.kill_server()
-        assert mount.stats()["restarts"]["count"] == 1 and not has_ended(first)
+        assert mount.stats()["restarts"]["count"] == 1
+        # Some kernels let SIGKILL end that wait.
+        assert not has_ended(first) or "invalidate_inode_pages2_range_killable" in proc_text("kallsyms")
     assert len(reading.result(DEADLINE)) == 4096 and not (mount.cache / "mounts").exists()
     wait_until("the first server has ended", lambda: has_ended(first))
     os.close(file)
