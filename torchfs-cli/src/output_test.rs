@@ -238,7 +238,7 @@ fn status_json_has_its_shape() {
     let assessment = HealthReport::from(findings.clone());
     let upkeep = json!({
         "backup": null, "busy_clients": [], "certificates_valid_until": null, "crowded_stripes": null, "holds": [],
-        "rack_failures_tolerated": null, "repair_rate": null
+        "rack_failures_tolerated": null, "repair_rate": null, "tolerance": null
     });
     let mut expected = json!({
         "verdict": "at_risk", "reasons": assessment.reasons, "warnings": [], "storage_failures_tolerated": null,

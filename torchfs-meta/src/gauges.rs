@@ -98,7 +98,7 @@ pub async fn update_health(server: Arc<MetadataServer>) {
 async fn count_stripes(server: &MetadataServer, term: u64) -> Result<StripeCounts> {
     let all = server.with_census(|_, cluster| Ok(cluster)).await?;
     let degraded = all.census.tally.stripes(|class| class.condition != StripeCondition::Whole);
-    if degraded + server.crowded_stripes(term, &all) == 0 && !all.census.is_counting() {
+    if degraded + all.crowded_stripes() == 0 && !all.census.is_counting() {
         return Ok(StripeCounts::default());
     }
     let survey = server.survey().await?;
@@ -111,7 +111,7 @@ async fn count_stripes(server: &MetadataServer, term: u64) -> Result<StripeCount
         unavailable: survey.storage.unavailable_stripes,
         damaged: survey.storage.lost_stripes.saturating_sub(lost),
         lost: survey.storage.lost_stripes.min(lost),
-        crowded: server.crowded_stripes(term, &survey.files),
+        crowded: survey.files.crowded_stripes(),
     })
 }
 

@@ -17,11 +17,12 @@ mod config;
 mod damage_monitor;
 mod damaged_log;
 mod disk_reserve;
-mod even_shares;
+mod domain_space;
 mod gauges;
 mod identity;
 pub mod kv;
 mod leader_tasks;
+mod limited_placement;
 mod log_compactor;
 mod machine_report;
 mod machines;
@@ -41,10 +42,14 @@ mod repair_planner;
 mod repair_targets;
 mod service;
 mod settings;
+mod shard_limits;
 mod space_reclaimer;
 pub mod state;
 mod store_size;
 mod stripe_ids;
+mod tolerance;
+#[cfg(test)]
+mod tolerance_test;
 mod topology;
 mod version_reclaimer;
 

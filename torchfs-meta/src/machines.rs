@@ -118,9 +118,9 @@ impl MachineMap {
 
     /// An erasure code for which there are enough nodes, and whose stripes survive the failure of a machine.
     pub(crate) fn safe_profile(&self) -> Option<Profile> {
-        let up = self.topology.nodes_in(NodeState::Up).len();
+        let up = self.topology.nodes_in(NodeState::Up);
         let mut profiles = SUGGESTED_PROFILES.iter().filter_map(|&(data, parity)| Profile::new(data, parity).ok());
-        profiles.find(|one| one.shards() <= up && self.topology.ideal(*one).0.machines > 0)
+        profiles.find(|one| one.shards() <= up.len() && self.topology.target(*one).machines > 0)
     }
 
     fn machine_by_address(&self, meta: &MetaLocation) -> Option<NodeId> {
@@ -335,10 +335,8 @@ mod tests {
             ("", 0, None),
         ] {
             let map = at_addresses(addresses);
-            let found = (
-                map.topology.ideal(Profile::DEFAULT).0.machines,
-                map.safe_profile().map(|profile| profile.to_string()),
-            );
+            let found =
+                (map.topology.target(Profile::DEFAULT).machines, map.safe_profile().map(|profile| profile.to_string()));
             assert_eq!(found, (tolerated, safe_profile.map(str::to_owned)), "{addresses}");
         }
     }

@@ -252,12 +252,6 @@ impl NodeTracker {
         self.with_reserve(nodes).into_iter().map(|node| Candidate { used_bytes: used(&node), ..node }).collect()
     }
 
-    /// The reliable nodes with space for any shard.
-    pub(crate) fn with_room(&self, nodes: &[NodeRecord]) -> Vec<NodeId> {
-        let reliable = self.candidates(nodes, &[], 0).into_iter();
-        reliable.filter(|node| node.free_bytes() >= SHARD_BYTES_MAX as u64).map(|node| node.node).collect()
-    }
-
     /// Notes that a node had damaged or missing shards. With many of them, it gets new shards only if the other nodes
     /// are too few. So a node that discards its data, or whose disk fails, harms few stripes.
     pub fn note_bad_shards(&mut self, node: NodeId, shards: u32) {

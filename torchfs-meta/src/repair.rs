@@ -2,7 +2,7 @@
 
 use crate::repair_planner::STRIPES_MAX;
 use crate::repair_targets::RepairTargets;
-use crate::service::{CountedCluster, MetadataServer};
+use crate::service::{CountedCluster, MetadataServer, SettledNodes};
 use crate::state::{self, MoveSearch, NodeAvailability, NodeBalance, RepairSettings, RepairSurvey};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ struct PlanProgress {
     /// The nodes that leave, and those that take shards. The search begins again with others.
     nodes: (BTreeSet<NodeId>, Vec<NodeId>),
     freed: Option<Instant>,
+    settled: Option<SettledNodes>,
 }
 
 impl MetadataServer {
@@ -74,6 +75,7 @@ impl MetadataServer {
                 debug!(%node, ?error, "a replaced storage node stays until the next survey");
             }
         }
+        self.adjust_tolerances(term, &cluster, &mut progress.settled).await?;
         if progress.freed.is_none_or(|at| at.elapsed() + LOOK_INTERVAL >= FREEING_INTERVAL) {
             progress.freed = Some(Instant::now());
             self.free_full_nodes(term, &cluster, status.homeless_shards > 0).await?;
@@ -110,17 +112,17 @@ impl MetadataServer {
         mut search: MoveSearch,
         (mut targets, status): (RepairTargets, &RepairStatus),
     ) -> Result<MoveSearch, MetaFault> {
-        let with_room = self.node_tracker.lock().for_term(term).with_room(&cluster.nodes);
         let (cluster, policy, is_repaired) = (cluster.clone(), self.policy.clone(), status.waiting_shards == 0);
         let planned = self.read(move |view| {
-            let CountedCluster { census, nodes, machines } = &*cluster;
+            let CountedCluster { census, machines, .. } = &*cluster;
             let choose = |stripe: &_| targets.spread(&*policy, stripe);
-            let spread = search.spread(view, (census, &machines.topology, &with_room), STRIPES_MAX, choose)?;
+            let spread = search.spread(view, (census, &machines.topology), STRIPES_MAX, choose)?;
             if !state::is_rebalancing(view)? {
                 search.end_balance();
             } else if spread.moves.is_empty() && is_repaired && !search.is_seeking() {
                 let capacities = targets.all.iter().map(|node| (node.node, node.capacity_bytes)).collect();
-                return Ok((search.balance(view, NodeBalance::of(nodes, &capacities, census), STRIPES_MAX)?, search));
+                let balance = NodeBalance::of(machines.topology.clone(), &capacities, &census.tally);
+                return Ok((search.balance(view, balance, STRIPES_MAX)?, search));
             }
             Ok((Some(spread), search))
         });

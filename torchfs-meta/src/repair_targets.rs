@@ -1,10 +1,13 @@
 //! [`RepairTargets`]: chooses the nodes for the shards of one plan, so that stripes are spread and all disks take part.
 
-use crate::topology::{Crowding, Spreading, Tolerance, Topology};
+use crate::shard_limits::Excess;
+use crate::tolerance::StripeLimits;
+use crate::topology::Topology;
 use std::collections::{BTreeMap, HashMap};
 use torchfs_protocol::NodeId;
 use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::ShardMove;
+use torchfs_protocol::meta::tolerance::FailureCounts;
 use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing, stable_hash};
 
 /// The policy chooses among at most so many nodes.
@@ -19,12 +22,21 @@ pub struct RepairTargets {
     /// Varies the choices, so that a shard does not wait for the same slow node in each plan.
     round: u32,
     assigned_bytes: BTreeMap<NodeId, u64>,
-    ideals: HashMap<Profile, (Tolerance, Spreading)>,
+    limits: StripeLimits,
+    tolerances: HashMap<Profile, FailureCounts>,
 }
 
 impl RepairTargets {
     pub(crate) fn new(topology: Topology, reliable: Vec<Candidate>, all: Vec<Candidate>, round: u32) -> Self {
-        RepairTargets { topology, reliable, all, round, assigned_bytes: BTreeMap::new(), ideals: HashMap::new() }
+        RepairTargets {
+            topology,
+            reliable,
+            all,
+            round,
+            assigned_bytes: BTreeMap::new(),
+            limits: StripeLimits::default(),
+            tolerances: HashMap::new(),
+        }
     }
 
     /// Whether a node has few bad shards, and space for another shard.
@@ -36,41 +48,37 @@ impl RepairTargets {
         self.all.iter().any(|candidate| candidate.node == node)
     }
 
-    fn ideal(&mut self, profile: Profile) -> (Tolerance, Spreading) {
-        *self.ideals.entry(profile).or_insert_with(|| self.topology.ideal(profile))
-    }
-
     /// Whether a shard on `to`, beside those on `holders`, lets a stripe survive fewer machine or rack failures than it
-    /// does now, and than it would with space on all nodes.
+    /// does now, and than the tolerance of the cluster.
     pub(crate) fn would_crowd(&mut self, stripe: &Stripe, holders: &[NodeId], to: NodeId) -> bool {
-        let (ideal, _) = self.ideal(stripe.shape.profile);
-        let spare = stripe.shape.profile.parity.into();
+        let profile = stripe.shape.profile;
+        let target = *self.tolerances.entry(profile).or_insert_with(|| self.topology.target(profile));
+        let spare = profile.parity.into();
         let before = self.topology.tolerance(&stripe.nodes.iter().flatten().copied().collect::<Vec<_>>(), spare);
         // Shards that have no new node yet count as well spread.
         let unplaced = (holders.len() + 1..stripe.shape.stored_shards().count()).map(|at| NodeId(u32::MAX - at as u32));
         let after =
             self.topology.tolerance(&holders.iter().copied().chain([to]).chain(unplaced).collect::<Vec<_>>(), spare);
-        after.machines < before.machines.min(ideal.machines) || after.racks < before.racks.min(ideal.racks)
+        after.counts().is_below(before.counts().at_most(target))
     }
 
-    /// Chooses a node for a shard that shares the fewest failure domains with the holders of the others. The policy picks
+    /// Chooses a node for a shard that exceeds the limits least, beside the holders of the others. The policy picks
     /// from the half of those with the least work, so an empty disk does not get everything.
     pub(crate) fn choose(
         &mut self,
         policy: &dyn PlacementPolicy,
         (stripe, index): (&Stripe, usize),
         holders: &[NodeId],
-        is_excluded: impl Fn(NodeId, Crowding) -> bool,
+        is_excluded: impl Fn(NodeId, Excess) -> bool,
     ) -> Option<NodeId> {
         let (shard_bytes, key) = (stripe.shape.shard_len(index) as u64, stable_hash(stripe.id.0, NodeId(self.round)));
-        let (_, spreading) = self.ideal(stripe.shape.profile);
-        let crowding = self.topology.crowding(holders, spreading);
+        let excess = self.topology.excess(self.limits.of(&self.topology, &stripe.shape), holders);
         let choose = |candidates: &[Candidate]| {
             let free = candidates.iter().filter(|one| one.free_bytes() >= shard_bytes && !holders.contains(&one.node));
-            let mut free: Vec<_> = free.map(|one| (crowding(one.node), one)).collect();
-            free.retain(|(crowding, one)| !is_excluded(one.node, *crowding));
-            let best = free.iter().map(|(crowding, _)| *crowding).min()?;
-            free.retain(|(crowding, _)| *crowding == best);
+            let mut free: Vec<_> = free.map(|one| (excess(one.node), one)).collect();
+            free.retain(|(excess, one)| !is_excluded(one.node, *excess));
+            let best = free.iter().map(|(excess, _)| *excess).min()?;
+            free.retain(|(excess, _)| *excess == best);
             free.sort_by_cached_key(|(_, one)| (self.assigned_bytes.get(&one.node), stable_hash(!key, one.node)));
             let offered = free.iter().take((free.len() / 2 + 1).min(OFFERED_MAX)).map(|(_, one)| (*one).clone());
             policy.place(&offered.collect::<Vec<_>>(), &Placing { shards: 1, shard_bytes, key }).first().copied()
@@ -83,13 +91,13 @@ impl RepairTargets {
         Some(node)
     }
 
-    /// Moves the shard that shares most failure domains with the others to a node that shares fewer. So each move is a
+    /// Moves the shard that exceeds the limits most to a node where it exceeds them less. So each move is a
     /// gain, and the moves of a stripe end.
     pub(crate) fn spread(&mut self, policy: &dyn PlacementPolicy, stripe: &Stripe) -> Option<(NodeId, ShardMove)> {
-        let (_, spreading) = self.ideal(stripe.shape.profile);
+        let limits = self.limits.of(&self.topology, &stripe.shape);
         let judge = |(index, node): (usize, &Option<NodeId>)| {
             let others: Vec<NodeId> = stripe.nodes.iter().filter(|other| *other != node).flatten().copied().collect();
-            Some((self.topology.crowding(&others, spreading)((*node)?), index, others))
+            Some((self.topology.excess(limits, &others)((*node)?), index, others))
         };
         let mut shards: Vec<_> = stripe.nodes.iter().enumerate().filter_map(judge).collect();
         shards.sort_unstable();

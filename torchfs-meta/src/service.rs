@@ -15,12 +15,15 @@ mod recalls;
 mod room;
 mod scoped;
 mod snapshots;
+mod tolerance;
 mod uncommitted;
 
 pub(crate) use census::CountedCluster;
+pub(crate) use tolerance::SettledNodes;
 
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
+use crate::limited_placement::LimitedPlacement;
 use crate::node_security::NodeSecurity;
 use crate::node_tracker::{self, NodeTracker, Presence};
 use crate::open_backup::OpenBackup;
@@ -32,7 +35,7 @@ use crate::repair_planner::RepairPlanner;
 use crate::settings::MetaSettings;
 use crate::state::{self, Totals};
 use crate::stripe_ids::RESERVE;
-use crate::topology::{FailureUnit, MachineSafePlacement};
+use crate::topology::FailureUnit;
 use async_trait::async_trait;
 use census::SharedCensus;
 use health::SurveyCache;
@@ -46,13 +49,13 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::maintenance::{
-    ChangeAuthor, FOR_COMPACTION, FOR_RECODING, MaintenanceAnswer, MaintenanceQuery,
+    ChangeAuthor, FOR_COMPACTION, FOR_RECODING, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
 };
 use torchfs_protocol::meta::{
-    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_REPAIR,
-    Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch,
-    WatchAnswer, taken_over,
+    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse,
+    FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp,
+    MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery,
+    Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
@@ -217,6 +220,7 @@ impl MetadataServer {
     /// - A client may change only its own locks.
     /// - Before a node is removed, its stripes must be readable without it.
     /// - Drains: see [`MetadataServer::admit_drain`].
+    /// - Changes of the tolerance: see [`MetadataServer::admit_tolerance`].
     /// - Changes of access: see [`MetadataServer::prepare_security_change`].
     async fn check_admissible(&self, command: &Command) -> Result<(), MetaFault> {
         let request = &command.op;
@@ -236,6 +240,9 @@ impl MetadataServer {
             if let MetaOp::SetDraining { node, is_draining: true } = op {
                 self.read_barrier().await?;
                 Box::pin(self.admit_drain(*node)).await?;
+            }
+            if let Some(ExtendedOp::Maintenance(MaintenanceOp::SetTolerance(change))) = op.extended() {
+                Box::pin(self.admit_tolerance(*change)).await?;
             }
             if let MetaOp::Security(op) = op {
                 self.prepare_security_change(op).await?;
@@ -432,7 +439,7 @@ impl MetadataServer {
                 Ok(answer)
             }
             ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
-            ExtendedQuery::Machines => Ok(ExtendedAnswer::Machines(self.machine_health(term).await?)),
+            ExtendedQuery::Machines => Ok(ExtendedAnswer::Machines(self.machine_health().await?)),
             ExtendedQuery::Maintenance(query) => Ok(Box::pin(self.query_maintenance(term, token, query)).await?),
             ExtendedQuery::WriteRoom { profile, bytes, .. } => {
                 let mut answer = state::query_extended(&*self.state.view()?, token, &query)?;
@@ -476,6 +483,10 @@ impl MetadataServer {
             MaintenanceQuery::Overview => MaintenanceAnswer::Overview(Box::new(self.overview().await?)),
             MaintenanceQuery::WritableBytes(profile) => {
                 MaintenanceAnswer::WritableBytes(self.writable_bytes(term, profile)?)
+            }
+            MaintenanceQuery::Tolerance => MaintenanceAnswer::Tolerance(self.tolerance_report(term).await?),
+            MaintenanceQuery::EarlyExpiry => {
+                MaintenanceAnswer::EarlyExpiry(state::early_expiry(&*self.state.view()?, self.proposer.cluster_time())?)
             }
             MaintenanceQuery::Stop(name) => MaintenanceAnswer::Stop(self.stop_effects(&name).await?),
             MaintenanceQuery::NodeOrders(uuid) if token.is_none() => {
@@ -580,12 +591,12 @@ impl MetaService for MetadataServer {
         let term = self.read_barrier().await?;
         // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
         let ids = self.stripe_ids(term, request.stripes).await?;
+        let (records, machines) = self.located_nodes(term)?;
+        Box::pin(self.store_tolerances(machines.topology.table_for_allocation(request.profile))).await?;
         if request.avoid.contains(&FOR_COMPACTION) || request.avoid.contains(&FOR_RECODING) {
             return Ok(Box::pin(self.allocate_for_move(term, &request, ids)).await?);
         }
-        let (records, machines) = self.located_nodes(term)?;
-        let policy =
-            MachineSafePlacement { policy: &*self.policy, topology: &machines.topology, profile: request.profile };
+        let policy = LimitedPlacement::new(&*self.policy, &machines.topology, request.profile);
         let on_disk = Allocate { shard_bytes: request.shard_bytes + SHARD_OVERHEAD_BYTES, ..request.clone() };
         {
             // One lock for both steps. Otherwise another request could take the space that this one has found.

@@ -13,8 +13,10 @@ use crate::state::{self, BackupHold};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::meta::maintenance::{MaintenanceOp, SpaceShortage};
 use torchfs_protocol::meta::{
-    Allocate, BACKUP_HOLD, DROPPED_AGE, FORMAT_LEVEL_VERSIONS, MetaOp, Timestamp, VERSIONS_DROPPED_MAX,
+    Allocate, BACKUP_HOLD, DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_0_7, FORMAT_LEVEL_VERSIONS, MetaOp, Timestamp,
+    VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
@@ -132,7 +134,18 @@ impl MetadataServer {
         }
         info!("the cluster is nearly full: {} deleted or replaced files can no longer be restored", inodes.len());
         self.reclaim.lock().last_drop = Some(Instant::now());
+        self.note_early_expiry(if excess == u64::MAX { SpaceShortage::Metadata } else { SpaceShortage::Cluster })
+            .await?;
         self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
+    }
+
+    /// Lets `status` say that versions give way. It precedes their drop, so that no change of the leader hides one.
+    async fn note_early_expiry(&self, shortage: SpaceShortage) -> Result<(), MetaFault> {
+        if self.state.format_level() < FORMAT_LEVEL_0_7 {
+            return Ok(());
+        }
+        let note = MaintenanceOp::NoteEarlyExpiry(shortage);
+        self.proposer.propose_own(ExtendedOp::Maintenance(note).into()).await.map(drop)
     }
 
     /// The bytes to free. The maximum stands for all versions, whose records fill the disks of metadata.

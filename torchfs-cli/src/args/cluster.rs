@@ -243,11 +243,17 @@ pub struct ScrubArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  torchfs rebalance            after storage nodes or machines were added
+  torchfs rebalance                        after storage nodes or machines were added
+  torchfs rebalance --tolerate-machines 1  use more of machines of unequal size
   torchfs rebalance --cancel
 
-It moves shards until all nodes are equally full. Without it, emptier nodes get more of the new files, and stripes with \
-too many shards on one machine are spread. Repair comes first, and `torchfs repair --rate` sets the rate.")]
+It moves shards until all stripes have the tolerance of the cluster, and all nodes are as equally full as that permits. \
+Without it, emptier nodes get more of the new files, and only crowded stripes are spread. Repair comes first, and \
+`torchfs repair --rate` sets the rate.
+
+The tolerance is the number of machines, or of racks, whose failure files are spread to survive. It rises by itself with \
+new hardware if that costs little space, and never falls by itself. `torchfs status` shows it, and the free space with \
+another one.")]
 pub struct RebalanceArgs {
     /// Stop moving shards
     #[arg(long)]
@@ -255,6 +261,12 @@ pub struct RebalanceArgs {
     /// Wait until all shards have moved
     #[arg(long, conflicts_with = "cancel")]
     pub wait: bool,
+    /// First set how many machines may fail
+    #[arg(long, value_name = "N", conflicts_with = "cancel")]
+    pub tolerate_machines: Option<u8>,
+    /// First set how many racks may fail
+    #[arg(long, value_name = "N", conflicts_with = "cancel")]
+    pub tolerate_racks: Option<u8>,
 }
 
 #[derive(Debug, Args)]

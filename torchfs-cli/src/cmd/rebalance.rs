@@ -9,6 +9,9 @@ use torchfs_core::{Progress, admin};
 
 pub async fn run(global: &GlobalArgs, args: RebalanceArgs) -> CommandResult {
     let client = connect(global).await?;
+    if args.tolerate_machines.is_some() || args.tolerate_racks.is_some() {
+        admin::set_tolerance(&client, args.tolerate_machines, args.tolerate_racks).await?;
+    }
     admin::set_rebalancing(&client, !args.cancel).await?;
     if args.wait {
         let progress = Arc::<Progress>::default();

@@ -203,11 +203,13 @@ pub fn load_rows(findings: &HealthFindings) -> Vec<Vec<String>> {
     rows.collect()
 }
 
-/// The latest backup, and the first expiry of a certificate.
+/// The tolerance, the latest backup, and the first expiry of a certificate.
 pub fn upkeep(findings: &HealthFindings) -> Vec<(&'static str, String)> {
     let age = findings.backup_age().map_or("none".to_owned(), |age| format!("{} ago", duration_text(age)));
     let expiry = findings.first_expiry().map(|(time, _)| ("certificates valid until", short_time_text(time)));
-    findings.overview.as_ref().map(|_| ("latest backup", age)).into_iter().chain(expiry).collect()
+    let backup = findings.overview.as_ref().map(|_| ("latest backup", age));
+    let tolerance = findings.tolerance_summary().map(|text| ("tolerance", text));
+    [tolerance, backup, expiry].into_iter().flatten().collect()
 }
 
 /// The error of a node's clock, if it is large.

@@ -6,7 +6,8 @@ use super::repair_status::{self, StorageNode};
 use crate::group::CacheGroupInfo;
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
-use crate::meta::maintenance::{ClusterOverview, PeerLoad};
+use crate::meta::maintenance::{ClusterOverview, EarlyExpiry, PeerLoad};
+use crate::meta::tolerance::ToleranceReport;
 use crate::meta::{
     DelegationHolder, Health, MachineHealth, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup,
     RetainedTotals, Status, StorageMachine, Timestamp,
@@ -47,6 +48,9 @@ pub struct HealthFindings {
     pub(super) machines: Option<MachineHealth>,
     #[doc(hidden)]
     pub overview: Option<ClusterOverview>,
+    #[doc(hidden)]
+    pub tolerance: Option<ToleranceReport>,
+    pub(super) early_expiry: Option<EarlyExpiry>,
     pub(super) loads: Vec<PeerLoad>,
 }
 
@@ -74,6 +78,8 @@ impl HealthFindings {
             cache_groups: Vec::new(),
             machines: None,
             overview: None,
+            tolerance: None,
+            early_expiry: None,
             loads: Vec::new(),
         }
     }

@@ -67,6 +67,8 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
             cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
             machines: if_known(client.meta().machine_health()).await,
             overview: if_known(client.meta().overview()).await,
+            tolerance: if_known(client.meta().tolerance()).await.flatten(),
+            early_expiry: if_known(client.meta().early_expiry()).await.flatten(),
             loads: if_known(client.meta().peer_loads()).await.unwrap_or_default(),
             unhashed_stripes: if_known(client.meta().unhashed_stripes()).await.flatten(),
             status,

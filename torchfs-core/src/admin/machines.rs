@@ -2,6 +2,7 @@
 
 use super::findings::HealthFindings;
 use super::repair_status::of_node;
+use super::tolerance;
 use crate::messages::{counted, duration_text, size_text};
 use crate::meta::maintenance::{REPAIR_BYTES_PER_SECOND, reserve_bytes};
 use crate::meta::{MachineHealth, NodeLoad, NodeState, RepairStatus, StorageMachine, StoreStatus};
@@ -54,7 +55,10 @@ pub(super) fn layout_warnings(findings: &HealthFindings) -> Vec<String> {
     };
     let mut warnings = Vec::new();
     if machines.new_file_failures_tolerated == 0 {
-        warnings.push(profile_warning(findings, machines));
+        warnings
+            .push(tolerance::first_machine_warning(findings).unwrap_or_else(|| profile_warning(findings, machines)));
+    } else if findings.tolerance.is_some_and(|report| report.awaiting_stripes > 0) {
+        warnings.extend(tolerance::awaiting_warning(findings));
     } else if machines.stripes.is_some_and(|all| all.failures_tolerated == Some(0) && all.crowded_stripes == 0) {
         let text = "some files have an erasure code that needs more machines to survive the failure of one: add machines, \
                     or give these files the code of / with `torchfs compact --recode`";

@@ -41,6 +41,7 @@ mod repair;
 mod repair_status;
 mod tls;
 mod tokens;
+mod tolerance;
 mod upkeep;
 
 pub use assessment::{HealthReport, Verdict};
@@ -65,6 +66,7 @@ pub use tls::{TlsStatus, allow_plain, finish_rotation, force_rotation_end, requi
 #[doc(hidden)]
 pub use tokens::{TOKEN_NAME_CHARS_MAX, token_id_in};
 pub use tokens::{TokenList, TokenOptions, create_token, create_token_with, revoke_token, tokens};
+pub use tolerance::set_tolerance;
 
 #[cfg(test)]
 mod tests {

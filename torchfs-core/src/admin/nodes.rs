@@ -146,7 +146,9 @@ pub async fn wait_until_balanced(client: &Client, progress: &Progress) -> Result
             }
             // Repair comes first, and the leader counts the bytes to move only after it.
             let work = status.waiting_bytes + status.unbalanced_bytes;
-            if work > std::mem::replace(&mut work_before, work) {
+            // A stripe that needs several moves counts as work until the last one.
+            let is_spreading = status.waiting_shards == 0 && status.bytes_per_second > 0;
+            if work > std::mem::replace(&mut work_before, work) || is_spreading {
                 deadline = RepairDeadline::default();
             }
             deadline.check(work, &status)?;

@@ -1,12 +1,16 @@
-//! The sentences on what ages in a cluster: its backup, its certificates and its erasure codes.
+//! The sentences on what ages in a cluster: its backup, its certificates, its erasure codes and its deleted files.
 
 use super::findings::HealthFindings;
 use crate::messages::{duration_text, short_time_text, size_text};
 use crate::meta::BACKUP_HOLD;
+use crate::meta::maintenance::{EarlyExpiry, SpaceShortage};
 use std::time::{Duration, SystemTime};
 
 /// Running processes renew their certificates long before so little time is left.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// How long `status` warns after deleted files have last expired early.
+const EARLY_EXPIRY_WARNING: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
     let Some(overview) = &findings.overview else { return Vec::new() };
@@ -28,5 +32,20 @@ pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
         let remedy = "`torchfs compact --recode /` gives files the code of their directory";
         format!("{} limit the fault tolerance: {remedy}", weaker.join(" and "))
     });
-    backup.into_iter().chain(expiring).chain(weaker).collect()
+    backup.into_iter().chain(expiring).chain(weaker).chain(findings.early_expiry.and_then(retention_warning)).collect()
+}
+
+fn retention_warning(last: EarlyExpiry) -> Option<String> {
+    let age = Some(Duration::from_secs(last.age_seconds)).filter(|age| *age < EARLY_EXPIRY_WARNING)?;
+    let cause = match last.shortage {
+        SpaceShortage::Cluster => "the storage nodes were nearly full: free space, or add storage nodes",
+        SpaceShortage::Nodes => {
+            "storage nodes that redundancy needs were nearly full: run `torchfs rebalance`, or enlarge the smallest machines"
+        }
+        SpaceShortage::Metadata => "the disks of the metadata nodes were nearly full: enlarge them",
+    };
+    Some(format!(
+        "retention was cut short: deleted or replaced files expired {} ago, because {cause}",
+        duration_text(age)
+    ))
 }

@@ -31,6 +31,13 @@ pub(crate) struct CountedCluster {
     pub machines: MachineMap,
 }
 
+impl CountedCluster {
+    /// The whole stripes with too many shards on one machine or rack.
+    pub(crate) fn crowded_stripes(&self) -> u64 {
+        self.census.tally.stripes(|class| class.is_crowded(&self.machines.topology))
+    }
+}
+
 impl MetadataServer {
     /// Runs `work` on a view of the state and the census for it, on a blocking thread.
     pub(crate) async fn with_census<T: Send + 'static>(
@@ -46,7 +53,8 @@ impl MetadataServer {
             let view = state.view()?;
             let (index, changes) = state.take_stripe_changes(seen.unwrap_or(0), &*view)?;
             let mut nodes = state::nodes(&*view)?;
-            let machines = MachineMap::new(&nodes, &host_names);
+            let mut machines = MachineMap::new(&nodes, &host_names);
+            machines.topology.table = state::tolerance_table(&*view)?;
             machines.locate(&mut nodes);
             let new = || (StripeCensus::new(machines.topology.clone()), Vec::new());
             let (mut census, changes) = census.zip(changes).unwrap_or_else(new);
@@ -56,12 +64,6 @@ impl MetadataServer {
             work(&*view, CountedCluster { census, nodes, machines })
         });
         counted.await
-    }
-
-    /// The whole stripes with too many shards on one machine or rack.
-    pub(crate) fn crowded_stripes(&self, term: u64, cluster: &CountedCluster) -> u64 {
-        let with_room = self.node_tracker.lock().for_term(term).with_room(&cluster.nodes);
-        cluster.census.tally.stripes(|class| class.is_crowded(&cluster.machines.topology, &with_room))
     }
 
     /// Runs until dropped.

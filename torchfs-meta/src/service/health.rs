@@ -71,9 +71,10 @@ impl MetadataServer {
         // The blocking task owns the lock. It finishes the survey even if this query is cancelled.
         let mut last = self.surveys.0.clone().lock_owned().await;
         let (began, map) = (Instant::now(), state::map(&*self.state.view()?)?.version);
+        let tolerances = state::tolerance_table(&*self.state.view()?)?;
         let is_fresh = |last: &Arc<Survey>| {
             let is_reused = last.took >= LONG_SURVEY && last.began.elapsed() < last.took * durations;
-            last.map == map && (last.began > asked || is_reused)
+            last.map == map && last.files.machines.topology.table == tolerances && (last.began > asked || is_reused)
         };
         if let Some(fresh) = last.clone().filter(is_fresh) {
             return Ok(fresh);

@@ -12,8 +12,10 @@ use torchfs_protocol::{NodeId, Result};
 impl MetadataServer {
     /// The storage nodes with the failure domains that placement uses, and their machines.
     pub(crate) fn located_nodes(&self, term: u64) -> Result<(Vec<NodeRecord>, MachineMap)> {
-        let mut nodes = state::nodes(&*self.state.view()?)?;
-        let machines = MachineMap::new(&nodes, self.node_tracker.lock().for_term(term).host_names());
+        let view = self.state.view()?;
+        let mut nodes = state::nodes(&*view)?;
+        let mut machines = MachineMap::new(&nodes, self.node_tracker.lock().for_term(term).host_names());
+        machines.topology.table = state::tolerance_table(&*view)?;
         machines.locate(&mut nodes);
         Ok((nodes, machines))
     }
@@ -39,10 +41,11 @@ impl MetadataServer {
     }
 
     /// The answer to [`ExtendedQuery::Machines`](torchfs_protocol::meta::ExtendedQuery::Machines).
-    pub(super) async fn machine_health(&self, term: u64) -> Result<MachineHealth> {
+    pub(super) async fn machine_health(&self) -> Result<MachineHealth> {
         let survey = self.survey().await?;
-        let (census, machines) = (&survey.files.census, &survey.files.machines);
-        let new_file_failures_tolerated = machines.topology.ideal(survey.profile).0.machines;
+        let census = &survey.files.census;
+        let machines = &survey.files.machines;
+        let new_file_failures_tolerated = machines.topology.target(survey.profile).machines.into();
         Ok(MachineHealth {
             machines: machines.machines(),
             metadata_failures_tolerated: machines.metadata_failures_tolerated(FailureUnit::Machine, &self.metas()),
@@ -50,7 +53,7 @@ impl MetadataServer {
             safer_profile: if new_file_failures_tolerated == 0 { machines.safe_profile() } else { None },
             stripes: (!census.is_counting()).then(|| StripeSpread {
                 failures_tolerated: census.tally.weakest(|all| all.machines),
-                crowded_stripes: self.crowded_stripes(term, &survey.files),
+                crowded_stripes: survey.files.crowded_stripes(),
             }),
         })
     }
@@ -62,11 +65,7 @@ impl MetadataServer {
         for (profile, bytes) in census.tally.classes.iter().map(|(class, (all, _))| (class.profile(), all.bytes)) {
             codes.entry((profile.parity, profile.data)).or_insert((profile, 0)).1 += bytes;
         }
-        let racks = machines
-            .topology
-            .ideal(survey.profile)
-            .0
-            .racks
+        let racks = u32::from(machines.topology.target(survey.profile).racks)
             .min(machines.metadata_failures_tolerated(FailureUnit::Rack, &self.metas()));
         let holds = settings.holds.into_iter().map(|(node, until)| (node, until.since(now).as_secs()));
         let own = PeerUsage::of(self.security.watch().borrow().tls.as_ref().and_then(|tls| tls.credentials()));

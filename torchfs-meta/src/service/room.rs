@@ -3,7 +3,8 @@
 use super::{MetadataServer, SHARD_OVERHEAD_BYTES};
 use crate::state;
 use torchfs_protocol::layout::{Profile, StripeShape};
-use torchfs_protocol::meta::{Allocate, StorageRoom};
+use torchfs_protocol::meta::{Allocate, NodeRecord, StorageRoom};
+use torchfs_protocol::placement::Candidate;
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -38,8 +39,13 @@ impl MetadataServer {
     /// The content that fits with the full redundancy of a code.
     pub(super) fn writable_bytes(&self, term: u64, profile: Profile) -> Result<Option<u64>> {
         let (nodes, machines) = self.located_nodes(term)?;
-        let mut nodes = self.node_tracker.lock().for_term(term).as_reported(&nodes);
+        Ok(machines.topology.writable_bytes(&self.writable_nodes(term, &nodes), profile.checked()?))
+    }
+
+    /// The nodes that take shards, with the free space that they have reported.
+    pub(super) fn writable_nodes(&self, term: u64, nodes: &[NodeRecord]) -> Vec<Candidate> {
+        let mut nodes = self.node_tracker.lock().for_term(term).as_reported(nodes);
         nodes.retain(|node| node.capacity_bytes > 0);
-        Ok(machines.topology.writable_bytes(&nodes, profile.checked()?))
+        nodes
     }
 }

@@ -1,13 +1,16 @@
-//! [`BalancePlan`]: which shards to move so that all storage nodes are equally full.
+//! [`BalancePlan`]: which shards to move so that all storage nodes are equally full, as far as the limits of the
+//! tolerance permit.
 
-use super::census::StripeCensus;
+use super::census::{StripeCensus, StripeTally};
 use super::keys;
-use super::record::StripeRecord;
 use super::stripe_walk::{ALL_IDS, StripeSet};
+use super::tolerance::tolerance_table;
 use super::tx::{Tx, TxResult};
 use crate::kv::KvRead;
-use crate::topology::{Spreading, Topology};
+use crate::tolerance::StripeLimits;
+use crate::topology::Topology;
 use std::collections::BTreeMap;
+use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{NodeRecord, NodeState, ShardMove};
 use torchfs_protocol::{NodeId, Result};
 
@@ -48,10 +51,13 @@ pub fn balance_plan(
 ) -> Result<BalancePlan> {
     let mut census = StripeCensus::new(Topology::default());
     census.update(view, Vec::new(), &Topology::default(), usize::MAX)?;
-    let mut balance = NodeBalance::of(nodes, capacities, &census);
+    let mut topology = Topology::new(nodes);
+    topology.table = tolerance_table(view)?;
+    let mut balance = NodeBalance::of(topology, capacities, &census.tally);
     let mut plan = BalancePlan { moves: Vec::new(), bytes: balance.surplus_bytes() };
     StripeSet::All.visit(&Tx::new(view), ALL_IDS, |record| {
-        plan.moves.extend(record.garbage_since.is_none().then(|| balance.take_move(&record)).flatten());
+        plan.moves
+            .extend(record.garbage_since.is_none().then(|| balance.take_move(&record.stripe, record.bad)).flatten());
         plan.moves.len() < limit && plan.bytes > 0
     })?;
     Ok(plan)
@@ -61,16 +67,22 @@ pub fn balance_plan(
 pub(crate) struct NodeBalance {
     surplus: BTreeMap<NodeId, i64>,
     topology: Topology,
+    limits: StripeLimits,
 }
 
 impl NodeBalance {
-    pub(crate) fn of(nodes: &[NodeRecord], capacities: &BTreeMap<NodeId, u64>, census: &StripeCensus) -> Self {
-        let used = census.tally.nodes.iter().map(|(node, shards)| (*node, shards.all.bytes));
-        NodeBalance::new(nodes, capacities, &used.collect())
+    /// A node's capacity counts as far as stripes of the main code can fill it.
+    pub(crate) fn of(topology: Topology, capacities: &BTreeMap<NodeId, u64>, tally: &StripeTally) -> Self {
+        let used = tally.nodes.iter().map(|(node, shards)| (*node, shards.all.bytes)).collect();
+        let fillable = tally.profiles().pop().map(|profile| {
+            let space = topology.space(topology.limits(profile), capacities.clone().into_iter());
+            space.fillable(tally.stored_bytes(), tally.first_shards.bytes)
+        });
+        let fillable = fillable.filter(|nodes| nodes.values().any(|bytes| *bytes > 0));
+        NodeBalance::new(topology, fillable.as_ref().unwrap_or(capacities), &used)
     }
 
-    fn new(nodes: &[NodeRecord], capacities: &BTreeMap<NodeId, u64>, used: &BTreeMap<NodeId, u64>) -> Self {
-        let topology = Topology::new(nodes);
+    fn new(topology: Topology, capacities: &BTreeMap<NodeId, u64>, used: &BTreeMap<NodeId, u64>) -> Self {
         let up = topology.nodes_in(NodeState::Up);
         let of = |bytes: &BTreeMap<NodeId, u64>, node: &NodeId| u128::from(bytes.get(node).copied().unwrap_or(0));
         let sum = |bytes: &BTreeMap<NodeId, u64>| up.iter().map(|node| of(bytes, node)).sum::<u128>();
@@ -80,7 +92,7 @@ impl NodeBalance {
         let is_close = |node: &NodeId| of(used, node).abs_diff(mean(node)) <= mean(node) / u128::from(TOLERANCE);
         let is_balanced = up.iter().all(is_close);
         let surplus = |node: &NodeId| (*node, if is_balanced { 0 } else { of(used, node) as i64 - mean(node) as i64 });
-        NodeBalance { surplus: up.iter().map(surplus).collect(), topology }
+        NodeBalance { surplus: up.iter().map(surplus).collect(), topology, limits: StripeLimits::default() }
     }
 
     pub(super) fn surplus_bytes(&self) -> u64 {
@@ -88,21 +100,25 @@ impl NodeBalance {
         sum(1).min(sum(-1))
     }
 
-    /// Moves one shard of a stripe, if that makes the nodes more equal and the stripe is spread as well as before.
-    pub(super) fn take_move(&mut self, record: &StripeRecord) -> Option<(NodeId, ShardMove)> {
-        let stripe = &record.stripe;
+    /// Moves one shard of a stripe, if that makes the nodes more equal and exceeds no limit further. `bad` marks damaged shards.
+    pub(crate) fn take_move(&mut self, stripe: &Stripe, bad: u64) -> Option<(NodeId, ShardMove)> {
+        let limits = self.limits.of(&self.topology, &stripe.shape);
         for (index, from) in stripe.nodes.iter().enumerate() {
             let bytes = stripe.shape.shard_len(index) as i64;
-            let Some(from) = from.filter(|from| record.bad & 1 << index == 0 && self.has_surplus(*from, bytes)) else {
+            let Some(from) = from.filter(|from| bad & 1 << index == 0 && self.has_surplus(*from, bytes)) else {
                 continue;
             };
             let others: Vec<NodeId> = stripe.nodes.iter().flatten().copied().filter(|node| *node != from).collect();
-            let crowding = self.topology.crowding(&others, Spreading::RacksFirst);
-            let before = crowding(from);
+            let excess = self.topology.excess(limits, &others);
+            let before = excess(from);
             let can_take = |(node, surplus): &(&NodeId, &i64)| {
                 **surplus <= -bytes
                     && !stripe.nodes.contains(&Some(**node))
-                    && crowding(**node).into_iter().zip(before).all(|(after, before)| after <= before)
+                    && excess(**node)
+                        .as_flattened()
+                        .iter()
+                        .zip(before.as_flattened())
+                        .all(|(after, before)| after <= before)
             };
             let target = self.surplus.iter().filter(can_take).min_by_key(|(_, surplus)| **surplus);
             if let Some(to) = target.map(|(node, _)| *node) {
@@ -139,7 +155,7 @@ mod tests {
         let capacities = nodes.iter().map(|node| (node.id, node.capacity_bytes)).collect();
         let to_move = |first: u64| {
             let used = nodes.iter().map(|node| (node.id, if node.id.0 == 0 { first } else { 101_000 })).collect();
-            NodeBalance::new(&nodes, &capacities, &used).surplus_bytes()
+            NodeBalance::new(Topology::new(&nodes), &capacities, &used).surplus_bytes()
         };
         assert_eq!((to_move(0), to_move(100_000)), (100_000, 0));
     }

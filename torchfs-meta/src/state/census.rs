@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::maintenance::wasted_bytes;
+use torchfs_protocol::meta::tolerance::FailureCounts;
 use torchfs_protocol::meta::{NodeState, Redundancy, StorageHealth, StripeCondition};
 use torchfs_protocol::{NodeId, Result};
 
@@ -58,8 +59,14 @@ impl StripeClass {
         self.condition <= StripeCondition::Degraded
     }
 
-    pub(crate) fn is_crowded(&self, topology: &Topology, with_room: &[NodeId]) -> bool {
-        self.condition == StripeCondition::Whole && self.tolerance.is_below(topology.wanted(with_room, self.profile()))
+    /// Whether the stripes are at risk, so that the cluster spreads them by itself.
+    pub(crate) fn is_crowded(&self, topology: &Topology) -> bool {
+        self.condition == StripeCondition::Whole && self.tolerance.counts().is_below(topology.assured(self.profile()))
+    }
+
+    /// Whether rebalancing spreads the stripes.
+    pub(crate) fn is_below_target(&self, topology: &Topology) -> bool {
+        self.condition == StripeCondition::Whole && self.tolerance.counts().is_below(topology.target(self.profile()))
     }
 }
 
@@ -97,9 +104,20 @@ pub(crate) struct StripeTally {
     /// The readable stripes that could not be read without a node, machine or rack.
     pub dependent: BTreeMap<(FailureUnit, NodeId), Amount>,
     pub wasted: Amount,
+    /// The first shard of each stripe, which is its longest.
+    pub first_shards: Amount,
 }
 
 impl StripeTally {
+    #[cfg(test)]
+    pub(crate) fn of(stripes: &[Stripe], topology: &Topology) -> Self {
+        let mut tally = StripeTally::default();
+        for stripe in stripes.iter().cloned() {
+            tally.add(1, &StripeRecord { stripe, live_bytes: 0, bad: 0, garbage_since: None }, topology);
+        }
+        tally
+    }
+
     fn add(&mut self, sign: i64, record: &StripeRecord, topology: &Topology) {
         if record.garbage_since.is_some() {
             return;
@@ -113,6 +131,7 @@ impl StripeTally {
             self.classes.remove(&class);
         }
         self.wasted.add(sign, wasted_bytes(&stripe.shape, record.live_bytes));
+        self.first_shards.add(sign, stripe.shape.shard_len(0) as u64);
         for index in stripe.shape.stored_shards() {
             let (bytes, is_flawed) = (stripe.shape.shard_len(index) as u64, record.is_shard_flawed(index));
             let sign_if = |condition: bool| sign * i64::from(condition);
@@ -134,6 +153,27 @@ impl StripeTally {
 
     pub(crate) fn stripes(&self, is_counted: impl Fn(&StripeClass) -> bool) -> u64 {
         self.classes.iter().filter(|(class, _)| is_counted(class)).map(|(_, (amount, _))| amount.count).sum()
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.classes.values().map(|(amount, _)| amount.bytes).sum()
+    }
+
+    /// The codes in use. The one with the most bytes is the last.
+    pub(crate) fn profiles(&self) -> Vec<Profile> {
+        let mut codes = BTreeMap::new();
+        for (class, (amount, _)) in &self.classes {
+            codes.entry(class.code).or_insert((0, class.profile())).0 += amount.bytes;
+        }
+        let mut codes: Vec<(u64, Profile)> = codes.into_values().collect();
+        codes.sort_by_key(|(bytes, _)| *bytes);
+        codes.into_iter().map(|(_, profile)| profile).collect()
+    }
+
+    /// What all whole stripes of a code survive.
+    pub(crate) fn weakest_whole(&self, profile: Profile) -> Option<FailureCounts> {
+        let is_counted = |class: &&StripeClass| class.condition == StripeCondition::Whole && class.profile() == profile;
+        self.classes.keys().filter(is_counted).map(|class| class.tolerance.counts()).reduce(FailureCounts::at_most)
     }
 
     /// The lowest tolerance of a readable stripe.

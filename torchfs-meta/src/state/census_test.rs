@@ -134,10 +134,11 @@ fn a_crowded_stripe_is_spread_with_the_fewest_moves() {
         ("abc def gh", 2, (2, 1)),
     ] {
         let (mut state, nodes) = (with_stripes([[1, 2, 3, 4, 5, 6]]), records(layout));
+        state.run(MetaOp::SetRebalancing(true)).expect("begins");
         let topology = Topology::new(&nodes);
         let mut targets = RepairTargets::new(topology.clone(), candidates(&nodes), Vec::new(), 0);
         let step = |_: &usize| {
-            let cluster = (&counted(&state, &topology), &topology, &topology.nodes_in(NodeState::Up)[..]);
+            let cluster = (&counted(&state, &topology), &topology);
             let plan =
                 MoveSearch::default().spread(&state.kv, cluster, 9, |stripe| targets.spread(&LeastLoaded, stripe));
             let Some((to, next)) = plan.expect("reads").moves.pop() else { return false };

@@ -134,6 +134,14 @@ pub(super) fn backup_inodes() -> Key {
     Key::of(&[&[META, 23]])
 }
 
+pub(super) fn tolerances() -> Key {
+    Key::of(&[&[META, 32]])
+}
+
+pub(super) fn early_expiry() -> Key {
+    Key::of(&[&[META, 33]])
+}
+
 pub(super) fn count_progress() -> Key {
     Key::of(&[&[META, 15]])
 }

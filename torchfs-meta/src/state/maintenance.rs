@@ -4,7 +4,7 @@ use super::keys::{self, TreeTable};
 use super::record::InodeBody;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
-use super::{EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, scope, stripe};
+use super::{EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, scope, stripe, tolerance};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -12,7 +12,8 @@ use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::maintenance::{
-    ChangeAuthor, HOLD_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, REPAIR_BYTES_PER_SECOND_MIN,
+    ChangeAuthor, EarlyExpiry, HOLD_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
+    REPAIR_BYTES_PER_SECOND_MIN,
 };
 use torchfs_protocol::meta::moves::StripeFate;
 use torchfs_protocol::meta::{NodeRecord, StripeCondition, Timestamp};
@@ -34,6 +35,12 @@ impl RepairSettings {
     pub(crate) fn read(view: &dyn KvRead) -> Result<Self> {
         Ok(Tx::new(view).get(&keys::repair_settings())?.unwrap_or_default())
     }
+}
+
+/// When earlier versions last gave way, as seen at a cluster time.
+pub(crate) fn early_expiry(view: &dyn KvRead, now: Timestamp) -> Result<Option<EarlyExpiry>> {
+    let last = Tx::new(view).get(&keys::early_expiry())?;
+    Ok(last.map(|(time, shortage)| EarlyExpiry { age_seconds: now.since(time).as_secs(), shortage }))
 }
 
 pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MaintenanceOp) -> TxResult<()> {
@@ -62,6 +69,9 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MaintenanceOp) -> TxR
         MaintenanceOp::NoteCopy { of, offset, profile, copy } => return note_copy(tx, of, (offset, profile, copy)),
         MaintenanceOp::Backup(step) => return backup_hold::step(tx, times, step),
         MaintenanceOp::ExpireForwards => return forwarding::expire(tx),
+        MaintenanceOp::SetTolerance(change) => return tolerance::change(tx, change),
+        MaintenanceOp::StoreTolerances(ref table) => return tolerance::store(tx, table),
+        MaintenanceOp::NoteEarlyExpiry(shortage) => return tx.put(keys::early_expiry(), &(times.cluster, shortage)),
     }
     tx.put(keys::repair_settings(), &settings)
 }

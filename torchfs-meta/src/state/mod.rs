@@ -89,6 +89,7 @@ mod standalone;
 mod state_test;
 mod stripe;
 mod stripe_walk;
+mod tolerance;
 mod totals;
 mod transaction;
 mod tree_cache;
@@ -111,7 +112,7 @@ pub(crate) use allocation::{
 pub(crate) use backup_hold::{BackupHold, does_backup_need, kept_before, pinned_before};
 pub(crate) use balance::NodeBalance;
 pub use balance::{BalancePlan, balance_plan, is_rebalancing};
-pub(crate) use census::{StripeCensus, StripeChange, stripe_changes};
+pub(crate) use census::{StripeCensus, StripeChange, StripeTally, stripe_changes};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
@@ -123,7 +124,7 @@ pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without
 pub(crate) use health::{nodes_missed_by_new, root_profile};
 pub use lock::lock_holders;
 pub(crate) use lock::lock_holders_after;
-pub(crate) use maintenance::RepairSettings;
+pub(crate) use maintenance::{RepairSettings, early_expiry};
 pub use members::{last_meta_id, restored_backup};
 pub(crate) use move_search::MoveSearch;
 pub use parity::are_stripes_counted;
@@ -139,6 +140,7 @@ pub use security::{AccessRules, access_rules, changes_access, check_token, secur
 pub(crate) use security::{is_unlisted, scope_of};
 pub(crate) use snapshot::{SnapshotHost, run_snapshot_work, snapshots_being_removed};
 pub use standalone::StandaloneMetaStore;
+pub(crate) use tolerance::tolerance_table;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
     horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,

@@ -3,7 +3,7 @@
 //! Each step goes on where the last one has ended, and reads a bounded number of stripes. There is one search for each
 //! number of tolerated failures, so the stripes closest to a loss are found first.
 
-use super::balance::{BalancePlan, NodeBalance};
+use super::balance::{BalancePlan, NodeBalance, is_rebalancing};
 use super::census::{StripeCensus, StripeClass};
 use super::record::StripeRecord;
 use super::repair_survey::{NodeAvailability, RepairSurvey, UrgentStripes};
@@ -97,16 +97,18 @@ impl MoveSearch {
         })
     }
 
-    /// Plans one move for each of at most `limit` crowded stripes, if `choose` has one.
+    /// Plans one move for each of at most `limit` crowded stripes, if `choose` has one. During a rebalancing, it also takes
+    /// those that await one.
     pub(crate) fn spread(
         &mut self,
         view: &dyn KvRead,
-        (census, topology, with_room): (&StripeCensus, &Topology, &[NodeId]),
+        (census, topology): (&StripeCensus, &Topology),
         limit: usize,
         mut choose: impl FnMut(&Stripe) -> Option<(NodeId, ShardMove)>,
     ) -> Result<BalancePlan> {
         let mut crowded = census.tally.classes.clone();
-        crowded.retain(|class, _| class.is_crowded(topology, with_room));
+        let is_due = if is_rebalancing(view)? { StripeClass::is_below_target } else { StripeClass::is_crowded };
+        crowded.retain(|class, _| is_due(class, topology));
         let levels = ranges(crowded.iter().map(|(class, (_, ids))| (class.tolerance.machines, ids)));
         self.spread.retain(|level, _| levels.contains_key(level));
         let (tx, mut moves, mut planned) = (&Tx::new(view), Vec::new(), BTreeSet::new());
@@ -142,7 +144,7 @@ impl MoveSearch {
         let mut add = |record: StripeRecord| {
             let (id, before) = (record.stripe.id, moves.len());
             if before < limit && !moves.contains_key(&id) {
-                moves.extend(balance.take_move(&record).map(|next| (id, next)));
+                moves.extend(balance.take_move(&record.stripe, record.bad).map(|next| (id, next)));
             }
             ((moves.len() - before) as u64, moves.len() < limit)
         };

@@ -239,6 +239,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             MaintenanceQuery::Authors(_) | MaintenanceQuery::Peers | MaintenanceQuery::Report(_) => Ok(()),
             // Numbers about the whole cluster.
             MaintenanceQuery::Overview | MaintenanceQuery::WritableBytes(_) | MaintenanceQuery::Stop(_) => Ok(()),
+            MaintenanceQuery::Tolerance | MaintenanceQuery::EarlyExpiry => Ok(()),
         },
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),

@@ -1,7 +1,7 @@
 //! Frees single storage nodes that stripes need for their redundancy, also while the cluster as a whole has space.
 //!
 //! Only data with shards on these nodes gives way. That happens early above the limit of fullness, and without a grace
-//! period once files lack a place.
+//! period once `status` reports that files lack redundancy.
 
 use super::{FULLNESS_MAX_PERCENT, STEP_BYTES_MIN, STEP_PAUSE_MAX, is_within};
 use crate::reclaim_progress::SpaceNeed;
@@ -10,6 +10,7 @@ use crate::state;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::SpaceShortage;
 use torchfs_protocol::meta::{DROPPED_AGE, MetaOp, StripeCondition};
 use torchfs_protocol::placement::Candidate;
 use torchfs_protocol::rpc::MetaFault;
@@ -21,15 +22,20 @@ fn limit_bytes(node: &Candidate) -> u64 {
     (u128::from(node.capacity_bytes) * FULLNESS_MAX_PERCENT / 100) as u64
 }
 
-/// The nodes that are short of space, if a code has less redundancy without them.
+/// The nodes that are short of space, if new stripes would be degraded or crowded without them.
 fn needed(cluster: &CountedCluster, nodes: &[Candidate], is_short: impl Fn(&Candidate) -> bool) -> BTreeSet<NodeId> {
     let writable = || nodes.iter().filter(|node| node.capacity_bytes > 0);
     let short: BTreeSet<NodeId> = writable().filter(|node| is_short(node)).map(|node| node.node).collect();
     let all: Vec<NodeId> = writable().map(|node| node.node).collect();
     let others: Vec<NodeId> = all.iter().copied().filter(|node| !short.contains(node)).collect();
-    let best = |nodes, profile| cluster.machines.topology.best(nodes, profile).0;
-    let loses = |profile: Profile| best(&others, profile).is_below(best(&all, profile));
-    let is_needed = !short.is_empty() && cluster.census.tally.classes.keys().any(|class| loses(class.profile()));
+    let topology = &cluster.machines.topology;
+    let loses = |profile: Profile| {
+        others.len() < all.len().min(profile.shards())
+            || topology
+                .target_on(profile, &others)
+                .is_below(topology.target_on(profile, &all).at_most(topology.assured(profile)))
+    };
+    let is_needed = !short.is_empty() && cluster.census.tally.profiles().into_iter().any(loses);
     if is_needed { short } else { BTreeSet::new() }
 }
 
@@ -76,20 +82,24 @@ impl MetadataServer {
                 (vec![self.grace_start(), now], excess.max(STEP_BYTES_MIN), full, unrestorable)
             }
         };
-        let inodes = self.read(move |view| state::deleted_on(view, &nodes, unrestorable, &times, bytes)).await?;
+        let offered = unrestorable.clone();
+        let inodes = self.read(move |view| state::deleted_on(view, &nodes, offered, &times, bytes)).await?;
         if inodes.is_empty() {
             self.reclaim.lock().last_empty_node_step = Some(Instant::now());
             return Ok(());
         }
         info!("storage nodes that files need are full: {} deleted or replaced files are reclaimed", inodes.len());
+        if inodes.first().is_some_and(|ino| !unrestorable.contains(ino)) {
+            self.note_early_expiry(SpaceShortage::Nodes).await?;
+        }
         self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
     }
 
-    /// Whether a file has less redundancy than it would have with space on all nodes.
+    /// Whether a file has a crowded stripe, or a degraded one while repair finds no place.
     async fn do_files_lack_places(&self, cluster: &CountedCluster, has_homeless: bool) -> Result<bool> {
         let lacks = |cluster: &CountedCluster| {
             cluster.census.tally.classes.keys().any(|class| match class.condition {
-                StripeCondition::Whole => class.tolerance.is_below(cluster.machines.topology.ideal(class.profile()).0),
+                StripeCondition::Whole => class.is_crowded(&cluster.machines.topology),
                 condition => condition == StripeCondition::Degraded && has_homeless,
             })
         };

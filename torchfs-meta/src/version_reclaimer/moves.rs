@@ -2,12 +2,14 @@
 //! before it costs a write, an earlier version, redundancy or the latest backup.
 
 use super::{DELETION_TIME, FULLNESS_MAX_PERCENT, is_within};
+use crate::limited_placement::LimitedPlacement;
 use crate::service::{MetadataServer, SHARD_OVERHEAD_BYTES};
 use crate::state::{self, BackupHold};
-use crate::topology::{MachineSafePlacement, Tolerance, Topology};
+use crate::topology::Topology;
 use tokio::time::Instant;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, reserve_bytes};
+use torchfs_protocol::meta::tolerance::{DomainFailures, FailureCounts};
 use torchfs_protocol::meta::{Allocate, Allocation, NodeRecord, NodeState};
 use torchfs_protocol::placement::Candidate;
 use torchfs_protocol::shard::space_is_being_freed;
@@ -26,12 +28,12 @@ struct MoveDemand<'a> {
     topology: &'a Topology,
     request: &'a Allocate,
     nodes: usize,
-    tolerance: Tolerance,
+    tolerance: FailureCounts,
 }
 
 impl MoveDemand<'_> {
     fn is_met_by(&self, nodes: &[NodeId]) -> bool {
-        nodes.len() >= self.nodes && !self.topology.best(nodes, self.request.profile).0.is_below(self.tolerance)
+        nodes.len() >= self.nodes && !self.topology.target_on(self.request.profile, nodes).is_below(self.tolerance)
     }
 
     /// The nodes that a shard would fill beyond a percentage. `None` if the others do not suffice.
@@ -60,8 +62,7 @@ impl MetadataServer {
         let topology = &machines.topology;
         let up = topology.nodes_in(NodeState::Up);
         // The old stripes may be spread over machines that are down now. The state machine compares only nodes.
-        let (spread, _) = topology.best(&[up.clone(), topology.nodes_in(NodeState::Down)].concat(), request.profile);
-        let tolerance = Tolerance { nodes: 0, ..spread };
+        let tolerance = topology.target_on(request.profile, &[up.clone(), topology.nodes_in(NodeState::Down)].concat());
         let demand = MoveDemand { topology, request, nodes: up.len().min(request.profile.shards()), tolerance };
         if !demand.is_met_by(&up) {
             let message = "moved files would survive fewer machine failures while storage nodes are down: start them or \
@@ -70,17 +71,17 @@ impl MetadataServer {
         }
 
         // Small files are plain copies, which survive a machine where a wide stripe does not.
-        let (copies, _) = topology.best(&up, Profile { data: 1, ..request.profile });
-        if spread.machines == 0 && copies.machines > 0 {
+        let copies = topology.reachable(Profile { data: 1, ..request.profile }, DomainFailures::MAX, &up).counts();
+        if tolerance.machines == 0 && copies.machines > 0 {
             let message = format!(
-                "with the code {}, moved files would survive no machine failure: add machines, or set the code that \
-                 `torchfs status` names and use `compact --recode`",
+                "with the code {}, moved files would survive no machine failure: add machines, or set the code or the \
+                 tolerance that `torchfs status` names, and use `compact --recode`",
                 request.profile
             );
             return Err(Error::new(ErrorKind::Conflict, message));
         }
 
-        let policy = MachineSafePlacement { policy: &*self.policy, topology, profile: request.profile };
+        let policy = LimitedPlacement::new(&*self.policy, topology, request.profile);
         let allocate_upto = |percent| {
             let mut tracker = self.node_tracker.lock();
             let nodes = tracker.for_term(term).with_reserve(&records);

@@ -4,7 +4,7 @@
 
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::feed::WatchAnswer;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6};
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7};
 use super::machines::MachineHealth;
 use super::maintenance::{MaintenanceAnswer, MaintenanceQuery};
 use super::name::XattrName;
@@ -168,6 +168,9 @@ impl ExtendedQuery {
             }
             ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(_) | MaintenanceQuery::BackupBoundary) => {
                 Some(FORMAT_LEVEL_0_6)
+            }
+            ExtendedQuery::Maintenance(MaintenanceQuery::Tolerance | MaintenanceQuery::EarlyExpiry) => {
+                Some(FORMAT_LEVEL_0_7)
             }
             ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
                 Some(FORMAT_LEVEL_0_5)

@@ -3,6 +3,7 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::moves::StripeFate;
+use super::tolerance::{ToleranceChange, ToleranceReport, ToleranceTable};
 use super::types::Timestamp;
 use crate::ids::{InodeId, NodeId, NodeUuid, ShardId, StripeId};
 use crate::integrity::ShardHash;
@@ -75,6 +76,30 @@ pub enum MaintenanceOp {
     Backup(BackupStep),
     /// Forgets some forwards of stripes that were emptied long ago. Only the leader proposes it.
     ExpireForwards,
+    /// Sets the tolerance of all codes.
+    SetTolerance(ToleranceChange),
+    /// Replaces the table, if it still has the same revision. Only the leader proposes it.
+    StoreTolerances(ToleranceTable),
+    /// Records that earlier versions are dropped before their retention ends. Only the leader proposes it.
+    NoteEarlyExpiry(SpaceShortage),
+}
+
+/// What earlier versions give way to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SpaceShortage {
+    /// The storage nodes together are nearly full, or a write has found no space.
+    Cluster,
+    /// Stripes would be crowded or degraded without some nodes that are nearly full.
+    Nodes,
+    /// The disks of the metadata nodes are nearly full.
+    Metadata,
+}
+
+/// When earlier versions were last dropped before the end of their retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlyExpiry {
+    pub age_seconds: u64,
+    pub shortage: SpaceShortage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +143,8 @@ pub enum MaintenanceQuery {
     StripeFates(Vec<(StripeId, Option<ShardHash>)>),
     /// Stripes with lower ids may be in the latest backup.
     BackupBoundary,
+    Tolerance,
+    EarlyExpiry,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +162,9 @@ pub enum MaintenanceAnswer {
     Uncommitted,
     StripeFates(Vec<StripeFate>),
     BackupBoundary(StripeId),
+    /// `None` until an upgraded cluster has stored its tolerance.
+    Tolerance(Option<ToleranceReport>),
+    EarlyExpiry(Option<EarlyExpiry>),
 }
 
 pub const LAYOUTS_MAX: usize = 4096;

@@ -56,6 +56,8 @@ mod session_snapshots;
 mod session_storage;
 mod snapshot;
 mod subdirectory;
+#[doc(hidden)]
+pub mod tolerance;
 mod types;
 mod uncommitted_stripes;
 mod verdict;

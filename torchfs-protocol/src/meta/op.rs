@@ -8,7 +8,7 @@ use super::added_op::AddedOp;
 use super::delegation::FORMAT_LEVEL_WRITE_BACK;
 use super::extended_op::ExtendedOp;
 use super::feed::ChangedObject;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6};
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7};
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
 use super::maintenance::{BackupStep, MaintenanceOp};
@@ -639,6 +639,9 @@ impl ExtendedOp {
             ExtendedOp::Maintenance(MaintenanceOp::ExpireForwards | MaintenanceOp::Backup(BackupStep::Confirm(..))) => {
                 OpRules { format_level: FORMAT_LEVEL_0_6, ..cluster }
             }
+            ExtendedOp::Maintenance(
+                MaintenanceOp::SetTolerance(_) | MaintenanceOp::StoreTolerances(_) | MaintenanceOp::NoteEarlyExpiry(_),
+            ) => OpRules { format_level: FORMAT_LEVEL_0_7, ..cluster },
             ExtendedOp::Maintenance(_) => OpRules { format_level: FORMAT_LEVEL_0_5, ..cluster },
             ExtendedOp::RecoverScope(..) => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
             ExtendedOp::HoldAppends { .. } => {
@@ -657,7 +660,13 @@ impl ExtendedOp {
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
             ExtendedOp::RecordFileHashes(..) => true,
-            ExtendedOp::Maintenance(op) => !matches!(op, MaintenanceOp::Backup(_) | MaintenanceOp::ExpireForwards),
+            ExtendedOp::Maintenance(op) => !matches!(
+                op,
+                MaintenanceOp::Backup(_)
+                    | MaintenanceOp::ExpireForwards
+                    | MaintenanceOp::StoreTolerances(_)
+                    | MaintenanceOp::NoteEarlyExpiry(_)
+            ),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
         }
     }

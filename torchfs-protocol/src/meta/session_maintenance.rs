@@ -1,11 +1,12 @@
 //! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, the queries fail with `Unsupported`.
 
 use super::maintenance::{
-    ChangeAuthor, ClusterOverview, LAYOUTS_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery, NodeOrders,
-    PeerLoad, PeerUsage, StopEffects,
+    ChangeAuthor, ClusterOverview, EarlyExpiry, LAYOUTS_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
+    NodeOrders, PeerLoad, PeerUsage, StopEffects,
 };
 use super::moves::StripeFate;
 use super::session::{expect_variant, unexpected};
+use super::tolerance::ToleranceReport;
 use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
 use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeUuid, StripeId};
@@ -26,6 +27,15 @@ impl MetaSession {
 
     pub async fn overview(&self) -> Result<ClusterOverview> {
         expect_variant!(self.inquire(MaintenanceQuery::Overview).await?, MaintenanceAnswer::Overview(found) => *found)
+    }
+
+    pub async fn tolerance(&self) -> Result<Option<ToleranceReport>> {
+        expect_variant!(self.inquire(MaintenanceQuery::Tolerance).await?, MaintenanceAnswer::Tolerance(found) => found)
+    }
+
+    pub async fn early_expiry(&self) -> Result<Option<EarlyExpiry>> {
+        let answer = self.inquire(MaintenanceQuery::EarlyExpiry).await?;
+        expect_variant!(answer, MaintenanceAnswer::EarlyExpiry(found) => found)
     }
 
     pub async fn writable_bytes(&self, profile: Profile) -> Result<Option<u64>> {

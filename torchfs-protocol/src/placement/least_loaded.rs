@@ -45,6 +45,10 @@ impl PlacementPolicy for LeastLoaded {
         let drawn = draw(nodes, &weights, placing.key).into_iter();
         choose(&drawn.filter_map(|at| groups[group_of[at]].pop_front()).collect::<Vec<_>>(), placing)
     }
+
+    fn leaves_spreading_to_leader(&self) -> bool {
+        true
+    }
 }
 
 /// The free part counts twice, so that nodes of all sizes become full together.

@@ -58,7 +58,8 @@ pub struct Placing {
 ///   evenly as possible, widest level first: no domain gets a second shard where another could take its first.
 /// - All other nodes with space follow as spares.
 ///
-/// The leader overrules the spread over racks where a stripe would survive fewer machine failures with it.
+/// The leader passes over nodes that would exceed the limits of the cluster's tolerance. With [`LeastLoaded`], it spreads
+/// shards only as far as that tolerance needs, and by free space beyond that.
 ///
 /// The suite in `conformance` runs against every implementation.
 pub trait PlacementPolicy: Debug + Send + Sync {
@@ -69,5 +70,11 @@ pub trait PlacementPolicy: Debug + Send + Sync {
     /// `nodes` should win. By default, the order is ignored.
     fn place_in_turn(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId> {
         self.place(nodes, placing)
+    }
+
+    /// Whether the leader asks for the order alone, with no shards to spread.
+    #[doc(hidden)]
+    fn leaves_spreading_to_leader(&self) -> bool {
+        false
     }
 }

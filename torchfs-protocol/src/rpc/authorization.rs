@@ -220,6 +220,8 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             MaintenanceQuery::Overview
             | MaintenanceQuery::StripeFates(_)
             | MaintenanceQuery::BackupBoundary
+            | MaintenanceQuery::Tolerance
+            | MaintenanceQuery::EarlyExpiry
             | MaintenanceQuery::WritableBytes(_)
             | MaintenanceQuery::Stop(_)
             | MaintenanceQuery::Report(_)

@@ -2,6 +2,7 @@
 
 mod commands;
 mod failures;
+mod hardware;
 mod restored;
 mod rules;
 

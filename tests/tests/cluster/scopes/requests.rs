@@ -331,6 +331,8 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::BackupBoundary)),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Tolerance)),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::EarlyExpiry)),
             (FILTERED, ExtendedQuery::Maintenance(MaintenanceQuery::FileProfiles(vec![file]))),
         ],
         ExtendedQuery::Xattrs { .. } => [
@@ -506,6 +508,7 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         ],
         ExtendedOp::Maintenance(_) => [
             (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::SetRepairRate(None))),
+            (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::SetTolerance(Default::default()))),
             (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::NoteCopy {
                 of: torchfs_core::StripeId(1), offset: 0, profile: Profile::DEFAULT, copy: torchfs_core::StripeId(2),
             })),

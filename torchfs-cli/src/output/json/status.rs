@@ -40,6 +40,11 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         rack_failures_tolerated: findings.rack_failures_tolerated(),
         /// Whole stripes with too many shards on one machine or rack.
         crowded_stripes: findings.crowded_stripes(),
+        /// What new stripes are spread to survive, and how many older ones await `rebalance`. Null during an upgrade.
+        tolerance: findings.tolerance.map(|report| {
+            let failures = report.present.failures;
+            object! { machines: failures.machines, racks: failures.racks, awaiting_stripes: report.awaiting_stripes }
+        }),
         /// The latest backup of the metadata. Null if there is none.
         backup: overview.and_then(|overview| overview.backup).map(|backup| {
             object! { age_seconds: backup.age_seconds, kept_bytes: backup.kept_bytes, has_lost_data: backup.has_lost_data }
