@@ -239,7 +239,7 @@ pub enum CliCommand {
     Repair(RepairArgs),
     /// Verify the checksums of all shards now, or show the progress
     Scrub(ScrubArgs),
-    /// Spread shards evenly over machines and storage nodes
+    /// Spread shards over machines and storage nodes, or set how many may fail
     Rebalance(RebalanceArgs),
     /// Reclaim fragmented space, or move old files to a new erasure code
     Compact(CompactArgs),
@@ -358,7 +358,7 @@ pub struct StoreArgs {
     /// all free space as its own [default: free space of the disk]
     #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_disk)]
     pub capacity: Option<CacheSize>,
-    /// Failure domain of the machine; the shards of a stripe are spread over as many domains as possible. Without
+    /// Failure domain of the machine; the shards of a stripe are spread over machines and racks. Without
     /// host=, nodes that share a host name are one machine. Nodes that share an address always are
     #[arg(long, value_name = "host=H,rack=R", default_value = "", hide_default_value = true)]
     pub domain: FailureDomain,

@@ -35,11 +35,8 @@ impl<'a> LimitedPlacement<'a> {
 
         let drawn = place(&Placing { shards: 0, ..placing.clone() });
         let mut order = drawn.clone();
-        // A short stripe takes too little to waste any space.
-        if !may_be_short {
-            let urgency = self.urgency(nodes);
-            order.sort_by_key(|node| Reverse(urgency.get(node)));
-        }
+        let urgency = self.urgency(nodes);
+        order.sort_by_key(|node| Reverse(urgency.get(node)));
         limits.arrange(&mut order, path_of);
 
         let chosen = &order[..limits.shards.min(order.len())];

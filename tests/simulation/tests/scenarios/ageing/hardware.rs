@@ -154,6 +154,7 @@ fn a_tolerance_that_an_administrator_sets_outlasts_the_leader_and_status_names_i
         let leader = fleet.cluster.leader().await;
         fleet.cluster.kill(leader);
         fleet.cluster.restart(leader).await;
+        sleep(SETTLING).await;
         let summary = fleet.heal().await.findings.tolerance_summary().expect("is known");
         assert!(
             summary.starts_with("2 machines or 1 rack; with `torchfs rebalance --tolerate-machines 1`"),
