@@ -128,6 +128,8 @@ pub enum ErrorDetail {
     Busy,
     /// `NoSpace`: see [`Error::is_over_quota`].
     Quota,
+    /// Any kind: see [`Error::is_refusal`].
+    Refused,
 }
 
 /// How far a connection came to a peer that has neither answered nor refused. It is never sent.
@@ -221,6 +223,22 @@ impl Error {
     #[must_use]
     pub fn is_over_quota(&self) -> bool {
         self.0.kind == ErrorKind::NoSpace && self.0.detail == Some(ErrorDetail::Quota)
+    }
+
+    /// Whether no attempt of the request has taken effect, and none will. The kind does not tell: a node may reject the
+    /// retry of a change that was applied. Only the state machine checks the quota of a change, and it stores its response.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self.0.detail, Some(ErrorDetail::Refused | ErrorDetail::Quota))
+    }
+
+    /// Makes it a [refusal](Error::is_refusal), unless it has another detail.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_refusal(mut self) -> Self {
+        self.0.detail.get_or_insert(ErrorDetail::Refused);
+        self
     }
 
     /// The errno that a system call returns for this failure: that of its kind, or EDQUOT.

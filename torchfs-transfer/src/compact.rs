@@ -25,8 +25,9 @@ pub use recode::{RecodeReport, recode_tree};
 pub(crate) use recoder::recode_entries;
 
 use crate::Progress;
+use crate::tasks::commits_until;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use ledger::StripeLedger;
 use source_file::{SourceFile, SourceStripe, saves_space, stored_bytes};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -455,8 +456,9 @@ impl<'a> Compactor<'a> {
         let found = packed.places.iter().zip(contents).filter_map(|(place, data)| Some((place, (place.offset, data?))));
         let (unchanged, contents): (Vec<&_>, Vec<_>) = found.unzip();
         let stripe = write_packed(&writer.stripes().for_compaction(), packed.shape, contents).await?;
-        let commits: Vec<_> = unchanged.iter().map(|place| self.commit(&place.file, &stripe, place.offset)).collect();
-        let are_moved: Vec<bool> = futures::stream::iter(commits).buffered(FILES_AT_ONCE).try_collect().await?;
+        let commits = unchanged.iter().map(|place| self.commit(&place.file, &stripe, place.offset).boxed()).collect();
+        let replies: Vec<_> = commits_until(commits, Result::is_err).buffered(FILES_AT_ONCE).collect().await;
+        let are_moved: Vec<bool> = replies.into_iter().collect::<Result<_>>()?;
         let moved = unchanged.iter().zip(are_moved).filter(|(_, is_moved)| *is_moved);
         Ok(moved.map(|(place, _)| place.file.attr.ino).collect())
     }

@@ -1,6 +1,11 @@
 //! Limits of concurrent work, and the results of its tasks.
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::layout::Profile;
 use torchfs_core::stripe::content_bytes_per_stripe;
 use torchfs_core::{Client, Error, ErrorKind, Result};
@@ -18,6 +23,21 @@ pub fn stripes_in_flight(client: &Client, profile: Profile) -> usize {
     let stripe_bytes = content_bytes_per_stripe(profile);
     let for_nodes = client.stripes().write_window_bytes(profile).div_ceil(stripe_bytes);
     (BYTES_IN_FLIGHT_MIN / stripe_bytes).clamp(2, 8).max(for_nodes) as usize
+}
+
+/// Yields work that commits stripes, until some of it has a result that `is_final`. Buffer the stream, and read it to its
+/// end: a commit that is dropped in flight has an unknown outcome, so its stripes stay for a day.
+pub fn commits_until<'a, T: 'a>(
+    work: Vec<BoxFuture<'a, T>>,
+    is_final: fn(&T) -> bool,
+) -> BoxStream<'a, BoxFuture<'a, T>> {
+    let has_ended = Arc::new(AtomicBool::new(false));
+    let watched = work.into_iter().map_while(move |work| {
+        let has_ended = has_ended.clone();
+        let is_wanted = !has_ended.load(Ordering::Relaxed);
+        is_wanted.then(|| work.inspect(move |done| _ = has_ended.fetch_or(is_final(done), Ordering::Relaxed)).boxed())
+    });
+    stream::iter(watched).boxed()
 }
 
 /// Runs file I/O on a blocking thread.

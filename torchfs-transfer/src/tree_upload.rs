@@ -141,9 +141,9 @@ impl<'a> TreeUpload<'a> {
     /// Copies until nothing more is found, or the cluster fails.
     pub async fn run_to_outcome(mut self, found: mpsc::Receiver<WalkEvent>) -> CopyOutcome<TreeReport> {
         let stop = self.copy_all(found).await.err();
-        if stop.as_ref().is_some_and(|error| error.kind() == ErrorKind::NoSpace) {
+        if stop.as_ref().is_some_and(|error| error.is_refusal() || error.kind() == ErrorKind::NoSpace) {
             self.work.abort_all();
-            // Batches in flight may still create files. Their errors add nothing to the first one.
+            // Batches in flight may still create files, or free their stripes. Their errors add nothing to the first one.
             while let Some(Ok(done)) = self.commits.join_next().await {
                 drop(self.count_replies(done));
             }

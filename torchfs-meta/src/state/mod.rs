@@ -224,7 +224,8 @@ pub(crate) fn apply_from(
         command.to_mut().op.restore_repeated_hashes();
     }
     match apply_once(&mut tx, times, &command) {
-        Ok(reply) => Ok((tx.into_batch(), reply)),
+        // The answer is stored, so it holds for all attempts of the request.
+        Ok(reply) => Ok((tx.into_batch(), reply.map_err(Error::into_refusal))),
         // This error occurs before any write. The answer cannot or must not be stored.
         Err(TxError::Refused(error)) => Ok((WriteBatch::default(), Err(error))),
         Err(TxError::Broken(error)) => Err(error),

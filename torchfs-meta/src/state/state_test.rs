@@ -248,6 +248,21 @@ fn deleted_garbage_is_forgotten_and_its_stripe_stays_refused() {
     machine.sound();
 }
 
+#[test]
+fn only_a_stored_error_is_a_refusal() {
+    let machine = Machine::founded();
+    let send = |sequence, answered_below| {
+        let request = RequestId { client: ClientId(10), sequence };
+        let sent = machine.send(&Command { request, answered_below, op: create(InodeId::ROOT, "a", None).into() });
+        sent.map(drop).map_err(|error| (error.kind(), error.is_refusal()))
+    };
+    assert_eq!(send(1, 1), Ok(()));
+    for _ in 0..2 {
+        assert_eq!(send(2, 2), Err((ErrorKind::Exists, true)));
+    }
+    assert_eq!(send(1, 1), Err((ErrorKind::Stale, false)), "it was applied");
+}
+
 /// Regression: a client that never confirmed its answers left gigabytes, and all nodes read them at once to delete
 /// them.
 #[test]

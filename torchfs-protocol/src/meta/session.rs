@@ -98,7 +98,9 @@ impl RequestSender {
         Box::pin(async move {
             let count = ops.len();
             remove_repeated_hashes(&mut ops);
-            self.send(MetaRequest::Batch(ops)).await?.into_base().into_batch(count)
+            let replies = self.send(MetaRequest::Batch(ops)).await?.into_base().into_batch(count)?;
+            // Only the state machine responds to the single operations of a batch.
+            Ok(replies.into_iter().map(|reply| reply.map_err(Error::into_refusal)).collect())
         })
     }
 

@@ -1,8 +1,8 @@
 //! [`UncommittedStripes`]: the stripes that a client has written and that no file uses yet. The client frees them
 //! when their owner ends, or the client itself.
 //!
-//! A stripe is released only if it is certain that no file uses it now or later. A stripe stays if a request that names
-//! it succeeded or got no answer.
+//! A stripe is released only if it is certain that no file uses it now or later. A stripe stays unless each request that
+//! names it was [refused](Error::is_refusal). So a writer awaits the commits that it has sent.
 
 use super::maintenance::StripeLayout;
 use super::{MetaOp, OpReply};
@@ -152,7 +152,7 @@ impl CommitGuard {
     pub fn answered(mut self, answers: &[Result<OpReply>]) {
         let mut table = self.uncommitted.table.lock();
         for (ids, answer) in std::mem::take(&mut self.ops).into_iter().zip(answers) {
-            let is_refused = answer.as_ref().is_err_and(is_decided);
+            let is_refused = answer.as_ref().is_err_and(Error::is_refusal);
             ids.iter().for_each(|id| table.end(*id, is_refused));
         }
     }
@@ -176,21 +176,6 @@ impl StripeTable {
             _ => drop(self.stripes.remove(&id)),
         }
     }
-}
-
-/// Whether metadata itself refused the operation, so that it certainly changed nothing.
-pub(super) fn is_decided(error: &Error) -> bool {
-    error.is_over_quota()
-        || matches!(
-            error.kind(),
-            ErrorKind::NotFound
-                | ErrorKind::Exists
-                | ErrorKind::NotDirectory
-                | ErrorKind::IsDirectory
-                | ErrorKind::Stale
-                | ErrorKind::InvalidInput
-                | ErrorKind::LockLost
-        )
 }
 
 fn stripes_of(op: &MetaOp) -> Vec<StripeId> {
@@ -229,7 +214,7 @@ mod tests {
     }
 
     fn refused(kind: ErrorKind) -> Result<OpReply> {
-        Err(Error::new(kind, "no"))
+        Err(Error::new(kind, "no").into_refusal())
     }
 
     #[test]
@@ -237,9 +222,9 @@ mod tests {
         let uncommitted = with(1..7);
         let answers = [
             Ok(OpReply::Done),
-            refused(ErrorKind::NotFound),
-            refused(ErrorKind::Timeout),
-            refused(ErrorKind::Unavailable),
+            refused(ErrorKind::Conflict),
+            Err(Error::new(ErrorKind::Timeout, "no response")),
+            Err(Error::new(ErrorKind::Stale, "the response to an earlier attempt is forgotten")),
         ];
         for (id, answer) in (1..).zip(&answers) {
             uncommitted.begin_commit(&[commit(&[id])]).expect("begins").answered(std::slice::from_ref(answer));

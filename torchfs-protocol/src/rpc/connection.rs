@@ -326,11 +326,13 @@ where
                 Error::new(ErrorKind::TooLarge, error.detail)
             }
             RpcError::Server(error) if error.kind == io::ErrorKind::PermissionDenied => {
-                Error::new(ErrorKind::PermissionDenied, error.detail)
+                Error::new(ErrorKind::PermissionDenied, error.detail).into_refusal()
             }
             RpcError::Server(error) if error.kind == io::ErrorKind::ResourceBusy => Error::busy(error.detail),
             RpcError::Server(error) => Error::new(ErrorKind::Unavailable, error.detail),
             RpcError::Send(source) => match source.downcast::<Error>() {
+                // The request was not encoded. In contrast, a server reports this kind for its response.
+                Ok(error) if error.kind() == ErrorKind::TooLarge => error.into_refusal(),
                 Ok(error) => *error,
                 Err(source) => Error::new(ErrorKind::Unavailable, source.to_string()),
             },

@@ -43,7 +43,7 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -106,13 +106,25 @@ struct RetriableRequest<'a, T> {
     take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
     /// How long `Unavailable` from the leader is retried.
     patience: Duration,
-    /// When the request was first sent to a node that may have executed it without answering.
-    unclear_since: &'a OnceLock<Instant>,
+    history: &'a SendHistory,
+}
+
+/// What has become of the attempts of one request.
+#[derive(Default)]
+struct SendHistory {
+    /// How often it was sent, also by a connection that has reconnected.
+    sends: AtomicU32,
+    /// When it was first sent to a node that may have executed it without answering.
+    unclear_since: OnceLock<Instant>,
 }
 
 impl<T> RetriableRequest<'_, T> {
     fn may_be_done(&self) {
-        self.unclear_since.get_or_init(Instant::now);
+        self.history.unclear_since.get_or_init(Instant::now);
+    }
+
+    fn sends(&self) -> u32 {
+        self.history.sends.load(Ordering::Relaxed)
     }
 }
 
@@ -201,7 +213,7 @@ impl MetaClient {
         patience: Duration,
     ) -> Result<T> {
         let make = &|_| Ok(MetaMessage::Base(make()));
-        self.ask(RetriableRequest { make, take, patience, unclear_since: &OnceLock::new() }).await
+        self.ask(RetriableRequest { make, take, patience, history: &SendHistory::default() }).await
     }
 
     async fn ask<T: Send>(&self, ask: RetriableRequest<'_, T>) -> Result<T> {
@@ -335,16 +347,17 @@ impl MetaClient {
 }
 
 async fn attempt<T>(node: &NodeConnection, ask: &RetriableRequest<'_, T>, deadline: Duration) -> AttemptOutcome<T> {
-    let is_sent = AtomicBool::new(false);
-    let make = |greeted| (ask.make)(greeted).inspect(|_| is_sent.store(true, Ordering::Relaxed));
+    let earlier_sends = ask.sends();
+    let make = |greeted| (ask.make)(greeted).inspect(|_| _ = ask.history.sends.fetch_add(1, Ordering::Relaxed));
     let response = match node.call_as_greeted(make, deadline).await {
         Ok(response) => response,
         Err(error) if is_final(error.kind()) => {
-            return AttemptOutcome::Answer(Err(error));
+            // The refusal of a connection says nothing about earlier attempts.
+            return AttemptOutcome::Answer(Err(if ask.sends() > 1 { error.with_detail(None) } else { error }));
         }
         Err(error) if error.is_busy() => return AttemptOutcome::Busy(error),
         Err(error) => {
-            if is_sent.into_inner() {
+            if ask.sends() > earlier_sends {
                 ask.may_be_done();
             }
             return AttemptOutcome::Failed(error);
@@ -360,6 +373,8 @@ async fn attempt<T>(node: &NodeConnection, ask: &RetriableRequest<'_, T>, deadli
             ask.may_be_done();
             AttemptOutcome::Busy(error)
         }
+        Some(Err(MetaFault::Failed(error))) if ask.sends() == 1 => AttemptOutcome::Answer(Err(error.into_refusal())),
+        // An earlier attempt may take effect, unless the state machine has marked the error as a refusal.
         Some(Err(MetaFault::Failed(error))) => AttemptOutcome::Answer(Err(error)),
         None => AttemptOutcome::Failed(mismatch(node.addr())),
     }
@@ -416,11 +431,12 @@ impl MetaStore for MetaClient {
             MetaReply::Base(MetaRpcResponse::Apply(result)) => Some(result.map(EitherEncoding::Base)),
             _ => None,
         };
-        let unclear_since = OnceLock::new();
+        let history = &SendHistory::default();
         let attempt = || async {
-            let ask = RetriableRequest { make: &make, take, patience: META_DEADLINE, unclear_since: &unclear_since };
+            let ask = RetriableRequest { make: &make, take, patience: META_DEADLINE, history };
             let answer = self.ask(ask).await;
-            let is_too_old = unclear_since.get().is_some_and(|since: &Instant| since.elapsed() >= CHANGE_REPEATED_MAX);
+            let is_too_old =
+                history.unclear_since.get().is_some_and(|since: &Instant| since.elapsed() >= CHANGE_REPEATED_MAX);
             // Another error kind, so that it is not retried.
             answer.map_err(|error| match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::Timeout if is_too_old => {
@@ -458,8 +474,8 @@ impl MetaStore for MetaClient {
             }
             reply => Some(query_reply_in(reply)?.map(EitherEncoding::Base)),
         };
-        let unclear_since = &OnceLock::new();
-        let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, unclear_since });
+        let history = &SendHistory::default();
+        let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, history });
         match self.patience.repeat(WaitCause::Metadata, attempt).await? {
             EitherEncoding::New(answer) => Ok(answer),
             EitherEncoding::Base(reply) => ExtendedAnswer::of_base(&query, reply),
@@ -506,9 +522,9 @@ impl MetaStore for MetaClient {
     /// error.
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<()> {
         let make = |_| Ok(MetaMessage::Base(MetaRpcRequest::ReportOpenFiles { report: report.clone() }));
-        let unclear_since = OnceLock::new();
+        let history = &SendHistory::default();
         let (take, patience) = (taking!(ReportOpenFiles), Duration::ZERO);
-        let ask = RetriableRequest { make: &make, take, patience, unclear_since: &unclear_since };
+        let ask = RetriableRequest { make: &make, take, patience, history };
         let (mut asked, mut outcome) =
             (BTreeSet::new(), Err(Error::new(ErrorKind::Unavailable, "no metadata node is known")));
         loop {

@@ -10,8 +10,8 @@ use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::{
     Allocate, Allocation, ClusterMap, ContentChange, FORMAT_LEVEL_HASHES, FsStat, Heartbeat, HeartbeatReply,
-    LeaseRequest, Listing, MetaOp, MetaQuery, MetaResponse, MetaStore, NodeRecord, NodeState, OpReply, OpenFilesReport,
-    QueryReply, Watch, WatchAnswer,
+    LeaseRequest, Listing, MetaOp, MetaQuery, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply,
+    OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use crate::placement::FailureDomain;
 use crate::shard::memory::MemoryStore;
@@ -38,6 +38,8 @@ struct Cluster {
     format_level: AtomicU32,
     /// The stripes of the last commit, which listings return.
     stripes: Mutex<Vec<Stripe>>,
+    /// The responses to the next changes, in reverse order.
+    faults: Mutex<Vec<MetaFault>>,
 }
 
 /// One node of it.
@@ -86,6 +88,7 @@ impl Node {
 impl MetaService for Node {
     async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
         self.lead().await?;
+        self.cluster.faults.lock().pop().map_or(Ok(()), Err)?;
         self.cluster.applied.lock().entry(command.request).or_default();
         if let Some(change) = command.op.ops()[0].content() {
             *self.cluster.stripes.lock() = change.stripes.clone();
@@ -206,6 +209,33 @@ async fn the_leader_is_found_behind_any_address() {
     let before = fixture.nodes[0].0.attempts.load(Ordering::SeqCst);
     client.query(MetaQuery::FsStat).await.expect("answered");
     assert_eq!(fixture.nodes[0].0.attempts.load(Ordering::SeqCst), before, "the leader is remembered");
+}
+
+#[tokio::test]
+async fn a_stripe_is_released_after_any_error_unless_an_earlier_attempt_may_have_committed_it() {
+    use ErrorKind::{Conflict, NoSpace, NotFound, PermissionDenied, ReadOnly, Stale, Timeout, TooLarge};
+    let fixture = Fixture::start(1).await;
+    let client = MetaClient::connect(fixture.addrs(), Endpoint::default()).await.expect("connects");
+    let session = MetaSession::new(Arc::new(client));
+    let shape = StripeShape::for_content(Profile::DEFAULT, 100);
+    let mut ids = (1..).map(StripeId);
+    for kind in [Conflict, NoSpace, NotFound, PermissionDenied, ReadOnly, Stale, TooLarge] {
+        // A leader that steps down may have replicated the change.
+        let earlier = [None, Some(MetaFault::NotLeader(None)), Some(Error::new(Timeout, "no quorum").into())];
+        for (earlier, is_stored) in earlier.iter().flat_map(|fault| [(fault, false), (fault, true)]) {
+            let error = Error::new(kind, "no");
+            let last = if is_stored { error.into_refusal() } else { error };
+            *fixture.cluster.faults.lock() = [last.into()].into_iter().chain(earlier.clone()).collect();
+
+            let id = ids.next().expect("a number");
+            let stripe = Stripe { id, shape, nodes: vec![Some(NodeId(1)); 6], hashes: Vec::new() };
+            session.uncommitted().add(&stripe);
+            let change = ContentChange { stripes: vec![stripe], ..ContentChange::nothing() };
+            assert_eq!(session.commit(InodeId(2), change).await.expect_err("fails").kind(), kind);
+            let is_released = !session.uncommitted().release().is_empty();
+            assert_eq!(is_released, is_stored || earlier.is_none(), "{kind:?} after {earlier:?}, stored: {is_stored}");
+        }
+    }
 }
 
 #[tokio::test]

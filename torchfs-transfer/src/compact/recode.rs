@@ -6,9 +6,9 @@ use super::recoder::{RecodeMode, RecodedStripe, Recoder, ends_recode};
 use super::{CompactOptions, CompactReport, check_moves_allowed, stored_bytes};
 use crate::Progress;
 use crate::index::renew_index;
-use crate::tasks::stripes_in_flight;
+use crate::tasks::{commits_until, stripes_in_flight};
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::content::FileContent;
@@ -199,14 +199,19 @@ impl RecodeRun<'_> {
 
             // What each of the stripes frees that may be in flight together.
             let mut freeing = VecDeque::new();
-            let mut moves = stream::iter(moves).buffered(in_flight);
+            let mut moves =
+                commits_until(moves, |(.., done)| done.as_ref().is_err_and(ends_recode)).buffered(in_flight);
+            let mut stop = None;
             while let Some((source, empties_source, done)) = moves.next().await {
                 match done {
                     Ok(done) => {
                         self.note_moved(source, done);
                         freeing.push_back(self.note_left(source, empties_source));
                     }
-                    Err(error) if ends_recode(&error) => return Err(error),
+                    Err(error) if ends_recode(&error) => {
+                        stop.get_or_insert(error);
+                        continue;
+                    }
                     Err(error) => self.failed.extend(source.files().map(|file| (file.ino, error.clone()))),
                 }
                 if freeing.len() == in_flight {
@@ -215,6 +220,7 @@ impl RecodeRun<'_> {
                 progress.files.fetch_add(source.finished_files().count() as u64, Relaxed);
                 progress.bytes.fetch_add(source.used_bytes(), Relaxed);
             }
+            stop.map_or(Ok(()), Err)?;
             self.extra_bytes -= freeing.iter().sum::<i64>();
         }
         Ok(())

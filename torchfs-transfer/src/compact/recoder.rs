@@ -5,7 +5,7 @@
 
 use super::recode_batch::{OutdatedStripe, RecodeBatch, StripePart};
 use super::{FILES_AT_ONCE, move_extents, stored_bytes};
-use crate::tasks::stripes_in_flight;
+use crate::tasks::{commits_until, stripes_in_flight};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
@@ -119,8 +119,8 @@ impl<'a> Recoder<'a> {
                 moves.push(moved.boxed());
             }
         }
-        let changed: Result<Vec<_>> = stream::iter(moves).buffer_unordered(FILES_AT_ONCE).try_collect().await;
-        Ok(changed?.into_iter().flatten().collect())
+        let replies: Vec<_> = commits_until(moves, Result::is_err).buffer_unordered(FILES_AT_ONCE).collect().await;
+        replies.into_iter().filter_map(Result::transpose).collect()
     }
 
     async fn write_copy(&self, writer: &Client, part: &StripePart) -> Result<Stripe> {
@@ -185,15 +185,11 @@ pub(crate) fn recode_entries(
 
         let recode = |source| Recoder { client, mode: RecodeMode::NewFiles, source, empties_source: false }.run();
         let moves: Vec<_> = batch.stripes.values().map(recode).collect();
-        let mut moves = stream::iter(moves).buffer_unordered(stripes_in_flight(client, profile));
+        let moves = commits_until(moves, |done| done.as_ref().is_err_and(ends_recode));
+        let mut moves = moves.buffer_unordered(stripes_in_flight(client, profile));
         let mut failure = None;
         while let Some(done) = moves.next().await {
-            let Err(error) = done else { continue };
-            let is_final = ends_recode(&error);
-            failure.get_or_insert(error);
-            if is_final {
-                break;
-            }
+            failure = failure.or(done.err());
         }
         failure.map_or(Ok(()), |error| Err(error.context(format!("give new files the erasure code {profile}"))))
     })

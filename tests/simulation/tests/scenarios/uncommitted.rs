@@ -1,20 +1,31 @@
-//! What clients with a scope store and do not commit is limited, and is freed without their help.
+//! A client frees the stripes of its refused commits. What clients with a scope store and do not commit is limited, and is
+//! freed without their help.
 
 use crate::cluster::{TestCluster, content, until};
-use crate::seeded::scenario;
+use crate::seeded::{scenario, seed};
+use async_trait::async_trait;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with, revoke_token};
 use torchfs_core::layout::{Profile, StripeShape};
-use torchfs_core::meta::{FORMAT_LEVEL, Quota};
-use torchfs_core::{Client, Result, UploadOptions};
+use torchfs_core::meta::{
+    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, Heartbeat, HeartbeatReply, MetaOp,
+    MetaQuery, MetaRequest, MetaResponse, MetaStore, QueryReply, Quota, Watch, WatchAnswer,
+};
+use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
+use torchfs_core::{Client, ErrorKind, NodeId, Result, StripeId, UploadOptions};
 use torchfs_meta::MetaSettings;
+use torchfs_meta::state::StandaloneMetaStore;
 use torchfs_protocol::ClusterId;
 use torchfs_protocol::rpc::join;
 use torchfs_protocol::security::{
     CertificateAuthority, ClientAccess, Keyring, KnownCluster, Role, TokenGrant, TokenId,
 };
+use torchfs_transfer::{CompactOptions, Progress, TreeOptions, compact_tree, copy_tree, recode_tree};
 
 const MIB: usize = 1 << 20;
 
@@ -111,5 +122,87 @@ fn uncommitted_stripes_of_a_team_are_limited_and_freed() {
         sleep(EXPIRY).await;
         slow.commit().await.expect("was retained");
         assert!(admin.read_file("/b/slow").await.expect("reads") == content(2, 2 * MIB));
+    });
+}
+
+/// Metadata in which the target of each move lacks a shard, so that the state machine refuses the move.
+#[derive(Debug)]
+struct UnsafeMoves(StandaloneMetaStore);
+
+#[async_trait]
+impl MetaStore for UnsafeMoves {
+    async fn apply(&self, mut command: Command) -> Result<MetaResponse> {
+        let ops = match &mut command.op {
+            MetaRequest::Single(op) => std::slice::from_mut(op),
+            MetaRequest::Batch(ops) => ops,
+        };
+        for op in ops {
+            let MetaOp::MoveExtents { change, .. } = op else { continue };
+            for stripe in &mut change.stripes {
+                stripe.nodes[0] = None;
+                stripe.hashes.clear();
+            }
+        }
+        // Other commits are sent meanwhile.
+        sleep(Duration::from_millis(10)).await;
+        self.0.apply(command).await
+    }
+
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
+        self.0.query(query).await
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        self.0.query_extended(query).await
+    }
+
+    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
+        self.0.allocate(request).await
+    }
+
+    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
+        self.0.heartbeat(beat).await
+    }
+
+    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
+        self.0.watch(watch).await
+    }
+}
+
+/// Regression: a `Conflict` did not count as a refusal, and the first one cancelled the other commits in flight.
+#[test]
+fn refused_moves_leave_no_stripe() {
+    scenario(async {
+        let mut random = StdRng::seed_from_u64(seed());
+        for (files, is_recode) in [(8, false), (100, false), (2, true), (12, true)] {
+            let nodes: Vec<Arc<MemoryStore>> = (0..6).map(|_| Arc::default()).collect();
+            let stores = MemoryStores::default();
+            for (number, node) in (1..).zip(&nodes) {
+                stores.insert(NodeId(number), node.clone());
+            }
+            let meta = Arc::new(UnsafeMoves(StandaloneMetaStore::with_nodes(6)));
+            let client = Client::builder().build_with(meta, Arc::new(stores)).await.expect("builds");
+            client.mkdir("/data").await.expect("creates");
+            for number in 0..files {
+                let bytes = content(number, random.random_range(20_000..60_000));
+                client.write_file(format!("/data/{number}"), bytes).await.expect("writes");
+            }
+            let stripes = || -> BTreeSet<StripeId> {
+                nodes.iter().flat_map(|node| node.held()).map(|shard| shard.stripe).collect()
+            };
+            let before = stripes();
+
+            let options = CompactOptions::default();
+            let refusal = if is_recode {
+                copy_tree(&client, "/data", "/clone", TreeOptions::default()).await.expect("copies");
+                client.set_profile("/", Profile::new(3, 2).expect("a code")).await.expect("sets");
+                recode_tree(&client, "/", options, &Progress::default()).await.expect_err("is refused")
+            } else {
+                compact_tree(&client, "/", options, &Progress::default()).await.expect("ends").failed.remove(0).1
+            };
+            assert_eq!(refusal.kind(), ErrorKind::Conflict, "{refusal}");
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(stripes(), before, "{files} files, recode: {is_recode}");
+        }
     });
 }

@@ -189,13 +189,14 @@ impl PartWriter {
         let answers = self.namespace.batch(commits.iter().map(op).collect()).await;
         let answers = answers.unwrap_or_else(|error| vec![Err(error); commits.len()]);
         for ((part, change), answer) in commits.into_iter().zip(answers) {
+            if !answer.as_ref().is_err_and(Error::is_refusal) {
+                unused.retain(|id, _| change.stripes.iter().all(|stripe| stripe.id != *id));
+            }
             match answer {
                 Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => {
                     part.finish(Err(Error::new(ErrorKind::Stale, "the file changed while it was filled")));
                 }
-                // After other errors, the commit may still have been applied.
                 answer => {
-                    unused.retain(|id, _| change.stripes.iter().all(|stripe| stripe.id != *id));
                     self.catalogs.note_moved(part.part.file.key);
                     part.finish(answer.map(drop));
                 }

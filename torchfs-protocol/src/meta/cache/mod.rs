@@ -18,12 +18,11 @@ mod directory_readahead;
 mod listed;
 mod updates;
 
-use super::uncommitted_stripes::is_decided;
 use super::{
     Attr, ChangeObserver, ChangedObject, Command, ExtendedResponse, LeaseRequest, MetaQuery, MetaRequest, MetaStore,
     Name, QueryReply, RequestChanges, Watch, WatchAnswer, query_as,
 };
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
 use crate::metrics::{CLIENT_METADATA_HITS, InstanceCounter};
 use crate::security::TokenId;
@@ -219,7 +218,7 @@ struct SentRequest<'a> {
 
 impl SentRequest<'_> {
     fn answered(mut self, answer: &Result<ExtendedResponse>) {
-        self.is_answered = answer.as_ref().map_or_else(is_decided, |_| true);
+        self.is_answered = answer.as_ref().map_or_else(Error::is_refusal, |_| true);
         match answer {
             Ok(ExtendedResponse::Base(response)) => self.cache.state().answers.done(self.at, &self.op, response),
             // The operation has changed nothing that is cached.

@@ -141,7 +141,8 @@ impl MemoryMeta {
 impl MetaStore for MemoryMeta {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         let client = command.request.client;
-        let (attempt, recall) = (|| self.apply_numbered(&command), || self.recall_others(Some(client)));
+        let attempt = || self.apply_numbered(&command).map_err(Error::into_refusal);
+        let recall = || self.recall_others(Some(client));
         let (reply, number) = self.recalls.apply(&command.op, attempt, recall).await?;
         if RecallWaits::delegates(&command.op) {
             self.leases.seen_by_all(self.feed.last_change_by_others(client, number)).await;

@@ -3,7 +3,9 @@
 //! The level never falls, so any node can tell that it is high enough. Only the leader can tell that it is too low, because
 //! other nodes may lag. A request that depends on the level waits for one of these answers, and fails without one.
 
-use super::{AttemptOutcome, MetaClient, NodeConnection, PAUSE_MIN, RetriableRequest, attempt, query_reply_in};
+use super::{
+    AttemptOutcome, MetaClient, NodeConnection, PAUSE_MIN, RetriableRequest, SendHistory, attempt, query_reply_in,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::{FORMAT_LEVEL_HASHES, MetaQuery, check_format_level};
 use crate::rpc::extended::{MetaMessage, MetaReply};
@@ -12,7 +14,6 @@ use crate::settings::{META_ATTEMPT_DEADLINE, META_DEADLINE};
 use crate::waits::WaitCause;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -85,8 +86,9 @@ impl MetaClient {
     async fn ask_format_level(&self, needed: u32) -> Result<u32> {
         // Every node reports its level. Only the leader answers a query, and its state is current then.
         let make = &|_| Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat }));
-        let (start, unclear_since) = (Instant::now(), &OnceLock::new());
-        let query = || RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, unclear_since };
+        let start = Instant::now();
+        let history = &SendHistory::default();
+        let query = || RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, history };
         while start.elapsed() < META_DEADLINE {
             let node = self.target();
             let outcome = attempt(&node, &query(), META_ATTEMPT_DEADLINE).await;

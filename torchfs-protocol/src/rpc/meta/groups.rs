@@ -1,6 +1,6 @@
 //! What the clients of cache groups ask the metadata leader. No request waits longer for a leader than [`META_DEADLINE`].
 
-use super::{MetaClient, RetriableRequest, query_reply_in};
+use super::{MetaClient, RetriableRequest, SendHistory, query_reply_in};
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::{MetaQuery, QueryReply};
 use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
@@ -9,7 +9,6 @@ use crate::rpc::handshake::Greeted;
 use crate::rpc::{MetaFault, MetaRpcRequest};
 use crate::security::SecurityState;
 use crate::settings::META_DEADLINE;
-use std::sync::OnceLock;
 
 impl MetaClient {
     /// Sends a request about cache groups. `None` if the leader runs a release without them.
@@ -22,8 +21,8 @@ impl MetaClient {
             // Any query shows whether this node leads. Otherwise it names the leader, which may run a later release.
             false => Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat })),
         };
-        let unclear_since = &OnceLock::new();
-        let ask = RetriableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, unclear_since };
+        let history = &SendHistory::default();
+        let ask = RetriableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, history };
         Box::pin(self.ask(ask)).await
     }
 

@@ -1,13 +1,14 @@
 //! While a node is silent, a client asks the others who leads. It sends a small query, one at a time for all its requests.
 
 use super::attempt_failures::AttemptFailures;
-use super::{AttemptOutcome, MetaClient, NodeConnection, PROBE_DEADLINE, RetriableRequest, attempt, query_reply_in};
+use super::{
+    AttemptOutcome, MetaClient, NodeConnection, PROBE_DEADLINE, RetriableRequest, SendHistory, attempt, query_reply_in,
+};
 use crate::meta::MetaQuery;
 use crate::rpc::MetaRpcRequest;
 use crate::rpc::extended::MetaMessage;
 use crate::settings::META_DEADLINE;
 use futures::future::BoxFuture;
-use std::sync::OnceLock;
 use tokio::time::{Instant, sleep_until};
 
 /// Rounds of probes within the deadline of an attempt. They get rarer while the leader is slow.
@@ -48,8 +49,8 @@ impl MetaClient {
     async fn probe_others(&self, silent: &NodeConnection, failures: &AttemptFailures) -> Option<String> {
         // All releases know this query, all roles may send it, and only the leader answers it.
         let make = &|_| Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat }));
-        let unclear_since = &OnceLock::new();
-        let probe = RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, unclear_since };
+        let history = &SendHistory::default();
+        let probe = RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, history };
         let others = self.nodes.lock().all.clone();
         for other in others.iter().filter(|other| other.addr() != silent.addr()) {
             match attempt(other, &probe, PROBE_DEADLINE).await {
