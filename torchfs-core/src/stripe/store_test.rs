@@ -90,6 +90,22 @@ async fn nodes_in_trouble_are_replaced_by_spares() {
     }
 }
 
+/// Regression: the shard of a full node was left out, so metadata refused the move and the compaction ended.
+#[tokio::test(start_paused = true)]
+async fn a_move_leaves_out_no_shard_for_lack_of_space() {
+    for node in 1..=6 {
+        let rig = StripeRig::new(6);
+        let writer = rig.io.for_compaction();
+        rig.set(node, Some(Fault::Fail(ErrorKind::NoSpace)));
+        let error = writer.write(shape(), vec![7; LEN].into()).await.expect_err("lacks space");
+        assert_eq!((error.kind(), rig.shards_held()), (ErrorKind::NoSpace, 0));
+
+        rig.set(node, None);
+        let stripe = writer.write(shape(), vec![7; LEN].into()).await.expect("has space again");
+        assert_eq!(nodes_of(&stripe).len(), 6);
+    }
+}
+
 /// Regression: a write waited for seconds if the first spare hung too, or two of the three nodes of a small file.
 #[tokio::test(start_paused = true)]
 async fn any_m_hanging_nodes_delay_a_write_by_a_second() {

@@ -96,6 +96,8 @@ pub(super) struct StripeWrite<'a> {
     /// How long the fast shards took: half of them, or all but m if these are fewer.
     fast_latency: Option<Duration>,
     is_recorded: bool,
+    /// Whether a shard that finds no space fails the write.
+    needs_space_for_all: bool,
 }
 
 /// Deletes the shards of a write that failed or was dropped.
@@ -141,7 +143,15 @@ impl<'a> StripeWrite<'a> {
             began,
             fast_latency: None,
             is_recorded: false,
+            needs_space_for_all: false,
         }
+    }
+
+    /// Makes it the write of a move, which metadata refuses if a shard is left out. The leader has found space for all
+    /// shards, but its loads may be a heartbeat old.
+    pub(super) fn for_move(mut self) -> Self {
+        self.needs_space_for_all = true;
+        self
     }
 
     /// Sends all shards, and returns the record of the stripe.
@@ -330,7 +340,10 @@ impl<'a> StripeWrite<'a> {
     async fn finish(mut self) -> Result<Stripe> {
         let (nodes, hashes) = (self.stored_on(), self.hashes());
         let stripe = Stripe { id: self.id, shape: self.shape, nodes, hashes };
-        if may_be_acknowledged(&self.shape, &stripe.nodes) {
+        let lacks_space = self.needs_space_for_all
+            && self.shards.iter().any(|shard| shard.stored_on.is_none())
+            && self.spread.is_blocked_by_space(0);
+        if may_be_acknowledged(&self.shape, &stripe.nodes) && !lacks_space {
             self.is_recorded = true;
             self.clean_up();
             return Ok(stripe);

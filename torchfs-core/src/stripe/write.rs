@@ -149,7 +149,9 @@ impl StripeIo {
                 let written = match spread {
                     Ok((unused, spread)) => {
                         let id = unused.into_id();
-                        Box::pin(StripeWrite::new(&self.shared, id, shape, shards.clone(), spread).run()).await
+                        let write = StripeWrite::new(&self.shared, id, shape, shards.clone(), spread);
+                        let write = if self.move_marker.is_some() { write.for_move() } else { write };
+                        Box::pin(write.run()).await
                     }
                     Err(error) => Err(error),
                 };
@@ -188,7 +190,8 @@ impl StripeIo {
     /// Allocates a stripe and its nodes. If metadata offers too few nodes, nodes that it considers down are added and
     /// tried directly.
     async fn spread(&self, shape: StripeShape) -> Result<(UnusedStripe, StripePlacement)> {
-        let mut doubtful = self.shared.writes.to_avoid();
+        // Avoiding a node may leave its shard out, and a move needs all of them.
+        let mut doubtful = if self.move_marker.is_some() { Vec::new() } else { self.shared.writes.to_avoid() };
         let mut allocation = self.allocate(shape, &doubtful).await?;
         let needed = shape.stored_shards().count() - usize::from(shape.profile.parity);
         if allocation.nodes.len() <= needed

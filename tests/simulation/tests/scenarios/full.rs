@@ -1,7 +1,7 @@
 //! What gives way when a write finds the cluster full.
 
 use crate::cluster::{TestCluster, content};
-use crate::seeded::scenario;
+use crate::seeded::{scenario, scenario_with_seeds};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -90,7 +90,7 @@ fn the_data_of_a_backup_gives_way_and_status_says_so() {
 #[test]
 #[ignore = "long tier"]
 fn a_full_cluster_compacts() {
-    scenario(async {
+    scenario_with_seeds(&[12], async {
         let (_cluster, client) = small_cluster().await;
         let mut files = 0;
         while client.write_file(format!("/busy/{files}"), content(files, 60_000)).await.is_ok() {

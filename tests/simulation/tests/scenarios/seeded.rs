@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_protocol::blocking;
 use torchfs_protocol::rpc::set_dialer;
 
+const SEEDS: &str = "TORCHFS_SCENARIO_SEEDS";
+
 /// Only the process of a run has this variable.
 const OWN_SEED: &str = "TORCHFS_SEED_OF_PROCESS";
 
@@ -37,12 +39,17 @@ struct RunOutcome {
 
 /// Runs the body of a test that is a function of its seed.
 pub fn scenario(body: impl Future<Output = ()>) {
-    run(ScenarioKind::Repeatable, body.boxed_local());
+    scenario_with_seeds(&[], body);
+}
+
+/// [`scenario`] with seeds that have found a bug. They run after the first one, unless a variable chooses others.
+pub fn scenario_with_seeds(regressions: &[u64], body: impl Future<Output = ()>) {
+    run(ScenarioKind::Repeatable, regressions, body.boxed_local());
 }
 
 /// Runs the body of a test that needs fjall or a cache disk. Their threads make its runs differ.
 pub fn scenario_with_real_files(body: impl Future<Output = ()>) {
-    run(ScenarioKind::WithThreads, body.boxed_local());
+    run(ScenarioKind::WithThreads, &[], body.boxed_local());
 }
 
 /// The seed of this run.
@@ -50,7 +57,7 @@ pub fn seed() -> u64 {
     std::env::var(OWN_SEED).expect("a scenario runs").parse().expect("a number")
 }
 
-fn run(kind: ScenarioKind, body: LocalBoxFuture<'_, ()>) {
+fn run(kind: ScenarioKind, regressions: &[u64], body: LocalBoxFuture<'_, ()>) {
     if std::env::var_os(OWN_SEED).is_some() {
         return run_here(kind, body);
     }
@@ -60,13 +67,14 @@ fn run(kind: ScenarioKind, body: LocalBoxFuture<'_, ()>) {
     let runs = std::env::var("TORCHFS_SCENARIO_RUNS").map_or(1, |runs| runs.parse().expect("a number of runs"));
     assert!(runs > 0, "TORCHFS_SCENARIO_RUNS is zero");
     let mut failures = Vec::new();
-    for seed in chosen_seeds("TORCHFS_SCENARIO_SEEDS", 1) {
+    let regressions = if std::env::var_os(SEEDS).is_some() { &[] } else { regressions };
+    for seed in chosen_seeds(SEEDS, 1).chain(regressions.iter().copied()) {
         let outcomes: Vec<RunOutcome> = (0..runs).map(|_| run_in_process(test, seed)).collect();
         let mut failure = outcomes.iter().find_map(|outcome| outcome.failure.clone());
         if kind == ScenarioKind::Repeatable && outcomes.iter().any(|outcome| outcome.events != outcomes[0].events) {
             failure = Some(format!("the runs differ: {outcomes:?}"));
         }
-        failures.extend(failure.map(|failure| format!("with TORCHFS_SCENARIO_SEEDS={seed}-{seed}: {failure}")));
+        failures.extend(failure.map(|failure| format!("with {SEEDS}={seed}-{seed}: {failure}")));
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
