@@ -2,7 +2,7 @@
 
 use crate::raft::{Consensus, StateStore};
 use crate::service::MetadataServer;
-use crate::state::{self, BackupHold, Totals, root_profile};
+use crate::state::{self, Totals, root_profile};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -125,9 +125,8 @@ async fn find_health(server: &MetadataServer, term: u64, last_count: &mut Option
             stripes
         }
     };
-    let (map, profile, hold) =
-        server.read(|view| Ok((state::map(view)?, root_profile(view)?, BackupHold::read(view)?))).await?;
-    let backup = hold.and_then(|hold| hold.latest(server.consensus.reports().wall_time()));
+    let (map, profile) = server.read(|view| Ok((state::map(view)?, root_profile(view)?))).await?;
+    let backup = server.latest_backup(term).await?;
     let metas = server.meta_health().await?;
     // A long count may have outlasted the term.
     if server.consensus.leading() != Some(term) {

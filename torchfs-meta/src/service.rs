@@ -480,7 +480,7 @@ impl MetadataServer {
         query: MaintenanceQuery,
     ) -> Result<ExtendedAnswer> {
         Ok(ExtendedAnswer::Maintenance(match query {
-            MaintenanceQuery::Overview => MaintenanceAnswer::Overview(Box::new(self.overview().await?)),
+            MaintenanceQuery::Overview => MaintenanceAnswer::Overview(Box::new(self.overview(term).await?)),
             MaintenanceQuery::WritableBytes(profile) => {
                 MaintenanceAnswer::WritableBytes(self.writable_bytes(term, profile)?)
             }

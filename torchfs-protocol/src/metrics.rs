@@ -157,7 +157,7 @@ table! {
     META_BACKUP_AGE: Gauge["node"] = "torchfs_meta_backup_age_seconds",
         "age of the latest backup of the metadata; -1 if there is none";
     META_BACKUP_LOST_DATA: Gauge["node"] = "torchfs_meta_backup_lost_data",
-        "1 if deleted files of the latest backup were reclaimed, else 0";
+        "1 if deleted files or old copies of the latest backup have lost shards, else 0";
     META_LEASES: Gauge["node"] = "torchfs_meta_leases", "clients with a lease; each change waits for all of them";
     META_WATCHES: Counter = "torchfs_meta_watches_total", "completed watches: requests of clients that wait for changes";
     META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that requested a lease and got none";

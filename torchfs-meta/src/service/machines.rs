@@ -5,7 +5,7 @@ use crate::machines::{MachineMap, MetaLocation};
 use crate::state::{self, BackupHold, RepairSettings};
 use crate::topology::FailureUnit;
 use std::collections::BTreeMap;
-use torchfs_protocol::meta::maintenance::{ClusterOverview, PeerUsage, StopEffects};
+use torchfs_protocol::meta::maintenance::{ClusterOverview, LatestBackup, PeerUsage, StopEffects};
 use torchfs_protocol::meta::{MachineHealth, MetaStatus, NodeRecord, NodeState, StripeSpread};
 use torchfs_protocol::{NodeId, Result};
 
@@ -58,7 +58,7 @@ impl MetadataServer {
         })
     }
 
-    pub(super) async fn overview(&self) -> Result<ClusterOverview> {
+    pub(super) async fn overview(&self, term: u64) -> Result<ClusterOverview> {
         let (survey, view) = (self.survey().await?, self.state.view()?);
         let (census, machines) = (&survey.files.census, &survey.files.machines);
         let (settings, now, mut codes) = (RepairSettings::read(&*view)?, self.proposer.cluster_time(), BTreeMap::new());
@@ -79,8 +79,24 @@ impl MetadataServer {
             node_bytes: census.tally.nodes.iter().map(|(node, shards)| (*node, shards.all.bytes)).collect(),
             holds: holds.filter(|(_, seconds)| *seconds > 0).collect(),
             repair_bytes_per_second: settings.bytes_per_second,
-            backup: BackupHold::read(&*view)?.and_then(|hold| hold.latest(self.consensus.reports().wall_time())),
+            backup: self.latest_backup(term).await?,
         })
+    }
+
+    /// The latest backup. Repair skips its pinned stripes, so their shards count as lost once it begins for their node.
+    pub(crate) async fn latest_backup(&self, term: u64) -> Result<Option<LatestBackup>> {
+        let mut dead = self.repair_status(term)?.silent_nodes;
+        dead.retain(|(_, grace_seconds)| *grace_seconds == 0);
+        let wall = self.consensus.reports().wall_time();
+        let now = self.proposer.cluster_time();
+        let find = self.read(move |view| {
+            let Some(mut backup) = BackupHold::read(view)?.and_then(|hold| hold.latest(wall)) else { return Ok(None) };
+            for (node, _) in dead {
+                backup.has_lost_data = backup.has_lost_data || state::does_backup_need(view, node, now, |_| false)?;
+            }
+            Ok(Some(backup))
+        });
+        find.await
     }
 
     pub(super) async fn stop_effects(&self, name: &str) -> Result<StopEffects> {

@@ -2,7 +2,7 @@
 
 use crate::cluster::{TestCluster, content};
 use crate::network::new_addr;
-use crate::seeded::scenario;
+use crate::seeded::{scenario, seed};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -18,6 +18,8 @@ const FILE_BYTES: usize = 256 << 10;
 /// So many files fill half of the cluster.
 const FILES: usize = 16;
 
+const REPAIR_AFTER: Duration = Duration::from_secs(20);
+
 /// Six nodes with files in 2+1 below `/data`, and a deleted file that can be restored. The code is 4+2 by now.
 struct MoveRig {
     cluster: TestCluster,
@@ -28,7 +30,7 @@ struct MoveRig {
 impl MoveRig {
     async fn start(files: usize) -> MoveRig {
         let profile = Profile::new(2, 1).expect("a code");
-        let cluster = TestCluster::new(1, MetaSettings::default());
+        let cluster = TestCluster::new(1, MetaSettings { repair_after: REPAIR_AFTER, ..MetaSettings::default() });
         let mut cluster = TestCluster { is_insecure: true, store_bytes: 2 << 20, profile, ..cluster }.started().await;
         cluster.wait_for_format_level(FORMAT_LEVEL).await;
         cluster.add_stores(6).await;
@@ -179,6 +181,40 @@ fn the_first_lost_shard_of_an_old_copy_asks_for_a_new_backup() {
         assert!(backup().await.has_lost_data);
         rig.back_up().await;
         assert!(!backup().await.has_lost_data);
+    });
+}
+
+#[test]
+fn a_dead_node_asks_for_a_new_backup_only_if_it_has_an_old_copy() {
+    scenario(async {
+        let mut rig = MoveRig::start(1).await;
+        let ino = rig.client.stat("/data/0").await.expect("exists").ino;
+        let (_, stored) = rig.client.meta().open(ino).await.expect("opens");
+        let holders: Vec<NodeId> = stored.stripes[0].nodes.iter().flatten().copied().collect();
+        let holder = holders[seed() as usize % holders.len()];
+        let other = (1..=6).map(NodeId).find(|node| !holders.contains(node)).expect("three of six nodes");
+        // A deleted file could give way to the repair, which also asks for a backup.
+        rig.client.restore_contents("/").await.expect("restores");
+        rig.back_up().await;
+        rig.recode(false).await.expect("recodes");
+
+        let client = rig.client.clone();
+        let asks = async || {
+            let warnings = Box::pin(admin::health(&client)).await.expect("answers").warnings;
+            warnings.concat().contains("torchfs meta backup")
+        };
+        let mut running: Vec<NodeId> = (1..=6).map(NodeId).collect();
+        for node in [other, holder] {
+            let at = running.iter().position(|it| *it == node).expect("runs");
+            running.remove(at);
+            drop(rig.cluster.stores.remove(at));
+            sleep(REPAIR_AFTER / 2).await;
+            assert!(!asks().await, "node {node} may only reboot");
+            sleep(REPAIR_AFTER).await;
+            assert_eq!(asks().await, node == holder, "node {node}");
+        }
+        rig.back_up().await;
+        assert!(!asks().await);
     });
 }
 
