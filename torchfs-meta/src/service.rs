@@ -395,7 +395,8 @@ impl MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
-        let (reply, position) = self.proposer.propose((token, author.filter(|_| changes_namespace)), command).await?;
+        let author = author.filter(|_| changes_namespace || state::drops_versions(&command.op));
+        let (reply, position) = self.proposer.propose((token, author), command).await?;
         if delegates {
             self.recalls.lock().holders.add(client);
         } else if commits_queue {

@@ -8,7 +8,10 @@ use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{charges, directory_setting, failed_save, frozen, lock, members, origin, quota, retention, stripe, xattr};
+use super::{
+    charges, directory_setting, failed_save, frozen, lock, lost_entries, members, origin, quota, retention, stripe,
+    xattr,
+};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{Attr, ContentChange, DROPPED_AGE, OriginObjectId, SetTime, Timestamp, VersionEnd};
@@ -291,6 +294,7 @@ pub(super) fn collect_inodes(tx: &mut Tx<'_>, inodes: &[InodeId]) -> TxResult<()
 fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize> {
     // The grace period began when the inode lost its last name. Its stripes need no second one.
     let mut inode = inode::get(tx, ino)?;
+    lost_entries::note_version(tx, ino, inode.orphan_since.unwrap_or_default())?;
     version::drop_version(tx, ino, &mut inode)?;
     let Some(since) = inode.orphan_since else {
         return broken(format!("inode {ino} is to be collected and has a name"));
@@ -308,6 +312,7 @@ fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize>
     if inode.is_directory() {
         directory_setting::forget(tx, ino)?;
         quota::forget(tx, ino)?;
+        lost_entries::forget(tx, ino)?;
     }
     tx.delete(keys::orphan(since, ino));
     tx.delete(keys::inode(ino));

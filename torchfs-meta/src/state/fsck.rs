@@ -46,6 +46,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.wrong.extend(delegation::faults(&tx)?);
     check.wrong.extend(super::failed_save::faults(&tx)?);
     check.wrong.extend(super::file_hashes::faults(&tx)?);
+    check.wrong.extend(super::lost_entries::faults(&tx)?);
     check.wrong.extend(super::maintenance::faults(&tx)?);
     check.wrong.extend(tree_count::faults(&tx, &check.inodes)?);
     check.wrong.extend(snapshot::faults(&tx, &check.inodes)?);

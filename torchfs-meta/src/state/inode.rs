@@ -5,9 +5,10 @@ use super::directory_setting::{PROFILE, RETENTION};
 use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{frozen, keys, origin, retention};
+use super::{frozen, keys, lost_entries, origin, retention};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::EntryLoss;
 use torchfs_protocol::meta::{
     Attr, AttrChange, FORMAT_LEVEL_VERSIONS, Name, RETENTION_MAX, SetTime, Timestamp, VersionEnd,
 };
@@ -167,6 +168,7 @@ pub(super) fn drop_name(
     frozen::require_changeable(&inode)?;
     inode.nlink = if inode.is_directory() { 0 } else { inode.nlink.saturating_sub(1) };
     inode.ctime = times.wall;
+    let mut loss = Some(EntryLoss::HardLink);
     if inode.nlink == 0 {
         if tx.format_level()? >= FORMAT_LEVEL_SCOPES {
             note_directory(tx, &mut inode, location.0)?;
@@ -180,6 +182,10 @@ pub(super) fn drop_name(
         let owner = VersionOwner { ino: location.0, name: Some(location.1.clone()) };
         version::enqueue(tx, times, ino, &mut inode, EndedVersion { owner, end, retention_seconds: seconds })?;
         count(tx, ino, &inode, CountChange::Remove)?;
+        loss = (seconds == 0 && !is_new).then_some(EntryLoss::NoRetention);
+    }
+    if let Some(cause) = loss.filter(|_| end == VersionEnd::Deleted) {
+        lost_entries::note_entry(tx, location, times.wall, cause)?;
     }
     put(tx, ino, &inode)?;
     Ok(inode.attr(ino))

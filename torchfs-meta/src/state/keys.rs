@@ -192,6 +192,7 @@ pub(super) enum TreeTable {
     MovedStripes,
     Forwards,
     ForwardExpiries,
+    LostEntries,
 }
 
 impl TreeTable {

@@ -4,7 +4,10 @@ use super::keys::{self, TreeTable};
 use super::record::InodeBody;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
-use super::{EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, scope, stripe, tolerance};
+use super::{
+    EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, lost_entries, scope, stripe,
+    tolerance,
+};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -143,6 +146,10 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
         }
         MaintenanceQuery::StripeFates(stripes) => MaintenanceAnswer::StripeFates(fates(tx, stripes)?),
         MaintenanceQuery::BackupBoundary => MaintenanceAnswer::BackupBoundary(backup_hold::boundary(tx)?),
+        MaintenanceQuery::LostEntries(ino) => {
+            let is_readable = scope::permits(tx, *ino, Right::Read)?;
+            MaintenanceAnswer::LostEntries(lost_entries::of(tx, *ino)?.filter(|_| is_readable))
+        }
         MaintenanceQuery::Authors(versions) => {
             health::check_count(versions.len())?;
             let of = |ino: &InodeId| {

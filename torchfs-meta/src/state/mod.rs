@@ -48,6 +48,7 @@ pub mod keys;
 mod lazy_file;
 mod list;
 mod lock;
+mod lost_entries;
 mod maintenance;
 mod members;
 #[cfg(test)]
@@ -124,6 +125,7 @@ pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without
 pub(crate) use health::{nodes_missed_by_new, root_profile};
 pub use lock::lock_holders;
 pub(crate) use lock::lock_holders_after;
+pub(crate) use lost_entries::drops_versions;
 pub(crate) use maintenance::{RepairSettings, early_expiry};
 pub use members::{last_meta_id, restored_backup};
 pub(crate) use move_search::MoveSearch;

@@ -228,6 +228,8 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         ExtendedQuery::FormatLevel => Ok(()),
         ExtendedQuery::Maintenance(query) => match query {
             MaintenanceQuery::ContentProfile(ino) => require(tx, *ino, Pass),
+            // An ancestor directory seems to have lost nothing.
+            MaintenanceQuery::LostEntries(ino) => require(tx, *ino, Pass),
             MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::BackupBoundary | MaintenanceQuery::NodeOrders(_) => {
                 refuse(tx, "list shards or their hashes")
             }

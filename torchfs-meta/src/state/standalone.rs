@@ -3,8 +3,8 @@
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
 
 use super::{
-    BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_extended, are_entries_counted, are_stripes_counted,
-    changes, delegations, fs_stat, garbage_shards, health, horizon, map, nodes, query, query_extended,
+    BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_from, are_entries_counted, are_stripes_counted,
+    changes, delegations, drops_versions, fs_stat, garbage_shards, health, horizon, map, nodes, query, query_extended,
     run_snapshot_work, totals,
 };
 use crate::kv::memory::MemoryKv;
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::{
     AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, ExtendedAnswer, ExtendedOp,
     ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp,
@@ -135,7 +136,8 @@ impl StandaloneMetaStore {
             return Err(Error::new(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this"));
         }
         let mut inner = self.inner.lock();
-        self.write(&mut inner, command)
+        let author = drops_versions(&command.op).then(|| ChangeAuthor { token: None, client: String::new() });
+        self.write(&mut inner, author, command)
     }
 
     fn apply_internal(&self, inner: &mut StandaloneState, op: InternalOp) -> Result<OpReply> {
@@ -146,11 +148,16 @@ impl StandaloneMetaStore {
         inner.sequence += 1;
         let request = RequestId { client: inner.client, sequence: inner.sequence };
         let command = Command { request, answered_below: inner.sequence, op: op.into() };
-        self.write(inner, &command)?.into_base().into_single()
+        self.write(inner, None, &command)?.into_base().into_single()
     }
 
-    fn write(&self, inner: &mut StandaloneState, command: &Command) -> Result<ExtendedResponse> {
-        let (batch, answer) = apply_extended(&*self.kv, inner.now.into(), None, command)?;
+    fn write(
+        &self,
+        inner: &mut StandaloneState,
+        author: Option<ChangeAuthor>,
+        command: &Command,
+    ) -> Result<ExtendedResponse> {
+        let (batch, answer) = apply_from(&*self.kv, inner.now.into(), (None, author), command)?;
         let what = changes(&batch);
         self.kv.write(batch, self.durability)?;
         inner.applied += 1;

@@ -8,7 +8,7 @@ use super::record::{EntryRecord, VersionOwner, VersionRecord};
 use super::rename;
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::xattr::name_in;
-use super::{failed_save, keys, version};
+use super::{failed_save, keys, lost_entries, version};
 use torchfs_protocol::meta::{
     DROPPED_AGE, FileVersion, Name, OpReply, Timestamp, VERSIONS_DROPPED_MAX, VersionListing,
 };
@@ -75,6 +75,7 @@ pub(super) fn drop_versions(tx: &mut Tx<'_>, now: Timestamp, versions: &[InodeId
 fn drop_one(tx: &mut Tx<'_>, ino: InodeId, since: Timestamp) -> TxResult<bool> {
     let Some(mut inode) = inode::find(tx, ino)? else { return Ok(false) };
     let Some(until) = inode.orphan_since.replace(since) else { return Ok(false) };
+    lost_entries::note_version(tx, ino, until)?;
     version::unlist(tx, ino, until)?;
     tx.delete(keys::orphan(until, ino));
     tx.put(keys::orphan(since, ino), &())?;

@@ -169,9 +169,9 @@ impl ExtendedQuery {
             ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(_) | MaintenanceQuery::BackupBoundary) => {
                 Some(FORMAT_LEVEL_0_6)
             }
-            ExtendedQuery::Maintenance(MaintenanceQuery::Tolerance | MaintenanceQuery::EarlyExpiry) => {
-                Some(FORMAT_LEVEL_0_7)
-            }
+            ExtendedQuery::Maintenance(
+                MaintenanceQuery::Tolerance | MaintenanceQuery::EarlyExpiry | MaintenanceQuery::LostEntries(_),
+            ) => Some(FORMAT_LEVEL_0_7),
             ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }

@@ -145,6 +145,8 @@ pub enum MaintenanceQuery {
     BackupBoundary,
     Tolerance,
     EarlyExpiry,
+    /// What was deleted in a directory, and cannot be restored.
+    LostEntries(InodeId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,6 +167,32 @@ pub enum MaintenanceAnswer {
     /// `None` until an upgraded cluster has stored its tolerance.
     Tolerance(Option<ToleranceReport>),
     EarlyExpiry(Option<EarlyExpiry>),
+    LostEntries(Option<LostEntries>),
+}
+
+/// What a directory remembers of its deleted entries that are no earlier versions. The times are wall times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostEntries {
+    /// When the latest of them was deleted.
+    pub deleted: Timestamp,
+    /// Why that one is not kept.
+    pub cause: EntryLoss,
+    /// Until when the [reclaimed](EntryLoss::Reclaimed) ones should have been kept.
+    pub reclaimed_until: Option<Timestamp>,
+}
+
+/// Why a deleted entry cannot be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryLoss {
+    /// The retention of its directory was zero.
+    NoRetention,
+    /// Its file had another name.
+    HardLink,
+    Expired,
+    /// A client has dropped the version.
+    Purged,
+    /// The leader has dropped the version to free space.
+    Reclaimed,
 }
 
 pub const LAYOUTS_MAX: usize = 4096;

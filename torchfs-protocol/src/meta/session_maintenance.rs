@@ -1,8 +1,8 @@
 //! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, the queries fail with `Unsupported`.
 
 use super::maintenance::{
-    ChangeAuthor, ClusterOverview, EarlyExpiry, LAYOUTS_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
-    NodeOrders, PeerLoad, PeerUsage, StopEffects,
+    ChangeAuthor, ClusterOverview, EarlyExpiry, LAYOUTS_MAX, LostEntries, MaintenanceAnswer, MaintenanceOp,
+    MaintenanceQuery, NodeOrders, PeerLoad, PeerUsage, StopEffects,
 };
 use super::moves::StripeFate;
 use super::session::{expect_variant, unexpected};
@@ -94,6 +94,14 @@ impl MetaSession {
                 Ok(StripeId(self.overview().await?.backup.map_or(0, |_| u64::MAX)))
             }
             answer => expect_variant!(answer?, MaintenanceAnswer::BackupBoundary(boundary) => boundary),
+        }
+    }
+
+    /// Below format level 13, no directory remembers any.
+    pub async fn lost_entries(&self, directory: InodeId) -> Result<Option<LostEntries>> {
+        match self.inquire(MaintenanceQuery::LostEntries(directory)).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+            answer => expect_variant!(answer?, MaintenanceAnswer::LostEntries(lost) => lost),
         }
     }
 

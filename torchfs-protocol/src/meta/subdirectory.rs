@@ -3,6 +3,7 @@
 //! Its clients see the directory under the inode number of the root. Inode numbers in requests and answers are
 //! translated, so clients cannot leave the directory. `..` and absolute links end at its root.
 
+use super::maintenance::MaintenanceQuery;
 use super::{
     Allocate, Allocation, Attr, ChangedObject, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FileKind,
     Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, Name, OpenFilesReport,
@@ -239,7 +240,7 @@ impl MetaStore for Subdirectory {
             | ExtendedQuery::Successor(_)
             | ExtendedQuery::FileHashes(_) => self.inner.query_extended(query).await,
             ExtendedQuery::Maintenance(mut query) => {
-                if let super::maintenance::MaintenanceQuery::ContentProfile(ino) = &mut query {
+                if let MaintenanceQuery::ContentProfile(ino) | MaintenanceQuery::LostEntries(ino) = &mut query {
                     self.to_inner(ino);
                 }
                 self.inner.query_extended(ExtendedQuery::Maintenance(query)).await

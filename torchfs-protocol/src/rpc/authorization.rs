@@ -216,6 +216,7 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             MaintenanceQuery::StripeCopies(_)
             | MaintenanceQuery::ContentProfile(_)
             | MaintenanceQuery::Authors(_)
+            | MaintenanceQuery::LostEntries(_)
             | MaintenanceQuery::FileProfiles(_) => Permission::ReadFiles,
             MaintenanceQuery::Overview
             | MaintenanceQuery::StripeFates(_)

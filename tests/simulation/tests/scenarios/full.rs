@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FORMAT_LEVEL, Quota};
-use torchfs_core::{Client, UploadOptions};
+use torchfs_core::{Client, ErrorKind, UploadOptions};
 use torchfs_meta::MetaSettings;
 
 const MIB: usize = 1 << 20;
@@ -66,6 +66,28 @@ fn a_team_that_keeps_overwriting_displaces_only_its_own_versions() {
             client.write_file("/busy/checkpoint", content(round, 6 * MIB)).await.expect("gets the space");
         }
         assert_restorable(&client).await;
+    });
+}
+
+#[test]
+fn undelete_fails_for_files_that_gave_way_and_restores_the_others() {
+    scenario(async {
+        let (_cluster, client) = small_cluster().await;
+        client.mkdir("/busy/data").await.expect("creates");
+        client.write_file("/busy/data/large", content(1, 14 * MIB)).await.expect("writes");
+        // An empty file frees nothing, so it is kept.
+        client.write_file("/busy/data/marker", "").await.expect("writes");
+        client.remove_all("/busy/data").await.expect("removes");
+        client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
+
+        let deleted = client.versions("/busy/data").await.expect("lists").remove(0);
+        let directory = client.restore_version(&deleted, "/busy/data").await.expect_err("lacks a file");
+        client.stat("/busy/data/marker").await.expect("is back");
+        let tree = client.restore_contents("/busy").await.expect_err("lacks a file");
+        for error in [directory, tree] {
+            assert!(error.kind() == ErrorKind::NotFound && error.to_string().contains("was full"), "{error}");
+        }
+        assert_eq!(client.restore_contents("/quiet").await.expect("has lost nothing").restored, 1);
     });
 }
 

@@ -29,4 +29,5 @@ mod slow_steps;
 mod system_calls;
 mod training;
 mod uncommitted;
+mod undelete;
 mod wiped;

@@ -23,7 +23,7 @@ fn a_long_retention_holds_below_a_deleted_scratch_directory() {
     write(&fixture, "/scratch/run/kept/model", "weights");
     write(&fixture, "/scratch/run/temporary", "rubbish");
     fixture.ok(["rm", "-r", "/scratch"]);
-    let partial = fixture.run(["undelete", "/scratch"]).stderr;
+    let partial = fixture.run(["undelete", "/scratch"]).failed_with(exit::NOT_FOUND);
     assert!(partial.contains("keeps no deleted files"), "{partial}");
     assert_eq!(fixture.ok(["cat", "/scratch/run/kept/model"]), "weights");
     assert_eq!(fixture.ok(["ls", "/scratch/run"]), "kept\n");

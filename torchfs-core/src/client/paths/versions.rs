@@ -5,6 +5,7 @@ use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
+use crate::meta::maintenance::EntryLoss;
 use crate::meta::publish::is_staging_name;
 use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
 use crate::namespace::{TreePages, shown};
@@ -12,13 +13,11 @@ use crate::settings::BATCH_OPS_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
 /// another metadata node takes over.
 const DELETION_PAUSE_MAX: Duration = Duration::from_secs(10);
-
-const KEEPS_NOTHING: &str = "it keeps no deleted files";
 
 /// Concurrent queries for the earlier contents of files.
 const CONCURRENT_QUERIES: usize = 64;
@@ -44,21 +43,29 @@ pub struct UndeleteReport {
     pub failed: Vec<(RemotePath, Error)>,
     /// The number of further failures.
     pub unlisted: u64,
-    /// The number of directories that may lack files. Metadata has no record of a name that it does not keep.
+    /// The number of directories that may lack files, although metadata has no record of a loss.
     pub doubtful: u64,
     /// The first of them, and the reason.
     pub first_doubt: Option<(RemotePath, &'static str)>,
-    /// The first error of a quota or of permissions.
-    refusal: Option<Error>,
+    /// The first failure, other than a name that is taken.
+    first_loss: Option<Error>,
 }
 
 impl UndeleteReport {
     fn fail(&mut self, path: RemotePath, error: Error) {
+        if error.kind() != ErrorKind::Exists {
+            self.first_loss.get_or_insert_with(|| error.clone().context(&path));
+        }
         if self.failed.len() < LISTED_FAILURES_MAX {
             self.failed.push((path, error));
         } else {
             self.unlisted += 1;
         }
+    }
+
+    fn lack_files(&mut self, directory: &RemotePath, cause: EntryLoss) {
+        let message = format!("some or all of its files cannot be restored: {}", loss_text(cause));
+        self.fail(directory.clone(), Error::new(ErrorKind::NotFound, message));
     }
 
     fn doubt(&mut self, path: &RemotePath, reason: &'static str) {
@@ -67,15 +74,15 @@ impl UndeleteReport {
     }
 
     fn into_files(self) -> Result<RestoredFiles> {
-        self.refusal.map_or(Ok(self.files), Err)
+        self.first_loss.map_or(Ok(self.files), Err)
     }
 }
 
 /// A restoration of a tree that is under way.
 #[derive(Debug, Default)]
 struct TreeUndelete {
-    /// Names that were deleted before this time stay deleted.
-    since: Timestamp,
+    /// Names that were deleted before this time stay deleted. `None` asks for all names.
+    since: Option<Timestamp>,
     /// The directories that are back and still empty, as they were when they were deleted.
     emptied: HashMap<InodeId, FileVersion>,
     /// The directories that a publication has exchanged, by their paths. They have the deleted files of their successors.
@@ -86,12 +93,21 @@ struct TreeUndelete {
 impl TreeUndelete {
     /// Notes the directories among some versions in the directory at `path`.
     fn note_exchanged<'a>(&mut self, path: &RemotePath, versions: impl Iterator<Item = &'a FileVersion>) {
-        for version in versions.filter(|it| it.attr.kind == FileKind::Directory && it.ended >= self.since) {
+        for version in versions.filter(|it| it.attr.kind == FileKind::Directory && Some(it.ended) >= self.since) {
             if let Some(name) = &version.name {
                 self.exchanged.entry(path.join(name.as_bytes())).or_default().push(version.clone());
             }
         }
     }
+}
+
+/// A summary of the versions in one directory.
+#[derive(Debug, Default)]
+struct KeptEntries {
+    first_end: Option<Timestamp>,
+    last_end: Option<Timestamp>,
+    /// Whether any that are to be restored are no directories.
+    has_files: bool,
 }
 
 /// An earlier version and its path.
@@ -297,9 +313,11 @@ impl Client {
     /// # Errors
     /// `NotFound` if the version is no longer kept; `NotEmpty`, `IsDirectory` or `NotDirectory` if it cannot replace what
     /// has the name; `Exists` if that would be lost, because the retention of its directory is zero.
+    ///
+    /// Also `NotFound`, `NoSpace` or `PermissionDenied` if a file of a directory stays deleted. All others are restored then.
     pub async fn restore_version<F>(&self, version: &FileVersion, path: impl AsPath<F>) -> Result<RestoredFiles> {
         let path = path.path_bytes();
-        self.undelete(version, path).await?.into_files().context(|| shown(path))
+        self.undelete(version, path).await?.into_files()
     }
 
     /// [`Client::restore_version`], which reports the entries that do not come back.
@@ -322,7 +340,7 @@ impl Client {
                 }
                 _ => error,
             })?;
-            let mut tree = TreeUndelete { since, ..TreeUndelete::default() };
+            let mut tree = TreeUndelete { since: Some(since), ..TreeUndelete::default() };
             tree.report.files.restored = 1;
             if version.attr.kind == FileKind::Directory {
                 tree.emptied.insert(version.attr.ino, version.clone());
@@ -336,10 +354,11 @@ impl Client {
     /// Restores everything that was deleted in an existing directory and below it. Names that exist are left alone.
     ///
     /// # Errors
-    /// `NotFound`, or other errors of metadata.
+    /// `NotFound`, or other errors of metadata. Also if a file stays deleted as for [`Client::restore_version`], or has
+    /// given way to a full cluster before its time. All others are restored then.
     pub async fn restore_contents<F>(&self, path: impl AsPath<F>) -> Result<RestoredFiles> {
         let path = path.path_bytes();
-        self.undelete_contents(path).await?.into_files().context(|| shown(path))
+        self.undelete_contents(path).await?.into_files()
     }
 
     /// [`Client::restore_contents`], which reports the entries that do not come back.
@@ -354,7 +373,7 @@ impl Client {
             tree.exchanged.insert(top.clone(), Box::pin(self.exchanged_at(&top)).await?);
             self.restore_below(&root, path, &mut tree).await?;
             if self.namespace().retention(root.ino).await?.0.is_zero() {
-                tree.report.doubt(&RemotePath::new(path), KEEPS_NOTHING);
+                tree.report.doubt(&RemotePath::new(path), loss_text(EntryLoss::NoRetention));
             }
             Ok(tree.report)
         };
@@ -394,7 +413,7 @@ impl Client {
             while let Some(page) = pages.try_next().await? {
                 undelete.note_exchanged(path, page.iter());
                 let mut wanted = deleted_names(&page);
-                wanted.retain(|(name, version)| !taken.contains(*name) && version.ended >= undelete.since);
+                wanted.retain(|(name, version)| !taken.contains(*name) && Some(version.ended) >= undelete.since);
                 for batch in wanted.chunks(BATCH_OPS_MAX) {
                     self.restore_names(directory, path, batch, undelete).await?;
                 }
@@ -442,42 +461,71 @@ impl Client {
     }
 
     async fn restore_in(&self, directory: &Attr, path: &RemotePath, undelete: &mut TreeUndelete) -> Result<()> {
-        let (mut pages, mut last_end, mut has_files) = (self.version_pages(directory.ino), None, false);
+        let mut pages = self.version_pages(directory.ino);
+        let mut kept = KeptEntries::default();
         while let Some(page) = pages.try_next().await? {
-            last_end = last_end.max(page.iter().map(|version| version.ended).max());
+            let ends = page.iter().map(|version| version.ended);
+            kept.first_end = ends.clone().chain(kept.first_end).min();
+            kept.last_end = ends.chain(kept.last_end).max();
             undelete.note_exchanged(path, page.iter().filter(|version| is_exchanged(version)));
             let named = deleted_names(&page).into_iter();
-            let (wanted, others): (Vec<_>, Vec<_>) = named.partition(|(_, version)| version.ended >= undelete.since);
+            let (wanted, others): (Vec<_>, Vec<_>) =
+                named.partition(|(_, version)| Some(version.ended) >= undelete.since);
             undelete.report.files.left += others.len() as u64;
-            has_files |= wanted.iter().any(|(_, version)| version.attr.kind != FileKind::Directory);
+            kept.has_files |= wanted.iter().any(|(_, version)| version.attr.kind != FileKind::Directory);
             for batch in wanted.chunks(BATCH_OPS_MAX) {
                 self.restore_names(directory.ino, path, batch, undelete).await?;
             }
         }
         Box::pin(self.restore_exchanged(directory.ino, path, undelete)).await?;
-        let Some(deleted) = undelete.emptied.remove(&directory.ino) else { return Ok(()) };
+
+        // After the restoration, so that it includes the versions that were dropped meanwhile.
+        let lost = self.meta().lost_entries(directory.ino).await?;
+        let deleted = undelete.emptied.remove(&directory.ino);
+        let deletion_start = deleted.as_ref().map(|it| undelete.since.or(kept.first_end).unwrap_or(it.ended));
+        let is_reclaimed = |until| undelete.since.is_none() && until > Timestamp::from(SystemTime::now());
+        match (lost, deleted) {
+            (Some(lost), _) if lost.reclaimed_until.is_some_and(is_reclaimed) => {
+                undelete.report.lack_files(path, EntryLoss::Reclaimed);
+            }
+            (Some(lost), _) if deletion_start.is_some_and(|start| start.since(lost.deleted) <= DELETION_PAUSE_MAX) => {
+                undelete.report.lack_files(path, lost.cause);
+            }
+            (_, Some(deleted)) => self.infer_loss((directory, path), &deleted, &kept, &mut undelete.report).await?,
+            (_, None) => {}
+        }
+        Ok(())
+    }
+
+    /// Judges a restored directory by its times. Metadata records no entry that was moved away, and none below format
+    /// level 13.
+    async fn infer_loss(
+        &self,
+        (directory, path): (&Attr, &RemotePath),
+        deleted: &FileVersion,
+        kept: &KeptEntries,
+        report: &mut UndeleteReport,
+    ) -> Result<()> {
         // The time of a directory is that of the last removal in it. A new one has the same time of access.
         let emptied = deleted.attr.mtime;
         let lacks_last_entry = emptied != deleted.attr.atime
             && deleted.ended.since(emptied) <= DELETION_PAUSE_MAX
-            && last_end.is_none_or(|last_end| last_end < emptied);
-        if has_files && !lacks_last_entry {
+            && kept.last_end.is_none_or(|last_end| last_end < emptied);
+        if kept.has_files && !lacks_last_entry {
             return Ok(());
         }
         // The restoration has just changed the directory, so this is the present time of the cluster.
-        let (retention, now) = (self.namespace().retention(directory.ino).await?.0, directory.ctime);
-        let expiry = if retention.is_zero() { KEEPS_NOTHING } else { "its time for keeping deleted files has passed" };
+        let now = directory.ctime;
+        let (retention, _) = self.namespace().retention(directory.ino).await?;
+        let expiry = if retention.is_zero() { EntryLoss::NoRetention } else { EntryLoss::Expired };
         match (lacks_last_entry, now.since(deleted.ended) >= retention) {
-            (true, true) => {
-                let error = Error::new(ErrorKind::NotFound, format!("is back without its files: {expiry}"));
-                undelete.report.fail(path.clone(), error);
-            }
-            (true, false) => undelete.report.doubt(
+            (true, true) => report.lack_files(path, expiry),
+            (true, false) => report.doubt(
                 path,
                 "its last entry is not kept: it was a hard link of a file with another name, was moved away, or was \
                  deleted for good",
             ),
-            (false, true) => undelete.report.doubt(path, expiry),
+            (false, true) => report.doubt(path, loss_text(expiry)),
             (false, false) => {}
         }
         Ok(())
@@ -513,11 +561,7 @@ impl Client {
                     Some(there) if there.ino == version.attr.ino => continue,
                     _ => Error::new(ErrorKind::NotFound, "is no longer kept"),
                 },
-                ErrorKind::NoSpace | ErrorKind::PermissionDenied => {
-                    let copy = || Error::new(error.kind(), error.to_string()).with_detail(error.detail());
-                    undelete.report.refusal.get_or_insert_with(copy);
-                    error
-                }
+                ErrorKind::NoSpace | ErrorKind::PermissionDenied => error,
                 _ => return Err(error),
             };
             undelete.report.fail(path.join(name.as_bytes()), error);
@@ -569,6 +613,17 @@ impl Client {
             return Ok(None);
         }
         Ok(self.versions(file).await.if_found()?.into_iter().flatten().find(|known| known.id() == version))
+    }
+}
+
+/// Why a directory lacks files.
+fn loss_text(cause: EntryLoss) -> &'static str {
+    match cause {
+        EntryLoss::NoRetention => "it keeps no deleted files",
+        EntryLoss::HardLink => "they were hard links of files that had other names",
+        EntryLoss::Expired => "its time for keeping deleted files has passed",
+        EntryLoss::Purged => "they were deleted permanently, as by `torchfs rm --now`",
+        EntryLoss::Reclaimed => "their space was reclaimed early because the cluster was full",
     }
 }
 
@@ -666,8 +721,8 @@ mod tests {
         let failed = |report: &UndeleteReport| -> Vec<String> {
             report.failed.iter().map(|(path, error)| format!("{path} {:?}", error.kind())).collect()
         };
-        assert_eq!(failed(&report), ["/d/scratch NotFound"]);
-        assert_eq!(report.doubtful, 2, "/d/brief and /d/links: {report:?}");
+        assert_eq!(failed(&report), ["/d/links NotFound", "/d/scratch NotFound"]);
+        assert_eq!(report.doubtful, 1, "/d/brief: {report:?}");
 
         for path in ["/d/whole/a", "/d/whole/b", "/d/whole/c"] {
             client.write_file(path, "old").await.expect("writes");
