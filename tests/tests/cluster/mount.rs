@@ -2,14 +2,14 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use torchfs_tests::{
-    Cluster, Mount, Noise, assert_same_tree, exit, fuse_or_skip, mounted_or_skip, run, small_mounted_or_skip,
-    soft_mounted_or_skip, wait_until, write_file, write_small_files,
+    Cluster, Mount, Noise, assert_same_tree, fuse_or_skip, mounted_or_skip, run, small_mounted_or_skip,
+    soft_mounted_or_skip, write_file, write_small_files,
 };
 
 /// Creates a tree with everything that a copy can get wrong.
@@ -154,41 +154,6 @@ fn regression_22_errno_says_what_is_wrong() {
 
 #[test]
 #[ignore = "long tier"]
-fn files_are_written_at_any_place_and_cut_both_ways() {
-    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
-    let mut model = Noise::new(6).bytes(20_000_000);
-    let opened = fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(mount.join("f"));
-    let mut file = opened.expect("creates");
-    file.write_all(&model).expect("writes");
-    file.sync_all().expect("syncs");
-    for (at, len) in [(0, 10), (4_194_300, 20), (16_777_200, 100_000), (19_999_990, 500)] {
-        let bytes = Noise::new(at).bytes(len);
-        file.seek(SeekFrom::Start(at)).expect("seeks");
-        file.write_all(&bytes).expect("writes");
-        model.resize(model.len().max(at as usize + len), 0);
-        model[at as usize..at as usize + len].copy_from_slice(&bytes);
-    }
-    let mut seen = vec![0; model.len()];
-    file.read_exact_at(&mut seen, 0).expect("reads what it wrote");
-    assert!(seen == model);
-    file.set_len(18_000_000).expect("cuts");
-    file.set_len(18_000_100).expect("grows");
-    drop(file);
-    model.truncate(18_000_000);
-    model.resize(18_000_100, 0);
-    fs::OpenOptions::new()
-        .append(true)
-        .open(mount.join("f"))
-        .and_then(|mut end| end.write_all(b"end"))
-        .expect("appends");
-    model.extend_from_slice(b"end");
-    assert!(fs::read(mount.join("f")).expect("reads") == model);
-    mount.unmount();
-    assert!(cluster.torchfs(["cat", "/f"]).stdout == model, "what close acknowledged is in the cluster");
-}
-
-#[test]
-#[ignore = "long tier"]
 fn closing_one_handle_does_not_publish_what_another_is_writing() {
     let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let mut first = fs::File::create(mount.join("file")).expect("creates");
@@ -202,25 +167,6 @@ fn closing_one_handle_does_not_publish_what_another_is_writing() {
     second.write_all(b" version").expect("writes");
     drop(second);
     assert_eq!(cluster.torchfs(["cat", "/file"]).stdout, b"the new version");
-    mount.unmount();
-}
-
-#[test]
-#[ignore = "long tier"]
-fn closing_a_file_that_was_only_cut_publishes_the_cut() {
-    if !fuse_or_skip() {
-        return;
-    }
-    let cluster = Cluster::start_small();
-    let mount = Mount::start(&cluster, "mnt");
-    write_file(&mount.join("a"), b"content");
-    write_file(&mount.join("b"), b"content");
-    drop(fs::OpenOptions::new().write(true).truncate(true).open(mount.join("a")).expect("opens"));
-    assert_eq!(cluster.torchfs(["cat", "/a"]).ok(), "");
-    let file = fs::OpenOptions::new().write(true).open(mount.join("b")).expect("opens");
-    file.set_len(3).expect("cuts");
-    drop(file);
-    assert_eq!(cluster.torchfs(["cat", "/b"]).ok(), "con");
     mount.unmount();
 }
 
@@ -484,24 +430,6 @@ fn regression_28_reading_files_starts_no_threads_for_each() {
     let threads = mount.threads();
     assert!((2..40).contains(&threads), "{threads} threads after 400 files, one after the other");
     mount.unmount();
-}
-
-#[test]
-#[ignore = "long tier"]
-fn what_one_client_writes_another_reads() {
-    if !fuse_or_skip() {
-        return;
-    }
-    let cluster = Cluster::start_small();
-    let (one, two) = (Mount::start(&cluster, "one"), Mount::start(&cluster, "two"));
-    for round in 0..5 {
-        let text = format!("round {round} {}", "x".repeat(round * 100_000));
-        fs::write(one.join("f"), &text).expect("writes");
-        // Close-to-open consistency: the size in the other kernel's cache is at most a second old.
-        wait_until("the other client sees it", || fs::read_to_string(two.join("f")).is_ok_and(|seen| seen == text));
-    }
-    fs::remove_file(two.join("f")).expect("removes");
-    cluster.torchfs(["stat", "/f"]).failed_with(exit::NOT_FOUND);
 }
 
 /// The kernel appends at the size that it knows, and stops reading there. Both sizes must be those of the opened

@@ -23,6 +23,8 @@ enum Operation {
     WriteAt(String, u64, usize),
     Append(String, usize),
     Truncate(String, u64),
+    /// Changes a file through one handle, and reads it there before the close.
+    Edit(String, Vec<FileEdit>),
     Read(String),
     Mkdir(String),
     Rmdir(String),
@@ -37,6 +39,12 @@ enum Operation {
     Xattr(String),
     Stat(String),
     List(String),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum FileEdit {
+    WriteAt(u64, usize),
+    Truncate(u64),
 }
 
 /// The result of an operation, as far as it must be the same everywhere.
@@ -68,6 +76,8 @@ fn path() -> impl Strategy<Value = String> {
 fn step() -> impl Strategy<Value = Operation> {
     let len = || prop_oneof![Just(0), 1usize..5000, 60_000usize..200_000];
     let at = || prop_oneof![0u64..9000, 60_000u64..300_000];
+    let write = (at(), 1usize..100_000).prop_map(|(at, len)| FileEdit::WriteAt(at, len));
+    let edits = prop::collection::vec(prop_oneof![write, at().prop_map(FileEdit::Truncate)], 2..6);
     let target = prop_oneof![Just("a"), Just("b"), Just("c"), Just("a/b"), Just("./c")];
     prop_oneof![
         4 => (path(), len()).prop_map(|(path, len)| Operation::Write(path, len)),
@@ -75,6 +85,7 @@ fn step() -> impl Strategy<Value = Operation> {
         2 => (path(), at(), len()).prop_map(|(path, at, len)| Operation::WriteAt(path, at, len)),
         2 => (path(), len()).prop_map(|(path, len)| Operation::Append(path, len)),
         2 => (path(), at()).prop_map(|(path, size)| Operation::Truncate(path, size)),
+        2 => (path(), edits).prop_map(|(path, edits)| Operation::Edit(path, edits)),
         2 => path().prop_map(Operation::Read),
         4 => path().prop_map(Operation::Mkdir),
         1 => path().prop_map(Operation::Rmdir),
@@ -151,6 +162,21 @@ impl TestDirectory for LocalDirectory {
             Operation::Truncate(path, size) => {
                 let file = OpenOptions::new().write(true).open(at(path)).map_err(os)?;
                 done(file.set_len(*size), os)
+            }
+            Operation::Edit(path, edits) => {
+                let mut options = OpenOptions::new();
+                let mut file =
+                    options.read(true).write(true).create(true).truncate(false).open(at(path)).map_err(os)?;
+                for edit in edits {
+                    match *edit {
+                        FileEdit::WriteAt(offset, len) => file.write_all_at(&content(number + offset, len), offset),
+                        FileEdit::Truncate(size) => file.set_len(size),
+                    }
+                    .map_err(os)?;
+                }
+                let mut bytes = Vec::new();
+                std::io::Read::read_to_end(&mut file, &mut bytes).map_err(os)?;
+                Ok(Output::Bytes(bytes))
             }
             Operation::Read(path) => fs::read(at(path)).map(Output::Bytes).map_err(os),
             Operation::Mkdir(path) => done(fs::create_dir(at(path)), os),
@@ -243,6 +269,20 @@ impl ClusterDirectory<'_> {
                 let file = self.existing(path).await?;
                 file.truncate(*size).await?;
                 file.commit().await?;
+            }
+            Operation::Edit(path, edits) => {
+                let file = torchfs_core::OpenOptions::new().write(true).create(true).open(client, at(path)).await?;
+                for edit in edits {
+                    match *edit {
+                        FileEdit::WriteAt(offset, len) => {
+                            file.write_at(offset, content(number + offset, len).into()).await?;
+                        }
+                        FileEdit::Truncate(size) => file.truncate(size).await?,
+                    }
+                }
+                let bytes = file.read_at(0, file.attr().size as usize).await?;
+                file.close().await?;
+                return Ok(Output::Bytes(bytes.to_vec()));
             }
             Operation::Read(path) => return Ok(Output::Bytes(client.read_file(at(path)).await?.to_vec())),
             Operation::Mkdir(path) => _ = client.mkdir(at(path)).await?,
