@@ -48,8 +48,9 @@ use torchfs_core::{Client, Error, ErrorKind, FileKey, IfFound, InodeId, RemotePa
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;
 
-/// A stripe that finds no space is halved down to shards of this size.
-const HALVED_SHARD_BYTES_MIN: u32 = 256 << 10;
+/// A stripe that finds no space is halved down to shards of this size. Writes that were allocated before a node was full
+/// may have taken most of its reserve.
+const HALVED_SHARD_BYTES_MIN: u32 = 64 << 10;
 
 /// Which files to move, and how fast.
 #[derive(Clone, Copy, Debug, Default)]

@@ -112,7 +112,7 @@ fn the_data_of_a_backup_gives_way_and_status_says_so() {
 #[test]
 #[ignore = "long tier"]
 fn a_full_cluster_compacts() {
-    scenario_with_seeds(&[12], async {
+    scenario_with_seeds(&[12, 84], async {
         let (_cluster, client) = small_cluster().await;
         let mut files = 0;
         while client.write_file(format!("/busy/{files}"), content(files, 60_000)).await.is_ok() {
