@@ -1,5 +1,5 @@
 //! A cluster buys unequal machines in several racks while it is in use. New hardware lowers neither health nor free space,
-//! and deleted files stay unless `status` says otherwise.
+//! deleted files stay unless `status` says otherwise, and a refused commit leaves no shard.
 
 use crate::cluster::{content, until};
 use crate::fleet::Fleet;
@@ -9,8 +9,10 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
+use torchfs_core::ErrorKind;
 use torchfs_core::admin::{self, Verdict};
-use torchfs_core::layout::Profile;
+use torchfs_core::layout::{Extent, Profile, StripeShape};
+use torchfs_core::meta::{ContentChange, MetaOp};
 use torchfs_meta::MetaSettings;
 
 const FILE_BYTES: usize = 4 << 16;
@@ -27,6 +29,7 @@ enum HardwareStep {
     Write,
     Delete,
     Rebalance,
+    RefuseMove,
 }
 
 struct GrowingFleet {
@@ -76,6 +79,26 @@ impl GrowingFleet {
         }
     }
 
+    /// Moves a file to a stripe that seems to lack a shard.
+    async fn refuse_move(&self) {
+        let client = &self.fleet.client;
+        let file = client.stat(&self.files[0]).await.expect("exists");
+        let shape = StripeShape::for_content(Profile::DEFAULT, FILE_BYTES as u64);
+        let mut stripe = client.stripes().write(shape, content(1, FILE_BYTES)).await.expect("writes");
+        stripe.nodes[0] = None;
+        stripe.hashes.clear();
+        let extents = vec![Extent { offset: 0, len: FILE_BYTES as u32, stripe: stripe.id, stripe_offset: 0 }];
+        let change = ContentChange { extents, stripes: vec![stripe], ..ContentChange::nothing() };
+        let refused = client.meta().apply(MetaOp::MoveExtents { ino: file.ino, version: file.version, change }).await;
+        assert_eq!(refused.expect_err("is less safe").kind(), ErrorKind::Conflict);
+        client.stripes().release_uncommitted(SETTLING).await;
+    }
+
+    fn shards_on_disks(&self) -> u64 {
+        let nodes = self.fleet.disks.iter().flat_map(|disk| &disk.node);
+        nodes.map(|node| node.store().load().expect("measures").shards).sum()
+    }
+
     async fn run(&mut self, step: HardwareStep) {
         let client = self.fleet.client.clone();
         match step {
@@ -87,6 +110,7 @@ impl GrowingFleet {
                     self.versions += 1;
                 }
             }
+            HardwareStep::RefuseMove => self.refuse_move().await,
             HardwareStep::Rebalance => {
                 admin::set_rebalancing(&client, true).await.expect("begins");
                 admin::wait_until_balanced(&client, &Default::default()).await.expect("ends");
@@ -117,7 +141,7 @@ fn new_hardware_costs_no_health_no_space_and_no_deleted_file() {
         let mut random = StdRng::seed_from_u64(seed());
         let mut spare_machines: Vec<u8> = (4..=20).collect();
         spare_machines.shuffle(&mut random);
-        let mut steps = [AddMachines, AddMachines, Write, Delete, Rebalance];
+        let mut steps = [AddMachines, AddMachines, Write, Delete, Rebalance, RefuseMove];
         steps.shuffle(&mut random);
         let mut run = GrowingFleet { fleet, random, spare_machines, files: Vec::new(), written_files: 0, versions: 0 };
 
@@ -128,6 +152,7 @@ fn new_hardware_costs_no_health_no_space_and_no_deleted_file() {
             let report = run.fleet.health().await;
             assert_eq!(report.verdict, Verdict::Healthy, "{:?}", report.reasons);
             assert!(!run.check_retention().await, "deleted files expire although {} more fit", run.free_files().await);
+            assert_eq!(run.shards_on_disks(), 6 * run.written_files as u64);
         }
 
         // What is promised fits with the whole tolerance. Deleted files may give way to it.
