@@ -21,6 +21,7 @@ use crate::rpc::Payload;
 use crate::security::TokenId;
 use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -287,6 +288,10 @@ impl ShardStore for Observed<dyn ShardStore> {
         let answers = self.requests.watch(&self.requests.storage_reads, get, |_| true).await?;
         self.requests.count_read(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
         Ok(answers)
+    }
+
+    async fn get_fold(&self, shard: ShardId, shard_bytes: u32) -> Result<Bytes> {
+        self.inner.get_fold(shard, shard_bytes).await
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {

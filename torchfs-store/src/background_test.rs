@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use torchfs_core::checksum::block_checksums;
+use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::memory::MemoryMeta;
 use torchfs_core::meta::{ContentChange, IfExists, MetaSession, Name, NewInode, NewKind, NodeShard};
@@ -52,15 +53,42 @@ impl SmallCluster {
             if !with_hashes {
                 stripe.hashes.clear();
             }
-            let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0, mtime: None };
-            let name = Name::new(name).expect("a name");
-            let file = self.meta.create(InodeId::ROOT, name, inode, IfExists::Fail).await.expect("creates");
-            let extent = Extent { offset: 0, len: bytes.len() as u32, stripe: stripe.id, stripe_offset: 0 };
-            let stripes = vec![stripe.clone()];
-            let change = ContentChange { extents: vec![extent], stripes, ..ContentChange::nothing() };
-            self.meta.commit(file.ino, change).await.expect("commits");
+            self.commit(name, &stripe).await;
             return (stripe, index as u8);
         }
+    }
+
+    async fn commit(&self, name: &str, stripe: &Stripe) {
+        let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0, mtime: None };
+        let name = Name::new(name).expect("a name");
+        let file = self.meta.create(InodeId::ROOT, name, inode, IfExists::Fail).await.expect("creates");
+        let extent = Extent { offset: 0, len: stripe.shape.data_bytes, stripe: stripe.id, stripe_offset: 0 };
+        let change = ContentChange { extents: vec![extent], stripes: vec![stripe.clone()], ..ContentChange::nothing() };
+        self.meta.commit(file.ino, change).await.expect("commits");
+    }
+
+    /// Writes constant data with the first parity shard on this node. `defect` changes both parity shards before they are hashed.
+    async fn miswrite(&self, data_bytes: usize, defect: impl Fn(usize, &mut [u8])) -> Stripe {
+        let shape = StripeShape::for_content(Profile::DEFAULT, data_bytes as u64);
+        let mut stripe = self.stripes.write(shape, vec![7; data_bytes].into()).await.expect("writes");
+        let mut others = (2..).map(NodeId);
+        for index in shape.stored_shards() {
+            let shard = stripe.shard(index);
+            let store = self.stores.store(stripe.nodes[index].expect("is stored")).await.expect("is up");
+            let mut bytes = store.get(ShardRead { shard, range: 0..u32::MAX }).await.expect("reads").data.to_vec();
+            store.delete(vec![shard]).await.expect("deletes");
+            if index >= 4 {
+                defect(index, &mut bytes);
+            }
+
+            let node = if index == 4 { OWN } else { others.next().expect("has no end") };
+            stripe.nodes[index] = Some(node);
+            stripe.set_hash(index, ShardHash::of(&bytes));
+            let checksums = block_checksums(&bytes);
+            self.stores.store(node).await.expect("is up").put(shard, bytes.into(), checksums).await.expect("puts");
+        }
+        self.commit("miswritten", &stripe).await;
+        stripe
     }
 
     async fn record(&self, stripe: &Stripe) -> Stripe {
@@ -110,12 +138,12 @@ async fn a_scrub_gives_shards_of_earlier_releases_their_hashes() {
     let (stripe, index) = cluster.write("old", false).await;
     cluster.write("new", true).await;
     let none_is_due = 0..0;
-    assert_eq!(cluster.scrub(none_is_due.clone()).await, ScrubResult { read: 1, bad: 0, hashed: 1 });
+    assert_eq!(cluster.scrub(none_is_due.clone()).await, ScrubResult { read: 1, bad: 0, hashed: 1, unchecked: 0 });
     let record = cluster.record(&stripe).await;
     assert_eq!(record.hash(index.into()), cluster.disk.read_hash(stripe.shard(index.into())).await.expect("reads"));
     assert_eq!(record.hashes.iter().flatten().count(), 1, "only this node's");
     assert_eq!(cluster.scrub(none_is_due).await, ScrubResult::default());
-    assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 2, bad: 0, hashed: 0 });
+    assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 2, bad: 0, hashed: 0, unchecked: 0 });
 }
 
 #[tokio::test]
@@ -146,7 +174,7 @@ async fn a_scrub_finds_altered_shards_here_and_discarded_ones_on_other_nodes() {
     let altered = Bytes::from(vec![9; 150_000]);
     cluster.disk.delete(vec![shard]).await.expect("deletes");
     cluster.disk.put(shard, altered.clone().into(), block_checksums(&altered)).await.expect("puts");
-    assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad: 2, hashed: 0 });
+    assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad: 2, hashed: 0, unchecked: 0 });
     assert_eq!(cluster.meta.node_shards(OWN, None).await.expect("answers"), [NodeShard { shard, is_bad: true }]);
     let mut bad = [(OWN, 1), (liar, 1)];
     bad.sort_unstable();
@@ -176,5 +204,28 @@ async fn a_scrub_reports_a_shard_that_cannot_be_opened() {
     std::fs::remove_file(&path).expect("deletes");
     std::os::unix::fs::symlink(&path, &path).expect("leads to itself");
     let result = tokio::time::timeout(std::time::Duration::from_secs(60), cluster.scrub(ALWAYS)).await;
-    assert_eq!(result.expect("ends"), ScrubResult { read: 1, bad: 1, hashed: 0 });
+    assert_eq!(result.expect("ends"), ScrubResult { read: 1, bad: 1, hashed: 0, unchecked: 0 });
+}
+
+#[tokio::test]
+async fn a_scrub_finds_wrong_parity_and_counts_the_stripes_that_it_cannot_check() {
+    type ParityDefect = fn(usize, &mut [u8]);
+    let defects: [(ParityDefect, u64); 4] = [
+        (|_, _| {}, 0),
+        (|index, shard| shard[100] ^= u8::from(index == 4), 1),
+        (|index, shard| shard[100] ^= u8::from(index == 5), 1),
+        (|_, shard| shard.fill(0), 2),
+    ];
+    for data_bytes in [8193, 3 << 16, 300_001] {
+        for (defect, bad) in defects {
+            let cluster = SmallCluster::new();
+            let stripe = cluster.miswrite(data_bytes, defect).await;
+            assert_eq!(cluster.scrub(0..0).await, ScrubResult::default(), "it is not due");
+            assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad, hashed: 0, unchecked: 0 });
+            assert_eq!(cluster.meta.bad_shards().await.expect("answers"), [], "repair cannot correct it");
+
+            cluster.stores.set_down(stripe.nodes[0].expect("is stored"));
+            assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad: 0, hashed: 0, unchecked: 1 });
+        }
+    }
 }

@@ -9,6 +9,7 @@
 //! - An administrator can start a full pass, which reads all shards at once ([`torchfs_core::shard::ScrubControl`]).
 //! - For each shard, the node also reads one block of another shard of the same stripe. So the cluster notices a node
 //!   that has lost or discarded its data, even if that node reports nothing.
+//! - The node with the first parity shard of a stripe also checks that all parity fits the data, from the folds of the shards.
 
 use crate::background::{BackgroundWork, HOURLY_SHARDS};
 use crate::engine::usable_hash;
@@ -23,10 +24,11 @@ use torchfs_core::blocking::blocking;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::NodeShard;
+use torchfs_core::metrics::STORE_DAMAGED_SHARDS;
 use torchfs_core::placement::stable_hash;
 use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 /// Time in which every shard is read once.
 const PERIOD_SECONDS: u64 = 28 * 24 * 3600;
@@ -51,10 +53,24 @@ pub(crate) const ALWAYS: Range<u64> = 0..u64::MAX;
 pub(crate) struct ScrubResult {
     /// Shards of this node that were read.
     pub(crate) read: u64,
-    /// Shards that are damaged or missing, on this node and on others.
+    /// Shards that are damaged, missing or wrong parity, on this node and on others.
     pub(crate) bad: u64,
     /// Shards whose hash was not known.
     pub(crate) hashed: u64,
+    /// Stripes whose parity could not be checked.
+    pub(crate) unchecked: u64,
+}
+
+impl ScrubResult {
+    fn warn_of_unchecked(&self) {
+        if self.unchecked > 0 {
+            warn!(
+                stripes = self.unchecked,
+                "parity was not checked, because shards are missing, or their nodes are down or run a release before 0.7; \
+                 the next scrub or `torchfs fsck --read-data` checks it"
+            );
+        }
+    }
 }
 
 /// Reads and verifies shards.
@@ -86,6 +102,7 @@ impl BackgroundWork {
         if result.bad > 0 || result.hashed > 0 {
             info!(read = result.read, bad = result.bad, hashed = result.hashed, "verified shards");
         }
+        result.warn_of_unchecked();
         let store = self.store.clone();
         if let Err(error) = blocking(move || store.save_scrub(now)).await {
             warn!(%error, "cannot save when the shards were verified");
@@ -100,8 +117,9 @@ impl BackgroundWork {
         let show = |result: &ScrubResult| {
             self.control.update(|status| (status.read_shards, status.bad_shards) = (result.read, result.bad));
         };
-        let ScrubResult { read, bad, .. } = self.pass(ALWAYS, show).await;
-        info!(read, bad, "verified all shards");
+        let result = self.pass(ALWAYS, show).await;
+        info!(read = result.read, bad = result.bad, "verified all shards");
+        result.warn_of_unchecked();
         self.control.update(|status| status.is_running = false);
     }
 
@@ -175,6 +193,9 @@ impl BackgroundWork {
                 (Some(hash), None) => hashes.push((shard, hash)),
             }
             self.check_neighbour(&stripe, shard, result).await?;
+            if shard.index == stripe.shape.profile.data && is_due(shard, window) {
+                self.check_parity(&stripe, result).await;
+            }
             show(result);
         }
         self.report_hashes(node, hashes, result).await?;
@@ -204,6 +225,24 @@ impl BackgroundWork {
         warn!(%shard, "a shard is damaged, altered or missing");
         result.bad += 1;
         self.meta.report_shards(vec![shard]).await
+    }
+
+    /// Counts and logs wrong parity. Metadata gets no report, because repair can only restore the bytes that were hashed.
+    async fn check_parity(&self, stripe: &Stripe, result: &mut ScrubResult) {
+        // The other nodes read their shards at once, so the rate of this node pays for all.
+        self.rate.admit(stripe.shape.stored_bytes() as usize).await;
+        match self.stripes.count_wrong_parity(stripe).await {
+            Ok(0) => {}
+            Ok(shards) => {
+                warn!(stripe = %stripe.id, shards, "written with wrong parity; `torchfs fsck --read-data /` names its files");
+                STORE_DAMAGED_SHARDS.increment(shards as u64);
+                result.bad += shards as u64;
+            }
+            Err(error) => {
+                debug!(stripe = %stripe.id, %error, "cannot check the parity");
+                result.unchecked += 1;
+            }
+        }
     }
 
     /// Reads one block of the next shard of the stripe from its node.

@@ -1,4 +1,5 @@
-//! A file whose writer has computed wrong parity: checks name it, reads refuse to decode it, and a new write corrects it.
+//! A file with wrong parity that its writer has missed: the scrub and checks find it, reads of the whole file refuse to decode
+//! it, and a new write corrects it.
 
 use std::sync::Arc;
 use torchfs_core::Result;
@@ -6,7 +7,7 @@ use torchfs_core::erasure::{ErasureCode, code};
 use torchfs_core::layout::Profile;
 use torchfs_tests::{Cluster, Noise, exit};
 
-/// Right for the short shards with which a client tries a code.
+/// Right for the short shards with which a client tries a code, and in most of the blocks that a writer samples.
 #[derive(Debug)]
 struct FlippingCode(Arc<dyn ErasureCode>);
 
@@ -44,6 +45,12 @@ fn wrong_parity_is_found_never_decoded_and_corrected_as_advised() {
         assert!(cluster.torchfs(["repair", "/"]).stderr.contains("written with wrong parity"));
     };
     assert_found(&cluster, exit::AT_RISK);
+
+    cluster.torchfs(["scrub", "--now"]).ok();
+    torchfs_tests::wait_until("the scrub has ended", || cluster.torchfs(["scrub"]).ok().matches(" done ").count() == 3);
+    let table = cluster.torchfs(["scrub"]).ok();
+    let bad = |row: &str| row.split_whitespace().nth(5)?.parse::<u64>().ok();
+    assert_eq!(table.lines().filter_map(bad).sum::<u64>(), 1, "{table}");
 
     let mut refusals = 0;
     for store in 0..3 {

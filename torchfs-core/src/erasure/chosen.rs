@@ -28,6 +28,10 @@ impl ChosenCodes {
     pub fn get(&self, profile: Profile) -> Result<SharedCode> {
         self.0.as_ref().map_or_else(|| code(profile), |get| get(profile))
     }
+
+    pub fn is_built_in(&self, profile: Profile) -> Result<bool> {
+        Ok(Arc::ptr_eq(&self.get(profile)?, &code(profile)?))
+    }
 }
 
 impl fmt::Debug for ChosenCodes {

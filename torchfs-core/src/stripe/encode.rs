@@ -1,11 +1,14 @@
-//! [`encode_stripe`]: makes the shards of a stripe from its content.
+//! [`encode_stripe`]: makes the shards of a stripe from its content, and checks their parity.
 
+use super::parity_check::parity_fits;
 use crate::buffer_pool;
 use crate::checksum::block_checksums;
 use crate::erasure::ChosenCodes;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::ShardHash;
 use crate::layout::StripeShape;
+use crate::settings::BLOCK_BYTES;
+use crate::shard::{FOLD_BYTES, fold_shard};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -19,14 +22,63 @@ pub(super) struct EncodedShard {
 }
 
 /// Splits content into shards, and computes parity, checksums and hashes.
+///
+/// # Errors
+/// `Corrupt` if the parity does not fit the data.
 pub(super) fn encode_stripe(codes: &ChosenCodes, shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<EncodedShard>> {
-    let all = encode_shards(codes, shape, pieces)?.into_iter().enumerate();
-    let stored = all.filter(|(_, data)| !data.is_empty());
-    let encoded = |(index, data): (usize, Bytes)| {
-        let (checksums, hash) = (block_checksums(&data), ShardHash::of(&data));
-        EncodedShard { index, data, checksums, hash }
+    hash_and_check(codes, shape, &encode_shards(codes, shape, pieces)?)
+}
+
+/// Takes all k+m shards, and returns those with bytes. Each is checked after it is hashed: an earlier change fails the
+/// check, and a later one the hash.
+pub(super) fn hash_and_check(codes: &ChosenCodes, shape: StripeShape, shards: &[Bytes]) -> Result<Vec<EncodedShard>> {
+    let shard_bytes = shape.shard_bytes as usize;
+    // `ErasureCode` promises independent blocks, but no linearity.
+    let is_folded = codes.is_built_in(shape.profile)? && shard_bytes > FOLD_BYTES;
+    let mut folds = vec![Bytes::new(); shards.len()];
+    let mut stored = Vec::with_capacity(shards.len());
+    for (index, data) in shards.iter().enumerate().filter(|(_, data)| !data.is_empty()) {
+        stored.push(EncodedShard {
+            index,
+            data: data.clone(),
+            checksums: block_checksums(data),
+            hash: ShardHash::of(data),
+        });
+        // The shard is still in the CPU's cache.
+        if is_folded {
+            folds[index] = fold_shard(data, shard_bytes).into();
+        }
+    }
+
+    let fits = match is_folded {
+        true => parity_fits(shape.profile, &folds, FOLD_BYTES)?,
+        false => sampled_blocks_fit(shape, shards, stored[0].hash)?,
     };
-    Ok(stored.map(encoded).collect())
+    if !fits {
+        let message = format!(
+            "the parity that this client has computed for a {} stripe does not fit the data, so the stripe is not stored: \
+             check the memory of this machine, and the program's erasure code if it has its own",
+            shape.profile
+        );
+        return Err(Error::new(ErrorKind::Corrupt, message));
+    }
+    Ok(stored)
+}
+
+/// Checks the last block, which shows an encoder that stops early, and one that `seed` chooses.
+fn sampled_blocks_fit(shape: StripeShape, shards: &[Bytes], seed: ShardHash) -> Result<bool> {
+    let shard_bytes = shape.shard_bytes as usize;
+    let last = (shard_bytes - 1) / BLOCK_BYTES;
+    let other = usize::from(seed.to_bytes()[0]).checked_rem(last);
+    for start in [Some(last), other].into_iter().flatten().map(|number| number * BLOCK_BYTES) {
+        let end = shard_bytes.min(start + BLOCK_BYTES);
+        let blocks: Vec<Bytes> =
+            shards.iter().map(|shard| shard.slice(start.min(shard.len())..end.min(shard.len()))).collect();
+        if !parity_fits(shape.profile, &blocks, end - start)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns all k+m shards. Data shards beyond the content are empty.

@@ -8,7 +8,8 @@
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests. With a hash from `file_hashes`, a small file needs no proof.
 //! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no Merkle proofs.
-//! - `decoding` verifies what parity restores. `parity_audit` finds wrong parity.
+//! - `parity_check` checks parity for writers and the scrub. `decoding` verifies what parity restores. After a mismatch,
+//!   `parity_audit` finds the wrong shards.
 //! - `packer` assigns small files to positions in shared stripes.
 //! - `spread` decides which nodes may hold which shards.
 //! - `flow` queues all requests. `window` decides how much a node gets at a time, `latency` when it is late.
@@ -16,7 +17,7 @@
 //! - `forwarded` remembers where the content of deleted stripes has moved.
 //!
 //! Every byte that this module returns was checked against the hash in metadata or, without one, the writer's checksum, or
-//! decoded from such bytes and checked again.
+//! decoded from such bytes.
 
 mod allocation_pool;
 mod block_read;
@@ -31,6 +32,7 @@ mod lookups;
 mod many;
 mod packer;
 mod parity_audit;
+mod parity_check;
 mod proof_fallback;
 mod range_read;
 mod release;
@@ -45,6 +47,8 @@ mod write;
 
 #[cfg(test)]
 mod decoding_test;
+#[cfg(test)]
+mod encode_test;
 #[cfg(test)]
 mod fetch_test;
 #[cfg(test)]

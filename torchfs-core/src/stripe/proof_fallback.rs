@@ -11,6 +11,7 @@ use crate::rpc::Payload;
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, SHARD_BYTES_MAX};
 use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -188,6 +189,10 @@ impl ShardStore for ProvingStore {
     /// A node that knows keys also knows proofs.
     async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
         Ok(self.inner.get_with_keys(reads).await?.into_iter().map(missing_as_not_found).collect())
+    }
+
+    async fn get_fold(&self, shard: ShardId, shard_bytes: u32) -> Result<Bytes> {
+        self.inner.get_fold(shard, shard_bytes).await
     }
 
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {

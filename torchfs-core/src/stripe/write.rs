@@ -116,7 +116,7 @@ impl StripeIo {
     ///
     /// # Errors
     /// `NoSpace` if nodes refuse for lack of space. `Unavailable` if fewer than k nodes answer for some seconds, or
-    /// only k where m is 1, or if nodes are busy for two minutes.
+    /// only k where m is 1, or if nodes are busy for two minutes. `Corrupt` if the computed parity does not fit the data.
     pub async fn write(&self, shape: StripeShape, data: Bytes) -> Result<Stripe> {
         self.write_pieces(shape, vec![data]).await
     }

@@ -64,6 +64,7 @@ pub(super) fn of_store_message(message: &StoreMessage) -> Permission {
     match message {
         StoreMessage::Base(request) => of_store_request(request),
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => Permission::ReadShards,
+        StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => Permission::ReadShards,
     }
 }
 
@@ -80,6 +81,8 @@ pub(super) fn check_scoped_store_message(message: &StoreMessage) -> Result<()> {
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Status }) => return Ok(()),
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Start }) => "start a scrub",
         StoreMessage::Base(StoreRpcRequest::Get { .. } | StoreRpcRequest::GetMany { .. }) => "read without keys",
+        // The fold of a short shard is its content.
+        StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => "read without keys",
         StoreMessage::Base(StoreRpcRequest::Stat { .. } | StoreRpcRequest::List { .. }) => "list shards",
         // Not even those that it has created: a snapshot may use one by now, or repair may have counted it as its copy.
         StoreMessage::Base(StoreRpcRequest::Delete { .. }) => "delete shards",

@@ -196,6 +196,11 @@ where
         Ok(self.ready(self.service.connect_deadline()).await?.0.greeted.knows_peers)
     }
 
+    /// As [`Connection::knows_peers`], for [`Greeted::is_extended`].
+    pub(super) async fn is_extended(&self) -> Result<bool> {
+        Ok(self.ready(self.service.connect_deadline()).await?.0.greeted.is_extended)
+    }
+
     /// Sends a request and waits for the answer. The request must be safe to repeat. If an older connection turns out
     /// to be lost, or if the peer refuses an old certificate, the request is sent again over a new one.
     ///

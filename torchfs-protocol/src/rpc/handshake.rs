@@ -25,7 +25,7 @@ const KNOWS_PEERS: u8 = 1 << 7;
 const KNOWS_GROUPS: u8 = 1 << 6;
 
 /// The number of the [extended service](super::extended). Metadata nodes offer it on the connections of [`WireService::Meta`],
-/// so no client asks for it.
+/// so no client asks for it. A storage node that offers it folds shards.
 const EXTENDED_SERVICE: u8 = 4;
 
 /// Maximum length of an authority's certificate.
@@ -53,7 +53,7 @@ pub(super) struct Greeted {
     pub(super) cluster: Option<ClusterId>,
     /// Whether the server is a metadata node that accepts introductions and lists its peers.
     pub(super) knows_peers: bool,
-    /// Whether the server is a metadata node with the extended service.
+    /// Whether the server is a metadata node with the extended service, or a storage node that folds shards.
     pub(super) is_extended: bool,
     /// Whether the server is a metadata node that lists cache groups.
     pub(super) knows_groups: bool,
@@ -281,7 +281,8 @@ async fn answer_hello<S: AsyncWrite + Unpin>(
 ) -> std::io::Result<Welcomed> {
     let of_meta =
         if offered.contains(&WireService::Meta) { KNOWS_PEERS | KNOWS_GROUPS | bit(EXTENDED_SERVICE) } else { 0 };
-    let bits = offered.iter().fold(of_meta, |bits, &service| bits | bit(service as u8));
+    let of_store = if offered.contains(&WireService::Store) { bit(EXTENDED_SERVICE) } else { 0 };
+    let bits = offered.iter().fold(of_meta | of_store, |bits, &service| bits | bit(service as u8));
     stream.write_all(&Welcome { version: PROTOCOL_VERSION, offered: bits, peer: own }.to_bytes()).await?;
     let missed = missed(hello.service, hello.cluster, own.cluster);
     let agreed = hello.version == PROTOCOL_VERSION && missed.is_none() && differ(hello.cluster, own.cluster).is_none();

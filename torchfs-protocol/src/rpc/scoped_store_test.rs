@@ -90,6 +90,7 @@ fn requests() -> Vec<StoreMessage> {
         StoreRpcRequest::Scrub { request: ScrubRequest::Status }.into(),
         StoreRpcRequest::Scrub { request: ScrubRequest::Start }.into(),
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(vec![KeyedRead { read: whole(1, 10), key: key_of(1) }])),
+        StoreMessage::New(ExtendedStoreRequest::GetFold { shard: shard(1), shard_bytes: BYTES as u32 }),
     ]
 }
 
@@ -106,6 +107,7 @@ fn permitted_to(message: &StoreMessage) -> &'static [ClientAccess] {
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Status }) => ALL,
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Start }) => &[],
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => ALL,
+        StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => &[],
     }
 }
 

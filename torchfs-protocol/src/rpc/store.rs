@@ -15,6 +15,7 @@ use crate::metrics::InstanceCounter;
 use crate::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
 use crate::shard::{KeyedRead, ScrubControl, ScrubRequest, ScrubStatus, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,6 +173,15 @@ impl ShardStore for StoreClient {
         self.get_in_parts(&reads[..], |keyed| &keyed.read, request).await
     }
 
+    async fn get_fold(&self, shard: ShardId, shard_bytes: u32) -> Result<Bytes> {
+        // An earlier release would close the connection, and so fail the other requests on it.
+        if !self.requests.first().is_extended().await? {
+            return Err(Error::new(ErrorKind::Unsupported, format!("{} runs a release before 0.7", self.addr())));
+        }
+        let request = || StoreMessage::New(ExtendedStoreRequest::GetFold { shard, shard_bytes });
+        Ok(answer!(self, request, Get)?.data.0)
+    }
+
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
         answer!(self, || StoreRpcRequest::Delete { shards: shards.clone() }, Delete)
     }
@@ -254,6 +264,8 @@ impl RequestHandler for StoreHandler {
             StoreMessage::New(ExtendedStoreRequest::GetWithKeys(reads)) => {
                 return reads.iter().map(keyed_read_bytes).sum();
             }
+            // The node holds the whole shard while it folds it.
+            StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => return SHARD_BYTES_MAX,
         };
         match request {
             StoreRpcRequest::Get { read } => read_bytes(read),
@@ -272,6 +284,10 @@ impl RequestHandler for StoreHandler {
                     return StoreRpcResponse::GetMany(Err(error));
                 }
                 StoreRpcResponse::GetMany(self.store.get_with_keys(reads).await)
+            }
+            StoreMessage::New(ExtendedStoreRequest::GetFold { shard, shard_bytes }) => {
+                let blocks = |fold: Bytes| ShardBlocks { offset: 0, data: fold.into(), checksums: Vec::new() };
+                StoreRpcResponse::Get(self.store.get_fold(shard, shard_bytes).await.map(blocks))
             }
         }
     }

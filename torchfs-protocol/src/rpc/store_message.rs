@@ -2,6 +2,7 @@
 
 use super::StoreRpcRequest;
 use super::peers::Introducing;
+use crate::ids::ShardId;
 use crate::meta::Appended;
 use crate::shard::KeyedRead;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,8 @@ pub(super) type StoreMessage = Appended<StoreRpcRequest, ExtendedStoreRequest>;
 pub(super) enum ExtendedStoreRequest {
     /// Answered like `GetMany`. Only clients with a scope send it, whose certificates earlier releases refuse.
     GetWithKeys(Vec<KeyedRead>),
+    /// Answered like `Get`, without checksums. Only for nodes that are [extended](super::handshake::Greeted::is_extended).
+    GetFold { shard: ShardId, shard_bytes: u32 },
 }
 
 impl From<StoreRpcRequest> for StoreMessage {
@@ -28,6 +31,7 @@ impl RequestName for StoreMessage {
         match self {
             StoreMessage::Base(request) => request.name(),
             StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => "StoreRpc.get_with_keys",
+            StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => "StoreRpc.get_fold",
         }
     }
 }

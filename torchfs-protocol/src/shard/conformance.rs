@@ -3,7 +3,7 @@
 //! It checks everything that is visible through the trait. Each implementation tests damage at rest, full disks and
 //! power loss by itself. The store may hold other shards, because the suite uses its own stripes.
 
-use super::{KeyedRead, ShardRead, ShardStat, ShardStore};
+use super::{KeyedRead, ShardRead, ShardStat, ShardStore, fold_shard};
 use crate::checksum::{block_checksums, verify_blocks};
 use crate::error::ErrorKind;
 use crate::ids::{ShardId, StripeId};
@@ -32,6 +32,19 @@ pub async fn suite(store: Arc<dyn ShardStore>) {
     lists_are_sorted_pages(store).await;
     equal_puts_at_once_all_succeed(store).await;
     only_the_key_of_a_shard_reads_it(store).await;
+    a_shard_is_folded(store).await;
+}
+
+async fn a_shard_is_folded(store: &dyn ShardStore) {
+    let (id, content) = (shard(99, 0), bytes(BLOCK_BYTES + 1, 99));
+    assert_eq!(store.get_fold(id, 1).await.expect_err("is missing").kind(), ErrorKind::NotFound);
+    put(store, id, &content).await;
+    for shard_bytes in [content.len(), 2 * BLOCK_BYTES] {
+        assert!(store.get_fold(id, shard_bytes as u32).await.expect("folds") == fold_shard(&content, shard_bytes));
+    }
+    for shard_bytes in [0, BLOCK_BYTES as u32, u32::MAX] {
+        assert_eq!(store.get_fold(id, shard_bytes).await.expect_err("is refused").kind(), ErrorKind::InvalidInput);
+    }
 }
 
 fn shard(stripe: u64, index: u8) -> ShardId {

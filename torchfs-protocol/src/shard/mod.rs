@@ -7,6 +7,7 @@
 pub mod conformance;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fault;
+mod fold;
 mod full;
 mod keyed;
 #[cfg(any(test, feature = "test-util"))]
@@ -14,6 +15,8 @@ pub mod memory;
 mod proven;
 mod scrub;
 
+#[doc(hidden)]
+pub use fold::{FOLD_BYTES, fold_shard};
 pub use full::{no_space, node_is_full, space_is_being_freed};
 #[doc(hidden)]
 pub use keyed::{KeyedRead, damaged_shard_exists};
@@ -24,6 +27,7 @@ use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
 use crate::rpc::payload::Payload;
 use async_trait::async_trait;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
 use std::ops::Range;
@@ -121,6 +125,14 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
     async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         keyed::check_undamaged(self, shard).await?;
         self.put(shard, data, checksums).await
+    }
+
+    /// Returns [`fold_shard`] of a whole shard. A node before release 0.7 is `Unsupported`.
+    ///
+    /// The default reads the shard with `get`, so a wrapper should pass the call on.
+    #[doc(hidden)]
+    async fn get_fold(&self, shard: ShardId, shard_bytes: u32) -> Result<Bytes> {
+        fold::read_and_fold(self, shard, shard_bytes).await
     }
 }
 

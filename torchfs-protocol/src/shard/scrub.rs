@@ -26,7 +26,7 @@ pub struct ScrubStatus {
     pub read_shards: u64,
     /// Shards to read.
     pub total_shards: u64,
-    /// Shards that are damaged or missing.
+    /// Shards that are damaged or missing, or were written with wrong parity.
     pub bad_shards: u64,
 }
 

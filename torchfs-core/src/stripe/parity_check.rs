@@ -1,0 +1,81 @@
+//! Checks that the parity of a stripe fits its data while all shards are there: in its writer, and in the scrub. A degraded
+//! read cannot afford that.
+
+use super::StripeIo;
+use super::fetch::check_range;
+use crate::erasure::code;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::layout::{Codec, Profile, Stripe};
+use crate::shard::FOLD_BYTES;
+use bytes::Bytes;
+use futures::future::{BoxFuture, try_join_all};
+use std::sync::Arc;
+
+/// Whether all parity fits the data by the stored codec. `shards` are the k+m folds of a stripe, or the same block of all its
+/// shards. Those of data count as padded with zeros to `len`.
+pub(super) fn parity_fits(profile: Profile, shards: &[Bytes], len: usize) -> Result<bool> {
+    let code = code(profile)?;
+    let data = usize::from(profile.data);
+    if profile.codec == Codec::Novelpoly {
+        // Its decoder takes a millisecond for any length, as much as the save of a small file.
+        let inputs: Vec<&[u8]> = shards[..data].iter().map(Bytes::as_ref).collect();
+        let mut parity = vec![vec![u8::MAX; len]; profile.parity.into()];
+        code.encode(&inputs, &mut parity.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
+        return Ok(parity == shards[data..]);
+    }
+
+    // It decodes, because a faulty encoder would repeat its result.
+    for first in (data..shards.len()).step_by(data) {
+        let parity = first..shards.len().min(first + data);
+        let lost = Vec::from_iter(0..parity.len());
+        let mut sources = vec![None; shards.len()];
+        for index in (lost.len()..data).chain(parity) {
+            sources[index] = Some(&shards[index][..]);
+        }
+
+        for (restored, shard) in code.reconstruct(&sources, len, &lost)?.iter().zip(shards) {
+            if restored.strip_prefix(&shard[..]).is_none_or(|padding| padding != vec![0; padding.len()]) {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+impl StripeIo {
+    /// Returns the number of parity shards of a stored stripe that do not fit its data. Each node reads its whole shard, and
+    /// sends the fold. Only a mismatch costs an audit.
+    ///
+    /// # Errors
+    /// If a shard cannot be read now, or its node is of a release without folds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn count_wrong_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<usize>> {
+        Box::pin(async move {
+            check_range(stripe, &(0..0))?;
+            let folds = try_join_all((0..stripe.nodes.len()).map(|index| self.read_fold(stripe, index))).await?;
+            if parity_fits(stripe.shape.profile, &folds, FOLD_BYTES)? {
+                return Ok(0);
+            }
+
+            // No hash covers a fold, so only the audit can blame a shard.
+            let wrong = self.audit_parity(&Arc::new(stripe.clone())).await?.unwrap_or_default();
+            match stripe.shape.stored_shards().filter(|&index| wrong.contains(index)).count() {
+                0 => Err(Error::new(ErrorKind::Corrupt, "a shard is altered, or its hash is not known yet")),
+                count => Ok(count),
+            }
+        })
+    }
+
+    async fn read_fold(&self, stripe: &Stripe, index: usize) -> Result<Bytes> {
+        if stripe.shape.shard_len(index) == 0 {
+            return Ok(Bytes::new());
+        }
+        let Some(node) = stripe.nodes[index] else {
+            return Err(Error::new(ErrorKind::NotFound, format!("shard {index} is on no node")));
+        };
+        let store = self.shared.stores.store(node).await?;
+        let fold = store.get_fold(stripe.shard(index), stripe.shape.shard_bytes).await;
+        fold.context(|| format!("shard {index} on node {node}"))
+    }
+}
