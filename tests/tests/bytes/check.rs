@@ -24,6 +24,15 @@ pub fn check(site: &Site, case: &ReadCase) -> Result<(), String> {
     result
 }
 
+/// As [`check`] for a Rust reader of stored files without a cache. Returns the bytes that storage nodes have sent to it.
+pub fn count_received_bytes(site: &Site, case: &ReadCase) -> Result<u64, String> {
+    let frontend = RunningFrontend::start(site, case.reader.frontend, &case.state);
+    let run = CaseRun { case, lazy_root: String::new(), frontend };
+    let result = run.read().map(|()| run.frontend.received_bytes());
+    run.frontend.stop();
+    result
+}
+
 /// Returns a small case that also fails, with its failure.
 pub fn shrink<'a>(site: &Site, case: ReadCase<'a>, failure: String) -> (ReadCase<'a>, String) {
     let deadline = Instant::now() + SHRINK_TIME;

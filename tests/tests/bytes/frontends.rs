@@ -120,6 +120,11 @@ impl<'a> RunningFrontend<'a> {
         }
     }
 
+    pub fn received_bytes(&self) -> u64 {
+        let FrontendServer::Client(client) = &self.server else { panic!("only Rust readers are counted") };
+        client.as_async().traffic().received_bytes
+    }
+
     fn read_in_python(&self, request: &ReadRequest, mountpoint: Option<&Path>) -> ReadResults {
         let agent = agent_command(self.site, self.directory.path(), "start");
         let mut python = Command::new(&*PYTHON);

@@ -3,6 +3,7 @@
 //! A seed writes files to a new cluster. Each reader then has four rounds, in which it meets each layout, each state of the
 //! cache and each condition. The seed chooses their combinations. `TORCHFS_BYTES_SEEDS` is COUNT or FIRST-LAST, and
 //! `TORCHFS_BYTES_READER` selects the readers that have this text in their name or frontend, without changing their cases.
+//! Each round with dead nodes also compares the `traffic` of further reads with that of the healthy cluster.
 
 mod case;
 mod check;
@@ -14,6 +15,7 @@ mod request;
 mod search;
 mod site;
 mod sizes;
+mod traffic;
 
 use case::{Frontend, ReadCase, ReadUnit, Reader, ReaderState, draw_reads};
 use files::{Layout, ModelFile};
@@ -24,6 +26,7 @@ use site::{PARITY_SHARDS, STORAGE_NODES, Site};
 use sizes::Sizes;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use traffic::CountedCase;
 
 const SEEDS: &str = "TORCHFS_BYTES_SEEDS";
 const READER: &str = "TORCHFS_BYTES_READER";
@@ -101,10 +104,24 @@ fn run_seed(seed: u64, sizes: &Sizes, deadline: Option<Instant>) {
     let selected = std::env::var(READER).unwrap_or_default();
     let is_selected = |case: &ReadCase| format!("{:?} {}", case.reader.frontend, case.reader.name).contains(&selected);
 
+    let rounds = draw_rounds(&files, sizes, &mut random);
+    let counted = traffic::draw_cases(READERS, &files, sizes, &mut random).into_iter().filter(is_selected);
+    let counted: Vec<_> = counted.map(|case| CountedCase::on_healthy_cluster(&site, case)).collect();
+
     let mut checked = 0;
-    for (round, mut cases) in draw_rounds(&files, sizes, &mut random).into_iter().enumerate() {
+    for (round, mut cases) in rounds.into_iter().enumerate() {
         let nodes_down = NODES_DOWN[round];
         nodes_up.drain(STORAGE_NODES - nodes_down..).for_each(|node| site.cluster.kill_store(node));
+        if nodes_down > 0 {
+            let began = Instant::now();
+            let failures: Vec<String> = counted.iter().filter_map(|case| case.check_degraded(&site).err()).collect();
+            assert!(
+                failures.is_empty(),
+                "{}\n{SEEDS}={seed}-{seed}, with {nodes_down} nodes down",
+                failures.join("\n")
+            );
+            println!("{} cases are counted with {nodes_down} nodes down, in {:.1?}", counted.len(), began.elapsed());
+        }
         // Each round would leave out other readers.
         cases.rotate_left(round * READERS.len() / NODES_DOWN.len());
         cases.retain(is_selected);

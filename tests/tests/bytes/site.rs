@@ -10,6 +10,7 @@ use torchfs_tests::{Cluster, ClusterOptions, run};
 
 /// The erasure codes of the files. Both survive the loss of [`PARITY_SHARDS`] nodes.
 pub const CODES: [&str; 2] = ["4+2", "3+2"];
+pub const DATA_SHARDS_MAX: u64 = 4;
 pub const PARITY_SHARDS: usize = 2;
 pub const STORAGE_NODES: usize = 6;
 pub const GROUP: &str = "bytes";

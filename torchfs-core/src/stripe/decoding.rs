@@ -4,14 +4,16 @@
 //! |---|---|
 //! | a whole shard, or a small file whose hash is known | its hash |
 //! | another part of a shard | one spare shard must agree with the k sources |
-//! | such a part, without a spare shard | an [audit](super::parity_audit) of the stripe |
+//! | such a part, without a spare shard | none: the [writer and the scrub](super::parity_check) check the parity |
+//!
+//! Only a mismatch leads to an [audit](super::parity_audit), which fetches the whole stripe.
 
 use crate::buffer_pool;
 use crate::erasure::ErasureCode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::{FileHash, ShardHash};
 use crate::layout::{ShardRange, Stripe};
-use crate::settings::{HASH_CHUNK_BYTES, SHARDS_MAX};
+use crate::settings::SHARDS_MAX;
 use bytes::Bytes;
 
 /// Indices of shards of one stripe.
@@ -31,7 +33,7 @@ impl ShardSet {
         self.0 == 0
     }
 
-    pub(super) fn union(self, other: ShardSet) -> ShardSet {
+    fn union(self, other: ShardSet) -> ShardSet {
         ShardSet(self.0 | other.0)
     }
 }
@@ -49,8 +51,6 @@ pub(super) struct DecodeRules {
     pub wrong_parity: ShardSet,
     /// Shards that are decoded without a spare one, because a hash or an audit covers them.
     pub without_spare: ShardSet,
-    /// Whether an audit has had its turn. Then only a spare shard that differs fails the read.
-    pub is_after_audit: bool,
 }
 
 /// Ranges of shards, in the order of their indices.
@@ -67,6 +67,22 @@ pub(super) struct ShardPieces {
     pub pieces: Vec<Bytes>,
     /// The shards of which some bytes were decoded.
     pub decoded: ShardSet,
+    /// Whether some of those bytes needed a spare shard, and had none.
+    pub lacks_spare: bool,
+}
+
+impl ShardPieces {
+    /// Notes how another part of the same read was decoded, and returns the pieces of that part.
+    pub fn absorb(&mut self, part: ShardPieces) -> Vec<Bytes> {
+        self.decoded = self.decoded.union(part.decoded);
+        self.lacks_spare |= part.lacks_spare;
+        part.pieces
+    }
+
+    pub fn append(&mut self, part: ShardPieces) {
+        let pieces = self.absorb(part);
+        self.pieces.extend(pieces);
+    }
 }
 
 impl WantedRanges {
@@ -81,11 +97,7 @@ impl WantedRanges {
             let hashed = self.ranges.iter().filter(|range| hash_of_whole(stripe, range).is_some());
             hashed.map(|range| usize::from(range.index)).collect()
         };
-        DecodeRules {
-            wrong_parity: wrong_parity.unwrap_or_default(),
-            without_spare,
-            is_after_audit: wrong_parity.is_some(),
-        }
+        DecodeRules { wrong_parity: wrong_parity.unwrap_or_default(), without_spare }
     }
 
     /// Whether the decoded bytes that have a hash match it.
@@ -122,8 +134,8 @@ fn hash_of_whole(stripe: &Stripe, range: &ShardRange) -> Option<ShardHash> {
 pub(super) enum SpareVerdict {
     Agrees,
     Differs,
-    /// There is none, or its agreement shows nothing.
-    Inconclusive,
+    /// Only k shards are there.
+    Absent,
 }
 
 /// Decodes the `lost` shards from the first k present ones, and compares the next one with what those give.
@@ -135,7 +147,7 @@ pub(super) fn decode_with_spare(
 ) -> Result<(Vec<Vec<u8>>, SpareVerdict)> {
     let mut present = shards.iter().enumerate().filter_map(|(index, shard)| Some((index, (*shard)?)));
     let Some((spare_index, spare)) = present.nth(code.profile().data.into()) else {
-        return Ok((code.reconstruct(shards, len, lost)?, SpareVerdict::Inconclusive));
+        return Ok((code.reconstruct(shards, len, lost)?, SpareVerdict::Absent));
     };
     let mut sources = shards.to_vec();
     sources[spare_index..].fill(None);
@@ -143,9 +155,6 @@ pub(super) fn decode_with_spare(
 
     let verdict = if decoded.pop().is_none_or(|computed| buffer_pool::share(computed) != spare) {
         SpareVerdict::Differs
-    } else if spare.chunks(HASH_CHUNK_BYTES).any(|chunk| chunk == &[0; HASH_CHUNK_BYTES][..chunk.len()]) {
-        // Parity that was never computed is zero. It agrees with other such parity wherever the remaining data is zero too.
-        SpareVerdict::Inconclusive
     } else {
         SpareVerdict::Agrees
     };

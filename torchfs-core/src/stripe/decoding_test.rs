@@ -1,20 +1,25 @@
-//! Parity that was wrong before it was hashed never gives wrong bytes, and right parity beside it is still used.
+//! A degraded read fetches at most k+1 times the bytes of a healthy one. Parity that was wrong before it was hashed gives no
+//! wrong bytes where a hash or a spare shard can tell, and right parity beside it is still used.
 
 use super::links_test::LinkedStores;
 use super::rig_test::{StripeRig, Trouble};
 use super::{StripeIo, StripeRead};
 use crate::checksum::block_checksums;
+use crate::erasure::conformance::bytes;
 use crate::integrity::{FileHash, ShardHash};
-use crate::layout::{Codec, Profile, Stripe};
+use crate::layout::{Codec, Profile, Stripe, StripeShape};
 use crate::meta::MetaSession;
+use crate::shard::fault::Fault;
 use crate::shard::{ShardRead, ShardStore};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Changes a shard as a faulty writer would have: with matching checksums and hash.
 async fn miswrite(rig: &StripeRig, stripe: &mut Stripe, index: usize, defect: impl Fn(&mut [u8])) {
@@ -63,6 +68,8 @@ proptest! {
             let away: BTreeSet<usize> = others.chain([first]).collect();
             away.iter().for_each(|&index| rig.make(trouble, &stripe, index));
             let is_restorable = matches!(trouble, Trouble::Slow) || away.union(&wrong).count() <= parity.into();
+            // Parity shards that are all zeroed can agree with each other.
+            let has_spare = away.len() < parity.into() && !(is_zeroed && wrong.difference(&away).count() > 1);
 
             // Each reader is new, and has audited nothing.
             let reader = || StripeIo::new(MetaSession::new(rig.meta.clone()), rig.stores.clone());
@@ -71,13 +78,18 @@ proptest! {
             let reads = vec![StripeRead { stripe: stripe.clone(), range: part.clone() }];
             let hashes = vec![Some(FileHash::of(&expected))];
             let shard = stripe.shape.data_range(first);
-            let results = [
+            let mut results = vec![
                 (reader().read(&stripe, 0..len).await, content.clone()),
-                (reader().read(&stripe, part).await, expected.clone()),
-                (reader().read_many(reads.clone()).await.remove(0), expected.clone()),
-                (reader().read_each_hashed(reads, hashes).collect::<Vec<_>>().await.remove(0).1, expected),
                 (reader().read_shard(&stripe, first as u8).await, content.slice(shard.start as usize..shard.end as usize)),
             ];
+            if has_spare || part.end <= shard.end {
+                let mut hashed: Vec<_> = reader().read_each_hashed(reads.clone(), hashes).collect().await;
+                results.push((hashed.remove(0).1, expected.clone()));
+            }
+            if has_spare {
+                results.push((reader().read(&stripe, part).await, expected.clone()));
+                results.push((reader().read_many(reads).await.remove(0), expected));
+            }
             for (number, (result, expected)) in results.into_iter().enumerate() {
                 match result {
                     Ok(bytes) => assert!(bytes == expected, "read {number} has wrong bytes"),
@@ -91,26 +103,110 @@ proptest! {
     }
 }
 
+/// The bytes that a new reader receives for these ranges: for the first alone, and for all as a batch.
+async fn received_bytes(rig: &StripeRig, stripe: &Arc<Stripe>, content: &Bytes, ranges: &[Range<u32>]) -> [u64; 2] {
+    let links = LinkedStores::new(rig, 1e9, Duration::from_millis(1));
+    let reader = || StripeIo::new(MetaSession::new(rig.meta.clone()), links.clone());
+    let expected = |range: &Range<u32>| content.slice(range.start as usize..range.end as usize);
+    assert!(reader().read(stripe, ranges[0].clone()).await.expect("reads") == expected(&ranges[0]));
+    let single_bytes = links.carried_bytes();
+
+    let reads = ranges.iter().map(|range| StripeRead { stripe: stripe.clone(), range: range.clone() }).collect();
+    for (read, range) in reader().read_many(reads).await.into_iter().zip(ranges) {
+        assert!(read.expect("reads") == expected(range));
+    }
+    [single_bytes, links.carried_bytes() - single_bytes]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+    #[test]
+    fn a_degraded_read_fetches_at_most_k_plus_one_times_the_healthy_one(
+        (data, parity) in prop::sample::select(vec![(4_u8, 2_u8), (2, 1), (3, 3), (1, 2)]),
+        is_padded in any::<bool>(),
+        (shard, before_end) in (0_u32..4, prop_oneof![1_u32..12_000, 1_u32..131_072]),
+        (record_bytes, gap_bytes) in (prop_oneof![1_u32..300, 300_u32..30_000], prop_oneof![Just(0_u32), 0_u32..9000]),
+        records in 1_usize..30,
+        away in prop::collection::vec(0_u32..3, 0..3),
+        trouble in prop::sample::select(vec![Trouble::Down, Trouble::Hangs, Trouble::Lost]),
+    ) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let rig = StripeRig::new(6);
+            let len = 131_072 * u32::from(data);
+            let shape = StripeShape::for_content(Profile { codec: Codec::Gf8, data, parity }, len.into());
+            let mut row = bytes(8192, 1);
+            row[if is_padded { 1000 } else { 8192 }..].fill(0);
+            let content = Bytes::from(row.repeat(len as usize / row.len()));
+            let stripe = Arc::new(rig.io.write(shape, content.clone()).await.expect("writes"));
+
+            let shard = shard % u32::from(data);
+            let starts = ((shard + 1) * shape.shard_bytes - before_end..len).step_by((record_bytes + gap_bytes) as usize);
+            let ranges: Vec<_> = starts.take(records).map(|start| start..len.min(start + record_bytes)).collect();
+            let healthy = received_bytes(&rig, &stripe, &content, &ranges).await;
+
+            let away = [0].iter().chain(&away).take(parity.into());
+            let away: BTreeSet<usize> = away.map(|step| (shard + step) as usize % shape.profile.shards()).collect();
+            away.iter().for_each(|&index| rig.make(trouble, &stripe, index));
+            let degraded = received_bytes(&rig, &stripe, &content, &ranges).await;
+            for (degraded, healthy) in degraded.into_iter().zip(healthy) {
+                assert!(degraded <= u64::from(data + 1) * healthy, "{degraded} bytes instead of {healthy}");
+            }
+        });
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn without_a_spare_shard_a_stripe_is_audited_once_and_hashes_need_no_audit() {
+async fn a_mismatch_costs_one_audit() {
     let rig = StripeRig::new(6);
     let (stripe, content) = rig.write(Profile::DEFAULT, 4 << 20, 1).await;
-    [0, 5].into_iter().for_each(|index| rig.make(Trouble::Down, &stripe, index));
+    let mut stripe = Stripe::clone(&stripe);
+    miswrite(&rig, &mut stripe, 5, |shard| shard[5000] ^= 1).await;
+    let stripe = Arc::new(stripe);
+    rig.make(Trouble::Down, &stripe, 0);
     let links = LinkedStores::new(&rig, 1e9, Duration::from_millis(1));
     let io = StripeIo::new(MetaSession::new(rig.meta.clone()), links.clone());
-    let carried_mib = || links.carried_bytes() >> 20;
 
-    let reads = vec![StripeRead { stripe: stripe.clone(), range: 0..4096 }];
-    let hashed: Vec<_> = io.read_each_hashed(reads, vec![Some(FileHash::of(&content[..4096]))]).collect().await;
-    assert!(hashed[0].1.as_ref().expect("reads") == &content[..4096]);
-    assert!(io.read(&stripe, 0..4 << 20).await.expect("reads") == content);
-    assert_eq!(carried_mib(), 4);
-
+    assert!(io.read(&stripe, 0..1000).await.expect("reads") == content[..1000]);
+    assert_eq!(links.carried_bytes() >> 20, 0);
     for _ in 0..2 {
         for read in join_all((0..8).map(|_| io.read(&stripe, 5000..6000))).await {
             assert!(read.expect("reads") == content[5000..6000]);
         }
-        assert_eq!(carried_mib(), 8);
+        assert_eq!(links.carried_bytes() >> 20, 4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_spare_shard_a_slow_node_is_awaited_and_one_that_hangs_is_not() {
+    for is_batch in [false, true] {
+        let rig = StripeRig::new(3);
+        let (stripe, content) = rig.write(Profile::new(2, 1).expect("is valid"), 500_000, 1).await;
+        let mut stripe = Stripe::clone(&stripe);
+        miswrite(&rig, &mut stripe, 2, |shard| shard[0] ^= 1).await;
+        let stripe = Arc::new(stripe);
+        let assert_reads = async |range: Range<u32>| {
+            let read = match is_batch {
+                true => {
+                    rig.io.read_many(vec![StripeRead { stripe: stripe.clone(), range: range.clone() }]).await.remove(0)
+                }
+                false => rig.io.read(&stripe, range.clone()).await,
+            };
+            assert!(read.expect("reads") == content[range.start as usize..range.end as usize]);
+        };
+        for _ in 0..20 {
+            assert_reads(0..10).await;
+        }
+        rig.faulty(stripe.nodes[0].expect("is stored")).set(Some(Fault::Delay(Duration::from_millis(400))));
+        assert_reads(0..10).await;
+
+        rig.make(Trouble::Hangs, &stripe, 0);
+        for _ in 0..5 {
+            assert_reads(5000..6000).await;
+        }
+        let began = Instant::now();
+        assert_reads(5000..6000).await;
+        assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
     }
 }
 

@@ -10,7 +10,7 @@
 //! # Too many damaged shards
 //! They are still used block by block: each block is restored from the same block of k others.
 
-use super::decoding::{DecodeRules, ShardPieces, ShardSet, WantedRanges};
+use super::decoding::{DecodeRules, ShardPieces, WantedRanges};
 use super::flow::FlowPosition;
 use super::forwarded::MOVES_MAX;
 use super::range_read::{DELETED, FailedRead, StripeRangeRead};
@@ -21,7 +21,7 @@ use crate::layout::{ShardRange, Stripe};
 use crate::meta::StripeCondition;
 use crate::settings::BLOCK_BYTES;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -125,7 +125,7 @@ impl StripeIo {
         wanted.rules(stripe, self.shared.audits.result(stripe.id))
     }
 
-    /// Repeats a read whose decoded bytes were not verified, with the parity that an audit finds right.
+    /// Repeats a read whose decoded bytes have failed a check, with the parity that an audit finds right.
     async fn read_after_audit(
         &self,
         stripe: &Arc<Stripe>,
@@ -143,7 +143,7 @@ impl StripeIo {
         // After an audit, the hashes of shards decide, also if the hash of the file is the one that is wrong.
         let file_hash = wanted.file_hash.filter(|_| wrong_parity.is_none());
         let wanted = WantedRanges { ranges: wanted.ranges.clone(), file_hash };
-        let rules = DecodeRules { is_after_audit: true, ..wanted.rules(stripe, wrong_parity) };
+        let rules = wanted.rules(stripe, wrong_parity);
         self.read_checked(stripe, &wanted, rules).await.map_err(|failed| failed.error)
     }
 
@@ -196,8 +196,7 @@ impl StripeIo {
         let mut reads = futures::stream::iter(blocks).map(read).buffered(BLOCKS_AT_ONCE);
         let mut all = ShardPieces::default();
         while let Some(block) = reads.try_next().await? {
-            all.pieces.extend(block.pieces);
-            all.decoded = all.decoded.union(block.decoded);
+            all.append(block);
         }
         Ok(all)
     }
@@ -209,6 +208,16 @@ impl StripeIo {
         rules: DecodeRules,
     ) -> BoxFuture<'a, Result<ShardPieces, FailedRead>> {
         Box::pin(async move {
+            // Restored together, the end of a shard and the start of the next would need all bytes between them.
+            if let [tail, head] = &wanted[..]
+                && head.range.end <= tail.range.start
+            {
+                let read = |piece: &ShardRange| self.read_shard_ranges(stripe, vec![piece.clone()], rules);
+                let (mut both, second) = try_join(read(tail), read(head)).await?;
+                both.append(second);
+                return Ok(both);
+            }
+
             let bytes = wanted.iter().map(|piece| piece.range.len() as u64).sum();
             let Some(position) = self.shared.reads.position_for(bytes) else {
                 return StripeRangeRead::new(&self.shared, stripe, wanted, rules, None).run().await;
@@ -236,13 +245,11 @@ impl StripeIo {
             reads.push(async move { (places, read.run().await) });
         }
         let mut pieces = BTreeMap::new();
-        let mut decoded = ShardSet::default();
+        let mut all = ShardPieces::default();
         while let Some((places, row)) = reads.next().await {
-            let row = row?;
-            pieces.extend(places.into_iter().zip(row.pieces));
-            decoded = decoded.union(row.decoded);
+            pieces.extend(places.into_iter().zip(all.absorb(row?)));
         }
-        Ok(ShardPieces { pieces: pieces.into_values().collect(), decoded })
+        Ok(ShardPieces { pieces: pieces.into_values().collect(), ..all })
     }
 }
 

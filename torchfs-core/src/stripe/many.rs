@@ -1,13 +1,13 @@
 //! Reads many ranges with few requests. Prefetching and `get` use it.
 //!
 //! Small ranges of a node share one `get_many`. Ranges that make up a long span of a stripe are read as one, so that any k
-//! shards will do. Ranges that fail are read again by [`StripeIo::read`], which handles all failures. The caller bounds
-//! the memory by how much it requests.
+//! shards will do. Neighbouring ranges that fail are restored together. The others are read again by [`StripeIo::read`],
+//! which handles all failures. The caller bounds the memory by how much it requests.
 //!
 //! All pieces of a batch are one array, sorted by location. A read that arrives in one piece has no state of its own.
 
 use super::block_read::BlockRead;
-use super::decoding::{ShardSet, WantedRanges};
+use super::decoding::{DecodeRules, ShardSet, WantedRanges};
 use super::fetch::{check_decoded, check_range};
 use super::flow::{ReadRoute, RequestSlot};
 use super::range_read::{FailedRead, SPARE_WAIT, StripeRangeRead};
@@ -61,6 +61,13 @@ struct NodeRequest {
     runs: Vec<PieceRun>,
 }
 
+/// A run that other shards have restored.
+struct RestoredRun {
+    /// `None` if they have failed a check.
+    bytes: Option<Bytes>,
+    lacks_spare: bool,
+}
+
 /// The number of a read, an offset in its stripe, and its bytes from there. They are empty if they could not be read.
 type ArrivedPiece = (usize, u32, Bytes);
 
@@ -89,7 +96,7 @@ impl NodeRequest {
 
     fn cut(&self, answers: &[Option<Bytes>]) -> Vec<ArrivedPiece> {
         let mut arrived = Vec::with_capacity(self.runs.len());
-        for (run, answer) in self.runs.iter().zip(answers.iter().chain(std::iter::repeat(&None))) {
+        for (run, answer) in self.runs.iter().zip(answers) {
             let shard_start = u32::from(run.block.shard.index) * run.stripe.shape.shard_bytes;
             arrived.extend(self.pieces_of(run).map(|(piece, place)| {
                 let bytes = answer.as_ref().map(|bytes| bytes.slice(place)).unwrap_or_default();
@@ -136,10 +143,10 @@ impl StripeIo {
                 slot.late(request.runs.iter().map(restoring).sum()).await;
             }
             let restored = self.restore(&request).await?;
-            if route == ReadRoute::Send && restored.contains(&None) {
+            if route == ReadRoute::Send && restored.iter().any(|run| run.bytes.is_none() || run.lacks_spare) {
                 tokio::time::sleep(SPARE_WAIT).await;
             }
-            Some(restored)
+            Some(restored.into_iter().map(|run| run.bytes).collect::<Vec<_>>())
         };
         if route == ReadRoute::Bypass {
             return restored.await.unwrap_or_default();
@@ -183,32 +190,56 @@ impl StripeIo {
         })
     }
 
-    /// Restores the runs of a request without its node, except those that need an audit. `None` if too few shards are left.
-    async fn restore(&self, request: &Arc<NodeRequest>) -> Option<Vec<Option<Bytes>>> {
+    /// Restores the runs of a request without its node. `None` if too few shards are left.
+    async fn restore(&self, request: &Arc<NodeRequest>) -> Option<Vec<RestoredRun>> {
         let restore = |number| async move {
             match self.restore_run(request.clone(), number).await {
-                Err(failed) if failed.is_unverified => Ok(None),
+                Err(failed) if failed.is_unverified => Ok(RestoredRun { bytes: None, lacks_spare: false }),
                 restored => restored,
             }
         };
         stream::iter(0..request.runs.len()).map(restore).buffered(RETRIES_IN_FLIGHT).try_collect().boxed().await.ok()
     }
 
-    async fn restore_run(&self, request: Arc<NodeRequest>, number: usize) -> Result<Option<Bytes>, FailedRead> {
-        let PieceRun { stripe, block, .. } = &request.runs[number];
-        let piece = ShardRange { index: block.shard.index, range: block.range.clone() };
-        let wanted = WantedRanges { ranges: vec![piece.clone()], file_hash: None };
-        let mut rules = self.decode_rules(stripe, &wanted);
-        if block.is_bare {
+    async fn restore_run(&self, request: Arc<NodeRequest>, number: usize) -> Result<RestoredRun, FailedRead> {
+        let stripe = request.runs[number].stripe.clone();
+        let (wanted, rules) = self.ranges_and_rules(&request.runs[number]);
+        let piece = wanted.ranges[0].clone();
+        let read = StripeRangeRead::from_other_shards(&self.shared, &stripe, piece, rules).run().boxed().await?;
+        let lacks_spare = read.lacks_spare;
+        let pieces = check_decoded(&stripe, &wanted, read).await?;
+        Ok(RestoredRun { bytes: join_run(request, number, pieces).await, lacks_spare })
+    }
+
+    /// Reads the failed runs with several pieces again. One by one, these would fetch the chunks that they share many times.
+    async fn retry_runs(&self, request: &Arc<NodeRequest>, answers: &mut Vec<Option<Bytes>>) {
+        answers.resize(request.runs.len(), None);
+        let is_retried = |number: &usize| answers[*number].is_none() && request.runs[*number].pieces.len() > 1;
+        let retried: Vec<usize> = (0..request.runs.len()).filter(is_retried).collect();
+        let retry = |number: usize| async move {
+            let run = &request.runs[number];
+            let stripe = self.shared.relocated.locate(&run.stripe);
+            let (wanted, rules) = self.ranges_and_rules(run);
+            let pieces = self.read_checked(&stripe, &wanted, rules).await.ok()?;
+            Some((number, join_run(request.clone(), number, pieces).await?))
+        };
+        let mut retries = stream::iter(retried).map(retry).buffer_unordered(RETRIES_IN_FLIGHT).boxed();
+        while let Some(result) = retries.next().await {
+            if let Some((number, bytes)) = result {
+                answers[number] = Some(bytes);
+            }
+        }
+    }
+
+    /// How a run is decoded. A bare one needs no spare shard, because [`join_run`] verifies its files.
+    fn ranges_and_rules(&self, run: &PieceRun) -> (WantedRanges, DecodeRules) {
+        let piece = ShardRange { index: run.block.shard.index, range: run.block.range.clone() };
+        let wanted = WantedRanges { ranges: vec![piece], file_hash: None };
+        let mut rules = self.decode_rules(&run.stripe, &wanted);
+        if run.block.is_bare {
             rules.without_spare = ShardSet::ALL;
         }
-        let mut read = StripeRangeRead::from_other_shards(&self.shared, stripe, piece, rules).run().boxed().await?;
-        if !block.is_bare {
-            return Ok(check_decoded(stripe, &wanted, read).await?.pop());
-        }
-        let len = block.range.len();
-        let verify = move || read.pieces.pop().filter(|bytes| request.match_file_hashes(&request.runs[number], bytes));
-        Ok(offload(len, verify).await?)
+        (wanted, rules)
     }
 
     /// Reads a span, and returns one piece for each of its readers.
@@ -244,6 +275,16 @@ impl StripeIo {
     }
 }
 
+/// Joins the bytes of a run that may be decoded. `None` if it is bare, and its files do not match their hashes.
+async fn join_run(request: Arc<NodeRequest>, number: usize, pieces: Vec<Bytes>) -> Option<Bytes> {
+    let bytes = join(pieces).await.ok()?;
+    if !request.runs[number].block.is_bare {
+        return Some(bytes);
+    }
+    let len = bytes.len();
+    offload(len, move || request.match_file_hashes(&request.runs[number], &bytes).then_some(bytes)).await.ok()?
+}
+
 /// The state of one [`StripeIo::read_each`].
 struct BatchRead<'a> {
     io: &'a StripeIo,
@@ -276,7 +317,12 @@ impl<'a> BatchRead<'a> {
             let node = pieces[request.runs[0].pieces.start].node;
             let slot = io.shared.reads.slot(node, request.bytes() as u64, Some(&io.shared.reads.position()));
             let fetched = run_as_task(io.clone().fetch_request(slot, request.clone()));
-            in_flight.push(fetched.map(move |answers| request.cut(&answers.unwrap_or_default())).boxed());
+            let arrived = async move {
+                let mut answers = fetched.await.unwrap_or_default();
+                io.retry_runs(&request, &mut answers).await;
+                request.cut(&answers)
+            };
+            in_flight.push(arrived.boxed());
         }
         let ready = (0..reads.len()).filter(|&read| missing[read] == 0).collect();
         let (arrived, partial, finishing) = Default::default();

@@ -2,7 +2,7 @@
 //!
 //! Missing bytes are restored from the same range of other shards, and the first answers win. The other requests are
 //! cancelled. Every answer is [verified](super::block_read). A shard with a wrong one is not used at all. A part of a shard
-//! is [decoded](super::decoding) from k others, and confirmed by a spare one.
+//! is [decoded](super::decoding) from k others, and confirmed by a spare one if there is any.
 //!
 //! A read that needs all data shards can use any k. It stands in the queues of all nodes, and takes those that admit it
 //! first. Idle nodes admit it at once, and then the data shards are preferred. Parity must be decoded, so its requests are
@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep_until};
 /// A read chooses any k shards if that costs at most one part in this many of further bytes.
 const EXCESS_PARTS: usize = 32;
 
-/// How long a read that lacks only a spare shard waits for late nodes. The alternative is an audit of the whole stripe.
+/// How long a read that lacks only a spare shard waits for late nodes, unless they are always late.
 pub(super) const SPARE_WAIT: Duration = Duration::from_millis(500);
 
 /// A read for which too few shards could be used.
@@ -46,7 +46,7 @@ pub(super) struct FailedRead {
     pub(super) error: Error,
     /// Whether some of the shards were damaged.
     pub(super) is_damaged: bool,
-    /// Whether k shards were there, but the decoded bytes have not passed a check. An audit decides then.
+    /// Whether k shards were there, but the decoded bytes have failed a check. An audit decides then.
     pub(super) is_unverified: bool,
     /// Whether a newer record of the stripe may help.
     pub(super) may_have_moved: bool,
@@ -215,7 +215,8 @@ impl<'a> StripeRangeRead<'a> {
             let mut check_at = self.next_check();
             if can_decode && self.pending().all(|asked| asked.stage == RequestStage::Late) {
                 check_at = Some(*spare_deadline.get_or_insert_with(|| Instant::now() + SPARE_WAIT));
-                if check_at <= Some(Instant::now()) || !self.can_audit() {
+                let is_always_late = |asked: &PendingRequest| self.shared.reads.is_always_late(asked.slot.node());
+                if check_at <= Some(Instant::now()) || self.pending().all(is_always_late) {
                     break;
                 }
             }
@@ -242,11 +243,6 @@ impl<'a> StripeRangeRead<'a> {
     /// The number of shards that restore and confirm these pieces.
     fn sources_needed<'p>(&self, mut pieces: impl Iterator<Item = &'p ShardRange>) -> usize {
         usize::from(self.shape.profile.data) + usize::from(pieces.any(|piece| self.needs_spare(piece)))
-    }
-
-    /// An audit needs the hashes of the missing shards. Those of early releases have none until they are scrubbed.
-    fn can_audit(&self) -> bool {
-        !self.rules.is_after_audit && self.missing().all(|piece| self.stripe.hash(piece.index.into()).is_some())
     }
 
     /// Bytes of k shards in the range that the wanted pieces span.
@@ -469,13 +465,14 @@ impl<'a> StripeRangeRead<'a> {
         self.requests.clear();
         self.shards.iter_mut().for_each(|shard| shard.asked.clear());
         let decoded = self.missing().map(|piece| usize::from(piece.index)).collect();
+        let lacks_spare = !self.has_sources(self.sources_needed(self.missing()));
         if let Some(range) = self.range_to_restore() {
             let has_won = |index: &usize| self.shards[*index].is_hedged && self.has(*index, &range);
             self.shared.spares_won.add((0..self.shards.len()).filter(has_won).count() as u64);
             self.restore(range).await?;
         }
         let pieces = self.wanted.iter().filter_map(|piece| self.good(piece.index.into(), &piece.range)).collect();
-        Ok(ShardPieces { pieces, decoded })
+        Ok(ShardPieces { pieces, decoded, lacks_spare })
     }
 
     /// Restores the blocks of the missing pieces from other shards.
@@ -493,13 +490,11 @@ impl<'a> StripeRangeRead<'a> {
             if needs_spare {
                 decode_with_spare(&*code, &slices, len, &wanted)
             } else {
-                Ok((code.reconstruct(&slices, len, &wanted)?, SpareVerdict::Inconclusive))
+                Ok((code.reconstruct(&slices, len, &wanted)?, SpareVerdict::Absent))
             }
         });
         let (restored, verdict) = decoded.await??;
-        if verdict == SpareVerdict::Differs
-            || (verdict == SpareVerdict::Inconclusive && needs_spare && self.can_audit())
-        {
+        if verdict == SpareVerdict::Differs {
             let unverified = FailedRead::unverified(self.stripe);
             return Err(FailedRead {
                 is_damaged: self.is_damaged(),
