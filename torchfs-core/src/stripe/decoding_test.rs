@@ -124,11 +124,11 @@ proptest! {
     fn a_degraded_read_fetches_at_most_k_plus_one_times_the_healthy_one(
         (data, parity) in prop::sample::select(vec![(4_u8, 2_u8), (2, 1), (3, 3), (1, 2)]),
         is_padded in any::<bool>(),
-        (shard, before_end) in (0_u32..4, prop_oneof![1_u32..12_000, 1_u32..131_072]),
+        (shard, before_end) in (0_u32..4, prop_oneof![1_u32..300, 1_u32..12_000, 1_u32..131_072]),
         (record_bytes, gap_bytes) in (prop_oneof![1_u32..300, 300_u32..30_000], prop_oneof![Just(0_u32), 0_u32..9000]),
         records in 1_usize..30,
         away in prop::collection::vec(0_u32..3, 0..3),
-        trouble in prop::sample::select(vec![Trouble::Down, Trouble::Hangs, Trouble::Lost]),
+        trouble in prop::sample::select(vec![Some(Trouble::Down), Some(Trouble::Hangs), Some(Trouble::Lost), None]),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
@@ -147,8 +147,14 @@ proptest! {
 
             let away = [0].iter().chain(&away).take(parity.into());
             let away: BTreeSet<usize> = away.map(|step| (shard + step) as usize % shape.profile.shards()).collect();
-            away.iter().for_each(|&index| rig.make(trouble, &stripe, index));
-            let degraded = received_bytes(&rig, &stripe, &content, &ranges).await;
+            let mut stripe = Stripe::clone(&stripe);
+            for index in away {
+                match trouble {
+                    Some(trouble) => rig.make(trouble, &stripe, index),
+                    None => stripe.nodes[index] = None,
+                }
+            }
+            let degraded = received_bytes(&rig, &Arc::new(stripe), &content, &ranges).await;
             for (degraded, healthy) in degraded.into_iter().zip(healthy) {
                 assert!(degraded <= u64::from(data + 1) * healthy, "{degraded} bytes instead of {healthy}");
             }

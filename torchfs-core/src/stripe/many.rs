@@ -1,7 +1,7 @@
 //! Reads many ranges with few requests. Prefetching and `get` use it.
 //!
 //! Small ranges of a node share one `get_many`. Ranges that make up a long span of a stripe are read as one, so that any k
-//! shards will do. Neighbouring ranges that fail are restored together. The others are read again by [`StripeIo::read`],
+//! shards will do. Ranges that fail are restored as they were requested. If that fails too, [`StripeIo::read`] reads them,
 //! which handles all failures. The caller bounds the memory by how much it requests.
 //!
 //! All pieces of a batch are one array, sorted by location. A read that arrives in one piece has no state of its own.
@@ -25,6 +25,7 @@ use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// Minimum length of a span. A shorter one gains little from the choice of shards.
 const SPAN_BYTES_MIN: usize = 1 << 20;
@@ -36,7 +37,8 @@ const RETRIES_IN_FLIGHT: usize = 16;
 /// What one read needs of one shard.
 #[derive(Debug)]
 struct RangePart {
-    node: NodeId,
+    /// `None` if the shard is on no node.
+    node: Option<NodeId>,
     shard: ShardId,
     /// The bytes of the shard.
     range: Range<u32>,
@@ -211,23 +213,26 @@ impl StripeIo {
         Ok(RestoredRun { bytes: join_run(request, number, pieces).await, lacks_spare })
     }
 
-    /// Reads the failed runs with several pieces again. One by one, these would fetch the chunks that they share many times.
-    async fn retry_runs(&self, request: &Arc<NodeRequest>, answers: &mut Vec<Option<Bytes>>) {
+    /// Reads the failed runs again, up to the first that fails once more. Their reads, one by one, would fetch the chunks that
+    /// they share many times. The requests of a batch share the `turns`.
+    async fn retry_runs(&self, request: &Arc<NodeRequest>, answers: &mut Vec<Option<Bytes>>, turns: &Semaphore) {
         answers.resize(request.runs.len(), None);
-        let is_retried = |number: &usize| answers[*number].is_none() && request.runs[*number].pieces.len() > 1;
-        let retried: Vec<usize> = (0..request.runs.len()).filter(is_retried).collect();
+        let failed: Vec<usize> = (0..answers.len()).filter(|&number| answers[number].is_none()).collect();
+        if failed.is_empty() {
+            return;
+        }
+
         let retry = |number: usize| async move {
+            let _turn = turns.acquire().await;
             let run = &request.runs[number];
             let stripe = self.shared.relocated.locate(&run.stripe);
             let (wanted, rules) = self.ranges_and_rules(run);
             let pieces = self.read_checked(&stripe, &wanted, rules).await.ok()?;
             Some((number, join_run(request.clone(), number, pieces).await?))
         };
-        let mut retries = stream::iter(retried).map(retry).buffer_unordered(RETRIES_IN_FLIGHT).boxed();
-        while let Some(result) = retries.next().await {
-            if let Some((number, bytes)) = result {
-                answers[number] = Some(bytes);
-            }
+        let mut retries = stream::iter(failed).map(retry).buffer_unordered(RETRIES_IN_FLIGHT).boxed();
+        while let Some(Some((number, bytes))) = retries.next().await {
+            answers[number] = Some(bytes);
         }
     }
 
@@ -313,13 +318,19 @@ impl<'a> BatchRead<'a> {
         }
         let pieces = sorted_pieces(io, &reads, &hashes, &others);
         pieces.iter().for_each(|piece| missing[piece.read] += 1);
+        let retry_turns = Arc::new(Semaphore::new(RETRIES_IN_FLIGHT));
         for request in plan(io, &reads, &pieces).into_iter().map(Arc::new) {
-            let node = pieces[request.runs[0].pieces.start].node;
-            let slot = io.shared.reads.slot(node, request.bytes() as u64, Some(&io.shared.reads.position()));
-            let fetched = run_as_task(io.clone().fetch_request(slot, request.clone()));
+            let fetched = pieces[request.runs[0].pieces.start].node.map(|node| {
+                let slot = io.shared.reads.slot(node, request.bytes() as u64, Some(&io.shared.reads.position()));
+                run_as_task(io.clone().fetch_request(slot, request.clone()))
+            });
+            let turns = retry_turns.clone();
             let arrived = async move {
-                let mut answers = fetched.await.unwrap_or_default();
-                io.retry_runs(&request, &mut answers).await;
+                let mut answers = match fetched {
+                    Some(fetched) => fetched.await.unwrap_or_default(),
+                    None => Vec::new(),
+                };
+                io.retry_runs(&request, &mut answers, &turns).await;
                 request.cut(&answers)
             };
             in_flight.push(arrived.boxed());
@@ -382,7 +393,7 @@ fn find_spans(reads: &[StripeRead]) -> (Vec<(StripeRead, Vec<usize>)>, Vec<usize
     (spans, others)
 }
 
-/// The pieces of some reads, without those of shards that were not stored.
+/// The pieces of some reads.
 fn sorted_pieces(
     io: &StripeIo,
     reads: &[StripeRead],
@@ -393,8 +404,9 @@ fn sorted_pieces(
     for &read in numbers {
         let (StripeRead { stripe, range: whole }, hash) = (&reads[read], hashes.get(read).copied().flatten());
         for ShardRange { index, range } in stripe.shape.covering(whole.clone()) {
-            let Some(node) = stripe.nodes[usize::from(index)] else { continue };
-            let hash = hash.filter(|_| range.len() == whole.len() && !io.shared.without_bare_ranges.has(node));
+            let node = stripe.nodes[usize::from(index)];
+            let may_be_bare = node.is_none_or(|node| !io.shared.without_bare_ranges.has(node));
+            let hash = hash.filter(|_| range.len() == whole.len() && may_be_bare);
             pieces.push(RangePart { node, shard: stripe.shard(index.into()), range, read, hash });
         }
     }
@@ -421,7 +433,7 @@ fn plan(io: &StripeIo, reads: &[StripeRead], pieces: &Arc<[RangePart]>) -> Vec<N
             }
         }
         runs.sort_by_cached_key(|run| pieces[run.pieces.clone()].iter().map(|piece| piece.read).min());
-        let (bytes_max, mut room) = (io.shared.reads.request_bytes(std::iter::once(of_node[0].node)) as usize, 0);
+        let (bytes_max, mut room) = (io.shared.reads.request_bytes(of_node[0].node.into_iter()) as usize, 0);
         for run in runs {
             let bytes = run.block.range.len();
             match requests.last_mut().filter(|request| request.runs.len() < GET_MANY_MAX && bytes <= room) {
