@@ -49,7 +49,6 @@ impl StripeIo {
     /// # Errors
     /// If a shard cannot be read now, or its node is of a release without folds.
     #[doc(hidden)]
-    #[must_use]
     pub fn count_wrong_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<usize>> {
         Box::pin(async move {
             check_range(stripe, &(0..0))?;
