@@ -56,8 +56,14 @@ pub(crate) struct LeaderOwnRequest<'a> {
 impl LeaderOwnRequest<'_> {
     /// As [`Proposer::propose_own`]. The change is applied once, however often and in whichever term it is proposed.
     pub(crate) async fn propose(&self) -> Result<OpReply, MetaFault> {
-        let (response, _) = self.proposer.propose_unchecked((None, None), &self.command).await?;
-        Ok(response.into_base().into_single()?)
+        match self.proposer.propose_unchecked((None, None), &self.command).await {
+            Ok((response, _)) => Ok(response.into_base().into_single()?),
+            // A client may get this error as its response, and must not take it for the refusal of its own request.
+            Err(MetaFault::Failed(error)) if error.is_refusal() && !error.is_over_quota() => {
+                Err(Error::new(error.kind(), error.to_string()).into())
+            }
+            Err(fault) => Err(fault),
+        }
     }
 }
 

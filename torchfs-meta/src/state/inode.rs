@@ -15,6 +15,9 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 
+/// Programs such as git rename a file by linking it and removing its first name within this time. That loses no entry.
+const LINK_AS_RENAME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// The permission bits, with suid, sgid and sticky.
 const MODE_BITS: u32 = 0o7777;
 
@@ -167,8 +170,8 @@ pub(super) fn drop_name(
     let mut inode = get_named(tx, ino)?;
     frozen::require_changeable(&inode)?;
     inode.nlink = if inode.is_directory() { 0 } else { inode.nlink.saturating_sub(1) };
+    let mut loss = (times.wall.since(inode.ctime) > LINK_AS_RENAME_MAX).then_some(EntryLoss::HardLink);
     inode.ctime = times.wall;
-    let mut loss = Some(EntryLoss::HardLink);
     if inode.nlink == 0 {
         if tx.format_level()? >= FORMAT_LEVEL_SCOPES {
             note_directory(tx, &mut inode, location.0)?;

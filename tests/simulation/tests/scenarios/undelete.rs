@@ -41,9 +41,6 @@ impl FileLoss {
             FileLoss::Expiry => Some(Duration::from_secs(1)),
             FileLoss::HardLink | FileLoss::Purge => None,
         };
-        if let FileLoss::HardLink = self {
-            client.link(path, format!("/pool{}", path.replace('/', "-"))).await.expect("links");
-        }
         client.set_retention(directory, retention).await.expect("sets");
         client.unlink(path).await.expect("removes");
         client.set_retention(directory, None).await.expect("sets");
@@ -92,6 +89,9 @@ fn a_restoration_fails_exactly_if_a_file_of_its_deletion_stays_deleted() {
             for file in &files {
                 client.write_file(file, "").await.expect("writes");
             }
+            if let FileLoss::HardLink = loss {
+                client.link(&files[0], format!("/pool-{number}")).await.expect("links");
+            }
             trees.push(DeletedTree { top, files, loss, is_loss_earlier: number < losses.len() });
         }
 
@@ -103,6 +103,11 @@ fn a_restoration_fails_exactly_if_a_file_of_its_deletion_stays_deleted() {
             if !tree.is_loss_earlier {
                 tree.loss.delete(&client, &tree.files[0]).await;
             }
+            // A save by link and unlink loses nothing.
+            let temporary = format!("{}/temporary", tree.top);
+            client.write_file(&temporary, "").await.expect("writes");
+            client.link(&temporary, format!("{}/saved", tree.top)).await.expect("links");
+            client.unlink(&temporary).await.expect("removes");
             client.remove_all(&tree.top).await.expect("removes");
             if let FileLoss::Purge = tree.loss {
                 purge(&client, &tree.files[0]).await;

@@ -482,7 +482,9 @@ impl Client {
         // After the restoration, so that it includes the versions that were dropped meanwhile.
         let lost = self.meta().lost_entries(directory.ino).await?;
         let deleted = undelete.emptied.remove(&directory.ino);
-        let deletion_start = deleted.as_ref().map(|it| undelete.since.or(kept.first_end).unwrap_or(it.ended));
+        // Links that were removed long ago have lost no content.
+        let first_end = kept.first_end.filter(|_| lost.is_some_and(|lost| lost.cause != EntryLoss::HardLink));
+        let deletion_start = deleted.as_ref().map(|it| undelete.since.or(first_end).unwrap_or(it.ended));
         let is_reclaimed = |until| undelete.since.is_none() && until > Timestamp::from(SystemTime::now());
         match (lost, deleted) {
             (Some(lost), _) if lost.reclaimed_until.is_some_and(is_reclaimed) => {
