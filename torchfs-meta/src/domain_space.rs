@@ -23,12 +23,18 @@ pub(crate) struct DomainSpace {
     /// The nodes of a domain are adjacent.
     nodes: Vec<NodeSpace>,
     limits: ShardLimits,
+    /// Those whose limit is lower than the limits of all wider ones, from the widest down.
+    levels: Vec<usize>,
 }
 
 impl DomainSpace {
     pub(crate) fn new(mut nodes: Vec<NodeSpace>, limits: ShardLimits) -> Self {
         nodes.sort_unstable();
-        DomainSpace { nodes, limits }
+        let is_lowest = |level: &usize| {
+            let limit = limits.required[*level];
+            usize::from(limit) < limits.shards && limits.required[..*level].iter().all(|wider| limit < *wider)
+        };
+        DomainSpace { nodes, limits, levels: (0..LEVELS.len()).filter(is_lowest).collect() }
     }
 
     /// The optimum, in bytes of each shard position.
@@ -43,25 +49,28 @@ impl DomainSpace {
         bits.fold(0, |found, bit| if fits(found | 1 << bit) { found | 1 << bit } else { found })
     }
 
-    /// The levels with a limit, from the widest down.
-    fn limited_levels(&self) -> impl DoubleEndedIterator<Item = usize> {
-        (0..LEVELS.len()).filter(|level| usize::from(self.limits.required[*level]) < self.limits.shards)
-    }
-
     /// What these nodes can take under the limits from a level down.
     fn usable(&self, nodes: &[NodeSpace], from_level: usize, bytes: u128) -> u128 {
-        let Some(level) = self.limited_levels().find(|level| *level >= from_level) else {
+        let Some(&level) = self.levels.iter().find(|level| **level >= from_level) else {
             return nodes.iter().map(|node| bytes.min(node.bytes.into())).sum();
         };
         let most = bytes * u128::from(self.limits.required[level]);
-        domains(nodes, level).map(|domain| self.usable(domain, level + 1, bytes).min(most)).sum()
+        let mut within = 0;
+        let mut beyond = 0;
+        for usable in domains(nodes, level).map(|domain| self.usable(domain, level + 1, bytes)) {
+            within += usable.min(most);
+            beyond += usable.saturating_sub(most);
+        }
+        // All domains share the slack, so it counts only where they are all in view.
+        let slack = if from_level == 0 { self.limits.slack[level] } else { 0 };
+        within + beyond.min(bytes * u128::from(slack))
     }
 
     /// The nodes of each domain that could take its limit of so many bytes, with its level. A node is the last level.
     pub(crate) fn saturated(&self, bytes: u128) -> BTreeSet<(NodeId, usize)> {
         let large = self.nodes.iter().filter(|node| u128::from(node.bytes) >= bytes);
         let mut found: BTreeSet<_> = large.map(|node| (node.node, LEVELS.len())).collect();
-        for level in self.limited_levels() {
+        for &level in &self.levels {
             let most = bytes * u128::from(self.limits.required[level]);
             for domain in domains(&self.nodes, level).filter(|domain| self.usable(domain, level + 1, bytes) >= most) {
                 found.extend(domain.iter().map(|node| (node.node, level)));
@@ -79,7 +88,7 @@ impl DomainSpace {
         for node in &mut nodes {
             node.bytes = bytes.min(node.bytes.into()) as u64;
         }
-        for level in self.limited_levels().rev() {
+        for &level in self.levels.iter().rev() {
             let most = (bytes * u128::from(self.limits.required[level])) as f64;
             for domain in nodes.chunk_by_mut(|one, next| one.path[level] == next.path[level]) {
                 let part = most / domain.iter().map(|node| node.bytes as f64).sum::<f64>().max(most).max(1.0);

@@ -1,9 +1,10 @@
-//! [`LimitedPlacement`]: applies the limits of the cluster's tolerance to the order of a placement policy.
+//! [`LimitedPlacement`]: applies the limits of the cluster's tolerance to the order of a placement policy, for one request.
 
 use crate::shard_limits::ShardLimits;
 use crate::topology::Topology;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use torchfs_protocol::NodeId;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::tolerance::DomainFailures;
@@ -16,11 +17,13 @@ pub(crate) struct LimitedPlacement<'a> {
     topology: &'a Topology,
     profile: Profile,
     limits: ShardLimits,
+    /// For the nodes of the first stripe. One request changes it little.
+    urgency: OnceLock<BTreeMap<NodeId, u32>>,
 }
 
 impl<'a> LimitedPlacement<'a> {
     pub(crate) fn new(policy: &'a dyn PlacementPolicy, topology: &'a Topology, profile: Profile) -> Self {
-        LimitedPlacement { policy, topology, profile, limits: topology.limits(profile) }
+        LimitedPlacement { policy, topology, profile, limits: topology.limits(profile), urgency: OnceLock::new() }
     }
 
     fn limited(&self, nodes: &[Candidate], placing: &Placing, place: impl Fn(&Placing) -> Vec<NodeId>) -> Vec<NodeId> {
@@ -35,7 +38,7 @@ impl<'a> LimitedPlacement<'a> {
 
         let drawn = place(&Placing { shards: 0, ..placing.clone() });
         let mut order = drawn.clone();
-        let urgency = self.urgency(nodes);
+        let urgency = self.urgency.get_or_init(|| self.urgency(nodes));
         order.sort_by_key(|node| Reverse(urgency.get(node)));
         limits.arrange(&mut order, path_of);
 

@@ -252,6 +252,15 @@ impl NodeTracker {
         self.with_reserve(nodes).into_iter().map(|node| Candidate { used_bytes: used(&node), ..node }).collect()
     }
 
+    /// The nodes that have reported space for any shard.
+    pub(crate) fn with_room(&self) -> Vec<NodeId> {
+        let has_room = |load: &NodeLoad| {
+            load.capacity_bytes.saturating_sub(load.used_bytes)
+                >= SHARD_BYTES_MAX as u64 + reserve_bytes(load.capacity_bytes)
+        };
+        self.reported.iter().filter(|(_, reported)| has_room(&reported.load)).map(|(node, _)| *node).collect()
+    }
+
     /// Notes that a node had damaged or missing shards. With many of them, it gets new shards only if the other nodes
     /// are too few. So a node that discards its data, or whose disk fails, harms few stripes.
     pub fn note_bad_shards(&mut self, node: NodeId, shards: u32) {

@@ -22,6 +22,8 @@ pub(crate) struct ShardLimits {
     pub shards: usize,
     /// By level.
     pub required: [u8; LEVELS.len()],
+    /// The remainder of m / f. A stripe still survives with so many shards beyond the limits of a level, in all.
+    pub slack: [u8; LEVELS.len()],
     /// Tighter limits, which the running nodes cannot meet. They decide between otherwise equal nodes.
     preferred: [u8; LEVELS.len()],
 }
@@ -30,12 +32,17 @@ impl ShardLimits {
     pub(crate) fn new(profile: Profile, failures: DomainFailures) -> Self {
         let limit = |failures| profile.parity.checked_div(failures).map_or(u8::MAX, |shards| shards.max(1));
         let required = failures.0.map(limit);
-        ShardLimits { shards: profile.shards(), required, preferred: required }
+        let slack = failures.0.map(|failures| profile.parity.checked_rem(failures.min(profile.parity)).unwrap_or(0));
+        ShardLimits { shards: profile.shards(), required, slack, preferred: required }
     }
 
     /// Comes as close to other limits as these permit.
     pub(crate) fn preferring(self, other: ShardLimits) -> Self {
         ShardLimits { preferred: other.required, ..self }
+    }
+
+    pub(crate) fn without_slack(self) -> Self {
+        ShardLimits { slack: [0; LEVELS.len()], ..self }
     }
 
     /// A short stripe has fewer data shards. It can survive a machine failure where a full one does not.

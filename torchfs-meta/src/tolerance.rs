@@ -1,7 +1,7 @@
 //! The rules by which the tolerance of a cluster begins and changes. They are pure; `service/tolerance.rs` applies them.
 //!
 //! It rises by itself only with new hardware, if that costs a tenth of the space at most, and leaves no less free space than
-//! before. Only an administrator lowers it.
+//! before. Only an administrator lowers it, also by removing machines that it needs.
 
 use crate::shard_limits::{ShardLimits, highest};
 use crate::state::StripeTally;
@@ -9,12 +9,10 @@ use crate::topology::Topology;
 use std::collections::HashMap;
 use torchfs_protocol::layout::{Profile, StripeShape};
 use torchfs_protocol::meta::tolerance::{
-    CodeTolerance, DomainFailures, FailureCounts, HOST, ToleranceChange, ToleranceOption, ToleranceReport,
-    ToleranceTable,
+    CodeTolerance, DomainFailures, FailureCounts, ToleranceChange, ToleranceOption, ToleranceReport, ToleranceTable,
 };
 use torchfs_protocol::meta::{NodeState, StripeCondition};
 use torchfs_protocol::placement::Candidate;
-use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result};
 
 /// A higher tolerance is affordable if it leaves so much of the space.
@@ -22,22 +20,34 @@ const AFFORDABLE_PERCENT: u128 = 90;
 
 const ONE_MACHINE: FailureCounts = FailureCounts { machines: 1, racks: 0 };
 
-/// Until an upgraded cluster has its table, stripes are spread as far as possible.
-const PROVISIONAL: CodeTolerance =
-    CodeTolerance { target: DomainFailures::MAX, assured: FailureCounts { machines: 1, racks: 1 } };
-
 impl Topology {
     /// The stored tolerance of a code, or the one that it would begin with.
-    pub(crate) fn code_tolerance(&self, profile: Profile) -> CodeTolerance {
-        let Some(table) = &self.table else { return PROVISIONAL };
-        table.of(profile).unwrap_or_else(|| {
-            // A new code survives one machine and what the others do, whatever that costs.
-            let least = table.codes.values().fold(DomainFailures::default().with(HOST, 1), |least, other| {
-                DomainFailures(std::array::from_fn(|level| least.0[level].max(other.target.0[level])))
-            });
+    fn code_tolerance(&self, profile: Profile) -> CodeTolerance {
+        let Some(table) = &self.table else {
+            // Until an upgraded cluster has its table, it spreads stripes as far as possible. Full nodes excuse only the loss of a
+            // second machine or rack.
+            let possible = self.reachable(profile, DomainFailures::MAX, &self.with_room).counts();
+            let assured = possible.at_least(FailureCounts { machines: 1, racks: 1 });
+            return CodeTolerance { target: DomainFailures::MAX, assured };
+        };
+        let Some(stored) = table.of(profile) else {
+            let least = DomainFailures::default().at_least(table.requested).at_least(ONE_MACHINE);
             let target = self.affordable(profile, self.reachable(profile, least, &self.members()), |_| true);
-            CodeTolerance { target, assured: target.counts() }
-        })
+            return CodeTolerance { target, assured: target.counts() };
+        };
+        if self.last_node() <= table.last_node {
+            return stored;
+        }
+
+        // After a removal, any small machine would otherwise bring back the tolerance whatever it costs.
+        let mut earlier = self.node_ids();
+        earlier.retain(|node| Some(*node) <= table.last_node);
+        if earlier.len() < profile.shards() {
+            return stored;
+        }
+        let kept = stored.target.counts().at_most(table.requested.at_least(ONE_MACHINE));
+        let target = self.reachable(profile, stored.target, &earlier).at_least(kept);
+        CodeTolerance { target, assured: stored.assured.at_most(target.counts()) }
     }
 
     /// What new stripes on some of these nodes survive.
@@ -79,10 +89,18 @@ impl Topology {
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
-    /// The content that an empty cluster could store.
+    /// The content that an empty cluster could store. Placement uses the slack of a limit only if it must, and so does this.
     fn content_capacity(&self, profile: Profile, failures: DomainFailures) -> u128 {
-        let capacities = self.members().into_iter().map(|node| (node, self.capacity_bytes(node)));
-        self.space(ShardLimits::new(profile, failures), capacities).bytes_per_shard() * u128::from(profile.data)
+        let bytes_per_shard = |limits| {
+            let capacities = self.members().into_iter().map(|node| (node, self.capacity_bytes(node)));
+            self.space(limits, capacities).bytes_per_shard()
+        };
+        let limits = ShardLimits::new(profile, failures);
+        let bytes = match bytes_per_shard(limits.without_slack()) {
+            0 => bytes_per_shard(limits),
+            bytes => bytes,
+        };
+        bytes * u128::from(profile.data)
     }
 
     /// Raises a tolerance as far as it is affordable, and a condition permits.
@@ -120,12 +138,10 @@ impl Topology {
     }
 
     /// The first table of an upgraded cluster. A code keeps what all its stripes survive, or what new ones still get.
-    pub(crate) fn adopted_table(&self, tally: &StripeTally, nodes: &[Candidate]) -> ToleranceTable {
+    pub(crate) fn adopted_table(&self, tally: &StripeTally) -> ToleranceTable {
         let members = self.members();
         let mut with_room = members.clone();
-        for full in nodes.iter().filter(|node| node.free_bytes() < SHARD_BYTES_MAX as u64) {
-            with_room.retain(|node| *node != full.node);
-        }
+        with_room.retain(|node| self.is_down(*node) || self.with_room.contains(node));
 
         let mut table = ToleranceTable { last_node: self.last_node(), ..ToleranceTable::default() };
         for profile in tally.profiles() {
@@ -134,7 +150,7 @@ impl Topology {
             let new = self.reachable(profile, best, &with_room).counts();
             let kept = stored.at_least(new).at_most(best.counts());
             let target = best.with_machines(kept.machines).with_racks(kept.racks);
-            table.codes.insert((profile.data, profile.parity), CodeTolerance { target, assured: stored.at_most(kept) });
+            table.codes.insert((profile.data, profile.parity), CodeTolerance { target, assured: kept });
         }
         table
     }
@@ -144,7 +160,7 @@ impl Topology {
         let is_repaired = tally.stripes(|class| class.condition == StripeCondition::Degraded) == 0;
         let Some(mut table) = self.table.clone() else {
             // Degraded stripes do not show how far they are spread.
-            return is_repaired.then(|| self.adopted_table(tally, nodes));
+            return is_repaired.then(|| self.adopted_table(tally));
         };
 
         if let Some(table) = tally.profiles().into_iter().find_map(|profile| self.table_for_allocation(profile)) {
@@ -152,27 +168,36 @@ impl Topology {
         }
 
         let earlier: Vec<Candidate> = nodes.iter().filter(|node| Some(node.node) <= table.last_node).cloned().collect();
+        // The free space of nodes that are down is unknown.
+        let has_grown = earlier.len() < nodes.len() && nodes.len() == self.members().len();
         for (&(data, parity), code) in &mut table.codes {
             let profile = Profile { data, parity, ..Profile::DEFAULT };
-            if earlier.len() < nodes.len() {
+            if has_grown {
+                *code = self.code_tolerance(profile);
                 let free_before = self.free_content_bytes(profile, code.target, &earlier);
                 let keeps_space = |raised| self.free_content_bytes(profile, raised, nodes) >= free_before;
                 code.target = self.affordable(profile, code.target, keeps_space);
             }
+
+            let reachable = self.reachable(profile, code.target, &self.members()).counts();
             if is_repaired {
-                code.assured = code.assured.at_least(tally.weakest_whole(profile).unwrap_or(code.target.counts()));
+                code.assured =
+                    code.assured.at_least(tally.weakest_whole(profile).unwrap_or(reachable).at_most(reachable));
             }
-            // Otherwise, hardware that follows a removal would put stripes at risk.
-            let registered = [self.members(), self.nodes_in(NodeState::Draining)].concat();
-            code.assured = code.assured.at_most(self.reachable(profile, code.target, &registered).counts());
         }
-        table.last_node = nodes.iter().map(|node| node.node).max().max(table.last_node);
+        if has_grown {
+            table.last_node = self.last_node();
+        }
         // A cluster without files chooses its tolerance with the first one.
         Some(table).filter(|table| !table.codes.is_empty() && self.table.as_ref() != Some(table))
     }
 
     /// Refuses a tolerance that the nodes cannot give a code, or that leaves too little space for its stripes.
     pub(crate) fn check_change(&self, profile: Profile, change: ToleranceChange, tally: &StripeTally) -> Result<()> {
+        if change.machines.is_some() && change.racks > change.machines {
+            let message = "a rack takes its machines with it, so no more racks than machines can be tolerated";
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
         let before = self.code_tolerance(profile);
         let target = before.changed(change).target;
         let reachable = self.reachable(profile, target, &self.members());
@@ -215,9 +240,12 @@ impl Topology {
             .map(|(machines, racks)| option(target.with_machines(machines).with_racks(racks)))
             .find(|lower| u128::from(lower.writable_bytes) > u128::from(present.writable_bytes) + gain_bytes);
 
-        let least = self.reachable(profile, target.with(HOST, machines.max(1)), &members);
-        let higher = Some(option(self.affordable(profile, least, |_| true)));
-        let higher = higher.filter(|higher| present.failures.is_below(higher.failures));
+        let raised = |least: FailureCounts| {
+            let least = self.reachable(profile, target.at_least(least), &members);
+            option(self.affordable(profile, least, |_| true))
+        };
+        let mut higher = [ONE_MACHINE, FailureCounts { machines: 1, racks: 1 }].into_iter().map(raised);
+        let higher = higher.find(|higher| present.failures.is_below(higher.failures));
 
         let awaiting_stripes = tally.stripes(|class| class.is_below_target(self) && !class.is_crowded(self));
         ToleranceReport { present, lower, higher, awaiting_stripes }

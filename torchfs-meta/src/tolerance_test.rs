@@ -61,7 +61,7 @@ impl ModelCluster {
     }
 
     fn add_machine(&mut self, labels: &str, disks: u32, size: u64) {
-        let first = self.records.len() as u32 + 1;
+        let first = self.records.last().map_or(1, |last| last.id.0 + 1);
         self.records.extend((first..first + disks).map(|id| NodeRecord {
             id: NodeId(id),
             uuid: NodeUuid(id.into()),
@@ -75,11 +75,12 @@ impl ModelCluster {
     fn topology(&self) -> Topology {
         let mut topology = Topology::new(&self.records);
         topology.table.clone_from(&self.table);
+        topology.with_room = self.tracker().with_room();
         topology
     }
 
     fn tally(&self) -> StripeTally {
-        StripeTally::of(&self.stripes, &self.topology())
+        StripeTally::of(&self.stripes, &Topology::new(&self.records))
     }
 
     fn tracker(&self) -> NodeTracker {
@@ -111,7 +112,8 @@ impl ModelCluster {
     fn survived(&self, nodes: &[NodeId], level: &str) -> u8 {
         let mut shards = BTreeMap::<_, u8>::new();
         for node in nodes {
-            *shards.entry(self.records[node.0 as usize - 1].domain.at(level)).or_default() += 1;
+            let record = self.records.iter().find(|record| record.id == *node).expect("is a node");
+            *shards.entry(record.domain.at(level)).or_default() += 1;
         }
         let mut shards: Vec<u8> = shards.into_values().collect();
         shards.sort_unstable();
@@ -127,7 +129,6 @@ impl ModelCluster {
     fn write(&mut self, most: usize) -> usize {
         self.table = self.topology().table_for_allocation(self.profile).or(self.table.take());
         let topology = self.topology();
-        let policy = LimitedPlacement::new(&LeastLoaded, &topology, self.profile);
         let request =
             Allocate { profile: self.profile, stripes: 1, shard_bytes: SHARD_BYTES as u32, avoid: Vec::new() };
         let shape = StripeShape::for_content(self.profile, SHARD_BYTES * u64::from(self.profile.data));
@@ -135,6 +136,7 @@ impl ModelCluster {
         let mut tracker = self.tracker();
 
         for written in 0..most {
+            let policy = LimitedPlacement::new(&LeastLoaded, &topology, self.profile);
             let id = StripeId(self.stripes.len() as u64);
             let order = tracker.allocate(&policy, &self.records, &request, vec![id]).map(|mut all| all.remove(0).nodes);
             match order.unwrap_or_default().get(..self.profile.shards()) {
@@ -227,9 +229,7 @@ fn rebalancing_frees_the_space_that_even_spreading_has_blocked() {
         cluster.write(cluster.free_stripes() * 9 / 10);
         cluster.adjust();
         let change = ToleranceChange { machines: Some(machines), racks: Some(tolerated_racks) };
-        for code in cluster.table.as_mut().expect("is adopted").codes.values_mut() {
-            *code = code.changed(change);
-        }
+        cluster.table.as_mut().expect("is adopted").change(change);
 
         cluster.rebalance();
         cluster.write(usize::MAX);
@@ -306,6 +306,66 @@ fn older_stripes_await_rebalancing_after_a_rise() {
     assert_eq!(state(&mut cluster), (2, 1, 10));
     cluster.rebalance();
     assert_eq!(state(&mut cluster), (2, 2, 0));
+}
+
+#[test]
+fn a_small_machine_after_a_removal_lowers_no_free_space_and_a_first_machine_is_never_given_up() {
+    for (machines, size, target) in [(6, 1, 1), (6, 8, 2), (3, 8, 1)] {
+        let mut cluster = ModelCluster::new(&[&vec![8; machines]]);
+        cluster.write(0);
+        cluster.records.drain(..2);
+        cluster.adjust();
+        let free = if machines > 3 { cluster.free_stripes() } else { 0 };
+        cluster.add_machine("rack=r0", 2, size);
+        cluster.adjust();
+        assert!(cluster.free_stripes() >= free, "{machines} machines, and one of size {size}");
+        assert_eq!(cluster.topology().assured(cluster.profile).machines, target);
+    }
+}
+
+#[test]
+fn new_hardware_is_judged_when_all_nodes_are_up() {
+    let mut cluster = ModelCluster::new(&[&[4; 5]]);
+    cluster.write(80);
+    let free = cluster.free_stripes();
+    cluster.add_machine("rack=r0", 2, 4);
+    for state in [NodeState::Down, NodeState::Up] {
+        cluster.records[0].state = state;
+        cluster.records[1].state = state;
+        cluster.adjust();
+        assert!(state == NodeState::Up || cluster.table.as_ref().expect("a table").last_node == Some(NodeId(10)));
+    }
+    assert!(cluster.free_stripes() >= free);
+}
+
+#[test]
+fn a_further_code_inherits_only_what_an_administrator_has_set() {
+    let mut cluster = ModelCluster::new(&[&[1, 1, 1, 6, 6, 6]]);
+    cluster.table = cluster.topology().table_for_allocation(Profile { data: 1, ..Profile::DEFAULT });
+    assert_eq!(cluster.target(), counts(1, 0));
+    cluster.table.as_mut().expect("a table").change(ToleranceChange { machines: Some(2), racks: None });
+    assert_eq!(cluster.target(), counts(2, 0));
+}
+
+/// With three parity shards, one machine may hold two and the others one.
+#[test]
+fn the_remainder_of_a_limit_counts_as_space() {
+    let mut cluster =
+        ModelCluster { profile: Profile { parity: 3, ..Profile::DEFAULT }, ..ModelCluster::new(&[&[6; 6]]) };
+    cluster.write(1);
+    let free = cluster.free_stripes();
+    cluster.add_machine("rack=r0", 1, 1);
+    cluster.adjust();
+    assert!(cluster.target().machines == 2 && cluster.free_stripes() >= free);
+    assert!(cluster.free_stripes() * 95 / 100 <= cluster.write(usize::MAX));
+}
+
+#[test]
+fn without_a_table_a_stripe_is_crowded_if_nodes_with_space_could_spread_it() {
+    let mut cluster = ModelCluster { table: None, ..ModelCluster::new(&[&[2; 5]]) };
+    cluster.write(3);
+    cluster.add_machine("rack=r0", 2, 2);
+    assert_eq!(cluster.crowded_stripes(), 3);
 }
 
 #[test]

@@ -17,6 +17,8 @@ pub(crate) struct Topology {
     nodes: BTreeMap<NodeId, NodePlace>,
     /// The stored tolerance. `None` in an upgraded cluster that has none yet.
     pub table: Option<ToleranceTable>,
+    /// The nodes that have reported space for any shard. Only a cluster without a table depends on them.
+    pub with_room: Vec<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +70,7 @@ impl Topology {
                 NodePlace { domains, machine, state: *state, is_replaced, capacity_bytes: *capacity_bytes },
             );
         }
-        Topology { nodes, table: None }
+        Topology { nodes, table: None, with_room: Vec::new() }
     }
 
     /// A node that has registered since is up, and alone.
@@ -118,6 +120,10 @@ impl Topology {
     pub(crate) fn members(&self) -> Vec<NodeId> {
         let staying = self.nodes.iter().filter(|(_, place)| place.state != NodeState::Draining && !place.is_replaced);
         staying.map(|(node, _)| *node).collect()
+    }
+
+    pub(crate) fn node_ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
     }
 
     pub(crate) fn last_node(&self) -> Option<NodeId> {

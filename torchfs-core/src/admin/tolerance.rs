@@ -47,7 +47,16 @@ fn alternative(report: &ToleranceReport, other: ToleranceOption) -> String {
         command = format!("{command} --tolerate-racks {}", other.failures.racks);
     }
     let [after, before] = [other, report.present].map(|option| size_text(option.writable_bytes));
-    format!("with `{command}`, {after} would be free instead of {before}")
+    match after == before {
+        true => format!("`{command}` would cost no free space"),
+        false => format!("with `{command}`, {after} would be free instead of {before}"),
+    }
+}
+
+/// How to free the machines that the tolerance fills first.
+pub(super) fn full_machines_advice(findings: &HealthFindings) -> String {
+    let lower = findings.tolerance.and_then(|report| Some(alternative(&report, report.lower?)));
+    lower.unwrap_or_else(|| "run `torchfs rebalance`, or enlarge the smallest machines".to_owned())
 }
 
 /// If the machines would let new files survive the failure of one, but the tolerance does not.

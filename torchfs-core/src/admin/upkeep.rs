@@ -1,6 +1,7 @@
 //! The sentences on what ages in a cluster: its backup, its certificates, its erasure codes and its deleted files.
 
 use super::findings::HealthFindings;
+use super::tolerance::full_machines_advice;
 use crate::messages::{duration_text, short_time_text, size_text};
 use crate::meta::BACKUP_HOLD;
 use crate::meta::maintenance::{EarlyExpiry, SpaceShortage};
@@ -32,15 +33,20 @@ pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
         let remedy = "`torchfs compact --recode /` gives files the code of their directory";
         format!("{} limit the fault tolerance: {remedy}", weaker.join(" and "))
     });
-    backup.into_iter().chain(expiring).chain(weaker).chain(findings.early_expiry.and_then(retention_warning)).collect()
+    backup
+        .into_iter()
+        .chain(expiring)
+        .chain(weaker)
+        .chain(findings.early_expiry.and_then(|last| retention_warning(findings, last)))
+        .collect()
 }
 
-fn retention_warning(last: EarlyExpiry) -> Option<String> {
+fn retention_warning(findings: &HealthFindings, last: EarlyExpiry) -> Option<String> {
     let age = Some(Duration::from_secs(last.age_seconds)).filter(|age| *age < EARLY_EXPIRY_WARNING)?;
     let cause = match last.shortage {
         SpaceShortage::Cluster => "the storage nodes were nearly full: free space, or add storage nodes",
         SpaceShortage::Nodes => {
-            "storage nodes that redundancy needs were nearly full: run `torchfs rebalance`, or enlarge the smallest machines"
+            &format!("storage nodes that redundancy needs were nearly full: {}", full_machines_advice(findings))
         }
         SpaceShortage::Metadata => "the disks of the metadata nodes were nearly full: enlarge them",
     };

@@ -46,6 +46,7 @@ impl MetadataServer {
     ) -> Result<T> {
         let (state, shared) = (self.state.clone(), self.census.clone());
         let host_names = self.node_tracker.lock().host_names().clone();
+        let with_room = self.node_tracker.lock().with_room();
         let counted = blocking(move || {
             let mut slot = shared.lock();
             // After an error, the next call counts again.
@@ -55,6 +56,7 @@ impl MetadataServer {
             let mut nodes = state::nodes(&*view)?;
             let mut machines = MachineMap::new(&nodes, &host_names);
             machines.topology.table = state::tolerance_table(&*view)?;
+            machines.topology.with_room = with_room;
             machines.locate(&mut nodes);
             let new = || (StripeCensus::new(machines.topology.clone()), Vec::new());
             let (mut census, changes) = census.zip(changes).unwrap_or_else(new);

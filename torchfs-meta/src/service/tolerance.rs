@@ -58,8 +58,7 @@ impl MetadataServer {
 
         let tally = &cluster.census.tally;
         if cluster.machines.topology.table.is_none() {
-            let writable = self.writable_nodes(term, &cluster.nodes);
-            self.store_tolerances(Some(cluster.machines.topology.adopted_table(tally, &writable))).await?;
+            self.store_tolerances(Some(cluster.machines.topology.adopted_table(tally))).await?;
         }
         let (_, machines) = self.located_nodes(term)?;
         machines.topology.check_change(profile, change, tally)?;

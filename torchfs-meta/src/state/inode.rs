@@ -16,7 +16,7 @@ use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 
 /// Programs such as git rename a file by linking it and removing its first name within this time. That loses no entry.
-const LINK_AS_RENAME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+const LINK_AS_RENAME_MAX: Duration = Duration::from_secs(2);
 
 /// The permission bits, with suid, sgid and sticky.
 const MODE_BITS: u32 = 0o7777;

@@ -32,8 +32,6 @@ pub(super) fn change(tx: &mut Tx<'_>, change: ToleranceChange) -> TxResult<()> {
     let Some(mut table) = tx.get::<ToleranceTable>(&keys::tolerances())? else {
         return fail(ErrorKind::Conflict, "the cluster has no tolerance yet; try again");
     };
-    for code in table.codes.values_mut() {
-        *code = code.changed(change);
-    }
+    table.change(change);
     store(tx, &table)
 }

@@ -43,6 +43,13 @@ impl DomainFailures {
         self.with(RACK, racks)
     }
 
+    /// Raises the numbers of machines and racks.
+    #[must_use]
+    pub fn at_least(self, least: FailureCounts) -> Self {
+        let FailureCounts { machines, racks } = self.counts().at_least(least);
+        self.with(HOST, machines).with(RACK, racks)
+    }
+
     #[must_use]
     pub fn counts(self) -> FailureCounts {
         FailureCounts { machines: self.0[HOST], racks: self.0[RACK] }
@@ -90,7 +97,11 @@ impl CodeTolerance {
     #[must_use]
     pub fn changed(self, change: ToleranceChange) -> Self {
         let target = change.machines.map_or(self.target, |machines| self.target.with_machines(machines));
-        let target = change.racks.map_or(target, |racks| target.with_racks(racks));
+        let target = match change.racks {
+            // A rack takes its machines with it.
+            Some(racks) => target.with_racks(racks).with(HOST, racks.max(target.0[HOST])),
+            None => target,
+        };
         CodeTolerance { target, assured: self.assured.at_most(target.counts()) }
     }
 }
@@ -107,6 +118,8 @@ pub struct ToleranceChange {
 pub struct ToleranceTable {
     /// Grows by one with each change.
     pub revision: u64,
+    /// What an administrator has set. It also applies to further codes, and outlasts the removal of machines.
+    pub requested: FailureCounts,
     /// Storage nodes with higher numbers are new hardware.
     pub last_node: Option<NodeId>,
     /// By the numbers of data and parity shards.
@@ -114,6 +127,15 @@ pub struct ToleranceTable {
 }
 
 impl ToleranceTable {
+    /// Applies an administrator's change to all codes.
+    pub fn change(&mut self, change: ToleranceChange) {
+        for code in self.codes.values_mut() {
+            *code = code.changed(change);
+        }
+        let target = DomainFailures::default().at_least(self.requested);
+        self.requested = CodeTolerance { target, assured: self.requested }.changed(change).target.counts();
+    }
+
     #[must_use]
     pub fn of(&self, profile: Profile) -> Option<CodeTolerance> {
         self.codes.get(&(profile.data, profile.parity)).copied()
@@ -126,7 +148,7 @@ pub struct ToleranceReport {
     pub present: ToleranceOption,
     /// The highest one that would free a tenth of the space.
     pub lower: Option<ToleranceOption>,
-    /// One that would cost at most a tenth of the space, or survive a first machine failure.
+    /// One that would cost at most a tenth of the space, or survive a first machine or rack failure.
     pub higher: Option<ToleranceOption>,
     /// Whole stripes of any code that are below their target, and not crowded.
     pub awaiting_stripes: u64,

@@ -625,7 +625,7 @@ fn loss_text(cause: EntryLoss) -> &'static str {
         EntryLoss::HardLink => "they were hard links of files that had other names",
         EntryLoss::Expired => "its time for keeping deleted files has passed",
         EntryLoss::Purged => "they were deleted permanently, as by `torchfs rm --now`",
-        EntryLoss::Reclaimed => "their space was reclaimed early because the cluster was full",
+        EntryLoss::Reclaimed => "their space was reclaimed early because the cluster was full, or some of its nodes",
     }
 }
 
