@@ -89,18 +89,10 @@ impl Topology {
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
-    /// The content that an empty cluster could store. Placement uses the slack of a limit only if it must, and so does this.
-    fn content_capacity(&self, profile: Profile, failures: DomainFailures) -> u128 {
-        let bytes_per_shard = |limits| {
-            let capacities = self.members().into_iter().map(|node| (node, self.capacity_bytes(node)));
-            self.space(limits, capacities).bytes_per_shard()
-        };
-        let limits = ShardLimits::new(profile, failures);
-        let bytes = match bytes_per_shard(limits.without_slack()) {
-            0 => bytes_per_shard(limits),
-            bytes => bytes,
-        };
-        bytes * u128::from(profile.data)
+    /// The content that an empty cluster could store.
+    fn content_capacity(&self, profile: Profile, limits: ShardLimits) -> u128 {
+        let capacities = self.members().into_iter().map(|node| (node, self.capacity_bytes(node)));
+        self.space(limits, capacities).bytes_per_shard() * u128::from(profile.data)
     }
 
     /// Raises a tolerance as far as it is affordable, and a condition permits.
@@ -110,10 +102,17 @@ impl Topology {
         from: DomainFailures,
         permits: impl Fn(DomainFailures) -> bool,
     ) -> DomainFailures {
-        let least_bytes = (self.content_capacity(profile, from) * AFFORDABLE_PERCENT / 100).max(1);
+        let least_bytes =
+            (self.content_capacity(profile, ShardLimits::new(profile, from)) * AFFORDABLE_PERCENT / 100).max(1);
         let members = self.members();
         let is_affordable = |raised| {
-            self.content_capacity(profile, raised) >= least_bytes && self.reachable(profile, raised, &members) == raised
+            // Placement uses the slack of a limit only if it must.
+            let limits = ShardLimits::new(profile, raised);
+            let bytes = match self.content_capacity(profile, limits.without_slack()) {
+                0 => self.content_capacity(profile, limits),
+                bytes => bytes,
+            };
+            bytes >= least_bytes && self.reachable(profile, raised, &members) == raised
         };
         highest(profile, from, DomainFailures::MAX, |raised| is_affordable(raised) && permits(raised))
     }
@@ -210,7 +209,8 @@ impl Topology {
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
 
-        let capacity = self.content_capacity(profile, reachable) * profile.shards() as u128 / u128::from(profile.data);
+        let capacity = self.content_capacity(profile, ShardLimits::new(profile, reachable)) * profile.shards() as u128
+            / u128::from(profile.data);
         let stored = u128::from(tally.stored_bytes());
         if before.target.counts().is_below(target.counts()) && (1..stored).contains(&capacity) {
             let message = format!(
@@ -233,7 +233,8 @@ impl Topology {
         let present = option(target);
 
         let FailureCounts { machines, racks } = present.failures;
-        let gain_bytes = self.content_capacity(profile, target) * (100 - AFFORDABLE_PERCENT) / 100;
+        let gain_bytes =
+            self.content_capacity(profile, ShardLimits::new(profile, target)) * (100 - AFFORDABLE_PERCENT) / 100;
         let lower = (1..=machines)
             .rev()
             .flat_map(|machines| (0..=racks.min(machines)).rev().map(move |racks| (machines, racks)))

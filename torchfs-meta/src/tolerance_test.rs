@@ -357,6 +357,7 @@ fn the_remainder_of_a_limit_counts_as_space() {
     cluster.add_machine("rack=r0", 1, 1);
     cluster.adjust();
     assert!(cluster.target().machines == 2 && cluster.free_stripes() >= free);
+    assert_eq!(cluster.topology().report(cluster.profile, &cluster.tally(), &cluster.candidates()).higher, None);
     assert!(cluster.free_stripes() * 95 / 100 <= cluster.write(usize::MAX));
 }
 
