@@ -48,6 +48,7 @@ pub mod state;
 mod store_size;
 mod stripe_ids;
 mod tolerance;
+mod tolerance_changes;
 #[cfg(test)]
 mod tolerance_test;
 mod topology;

@@ -33,7 +33,7 @@ pub const STORES: usize = 7;
 pub const CLIENTS: usize = 3;
 
 /// Number of racks with storage nodes.
-pub const RACKS: usize = 3;
+const RACKS: usize = 3;
 
 /// The user who administers a cluster with certificates.
 pub const ADMINISTRATOR: &str = "administrator";

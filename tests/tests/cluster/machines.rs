@@ -47,9 +47,13 @@ fn files_survive_a_machine_after_the_commands_that_status_and_errors_name() {
     cluster.wait_for_stores("up", 5);
     let status = cluster.status();
     assert_eq!(machine_count(&status), 3, "{status}");
-    put("/new").ok();
+    // The two small machines would limit the space, so the tolerance does not rise by itself.
     let warnings = || cluster.status()["warnings"].to_string();
-    wait_until("the old stripes are spread", || cluster.status()["verdict"] == json!("healthy"));
+    assert!(warnings().contains("`torchfs rebalance --tolerate-machines 1`"), "{}", warnings());
+    cluster.torchfs(["rebalance", "--tolerate-machines", "2"]).failed_with(exit::USAGE);
+    cluster.torchfs(["rebalance", "--tolerate-machines", "1", "--wait"]).ok();
+    put("/new").ok();
+    assert_eq!(cluster.status()["tolerance"], json!({"machines": 1, "racks": 0, "awaiting_stripes": 0}));
     assert!(warnings().contains("torchfs meta add"), "{}", warnings());
 
     cluster.torchfs(["node", "check", "b"]).ok();

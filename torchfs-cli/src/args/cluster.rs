@@ -246,7 +246,7 @@ pub struct ScrubArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  torchfs rebalance                        after storage nodes or machines were added
+  torchfs rebalance                        after new storage nodes or machines
   torchfs rebalance --tolerate-machines 1  use more of machines of unequal size
   torchfs rebalance --cancel
 

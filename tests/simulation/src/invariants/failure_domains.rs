@@ -1,6 +1,6 @@
-//! Shards of a stripe are on different nodes. In a healthy cluster, they are spread over the racks.
+//! Shards of a stripe are on different nodes. In a healthy cluster, new stripes survive the loss of a rack.
 
-use crate::cluster::{Machines, RACKS};
+use crate::cluster::Machines;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::NodeRecord;
@@ -26,7 +26,7 @@ pub async fn check(machines: &Machines, client: &Client) {
             machines.violation(format!("two shards of stripe {} are on one node: {nodes:?}", stripe.id));
         }
         let most = most_in_a_rack(&map.nodes, &stripe);
-        if !before.contains(&stripe.id) && most > nodes.len().div_ceil(RACKS) {
+        if !before.contains(&stripe.id) && most > stripe.shape.profile.parity.into() {
             machines.violation(format!("{most} shards of stripe {} are in one rack: {nodes:?}", stripe.id));
         }
     }
