@@ -153,7 +153,7 @@ impl AgeingRun {
         self.end_step("a new code").await;
     }
 
-    /// Fills nine tenths of what can be written, and then writes three times the rest.
+    /// Fills four fifths of what can be written, and then writes twice the rest. Headers take 6 % of such small shards.
     async fn churn(&mut self) {
         let client = self.fleet.client.clone();
         admin::set_rebalancing(&client, true).await.expect("begins");
@@ -161,7 +161,7 @@ impl AgeingRun {
             .await;
         let room = client.writable_bytes(NEW_CODE).await.expect("answers").expect("has enough nodes");
         let slots = room as usize / CHECKPOINT_BYTES;
-        for number in (0..slots * 9 / 10).chain((0..slots * 3 / 10).map(|round| round % 3)) {
+        for number in (0..slots * 4 / 5).chain((0..slots * 2 / 5).map(|round| round % 3)) {
             self.write(format!("/checkpoint-{number}"), CHECKPOINT_BYTES).await;
             sleep(Duration::from_millis(100)).await;
         }

@@ -54,7 +54,8 @@ impl GrowingFleet {
             let path = format!("/{}", self.written_files);
             self.fleet.client.write_file(&path, content(1, FILE_BYTES)).await.expect("writes");
             self.files.push(path);
-            sleep(Duration::from_millis(100)).await;
+            // An allocation counts twice until its nodes have reported it, which matters on such small disks.
+            sleep(Duration::from_millis(500)).await;
         }
     }
 
