@@ -10,7 +10,7 @@ use torchfs_protocol::meta::maintenance::{EntryLoss, LostEntries};
 use torchfs_protocol::meta::publish::is_staging_name;
 use torchfs_protocol::meta::{FORMAT_LEVEL_0_7, MetaOp, MetaRequest, Name, Timestamp, VersionEnd};
 
-/// Whether a request drops versions. That of a client needs its author, who tells it from one of the leader.
+/// Whether a request drops versions. A client's request needs an author, because the leader's own have none.
 pub(crate) fn drops_versions(request: &MetaRequest) -> bool {
     request.ops().iter().any(|op| matches!(op, MetaOp::DropVersions(_)))
 }
@@ -40,7 +40,7 @@ pub(super) fn note_version(tx: &mut Tx<'_>, ino: InodeId, until: Timestamp) -> T
     let cause = match (until <= tx.now, &tx.author) {
         (true, _) => EntryLoss::Expired,
         (false, None) => EntryLoss::Reclaimed,
-        // Nobody expects this file back with a directory that is deleted later.
+        // A later deletion of the directory does not include this file.
         (false, Some(_)) if parent.nlink > 0 => return Ok(()),
         (false, Some(_)) => EntryLoss::Purged,
     };

@@ -148,7 +148,7 @@ pub struct ToleranceReport {
     pub present: ToleranceOption,
     /// The highest one that would free a tenth of the space.
     pub lower: Option<ToleranceOption>,
-    /// One that would cost at most a tenth of the space, or survive a first machine or rack failure.
+    /// A tolerance that would cost at most a tenth of the space, or survive a first machine or rack failure.
     pub higher: Option<ToleranceOption>,
     /// Whole stripes of any code that are below their target, and not crowded.
     pub awaiting_stripes: u64,
