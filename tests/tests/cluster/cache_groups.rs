@@ -1,6 +1,5 @@
 //! Cache groups of mounts and agents: what the storage nodes send, and what readers get when nodes fail.
 
-use super::metrics::MetricsPage;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -18,8 +17,8 @@ use torchfs_core::security::{ClientAccess, Encryption, JoinToken, Role, TlsConfi
 use torchfs_protocol::group::{CacheNode, GroupLink, GroupRequest, ReadPurpose};
 use torchfs_protocol::rpc::{Endpoint, MetaClient, connect_group, join};
 use torchfs_tests::{
-    CREDENTIALS, Cluster, ClusterOptions, Mount, Noise, SmallDisk, exit, fuse_or_skip, run, wait_until, wait_until_ok,
-    write_file,
+    CREDENTIALS, Cluster, ClusterOptions, MetricsPage, Mount, Noise, SmallDisk, exit, fuse_or_skip, run, wait_until,
+    wait_until_ok, write_file,
 };
 use torchfs_transfer::put_tree;
 

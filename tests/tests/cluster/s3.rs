@@ -1,13 +1,12 @@
 //! `torchfs s3` as a process, with the other features of a cluster. Its clients are curl and the commands for buckets.
 
-use crate::metrics::MetricsPage;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use torchfs_tests::{
-    CREDENTIALS, Cluster, GatewayProcess, Mount, Noise, fuse_or_skip, random_loopback_address, run, wait_until,
-    write_file,
+    CREDENTIALS, Cluster, GatewayProcess, MetricsPage, Mount, Noise, fuse_or_skip, random_loopback_address, run,
+    wait_until, write_file,
 };
 
 fn listed_etag(gateway: &GatewayProcess, prefix: &str) -> String {

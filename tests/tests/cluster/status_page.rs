@@ -1,6 +1,5 @@
 //! `torchfs web`, the probes, and the verdict as a metric.
 
-use crate::metrics::MetricsPage;
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -8,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use torchfs_tests::{
-    CREDENTIALS, Cluster, ClusterOptions, Noise, random_loopback_address, run, wait_until, write_file,
+    CREDENTIALS, Cluster, ClusterOptions, MetricsPage, Noise, random_loopback_address, run, wait_until, write_file,
 };
 
 const HOSTILE: &str = "<img src=x>\"'&";

@@ -1,10 +1,9 @@
 //! All commands and the metrics agree on whether a file with more damaged shards than parity is lost.
 
-use crate::metrics::MetricsPage;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use torchfs_tests::{Cluster, ClusterOptions, Noise, exit, random_loopback_address, wait_until};
+use torchfs_tests::{Cluster, ClusterOptions, MetricsPage, Noise, exit, random_loopback_address, wait_until};
 
 /// A cluster with a file of one stripe of 2+1.
 fn cluster_with_file(metrics: Option<&str>) -> (Cluster, Vec<u8>) {

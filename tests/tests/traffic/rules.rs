@@ -1,0 +1,134 @@
+//! What a job may receive, and what its statistics must say.
+
+use crate::case::{Access, EPOCHS, Event, JobKind, TrafficCase, Way};
+use crate::datasets::{KIB, MIB};
+use crate::job::JobTraffic;
+
+/// The prefetch depth with the memory of these cases.
+const DEPTH_BYTES: u64 = 8 * MIB;
+
+/// What each start of a job may waste: the first credit of the back-off, and what is prefetched when that is used up.
+const ALLOWANCE_BYTES: u64 = 16 * MIB + DEPTH_BYTES;
+
+/// The Merkle proof of a range.
+const PROOF_BYTES: u64 = 2 * KIB;
+
+/// Two counts may also differ by this, for handshakes and messages.
+const OVERHEAD_BYTES: u64 = 512 * KIB;
+
+/// The verdict has this text if it reports waste.
+const WASTE_VERDICT: &str = "times what";
+
+/// Returns the broken rules.
+pub fn check(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> Vec<String> {
+    let mut results = vec![never_worse(case, plain, announced), cache_adds_hits(case, announced)];
+    results.push(use_is_not_invented(case, plain, announced));
+    for (name, traffic) in [("unannounced", plain), ("announced", announced)] {
+        let own = [received_is_true(traffic), waste_is_true(case, traffic), waste_is_named(case, traffic)];
+        results.extend(own.map(|result| result.map_err(|failure| format!("{failure} ({name})"))));
+    }
+    results.into_iter().filter_map(Result::err).collect()
+}
+
+/// Rule (a): an announced job receives at most 1.3 times the bytes of the same job unannounced.
+fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> Result<(), String> {
+    let starts = if case.has(Event::Restart) { 2 } else { 1 };
+    let fetched_once = if case.cache_percent >= 100 { case.dataset_bytes() } else { 0 };
+    let limit = plain.sent_bytes() * 13 / 10 + starts * ALLOWANCE_BYTES + fetched_once;
+    at_most("rule (a): the announced job has received", announced.sent_bytes(), limit)
+}
+
+/// Rule (b): with a share c of its pages in the cache, a later epoch fetches at most 1.15 - c of them.
+fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), String> {
+    let is_unbuffered = matches!(case.training.access, Access::Exact | Access::Unbuffered);
+    let is_alone = !case.has(Event::NodesDown) && !case.has(Event::SecondJob);
+    if !case.training.kind.reads_all_it_names() || !is_unbuffered || !is_alone || is_known_gap(case) {
+        return Ok(());
+    }
+    let ranges = case.splits().filter(|split| !split.names_files).map(|split| split.reads.len() as u64).sum::<u64>();
+    let limit = (case.dataset_bytes() + ranges * PROOF_BYTES) * (115 - case.cache_percent.min(100)) / 100;
+    at_most("rule (b): the last epoch has received", announced.epoch_bytes[EPOCHS as usize - 1], limit)
+}
+
+/// The combinations for which rule (b) does not hold yet.
+fn is_known_gap(_case: &TrafficCase) -> bool {
+    false
+}
+
+/// Rule (c), for the received bytes: in total, and as the sum of the epochs.
+fn received_is_true(traffic: &JobTraffic) -> Result<(), String> {
+    agree("rule (c): received bytes", traffic.reported.received_bytes, traffic.sent_bytes(), traffic)?;
+    if traffic.epoch_rows.is_empty() {
+        return Ok(());
+    }
+    let of_epochs = traffic.epoch_rows.iter().filter_map(|row| row.traffic).map(|it| it.received_bytes).sum();
+    agree("rule (c): received bytes of all epochs", of_epochs, traffic.sent_bytes(), traffic)
+}
+
+/// Rule (c), for the wasted bytes. It needs a job whose requests the test knows.
+fn waste_is_true(case: &TrafficCase, traffic: &JobTraffic) -> Result<(), String> {
+    let Some(requested) = requested_bytes(case) else { return Ok(()) };
+    let reported = traffic.reported.received_bytes.saturating_sub(traffic.reported.used_bytes);
+    agree("rule (c): wasted bytes", reported, traffic.sent_bytes().saturating_sub(requested), traffic)
+}
+
+/// Rule (c), for all other jobs too: an order does not hide its waste as use.
+fn use_is_not_invented(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> Result<(), String> {
+    // Workers are ahead of a loop that ends early, by a distance that depends on time.
+    if case.training.kind == JobKind::ShortEpochs && case.workers > 0 {
+        return Ok(());
+    }
+    let hidden = announced.reported.used_bytes.min(announced.sent_bytes());
+    at_most(
+        "rule (c): the order has raised the used bytes to",
+        hidden,
+        plain.reported.used_bytes + tolerance(announced),
+    )
+}
+
+/// The verdict reports a job that receives well over twice what it requests, and no job that receives well under that.
+fn waste_is_named(case: &TrafficCase, traffic: &JobTraffic) -> Result<(), String> {
+    let (Some(requested), Some(verdict)) = (requested_bytes(case), &traffic.verdict) else { return Ok(()) };
+    // The verdict is about one start and one order.
+    if case.has(Event::Restart) || case.second.is_some() || case.model.is_some() {
+        return Ok(());
+    }
+    let sent = traffic.sent_bytes();
+    let is_wasteful = sent > requested * 5 / 2 + DEPTH_BYTES;
+    let is_thrifty = sent < requested * 3 / 2;
+    match verdict.contains(WASTE_VERDICT) {
+        false if is_wasteful => {
+            Err(format!("{sent} bytes were received for {requested}, but the verdict is: {verdict}"))
+        }
+        true if is_thrifty => {
+            Err(format!("only {sent} bytes were received for {requested}, but the verdict is: {verdict}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What the frontend is asked for, unless buffers, the kernel or the timing of workers decide that.
+fn requested_bytes(case: &TrafficCase) -> Option<u64> {
+    let is_ahead = case.training.kind == JobKind::ShortEpochs && case.workers > 0;
+    if case.training.access != Access::Exact || case.has(Event::AmpleMemory) || is_ahead {
+        return None;
+    }
+    let way: Way = case.way;
+    let samples = (0..EPOCHS).flat_map(|epoch| case.splits().map(move |split| split.requested_bytes(way, epoch)));
+    Some(samples.chain(case.model.as_ref().map(|model| model.length)).sum())
+}
+
+fn tolerance(traffic: &JobTraffic) -> u64 {
+    traffic.sent_bytes() / 10 + OVERHEAD_BYTES
+}
+
+fn agree(what: &str, reported: u64, counted: u64, traffic: &JobTraffic) -> Result<(), String> {
+    if reported.abs_diff(counted) > tolerance(traffic) {
+        return Err(format!("{what} are {reported} in the statistics, and {counted} by the test's count"));
+    }
+    Ok(())
+}
+
+fn at_most(what: &str, bytes: u64, limit: u64) -> Result<(), String> {
+    if bytes > limit { Err(format!("{what} {bytes} bytes instead of at most {limit}")) } else { Ok(()) }
+}
