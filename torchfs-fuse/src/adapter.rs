@@ -551,10 +551,10 @@ impl Filesystem for Adapter {
                 let (ttl, attr) = match &entry.attr {
                     Some(attr) => (
                         volume.handles.attribute_ttl(attr.ino, volume.kernel.ttl.min(NEW_INODE_TTL)),
-                        convert::attr(attr),
+                        convert::attr(attr, &volume.kernel),
                     ),
                     // The kernel knows `.` and `..` itself, and uses only their type.
-                    None => (Duration::ZERO, convert::bare_directory(entry.ino)),
+                    None => (Duration::ZERO, convert::bare_directory(entry.ino, &volume.kernel)),
                 };
                 let name = OsStr::from_bytes(entry.name);
                 let is_full = entries.add(|reply| reply.add(attr.ino, entry.next, name, &ttl, &attr, GENERATION));

@@ -9,10 +9,12 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt;
 
-pub const EPOCHS: u64 = 3;
 pub const PAGE_BYTES: u64 = 4096;
 
 const CACHE_PERCENTS: [u64; 4] = [0, 25, 90, 200];
+
+/// Each kind of job begins with this cache, which hides the least.
+const FIRST_CACHE_PERCENT: u64 = 25;
 
 const BATCH_BYTES: u64 = MIB;
 const BATCH_SAMPLES_MAX: u64 = 16;
@@ -89,6 +91,7 @@ pub struct TrafficCase {
     /// That of a validation or of a second job.
     pub second: Option<Split>,
     pub model: Option<PathRange>,
+    pub epochs: u64,
     pub workers: usize,
     /// Whether the next epoch can be announced ahead.
     pub is_predictable: bool,
@@ -176,15 +179,16 @@ pub fn draw_all(datasets: &Datasets, sizes: &Sizes, random: &mut StdRng) -> Vec<
     for kind in kinds {
         let mut mounts = [Way::Mount, Way::ReadOnlyMount];
         let mut others = [Way::Url, Way::RustWithFiles, Way::RustWithPages];
-        let mut percents = CACHE_PERCENTS.map(Some).to_vec();
-        percents.push(None);
+        let mut percents = CACHE_PERCENTS;
         mounts.shuffle(random);
         others.shuffle(random);
         percents.shuffle(random);
         let ways = [mounts[0], others[0], mounts[1], others[1], others[2]];
-        for ((round, way), percent) in rounds.iter_mut().zip(ways).zip(percents) {
+        for ((round, way), percent) in
+            rounds.iter_mut().zip(ways).zip([FIRST_CACHE_PERCENT].into_iter().chain(percents))
+        {
             if way.is_mount() || !kind.is_arrow() {
-                round.push(draw_case(kind, way, percent.unwrap_or(25), datasets, sizes, random));
+                round.push(draw_case(kind, way, percent, datasets, sizes, random));
             }
         }
     }
@@ -238,9 +242,16 @@ fn draw_case(
         second,
         model: events.contains(&Event::ModelFirst).then(|| datasets.model.clone()),
         events,
+        epochs: draw_epochs(kind, random),
         workers: if random.random_ratio(1, 3) && may_have_workers { 2 } else { 0 },
         is_predictable: random.random_bool(0.5),
     }
+}
+
+/// Many epochs use up the allowance of a job that wastes a little in each.
+fn draw_epochs(kind: JobKind, random: &mut StdRng) -> u64 {
+    let is_cheap = matches!(kind, JobKind::KeptInMemory | JobKind::ShortEpochs);
+    if is_cheap || (!kind.reads_all_it_names() && random.random_ratio(1, 3)) { 8 } else { 3 }
 }
 
 type Samples = Vec<Vec<PathRange>>;

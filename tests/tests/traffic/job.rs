@@ -1,13 +1,12 @@
 //! Runs the job of a case once, with a new cache, and counts its traffic.
 
-use crate::case::{EPOCHS, Event, TrafficCase};
+use crate::case::{Event, TrafficCase};
 use crate::datasets::MIB;
 use crate::frontends::RunningFrontend;
 use crate::python::PythonServer;
 use crate::site::Site;
 use std::fmt;
 use std::time::{Duration, Instant};
-use torchfs_core::cache::EpochRow;
 use torchfs_core::traffic::TrafficStats;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +21,9 @@ pub struct JobTraffic {
     pub epoch_bytes: Vec<u64>,
     /// The statistics of the frontend, over its restarts.
     pub reported: TrafficStats,
-    pub epoch_rows: Vec<EpochRow>,
+    pub unread_bytes: u64,
+    /// The received bytes by the sum of the epochs, as far as it has epochs.
+    pub received_in_epochs: u64,
     /// What `torchfs stats --epochs` has printed at the end, unless the job is in Rust.
     pub verdict: Option<String>,
     time: Duration,
@@ -33,14 +34,12 @@ impl JobTraffic {
         self.epoch_bytes.iter().sum()
     }
 
-    pub fn unread_bytes(&self) -> u64 {
-        self.epoch_rows.iter().map(|row| row.unread_bytes).sum()
-    }
-
     fn add_report(&mut self, frontend: &RunningFrontend<'_>) {
         let (traffic, rows) = frontend.statistics();
         self.reported += traffic;
-        self.epoch_rows.extend(rows);
+        self.unread_bytes += rows.iter().map(|row| row.unread_bytes).sum::<u64>();
+        let of_epochs = rows.iter().filter_map(|row| row.traffic).map(|traffic| traffic.received_bytes);
+        self.received_in_epochs += if rows.is_empty() { traffic.received_bytes } else { of_epochs.sum() };
     }
 }
 
@@ -55,7 +54,7 @@ impl fmt::Display for JobTraffic {
             mebibytes(received_bytes),
             mebibytes(used_bytes)
         )?;
-        write!(out, ", {:.1} unread; {spare_requests} hedged reads; {:.1?}", mebibytes(&self.unread_bytes()), self.time)
+        write!(out, ", {:.1} unread; {spare_requests} hedged reads; {:.1?}", mebibytes(&self.unread_bytes), self.time)
     }
 }
 
@@ -74,8 +73,8 @@ pub fn run(site: &Site, python: &mut PythonServer, case: &TrafficCase, prefetchi
     if let Some(model) = &case.model {
         program.load_model(python, &model.path);
     }
-    for epoch in 0..EPOCHS {
-        if epoch == EPOCHS - 1 && case.has(Event::Restart) {
+    for epoch in 0..case.epochs {
+        if epoch == case.epochs - 1 && case.has(Event::Restart) {
             program.end(python);
             traffic.add_report(&frontend);
             frontend.stop();

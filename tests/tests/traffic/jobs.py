@@ -156,7 +156,7 @@ def begin(request):
 
 def main():
     datasets.disable_progress_bars()
-    warnings.filterwarnings("ignore", "torchfs")
+    warnings.filterwarnings("ignore", "torchfs|This process .* is multi-threaded")
     # No call is sent before the last one is done, so no process reads ahead of another.
     while line := sys.stdin.readline():
         request = json.loads(line)

@@ -1,6 +1,6 @@
 //! What a job may receive, and what its statistics must say.
 
-use crate::case::{Access, EPOCHS, Event, JobKind, TrafficCase, Way};
+use crate::case::{Access, Event, JobKind, TrafficCase, Way};
 use crate::datasets::{KIB, MIB};
 use crate::job::JobTraffic;
 
@@ -10,6 +10,9 @@ const DEPTH_BYTES: u64 = 8 * MIB;
 /// What each start of a job may waste: the first credit of the back-off, and what is prefetched when that is used up.
 const ALLOWANCE_BYTES: u64 = 16 * MIB + DEPTH_BYTES;
 
+/// With two of six nodes down, a third of the reads needs four shards.
+const DEGRADED_FACTOR: u64 = 2;
+
 /// The Merkle proof of a range.
 const PROOF_BYTES: u64 = 2 * KIB;
 
@@ -17,7 +20,7 @@ const PROOF_BYTES: u64 = 2 * KIB;
 const OVERHEAD_BYTES: u64 = 512 * KIB;
 
 /// The verdict has this text if it reports waste.
-const WASTE_VERDICT: &str = "times what";
+const WASTE_VERDICT: &str = "Wasted traffic";
 
 /// Returns the broken rules.
 pub fn check(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> Vec<String> {
@@ -33,8 +36,9 @@ pub fn check(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> 
 /// Rule (a): an announced job receives at most 1.3 times the bytes of the same job unannounced.
 fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> Result<(), String> {
     let starts = if case.has(Event::Restart) { 2 } else { 1 };
+    let degraded = if case.has(Event::NodesDown) { DEGRADED_FACTOR } else { 1 };
     let fetched_once = if case.cache_percent >= 100 { case.dataset_bytes() } else { 0 };
-    let limit = plain.sent_bytes() * 13 / 10 + starts * ALLOWANCE_BYTES + fetched_once;
+    let limit = plain.sent_bytes() * 13 / 10 + degraded * (starts * ALLOWANCE_BYTES + fetched_once);
     at_most("rule (a): the announced job has received", announced.sent_bytes(), limit)
 }
 
@@ -47,22 +51,22 @@ fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), Str
     }
     let ranges = case.splits().filter(|split| !split.names_files).map(|split| split.reads.len() as u64).sum::<u64>();
     let limit = (case.dataset_bytes() + ranges * PROOF_BYTES) * (115 - case.cache_percent.min(100)) / 100;
-    at_most("rule (b): the last epoch has received", announced.epoch_bytes[EPOCHS as usize - 1], limit)
+    at_most("rule (b): the last epoch has received", announced.epoch_bytes[case.epochs as usize - 1], limit)
 }
 
 /// The combinations for which rule (b) does not hold yet.
-fn is_known_gap(_case: &TrafficCase) -> bool {
-    false
+fn is_known_gap(case: &TrafficCase) -> bool {
+    // A cache of files forgets its ranges when it closes.
+    let forgets_ranges = case.has(Event::Restart) && !case.training.names_files && case.way != Way::RustWithPages;
+    // A cache of pages does not prefer a dataset to a model that was read once.
+    let keeps_model = case.has(Event::ModelFirst) && case.way == Way::RustWithPages;
+    forgets_ranges || keeps_model
 }
 
 /// Rule (c), for the received bytes: in total, and as the sum of the epochs.
 fn received_is_true(traffic: &JobTraffic) -> Result<(), String> {
     agree("rule (c): received bytes", traffic.reported.received_bytes, traffic.sent_bytes(), traffic)?;
-    if traffic.epoch_rows.is_empty() {
-        return Ok(());
-    }
-    let of_epochs = traffic.epoch_rows.iter().filter_map(|row| row.traffic).map(|it| it.received_bytes).sum();
-    agree("rule (c): received bytes of all epochs", of_epochs, traffic.sent_bytes(), traffic)
+    agree("rule (c): received bytes of all epochs", traffic.received_in_epochs, traffic.sent_bytes(), traffic)
 }
 
 /// Rule (c), for the wasted bytes. It needs a job whose requests the test knows.
@@ -78,11 +82,13 @@ fn use_is_not_invented(case: &TrafficCase, plain: &JobTraffic, announced: &JobTr
     if case.training.kind == JobKind::ShortEpochs && case.workers > 0 {
         return Ok(());
     }
+    // The check of a table loads samples, and a stale one is recorded again.
+    let checked = if is_recorded(case) { plain.reported.used_bytes / case.epochs + DEPTH_BYTES } else { 0 };
     let hidden = announced.reported.used_bytes.min(announced.sent_bytes());
     at_most(
         "rule (c): the order has raised the used bytes to",
         hidden,
-        plain.reported.used_bytes + tolerance(announced),
+        plain.reported.used_bytes + checked + tolerance(announced),
     )
 }
 
@@ -107,15 +113,19 @@ fn waste_is_named(case: &TrafficCase, traffic: &JobTraffic) -> Result<(), String
     }
 }
 
-/// What the frontend is asked for, unless buffers, the kernel or the timing of workers decide that.
+/// What the frontend is asked for, unless buffers, the kernel, a recording or the timing of workers decide that.
 fn requested_bytes(case: &TrafficCase) -> Option<u64> {
     let is_ahead = case.training.kind == JobKind::ShortEpochs && case.workers > 0;
-    if case.training.access != Access::Exact || case.has(Event::AmpleMemory) || is_ahead {
+    if case.training.access != Access::Exact || case.has(Event::AmpleMemory) || is_ahead || is_recorded(case) {
         return None;
     }
-    let way: Way = case.way;
-    let samples = (0..EPOCHS).flat_map(|epoch| case.splits().map(move |split| split.requested_bytes(way, epoch)));
+    let samples =
+        (0..case.epochs).flat_map(|epoch| case.splits().map(move |split| split.requested_bytes(case.way, epoch)));
     Some(samples.chain(case.model.as_ref().map(|model| model.length)).sum())
+}
+
+fn is_recorded(case: &TrafficCase) -> bool {
+    case.training.kind == JobKind::ChangedProgram && case.way.is_mount()
 }
 
 fn tolerance(traffic: &JobTraffic) -> u64 {

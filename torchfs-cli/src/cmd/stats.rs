@@ -1,6 +1,7 @@
 //! `torchfs stats`: statistics of a mount or agent on this machine, once or continuously.
 
 pub(super) mod epochs;
+pub(super) mod waste;
 
 use super::agent::SavedEpochs;
 use super::cache_owner::{CacheOwner, connect_agent};
@@ -135,6 +136,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     } else {
         let (group, holder) = (report.cache_group.as_ref(), report.awaited_holder.as_ref());
         write_text(out, owner, &report.stats, report.traffic, group, holder)?;
+        write_waste(out, report)?;
         report.cache_disk.iter().try_for_each(|disk| write_disk(out, disk))?;
         report.restarts.iter().try_for_each(|restarts| write_restarts(out, restarts))?;
         report.memory.iter().try_for_each(|memory| write_memory(out, memory))?;
@@ -147,14 +149,25 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
 fn show_epochs(out: &mut impl Write, owner: &CacheOwner, report: MountReport, as_json: bool) -> CommandResult {
     if as_json {
         json::write(out, &report.epochs)?;
+    } else if report.epochs.is_empty() {
+        match report.stats.cache {
+            Some(_) => epochs::write(out, &[])?,
+            None => writeln!(out, "epochs are counted only with a cache")?,
+        }
+        write_waste(out, &report)?;
     } else if matches!(owner, CacheOwner::Mount(mountpoint) if mountpoint.join(".torchfs").is_symlink()) {
         // Only mounts that began as read-only have this link.
-        epochs::write(out, &epochs::without_leftovers(report.epochs))?;
+        let waste = waste::of_report(&report);
+        epochs::write_with(out, &epochs::without_leftovers(report.epochs), waste)?;
         writeln!(out, "{}", wrapped(READ_ONLY_NOTE, "  "))?;
     } else {
         epochs::write(out, &report.epochs)?;
     }
     Ok(out.flush()?)
+}
+
+fn write_waste(out: &mut impl Write, report: &MountReport) -> io::Result<()> {
+    waste::of_report(report).map_or(Ok(()), |verdict| writeln!(out, "\n{}", wrapped(&verdict, "  ")))
 }
 
 fn write_text(

@@ -12,6 +12,7 @@ use super::chunks::cut;
 use super::entry::{CacheEntry, EntryHold};
 use super::fetched_part::{FetchedPart, PartWrite};
 use super::inflight::FetchedRange;
+use super::prefetched_files::EarlierOpens;
 use super::{
     Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
     SMALL_FILE_BYTES_MAX, Shared,
@@ -133,7 +134,10 @@ impl PendingFetch {
         match self.cause {
             FetchCause::Order => self.shared.count_fetched(sent_bytes),
             // It belongs to no epoch.
-            FetchCause::Warming => self.shared.counters.storage_bytes.add(sent_bytes),
+            FetchCause::Warming => {
+                self.shared.counters.storage_bytes.add(sent_bytes);
+                self.shared.epochs.lock().exclude_traffic(sent_bytes);
+            }
         }
         self.accept(fetched).await;
         Ok(())
@@ -188,7 +192,7 @@ impl Cache {
     pub fn announce(&self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         let prepared: PreparedSchedule = schedule.into();
         self.change_orders(|index| {
-            index.excuse_prefetched(None, |epoch| prepared.replaces(epoch));
+            index.withdraw_prefetched(None, |epoch| prepared.replaces(epoch));
             index.residency.announce(prepared)
         })
     }
@@ -200,7 +204,7 @@ impl Cache {
     pub fn announce_named(&self, name: &OrderName, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         let prepared: PreparedSchedule = schedule.into();
         self.change_orders(|index| {
-            index.excuse_prefetched(Some(name), |epoch| prepared.replaces(epoch));
+            index.withdraw_prefetched(Some(name), |epoch| prepared.replaces(epoch));
             index.residency.announce_named(name, prepared)
         })
     }
@@ -218,7 +222,7 @@ impl Cache {
     pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
         self.change_orders(|index| {
             index.residency.forget_epochs(&is_forgotten);
-            index.excuse_prefetched(None, &is_forgotten);
+            index.withdraw_prefetched(None, &is_forgotten);
             index.epochs.lock().forgotten(None, &is_forgotten);
         });
     }
@@ -236,7 +240,7 @@ impl Cache {
     fn end_named(&self, name: &OrderName, end: impl FnOnce(&mut Index)) {
         self.change_orders(|index| {
             end(index);
-            index.excuse_prefetched(Some(name), |_| true);
+            index.withdraw_prefetched(Some(name), |_| true);
             index.epochs.lock().forgotten(Some(name), |_| true);
         });
     }
@@ -249,7 +253,7 @@ impl Cache {
         if self.named_progress().iter().any(|(other, earlier)| other == name && is_left(earlier)) {
             self.change_orders(|index| {
                 index.residency.forget_named(name, |earlier| earlier < epoch);
-                index.excuse_prefetched(Some(name), |earlier| earlier < epoch);
+                index.withdraw_prefetched(Some(name), |earlier| earlier < epoch);
             });
         }
     }
@@ -285,11 +289,14 @@ impl Cache {
             let epoch = announced.map(|announced| announced.epoch);
             let mut epochs = epochs.lock();
             epochs.opened((name, epoch), file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
+            let mut earlier = EarlierOpens::default();
             if epoch.is_some() {
+                earlier = prefetched.note_opened(name, file, timeline.loader_entries());
                 epochs.note_backoff((name, epoch), prefetched.take_report(name));
             }
             drop(epochs);
             let changed = residency.opened_in((order, file));
+            index.settle_opened(earlier);
             (changed, index.may_have_work(), announced)
         };
         self.shared.update_next_uses(changed);
@@ -300,7 +307,7 @@ impl Cache {
         pinned.map(|pinned| pinned.with_announced(announced))
     }
 
-    /// As [`CachedFile::with_content`], for a file that is opened soon. This does not count as an open.
+    /// As [`CachedFile::with_content`], for a file that is opened soon. This counts neither as an open nor as a read.
     #[must_use]
     pub fn with_content<T>(&self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let entry = {
@@ -309,7 +316,7 @@ impl Cache {
             index.hold(&entry);
             entry
         };
-        CachedFile::new(self.shared.clone(), entry).with_content(use_content)
+        CachedFile::new(self.shared.clone(), entry).peek_content(use_content)
     }
 
     /// How far each epoch that was announced without a name is read, by number.
@@ -508,7 +515,7 @@ impl Index {
     /// Chooses and reserves the next file to prefetch.
     fn next_prefetch(&mut self, shared: &Shared, ahead_bytes_max: u64) -> Option<ReservedFetch> {
         let entry = |file: DataFile| Arc::new(CacheEntry::empty(file.key, file.bytes, shared.disk.new_name()));
-        let declines = |name: Option<&OrderName>, len| self.prefetched.declines(name, len);
+        let declines = |name: Option<&OrderName>, len| self.prefetched.declines(name, len, ahead_bytes_max);
         let (order, place, Fetch { file, evicted }) =
             self.residency.next_fetch_unless(&declines, ahead_bytes_max, entry)?;
         self.prefetched_files.add(1);

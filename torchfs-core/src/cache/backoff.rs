@@ -3,21 +3,29 @@
 //! Each prefetched entry has a [`ReadTally`]. When that is dropped, its read bytes earn credit and its unread ones cost credit.
 //! Entries of a similar length share an account, so an unused kind of file does not pause the others. A paused account still
 //! gets some *probes*, and resumes when they are read (docs/decisions/0131-prefetch-backoff.md).
+//!
+//! Entries that are withdrawn say nothing about the reader. They limit the prefetch depth instead: see [`WithdrawalDebt`].
 
-use super::SMALL_FILE_BYTES_MAX;
+mod withdrawals;
+
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use withdrawals::WithdrawalDebt;
 
 /// So many read bytes pay for an unread one.
 const READ_PER_UNREAD: u64 = 4;
 
+/// All accounts of an order share it.
 const FIRST_CREDIT_BYTES: i64 = 16 << 20;
 
 /// A reader that changes after a long time wastes at most this, or so many entries. All workers may stop within their shards.
 const CREDIT_BYTES_MAX: i64 = 1 << 30;
 const CREDIT_ENTRIES_MAX: i64 = 16;
+
+/// After so many entries in a row of which less than half was read, those ahead of the reader are taken for lost too.
+const CROPS_IN_A_ROW: u8 = 4;
 
 /// A paused account owes this, or twice the length of an entry. So chance seldom resumes it.
 const DEBT_BYTES: i64 = 1 << 20;
@@ -102,11 +110,25 @@ impl FileTrial {
     }
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+struct PrefetchAccount {
+    /// It is negative while the account is paused.
+    credit_bytes: i64,
+    crops_in_a_row: u8,
+}
+
+#[derive(Debug)]
+struct PrefetchAccounts {
+    each: [PrefetchAccount; 32],
+    /// What is left of [`FIRST_CREDIT_BYTES`].
+    shared_credit_bytes: i64,
+}
+
 /// The accounts of one order.
 #[derive(Debug)]
 pub(crate) struct PrefetchBackoff {
     probes: Arc<ProbeBudget>,
-    credits: Mutex<[i64; 32]>,
+    accounts: Mutex<PrefetchAccounts>,
     /// A bit for each account with debt.
     paused: AtomicU32,
     /// Since the last report.
@@ -116,7 +138,12 @@ pub(crate) struct PrefetchBackoff {
     unread_opens: AtomicU64,
     /// The files that were offered during such runs.
     offered_files: AtomicU64,
-    is_excusing: AtomicBool,
+    is_withdrawing: AtomicBool,
+    /// What the present withdrawal has wasted.
+    withdrawn_bytes: AtomicU64,
+    withdrawals: Mutex<WithdrawalDebt>,
+    /// The length of the prefetched entries that the reader has not begun.
+    ahead_bytes: AtomicU64,
 }
 
 /// What the statistics of an epoch learn from a [`PrefetchBackoff`].
@@ -130,13 +157,19 @@ impl PrefetchBackoff {
     pub fn new(probes: Arc<ProbeBudget>) -> Arc<Self> {
         Arc::new(PrefetchBackoff {
             probes,
-            credits: Mutex::new([FIRST_CREDIT_BYTES; 32]),
+            accounts: Mutex::new(PrefetchAccounts {
+                each: Default::default(),
+                shared_credit_bytes: FIRST_CREDIT_BYTES,
+            }),
             paused: 0.into(),
             unread_bytes: 0.into(),
             page_cache_bytes: 0.into(),
             unread_opens: 0.into(),
             offered_files: 0.into(),
-            is_excusing: false.into(),
+            is_withdrawing: false.into(),
+            withdrawn_bytes: 0.into(),
+            withdrawals: Mutex::default(),
+            ahead_bytes: 0.into(),
         })
     }
 
@@ -147,6 +180,26 @@ impl PrefetchBackoff {
     /// Whether an entry of this length is left to its reader.
     pub fn declines(&self, len: u64) -> bool {
         self.is_paused(len) && !self.probes.allows(len)
+    }
+
+    /// Whether any account is paused.
+    pub fn has_paused(&self) -> bool {
+        self.paused.load(Relaxed) != 0
+    }
+
+    /// The reader has come to an entry of this length, prefetched or not.
+    pub fn note_reached(&self, len: u64) {
+        self.withdrawals.lock().note_reached(len);
+    }
+
+    /// What remains of a prefetch depth, if withdrawals have wasted too much.
+    pub fn depth_limit(&self, depth_bytes: u64) -> Option<u64> {
+        self.withdrawals.lock().depth_limit(depth_bytes)
+    }
+
+    /// Whether a further entry of this length would exceed [`PrefetchBackoff::depth_limit`].
+    pub fn exceeds_depth(&self, len: u64, depth_bytes: u64) -> bool {
+        self.depth_limit(depth_bytes).is_some_and(|limit| self.ahead_bytes.load(Relaxed) + len > limit)
     }
 
     /// Whether the next whole file is left on the cache disk, if it is there. Its reader will find it in the page cache.
@@ -161,38 +214,50 @@ impl PrefetchBackoff {
         if is_probe {
             self.probes.spent_bytes.fetch_add(len.saturating_mul(PROBE_PART), Relaxed);
         }
+        self.ahead_bytes.fetch_add(len, Relaxed);
         Arc::new(ReadTally {
             backoff: self.clone(),
             own_len,
             is_probe,
             len,
-            is_small_file: is_whole_file && len <= SMALL_FILE_BYTES_MAX,
+            is_whole_file,
             fetched_bytes: 0.into(),
             read_bytes: 0.into(),
             is_opened: false.into(),
         })
     }
 
-    /// Runs a change that withdraws entries. They say nothing about the reader, so their tallies do not count.
-    pub fn excusing<T>(&self, change: impl FnOnce() -> T) -> T {
-        self.is_excusing.store(true, Relaxed);
+    /// Runs a change that withdraws entries. Their tallies pause no account.
+    pub fn withdrawing<T>(&self, change: impl FnOnce() -> T) -> T {
+        self.is_withdrawing.store(true, Relaxed);
         let result = change();
-        self.is_excusing.store(false, Relaxed);
+        self.is_withdrawing.store(false, Relaxed);
+        self.withdrawals.lock().note_withdrawn(self.withdrawn_bytes.swap(0, Relaxed));
         result
     }
 
     pub fn take_report(&self) -> BackoffReport {
-        BackoffReport { unread_bytes: self.unread_bytes.swap(0, Relaxed), is_paused: self.paused.load(Relaxed) != 0 }
+        BackoffReport { unread_bytes: self.unread_bytes.swap(0, Relaxed), is_paused: self.has_paused() }
     }
 
     fn settle(&self, len: u64, used_bytes: u64, unread_bytes: u64) {
         let account = account_of(len);
         let debt = DEBT_BYTES.max(len.cast_signed().saturating_mul(2));
-        let credit = &mut self.credits.lock()[account];
+        let PrefetchAccounts { each, shared_credit_bytes } = &mut *self.accounts.lock();
+        let PrefetchAccount { credit_bytes: credit, crops_in_a_row } = &mut each[account];
         let was_paused = *credit < 0;
         *credit += (used_bytes / READ_PER_UNREAD).cast_signed() - unread_bytes.cast_signed();
+        *crops_in_a_row = if (1..unread_bytes).contains(&used_bytes) { crops_in_a_row.saturating_add(1) } else { 0 };
+        if !was_paused && *credit < 0 {
+            let loan = (-*credit).min(*shared_credit_bytes);
+            *shared_credit_bytes -= loan;
+            *credit += loan;
+        }
         *credit = (*credit).clamp(-debt, CREDIT_BYTES_MAX.max(CREDIT_ENTRIES_MAX * len.cast_signed()));
-        if was_paused == (*credit < 0) {
+
+        let lost_bytes = if *crops_in_a_row >= CROPS_IN_A_ROW { self.ahead_bytes.load(Relaxed) } else { 0 };
+        let is_paused = *credit < 0 || *credit + *shared_credit_bytes < lost_bytes.cast_signed();
+        if was_paused == is_paused {
             return;
         }
         *credit = if was_paused { DEBT_BYTES } else { -debt };
@@ -208,7 +273,7 @@ pub(crate) struct ReadTally {
     own_len: u64,
     is_probe: bool,
     len: u64,
-    is_small_file: bool,
+    is_whole_file: bool,
     fetched_bytes: AtomicU64,
     read_bytes: AtomicU64,
     is_opened: AtomicBool,
@@ -220,13 +285,24 @@ impl ReadTally {
     }
 
     pub fn note_opened(&self) {
-        self.is_opened.store(true, Relaxed);
+        if !self.is_opened.swap(true, Relaxed) {
+            self.backoff.ahead_bytes.fetch_sub(self.len, Relaxed);
+        }
     }
 
-    /// Without an order, the first bytes of a small file would fetch all of it too.
     pub fn note_read(&self, range: &Range<u64>) {
-        let bytes = if self.is_small_file && range.start == 0 { self.len } else { range.end - range.start };
-        self.read_bytes.fetch_add(bytes, Relaxed);
+        self.read_bytes.fetch_add(range.end - range.start, Relaxed);
+    }
+
+    /// Without an order, this read would have fetched the whole file too.
+    pub fn note_needed_whole(&self) {
+        if self.is_whole_file {
+            self.read_bytes.fetch_add(self.len, Relaxed);
+        }
+    }
+
+    pub fn has_reads(&self) -> bool {
+        self.read_bytes.load(Relaxed) > 0
     }
 
     pub fn unread_bytes(&self) -> u64 {
@@ -237,6 +313,9 @@ impl ReadTally {
 impl Drop for ReadTally {
     fn drop(&mut self) {
         let backoff = &self.backoff;
+        if !self.is_opened.load(Relaxed) {
+            backoff.ahead_bytes.fetch_sub(self.len, Relaxed);
+        }
         if self.read_bytes.load(Relaxed) > 0 {
             backoff.unread_opens.store(0, Relaxed);
         } else if self.is_opened.load(Relaxed) {
@@ -244,13 +323,17 @@ impl Drop for ReadTally {
         }
 
         let fetched = self.fetched_bytes.load(Relaxed).min(self.len);
-        if fetched == 0 || backoff.is_excusing.load(Relaxed) {
+        if fetched == 0 {
             return;
         }
         let used = self.read_bytes.load(Relaxed).min(fetched);
         if used > 0 || !self.is_opened.load(Relaxed) {
             backoff.unread_bytes.fetch_add(fetched - used, Relaxed);
         } else if backoff.page_cache_bytes.fetch_add(fetched, Relaxed) < PAGE_CACHE_BYTES_FREE {
+            return;
+        }
+        if backoff.is_withdrawing.load(Relaxed) {
+            backoff.withdrawn_bytes.fetch_add(fetched - used, Relaxed);
             return;
         }
         if self.is_probe {

@@ -3,7 +3,7 @@
 use super::entry::{CacheEntry, EntryHold};
 use super::epoch_detector::SLICED_BYTES_MIN;
 use super::readahead::Readahead;
-use super::reading::Reading;
+use super::reading::{Reading, whole_bytes_max};
 use super::{ByteSource, CHUNK_BYTES, DataFile, Shared};
 use crate::buffer_pool;
 use crate::error::Result;
@@ -75,6 +75,11 @@ impl CachedFile {
     /// storage or the disk. Returns its result, or `None` if it was not called.
     #[must_use]
     pub fn with_content<T>(&self, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        self.peek_content(use_content).inspect(|_| self.note_read_whole())
+    }
+
+    /// [`CachedFile::with_content`] that does not count as a read.
+    pub(super) fn peek_content<T>(&self, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         self.use_ready(|in_memory, len| match in_memory {
             Some(content) => Some(use_content(&content)),
             None => BUFFER.with_borrow_mut(|buffer| {
@@ -92,6 +97,12 @@ impl CachedFile {
                 buffer_pool::fill(len, |content| self.hold.read_nonblocking(content, 0).then_some(()).ok_or(())).ok()
             })
         })
+        .inspect(|_| self.note_read_whole())
+    }
+
+    /// Tells the back-off that a reader has got all of the file.
+    pub(crate) fn note_read_whole(&self) {
+        self.hold.entry.tally().inspect(|tally| tally.note_needed_whole());
     }
 
     /// Calls `read` with the length of a small file that is complete, and with its content unless that is on the disk.
@@ -111,7 +122,6 @@ impl CachedFile {
             None => None,
         };
         let used = read(in_memory, len as usize)?;
-        entry.tally().inspect(|tally| tally.note_read(&(0..len)));
         shared.counters.cache_bytes.add(len);
         shared.counters.hits.add(1);
         Some(used)
@@ -129,6 +139,9 @@ impl CachedFile {
     pub(crate) async fn read_pieces(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Vec<Bytes>> {
         let EntryHold { shared, entry } = &self.hold;
         entry.tally().inspect(|tally| tally.note_read(&range));
+        if self.reads_ahead && range.start == 0 && entry.len <= whole_bytes_max(true) {
+            self.note_read_whole();
+        }
         if self.is_unannounced && entry.len >= SLICED_BYTES_MIN && !range.is_empty() {
             shared.epochs.lock().read_unannounced(entry.key.ino, entry.len, &range);
         }

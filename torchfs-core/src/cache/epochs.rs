@@ -46,7 +46,7 @@ pub struct EpochRow {
     /// Microseconds that its readers waited for a processor. [`EpochStats::reader_time`] does not include them.
     #[serde(default)]
     pub processor_us: u64,
-    /// Prefetched bytes that its readers have passed over.
+    /// Prefetched bytes that its readers have passed over, or that were withdrawn.
     #[serde(default)]
     pub unread_bytes: u64,
     /// Whether prefetching was paused for some of its entries, because too many bytes went unread.
@@ -325,6 +325,19 @@ impl Epochs {
             sum.unread_bytes += report.unread_bytes;
             sum.is_paused |= report.is_paused;
         }
+    }
+
+    /// Prefetched bytes were withdrawn. They count for the latest epoch of their name, or else for the latest of all.
+    pub fn note_unread(&mut self, name: Option<&OrderName>, bytes: u64) {
+        let own = self.all.iter().rposition(|epoch| epoch.name.as_ref() == name);
+        if let Some(at) = own.or(self.all.len().checked_sub(1)) {
+            self.all[at].backoff.unread_bytes += bytes;
+        }
+    }
+
+    /// So many bytes of the client's traffic belong to no epoch.
+    pub fn exclude_traffic(&mut self, received_bytes: u64) {
+        self.counted_traffic.received_bytes += received_bytes;
     }
 
     /// A range is read of a file of `len` bytes that no order names.

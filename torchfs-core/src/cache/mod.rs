@@ -84,6 +84,7 @@ mod segments;
 mod stream;
 mod unnamed;
 mod warm;
+mod waste;
 mod writers;
 
 #[doc(hidden)]
@@ -114,11 +115,13 @@ pub(crate) use ranges::{RecordMemory, RecordRead};
 pub use readahead::READ_BUFFER_BYTES_DEFAULT;
 pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
-pub(crate) use reading::UncachedFile;
+pub(crate) use reading::{UncachedFile, whole_bytes_max};
 #[doc(hidden)]
 pub use unnamed::called_by;
 pub(crate) use unnamed::{EpochReads, with_caller};
 pub use warm::{CacheCoverage, Warming};
+#[doc(hidden)]
+pub use waste::{TrafficWaste, WasteCause};
 pub(crate) use writers::Writers;
 
 use crate::error::Result;

@@ -1,12 +1,12 @@
 //! [`PrefetchedFiles`]: keeps the [`ReadTally`] of each file that a timeline has prefetched, until its epoch is done with it.
 
-use super::Index;
 use super::backoff::{BackoffReport, PrefetchBackoff, ProbeBudget, ReadTally};
 use super::entry::CacheEntry;
+use super::{Index, SMALL_FILE_BYTES_MAX};
 use crate::ids::FileKey;
-use crate::policy::OrderName;
 use crate::policy::eviction::NextUse;
-use std::collections::BTreeMap;
+use crate::policy::{DataFile, OrderName};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +18,31 @@ const EXAMINED_PER_OPEN: usize = 4;
 /// A closed file may be opened again at once, and a read-only mount closes files between two reads.
 const IDLE_TIME: Duration = Duration::from_secs(2);
 
+/// A file has been read once its order has had a turn of all workers, and at least so many further opens.
+const LATER_OPENS_MIN: u64 = 8;
+
 /// It has at most the files of the cache.
 #[derive(Debug, Default)]
 pub(super) struct PrefetchedFiles {
     pub probes: Arc<ProbeBudget>,
-    backoffs: Vec<(Option<OrderName>, Arc<PrefetchBackoff>)>,
+    orders: Vec<PrefetchedOrder>,
     files: BTreeMap<FileKey, PrefetchedFile>,
     examined: Option<FileKey>,
+}
+
+#[derive(Debug)]
+struct PrefetchedOrder {
+    name: Option<OrderName>,
+    backoff: Arc<PrefetchBackoff>,
+    /// Its latest opens, the oldest first.
+    opened: VecDeque<DataFile>,
+}
+
+/// The files that may be finished when their order has a further open.
+#[derive(Debug, Default)]
+pub(super) struct EarlierOpens {
+    previous: Option<DataFile>,
+    turn_ago: Option<DataFile>,
 }
 
 #[derive(Debug)]
@@ -38,11 +56,23 @@ struct PrefetchedFile {
 
 impl PrefetchedFiles {
     fn backoff(&self, name: Option<&OrderName>) -> Option<&Arc<PrefetchBackoff>> {
-        self.backoffs.iter().find(|(other, _)| other.as_ref() == name).map(|(_, backoff)| backoff)
+        self.orders.iter().find(|order| order.name.as_ref() == name).map(|order| &order.backoff)
     }
 
-    pub fn declines(&self, name: Option<&OrderName>, len: u64) -> bool {
-        self.backoff(name).is_some_and(|backoff| backoff.declines(len))
+    pub fn declines(&self, name: Option<&OrderName>, len: u64, depth_bytes: u64) -> bool {
+        self.backoff(name).is_some_and(|backoff| backoff.declines(len) || backoff.exceeds_depth(len, depth_bytes))
+    }
+
+    /// The reader of a name has opened an announced file.
+    pub fn note_opened(&mut self, name: Option<&OrderName>, file: DataFile, turn_files: u64) -> EarlierOpens {
+        let Some(order) = self.orders.iter_mut().find(|order| order.name.as_ref() == name) else {
+            return EarlierOpens::default();
+        };
+        order.backoff.note_reached(file.bytes);
+        let previous = order.opened.back().copied();
+        order.opened.push_back(file);
+        let is_full = order.opened.len() as u64 > turn_files.max(LATER_OPENS_MIN);
+        EarlierOpens { previous, turn_ago: if is_full { order.opened.pop_front() } else { None } }
     }
 
     pub fn take_report(&self, name: Option<&OrderName>) -> BackoffReport {
@@ -52,7 +82,11 @@ impl PrefetchedFiles {
     pub fn add(&mut self, name: Option<&OrderName>, epoch: u64, entry: &CacheEntry) {
         let backoff = self.backoff(name).cloned().unwrap_or_else(|| {
             let backoff = PrefetchBackoff::new(self.probes.clone());
-            self.backoffs.push((name.cloned(), backoff.clone()));
+            self.orders.push(PrefetchedOrder {
+                name: name.cloned(),
+                backoff: backoff.clone(),
+                opened: VecDeque::new(),
+            });
             backoff
         });
         let tally = backoff.tally(entry.len, entry.len, true);
@@ -68,35 +102,59 @@ impl PrefetchedFiles {
 
 impl Index {
     /// Call this when epochs of a name are withdrawn or replaced.
-    pub(super) fn excuse_prefetched(&mut self, name: Option<&OrderName>, is_withdrawn: impl Fn(u64) -> bool) {
-        let Index { prefetched, residency, .. } = self;
+    pub(super) fn withdraw_prefetched(&mut self, name: Option<&OrderName>, is_withdrawn: impl Fn(u64) -> bool) {
+        let Index { prefetched, residency, epochs, .. } = self;
         let Some(backoff) = prefetched.backoff(name).cloned() else { return };
-        backoff.excusing(|| prefetched.files.retain(|_, file| file.name.as_ref() != name || !is_withdrawn(file.epoch)));
+        backoff
+            .withdrawing(|| prefetched.files.retain(|_, file| file.name.as_ref() != name || !is_withdrawn(file.epoch)));
+        epochs.lock().note_unread(name, backoff.take_report().unread_bytes);
         if !residency.timelines().any(|(other, timeline)| other == name && timeline.last_epoch().is_some()) {
-            prefetched.backoffs.retain(|(other, _)| other.as_ref() != name);
+            prefetched.orders.retain(|order| order.name.as_ref() != name);
+        }
+    }
+
+    /// Settles files that are finished. Waiting for [`IDLE_TIME`] would let a fast reader waste much meanwhile.
+    pub(super) fn settle_opened(&mut self, EarlierOpens { previous, turn_ago }: EarlierOpens) {
+        let has_reads = |key| self.prefetched.files.get(&key).is_some_and(|file| file.tally.has_reads());
+        let previous = previous.filter(|file| has_reads(file.key) && !self.is_open(file.key));
+        // A read-only mount keeps files open for a while. A small one is read at once.
+        let turn_ago = turn_ago.filter(|file| file.bytes <= SMALL_FILE_BYTES_MAX || !self.is_open(file.key));
+        for file in previous.into_iter().chain(turn_ago) {
+            if !self.is_expected(file.key) {
+                self.prefetched.remove(file.key);
+            }
         }
     }
 
     /// Settles some files that stay in the cache, if nothing more of them is read in their epoch.
     pub(super) fn examine_prefetched(&mut self, now: Instant) {
-        let Index { prefetched, residency, open, .. } = self;
         for _ in 0..EXAMINED_PER_OPEN {
-            let after = prefetched.examined.take().map_or(Bound::Unbounded, Bound::Excluded);
-            let Some((&key, file)) = prefetched.files.range_mut((after, Bound::Unbounded)).next() else { continue };
-            prefetched.examined = Some(key);
+            let after = self.prefetched.examined.take().map_or(Bound::Unbounded, Bound::Excluded);
+            let Some((&key, _)) = self.prefetched.files.range((after, Bound::Unbounded)).next() else { continue };
+            self.prefetched.examined = Some(key);
 
-            let is_open = residency.get(key).is_some_and(|resident| open.contains_key(&resident.content.name));
-            let mut own = residency.timelines().filter(|(name, _)| *name == file.name.as_ref());
-            let is_expected = own.any(|(_, timeline)| match timeline.next_use(key) {
-                NextUse::At(place) => timeline.epoch_bytes(place).is_some_and(|(epoch, _)| epoch <= file.epoch),
-                NextUse::Read | NextUse::Unknown => false,
-            });
+            let is_idle = !self.is_open(key) && !self.is_expected(key);
+            let Some(file) = self.prefetched.files.get_mut(&key) else { continue };
             let unread = file.tally.unread_bytes();
             let since = file.idle.filter(|&(before, _)| before == unread).map_or(now, |(_, since)| since);
-            file.idle = (!is_open && !is_expected).then_some((unread, since));
-            if unread == 0 || (file.idle.is_some() && now >= since + IDLE_TIME) {
-                prefetched.files.remove(&key);
+            file.idle = is_idle.then_some((unread, since));
+            if unread == 0 || (is_idle && now >= since + IDLE_TIME) {
+                self.prefetched.remove(key);
             }
         }
+    }
+
+    fn is_open(&self, key: FileKey) -> bool {
+        self.residency.get(key).is_some_and(|resident| self.open.contains_key(&resident.content.name))
+    }
+
+    /// Whether the epoch for which a file was prefetched has a further entry for it.
+    fn is_expected(&self, key: FileKey) -> bool {
+        let Some(file) = self.prefetched.files.get(&key) else { return false };
+        let mut own = self.residency.timelines().filter(|(name, _)| *name == file.name.as_ref());
+        own.any(|(_, timeline)| match timeline.next_use(key) {
+            NextUse::At(place) => timeline.epoch_bytes(place).is_some_and(|(epoch, _)| epoch <= file.epoch),
+            NextUse::Read | NextUse::Unknown => false,
+        })
     }
 }

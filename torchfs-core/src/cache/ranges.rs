@@ -98,6 +98,11 @@ impl Cache {
         }
     }
 
+    /// Counts prefetched bytes that an order has withdrawn.
+    pub(crate) fn records_withdrawn(&self, name: &OrderName, bytes: u64) {
+        self.shared.epochs.lock().note_unread(Some(name), bytes);
+    }
+
     /// Counts bytes that were fetched from storage and are not cached.
     pub(crate) fn ranges_fetched(&self, bytes: u64) {
         self.shared.count_fetched(bytes);

@@ -21,6 +21,11 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+/// A file of at most this length is fetched whole when its first bytes are read.
+pub(crate) fn whole_bytes_max(has_cache: bool) -> u64 {
+    if has_cache { SMALL_FILE_BYTES_MAX } else { CHUNK_BYTES }
+}
+
 /// A longer read is done in parts of this length, one after the other.
 const PART_BYTES: u64 = 4 * RUN_BYTES_MAX;
 
@@ -174,7 +179,7 @@ impl Fetcher for Reading<'_> {
     }
 
     fn whole_bytes_max(&self) -> u64 {
-        if self.hold.is_some() { SMALL_FILE_BYTES_MAX } else { CHUNK_BYTES }
+        whole_bytes_max(self.hold.is_some())
     }
 
     fn readahead_bytes(&self) -> u64 {

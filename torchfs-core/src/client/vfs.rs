@@ -145,15 +145,14 @@ impl Vfs<'_> {
     }
 
     /// Like [`File::with_content`], for a file that is about to be opened, such as the [next
-    /// one of an order](File::next_announced). It does not count as an open.
+    /// one of an order](File::next_announced). It counts neither as an open nor as a read.
     #[must_use]
     pub fn with_content<T>(self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let inner = &self.client.inner;
-        let used = match inner.orders.records.peek_file(file).filter(|_| file.bytes <= crate::cache::CHUNK_BYTES) {
+        match inner.orders.records.peek_file(file).filter(|_| file.bytes <= crate::cache::CHUNK_BYTES) {
             Some(content) => Some(use_content(&content)),
             None => inner.cache.as_ref()?.with_content(file, use_content),
-        };
-        used.inspect(|_| self.client.stripes().note_used(file.bytes))
+        }
     }
 
     /// Records an answered request of this client.

@@ -1,7 +1,9 @@
 //! Converts between types of the kernel interface and types of TorchFS. No decisions.
 
+use crate::fs::block_size::block_bytes;
 use crate::fs::caller::Caller;
 use crate::fs::handles::AccessMode;
+use crate::fs::kernel_cache::KernelCache;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::{FallocateMode, OpenRequest, WritePosition};
 use fuser::{FileAttr, FileHandle, FileType, INodeNo, OpenAccMode, OpenFlags, Owner, Request, TimeOrNow};
@@ -126,7 +128,7 @@ pub fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-pub fn attr(attr: &Attr) -> FileAttr {
+pub fn attr(attr: &Attr, kernel: &KernelCache) -> FileAttr {
     FileAttr {
         ino: INodeNo(attr.ino.0),
         size: attr.size,
@@ -141,9 +143,7 @@ pub fn attr(attr: &Attr) -> FileAttr {
         uid: attr.uid,
         gid: attr.gid,
         rdev: attr.rdev,
-        // Programs such as cp use this as buffer size. Large requests are cheapest, since they read and write a whole
-        // shard at a time.
-        blksize: 128 * 1024,
+        blksize: block_bytes(attr, kernel),
         flags: 0,
     }
 }
@@ -187,6 +187,6 @@ pub fn new_inode(kind: NewKind, mode: u32, owner: Owner) -> NewInode {
 }
 
 /// Attributes of a directory of which the kernel uses only the type and the number.
-pub fn bare_directory(ino: InodeId) -> FileAttr {
-    attr(&Attr { ino, ..ControlInode::Directory.attr(SystemTime::UNIX_EPOCH) })
+pub fn bare_directory(ino: InodeId, kernel: &KernelCache) -> FileAttr {
+    attr(&Attr { ino, ..ControlInode::Directory.attr(SystemTime::UNIX_EPOCH) }, kernel)
 }

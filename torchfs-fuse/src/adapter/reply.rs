@@ -61,14 +61,14 @@ impl Reply<Attr> for ReplyEntry {
         volume.name_sent(&attr);
         let ttl = volume.kernel.ttl;
         let attribute_ttl = volume.handles.attribute_ttl(attr.ino, ttl.min(NEW_INODE_TTL));
-        self.entry_with_ttls(&attribute_ttl, &ttl, &convert::attr(&attr), GENERATION);
+        self.entry_with_ttls(&attribute_ttl, &ttl, &convert::attr(&attr, &volume.kernel), GENERATION);
     }
 }
 
 /// Attributes, and how long the kernel may cache them.
 impl Reply<(Attr, Duration)> for ReplyAttr {
-    fn send(self, (attr, ttl): (Attr, Duration), _volume: &Volume) {
-        self.attr(&ttl, &convert::attr(&attr));
+    fn send(self, (attr, ttl): (Attr, Duration), volume: &Volume) {
+        self.attr(&ttl, &convert::attr(&attr, &volume.kernel));
     }
 }
 
@@ -120,7 +120,13 @@ impl Reply<OpenReply> for ReplyOpen {
 impl Reply<(Attr, OpenReply)> for ReplyCreate {
     fn send(self, (attr, opened): (Attr, OpenReply), volume: &Volume) {
         let handle = FileHandle(opened.handle);
-        self.created(&volume.kernel.ttl, &convert::attr(&attr), GENERATION, handle, open_flags(&opened));
+        self.created(
+            &volume.kernel.ttl,
+            &convert::attr(&attr, &volume.kernel),
+            GENERATION,
+            handle,
+            open_flags(&opened),
+        );
     }
 
     fn outcome((attr, opened): &(Attr, OpenReply)) -> OperationOutcome {

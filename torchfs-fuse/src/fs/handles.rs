@@ -13,8 +13,8 @@ use crate::fs::caller::WriterProcesses;
 use crate::journal::{JournalSlot, MountJournal, unique};
 use bytes::Bytes;
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use torchfs_core::serial::SerialMutex;
 use torchfs_core::{Error, ErrorKind, File, InodeId, Result};
@@ -59,6 +59,8 @@ pub struct OpenFile {
     /// A commit failed, and a close(2) or fsync(2) reported it.
     has_failed: AtomicBool,
     relies_on_pages: AtomicBool,
+    /// If it shows how announced files are read: the length of its file, and the bytes that the kernel has requested.
+    witness: OnceLock<(u64, AtomicU64)>,
 }
 
 /// Whether a handle is open for writing.
@@ -88,6 +90,7 @@ impl OpenFile {
             has_changed: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             relies_on_pages: AtomicBool::new(false),
+            witness: OnceLock::new(),
         }
     }
 
@@ -121,6 +124,22 @@ impl OpenFile {
     /// Whether the kernel should have had all pages. Returns true only once.
     pub fn take_reliance(&self) -> bool {
         self.relies_on_pages.load(Ordering::Relaxed) && self.relies_on_pages.swap(false, Ordering::Relaxed)
+    }
+
+    /// Counts the reads from now on.
+    pub fn make_witness(&self, file_bytes: u64) {
+        self.witness.get_or_init(|| (file_bytes, AtomicU64::new(0)));
+    }
+
+    pub fn note_read(&self, bytes: u64) {
+        if let Some((_, read_bytes)) = self.witness.get() {
+            read_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// The length of the file of a witness, and the bytes that were read of it.
+    pub fn witnessed(&self) -> Option<(u64, u64)> {
+        self.witness.get().map(|(file_bytes, read_bytes)| (*file_bytes, read_bytes.load(Ordering::Relaxed)))
     }
 }
 

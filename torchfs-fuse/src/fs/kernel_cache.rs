@@ -7,6 +7,7 @@ mod pages;
 mod readahead;
 
 pub use groups::PermissionCheck;
+pub use pages::is_small;
 pub use readahead::{KernelReadahead, READAHEAD_BYTES};
 
 use crate::fs::handles::{AccessMode, OpenFile};

@@ -3,6 +3,7 @@
 //!
 //! It reaches the kernel only through [`KernelNotifier`](kernel_cache::KernelNotifier), so tests run without a kernel.
 
+pub mod block_size;
 pub mod caller;
 pub mod handles;
 pub mod job;
@@ -11,6 +12,7 @@ pub mod kernel_release;
 mod late_client;
 mod new_token;
 mod page_prefetcher;
+mod preload_trial;
 pub mod read_only_watcher;
 pub mod signals;
 pub mod special;

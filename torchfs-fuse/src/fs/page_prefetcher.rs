@@ -1,8 +1,10 @@
 //! Stores the next files of an announced order in the kernel's page cache before they are read.
 //!
-//! The kernel does not report reads from the page cache. So one of [`MARK_INTERVAL`] files is not stored. The kernel
-//! requests it, which shows the position of the reader.
+//! The kernel does not report reads from the page cache. So some files, the *marks*, are not stored. The kernel requests them,
+//! which shows the position of the reader. They are also the witnesses of a [`PreloadTrial`].
 
+use crate::fs::kernel_cache::is_small;
+use crate::fs::preload_trial::{PreloadTrial, WITNESS_INTERVAL};
 use crate::fs::volume::Volume;
 use crate::fs::volume::inode_files::AnnouncedRead;
 use futures::FutureExt;
@@ -14,45 +16,74 @@ use tokio::task::spawn_blocking;
 use torchfs_core::policy::DataFile;
 use torchfs_core::{File, InodeId};
 
-/// Maximum number of files between the reader and the last stored one.
-const WINDOW_FILES: usize = 64;
+/// Maximum number of files between the reader and the last stored one. Two of them are marks.
+const WINDOW_FILES_MAX: usize = 2 * WITNESS_INTERVAL as usize;
 
-/// One of this many files is not stored.
-const MARK_INTERVAL: usize = WINDOW_FILES / 2;
+/// The window is this part of the files that were read in order. A reader that stops leaves it unread.
+const WINDOW_PART: usize = 8;
 
 /// Number of threads that store files. One alone is slower than a reader that does not compute.
 const THREADS: usize = 2;
 
-/// The next files of the reader, after its last known position.
+/// The files of the reader, from its last known position on.
 #[derive(Debug, Default)]
 struct PrefetchWindow {
-    files: VecDeque<InodeId>,
+    files: VecDeque<WindowFile>,
     /// The file after the window.
     next: Option<DataFile>,
-    /// Number of files added since the last one that was not stored.
+    /// Number of files added since the last mark.
     since_mark: usize,
+    /// Number of files passed since the last witness that was not read whole.
+    run_files: usize,
+    trial: PreloadTrial,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct WindowFile {
+    ino: InodeId,
+    bytes: u64,
+    is_stored: bool,
 }
 
 impl PrefetchWindow {
-    /// Advances the window to the last file that was read.
-    fn follow(&mut self, read: AnnouncedRead) {
-        match self.files.iter().position(|&ino| ino == read.ino) {
-            Some(at) => drop(self.files.drain(..=at)),
-            None => *self = PrefetchWindow { next: Some(read.next), ..PrefetchWindow::default() },
+    /// Advances the window to the last file that was read, and judges the witnesses before it.
+    fn follow(&mut self, read: AnnouncedRead, requested_bytes: impl Fn(InodeId) -> u64) {
+        let current = WindowFile { ino: read.ino, bytes: read.file_bytes, is_stored: false };
+        if !self.files.iter().any(|file| file.ino == read.ino) {
+            let next = self.next.replace(read.next).filter(|next| next.key.ino != read.ino);
+            self.files.extend(next.map(|next| WindowFile { ino: next.key.ino, bytes: next.bytes, is_stored: false }));
+            self.files.push_back(current);
+            self.since_mark = 0;
+        }
+
+        while let Some(&passed) = self.files.front().filter(|file| file.ino != read.ino) {
+            self.files.pop_front();
+            let is_whole = passed.is_stored || self.trial.note_witness(passed.bytes, requested_bytes(passed.ino));
+            self.run_files = if is_whole { self.run_files + 1 } else { 0 };
         }
     }
 
-    /// Whether the window has room for a batch of files.
+    fn mark_interval(&self) -> usize {
+        (self.run_files / WINDOW_PART).min(WINDOW_FILES_MAX) / 2
+    }
+
+    /// Whether the window has room for a batch of files. The first one in it is being read.
     fn is_due(&self) -> bool {
-        self.files.len() <= WINDOW_FILES - MARK_INTERVAL
+        self.mark_interval() > 1 && self.files.len() <= self.mark_interval() + 1
+    }
+
+    /// The next file, if it may be added.
+    fn admitted(&self) -> Option<DataFile> {
+        self.next.filter(|next| self.files.len() <= 2 * self.mark_interval() && self.trial.admits(next.bytes))
     }
 
     /// Adds a file. `next` is the file after it. Returns whether to store the file.
-    fn push(&mut self, ino: InodeId, next: Option<DataFile>) -> bool {
-        self.files.push_back(ino);
+    fn push(&mut self, file: DataFile, next: Option<DataFile>) -> bool {
+        let is_stored = self.since_mark != 0 && is_small(file.bytes);
+        self.files.push_back(WindowFile { ino: file.key.ino, bytes: file.bytes, is_stored });
         self.next = next;
-        self.since_mark = (self.since_mark + 1) % MARK_INTERVAL;
-        self.since_mark != 1
+        self.since_mark = if self.since_mark + 1 < self.mark_interval() { self.since_mark + 1 } else { 0 };
+        is_stored
     }
 }
 
@@ -61,7 +92,7 @@ pub async fn run(volume: &Arc<Volume>) {
     let (mut reads, mut window) = (volume.files.announced_reads(), PrefetchWindow::default());
     while reads.changed().await.is_ok() {
         let Some(read) = *reads.borrow_and_update() else { continue };
-        window.follow(read);
+        window.follow(read, |ino| volume.files.requested_bytes(ino));
         if !window.is_due() {
             continue;
         }
@@ -87,13 +118,11 @@ impl Volume {
     /// files to store, without those that the reader has requested meanwhile.
     fn open_ahead(&self, window: &mut PrefetchWindow) -> Vec<(DataFile, File)> {
         let mut stored = Vec::new();
-        while window.files.len() < WINDOW_FILES
-            && let Some(file) = window.next
-        {
+        while let Some(file) = window.admitted() {
             let (ahead, is_read) = self.files.open_ahead(file.key.ino);
             let opened = ahead.get_or_try_init(|| self.open_reader(file.key.ino)).now_or_never();
             let Some(Ok(open)) = opened else { break };
-            if window.push(file.key.ino, open.next_announced()) && !is_read {
+            if window.push(file, open.next_announced()) && !is_read {
                 stored.push((file, open.clone()));
             }
         }
@@ -104,42 +133,57 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::HashSet;
     use torchfs_core::{FileKey, Version};
 
+    const FILE_BYTES: u64 = 100;
+
     fn file(number: u64) -> DataFile {
-        DataFile { key: FileKey { ino: InodeId(number), version: Version(1) }, bytes: 1 }
+        DataFile { key: FileKey { ino: InodeId(number), version: Version(1) }, bytes: FILE_BYTES }
     }
 
-    /// Fills the window. Returns the files to store.
-    fn fill(window: &mut PrefetchWindow) -> Vec<u64> {
-        let mut stored = Vec::new();
-        while window.files.len() < WINDOW_FILES
-            && let Some(next) = window.next
-        {
-            let ino = next.key.ino;
-            if window.push(ino, Some(file(ino.0 + 1))) {
-                stored.push(ino.0);
+    /// A reader takes some files of an order. Returns those that it has requested, and those that were stored.
+    fn read(numbers: impl Iterator<Item = u64>) -> (HashSet<u64>, HashSet<u64>) {
+        let mut window = PrefetchWindow::default();
+        let mut requested = HashSet::new();
+        let mut stored = HashSet::new();
+        for number in numbers {
+            if stored.contains(&number) {
+                continue;
+            }
+            requested.insert(number);
+            let read = AnnouncedRead { ino: InodeId(number), file_bytes: FILE_BYTES, next: file(number + 1) };
+            window.follow(read, |ino| if requested.contains(&ino.0) { FILE_BYTES } else { 0 });
+            if !window.is_due() {
+                continue;
+            }
+            while let Some(next) = window.admitted() {
+                if window.push(next, Some(file(next.key.ino.0 + 1))) {
+                    stored.insert(next.key.ino.0);
+                }
             }
         }
-        stored
+        (requested, stored)
     }
 
     #[test]
-    fn the_reader_requests_one_file_per_interval_while_the_next_files_are_stored() {
-        let (mut window, interval) = (PrefetchWindow::default(), MARK_INTERVAL as u64);
-        window.follow(AnnouncedRead { ino: InodeId(0), next: file(1) });
-        let expected: Vec<u64> = (2..=interval).chain(interval + 2..=2 * interval).collect();
-        assert_eq!(fill(&mut window), expected);
-        window.follow(AnnouncedRead { ino: InodeId(1), next: file(2) });
-        assert!(!window.is_due(), "enough is stored");
-        for mark in (1..10).map(|round| round * interval + 1) {
-            window.follow(AnnouncedRead { ino: InodeId(mark), next: file(mark + 1) });
-            assert!(window.is_due());
-            let first = if mark == interval + 1 { 2 * interval + 1 } else { mark + interval };
-            let expected: Vec<u64> = (first..=mark + 2 * interval).filter(|ino| ino % interval != 1).collect();
-            assert_eq!(fill(&mut window), expected, "after {mark}");
+    fn a_reader_in_order_soon_requests_only_the_marks_and_leaves_few_files_unread() {
+        for count in [1, 40, 100, 300, 1000, 10_000] {
+            let (requested, stored) = read(0..count);
+            let unread = stored.iter().filter(|&&number| number >= count).count();
+            assert!(unread <= WINDOW_FILES_MAX.min(count as usize / WINDOW_PART), "{unread} after {count}");
+            let late = requested.iter().filter(|&&number| number >= 600).count() as u64;
+            assert!(late <= count.saturating_sub(600).div_ceil(WITNESS_INTERVAL.into()), "{late} of {count}");
         }
-        window.follow(AnnouncedRead { ino: InodeId(5000), next: file(5001) });
-        assert_eq!(fill(&mut window)[0], 5002, "another position in the order");
+    }
+
+    #[test]
+    fn a_reader_that_begins_to_skip_files_gets_few_of_them_stored() {
+        for period in [2, 3, 4, 8] {
+            let is_read = |number: &u64| *number < 1000 || !number.is_multiple_of(period);
+            let (_, stored) = read((0..10_000).filter(is_read));
+            let unread = stored.iter().filter(|number| !is_read(number)).count();
+            assert!(unread <= 2 * WINDOW_FILES_MAX, "{unread} with the period {period}");
+        }
     }
 }

@@ -19,6 +19,7 @@ pub use listing::ReaddirEntry;
 pub use request::{FallocateMode, OpenRequest, SeekTarget, WritePosition};
 
 use crate::control::{self, ControlFile, MountReport, MountStats, OutageStats, ScheduleFile};
+use crate::fs::block_size::has_small_blocks;
 use crate::fs::caller::{Caller, WriterProcesses};
 use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule, RecentListings};
 use crate::fs::kernel_cache::KernelCache;
@@ -535,8 +536,7 @@ impl Volume {
         }
         let (has_attributes, attr) = (self.kernel.open(&open), open.file.attr());
         let unfinished = UnfinishedOpen { kernel: &self.kernel, open: &open };
-        // A file that is open for writing shows no holes.
-        if !has_attributes || (may_change && has_holes(&attr)) {
+        if !has_attributes || (may_change && differs_for_writers(&attr)) {
             self.kernel.replace_attributes(&attr);
         }
         self.opens.add(1);
@@ -621,8 +621,9 @@ impl Drop for UnfinishedOpen<'_> {
     }
 }
 
-fn has_holes(attr: &Attr) -> bool {
-    attr.allocated < attr.size
+/// Whether a file has other attributes while it is open for writing. It then shows no holes, and a large block size.
+fn differs_for_writers(attr: &Attr) -> bool {
+    attr.allocated < attr.size || has_small_blocks(attr)
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! `torchfs stats --epochs`: cache hits of each epoch, and what the readers waited for.
 
+use super::waste::{self, RECORD_HINT};
 use crate::output::{self, count_text, micros_text, printable, size_text, table, wrapped};
 use std::io::{self, Write};
-use torchfs_core::cache::{Bottleneck, EpochRow, EpochStats};
+use torchfs_core::cache::{Bottleneck, EpochRow, EpochStats, TrafficWaste};
 
 /// Readers that wait for less than this part of their time count as not waiting.
 const IDLE_PART: f64 = 0.01;
@@ -26,16 +27,19 @@ const OPENED_AHEAD_MAX: u64 = 128;
 const GROUP_COLUMN: &str = "from group";
 
 const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that is \
-                             `torchfs.announce(loader)`, with `record_reads` if samples are parts of files. docs/mount/schedule.md shows \
+                             `torchfs.announce(loader)`, with `record=` if samples are parts of files. docs/mount/schedule.md shows \
                              it for other programs.";
-
-const RECORD_HINT: &str = "`torchfs.announce(loader, paths=torchfs.record_reads(dataset, FILE))`";
 
 /// A training loop that waits for less than this part (1/20) of its time needs no advice.
 const LOOP_WAIT_PART: u64 = 20;
 
 /// Writes the reads and the times of each epoch, and a conclusion about the last complete one of each order.
 pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
+    write_with(out, rows, TrafficWaste::of_epochs(rows).map(waste::verdict))
+}
+
+/// As [`write`], with the verdict on the waste of these and further rows.
+pub fn write_with(out: &mut impl Write, rows: &[EpochRow], waste: Option<String>) -> io::Result<()> {
     if rows.is_empty() {
         return writeln!(out, "no file was opened for reading yet");
     }
@@ -59,6 +63,7 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
             lines.extend(would_gain_from_order(row).then(|| ANNOUNCE_HINT.to_owned()));
         }
     }
+    lines.extend(waste);
     let has = |is_such: fn(&EpochRow) -> bool| rows.iter().any(is_such);
     let remarks = [
         (true, ""),
@@ -201,11 +206,11 @@ pub fn last_whole(rows: &[EpochRow]) -> Option<&EpochRow> {
 
 /// The bottleneck of an epoch and how to remove it, what prefetching has wasted, and how long training has waited.
 pub fn verdict(row: &EpochRow) -> String {
-    let sentences = [Some(reader_verdict(row)), waste_verdict(row), loop_verdict(row)];
+    let sentences = [Some(reader_verdict(row)), backoff_verdict(row), loop_verdict(row)];
     sentences.into_iter().flatten().collect::<Vec<_>>().join(". ")
 }
 
-fn waste_verdict(row: &EpochRow) -> Option<String> {
+fn backoff_verdict(row: &EpochRow) -> Option<String> {
     row.backed_off.then(|| match row.unread_bytes {
         0 => "Prefetching has backed off, because the page cache has the files or they are not read".to_owned(),
         bytes => format!(

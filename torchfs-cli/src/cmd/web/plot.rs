@@ -2,8 +2,9 @@
 
 use super::html::{Html, remark};
 use crate::cmd::stats::epochs::{by_order, hits_text, last_whole, number_text, verdict};
+use crate::cmd::stats::waste;
 use crate::output::{count_text, micros_text};
-use torchfs_core::cache::{EpochRow, EpochStats};
+use torchfs_core::cache::{EpochRow, EpochStats, TrafficWaste};
 
 /// Most orders with a plot, and most epochs in it: the latest ones.
 const ORDERS_MAX: usize = 4;
@@ -70,6 +71,7 @@ pub fn epochs(rows: &[EpochRow]) -> Html {
             break;
         }
     }
+    orders.extend(TrafficWaste::of_epochs(rows).map(|found| remark(&waste::verdict(found))));
     if orders.is_empty() { remark("No file was opened for reading yet.") } else { orders.into_iter().collect() }
 }
 

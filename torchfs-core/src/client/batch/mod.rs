@@ -170,7 +170,8 @@ impl Client {
                     unexpected.push(index);
                     EntrySource::Range
                 }
-                ExpectedRead::Unfetched => EntrySource::Range,
+                ExpectedRead::Declined if entry.range == (0..entry.file.file.bytes) => EntrySource::DeclinedFile,
+                ExpectedRead::Unfetched | ExpectedRead::Declined => EntrySource::Range,
             };
         }
         let batch = BatchReader::new(self.clone(), located);

@@ -73,6 +73,8 @@ pub(super) struct LocatedEntry {
 pub(super) enum EntrySource {
     /// A file that counts as opened when its turn comes.
     WholeFile,
+    /// A file that has counted for an order, which has backed off. The cache keeps it as without an order.
+    DeclinedFile,
     /// A range that the cache may have when its turn comes.
     Range,
     /// The same, and the cache keeps its pages if that evicts nothing.
@@ -291,6 +293,7 @@ impl LocatedEntry {
                 }
                 Some(cached)
             }),
+            EntrySource::DeclinedFile => cache.and_then(|cache| cache.open_file(file.key, file.bytes)),
             EntrySource::Range | EntrySource::CacheableRange if self.range.is_empty() => None,
             EntrySource::CacheableRange => cache.and_then(|cache| cache.open_unless_evicting(file, &self.range)),
             EntrySource::Range => cache.and_then(|cache| cache.open_range(file, &self.range)),

@@ -2,7 +2,7 @@
 
 use super::File;
 use crate::buffer_pool;
-use crate::cache::ByteSource;
+use crate::cache::{ByteSource, whole_bytes_max};
 use crate::client::orders::records::{PrefetchedRecord, ReadTurn, WeakRecord};
 use crate::content::{FileContent, Provenance};
 use crate::error::Result;
@@ -36,6 +36,17 @@ impl File {
         self.reader.ordered.get().filter(|open| Some(open.file) == data_file(base))?.record.as_ref()?.upgrade()
     }
 
+    /// Counts the whole file as read: its reader gets pages that [`Vfs::with_content`](crate::client::Vfs::with_content) has provided.
+    #[doc(hidden)]
+    pub fn count_as_read(&self) {
+        let base = self.latest();
+        match self.prefetched(&base) {
+            Some(record) => record.note_needed_whole(),
+            None => _ = self.cache_entry(&base).inspect(|cached| cached.note_read_whole()),
+        }
+        self.client.stripes().note_used(base.attr.size);
+    }
+
     /// `None` leaves the read to the cache and its readahead.
     pub(super) async fn read_prefetched(
         &self,
@@ -43,7 +54,11 @@ impl File {
         source: &Arc<dyn ByteSource>,
         range: &Range<u64>,
     ) -> Option<Result<Bytes>> {
+        let cache = self.client.inner.cache.as_ref();
         if let Some(record) = self.prefetched(base) {
+            if range.start == 0 && base.attr.size <= whole_bytes_max(cache.is_some()) {
+                record.note_needed_whole();
+            }
             return self.wait_for(&record, range).await.map(Ok);
         }
         let file = data_file(base)?;
@@ -52,7 +67,6 @@ impl File {
         let gaps = pieces.iter().filter(|(_, record)| record.is_none());
         let gap_bytes: u64 = gaps.map(|(gap, _)| gap.end - gap.start).sum();
 
-        let cache = self.client.inner.cache.as_ref();
         if found.turn == ReadTurn::Due {
             self.reader.unannounced_bytes.store(0, Relaxed);
             cache.inspect(|cache| cache.note_traffic(self.client.traffic()));
@@ -62,7 +76,9 @@ impl File {
                 cache?.note_unnamed(file.key.ino, true, || None);
                 return None;
             }
-            if self.reader.unannounced_bytes.fetch_add(gap_bytes, Relaxed) + gap_bytes > UNANNOUNCED_BYTES_MAX {
+            if found.is_declined
+                || self.reader.unannounced_bytes.fetch_add(gap_bytes, Relaxed) + gap_bytes > UNANNOUNCED_BYTES_MAX
+            {
                 return None;
             }
         }

@@ -33,7 +33,7 @@ use open_files::{RecentEntries, UnexpectedOpens};
 use overlap::{JoinedRecords, join_overlapping};
 use parking_lot::{Mutex, RwLock};
 use part::{OrderPart, RecordKey};
-use planner::RecordPlanner;
+use planner::{PREFETCH_DEPTH_BYTES, RecordPlanner};
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -88,6 +88,8 @@ struct FollowedOrder {
     unexpected: UnexpectedOpens,
     fetches: OrderFetches,
     is_finished: bool,
+    /// Whether the back-off has paused it or limited its depth. It then says little about what will be read.
+    is_doubted: bool,
 }
 
 /// A read that counts for an order.
@@ -99,6 +101,8 @@ struct TakenEntry {
     key: RecordKey,
     record: Option<PrefetchedRecord>,
     backoff: BackoffReport,
+    /// Whether the back-off has left it to its reader. It is then read as without an order.
+    is_declined: bool,
 }
 
 /// What the orders have for a read.
@@ -107,6 +111,8 @@ pub(in crate::client) enum ExpectedRead {
     Prefetched(PrefetchedRecord),
     /// An order names it, but has not fetched it.
     Unfetched,
+    /// An order names it, but has backed off.
+    Declined,
     Unexpected,
 }
 
@@ -162,9 +168,10 @@ impl RecordOrders {
             }
         }
         let new = || SerialMutex::new(FollowedOrder::new(self.probes.clone()));
-        let mut order = registry.orders.entry(name).or_insert_with(new).lock();
+        let mut order = registry.orders.entry(name.clone()).or_insert_with(new).lock();
         order.fetches.dataset_id = dataset_id;
         let announced = order.announce(part, room, self.fetcher.buffers.tick());
+        self.report_withdrawn(&name, &order);
         drop(order);
         registry.drop_unused(self.fetcher.cache.as_ref());
         announced
@@ -210,9 +217,17 @@ impl RecordOrders {
         let mut registry = self.registry.write();
         if let Some(order) = registry.orders.get(name) {
             let mut order = order.lock();
-            order.backoff.clone().excusing(|| change(&mut order));
+            order.backoff.clone().withdrawing(|| change(&mut order));
+            self.report_withdrawn(name, &order);
             drop(order);
             registry.drop_unused(self.fetcher.cache.as_ref());
+        }
+    }
+
+    /// No read may follow that would report it.
+    fn report_withdrawn(&self, name: &OrderName, order: &FollowedOrder) {
+        if let Some(cache) = &self.fetcher.cache {
+            cache.records_withdrawn(name, order.backoff.take_report().unread_bytes);
         }
     }
 
@@ -245,6 +260,7 @@ impl RecordOrders {
 
         self.count(reads.iter().zip(&taken).filter_map(|((file, _), taken)| Some((*file, taken.as_ref()?))));
         let expected = |taken: Option<TakenEntry>| match taken {
+            Some(taken) if taken.is_declined => ExpectedRead::Declined,
             Some(taken) => taken.record.map_or(ExpectedRead::Unfetched, ExpectedRead::Prefetched),
             None => ExpectedRead::Unexpected,
         };
@@ -308,7 +324,7 @@ impl RecordOrders {
     /// Counts reads in the statistics of their epochs.
     fn count<'a>(&self, reads: impl IntoIterator<Item = (DataFile, &'a TakenEntry)>) {
         let Some(cache) = &self.fetcher.cache else { return };
-        let counted = |(file, TakenEntry { name, epoch, key, record, backoff }): (DataFile, &'a TakenEntry)| {
+        let counted = |(file, TakenEntry { name, epoch, key, record, backoff, .. }): (DataFile, &'a TakenEntry)| {
             let found = match record {
                 Some(record) if record.has_arrived() => Availability::Complete,
                 Some(_) => Availability::InFlight,
@@ -341,8 +357,11 @@ impl RecordOrders {
     fn prefetch_in(&self, registry: &OrderRegistry, order: &mut FollowedOrder) {
         let is_off = self.fetcher.cache.as_ref().is_some_and(|cache| cache.policies().1 == Prefetch::None);
         let share_bytes = self.share_bytes(registry.unfinished.max(1));
+        let depth_limit = order.backoff.depth_limit(share_bytes.min(PREFETCH_DEPTH_BYTES));
+        let own_bytes = depth_limit.map_or(share_bytes, |limit| limit.min(share_bytes));
+        order.set_doubted(own_bytes < share_bytes.min(PREFETCH_DEPTH_BYTES) || order.backoff.has_paused());
         let planner = &mut order.planner;
-        planner.set_share(share_bytes);
+        planner.set_share(own_bytes);
         order.recent.trim(share_bytes, planner.parts().next().map_or(1, |part| part.turn_records));
         // Outside of a runtime, the next read starts them.
         if is_off || planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
@@ -351,7 +370,7 @@ impl RecordOrders {
         self.probes.note_traffic(self.fetcher.reader.used_bytes());
         while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
             let mut group = order.planner.next_group();
-            group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
+            group.retain(|(_, key)| (1..=own_bytes).contains(&key.len.into()));
             self.start_group(registry, order, &group);
         }
     }
@@ -406,6 +425,7 @@ impl FollowedOrder {
             unexpected: UnexpectedOpens::default(),
             fetches: OrderFetches::default(),
             is_finished: false,
+            is_doubted: false,
         }
     }
 
@@ -416,13 +436,20 @@ impl FollowedOrder {
         let dataset_bytes = part.entries.dataset_bytes_min();
         let first = (0..part.entries.count().min(TRIAL_ENTRIES)).filter_map(|at| part.entries.whole_file(at as usize));
         first.for_each(|file| self.trial.expect(file.bytes));
-        self.backoff.excusing(|| self.planner.announce(part))?;
+        self.backoff.withdrawing(|| self.planner.announce(part))?;
         self.is_finished = false;
         let fits = self.footprint.add(epoch, bytes, now).max(dataset_bytes) <= room;
         for table in self.tables() {
             self.footprint.apply_to(table, fits);
+            table.set_doubted(self.is_doubted);
         }
         Ok(())
+    }
+
+    fn set_doubted(&mut self, is_doubted: bool) {
+        if std::mem::replace(&mut self.is_doubted, is_doubted) != is_doubted {
+            self.tables().for_each(|table| table.set_doubted(is_doubted));
+        }
     }
 
     fn tables(&self) -> impl Iterator<Item = &Arc<OrderTable>> {
@@ -435,7 +462,9 @@ impl FollowedOrder {
         if self.trial.prove(key.len.into()) {
             self.planner.offer_again();
         }
-        Some(TakenEntry { name: name.clone(), epoch, key, record, backoff: self.backoff.take_report() })
+        self.backoff.note_reached(key.len.into());
+        let is_declined = self.is_doubted && record.is_none();
+        Some(TakenEntry { name: name.clone(), epoch, key, record, backoff: self.backoff.take_report(), is_declined })
     }
 }
 

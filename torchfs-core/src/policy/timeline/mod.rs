@@ -163,7 +163,7 @@ impl Timeline {
     }
 
     /// How many files the reader may open at once.
-    pub(super) fn loader_entries(&self) -> u64 {
+    pub(crate) fn loader_entries(&self) -> u64 {
         let announced = self.epochs().back().map_or(0, |epoch| epoch.schedule().loader_entries());
         announced.max(LOADER_ENTRIES_MIN).into()
     }

@@ -5,10 +5,14 @@
 //! The kernel may still have pages from an earlier epoch. Storing them again takes longer than opening the file. The
 //! kernel does not report evictions, but it requests missing pages. So some opens rely on earlier pages, and the mount
 //! observes whether the kernel requests them.
+//!
+//! Other opens get no pages, and are the witnesses of a [`PreloadTrial`].
 
 use super::{CacheTables, KernelCache};
 use crate::fs::caller::Caller;
 use crate::fs::handles::OpenFile;
+use crate::fs::preload_trial::{PreloadTrial, WITNESS_INTERVAL};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use torchfs_core::meta::Attr;
 use torchfs_core::policy::DataFile;
@@ -27,6 +31,8 @@ pub enum PagePreload {
     Stored,
     /// The kernel should have the pages from an earlier read.
     ReliedOn,
+    /// The kernel must request the pages, which shows how much the program reads.
+    Witness,
 }
 
 /// Decides whether to store pages that the kernel had before, from the results of earlier opens.
@@ -35,9 +41,17 @@ pub struct PagePolicy {
     are_evicted: AtomicBool,
     opens: AtomicU32,
     last_reader: AtomicU32,
+    trial: Mutex<PreloadTrial>,
+    stores: AtomicU32,
 }
 
 impl PagePolicy {
+    /// Whether a file whose pages the kernel needs gets none.
+    fn needs_witness(&self, file_bytes: u64) -> bool {
+        !self.trial.lock().admits(file_bytes)
+            || self.stores.fetch_add(1, Ordering::Relaxed) % WITNESS_INTERVAL == WITNESS_INTERVAL - 1
+    }
+
     /// Whether pages that the kernel had before must be stored again.
     fn may_be_evicted(&self) -> bool {
         self.are_evicted.load(Ordering::Relaxed)
@@ -103,14 +117,31 @@ impl KernelCache {
             return has_version;
         }
         if has_version && preload == Some(PagePreload::Stored) {
+            open.file.count_as_read();
             return true;
         }
-        if has_version && (preload == Some(PagePreload::ReliedOn) || !self.page_policy.may_be_evicted()) {
+        let is_witness = preload == Some(PagePreload::Witness);
+        if has_version && !is_witness && (preload == Some(PagePreload::ReliedOn) || !self.page_policy.may_be_evicted())
+        {
             open.rely_on_pages();
             return true;
         }
+        if is_witness || self.page_policy.needs_witness(attr.size) {
+            open.make_witness(attr.size);
+            if has_version {
+                open.rely_on_pages();
+            }
+            return has_version;
+        }
         let store = self.begin_store(FileKey { ino, version });
         store.is_some_and(|store| store.run(|store| open.file.with_content(store))) || has_version
+    }
+
+    /// Call this when a file is closed.
+    pub fn note_witness(&self, open: &OpenFile) {
+        if let Some((file_bytes, read_bytes)) = open.witnessed() {
+            self.page_policy.trial.lock().note_witness(file_bytes, read_bytes);
+        }
     }
 
     /// The next small file of an announced order, if one reader alone follows the order. Several readers keep the whole
@@ -122,8 +153,9 @@ impl KernelCache {
 
     /// Stores the pages of the next file, while its reader processes the current one.
     pub fn store_next_pages(&self, client: &Client, next: DataFile) {
+        let needs_witness = || self.page_policy.needs_witness(next.bytes);
         if !self.recorder.is_recording()
-            && let Some(store) = self.begin_preload(next.key, || self.page_policy.may_be_evicted())
+            && let Some(store) = self.begin_preload(next.key, || self.page_policy.may_be_evicted(), needs_witness)
         {
             store.run(|store| client.vfs().with_content(next, store));
         }
@@ -170,7 +202,12 @@ impl KernelCache {
 
     /// Begins to store pages of a file that is not open and whose attributes the kernel has. `are_evicted` decides
     /// whether to store pages that the kernel had before.
-    fn begin_preload(&self, file: FileKey, are_evicted: impl FnOnce() -> bool) -> Option<PageStore<'_>> {
+    fn begin_preload(
+        &self,
+        file: FileKey,
+        are_evicted: impl FnOnce() -> bool,
+        needs_witness: impl FnOnce() -> bool,
+    ) -> Option<PageStore<'_>> {
         let mut tables = self.tables.lock();
         if tables.open.contains_key(&file.ino) || tables.storing.contains(&file.ino) {
             return None;
@@ -183,6 +220,10 @@ impl KernelCache {
             cached.preload = Some(PagePreload::ReliedOn);
             return None;
         }
+        if needs_witness() {
+            cached.preload = Some(PagePreload::Witness);
+            return None;
+        }
         tables.storing.insert(file.ino);
         Some(PageStore { cache: self, file, preload: Some(PagePreload::Stored) })
     }
@@ -193,7 +234,8 @@ impl KernelCache {
     }
 }
 
-fn is_small(bytes: u64) -> bool {
+/// Whether a file of this length is stored in the page cache.
+pub fn is_small(bytes: u64) -> bool {
     (1..STORED_BYTES_MAX).contains(&bytes)
 }
 
@@ -226,7 +268,7 @@ mod tests {
         are_evicted: bool,
         meanwhile: impl Fn(),
     ) -> (Option<bool>, Option<PagePreload>) {
-        let counts = cache.begin_preload(FileKey { ino: INO, version }, || are_evicted).map(|store| {
+        let counts = cache.begin_preload(FileKey { ino: INO, version }, || are_evicted, || false).map(|store| {
             meanwhile();
             store.end()
         });

@@ -1,6 +1,6 @@
 //! Reads, writes and commits the content of open files.
 
-use super::{FallocateMode, SeekTarget, Volume, WritePosition, has_holes};
+use super::{FallocateMode, SeekTarget, Volume, WritePosition, differs_for_writers};
 use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenFile, OpenSchedule, bad_handle};
 use crate::journal::{FileChange, RequestRecord};
@@ -44,6 +44,7 @@ impl Volume {
             self.kernel.reused_pages_checked(true);
         }
         let data = open.file.read_at(offset, len).await?;
+        open.note_read(data.len() as u64);
         if data.len() < len {
             self.kernel.end_read(&open.file);
         }
@@ -227,6 +228,8 @@ impl Volume {
     async fn release_file(&self, open: &OpenFile) -> Result<()> {
         if open.take_reliance() {
             self.kernel.reused_pages_checked(false);
+        } else {
+            self.kernel.note_witness(open);
         }
         // The handle stays open until the commit is done, so that attributes include the data being committed.
         let turn = open.commit_turn.lock().await;
@@ -234,7 +237,7 @@ impl Volume {
         drop(turn);
         self.close_file(open);
         let ino = open.file.ino();
-        if open.access == AccessMode::Write && !self.kernel.has_writer(ino) && has_holes(&open.file.attr()) {
+        if open.access == AccessMode::Write && !self.kernel.has_writer(ino) && differs_for_writers(&open.file.attr()) {
             self.kernel.invalidate_attributes(ino);
         }
         // Uncommitted data is lost with the last handle. Other programs may have opened the file after the failed

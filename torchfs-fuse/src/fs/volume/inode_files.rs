@@ -23,6 +23,7 @@ const IDLE_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug)]
 pub struct AnnouncedRead {
     pub ino: InodeId,
+    pub file_bytes: u64,
     pub next: DataFile,
 }
 
@@ -50,6 +51,8 @@ struct RecentFile {
     /// Whether the file was read from its beginning. The next read from there belongs to another program or another
     /// epoch.
     has_begun: bool,
+    /// The pages that the kernel has requested since then.
+    requested_bytes: u64,
     used: Instant,
 }
 
@@ -73,7 +76,7 @@ impl InodeFiles {
     /// Begins a read. The kernel locks the pages of `locked` until it is answered.
     pub fn begin_read(&self, ino: InodeId, locked: Range<u64>) -> InodeRead<'_> {
         let mut tables = self.tables.lock();
-        let file = tables.file(ino, locked.start == 0);
+        let file = tables.file(ino, Some(&locked));
         tables.last_read += 1;
         let number = tables.last_read;
         tables.reads.insert(number, PendingRead { ino, locked, is_outdated: false });
@@ -89,7 +92,12 @@ impl InodeFiles {
     pub fn open_ahead(&self, ino: InodeId) -> (Arc<OnceCell<File>>, bool) {
         let mut tables = self.tables.lock();
         let is_read = tables.recent.contains_key(&ino);
-        (tables.file(ino, false), is_read)
+        (tables.file(ino, None), is_read)
+    }
+
+    /// What the kernel has requested of a file lately.
+    pub fn requested_bytes(&self, ino: InodeId) -> u64 {
+        self.tables.lock().recent.get(&ino).map_or(0, |recent| recent.requested_bytes)
     }
 
     /// Call this when a file has changed. Later reads open its new version, and reads in progress are repeated. Returns
@@ -148,10 +156,14 @@ impl InodeTables {
         }
     }
 
-    fn file(&mut self, ino: InodeId, is_beginning: bool) -> Arc<OnceCell<File>> {
+    fn file(&mut self, ino: InodeId, read: Option<&Range<u64>>) -> Arc<OnceCell<File>> {
         let used = Instant::now();
+        let is_beginning = read.is_some_and(|read| read.start == 0);
+        let requested_bytes = read.map_or(0, |read| read.end - read.start);
         if let Some(recent) = self.recent.get_mut(&ino).filter(|recent| !(is_beginning && recent.has_begun)) {
-            (recent.used, recent.has_begun) = (used, recent.has_begun || is_beginning);
+            recent.used = used;
+            recent.has_begun |= is_beginning;
+            recent.requested_bytes += requested_bytes;
             return recent.file.clone();
         }
         if self.recent.len() >= RECENT_MAX {
@@ -162,7 +174,7 @@ impl InodeTables {
             self.recent.retain(|_, recent| recent.used > moments[RECENT_MAX / 2]);
         }
         let file = Arc::<OnceCell<File>>::default();
-        self.recent.insert(ino, RecentFile { file: file.clone(), has_begun: is_beginning, used });
+        self.recent.insert(ino, RecentFile { file: file.clone(), has_begun: is_beginning, requested_bytes, used });
         file
     }
 }
@@ -203,7 +215,8 @@ impl Volume {
                     if bytes.start == 0
                         && let Some(next) = self.kernel.next_to_store(file, reader)
                     {
-                        self.files.announced_read.send_replace(Some(AnnouncedRead { ino, next }));
+                        let file_bytes = file.attr().size;
+                        self.files.announced_read.send_replace(Some(AnnouncedRead { ino, file_bytes, next }));
                     }
                     let data = file.read_at(bytes.start, (bytes.end - bytes.start) as usize).await;
                     // The kernel reports no close. Files that were read to their end must not fill a small cache.

@@ -5,8 +5,10 @@ The library's own reads and page faults would start the kernel's readahead, and 
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
+import resource
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
@@ -65,6 +67,40 @@ def advise(point: str, spans: Sequence[PageSpan]) -> None:
                 room -= max(end - start, 0)
             except OSError:
                 continue
+
+
+def has_page(point: str, file: str, offset: int) -> bool | None:
+    """Whether the page cache has a page of the mount at `point`. It loads the page. None if that cannot be found out.
+
+    mincore(2) answers only to users who may write the file. A major page fault shows the same to anyone.
+    """
+    with suppress(OSError), ExitStack() as opened:
+        status = os.stat(file)
+        if offset >= status.st_size or not stat.S_ISREG(status.st_mode):
+            return None
+        descriptor = _open_files(point).get(status.st_ino)
+        if descriptor is None:
+            descriptor = os.open(file, os.O_RDONLY)
+            opened.callback(os.close, descriptor)
+
+        # The module `mmap` would close a duplicate of the descriptor.
+        libc = ctypes.CDLL(None)
+        libc.mmap.restype = ctypes.c_void_p
+        length = ctypes.c_size_t(PAGE_BYTES)
+        page = ctypes.c_void_p(libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_PRIVATE, descriptor, ctypes.c_int64(offset)))
+        if page.value == ctypes.c_void_p(-1).value:
+            return None
+        opened.callback(libc.munmap, page, length)
+        libc.madvise(page, length, mmap.MADV_RANDOM)
+
+        # The kernel touches the page, so that a failed read gives an error instead of SIGBUS.
+        reading_end, writing_end = os.pipe()
+        opened.callback(os.close, reading_end)
+        opened.callback(os.close, writing_end)
+        faults = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+        if libc.write(writing_end, page, ctypes.c_size_t(1)) == 1:
+            return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt == faults
+    return None
 
 
 def _open_files(point: str) -> dict[int, int]:

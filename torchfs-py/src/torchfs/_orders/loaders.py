@@ -21,8 +21,9 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from torchfs._datasets.bound_loaders import bind_loaders
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.sample_paths import Paths
+from torchfs._orders.advice_trial import AdviceTrial
 from torchfs._orders.announcer import Announcer, Reading
-from torchfs._orders.batch_advice import advised
+from torchfs._orders.batch_advice import advised, begin_advice
 from torchfs._orders.loop_timer import LoopTimer, TimedEpoch
 from torchfs._orders.named_plan import with_rank
 from torchfs._orders.samples import SampleFiles, whole
@@ -206,7 +207,7 @@ def install() -> None:
         item = plain_next(iterator)
         sampler = getattr(iterator, "_index_sampler", None)
         files = sampler._announced_files if type(sampler) is _IndexSampler else None
-        return item if files is None else advised(item, files, iterator)
+        return item if files is None else advised(item, files, iterator, sampler._advice_trial)
 
     plain_batch = _BaseDataLoaderIter.__next__
 
@@ -227,6 +228,7 @@ class _IndexSampler(StandIn):
     _iterators = 0
     _loop_timer: LoopTimer | None = None
     _announced_files: SampleFiles | None = None
+    _advice_trial: AdviceTrial | None = None
 
     def __init__(self, loader: Any, sampler: Any) -> None:
         # A loader with persistent workers holds its iterator. They end when the loader is dropped.
@@ -247,6 +249,7 @@ class _IndexSampler(StandIn):
             known = found[1] if found else _requests.get(loader.dataset)
             self._announced_files = known.files if known else _files.get(loader.dataset)
             self._loop_timer = _timer_of(loader, found)
+            self._advice_trial = begin_advice(loader)
         elif loader is not None and self._iterators != 2:
             # A loader with workers asks twice for its first epoch.
             self._loop_timer = quietly(_begin_stream, loader)

@@ -4,7 +4,7 @@ use crate::cache::{AdmissionPriority, DatasetDemand};
 use crate::client::orders::file_table::FileTable;
 use crate::ids::FileKey;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 /// A table as one part of an order uses it. It takes one bit for each file.
 #[derive(Debug)]
@@ -18,12 +18,25 @@ pub(super) struct OrderTable {
     used_since: AtomicU64,
     /// If it is partial, any file that was used since this tick may belong to its dataset.
     reading_since: AtomicU64,
+    /// If its order goes unread, naming a file earns that no place in the cache.
+    is_doubted: AtomicBool,
 }
 
 impl OrderTable {
     pub fn new(files: Arc<FileTable>, is_partial: bool) -> Self {
         let wanted = (0..files.sorted().len().div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
-        OrderTable { files, is_partial, wanted, used_since: 0.into(), reading_since: 0.into() }
+        OrderTable {
+            files,
+            is_partial,
+            wanted,
+            used_since: 0.into(),
+            reading_since: 0.into(),
+            is_doubted: false.into(),
+        }
+    }
+
+    pub fn set_doubted(&self, is_doubted: bool) {
+        self.is_doubted.store(is_doubted, Relaxed);
     }
 
     /// Returns whether the file was wanted already.
@@ -39,7 +52,7 @@ impl OrderTable {
 
     fn wants(&self, number: u32) -> bool {
         let (word, bit) = self.bit(number);
-        word.load(Relaxed) & bit != 0
+        word.load(Relaxed) & bit != 0 && !self.is_doubted.load(Relaxed)
     }
 
     fn bit(&self, number: u32) -> (&AtomicU64, u64) {

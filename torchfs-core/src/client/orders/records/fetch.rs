@@ -68,10 +68,23 @@ impl PrefetchedRecord {
 
     /// A range of the file that lies within the entry, if that has arrived.
     pub fn ready_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
-        let content = self.fetch.contents[self.index].get()?;
+        if !self.has_arrived() {
+            return None;
+        }
         // A failed fetch is not the reader's fault.
         self.tally.note_read(range);
-        Some(content.as_ref()?.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
+        self.peek_bytes(range)
+    }
+
+    /// [`PrefetchedRecord::ready_bytes`] that does not count as a read.
+    pub fn peek_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
+        let content = self.fetch.contents[self.index].get()?.as_ref()?;
+        Some(content.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
+    }
+
+    /// As [`ReadTally::note_needed_whole`].
+    pub fn note_needed_whole(&self) {
+        self.tally.note_needed_whole();
     }
 
     /// Waits for such a range. `None` if the fetch has failed.

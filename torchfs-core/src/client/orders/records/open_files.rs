@@ -96,6 +96,8 @@ pub(in crate::client) enum ReadTurn {
 #[derive(Debug)]
 pub(in crate::client) struct OverlappingRecords {
     pub turn: ReadTurn,
+    /// Whether it belongs to a range that the back-off has left to its reader.
+    pub is_declined: bool,
     /// All its bytes in sequence, each piece with the record that has it.
     pub pieces: Vec<(Range<u64>, Option<PrefetchedRecord>)>,
 }
@@ -161,19 +163,19 @@ impl RecordOrders {
             opens.latest.truncate(SEEK_OPENS_MAX - 1);
             opens.latest.push_front(file);
             if opens.count >= SEEK_OPENS && opens.count.is_power_of_two() {
-                order.backoff.excusing(|| order.planner.seek(opens.latest.make_contiguous()));
+                order.backoff.withdrawing(|| order.planner.seek(opens.latest.make_contiguous()));
                 self.prefetch_in(registry, order);
             }
         }
     }
 
-    /// The content of a whole file that waits for its turn.
+    /// The content of a whole file that waits for its turn. This does not count as a read.
     pub fn peek_file(&self, file: DataFile) -> Option<Bytes> {
         let whole = 0..file.bytes;
         self.registry.read().orders.values().find_map(|order| {
             let planner = &order.lock().planner;
             let (place, _) = planner.find(RecordKey::new(file.key, &whole))?;
-            planner.content(place)?.ready_bytes(&whole)
+            planner.content(place)?.peek_bytes(&whole)
         })
     }
 
@@ -187,6 +189,7 @@ impl RecordOrders {
             key.file == file.key && key.offset < read.end && read.start < key.range().end + beyond
         };
         let mut turn = ReadTurn::Unexpected;
+        let mut is_declined = false;
         let mut records = Vec::new();
         let mut taken = Vec::new();
         let mut distant = Vec::new();
@@ -194,6 +197,7 @@ impl RecordOrders {
             let mut order = lock.lock();
             for (age, recent) in order.recent.iter().enumerate() {
                 if reaches(recent.key, 0) {
+                    is_declined |= recent.is_declined;
                     records.extend(recent.record.clone().map(|record| (recent.key.range(), record)));
                 }
                 let has_start = reaches(recent.key, 0) && recent.key.offset < read.start;
@@ -235,7 +239,8 @@ impl RecordOrders {
                 record.tally.note_read(&(read.start.max(key.offset)..read.end.min(key.range().end)));
             }
         }
-        Some(OverlappingRecords { turn, pieces })
+        is_declined |= taken.iter().any(|taken| taken.is_declined);
+        Some(OverlappingRecords { turn, is_declined, pieces })
     }
 }
 

@@ -22,7 +22,7 @@ use std::ops::{Bound, Range};
 pub(super) const PREFETCH_DEPTH_RECORDS: u64 = 8192;
 
 /// The prefetch depth in bytes, if there is as much memory.
-const PREFETCH_DEPTH_BYTES: u64 = 64 << 20;
+pub(super) const PREFETCH_DEPTH_BYTES: u64 = 64 << 20;
 
 /// The prefetch depth is at least this many turns of all workers.
 const PREFETCH_DEPTH_TURNS: u64 = 2;
