@@ -154,7 +154,7 @@ def test_an_older_mount_gets_orders_without_names(data, mount):
 def test_what_cannot_be_announced_is_told(data, tmp_path):
     with pytest.raises(TypeError, match="takes a DataLoader or its dataset, not a list: see announce_order"):
         announce(data.paths)
-    with pytest.raises(TypeError, match="paths=torchfs.record_reads"):
+    with pytest.raises(TypeError, match="record=PATH"):
         announce(DataLoader(range(3)), strict=True)
     with pytest.warns(RuntimeWarning, match="3 samples and 60 paths"):
         announce(DataLoader(range(3)), paths=data.paths)

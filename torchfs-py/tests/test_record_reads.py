@@ -1,7 +1,6 @@
 """`record_reads` on real mounts and by URL. The expected ranges come from the generated inputs, or from HDF5's own index."""
 
 import errno
-import mmap
 import multiprocessing
 import os
 import pickle
@@ -13,6 +12,7 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import fsspec
@@ -21,61 +21,18 @@ import numpy
 import pytest
 import torch
 from agents import has_ended, pid_of, private_agent
+from spans import CONTENT, PAGE, SIZE, LoadLog, Samples, expected, read, rows, span, spans_of, wait_until
 
 import torchfs
 from torchfs import Record, record_reads
-from torchfs._reads import mapped_reads, page_tables, seccomp
+from torchfs._reads import leases, mapped_reads, page_tables, seccomp, variants
 from torchfs._reads.ranges import joined, without
 
-PAGE = mmap.PAGESIZE
-SIZE = (2 << 20) + 100
-CONTENT = random.Random(1).randbytes(SIZE)
 FORK = multiprocessing.get_context("fork")
-
-
-class Samples:
-    def __init__(self, count, load):
-        self.count = count
-        self.load = load
-
-    def __len__(self):
-        return self.count
-
-    def __getitem__(self, index):
-        return self.load(index)
-
-
-def span(index):
-    """The offset and length of a sample."""
-    generator = random.Random(index)
-    return generator.randrange(PAGE, SIZE - 9000), generator.randrange(2, 9000)
-
-
-def read(file, offset, length):
-    return torchfs.read_many([(file, offset, length)])[0]
-
-
-def spans_of(file, count, before=lambda index: None):
-    return Samples(count, lambda index: (before(index), read(file, *span(index))))
-
-
-def expected(file, count):
-    return [[(file, *span(index))] for index in range(count)]
-
-
-def rows(reads):
-    return reads.sample_rows(range(len(reads)))
 
 
 def bytes_in(ranges):
     return {(file, at) for file, offset, length in ranges for at in range(offset, offset + length)}
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @pytest.fixture(scope="module")
@@ -106,24 +63,6 @@ def file(root):
 @pytest.fixture
 def table(tmp_path):
     return tmp_path / "train.reads"
-
-
-class LoadLog:
-    """The process and index of each load."""
-
-    def __init__(self, path):
-        self.path = path
-        path.write_text("")
-
-    def __call__(self, index):
-        with open(self.path, "a") as log:
-            log.write(f"{index} {os.getpid()} {os.getppid()}\n")
-
-    def indices(self):
-        return set(map(int, self.path.read_text().split()[::3]))
-
-    def processes(self):
-        return {int(word) for line in self.path.read_text().splitlines() for word in line.split()[1:]}
 
 
 def test_ranges_behave_like_sets_of_bytes():
@@ -280,15 +219,30 @@ def test_a_saved_table_serves_another_mount_point(cluster, name, file, table, tm
     assert len(log.indices()) <= 8
 
 
-def test_a_stale_or_damaged_table_is_recorded_again(file, table):
-    record_reads(spans_of(file, 19), table)
-    with pytest.warns(RuntimeWarning, match="has 19 samples, and the dataset has 20"):
-        record_reads(Samples(20, lambda index: read(file, *span(index + 1))), table)
-    with pytest.warns(RuntimeWarning, match="now reads other bytes"):
-        assert rows(record_reads(spans_of(file, 20), table)) == expected(file, 20)
+def test_a_damaged_table_is_recorded_again(file, table):
+    record_reads(spans_of(file, 20), table)
     table.write_bytes(table.read_bytes()[:-9])
     with pytest.warns(RuntimeWarning, match="cannot be used"):
         assert rows(record_reads(spans_of(file, 20), table)) == expected(file, 20)
+    assert os.listdir(table.parent) == [table.name]
+
+
+def test_the_tables_of_variants_coexist(file, table, capfd):
+    datasets = [spans_of(file, 20), spans_of(file, 19), Samples(20, lambda index: read(file, *span(index + 1)))]
+    first = [rows(record_reads(dataset, table)) for dataset in datasets[:2]]
+    with pytest.warns(RuntimeWarning, match="now reads other bytes"):
+        first.append(rows(record_reads(datasets[2], table)))
+    assert first == [expected(file, 20), expected(file, 19), expected(file, 21)[1:]]
+
+    capfd.readouterr()
+    assert [rows(record_reads(dataset, table)) for dataset in datasets] == first
+    assert "recording" not in capfd.readouterr().err
+
+
+def test_trials_take_bounded_space_and_leave_the_largest_table(file, table, monkeypatch):
+    monkeypatch.setattr(variants, "_VARIANTS_MAX", 3)
+    locations = {count: record_reads(spans_of(file, count), table).location for count in (1, 9, 4, 3, 2)}
+    assert [count for count, location in locations.items() if os.path.exists(location)] == [1, 9, 3, 2]
 
 
 def test_a_changed_file_makes_the_table_stale(cluster, name, root):
@@ -308,9 +262,9 @@ def test_a_file_that_is_no_table_stays(file, table):
     assert table.read_text() == "labels"
 
 
-def test_an_unwritable_target_is_refused_before_the_pass(file, tmp_path):
+def test_an_unwritable_target_gives_a_warning_before_the_pass(file, tmp_path):
     log = LoadLog(tmp_path / "log")
-    with pytest.raises(OSError, match="Read-only"):
+    with pytest.warns(RuntimeWarning, match="Read-only"):
         record_reads(spans_of(file, 1000, log), f"{file}.new")
     assert len(log.indices()) <= 8
 
@@ -327,7 +281,7 @@ def test_local_data_needs_no_pass_and_training_goes_on(file, table, tmp_path):
     with pytest.warns(RuntimeWarning) as caught:
         loader = torchfs.announce(torch.utils.data.DataLoader(dataset), paths=record_reads(dataset, table))
         assert next(iter(loader)) == [CONTENT[:1]]
-    assert "read nothing from a TorchFS mount" in str(caught.pop(RuntimeWarning).message)
+    assert ["read nothing from a TorchFS mount" in str(each.message) for each in caught] == [True]
     assert not table.exists()
 
 
@@ -347,9 +301,23 @@ def test_a_sandbox_without_seccomp_uses_a_saved_table(file, table, monkeypatch):
     ("fail", "message"),
     [(lambda: 1 / 0, "ZeroDivisionError"), (lambda: os.kill(os.getpid(), 9), "signal 9"), (signal.pause, "more than 3 s")],
 )
-def test_a_failing_sample_is_named(file, table, fail, message):
-    with pytest.raises((RuntimeError, TimeoutError), match=f"(?s)sample 41 .*{message}"):
-        record_reads(spans_of(file, 64, lambda index: index == 41 and fail()), table, workers=2, timeout=3)
+def test_a_failing_sample_has_no_ranges(file, table, fail, message):
+    with pytest.warns(RuntimeWarning, match=f"1 of 64 samples failed.*sample 41 .*{message}"):
+        reads = record_reads(spans_of(file, 64, lambda index: index == 41 and fail()), table, workers=2, timeout=3)
+    assert rows(reads) == [[] if index == 41 else row for index, row in enumerate(expected(file, 64))]
+
+
+@pytest.mark.parametrize(
+    ("dataset", "cause"),
+    [
+        (Samples(9, lambda key: key.start), "AttributeError"),
+        (Samples(None, int), "has no length"),
+        (torch.utils.data.ChainDataset([]), "IterableDataset"),
+    ],
+)
+def test_a_dataset_that_cannot_be_recorded_ends_no_job(root, table, dataset, cause):
+    with pytest.warns(RuntimeWarning, match=cause):
+        record_reads(dataset, table)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
@@ -374,34 +342,71 @@ def test_a_killed_pass_leaves_no_process_and_resumes(file, table, tmp_path, numb
     caller.join(60)
     wait_until(lambda: all(map(has_ended, [caller.pid, int(sleeper.read_text()), *log.processes()])))
 
+    # A trial leaves the unfinished table alone, too.
+    record_reads(spans_of(file, 3), table)
     log = LoadLog(tmp_path / "second")
     assert rows(record_reads(spans_of(file, 128, log), table)) == expected(file, 128)
     assert len(log.indices()) <= 32 + 8
 
 
-def test_ranks_divide_the_pass_and_do_not_wait_for_an_absent_one(file, table, tmp_path):
+def start_rank(rank, ranks, program):
+    def run():
+        os.environ.update(RANK=str(rank), WORLD_SIZE=str(ranks))
+        program()
+
+    process = FORK.Process(target=run)
+    process.start()
+    return process
+
+
+def exit_codes(processes):
+    for process in processes:
+        process.join(180)
+        process.kill()
+    return [process.exitcode for process in processes]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_ranks_share_no_sample_and_do_not_wait_for_an_absent_one(file, table, tmp_path, is_late):
     logs = [LoadLog(tmp_path / f"log-{rank}") for rank in range(2)]
 
-    def run(rank):
-        def keep_step(index):
-            logs[rank](index)
-            wait_until(lambda: len(logs[1 - rank].indices()) >= min(len(logs[rank].indices()) - 16, 60))
+    def load_alone(rank, index):
+        # A failure leaves the sample without ranges.
+        os.mkdir(tmp_path / f"loading-{index}")
+        logs[rank](index)
+        time.sleep(0.003)
+        if rank == 0 and is_late and index % 6 == 1 and not table.exists():
+            # The first rank has taken over a part of the second.
+            (tmp_path / "taken").touch()
+            wait_until(lambda: len(logs[1].indices()) >= 32)
+        os.rmdir(tmp_path / f"loading-{index}")
 
-        os.environ.update(RANK=str(rank), WORLD_SIZE="3")
-        assert rows(record_reads(spans_of(file, 192, keep_step), table, workers=1)) == expected(file, 192)
+    def train(rank):
+        wait_until(lambda: not (rank and is_late) or (tmp_path / "taken").exists())
+        dataset = spans_of(file, 192, partial(load_alone, rank))
+        assert rows(record_reads(dataset, table, workers=1)) == expected(file, 192)
 
-    ranks = [FORK.Process(target=run, args=(rank,)) for rank in range(2)]
-    for rank in ranks:
-        rank.start()
-    for rank in ranks:
-        rank.join(180)
-        rank.kill()
-    assert [rank.exitcode for rank in ranks] == [0, 0]
-    assert all(len(log.indices()) < 192 for log in logs)
+    assert exit_codes([start_rank(rank, 3, partial(train, rank)) for rank in range(2)]) == [0, 0]
+    # Each rank also checks the table with samples of its own.
+    assert len(logs[0].indices() & logs[1].indices()) <= 4 * 8
+    assert [path.name for path in tmp_path.glob(f"{table.name}*")] == [table.name]
+
+
+def test_a_rank_takes_over_the_part_of_a_killed_one(file, table, tmp_path, monkeypatch):
+    monkeypatch.setattr(leases, "_LEASE_SECONDS", 1)
+    log = LoadLog(tmp_path / "log")
+    dataset = spans_of(file, 64, lambda index: (log(index), len(log.indices()) > 20 and signal.pause()))
+    killed = start_rank(0, 2, lambda: record_reads(dataset, table, workers=1))
+    wait_until(lambda: len(log.indices()) > 20)
+    killed.kill()
+
+    assert exit_codes([start_rank(1, 2, lambda: record_reads(spans_of(file, 64), table))]) == [0]
+    assert rows(record_reads(spans_of(file, 64), table)) == expected(file, 64)
+    assert [path.name for path in tmp_path.glob(f"{table.name}*")] == [table.name]
 
 
 def test_wrong_arguments_are_refused(table):
-    for dataset in (iter([1]), "data", torch.utils.data.DataLoader([1]), torch.utils.data.ChainDataset([])):
+    for dataset in (iter([1]), "data", torch.utils.data.DataLoader([1])):
         with pytest.raises(TypeError, match="map-style"):
             record_reads(dataset, table)
     for option in ("workers", "timeout"):

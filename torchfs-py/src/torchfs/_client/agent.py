@@ -120,7 +120,7 @@ class Agent:
         return results
 
     def note_reads(self, paths: Sequence[str], offsets: Sequence[int] | None, results: Sequence[Content], directory: str) -> None:
-        """Reports the results of a `read` if this process is a loader of `record_reads`."""
+        """Reports the results of a `read` if this process is a loader that records reads."""
         if url_reads.log is None:
             return
         for name, offset, content in zip(paths, [0] * len(paths) if offsets is None else offsets, results):

@@ -1,4 +1,4 @@
-"""Hooks for the loader processes of `record_reads`. In all other processes, both are None."""
+"""Hooks for the loader processes that record reads. In all other processes, they are None."""
 
 from __future__ import annotations
 
@@ -9,8 +9,17 @@ from torchfs._client.urls import url_of
 # The URL, offset and length of each read.
 log: list[tuple[str, int, int]] | None = None
 
+# While it is set, open files bypass their buffers, and add their URLs to it.
+unbuffered: set[str] | None = None
+
 # Replaces `program.start_agent`, because an agent must not inherit the loader's seccomp filter.
 start_agent: Callable[[str | None], str] | None = None
+
+
+def bypasses_buffer(path: str) -> bool:
+    if unbuffered is not None:
+        unbuffered.add(url_of(path))
+    return unbuffered is not None
 
 
 def note(path: str, offset: int, length: int) -> None:

@@ -20,7 +20,7 @@ from torchfs._datasets.file_columns import FileColumn, FileSearch
 from torchfs._datasets.holdings import Holdings
 from torchfs._datasets.tree import Leaf, Node, Row, Selection, entry_path
 
-RECORDING_ADVICE = "`paths=torchfs.record_reads(dataset, FILE)`"
+RECORDING_ADVICE = "`torchfs.announce(loader, record=PATH)`"
 
 # Samples that share a larger file read small parts of it, and prefetching would fetch all of it for each.
 _SHARED_BYTES_MAX = 16 << 20
@@ -57,7 +57,7 @@ def guess(declared: Leaf, count: int, holdings: Holdings, inner: Iterable[Node],
                 return declared
             whole.obstacle = (
                 f"the samples of {declared.class_name} share large files, and prefetching would fetch a whole file for each. "
-                f"To prefetch only their parts, pass {RECORDING_ADVICE}"
+                f"To prefetch only their parts, use {RECORDING_ADVICE}"
             )
         return whole if indices is None else Selection(whole, indices)
     return replace(declared, held=held)

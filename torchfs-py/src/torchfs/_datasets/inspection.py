@@ -202,12 +202,12 @@ def _why_unknown(dataset: Any) -> str:
         return (
             f"the samples of this {name} are rows of an Arrow table, which are prefetched only from files on a mount that "
             "accepts ranges. Use load_from_disk or cache_dir= on a mount, use streaming=True, or remove `announce`. "
-            f"If a transform opens files, pass {RECORDING_ADVICE}"
+            f"If a transform opens files, use {RECORDING_ADVICE}"
         )
     for attribute in _LISTS:
         if function_of(getattr_static(dataset, attribute, None)):
             return f"{name}.{attribute} is computed, and TorchFS does not run it. If it has the files, pass them as paths="
     return (
-        f"the files of {name} were not found. If its samples read files or parts of files, pass {RECORDING_ADVICE}. "
+        f"the files of {name} were not found. If its samples read files or parts of files, use {RECORDING_ADVICE}. "
         "If they are in memory, remove `announce`"
     )

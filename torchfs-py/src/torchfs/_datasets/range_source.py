@@ -14,6 +14,10 @@ class RangeSource:
 
     # The agent for its URLs, unless that is the default one.
     _agent: Agent | None = None
+    # The path or URL of its table, if it has one.
+    location: str | None = None
+    # The warning that has told why it has no ranges at all.
+    warning: str | None = None
 
     def __len__(self) -> int:
         """The number of samples."""

@@ -16,7 +16,18 @@ from torchfs._orders.loop_timer import TimedEpoch
 from torchfs._orders.named_plan import NamedPlan
 from torchfs._orders.samples import SampleFiles
 from torchfs._samplers.ranks import read_here, side_by_side
-from torchfs._samplers.rehearsal import SAMPLES_MAX, Draw, FirstPart, Rehearsal, advanced, draw, epoch_in, items_of, peek_parts
+from torchfs._samplers.rehearsal import (
+    SAMPLES_MAX,
+    Draw,
+    FirstPart,
+    Rehearsal,
+    advanced,
+    draw,
+    epoch_in,
+    items_of,
+    numbered,
+    peek_parts,
+)
 from torchfs._samplers.standin import StandIn
 from torchfs.notices import name_of, quietly, warn
 from torchfs.plan import Order
@@ -230,7 +241,8 @@ class Announcer:
             if ahead is None:
                 return None
             samples = self.part_samples(reading) or SAMPLES_MAX
-            first = draw(ahead, reading.restart(ahead), reading.items_ahead, samples, self.first_part(reading, 0))
+            items = numbered(items_of(reading.restart(ahead)), reading.files.numbering)
+            first = draw(ahead, items, reading.items_ahead, samples, self.first_part(reading, 0))
             return self._order(ahead, reading, first, 0)
         except Exception:
             # The sampler may have no such epoch. If it has, the error comes again then.
@@ -294,7 +306,7 @@ class _Pass:
         self._first_part = announcer.first_part(reading, reading.skipped)
         with self._alone():
             if announcer.rehearses:
-                self._rehearsal = self._attempt(Rehearsal, sampler)
+                self._rehearsal = self._attempt(Rehearsal, sampler, reading.files.numbering)
             with self._real_step():
                 self.iterator = iter(sampler)
 
@@ -327,11 +339,11 @@ class _Pass:
         with self._alone():
             rehearsal = self._rehearsal
             now, _ = (rehearsal and self._attempt(rehearsal.run, reading.items, predictor, *sizes)) or (None, None)
-            self._listed = peek_parts(self.iterator, reading.items, *sizes)
+            self._listed = peek_parts(self.iterator, reading.items, *sizes, reading.files.numbering)
             listed = self._listed and self._attempt(next, self._listed)
             with self._real_step():
                 first = list(islice(real, 1))
-        if now is not None and rehearsal and not now.has_at(0, first):
+        if now is not None and rehearsal and not now.has_at(0, self._numbered(first)):
             self._give_up(rehearsal)
             now = self._rehearsal = None
         now = now if listed is None else listed
@@ -386,10 +398,13 @@ class _Pass:
 
     def _is_announced(self, position: int, probe: list[Any]) -> bool:
         """Whether the real item at `position` is that of the order. Returns False after a warning."""
-        if position >= self._part.end or self._part.has_at(position, probe):
+        if position >= self._part.end or self._part.has_at(position, self._numbered(probe)):
             return True
         warn(f"{self._name} chooses its samples during the epoch, so the announced order is wrong")
         return False
+
+    def _numbered(self, items: list[Any]) -> list[Any]:
+        return list(numbered(iter(items), self._reading.files.numbering))
 
     def _expect_after_last_part(self) -> None:
         if not self._part.is_cut and self._rehearsal and self._rehearsal.ahead:

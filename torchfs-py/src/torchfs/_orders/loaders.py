@@ -26,8 +26,10 @@ from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.batch_advice import advised, begin_advice
 from torchfs._orders.loop_timer import LoopTimer, TimedEpoch
 from torchfs._orders.named_plan import with_rank
+from torchfs._orders.recorded_files import recorded_files
 from torchfs._orders.samples import SampleFiles, whole
 from torchfs._orders.shards import ShardHook, announce_shards, is_stream
+from torchfs._reads.table_io import absolute_location
 from torchfs._samplers.ranks import ranks_clash, refuse_divided_twice
 from torchfs._samplers.rehearsal import layers_of
 from torchfs._samplers.repeaters import repeater_in
@@ -45,6 +47,7 @@ def announce(
     name: str | None = None,
     epoch: int | None = None,
     paths: Paths | None = None,
+    record: PathLike | None = None,
     mount: PathLike | None = None,
     strict: bool = False,
 ) -> _Loader:
@@ -61,6 +64,8 @@ def announce(
     epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
     paths: the files or ranges of each sample, if they are not found: a list, a column or a function of the index. Or the
         result of `record_reads`, or a list of those for the parts of a concatenation.
+    record: the path or URL of a table of the byte ranges that each sample reads, in place of `paths`. If no table fits, this call
+        first loads each sample once, as the loader would. A dataset that cannot be recorded gets a warning, and is not announced.
     mount: a path on the mount. By default, it is found from the dataset.
     strict: raises instead of warning if the dataset or the sampler cannot be announced. Errors of a running mount only warn.
 
@@ -71,11 +76,17 @@ def announce(
     epoch = whole("epoch", epoch, 0)
     if name is not None and not (isinstance(name, str) and name):
         raise TypeError(f"name is a string, not {name!r}")
+    if record is not None and paths is not None:
+        raise TypeError("announce takes either record= or paths=, because both name what the samples read: remove paths=")
+    location = None if record is None else absolute_location(record)
     inner = torch_loader(loader)
-    if "_torchfs" in getattr(inner, "__dict__", ()) and all(each is None for each in (name, epoch, paths, mount)):
+    if "_torchfs" in getattr(inner, "__dict__", ()) and all(each is None for each in (name, epoch, paths, record, mount)):
         _refresh(inner, strict=strict)
         return loader
     if is_stream(loader if inner is None else inner):
+        if location is not None:
+            _refuse_recording("an IterableDataset has no keys. Without record=, its shards are announced", strict=strict)
+            return loader
         if paths is not None:
             raise TypeError("paths= is for datasets with indices: an iterable dataset lists its own shards")
         hook = announce_shards(loader if inner is None else inner, with_rank(name or "shards"), mount, strict=strict)
@@ -89,10 +100,23 @@ def announce(
     if inner is None:
         if not all(hasattr(type(loader), each) for each in ("__getitem__", "__len__", "__weakref__")):
             raise TypeError(f"announce takes a DataLoader or its dataset, not a {type(loader).__name__}: see announce_order")
-        register(loader, _request(loader, SampleFiles(loader, paths, mount, strict=strict), name, epoch))
+    else:
+        sampler = inner.sampler if inner.batch_sampler is None else inner.batch_sampler
+        refuse_divided_twice(sampler)
+        if location is not None and _wrapper_in(sampler) is not None:
+            _refuse_recording("a ScheduledSampler announces its own paths. Give the loader the plain sampler", strict=strict)
+            return loader
+
+    dataset = loader if inner is None else inner.dataset
+    if location is None:
+        files = SampleFiles(dataset, paths, mount, strict=strict)
+    else:
+        files = recorded_files(dataset, inner, location, mount, strict=strict)
+    _check_length(dataset, files)
+    request = Request(files, name or files.label, epoch, is_recorded=location is not None)
+    if inner is None:
+        register(dataset, request)
         return loader
-    refuse_divided_twice(inner.sampler if inner.batch_sampler is None else inner.batch_sampler)
-    request = _request(inner.dataset, SampleFiles(inner.dataset, paths, mount, strict=strict), name, epoch)
     # Pickled with the loader, it registers again in a spawned process.
     inner._torchfs = _Registration(inner.dataset, request)
     _announcers[_owner(inner)] = Announcer(request.label, epoch)
@@ -103,20 +127,28 @@ def announce(
     return loader
 
 
-def _request(dataset: Any, files: SampleFiles, name: str | None, epoch: int | None) -> Request:
-    _check_length(dataset, files)
-    return Request(files, name or files.label, epoch)
+def _refuse_recording(cause: str, *, strict: bool) -> None:
+    if strict:
+        raise ValueError(f"the reads cannot be recorded: {cause}")
+    warn(f"no reads are recorded, but training continues: {cause}")
+
+
+def _request_of(loader: Any) -> Request | None:
+    """A recording depends on the sampler, so a later one for the same dataset does not replace that of a loader."""
+    own = getattr(loader, "__dict__", {}).get("_torchfs")
+    latest = _requests.get(loader.dataset)
+    return own.request if own and own.request.is_recorded and latest and latest.is_recorded else latest
 
 
 def _refresh(loader: Any, *, strict: bool) -> None:
-    if request := _requests.get(loader.dataset):
+    if request := _request_of(loader):
         request.files.strict |= strict
         request.files.refresh(loader.dataset, thorough=True)
         _check_length(loader.dataset, request.files)
 
 
 def _check_length(dataset: Any, files: SampleFiles) -> None:
-    if files.lines and hasattr(type(dataset), "__len__") and len(dataset) != len(files.lines):
+    if files.lines and not files.numbering and hasattr(type(dataset), "__len__") and len(dataset) != len(files.lines):
         files.refuse(f"the dataset has {len(dataset)} samples and {len(files.lines)} paths, so no order is announced")
 
 
@@ -139,6 +171,7 @@ class Request:
     files: SampleFiles
     label: str
     epoch: int | None = None
+    is_recorded: bool = False
 
 
 @dataclass(frozen=True)
@@ -207,7 +240,13 @@ def install() -> None:
         item = plain_next(iterator)
         sampler = getattr(iterator, "_index_sampler", None)
         files = sampler._announced_files if type(sampler) is _IndexSampler else None
-        return item if files is None else advised(item, files, iterator, sampler._advice_trial)
+        if files is None:
+            return item
+        if files.numbering is None:
+            return advised(item, files, iterator, sampler._advice_trial)
+        keys = _NumberedItem(item, files.numbering(item))
+        passed_on = advised(keys, files, iterator, sampler._advice_trial)
+        return item if passed_on is keys else passed_on
 
     plain_batch = _BaseDataLoaderIter.__next__
 
@@ -219,6 +258,17 @@ def install() -> None:
     DataLoader._index_sampler = property(index_sampler)
     _BaseDataLoaderIter.__next__ = next_batch
     _BaseDataLoaderIter._next_index = next_index
+
+
+class _NumberedItem(list[int]):
+    """The numbers of the samples in an item of a sampler, for their advice. A worker that unpickles it gets the item."""
+
+    def __init__(self, item: Any, numbers: int | list[int]) -> None:
+        super().__init__(numbers if isinstance(numbers, list) else [numbers])
+        self._item = item
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getitem, ([self._item], 0)
 
 
 class _IndexSampler(StandIn):
@@ -246,7 +296,7 @@ class _IndexSampler(StandIn):
             refuse_divided_twice(self._stands_for)
             found = None if _follow_repeats(loader, self._stands_for) else quietly(_prepare, loader, self._stands_for)
             # Below a sampler that repeats another, the inner one announces.
-            known = found[1] if found else _requests.get(loader.dataset)
+            known = found[1] if found else _request_of(loader)
             self._announced_files = known.files if known else _files.get(loader.dataset)
             self._loop_timer = _timer_of(loader, found)
             self._advice_trial = begin_advice(loader)
@@ -284,7 +334,7 @@ def _follow_repeats(loader: Any, sampler: Any) -> bool:
 def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
     """Who announces the pass that `loader` starts now, and how it is read."""
     training, role = _role_of(loader) or (None, None)
-    wrapper, request = _wrapper_in(sampler), _requests.get(loader.dataset)
+    wrapper, request = _wrapper_in(sampler), _request_of(loader)
     if wrapper is not None and (wrapper._announcer.gather or not wrapper._reading.files.named):
         # It announces for several ranks.
         return None
@@ -410,6 +460,10 @@ class _Registration:
     def __init__(self, dataset: Any, request: Request) -> None:
         self._arguments = dataset, request
         register(dataset, request)
+
+    @property
+    def request(self) -> Request:
+        return self._arguments[1]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Registration, self._arguments

@@ -22,8 +22,7 @@ _OPENS_MIN = 256
 # Prefetching may back off at any time, so that is also checked at this interval.
 _WASTE_SECONDS = 5
 
-_RECORDED = "paths=torchfs.record_reads(dataset, FILE)"
-_RECORD_AGAIN = "remove the table, and pass the dataset of the loader to `torchfs.record_reads`"
+_RECORD = "`torchfs.announce(loader, record=PATH)`"
 
 # The directories above the announced files that are searched, and the seconds for each.
 _SEARCH_LEVELS, _SEARCH_SECONDS = 4, 1.5
@@ -50,10 +49,10 @@ class ReadCheck:
         reads = next((each for each in self._order.epochs() if each["epoch"] == epoch and "unnamed" in each), {})
         if reads.get("backed_off"):
             if reads["unread_bytes"]:
-                self._warn(_waste(reads["unread_bytes"], files, call))
+                self._warn(_waste(reads["unread_bytes"], files))
         elif is_due and reads and (fault := self._fault(reads, files)):
-            remedy = f"`{call}, paths=lambda index: [file, other_file])`, or `{_RECORDED}` for parts of files"
-            remedy = _RECORD_AGAIN if files.is_recorded else remedy
+            remedy = f"`{call}, paths=lambda index: [file, other_file])`, or for parts of files {_RECORD}"
+            remedy = _record_again(files) or remedy
             self._warn(f"{fault}. Announce each loader, and include everything that its samples read: {remedy}")
 
     def _warn(self, message: str) -> None:
@@ -87,14 +86,18 @@ class ReadCheck:
         return f"the file of `find {shlex.quote(point)} -inum {min(inodes)}`"
 
 
-def _waste(unread_bytes: int, files: SampleFiles, call: str) -> str:
+def _waste(unread_bytes: int, files: SampleFiles) -> str:
     fact = f"{unread_bytes / 2**20:,.1f} MiB were prefetched and not read, so prefetching backs off"
     if isinstance(files.lines, RecordLines):
         cause = "That is harmless if the page cache has these ranges. Otherwise the samples read others"
     else:
         cause = "More was announced than the samples read. Announce only what they read"
-    remedy = _RECORD_AGAIN if files.is_recorded else f"`{call}, {_RECORDED})`"
-    return f"{fact}. {cause}: {remedy}"
+    return f"{fact}. {cause}: {_record_again(files) or _RECORD}"
+
+
+def _record_again(files: SampleFiles) -> str | None:
+    locations = " and ".join(files.table_locations)
+    return f"remove {locations}, and record again with {_RECORD}" if locations else None
 
 
 def _search(top: str, skipped: str, inodes: set[int]) -> str | None:

@@ -24,6 +24,7 @@ from torchfs._datasets.source_lines import SourceLines, other_paths, probe_rows,
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, entry_path, spread
 from torchfs._orders.orders import follows_names, takes_ranges
 from torchfs._orders.source_trees import announced_tree, given_sources
+from torchfs._samplers.rehearsal import Numbering
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
@@ -57,6 +58,7 @@ class SampleFiles:
     # Whether the mount follows an order for each loader.
     named = False
     strict = False
+    numbering: Numbering = None
     # None if the files are not from an inspection.
     _probes: list[Any] | None = None
     _last_warning: str | None = None
@@ -71,6 +73,10 @@ class SampleFiles:
         self.strict = strict
         self._given_mount = mount if mount is None or isinstance(mount, Mount) else os.fspath(mount)
         self._given_sources = given_sources(paths)
+        if self._given_sources and all(source.warning for source in self._given_sources):
+            self._last_warning = self._given_sources[0].warning
+            self.refuse(self._last_warning or "")
+            return
         self._find(dataset, None if paths is None or self._given_sources else given_rows(dataset, paths))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -78,8 +84,9 @@ class SampleFiles:
         return {**vars(self), "_probes": None} if self._given_sources else vars(self)
 
     @property
-    def is_recorded(self) -> bool:
-        return bool(self._given_sources)
+    def table_locations(self) -> list[str]:
+        """Those of its recorded reads."""
+        return [source.location for source in self._given_sources if source.location]
 
     def loaded_inodes(self) -> set[int]:
         """The files of which the lookups for an order read pages themselves. The mount counts these reads as unnamed."""
@@ -97,9 +104,19 @@ class SampleFiles:
             self.refuse(self._last_warning)
 
     @classmethod
-    def none(cls, warning: str) -> SampleFiles:
+    def none(cls, warning: str | None) -> SampleFiles:
         files = cls.__new__(cls)
-        files.refuse(warning)
+        files.lines = []
+        if warning:
+            files.refuse(warning)
+        return files
+
+    @classmethod
+    def for_keys(cls, source: RangeSource, numbering: Numbering, mount: PathLike | None, *, strict: bool) -> SampleFiles:
+        """For a dataset whose keys are not indices. Its length and attributes say nothing about the samples of `source`."""
+        files = cls(None, source, mount, strict=strict)
+        files.numbering = numbering
+        files._probes = None
         return files
 
     @cached_property

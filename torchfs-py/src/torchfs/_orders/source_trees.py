@@ -41,13 +41,13 @@ def announced_tree(dataset: Any, sources: Sequence[RangeSource]) -> Node:
     if matcher.spare:
         raise ValueError(
             f"the table of reads has {len(matcher.spare[0])} samples, and fits neither this {type(dataset).__name__} nor a "
-            "dataset in it: pass the dataset of the loader to `torchfs.record_reads`"
+            "dataset in it: use `record=PATH` in place of `paths=`"
         )
     for leaf in tree.leaves():
         if sources and leaf.obstacle and leaf.range_sources():
             leaf.obstacle = (
                 f"it is unknown which samples of its inner dataset a {leaf.class_name} reads: "
-                f"pass the {leaf.class_name} itself to `torchfs.record_reads`"
+                "use `record=PATH` in place of `paths=`"
             )
     return tree
 

@@ -1,7 +1,7 @@
 """Observes which bytes each sample of a dataset reads, and stores them in a table.
 
-The calling process forks observers, and each observer forks a loader. Only loaders run `__getitem__`.
+The calling process forks observers, and each observer starts a loader. Only loaders run `__getitem__`.
 
 Its modules in `torchfs` itself: `reads`.
-It may import: `_client`, `_datasets`.
+It may import: `_client`, `_datasets`, `_samplers`.
 """

@@ -1,4 +1,4 @@
-"""The loader process: a fork that loads samples at the request of its observer, and shares no file position with the caller."""
+"""The loader process: it loads samples at the request of its observer, and shares no file position with the caller."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import signal
 import socket
 import stat
 import sys
-import traceback
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -21,23 +20,28 @@ from typing import Any
 from torchfs._client import url_reads
 from torchfs._client.program import start_agent
 from torchfs._reads import linux, page_tables, seccomp
+from torchfs._reads.buffers import BufferBypass
+from torchfs._reads.sample_access import SampleAccess
 
+_FAILURE_CHARACTERS_MAX = 300
 _SAMPLE_DEPTH_MAX = 8
 
 
-def serve(dataset: Any, channel: socket.socket, devices: Collection[int], observer: int) -> None:
-    """Sends the listener of its filter, or the reason for having none. Then it answers requests until it is killed."""
+def serve(access: SampleAccess, channel: socket.socket, devices: Collection[int], observer: int) -> None:
+    """Sends a byte, and then the listener of its filter or the reason for having none. It answers requests until it is killed."""
     linux.end_with_parent(observer, signal.SIGKILL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    _reopen_files()
-    if torch := sys.modules.get("torch"):
-        # The caller's pool of OpenMP threads does not exist in a fork.
-        torch.set_num_threads(1)
+    detach_from_caller()
+    channel.sendall(b"\0")
     if devices:
         _install_filter(channel)
 
+    bypass = BufferBypass(devices)
     operations: dict[str, Any] = {
-        "load": partial(_load, dataset),
+        "start_worker": access.start_worker,
+        "load": partial(_load, access),
+        "bypass_buffers": bypass.start,
+        "buffered_files": bypass.files,
         "clear_pages": page_tables.clear_pages,
         "disable_readahead": page_tables.disable_readahead,
         "split_into_stripes": page_tables.split_into_stripes,
@@ -47,12 +51,21 @@ def serve(dataset: Any, channel: socket.socket, devices: Collection[int], observ
     while True:
         name, arguments = pickle.load(requests)
         url_reads.log = []
+        result = None
         failure = None
         try:
-            operations[name](*arguments)
-        except BaseException:
-            failure = traceback.format_exc()
-        channel.sendall(pickle.dumps((failure, url_reads.log)))
+            result = operations[name](*arguments)
+        except BaseException as error:
+            failure = " ".join(f"{type(error).__name__}: {error}".split())[:_FAILURE_CHARACTERS_MAX]
+        channel.sendall(pickle.dumps((result, failure, url_reads.log)))
+
+
+def detach_from_caller() -> None:
+    """Prepares a fork for running the program's code."""
+    _reopen_files()
+    if torch := sys.modules.get("torch"):
+        # The caller's pool of OpenMP threads does not exist in a fork.
+        torch.set_num_threads(1)
 
 
 def _install_filter(channel: socket.socket) -> None:
@@ -92,13 +105,13 @@ def _reopen_files() -> None:
         os.close(own)
 
 
-def _load(dataset: Any, index: int, seed: int) -> None:
+def _load(access: SampleAccess, index: int, seed: int) -> None:
     random.seed(seed)
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed(seed % 2**32)
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(seed)
-    _touch(dataset[index], _SAMPLE_DEPTH_MAX)
+    _touch(access.load(index), _SAMPLE_DEPTH_MAX)
 
 
 def _touch(value: Any, depth: int) -> None:

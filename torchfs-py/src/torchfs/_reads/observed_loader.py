@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from torchfs._reads import loader
 from torchfs._reads.mapped_reads import MappingTracker, drop_cached
 from torchfs._reads.read_calls import range_of, whole_file
+from torchfs._reads.sample_access import SampleAccess
 from torchfs._reads.seccomp import CallListener, SystemCall
 from torchfs.records import Record
 
@@ -26,12 +27,26 @@ _SPANS_PER_REQUEST = 512
 
 
 class LoaderSettings(NamedTuple):
-    dataset: Any
+    access: SampleAccess
     # Those of the TorchFS mounts.
     devices: frozenset[int]
     sample_seconds_max: float
     # Whether mapped files leave the page cache, which makes their ranges exact.
     drops_pages: bool = True
+    # The id for `worker_init_fn`.
+    worker: int = 0
+
+
+class SampleError(RuntimeError):
+    """The program's code has failed in a loader."""
+
+
+class SampleCrashError(SampleError):
+    """The loader is no longer usable."""
+
+
+class SampleTimeoutError(SampleCrashError):
+    """The loader hangs."""
 
 
 class ObservedLoader:
@@ -40,6 +55,7 @@ class ObservedLoader:
     def __init__(self, settings: LoaderSettings) -> None:
         # Why reads on mounts cannot be observed. Reads by URL always can.
         self.refusal: str | None = None
+        self.is_usable = True
         self._settings = settings
         self._listener: CallListener | None = None
         self._tracker: MappingTracker | None = None
@@ -53,15 +69,22 @@ class ObservedLoader:
         self._poll.register(self._channel, select.POLLIN)
         with theirs:
             theirs.settimeout(None)
-            arguments = (settings.dataset, theirs, settings.devices, os.getpid())
-            self._process = multiprocessing.get_context("fork").Process(target=loader.serve, args=arguments)
+            arguments = (settings.access, theirs, settings.devices, os.getpid())
+            context: Any = multiprocessing.get_context(settings.access.start_method)
+            self._process = context.Process(target=loader.serve, args=arguments)
             self._process.start()
         assert self._process.pid
         self._pid = self._process.pid
 
         try:
+            if not self._channel.recv(1):
+                raise RuntimeError(f"a new process for the dataset {self._ending()}")
             if settings.devices:
                 self._attach()
+            self._task = "worker_init_fn"
+            self._request("start_worker", settings.worker)
+            if self._tracker:
+                self._take_mapped_reads(self._tracker)
         except BaseException:
             self.close()
             raise
@@ -80,13 +103,23 @@ class ObservedLoader:
             self._tracker.close()
 
     def load(self, index: int, seed: int = 0) -> list[Record]:
-        """The reads of a sample, one for each call. The global random states depend only on the arguments."""
-        self._task = f"loading sample {index}"
+        """The reads of a sample, one for each call. The global random states depend only on the arguments. Raises SampleError."""
+        self._task = f"sample {index}"
         self._reads = []
-        self._request("load", index, index + seed * 0x9E3779B1)
-        if self._tracker:
-            self._reads += self._take_mapped_reads(self._tracker)
+        try:
+            self._request("load", index, index + seed * 0x9E3779B1)
+        finally:
+            if self._tracker and self.is_usable:
+                self._reads += self._take_mapped_reads(self._tracker)
         return self._reads
+
+    def bypass_buffers(self) -> None:
+        """Later samples read only the bytes that they use."""
+        self._request("bypass_buffers")
+
+    def buffered_files(self) -> set[str]:
+        """The files whose buffers were bypassed."""
+        return self._request("buffered_files")
 
     def _attach(self) -> None:
         message, descriptors, _, _ = socket.recv_fds(self._channel, 4096, 1)
@@ -123,16 +156,20 @@ class ObservedLoader:
         for start in range(0, len(spans), _SPANS_PER_REQUEST):
             self._request(name, spans[start : start + _SPANS_PER_REQUEST])
 
-    def _request(self, name: str, *arguments: Any) -> None:
+    def _request(self, name: str, *arguments: Any) -> Any:
+        # It stays so if anything interrupts the request.
+        self.is_usable = False
         try:
             self._channel.sendall(pickle.dumps((name, arguments)), socket.MSG_NOSIGNAL)
             self._serve_until_response()
-            failure, url_reads = pickle.load(self._responses)
+            result, failure, url_reads = pickle.load(self._responses)
         except (EOFError, ConnectionError, ProcessLookupError, pickle.UnpicklingError):
-            raise RuntimeError(f"{self._task} failed: its process {self._ending()}") from None
+            raise SampleCrashError(f"{self._task} ended its process, which {self._ending()}") from None
+        self.is_usable = True
         if failure:
-            raise RuntimeError(f"{self._task} failed:\n{failure}")
+            raise SampleError(f"{self._task} raised {failure}")
         self._reads += map(Record._make, url_reads)
+        return result
 
     def _serve_until_response(self) -> None:
         seconds = self._settings.sample_seconds_max
@@ -145,7 +182,7 @@ class ObservedLoader:
                 self._listener.serve(self._inspect)
             elif not self._process.is_alive():
                 raise EOFError
-        raise TimeoutError(f"{self._task} took more than {seconds:g} s: raise `timeout`, or check that it works after a fork")
+        raise SampleTimeoutError(f"{self._task} took more than {seconds:g} s")
 
     def _inspect(self, call: SystemCall) -> None:
         if self._tracker is None:
@@ -163,6 +200,11 @@ class ObservedLoader:
     def _ending(self) -> str:
         self._process.join(_EXIT_SECONDS)
         return describe_exit(self._process.exitcode)
+
+
+def is_importing_main() -> bool:
+    """Whether this is a spawned process that runs the top level of the program again."""
+    return getattr(multiprocessing.current_process(), "_inheriting", False)
 
 
 def describe_exit(code: int | None) -> str:

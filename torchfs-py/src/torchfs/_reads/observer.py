@@ -34,10 +34,12 @@ class Observer:
     def has_ended(self) -> bool:
         return not self._process.is_alive()
 
-    def receive(self) -> Any:
-        """The next response. Raises the exception of the job."""
+    def receive(self, while_waiting: Callable[[], object] = object) -> Any:
+        """The next response. Raises the exception of the job. `while_waiting` is called once a second."""
         try:
+            while_waiting()
             while not self.connection.poll(1):
+                while_waiting()
                 if self.has_ended() and not self.connection.poll():
                     raise EOFError
             response = self.connection.recv()

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from torchfs._reads.observed_loader import LoaderSettings, ObservedLoader
+from torchfs._reads.observed_loader import LoaderSettings, ObservedLoader, SampleError
 from torchfs._reads.ranges import byte_count, joined, without
 from torchfs.records import Record
 
@@ -21,11 +21,12 @@ class _FirstUse(NamedTuple):
 
 
 class PartRecorder:
-    """`rows` and `file_ranges` have the results of the latest `record`."""
+    """`rows`, `file_ranges` and `failures` have the results of the latest `record`. A sample that fails has no ranges."""
 
     def __init__(self, settings: LoaderSettings) -> None:
         self.rows: dict[int, list[Record]] = {}
         self.file_ranges: list[Record] = []
+        self.failures: dict[int, str] = {}
         self._settings = settings
         self._loader: ObservedLoader | None = None
         # None for a file whose own ranges are known.
@@ -44,6 +45,7 @@ class PartRecorder:
         """Yields the number of loaded samples after each one."""
         self.rows = {}
         self.file_ranges = []
+        self.failures = {}
         order = random.Random(indices[0]).sample(indices, len(indices))
         for index in order:
             self._record_sample(index)
@@ -51,7 +53,7 @@ class PartRecorder:
 
         # A sample without reads came from a cache of its library. A new loader has an empty one.
         for _ in range(_RESTARTS_PER_PART_MAX):
-            hidden = [index for index in order if not self.rows[index]]
+            hidden = [index for index in order if not self.rows[index] and index not in self.failures]
             if not hidden or self._futile_restarts >= _RESTARTS_PER_PART_MAX:
                 return
             self.close()
@@ -61,8 +63,16 @@ class PartRecorder:
             self._futile_restarts = self._futile_restarts + 1 if 4 * revealed < len(hidden) else 0
 
     def _load(self, index: int) -> list[Record]:
+        if self._loader and not self._loader.is_usable:
+            self.close()
         self._loader = self._loader or ObservedLoader(self._settings)
-        return self._loader.load(index)
+        try:
+            return self._loader.load(index)
+        except SampleError as error:
+            # A sample that has its row is only loaded again for comparison.
+            if not self.rows.get(index):
+                self.failures[index] = str(error)
+            return []
 
     def _record_sample(self, index: int) -> None:
         reads = self._load(index)

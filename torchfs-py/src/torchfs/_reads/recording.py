@@ -1,34 +1,35 @@
-"""`Recording`: the pass over a dataset. Ranks share nothing but the stored parts, so none ever waits for another."""
+"""`Recording`: the pass over a dataset. A rank leases each part that it loads, so no two load a sample at once."""
 
 from __future__ import annotations
 
-import math
-import os
-import random
-import sys
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import wait
+from typing import NamedTuple
 
+from torchfs._reads.leases import Leases
 from torchfs._reads.observed_loader import LoaderSettings
 from torchfs._reads.observer import Observer
 from torchfs._reads.progress import PassProgress
+from torchfs._reads.rank_share import RankShare
 from torchfs._reads.recorder import PartRecorder
 from torchfs._reads.table_io import TableError
-from torchfs._reads.table_parts import PARTS_MAX, TableParts
+from torchfs._reads.table_parts import TableParts
 from torchfs.notices import warn
 
-_PART_SAMPLES_MIN = 32
+# The names of leases begin with this, with `pass_lease`, or with the number of a part.
+PROBE_LEASE = "probe-"
+
 _REPORT_SECONDS = 0.2
 _LISTING_SECONDS = 2.0
 _FAILED_JOINS_MAX = 8
 
 
-def part_count(samples: int) -> int:
-    """Balances the work that a kill loses against the cost of storing each part."""
-    return max(min(math.isqrt(samples), samples // _PART_SAMPLES_MIN, PARTS_MAX), 1)
+def pass_lease(serial: int) -> str:
+    return f"pass-{serial}-"
 
 
 @dataclass
@@ -37,26 +38,32 @@ class _PartInProgress:
     loaded: int = 0
 
 
-class Recording:
-    """A rank records its own parts first, and then any that are still missing."""
+class _StoredPart(NamedTuple):
+    failed_samples: int
+    first_failure: str | None
 
-    def __init__(self, settings: LoaderSettings, parts: TableParts, samples: int, workers: int) -> None:
+
+class Recording:
+    """A rank records its own parts first, and then those that no other rank has begun or still holds."""
+
+    def __init__(self, settings: LoaderSettings, parts: TableParts, share: RankShare, leases: Leases, workers: int) -> None:
         self._settings = settings
         self._parts = parts
-        self._samples = samples
+        self._share = share
+        self._leases = leases
         self._workers = workers
-
-        rank, ranks = _rank_and_count()
-        numbers = range(part_count(samples))
-        self._own = numbers[rank % ranks :: ranks]
-        # The last parts of the others come first, and each rank takes them in another order.
-        others = [number for number in numbers if number not in self._own]
-        random.Random(rank).shuffle(others)
-        self._order = [*self._own, *sorted(others, key=lambda number: -(number // ranks))]
-        self._progress = PassProgress(samples, is_main_rank=rank == 0)
+        self._order = share.part_order()
+        self._progress = PassProgress(parts.samples, is_main_rank=share.rank == 0)
+        self._failed_samples = 0
+        self._first_failure: str | None = None
 
     def run(self) -> None:
         """Returns when the table is stored, by this rank or another."""
+        # The other ranks may probe any sample. Those that come later see the lease of this pass, and do not probe.
+        while any(name.startswith(PROBE_LEASE) for name in self._leases.of_others()):
+            self._leases.renew()
+            time.sleep(_REPORT_SECONDS)
+
         with closing(self._progress):
             for failures in range(_FAILED_JOINS_MAX + 1):
                 self._record_missing()
@@ -68,6 +75,11 @@ class Recording:
                         raise
                     warn(f"a part of the table is recorded again: {error}")
             self._progress.finish()
+        if self._first_failure:
+            warn(
+                f"{self._failed_samples:,} of {self._parts.samples:,} samples failed, and are not prefetched until you remove "
+                f"{self._parts.location}: {self._first_failure}"
+            )
 
     def _missing(self) -> set[int]:
         missing = self._parts.missing()
@@ -75,36 +87,59 @@ class Recording:
 
     def _record_missing(self) -> None:
         missing = self._missing()
+        leased = self._leases.of_others()
         listed_at = time.monotonic()
-        queue = iter(self._order)
         busy: dict[Observer, _PartInProgress] = {}
         with ExitStack() as stack:
-            idle = [stack.enter_context(closing(Observer(self._job))) for _ in range(min(self._workers, len(missing)))]
+            jobs = (partial(self._job, worker) for worker in range(min(self._workers, len(missing))))
+            idle = [stack.enter_context(closing(Observer(job))) for job in jobs]
             while missing:
-                while idle and (number := next(filter(missing.__contains__, queue), None)) is not None:
+                self._leases.renew()
+                while idle and (number := self._lease_part(missing, leased)) is not None:
                     idle[-1].connection.send(number)
                     busy[idle.pop()] = _PartInProgress(number)
 
                 loaded = sum(part.loaded for part in busy.values() if part.number in missing)
-                self._progress.show(self._samples - len(missing) * self._samples // len(self._order) + loaded)
+                self._progress.show(self._parts.samples - len(missing) * self._parts.samples // self._parts.count + loaded)
 
                 ready = wait([observer.connection for observer in busy], _REPORT_SECONDS)
-                is_listing_due = time.monotonic() > listed_at + _LISTING_SECONDS
+                is_listing_due = not busy or time.monotonic() > listed_at + _LISTING_SECONDS
                 for observer in [each for each in busy if each.connection in ready or each.has_ended()]:
-                    if (count := observer.receive()) is not None:
-                        busy[observer].loaded = count
+                    response = observer.receive()
+                    if not isinstance(response, _StoredPart):
+                        busy[observer].loaded = response
                         continue
-                    missing.discard(busy.pop(observer).number)
+                    number = busy.pop(observer).number
+                    self._leases.release(str(number))
+                    self._failed_samples += response.failed_samples
+                    self._first_failure = self._first_failure or response.first_failure
+                    missing.discard(number)
                     idle.append(observer)
-                    is_listing_due |= len(missing.intersection(self._own)) < self._workers
                 if is_listing_due:
                     missing &= self._missing()
+                    leased = self._leases.of_others() | {str(part.number) for part in busy.values()}
                     listed_at = time.monotonic()
+            for part in busy.values():
+                self._leases.release(str(part.number))
 
-    def _job(self, numbers: Iterator[int]) -> Generator[int | None, None, None]:
-        """Runs in an observer. Yields the loaded samples of a part now and then, and None when the part is stored."""
+    def _lease_part(self, missing: set[int], leased: set[str]) -> int | None:
+        """The next part that nobody has stored or leased. It updates both sets."""
+        for number in self._order:
+            if number not in missing or str(number) in leased:
+                continue
+            leased.add(str(number))
+            if not self._leases.take(str(number)):
+                continue
+            if not self._parts.has_part(number):
+                return number
+            self._leases.release(str(number))
+            missing.discard(number)
+        return None
+
+    def _job(self, worker: int, numbers: Iterator[int]) -> Generator[int | _StoredPart, None, None]:
+        """Runs in an observer. Yields the number of loaded samples of a part now and then."""
         due = 0.0
-        with closing(PartRecorder(self._settings)) as recorder:
+        with closing(PartRecorder(self._settings._replace(worker=worker))) as recorder:
             for number in numbers:
                 indices = self._parts.indices(number)
                 for count in recorder.record(indices):
@@ -113,16 +148,4 @@ class Recording:
                         yield count
                 if not self._parts.is_joined():
                     self._parts.write(number, [recorder.rows[index] for index in indices], recorder.file_ranges)
-                yield None
-
-
-def _rank_and_count() -> tuple[int, int]:
-    """A wrong result only repeats some work."""
-    distributed = sys.modules.get("torch.distributed")
-    if distributed and distributed.is_available() and distributed.is_initialized():
-        return distributed.get_rank(), distributed.get_world_size()
-    for names in (("RANK", "WORLD_SIZE"), ("SLURM_PROCID", "SLURM_NTASKS")):
-        rank, ranks = (os.environ.get(name, "") for name in names)
-        if rank.isdecimal() and ranks.isdecimal() and int(ranks):
-            return int(rank), int(ranks)
-    return 0, 1
+                yield _StoredPart(len(recorder.failures), next(iter(recorder.failures.values()), None))

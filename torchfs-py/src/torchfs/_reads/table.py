@@ -30,7 +30,7 @@ class _TableFile(NamedTuple):
 
 
 class RecordedReads(RangeSource):
-    """The table that `record_reads` has saved at a path or URL. Pass it to `announce` as `paths`.
+    """A table of recorded reads at a path or URL. Pass it to `announce` as `paths`.
 
     root: the directory or URL that now has the common directory of the files. By default, they are searched at the same
         path relative to the table, and then where they were recorded.
@@ -38,7 +38,7 @@ class RecordedReads(RangeSource):
     """
 
     def __init__(self, location: PathLike, dataset: Any = None, *, root: PathLike | None = None, meta: str | None = None) -> None:
-        self.location = absolute_location(location)
+        self.location: str = absolute_location(location)
         self._agent: Agent = agent_for(meta)
         self._has_warned = False
         self._datasets: IdentityMap[bool] = IdentityMap()
@@ -79,7 +79,7 @@ class RecordedReads(RangeSource):
             self._warn_once(f"recorded reads are not prefetched, but training continues: {error}")
             return [[] for _ in indices]
         if changed:
-            self._warn_once(f"{self.location} is stale, because {changed[0]} has changed or is gone: remove it, and record again")
+            self._warn_once(f"{self.location} is stale, because {changed[0]} has changed or is gone: remove it to record again")
 
         unused = {number: file for number, file in enumerate(files) if file.ranges}
         rows = []

@@ -125,6 +125,28 @@ def size_of(agent: Agent, location: str) -> int | None:
         return None
 
 
+def mtime_ns_of(agent: Agent, location: str) -> int:
+    return agent.stat(path_of(location))["mtime_ns"] if is_url(location) else os.stat(location).st_mtime_ns
+
+
+def create_directory(agent: Agent, location: str, *, parents: bool = False) -> None:
+    """Without `parents`, it raises FileExistsError for all but one of the processes that create it."""
+    if is_url(location):
+        agent.mkdir(path_of(location), parents=parents)
+    elif parents:
+        os.makedirs(location, exist_ok=True)
+    else:
+        os.mkdir(location)
+
+
+def remove_directory(agent: Agent, location: str) -> None:
+    """Raises OSError unless it is empty."""
+    if is_url(location):
+        agent.rmdir(path_of(location))
+    else:
+        os.rmdir(location)
+
+
 def names_in(agent: Agent, directory: str) -> Sequence[str]:
     """A directory that does not exist, or is removed meanwhile, has none."""
     try:

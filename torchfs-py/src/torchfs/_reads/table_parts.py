@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import io
 import json
 import os
 import re
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import IO
 
-from torchfs._client.agent import agent_for
+from torchfs._client.agent import Agent, agent_for
 from torchfs._client.urls import is_url, path_of
 from torchfs._reads import table_io
 from torchfs._reads.table import RecordedReads
@@ -22,7 +23,7 @@ from torchfs.mount import PathLike
 PARTS_MAX = 4096
 
 # Only files with such names are removed.
-_OWN_NAME = re.compile(r"[0-9a-f]{16}\.(\d+|tmp)")
+_OWN_NAME = re.compile(r"[0-9a-f]{16}\.(\d+|begun|tmp)")
 
 # The deadline of a join grows with its input.
 _JOINED_BYTES_PER_SECOND_MIN = 100_000
@@ -62,12 +63,20 @@ class TableParts:
             return False
         return len(table) == self.samples and table.label == self.label
 
+    def has_part(self, number: int) -> bool:
+        """Whether it is stored, alone or in the table."""
+        return table_io.size_of(self._agent, self._part(number)) is not None or self.is_joined()
+
+    def has_other_parts(self) -> bool:
+        """Whether the table of another dataset is begun at this location."""
+        names = filter(_OWN_NAME.fullmatch, table_io.names_in(self._agent, self._directory))
+        return any(not name.startswith(self._key) and not name.endswith(".tmp") for name in names)
+
     def prepare(self) -> None:
-        """Creates the directory of the parts."""
-        if is_url(self._directory):
-            self._agent.mkdir(path_of(self._directory), parents=True)
-        else:
-            os.makedirs(self._directory, exist_ok=True)
+        """Creates the directory of the parts, and marks it for `has_other_parts`."""
+        table_io.create_directory(self._agent, self._directory, parents=True)
+        with self._unless_joined():
+            self._store(io.BytesIO(), f"{self._directory}/{self._key}.begun")
 
     def write(self, number: int, rows: Iterable[_Ranges], file_ranges: _Ranges = ()) -> None:
         """Stores the ranges of each of `indices(number)`, and those that belong to their files. Vanished files are left out."""
@@ -104,12 +113,7 @@ class TableParts:
 
         # The table is complete. Other ranks may still remove or add files here.
         with suppress(OSError):
-            for name in filter(_OWN_NAME.fullmatch, table_io.names_in(self._agent, self._directory)):
-                table_io.remove(self._agent, f"{self._directory}/{name}")
-            if is_url(self._directory):
-                self._agent.rmdir(path_of(self._directory))
-            else:
-                os.rmdir(self._directory)
+            remove_parts(self._agent, self._directory)
 
     def _part(self, number: int) -> str:
         return f"{self._directory}/{self._key}.{number}"
@@ -156,3 +160,10 @@ class TableParts:
         except OSError as error:
             if error.errno not in (errno.ENOENT, errno.ESTALE) or not self.is_joined():
                 raise
+
+
+def remove_parts(agent: Agent, directory: str) -> None:
+    """Removes an unfinished table. Raises OSError if its directory has other files."""
+    for name in filter(_OWN_NAME.fullmatch, table_io.names_in(agent, directory)):
+        table_io.remove(agent, f"{directory}/{name}")
+    table_io.remove_directory(agent, directory)

@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from inspect import GEN_CREATED, getgeneratorlocals, getgeneratorstate, isgenerator
 from itertools import islice, repeat
 from operator import index
-from typing import Any, Callable, NamedTuple
+from typing import Any, Callable, NamedTuple, Optional
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -38,6 +38,9 @@ _SEQUENCE_ITERATORS = {type(iter([0])), type(iter((0,))), type(iter(range(0))), 
 
 # A part has at most so many times the samples of the one before.
 _GROWTH = 4
+
+# Replaces the keys in an item of a sampler by the numbers of their samples. None where the keys are these numbers.
+Numbering = Optional[Callable[[Any], Any]]
 
 
 class FirstPart(NamedTuple):
@@ -111,7 +114,8 @@ class Rehearsal:
     A long order is drawn in parts. The sampler has the state of the rehearsal only while a part is drawn.
     """
 
-    def __init__(self, sampler: Any) -> None:
+    def __init__(self, sampler: Any, numbering: Numbering = None) -> None:
+        self._numbering = numbering
         twin = _twin_of(sampler)
         self._sampler, self._has_twin = _repeatable(sampler) if twin is None else twin, twin is not None
         self._is_of_libraries = _is_of_libraries(self._sampler)
@@ -156,7 +160,8 @@ class Rehearsal:
         # A prediction would run the generator of the real sampler.
         self._then, self._part_samples = None if self._has_twin else then, samples
         with Rollback(self._sampler) as rollback, self._shuffle or nullcontext():
-            self._running.append(_parts(_limited(self._sampler, self._iterator, count, samples), samples, first))
+            self._iterator = numbered(_limited(self._sampler, self._iterator, count, samples), self._numbering)
+            self._running.append(_parts(self._iterator, samples, first))
             self._iterator = None
             self._draw(rollback, rollback)
         if self._running:
@@ -222,6 +227,10 @@ def _abandon(sampler: Any, running: list[Iterator[Draw]], start: Rollback) -> No
             running.clear()
 
 
+def numbered(items: Iterator[Any], numbering: Numbering) -> Iterator[Any]:
+    return items if numbering is None else map(numbering, items)
+
+
 def draw(
     sampler: Any, iterator: Iterator[Any], count: int | None, samples: int = SAMPLES_MAX, first: FirstPart | None = None
 ) -> Draw:
@@ -262,9 +271,13 @@ def peek(iterator: Iterator[Any], count: int | None) -> Draw | None:
     return None if parts is None else next(parts)
 
 
-def peek_parts(iterator: Iterator[Any], count: int | None, samples: int, first: FirstPart | None = None) -> Iterator[Draw] | None:
+def peek_parts(
+    iterator: Iterator[Any], count: int | None, samples: int, first: FirstPart | None = None, numbering: Numbering = None
+) -> Iterator[Draw] | None:
     """The first `count` items of `iterator` if it merely walks through a list."""
-    return _parts(islice(copy.copy(iterator), count), samples, first) if type(iterator) in _SEQUENCE_ITERATORS else None
+    if type(iterator) not in _SEQUENCE_ITERATORS:
+        return None
+    return _parts(numbered(islice(copy.copy(iterator), count), numbering), samples, first)
 
 
 def layers_of(sampler: Any) -> list[Any]:

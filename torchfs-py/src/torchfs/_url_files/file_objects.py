@@ -13,7 +13,7 @@ from typing import Any
 from fsspec.spec import AbstractBufferedFile
 from fsspec.transaction import Transaction
 
-from torchfs._client import handles
+from torchfs._client import handles, url_reads
 from torchfs._client.connection import Header
 from torchfs._client.handles import OpenFile, Upload
 from torchfs._client.urls import url_of
@@ -69,7 +69,8 @@ class ReadableFile(AbstractBufferedFile):
     def read(self, length: int | None = -1) -> bytes:
         left = max(self.size - self.tell(), 0)
         length = left if length is None or length < 0 else min(int(length), left)
-        if length < self.blocksize or self.closed or self.cache is not self._own_cache:
+        is_default = not self.closed and self.cache is self._own_cache
+        if not is_default or (length < self.blocksize and not url_reads.bypasses_buffer(self.path)):
             return super().read(length)
         # The cache would copy it twice, and keep it.
         data = self._content.read(self.loc, length)
