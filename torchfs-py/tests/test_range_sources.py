@@ -58,6 +58,8 @@ class Contents(Slices):
 
 
 class Table(RangeSource):
+    location = "slices.reads"
+
     def __init__(self, dataset, header=0):
         self.dataset = dataset
         self.header = header
@@ -165,7 +167,7 @@ def test_other_reads_than_the_recorded_ones_ask_for_a_new_table(ranged, report):
     table = Table(Slices(ranged.point, 30))
     epoch = {"epoch": 0, "opens": 300, "unnamed": 0, "unnamed_examples": None, **report}
     check = ReadCheck(SimpleNamespace(epochs=lambda: [epoch]))
-    with pytest.warns(RuntimeWarning, match="remove the table"):
+    with pytest.warns(RuntimeWarning, match="remove slices.reads, and record again"):
         check.note(300, 0, SampleFiles(table.dataset, table, ranged), "announce(loader")
 
 

@@ -49,6 +49,17 @@ class RandomWindows:
             yield slice(offset, offset + 9000)
 
 
+class OwnIterator:
+    """Like the samplers of Lhotse."""
+
+    def __iter__(self):
+        self.windows = (window for window in WINDOWS)
+        return self
+
+    def __next__(self):
+        return next(self.windows)
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(range(9))
@@ -173,6 +184,7 @@ def in_main_process(file):
     ("make_loader", "cause"),
     [
         (lambda file: loader_of(Raster(file), sampler=RandomWindows()), "RandomWindows yields other keys in each epoch"),
+        (lambda file: loader_of(Raster(file), sampler=OwnIterator(), batch_size=None, num_workers=1), "generator"),
         (lambda file: loader_of(Samples(9, lambda _: read(file, random.randrange(1 << 20), 9))), "nondeterministic"),
         (lambda file: loader_of(Samples(9, lambda _: random.random()), shuffle=True), "read nothing from a TorchFS"),
         (lambda file: loader_of(in_main_process(file), shuffle=True), "signal 9.*multiprocessing_context"),

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import cached_property
+from inspect import isgeneratorfunction
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -46,9 +47,9 @@ class SamplerSurvey:
         self._length = length_of(loader.dataset)
         self._announced = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         # PyTorch's batch sampler may drop other keys in each epoch.
-        self._has_plain_batches = type(loader.batch_sampler) is BatchSampler
-        self._sampler = self._announced.sampler if self._has_plain_batches else self._announced
-        self._yields_batches = loader.batch_sampler is not None and not self._has_plain_batches
+        has_plain_batches = type(loader.batch_sampler) is BatchSampler
+        self._sampler = self._announced.sampler if has_plain_batches else self._announced
+        self._yields_batches = loader.batch_sampler is not None and not has_plain_batches
         self._name = name_of(self._sampler)
 
     def access(self) -> SampleAccess:
@@ -82,15 +83,18 @@ class SamplerSurvey:
         signal.signal(signal.SIGALRM, _time_out)
         signal.alarm(_SECONDS_MAX)
         try:
-            # It refuses a sampler that would involve other processes.
+            # A rehearsal refuses a sampler that would involve other processes.
             Rehearsal(self._announced)
+            if self._loader.num_workers:
+                # Such a loader makes two iterators, and the first may leave a state that cannot be saved.
+                iter(self._announced)
+                Rehearsal(self._announced)
             found = self._find()
         except NoTableError:
             raise
         except Exception as error:
-            # Otherwise the sampler may return an iterator over a list, which is announced without a rehearsal.
-            if isinstance(error, IrreversibleError) and self._has_plain_batches:
-                raise NoTableError(str(error)) from None
+            if isinstance(error, IrreversibleError) and _needs_rehearsal(self._announced):
+                raise NoTableError(f"the order cannot be known in advance: {error}") from None
             found = self._unknown(str(error) or repr(error))
         signal.alarm(0)
         yield found
@@ -146,6 +150,11 @@ class SamplerSurvey:
                     f"{_KEY_BYTES_MAX >> 20} MiB of them"
                 )
         return found
+
+
+def _needs_rehearsal(sampler: Any) -> bool:
+    """Any other sampler may return an iterator over a list, which is announced without one."""
+    return isinstance(sampler, Iterator) or isgeneratorfunction(type(sampler).__iter__)
 
 
 def _is_list(key: Any) -> bool:

@@ -56,10 +56,7 @@ def only_no_table_errors() -> Iterator[None]:
 def length_of(dataset: Any) -> int | None:
     """None if it has no length. Raises NoTableError unless it takes keys."""
     if isinstance(dataset, getattr(sys.modules.get("torch.utils.data"), "IterableDataset", ())):
-        raise NoTableError(
-            f"{type(dataset).__name__} is an IterableDataset, whose samples have no keys. "
-            "`torchfs.announce(loader)` alone prefetches shards"
-        )
+        raise NoTableError("an IterableDataset has no keys. If it streams shards, `announce` prefetches them without a table")
     try:
         return len(dataset)
     except (TypeError, NotImplementedError):
