@@ -50,7 +50,7 @@ def only_no_table_errors() -> Iterator[None]:
     except (NoTableError, Warning):
         raise
     except Exception as error:
-        raise NoTableError(f"recording failed: {error or type(error).__name__}") from error
+        raise NoTableError(f"recording failed: {str(error) or type(error).__name__}") from error
 
 
 def length_of(dataset: Any) -> int | None:
