@@ -146,8 +146,8 @@ def unannounced(dataset: Any) -> Any:
 def announced(dataset: Any) -> Any:
     import torchfs
 
-    reads = None if isinstance(dataset, datasets.Dataset) else torchfs.record_reads(dataset, table_path(dataset))
-    return torchfs.announce(unannounced(dataset), paths=reads)
+    table = None if isinstance(dataset, datasets.Dataset) else table_path(dataset)
+    return torchfs.announce(unannounced(dataset), record=table)
 
 
 def paced(dataset: Any) -> Iterator[list[int]]:
