@@ -158,7 +158,7 @@ def test_a_wrapper_that_computes_indices_is_told_to_record_itself(ranged):
             return self.inner[index // 2]
 
     table = Table(Slices(ranged.point, 30))
-    with pytest.warns(RuntimeWarning, match="pass the Repeated itself"):
+    with pytest.warns(RuntimeWarning, match="a Repeated reads: use `record=PATH`"):
         torchfs.announce(shuffled(Repeated(table.dataset)), paths=table, mount=ranged)
 
 

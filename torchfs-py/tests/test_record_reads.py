@@ -25,7 +25,7 @@ from spans import CONTENT, PAGE, SIZE, LoadLog, Samples, expected, read, rows, s
 
 import torchfs
 from torchfs import Record, record_reads
-from torchfs._reads import leases, mapped_reads, page_tables, seccomp, variants
+from torchfs._reads import claims, mapped_reads, page_tables, seccomp, variants
 from torchfs._reads.ranges import joined, without
 
 FORK = multiprocessing.get_context("fork")
@@ -281,7 +281,8 @@ def test_local_data_needs_no_pass_and_training_goes_on(file, table, tmp_path):
     with pytest.warns(RuntimeWarning) as caught:
         loader = torchfs.announce(torch.utils.data.DataLoader(dataset), paths=record_reads(dataset, table))
         assert next(iter(loader)) == [CONTENT[:1]]
-    assert ["read nothing from a TorchFS mount" in str(each.message) for each in caught] == [True]
+    (warning,) = (each.message for each in caught if each.category is RuntimeWarning)
+    assert "read nothing from a TorchFS mount" in str(warning)
     assert not table.exists()
 
 
@@ -393,7 +394,7 @@ def test_ranks_share_no_sample_and_do_not_wait_for_an_absent_one(file, table, tm
 
 
 def test_a_rank_takes_over_the_part_of_a_killed_one(file, table, tmp_path, monkeypatch):
-    monkeypatch.setattr(leases, "_LEASE_SECONDS", 1)
+    monkeypatch.setattr(claims, "_CLAIM_SECONDS", 1)
     log = LoadLog(tmp_path / "log")
     dataset = spans_of(file, 64, lambda index: (log(index), len(log.indices()) > 20 and signal.pause()))
     killed = start_rank(0, 2, lambda: record_reads(dataset, table, workers=1))

@@ -88,9 +88,8 @@ torchfs.announce(loader, record=sys.argv[1] + ".reads", strict=True)
 
 
 @pytest.fixture(scope="module")
-def point(cluster):
-    with cluster.mount() as point, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TORCHFS_BIN", os.environ["TORCHFS"])
+def point(cluster, agent):
+    with cluster.mount() as point:
         yield point
 
 
@@ -103,7 +102,7 @@ def file(cluster, point, tmp_path_factory):
 
 
 @pytest.fixture
-def url(agent, point, file):
+def url(point, file):
     return f"torchfs://{file.removeprefix(str(point))}"
 
 
@@ -240,6 +239,14 @@ def test_a_rank_checks_the_table_with_samples_of_its_sampler(file, tmp_path):
         return len(log.indices()), log.indices() <= set(sampler)
 
     assert run_ranks(check, 2) == [(8, True)] * 2
+
+
+def test_a_scheduled_sampler_keeps_its_own_paths(file):
+    dataset = spans_of(file, COUNT)
+    sampler = torchfs.ScheduledSampler(RandomSampler(dataset), dataset, paths=[file] * COUNT)
+    with pytest.warns(RuntimeWarning, match="ScheduledSampler announces its own paths"):
+        torchfs.announce(loader_of(dataset, sampler=sampler), record=f"{file}.reads")
+    assert os.listdir(os.path.dirname(file)) == ["data"]
 
 
 def test_record_excludes_paths(tmp_path):

@@ -85,7 +85,7 @@ def announce(
         return loader
     if is_stream(loader if inner is None else inner):
         if location is not None:
-            _refuse_recording("an IterableDataset has no keys. If it streams shards, remove record= to prefetch them", strict=strict)
+            _refuse_recording("an IterableDataset has no keys. To prefetch a stream of shards, remove record=", strict=strict)
             return loader
         if paths is not None:
             raise TypeError("paths= is for datasets with indices: an iterable dataset lists its own shards")

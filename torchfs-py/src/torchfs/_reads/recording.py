@@ -1,4 +1,4 @@
-"""`Recording`: the pass over a dataset. A rank leases each part that it loads, so no two load a sample at once."""
+"""`Recording`: the pass over a dataset. A rank claims each part that it loads, so no two load a sample at once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 from multiprocessing.connection import wait
 from typing import NamedTuple
 
-from torchfs._reads.leases import Leases
+from torchfs._reads.claims import PassClaims
 from torchfs._reads.observed_loader import LoaderSettings
 from torchfs._reads.observer import Observer
 from torchfs._reads.progress import PassProgress
@@ -20,15 +20,15 @@ from torchfs._reads.table_io import TableError
 from torchfs._reads.table_parts import TableParts
 from torchfs.notices import warn
 
-# The names of leases begin with this, with `pass_lease`, or with the number of a part.
-PROBE_LEASE = "probe-"
+# The names of claims begin with this, with `pass_claim`, or with the number of a part.
+PROBE_CLAIM = "probe-"
 
 _REPORT_SECONDS = 0.2
 _LISTING_SECONDS = 2.0
 _FAILED_JOINS_MAX = 8
 
 
-def pass_lease(serial: int) -> str:
+def pass_claim(serial: int) -> str:
     return f"pass-{serial}-"
 
 
@@ -46,11 +46,11 @@ class _StoredPart(NamedTuple):
 class Recording:
     """A rank records its own parts first, and then those that no other rank has begun or still holds."""
 
-    def __init__(self, settings: LoaderSettings, parts: TableParts, share: RankShare, leases: Leases, workers: int) -> None:
+    def __init__(self, settings: LoaderSettings, parts: TableParts, share: RankShare, claims: PassClaims, workers: int) -> None:
         self._settings = settings
         self._parts = parts
         self._share = share
-        self._leases = leases
+        self._claims = claims
         self._workers = workers
         self._order = share.part_order()
         self._progress = PassProgress(parts.samples, is_main_rank=share.rank == 0)
@@ -59,9 +59,9 @@ class Recording:
 
     def run(self) -> None:
         """Returns when the table is stored, by this rank or another."""
-        # The other ranks may probe any sample. Those that come later see the lease of this pass, and do not probe.
-        while any(name.startswith(PROBE_LEASE) for name in self._leases.of_others()):
-            self._leases.renew()
+        # The other ranks may probe any sample. Those that come later see the claim of this pass, and do not probe.
+        while any(name.startswith(PROBE_CLAIM) for name in self._claims.of_others()):
+            self._claims.renew()
             time.sleep(_REPORT_SECONDS)
 
         with closing(self._progress):
@@ -87,15 +87,15 @@ class Recording:
 
     def _record_missing(self) -> None:
         missing = self._missing()
-        leased = self._leases.of_others()
+        claimed = self._claims.of_others()
         listed_at = time.monotonic()
         busy: dict[Observer, _PartInProgress] = {}
         with ExitStack() as stack:
             jobs = (partial(self._job, worker) for worker in range(min(self._workers, len(missing))))
             idle = [stack.enter_context(closing(Observer(job))) for job in jobs]
             while missing:
-                self._leases.renew()
-                while idle and (number := self._lease_part(missing, leased)) is not None:
+                self._claims.renew()
+                while idle and (number := self._claim_part(missing, claimed)) is not None:
                     idle[-1].connection.send(number)
                     busy[idle.pop()] = _PartInProgress(number)
 
@@ -110,29 +110,29 @@ class Recording:
                         busy[observer].loaded = response
                         continue
                     number = busy.pop(observer).number
-                    self._leases.release(str(number))
+                    self._claims.release(str(number))
                     self._failed_samples += response.failed_samples
                     self._first_failure = self._first_failure or response.first_failure
                     missing.discard(number)
                     idle.append(observer)
                 if is_listing_due:
                     missing &= self._missing()
-                    leased = self._leases.of_others() | {str(part.number) for part in busy.values()}
+                    claimed = self._claims.of_others() | {str(part.number) for part in busy.values()}
                     listed_at = time.monotonic()
             for part in busy.values():
-                self._leases.release(str(part.number))
+                self._claims.release(str(part.number))
 
-    def _lease_part(self, missing: set[int], leased: set[str]) -> int | None:
-        """The next part that nobody has stored or leased. It updates both sets."""
+    def _claim_part(self, missing: set[int], claimed: set[str]) -> int | None:
+        """The next part that nobody has stored or claimed. It updates both sets."""
         for number in self._order:
-            if number not in missing or str(number) in leased:
+            if number not in missing or str(number) in claimed:
                 continue
-            leased.add(str(number))
-            if not self._leases.take(str(number)):
+            claimed.add(str(number))
+            if not self._claims.take(str(number)):
                 continue
             if not self._parts.has_part(number):
                 return number
-            self._leases.release(str(number))
+            self._claims.release(str(number))
             missing.discard(number)
         return None
 

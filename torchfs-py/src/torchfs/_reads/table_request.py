@@ -12,12 +12,12 @@ from torchfs._client.agent import agent_for
 from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import is_url
 from torchfs._reads import table_io
+from torchfs._reads.claims import PassClaims
 from torchfs._reads.keys import label_of
-from torchfs._reads.leases import Leases
 from torchfs._reads.observed_loader import LoaderSettings, SampleCrashError
 from torchfs._reads.probe import BufferWaste, Probe
 from torchfs._reads.rank_share import RankShare
-from torchfs._reads.recording import PROBE_LEASE, Recording, pass_lease
+from torchfs._reads.recording import PROBE_CLAIM, Recording, pass_claim
 from torchfs._reads.sample_access import SampleAccess
 from torchfs._reads.table import RecordedReads
 from torchfs._reads.table_io import TableError
@@ -105,8 +105,8 @@ class _TableRequest:
         self._variants = TableVariants(location, self._access.count, self._share.part_count, self._label, meta)
 
         has_ranks = self._share.ranks > 1
-        self._leases = Leases(self._agent, f"{location}.leases" if has_ranks else None, self._variants.name)
-        self._probe = Probe(settings, self._share.own_samples(order() if has_ranks else ()), self._leases.renew)
+        self._claims = PassClaims(self._agent, f"{location}.claims" if has_ranks else None, self._variants.name)
+        self._probe = Probe(settings, self._share.own_samples(order() if has_ranks else ()), self._claims.renew)
         self._process = os.urandom(8).hex()
         # Why the newest table of the dataset is not used.
         self._mismatch: str | None = None
@@ -114,17 +114,17 @@ class _TableRequest:
         self._warnings: dict[str, bool] = {}
 
     def close(self) -> None:
-        self._leases.close()
+        self._claims.close()
 
     def open_or_record(self, workers: int) -> RecordedReads:
         is_fresh = False
         for passes in range(_PASSES_MAX + 1):
-            # While this lease is held, no other rank begins a pass. Where it cannot be stored, none can.
+            # While this claim is held, no other rank begins a pass. Where it cannot be stored, none can.
             with suppress(OSError):
-                self._leases.take(PROBE_LEASE + self._process)
+                self._claims.take(PROBE_CLAIM + self._process)
             serial, parts = self._variants.new_table()
             # A pass of other ranks may be loading the samples of the probe. It shows that a pass helps.
-            is_running = any(name.startswith(pass_lease(serial)) for name in self._leases.of_others())
+            is_running = any(name.startswith(pass_claim(serial)) for name in self._claims.of_others())
             if passes == _PASSES_MAX or not (is_running and self._probe.can_observe()):
                 if (table := self._search(is_new=passes > 0)) is not None:
                     self._warn()
@@ -140,11 +140,11 @@ class _TableRequest:
                 raise NoTableError(f"cannot write {parts.location}: {error.strerror}") from None
             self._warn()
             is_fresh = len(parts.missing()) == parts.count
-            self._leases.take(pass_lease(serial) + self._process)
-            self._leases.release(PROBE_LEASE + self._process)
-            Recording(self._settings, parts, self._share, self._leases, workers).run()
-            self._leases.release(pass_lease(serial) + self._process)
-            self._leases.remove_abandoned(pass_lease(serial))
+            self._claims.take(pass_claim(serial) + self._process)
+            self._claims.release(PROBE_CLAIM + self._process)
+            Recording(self._settings, parts, self._share, self._claims, workers).run()
+            self._claims.release(pass_claim(serial) + self._process)
+            self._claims.remove_abandoned(pass_claim(serial))
             self._variants.trim(self._share.ranks)
         raise NoTableError(f"the new {self._mismatch}" if self._mismatch else f"another program has removed {parts.location}")
 

@@ -1,6 +1,6 @@
-"""`Leases`: tell the ranks of a job what the others are loading. They need no clock that machines share, and no locks.
+"""`PassClaims`: tell the ranks of a job what the others are loading. They need no clock that machines share, and no locks.
 
-A lease is the directory `KEY.NAME.0`, whose creation is atomic. Its holder renews it by creating the next generation, and
+A claim is the directory `KEY.NAME.0`, whose creation is atomic. Its holder renews it by creating the next generation, and
 another rank takes it over in the same way once it has seen no new generation for a while.
 """
 
@@ -13,8 +13,8 @@ from typing import NamedTuple
 from torchfs._client.agent import Agent
 from torchfs._reads import table_io
 
-_LEASE_SECONDS = 30.0
-_RENEWALS_PER_LEASE = 4
+_CLAIM_SECONDS = 30.0
+_RENEWALS_PER_CLAIM = 4
 _ATTEMPTS = 4
 
 
@@ -23,14 +23,14 @@ class _Sighting(NamedTuple):
     since: float
 
 
-class Leases:
+class PassClaims:
     """Those of one process. Without a `directory`, as for a job of one rank, each can be taken and none is stored."""
 
     def __init__(self, agent: Agent, directory: str | None, key: str) -> None:
         self._agent = agent
         self._directory = directory
         self._key = key
-        # The generations that exist of each lease.
+        # The generations that exist of each claim.
         self._held: dict[str, list[int]] = {}
         self._others: dict[str, _Sighting] = {}
         self._renewed_at = time.monotonic()
@@ -51,7 +51,7 @@ class Leases:
         for name, sighting in self._others.items():
             if name in earlier and earlier[name].generations == sighting.generations:
                 self._others[name] = earlier[name]
-        return {name for name, sighting in self._others.items() if now - sighting.since < _LEASE_SECONDS}
+        return {name for name, sighting in self._others.items() if now - sighting.since < _CLAIM_SECONDS}
 
     def take(self, name: str) -> bool:
         """For a name that the last call of `of_others` did not return. False if another process was faster."""
@@ -63,8 +63,8 @@ class Leases:
         return True
 
     def renew(self) -> None:
-        """The holder calls it about once a second. A lease that cannot be renewed expires."""
-        if time.monotonic() - self._renewed_at < _LEASE_SECONDS / _RENEWALS_PER_LEASE:
+        """The holder calls it about once a second. A claim that cannot be renewed expires."""
+        if time.monotonic() - self._renewed_at < _CLAIM_SECONDS / _RENEWALS_PER_CLAIM:
             return
         self._renewed_at = time.monotonic()
         for name, generations in self._held.items():
@@ -80,10 +80,10 @@ class Leases:
             self._remove(name, generation)
 
     def remove_abandoned(self, prefix: str) -> None:
-        """Removes the leases of others whose names begin with `prefix`, once their work is done."""
+        """Removes the claims of others whose names begin with `prefix`, once their work is done."""
         self.of_others()
         for name, sighting in self._others.items():
-            if name.startswith(prefix) or time.monotonic() - sighting.since >= _LEASE_SECONDS:
+            if name.startswith(prefix) or time.monotonic() - sighting.since >= _CLAIM_SECONDS:
                 for generation in sighting.generations:
                     self._remove(name, generation)
 
@@ -91,7 +91,7 @@ class Leases:
         for name in list(self._held):
             self.release(name)
         if self._directory is not None:
-            # It fails while others hold leases.
+            # It fails while others hold claims.
             with suppress(OSError):
                 table_io.remove_directory(self._agent, self._directory)
 
@@ -106,7 +106,7 @@ class Leases:
             except OSError:
                 if attempt == _ATTEMPTS:
                     raise
-                # The last holder of a lease removes the directory, at any time.
+                # The last holder of a claim removes the directory, at any time.
                 with suppress(FileExistsError):
                     table_io.create_directory(self._agent, self._directory, parents=True)
             else:
