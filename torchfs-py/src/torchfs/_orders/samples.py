@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import chain, islice
@@ -24,7 +24,6 @@ from torchfs._datasets.source_lines import SourceLines, other_paths, probe_rows,
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, entry_path, spread
 from torchfs._orders.orders import follows_names, takes_ranges
 from torchfs._orders.source_trees import announced_tree, given_sources
-from torchfs._samplers.rehearsal import Numbering
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
@@ -58,7 +57,8 @@ class SampleFiles:
     # Whether the mount follows an order for each loader.
     named = False
     strict = False
-    numbering: Numbering = None
+    # Replaces the keys in an item of a sampler by the numbers of their samples, unless they are these numbers.
+    numbering: Callable[[Any], Any] | None = None
     # None if the files are not from an inspection.
     _probes: list[Any] | None = None
     _last_warning: str | None = None
@@ -112,7 +112,9 @@ class SampleFiles:
         return files
 
     @classmethod
-    def for_keys(cls, source: RangeSource, numbering: Numbering, mount: PathLike | None, *, strict: bool) -> SampleFiles:
+    def for_keys(
+        cls, source: RangeSource, numbering: Callable[[Any], Any], mount: PathLike | None, *, strict: bool
+    ) -> SampleFiles:
         """For a dataset whose keys are not indices. Its length and attributes say nothing about the samples of `source`."""
         files = cls(None, source, mount, strict=strict)
         files.numbering = numbering
