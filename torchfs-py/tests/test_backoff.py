@@ -62,7 +62,7 @@ def test_whole_files_for_segments_cost_little_more_than_no_order(cluster, local)
 
     with cluster.mount("--cache-size", "10MiB") as point:
         dataset = Segments(point)
-        with pytest.warns(RuntimeWarning, match=r"MiB were prefetched and not read.*record_reads"):
+        with pytest.warns(RuntimeWarning, match=r"MiB were prefetched and not read.*record=PATH"):
             announced = bytes_of_second_half(torchfs.announce(shuffled(dataset), paths=dataset.file), point, local)
         verdict = " ".join(cluster.run("stats", "--epochs", point).split())
     assert announced <= 1.3 * plain

@@ -201,7 +201,10 @@ def test_the_loading_process_advises_each_batch(ranged, monkeypatch, workers, ki
     class Checked(Slices):
         def __getitems__(self, indices):
             assert type(indices) is list
-            assert advice == [self[index] for index in indices]
+            # One range may be a witness.
+            ranges = [self[index] for index in indices]
+            assert advice == [each for each in ranges if each in advice]
+            assert len(advice) >= len(ranges) - 1
             advice.clear()
             return indices
 

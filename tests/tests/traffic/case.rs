@@ -8,6 +8,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 pub const PAGE_BYTES: u64 = 4096;
 
@@ -27,6 +28,8 @@ pub enum JobKind {
     /// It names several files for each sample, and reads one.
     SomeFiles,
     Records,
+    /// Records that overlap their neighbours.
+    Windows,
     ArrowRows,
     ArrowColumn,
     /// Its table was recorded with more or longer reads.
@@ -173,8 +176,18 @@ impl fmt::Display for TrafficCase {
 /// A case for each kind of job and each way in which it can read. The first ones cover all kinds and all ways.
 pub fn draw_all(datasets: &Datasets, sizes: &Sizes, random: &mut StdRng) -> Vec<TrafficCase> {
     use JobKind::*;
-    let kinds =
-        [Crops, ChangedProgram, KeptInMemory, SomeFiles, ShortEpochs, WholeFiles, Records, ArrowColumn, ArrowRows];
+    let kinds = [
+        Crops,
+        ChangedProgram,
+        KeptInMemory,
+        SomeFiles,
+        ShortEpochs,
+        WholeFiles,
+        Records,
+        ArrowColumn,
+        ArrowRows,
+        Windows,
+    ];
     let mut rounds: [Vec<TrafficCase>; 5] = Default::default();
     for kind in kinds {
         let mut mounts = [Way::Mount, Way::ReadOnlyMount];
@@ -297,17 +310,27 @@ fn draw_samples(kind: JobKind, datasets: &Datasets, sizes: &Sizes, random: &mut 
             let rows: Samples = (0..table.rows).map(row).collect();
             (rows.clone(), rows, false)
         }
+        JobKind::Windows => {
+            let steps = random.random_range(2..=8);
+            let length = sizes.length(random, 16 * KIB..=256 * KIB);
+            let shard = &datasets.shards[0];
+            let count = (DATASET_BYTES / length).min(SAMPLES_MAX).min((shard.length - length) * steps / length);
+            let window = |at| vec![PathRange { offset: at * length / steps, length, ..shard.clone() }];
+            let windows: Samples = (0..count).map(window).collect();
+            (windows.clone(), windows, false)
+        }
         JobKind::ChangedProgram => {
             let fields = random.random_range(1..=4);
-            let records = draw_records(datasets, 32 * KIB, sizes, random);
+            let records = draw_records(datasets, 32 * KIB..=256 * KIB, sizes, random);
             let stride = records.len() / fields;
             let named: Samples =
                 (0..stride).map(|at| records.iter().skip(at).step_by(stride).take(fields).cloned().collect()).collect();
-            let shortened = |first: &PathRange| PathRange {
-                length: first.length / if fields == 1 { 4 } else { 1 },
-                ..first.clone()
-            };
-            let reads = named.iter().map(|sample| vec![shortened(&sample[0])]).collect();
+            let read_fields = random.random_range(1..fields.max(2));
+            let mut reads: Samples = named.iter().map(|sample| sample[..read_fields].to_vec()).collect();
+            if fields == 1 {
+                let fifths = random.random_range(1..=3);
+                reads.iter_mut().flatten().for_each(|read| read.length = read.length * fifths / 5);
+            }
             (named, reads, false)
         }
         JobKind::KeptInMemory | JobKind::ShortEpochs if random.random_bool(0.5) => {
@@ -315,15 +338,20 @@ fn draw_samples(kind: JobKind, datasets: &Datasets, sizes: &Sizes, random: &mut 
         }
         JobKind::Records | JobKind::KeptInMemory | JobKind::ShortEpochs => {
             let length_min = if kind == JobKind::Records { KIB } else { 64 * KIB };
-            let records = each_alone(&draw_records(datasets, length_min, sizes, random));
+            let records = each_alone(&draw_records(datasets, length_min..=MIB, sizes, random));
             (records.clone(), records, false)
         }
     }
 }
 
 /// Records of one length. They are adjacent, or spread over the shards.
-fn draw_records(datasets: &Datasets, length_min: u64, sizes: &Sizes, random: &mut StdRng) -> Vec<PathRange> {
-    let length = sizes.length(random, length_min..=MIB);
+fn draw_records(
+    datasets: &Datasets,
+    lengths: RangeInclusive<u64>,
+    sizes: &Sizes,
+    random: &mut StdRng,
+) -> Vec<PathRange> {
+    let length = sizes.length(random, lengths);
     let count = (DATASET_BYTES / length).min(SAMPLES_MAX) / datasets.shards.len() as u64;
     let is_adjacent = random.random_bool(0.5);
     let mut records = Vec::new();

@@ -63,7 +63,7 @@ impl Datasets {
         let files = [
             similar("small", 4 * KIB..=128 * KIB, DATASET_BYTES),
             similar("medium", 256 * KIB..=MIB, DATASET_BYTES),
-            similar("large", 2 * MIB..=4 * MIB, DATASET_BYTES),
+            similar("large", 2 * MIB..=4 * MIB, 2 * DATASET_BYTES),
         ];
         let second = similar("second", 64 * KIB..=256 * KIB, SECOND_DATASET_BYTES);
         let shards = write_files(&root, "shards", [DATASET_BYTES / 2; 2].into_iter());

@@ -85,14 +85,14 @@ class Job:
         sampler = DistributedSampler(dataset, 1, 0) if self.request["is_predictable"] else None
         loader = DataLoader(dataset, split["batch_samples"], not sampler, sampler, num_workers=self.request["workers"])
         if self.request["is_announced"]:
-            torchfs.announce(loader, name=split["name"], paths=None if is_table else self.named(dataset, split))
+            torchfs.announce(loader, name=split["name"], **({} if is_table else self.named(split)))
         return loader
 
-    def named(self, dataset, split):
+    def named(self, split):
         if split["kind"] == "ChangedProgram" and self.root != "torchfs://":
-            return torchfs.record_reads(dataset, self.request["table"], workers=1)
+            return {"record": self.request["table"]}
         ranges = Samples(self.root, split, "named").reads
-        return [[path for path, _, _ in sample] for sample in ranges] if split["names_files"] else ranges
+        return {"paths": [[path for path, _, _ in sample] for sample in ranges] if split["names_files"] else ranges}
 
     def load_model(self, request):
         if self.root == "torchfs://":

@@ -38,7 +38,9 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
     let starts = if case.has(Event::Restart) { 2 } else { 1 };
     let degraded = if case.has(Event::NodesDown) { DEGRADED_FACTOR } else { 1 };
     let fetched_once = if case.cache_percent >= 100 { case.dataset_bytes() } else { 0 };
-    let limit = plain.sent_bytes() * 13 / 10 + degraded * (starts * ALLOWANCE_BYTES + fetched_once);
+    let limit = plain.sent_bytes() * 13 / 10
+        + degraded * (starts * ALLOWANCE_BYTES + fetched_once)
+        + recording_bytes(case, plain);
     at_most("rule (a): the announced job has received", announced.sent_bytes(), limit)
 }
 
@@ -82,8 +84,9 @@ fn use_is_not_invented(case: &TrafficCase, plain: &JobTraffic, announced: &JobTr
     if case.training.kind == JobKind::ShortEpochs && case.workers > 0 {
         return Ok(());
     }
-    // The check of a table loads samples, and a stale one is recorded again.
-    let checked = if is_recorded(case) { plain.reported.used_bytes / case.epochs + DEPTH_BYTES } else { 0 };
+    // Python advises the first batches before it can know that they go unread.
+    let advised = if case.way.is_mount() && !case.training.names_files { DEPTH_BYTES } else { 0 };
+    let checked = advised + recording_bytes(case, plain);
     let hidden = announced.reported.used_bytes.min(announced.sent_bytes());
     at_most(
         "rule (c): the order has raised the used bytes to",
@@ -101,7 +104,8 @@ fn waste_is_named(case: &TrafficCase, traffic: &JobTraffic) -> Result<(), String
     }
     let sent = traffic.sent_bytes();
     let is_wasteful = sent > requested * 5 / 2 + DEPTH_BYTES;
-    let is_thrifty = sent < requested * 3 / 2;
+    // The verdict is about the latest epochs, in which this job requests nothing.
+    let is_thrifty = case.training.kind != JobKind::KeptInMemory && sent < requested * 3 / 2;
     match verdict.contains(WASTE_VERDICT) {
         false if is_wasteful => {
             Err(format!("{sent} bytes were received for {requested}, but the verdict is: {verdict}"))
@@ -122,6 +126,12 @@ fn requested_bytes(case: &TrafficCase) -> Option<u64> {
     let samples =
         (0..case.epochs).flat_map(|epoch| case.splits().map(move |split| split.requested_bytes(case.way, epoch)));
     Some(samples.chain(case.model.as_ref().map(|model| model.length)).sum())
+}
+
+/// A stale table is recorded again, with a message and a progress bar. That pass costs an epoch, and the checks a part of one.
+fn recording_bytes(case: &TrafficCase, plain: &JobTraffic) -> u64 {
+    let epoch_bytes = plain.epoch_bytes[0].max(plain.reported.used_bytes / case.epochs);
+    if is_recorded(case) { epoch_bytes * 3 / 2 } else { 0 }
 }
 
 fn is_recorded(case: &TrafficCase) -> bool {

@@ -1,6 +1,6 @@
 //! [`PrefetchBackoff`]: pauses the prefetching of entries whose bytes go unread, in memory and in the cache alike.
 //!
-//! Each prefetched entry has a [`ReadTally`]. When that is dropped, its read bytes earn credit and its unread ones cost credit.
+//! Each prefetched entry has a [`ReadTally`]. When that is settled, its read bytes earn credit and its unread ones cost credit.
 //! Entries of a similar length share an account, so an unused kind of file does not pause the others. A paused account still
 //! gets some *probes*, and resumes when they are read (docs/decisions/0131-prefetch-backoff.md).
 //!
@@ -224,6 +224,8 @@ impl PrefetchBackoff {
             fetched_bytes: 0.into(),
             read_bytes: 0.into(),
             is_opened: false.into(),
+            is_ahead: true.into(),
+            is_settled: false.into(),
         })
     }
 
@@ -273,10 +275,12 @@ pub(crate) struct ReadTally {
     own_len: u64,
     is_probe: bool,
     len: u64,
-    is_whole_file: bool,
+    pub is_whole_file: bool,
     fetched_bytes: AtomicU64,
     read_bytes: AtomicU64,
     is_opened: AtomicBool,
+    is_ahead: AtomicBool,
+    is_settled: AtomicBool,
 }
 
 impl ReadTally {
@@ -285,7 +289,12 @@ impl ReadTally {
     }
 
     pub fn note_opened(&self) {
-        if !self.is_opened.swap(true, Relaxed) {
+        self.is_opened.store(true, Relaxed);
+        self.leave_depth();
+    }
+
+    fn leave_depth(&self) {
+        if self.is_ahead.swap(false, Relaxed) {
             self.backoff.ahead_bytes.fetch_sub(self.len, Relaxed);
         }
     }
@@ -308,14 +317,14 @@ impl ReadTally {
     pub fn unread_bytes(&self) -> u64 {
         self.len.saturating_sub(self.read_bytes.load(Relaxed))
     }
-}
 
-impl Drop for ReadTally {
-    fn drop(&mut self) {
-        let backoff = &self.backoff;
-        if !self.is_opened.load(Relaxed) {
-            backoff.ahead_bytes.fetch_sub(self.len, Relaxed);
+    /// Counts it for its account. Later reads do not count.
+    pub fn settle(&self) {
+        if self.is_settled.swap(true, Relaxed) {
+            return;
         }
+        let backoff = &self.backoff;
+        self.leave_depth();
         if self.read_bytes.load(Relaxed) > 0 {
             backoff.unread_opens.store(0, Relaxed);
         } else if self.is_opened.load(Relaxed) {
@@ -340,6 +349,12 @@ impl Drop for ReadTally {
             backoff.probes.refund(used);
         }
         backoff.settle(self.own_len, used, fetched - used);
+    }
+}
+
+impl Drop for ReadTally {
+    fn drop(&mut self) {
+        self.settle();
     }
 }
 

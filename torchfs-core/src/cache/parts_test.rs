@@ -278,7 +278,7 @@ async fn a_slow_store_gets_the_whole_window_soon_and_a_close_cancels_it() {
     let (buffers, traffic) = (ReadBuffers::new(READ_BUFFER_BYTES_DEFAULT), Arc::<Traffic>::default());
     traffic.delay_ms.store(400, Ordering::Relaxed);
     let source: Arc<dyn ByteSource> = Arc::new(CountedSource(1, traffic.clone()));
-    let file = UncachedFile::new(1 << 30, buffers.clone(), None);
+    let file = UncachedFile::new(crate::ids::InodeId(2), 1 << 30, buffers.clone(), None);
     for read in chunks::cut(0..MIB, 128 * KIB) {
         file.read(&source, read).await.expect("read");
     }
@@ -293,7 +293,7 @@ async fn a_slow_store_gets_the_whole_window_soon_and_a_close_cancels_it() {
 async fn an_idle_reader_gives_its_buffers_to_a_busy_one() {
     let (buffers, traffic) = (ReadBuffers::new(8 * MIB), Arc::<Traffic>::default());
     let source: Arc<dyn ByteSource> = Arc::new(CountedSource(1, traffic.clone()));
-    let files = [(); 2].map(|()| UncachedFile::new(1 << 30, buffers.clone(), None));
+    let files = [(); 2].map(|()| UncachedFile::new(crate::ids::InodeId(2), 1 << 30, buffers.clone(), None));
     for (file, end) in files.iter().zip([16 * MIB, 32 * MIB]) {
         for read in chunks::cut(0..end, MIB) {
             file.read(&source, read).await.expect("read");

@@ -4,12 +4,14 @@
 use super::chunks::{PAGE_BYTES, cut, widen};
 use super::entry::EntryHold;
 use super::entry_file::DiskRead;
+use super::epoch_detector::SLICED_BYTES_MIN;
 use super::inflight::{FetchedRange, SharedFetch};
 use super::readahead::{FetchRequest, Fetcher, PieceOrigin, ReadBuffers, ReadPiece, Readahead};
 use super::stream::RUN_BYTES_MAX;
 use super::{ByteSource, CHUNK_BYTES, Cache, READAHEAD_BYTES_DEFAULT, SMALL_FILE_BYTES_MAX, Shared};
 use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::InodeId;
 use crate::waits::{ReadPriority, WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -35,6 +37,7 @@ const GROWTH_INTERVAL: Duration = Duration::from_millis(30);
 /// One version of a file that no cache holds, open for reading.
 #[derive(Debug)]
 pub(crate) struct UncachedFile {
+    ino: InodeId,
     len: u64,
     readahead: Arc<Readahead>,
     /// Counts the reads.
@@ -42,8 +45,8 @@ pub(crate) struct UncachedFile {
 }
 
 impl UncachedFile {
-    pub fn new(len: u64, buffers: Arc<ReadBuffers>, cache: Option<Cache>) -> Self {
-        UncachedFile { len, readahead: Readahead::new(buffers), cache }
+    pub fn new(ino: InodeId, len: u64, buffers: Arc<ReadBuffers>, cache: Option<Cache>) -> Self {
+        UncachedFile { ino, len, readahead: Readahead::new(buffers), cache }
     }
 
     /// Reads a range that lies within the file.
@@ -52,6 +55,9 @@ impl UncachedFile {
     /// What `source` reports.
     pub async fn read(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Bytes> {
         let shared = self.cache.as_ref().map(|cache| &cache.shared);
+        if let Some(shared) = shared.filter(|_| self.len >= SLICED_BYTES_MIN && !range.is_empty()) {
+            shared.epochs.lock().read_unannounced(self.ino, self.len, &range);
+        }
         let reading = Reading { readahead: &self.readahead, source, len: self.len, hold: None, shared };
         reading.read(range).await.map(buffer_pool::join)
     }

@@ -4,7 +4,7 @@ use crate::output::size_text;
 use torchfs_core::cache::{TrafficWaste, WasteCause};
 use torchfs_fuse::control::MountReport;
 
-pub const RECORD_HINT: &str = "`torchfs.announce(loader, record=FILE)`";
+pub const RECORD_HINT: &str = "`torchfs.announce(loader, record=PATH)`";
 
 /// That of the latest epochs. A client without a cache has none, and neither has one that only reads unannounced ranges.
 pub fn of_report(report: &MountReport) -> Option<String> {

@@ -118,7 +118,8 @@ impl File {
         match &mut *self.reader.uncached.lock() {
             Some((known, file)) if *known == version => file.clone(),
             other => {
-                let file = UncachedFile::new(base.attr.size, client.read_buffers.clone(), client.cache.clone());
+                let file =
+                    UncachedFile::new(base.attr.ino, base.attr.size, client.read_buffers.clone(), client.cache.clone());
                 other.insert((version, Arc::new(file))).1.clone()
             }
         }

@@ -17,6 +17,7 @@ from torchfs._datasets.grouped_rows import GroupedRows
 from torchfs._datasets.inspection import inspect_dataset
 from torchfs._datasets.order_lines import relative_paths
 from torchfs._datasets.page_advice import PageSpan, page_spans
+from torchfs._datasets.recent_pages import RecentPages
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Selection
 from torchfs.records import RECORD_BYTES_MAX, Range, Record, RecordIndex
 
@@ -194,6 +195,22 @@ class RowLines(RecordLines):
         self.files = [file or "" for file in relative_paths(numbers, point)]
         self._point = point
         self.has_pages = not is_url(point)
+
+    def ranges(self, indices: Sequence[int], files: list[str] | None = None) -> Iterator[list[Range]]:
+        parts = super().ranges(indices, files)
+        if not self.has_pages:
+            return parts
+        recent = RecentPages()
+        return filter(None, ([rest for each in part for rest in self._unseen(each, recent)] for part in parts))
+
+    def _unseen(self, record: Range, recent: RecentPages) -> Iterator[Range]:
+        number, offset, length = record
+        if length == RECORD_BYTES_MAX:
+            yield record
+            return
+        for _, start, end in recent.unseen(page_spans([(self.files[number], offset, length)])):
+            first = max(start, offset)
+            yield number, first, min(end, offset + length) - first
 
     def take_pages(self, indices: Iterable[int]) -> list[PageSpan]:
         pages = []

@@ -10,8 +10,9 @@ from typing import Any
 
 from torchfs._client.urls import is_url
 from torchfs._datasets.order_lines import relative_paths
-from torchfs._datasets.page_advice import PAGE_BYTES, PageSpan, page_spans
+from torchfs._datasets.page_advice import PageSpan, page_spans
 from torchfs._datasets.range_source import LoadedRecord
+from torchfs._datasets.recent_pages import RecentPages
 from torchfs._datasets.record_orders import RecordLines
 from torchfs._datasets.tree import Leaf, Node, Row, entry_path, spread
 from torchfs.records import RECORD_BYTES_MAX, Range, Record
@@ -30,9 +31,6 @@ _LONG_FIRST_PART_SAMPLES = 1 << 8
 # The pages of so many parts wait for their batch. Older ones belong to orders that were abandoned.
 _WAITING_PARTS = 4
 _WAITING_SAMPLES_MIN = 1 << 14
-
-# A page is expected in the page cache until the loader has read so many other bytes.
-_PAGE_CACHE_BYTES = 32 << 20
 
 
 class SourceLines(RecordLines):
@@ -84,7 +82,7 @@ class SourceLines(RecordLines):
         assert files == []
         numbers: dict[str, int] = {}
         found: list[Range] = []
-        recent = _RecentPages() if self.has_pages else None
+        recent = RecentPages() if self.has_pages else None
         for first in range(0, len(indices), self.part_samples):
             some = indices[first : first + self.part_samples]
             rows = self._tree.gather(some, _leaf_rows)
@@ -137,35 +135,6 @@ class SourceLines(RecordLines):
         plain = {path: path[len(prefix) :] for path in paths if path.startswith(prefix) and "./" not in path}
         others = [path for path in paths if path not in plain]
         return {**plain, **dict(zip(others, relative_paths(others, self._point)))}
-
-
-class _RecentPages:
-    """Samples share headers, and the pages at their ends. A mount would fetch these for each, but gets only the first read."""
-
-    def __init__(self) -> None:
-        self._read_bytes = 0
-        # The value of `_read_bytes` at the last use of a span.
-        self._uses: dict[PageSpan, int] = {}
-
-    def unseen(self, spans: list[PageSpan]) -> Iterator[PageSpan]:
-        for span in spans:
-            file, start, end = span
-            if end == RECORD_BYTES_MAX:
-                # A whole file counts at each open.
-                yield span
-            elif not self._use(span):
-                if end - start > PAGE_BYTES:
-                    start += PAGE_BYTES * self._use((file, start, start + PAGE_BYTES))
-                    end -= PAGE_BYTES * self._use((file, end - PAGE_BYTES, end))
-                if start < end:
-                    self._read_bytes += end - start
-                    yield file, start, end
-
-    def _use(self, span: PageSpan) -> bool:
-        """Returns whether it was used recently."""
-        last = self._uses.get(span)
-        self._uses[span] = self._read_bytes
-        return last is not None and self._read_bytes - last < _PAGE_CACHE_BYTES
 
 
 def probe_rows(tree: Node) -> list[Row]:

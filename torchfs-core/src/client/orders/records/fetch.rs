@@ -82,6 +82,11 @@ impl PrefetchedRecord {
         Some(content.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
     }
 
+    /// Whether it is a whole file, and its reader has begun to read it.
+    pub(super) fn is_read_file(&self) -> bool {
+        self.tally.is_whole_file && self.tally.has_reads()
+    }
+
     /// As [`ReadTally::note_needed_whole`].
     pub fn note_needed_whole(&self) {
         self.tally.note_needed_whole();

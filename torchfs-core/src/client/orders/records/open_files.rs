@@ -66,6 +66,10 @@ impl RecentEntries {
             && let Some((_, oldest)) = self.entries.pop_back()
         {
             self.bytes -= u64::from(oldest.key.len);
+            // An open file keeps its tally, and a read-only mount closes files late.
+            if let Some(record) = oldest.record.filter(|record| record.is_read_file()) {
+                record.tally.settle();
+            }
         }
     }
 
