@@ -7,8 +7,9 @@ use crate::job::JobTraffic;
 /// The prefetch depth with the memory of these cases.
 const DEPTH_BYTES: u64 = 8 * MIB;
 
-/// What each start of a job may waste: the first credit of the back-off, and what is prefetched when that is used up.
-const ALLOWANCE_BYTES: u64 = 16 * MIB + DEPTH_BYTES;
+/// What each start of a job may waste: the first credit of the back-off, and one depth on each side of the reader when
+/// that is used up.
+const ALLOWANCE_BYTES: u64 = 16 * MIB + 2 * DEPTH_BYTES;
 
 /// With two of six nodes down, a third of the reads needs four shards.
 const DEGRADED_FACTOR: u64 = 2;
@@ -48,12 +49,20 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
 fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), String> {
     let is_unbuffered = matches!(case.training.access, Access::Exact | Access::Unbuffered);
     let is_alone = !case.has(Event::NodesDown) && !case.has(Event::SecondJob);
-    if !case.training.kind.reads_all_it_names() || !is_unbuffered || !is_alone || is_known_gap(case) {
+    if !case.training.kind.reads_all_it_names() || !is_unbuffered || !is_alone {
         return Ok(());
     }
     let ranges = case.splits().filter(|split| !split.names_files).map(|split| split.reads.len() as u64).sum::<u64>();
     let limit = (case.dataset_bytes() + ranges * PROOF_BYTES) * (115 - case.cache_percent.min(100)) / 100;
-    at_most("rule (b): the last epoch has received", announced.epoch_bytes[case.epochs as usize - 1], limit)
+    let result =
+        at_most("rule (b): the last epoch has received", announced.epoch_bytes[case.epochs as usize - 1], limit);
+    match result {
+        Err(failure) if is_known_gap(case) => {
+            println!("known gap: {failure}");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// The combinations for which rule (b) does not hold yet.

@@ -27,7 +27,7 @@ const CREDIT_ENTRIES_MAX: i64 = 16;
 /// After so many entries in a row of which less than half was read, those ahead of the reader are taken for lost too.
 const CROPS_IN_A_ROW: u8 = 4;
 
-/// A paused account owes this, or twice the length of an entry. So chance seldom resumes it.
+/// A paused account owes at least this, or twice the length of an entry. So chance seldom resumes it.
 const DEBT_BYTES: i64 = 1 << 20;
 
 /// Probes may waste this part of the traffic, and as much of their own read bytes. So a reader that passes over a little too
@@ -242,12 +242,15 @@ impl PrefetchBackoff {
         BackoffReport { unread_bytes: self.unread_bytes.swap(0, Relaxed), is_paused: self.has_paused() }
     }
 
-    fn settle(&self, len: u64, used_bytes: u64, unread_bytes: u64) {
+    fn settle(&self, tally: &ReadTally, used_bytes: u64, unread_bytes: u64) {
+        let len = tally.own_len;
         let account = account_of(len);
         let debt = DEBT_BYTES.max(len.cast_signed().saturating_mul(2));
         let PrefetchAccounts { each, shared_credit_bytes } = &mut *self.accounts.lock();
         let PrefetchAccount { credit_bytes: credit, crops_in_a_row } = &mut each[account];
         let was_paused = *credit < 0;
+        // Probes have a budget of their own. All other waste is owed, or each resumption could waste a prefetch depth.
+        let credit_min = if tally.is_probe { (*credit).min(-debt) } else { i64::MIN };
         *credit += (used_bytes / READ_PER_UNREAD).cast_signed() - unread_bytes.cast_signed();
         *crops_in_a_row = if (1..unread_bytes).contains(&used_bytes) { crops_in_a_row.saturating_add(1) } else { 0 };
         if !was_paused && *credit < 0 {
@@ -255,14 +258,14 @@ impl PrefetchBackoff {
             *shared_credit_bytes -= loan;
             *credit += loan;
         }
-        *credit = (*credit).clamp(-debt, CREDIT_BYTES_MAX.max(CREDIT_ENTRIES_MAX * len.cast_signed()));
+        *credit = (*credit).clamp(credit_min, CREDIT_BYTES_MAX.max(CREDIT_ENTRIES_MAX * len.cast_signed()));
 
         let lost_bytes = if *crops_in_a_row >= CROPS_IN_A_ROW { self.ahead_bytes.load(Relaxed) } else { 0 };
         let is_paused = *credit < 0 || *credit + *shared_credit_bytes < lost_bytes.cast_signed();
         if was_paused == is_paused {
             return;
         }
-        *credit = if was_paused { DEBT_BYTES } else { -debt };
+        *credit = if was_paused { DEBT_BYTES } else { (*credit).min(-debt) };
         self.paused.fetch_xor(1 << account, Relaxed);
         self.probes.use_up();
     }
@@ -348,7 +351,7 @@ impl ReadTally {
         if self.is_probe {
             backoff.probes.refund(used);
         }
-        backoff.settle(self.own_len, used, fetched - used);
+        backoff.settle(self, used, fetched - used);
     }
 }
 

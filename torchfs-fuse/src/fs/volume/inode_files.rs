@@ -219,8 +219,10 @@ impl Volume {
                         self.files.announced_read.send_replace(Some(AnnouncedRead { ino, file_bytes, next }));
                     }
                     let data = file.read_at(bytes.start, (bytes.end - bytes.start) as usize).await;
-                    // The kernel reports no close. Files that were read to their end must not fill a small cache.
-                    if bytes.end >= file.attr().size {
+                    // The kernel reports no close. Files that were read must not fill a small cache. Some readers
+                    // begin at the end.
+                    let size = file.attr().size;
+                    if bytes.end - bytes.start >= size || self.files.requested_bytes(ino) >= size {
                         file.release_cache_entry();
                     }
                     data
