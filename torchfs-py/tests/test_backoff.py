@@ -12,6 +12,8 @@ from agents import private_agent
 from torch.utils.data import DataLoader
 
 import torchfs
+from torchfs._datasets.page_advice import PAGE_BYTES, has_page
+from torchfs._orders import advice_trial
 
 SEGMENT, SEGMENTS, RECORDINGS = 64 << 10, 72, 8
 
@@ -79,6 +81,56 @@ def test_a_look_at_the_first_batch_pauses_nothing(cluster, local):
         next(iter(loader))
         list(loader)
         assert not any(each["backed_off"] for each in torchfs.stats(point)["epochs"])
+
+
+def test_a_probe_tells_whether_the_page_cache_has_a_page(cluster, local):
+    with cluster.mount() as point:
+        file = f"{point}/recordings/0"
+        assert [has_page(point, file, page * PAGE_BYTES) for page in (100, 100, 101)] == [False, True, False]
+        assert has_page(point, file, SEGMENT * SEGMENTS) is None
+        assert has_page(point, f"{file}.gone", 0) is None
+
+
+@pytest.mark.parametrize("batches_ahead", [1, 4])
+@pytest.mark.parametrize("read_share", [0, 0.25, 0.5, 1])
+def test_advice_follows_what_the_samples_read(monkeypatch, read_share, batches_ahead):
+    pages = set()
+    monkeypatch.setattr(advice_trial, "has_page", lambda _, file, offset: offset // SEGMENT in pages)
+    trial = advice_trial.AdviceTrial()
+    choices = random.Random(1)
+
+    def advised_share(share, batches):
+        trial.begin_pass()
+        pages.clear()
+        drawn = []
+        advised = 0
+        for batch in range(batches):
+            spans = [("file", number * SEGMENT, (number + 1) * SEGMENT) for number in range(16 * batch, 16 * batch + 16)]
+            chosen = trial.advisable("", spans, batches_ahead)
+            advised += len(chosen)
+            drawn.append(chosen + [span for span in spans if choices.random() < share])
+            if len(drawn) >= batches_ahead:
+                pages.update(start // SEGMENT for _, start, _ in drawn[-batches_ahead])
+        return advised / (16 * batches)
+
+    assert advised_share(1, 1000) > 0.99
+    share = advised_share(read_share, 4000)
+    assert share > 0.99 if read_share == 1 else share < 0.1
+    assert advised_share(1, 4000) > 0.9
+
+
+def test_only_readers_of_large_files_get_a_small_buffer(cluster, local):
+    with cluster.mount() as point:
+        large = f"{point}/recordings/0"
+        assert os.stat(large).st_blksize == 4096
+        with open(large, "ab") as appended, open(f"{point}/small", "wb") as new:
+            assert [os.fstat(file.fileno()).st_blksize for file in (appended, new)] == [128 << 10] * 2
+        os.remove(f"{point}/small")
+        # The kernel releases a file in the background.
+        deadline = time.monotonic() + 30
+        while os.stat(large).st_blksize != 4096:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
 
 
 def slowly(batch):

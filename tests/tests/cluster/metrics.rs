@@ -1,6 +1,7 @@
 //! The metrics that `--metrics` serves to Prometheus.
 
 use std::fs;
+use std::net::TcpStream;
 use torchfs_tests::{Cluster, MetricsPage, Mount, Noise, fuse_or_skip, random_loopback_address, wait_until};
 
 const FILE_BYTES: usize = 1_000_000;

@@ -55,6 +55,8 @@ pub enum Access {
     Exact,
     /// The kernel reads ahead.
     Unbuffered,
+    /// The same, and it reads the end of each range first, as readers of ZIP and Parquet do.
+    FooterFirst,
     Buffered,
     Mapped,
 }
@@ -219,7 +221,7 @@ fn draw_case(
     let access = match way {
         _ if kind.is_arrow() => Access::Mapped,
         Way::Mount | Way::ReadOnlyMount => {
-            *[Access::Exact, Access::Exact, Access::Unbuffered, Access::Buffered, Access::Mapped]
+            *[Access::Exact, Access::FooterFirst, Access::Exact, Access::Unbuffered, Access::Buffered, Access::Mapped]
                 .choose(random)
                 .expect("is one")
         }

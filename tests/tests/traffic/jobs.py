@@ -55,6 +55,8 @@ class Samples:
                     return mapping[offset : offset + length]
             if self.access == "Exact":
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+            if self.access == "FooterFirst":
+                os.pread(file.fileno(), 1, offset + length - 1)
             file.seek(offset)
             return file.read(length)
 

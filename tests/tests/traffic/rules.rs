@@ -47,7 +47,7 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
 
 /// Rule (b): with a share c of its pages in the cache, a later epoch fetches at most 1.15 - c of them.
 fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), String> {
-    let is_unbuffered = matches!(case.training.access, Access::Exact | Access::Unbuffered);
+    let is_unbuffered = matches!(case.training.access, Access::Exact | Access::Unbuffered | Access::FooterFirst);
     let is_alone = !case.has(Event::NodesDown) && !case.has(Event::SecondJob);
     if !case.training.kind.reads_all_it_names() || !is_unbuffered || !is_alone {
         return Ok(());
