@@ -595,7 +595,7 @@ impl MetaService for MetadataServer {
         let (records, machines) = self.located_nodes(term)?;
         Box::pin(self.store_tolerances(machines.topology.table_for_allocation(request.profile))).await?;
         if request.avoid.contains(&FOR_COMPACTION) || request.avoid.contains(&FOR_RECODING) {
-            return Ok(Box::pin(self.allocate_for_move(term, &request, ids)).await?);
+            return Ok(Box::pin(self.allocate_for_move(term, (&records, &machines.topology), &request, ids)).await?);
         }
         let policy = LimitedPlacement::new(&*self.policy, &machines.topology, request.profile);
         let on_disk = Allocate { shard_bytes: request.shard_bytes + SHARD_OVERHEAD_BYTES, ..request.clone() };

@@ -55,11 +55,10 @@ impl MetadataServer {
     pub(crate) async fn allocate_for_move(
         &self,
         term: u64,
+        (records, topology): (&[NodeRecord], &Topology),
         request: &Allocate,
         ids: Vec<StripeId>,
     ) -> Result<Vec<Allocation>> {
-        let (records, machines) = self.located_nodes(term)?;
-        let topology = &machines.topology;
         let up = topology.nodes_in(NodeState::Up);
         // The old stripes may be spread over machines that are down now. The state machine compares only nodes.
         let tolerance = topology.target_on(request.profile, &[up.clone(), topology.nodes_in(NodeState::Down)].concat());
@@ -84,10 +83,10 @@ impl MetadataServer {
         let policy = LimitedPlacement::new(&*self.policy, topology, request.profile);
         let allocate_upto = |percent| {
             let mut tracker = self.node_tracker.lock();
-            let nodes = tracker.for_term(term).with_reserve(&records);
+            let nodes = tracker.for_term(term).with_reserve(records);
             let mut avoid = demand.too_full(&nodes, percent, |node| node.used_bytes)?;
             avoid.extend(&request.avoid);
-            Some(tracker.allocate(&policy, &records, &Allocate { avoid, ..request.clone() }, ids.clone()))
+            Some(tracker.allocate(&policy, records, &Allocate { avoid, ..request.clone() }, ids.clone()))
         };
         if let Some(allocated) = allocate_upto(MOVE_FULLNESS_MAX_PERCENT) {
             return allocated;
@@ -104,7 +103,7 @@ impl MetadataServer {
         }
 
         let percent = if request.avoid.contains(&FOR_COMPACTION) { 100 } else { MOVE_FULLNESS_MAX_PERCENT };
-        let nodes = self.node_tracker.lock().for_term(term).with_reserve(&records);
+        let nodes = self.node_tracker.lock().for_term(term).with_reserve(records);
         let in_use = self.with_census(|_, cluster| Ok(cluster.census.tally.nodes)).await?;
         let without_garbage = |node: &Candidate| in_use.get(&node.node).map_or(0, |shards| shards.all.bytes);
         let could_fit = demand.too_full(&nodes, percent, without_garbage).is_some();
