@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, reserve_bytes};
+use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, is_node_full, reserve_bytes};
 use torchfs_protocol::meta::{Allocate, Allocation, NodeLoad, NodeRecord, NodeState};
 use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing};
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
@@ -254,10 +254,7 @@ impl NodeTracker {
 
     /// The nodes that have reported space for any shard.
     pub(crate) fn with_room(&self) -> Vec<NodeId> {
-        let has_room = |load: &NodeLoad| {
-            load.capacity_bytes.saturating_sub(load.used_bytes)
-                >= SHARD_BYTES_MAX as u64 + reserve_bytes(load.capacity_bytes)
-        };
+        let has_room = |load: &NodeLoad| !is_node_full(load.capacity_bytes, load.used_bytes);
         self.reported.iter().filter(|(_, reported)| has_room(&reported.load)).map(|(node, _)| *node).collect()
     }
 

@@ -4,9 +4,8 @@ use super::findings::HealthFindings;
 use super::repair_status::of_node;
 use super::tolerance;
 use crate::messages::{counted, duration_text, size_text};
-use crate::meta::maintenance::{REPAIR_BYTES_PER_SECOND, reserve_bytes};
+use crate::meta::maintenance::{REPAIR_BYTES_PER_SECOND, is_node_full};
 use crate::meta::{MachineHealth, NodeLoad, NodeState, RepairStatus, StorageMachine, StoreStatus};
-use crate::settings::SHARD_BYTES_MAX;
 use crate::text::printable;
 use std::time::Duration;
 
@@ -76,10 +75,7 @@ pub(super) fn layout_warnings(findings: &HealthFindings) -> Vec<String> {
 pub(super) fn crowded_reason(findings: &HealthFindings) -> Option<String> {
     let stripes = findings.crowded_stripes().filter(|stripes| *stripes > 0)?;
     let up = findings.status.stores.iter().filter(|store| store.record.state == NodeState::Up);
-    let is_full = |load: &NodeLoad| {
-        load.capacity_bytes.saturating_sub(load.used_bytes)
-            < SHARD_BYTES_MAX as u64 + reserve_bytes(load.capacity_bytes)
-    };
+    let is_full = |load: &NodeLoad| is_node_full(load.capacity_bytes, load.used_bytes);
     let condition = match up.filter_map(|store| store.load).filter(is_full).count() as u64 {
         0 => String::new(),
         full => {

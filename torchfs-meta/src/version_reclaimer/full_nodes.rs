@@ -10,11 +10,10 @@ use crate::state;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::maintenance::SpaceShortage;
+use torchfs_protocol::meta::maintenance::{SpaceShortage, is_node_full};
 use torchfs_protocol::meta::{DROPPED_AGE, MetaOp, StripeCondition};
 use torchfs_protocol::placement::Candidate;
 use torchfs_protocol::rpc::MetaFault;
-use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::{NodeId, Result};
 use tracing::info;
 
@@ -47,12 +46,9 @@ impl MetadataServer {
         cluster: &CountedCluster,
         has_homeless: bool,
     ) -> Result<(), MetaFault> {
-        let (nodes, with_reserve) = {
-            let mut tracker = self.node_tracker.lock();
-            (tracker.for_term(term).candidates(&cluster.nodes, &[], usize::MAX), tracker.with_reserve(&cluster.nodes))
-        };
+        let with_reserve = self.node_tracker.lock().for_term(term).with_reserve(&cluster.nodes);
         let tight = needed(cluster, &with_reserve, |node| node.used_bytes > limit_bytes(node));
-        let mut full = needed(cluster, &nodes, |node| node.free_bytes() < SHARD_BYTES_MAX as u64);
+        let mut full = needed(cluster, &with_reserve, |node| is_node_full(node.capacity_bytes, node.used_bytes));
         if !full.is_empty() && !self.do_files_lack_places(cluster, has_homeless).await? {
             full.clear();
         }

@@ -50,6 +50,12 @@ pub fn reserve_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 16).min(256 << 20)
 }
 
+/// Whether a storage node has no space for a shard of the largest size, beside its reserve.
+#[must_use]
+pub fn is_node_full(capacity_bytes: u64, used_bytes: u64) -> bool {
+    capacity_bytes.saturating_sub(used_bytes) < crate::settings::SHARD_BYTES_MAX as u64 + reserve_bytes(capacity_bytes)
+}
+
 /// What a stripe takes beyond the share of its live bytes in a full one. 0 unless that is worth a move: the stripe is
 /// short enough to take a tenth more, or a fifth of its content is deleted.
 #[must_use]
