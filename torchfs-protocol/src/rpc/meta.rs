@@ -6,6 +6,7 @@
 mod attempt_deadline;
 mod attempt_failures;
 mod cluster_search;
+mod fencing;
 mod format_level;
 mod groups;
 mod handler;
@@ -386,6 +387,24 @@ fn is_final(kind: ErrorKind) -> bool {
     matches!(kind, TooLarge | InvalidInput | PermissionDenied | NameTooLong | Unsupported)
 }
 
+fn apply_request(command: Command, node: Greeted) -> MetaMessage {
+    if node.is_extended {
+        MetaMessage::New(command.into())
+    } else {
+        MetaMessage::Base(MetaRpcRequest::Apply { command })
+    }
+}
+
+fn apply_reply_in(reply: MetaReply) -> Option<Result<EitherEncoding<MetaResponse, ExtendedResponse>, MetaFault>> {
+    match reply {
+        MetaReply::New(ExtendedRpcResponse::Apply(result)) => {
+            Some(result.map(EitherEncoding::New).map_err(ExtendedFault::into_fault))
+        }
+        MetaReply::Base(MetaRpcResponse::Apply(result)) => Some(result.map(EitherEncoding::Base)),
+        _ => None,
+    }
+}
+
 fn query_request(query: MetaQuery, with_hashes: bool) -> MetaRpcRequest {
     if with_hashes { MetaRpcRequest::QueryWithHashes { query } } else { MetaRpcRequest::Query { query } }
 }
@@ -420,20 +439,11 @@ impl MetaStore for MetaClient {
         if command.op.format_level() >= FORMAT_LEVEL_HASHES && !self.supports_hashes().await? {
             hash_support::remove_from_request(&mut command.op);
         }
-        let make = |node: Greeted| match node.is_extended {
-            true => Ok(MetaMessage::New(command.clone().into())),
-            false => Ok(MetaMessage::Base(MetaRpcRequest::Apply { command: command.clone() })),
-        };
-        let take: fn(_) -> _ = |reply| match reply {
-            MetaReply::New(ExtendedRpcResponse::Apply(result)) => {
-                Some(result.map(EitherEncoding::New).map_err(ExtendedFault::into_fault))
-            }
-            MetaReply::Base(MetaRpcResponse::Apply(result)) => Some(result.map(EitherEncoding::Base)),
-            _ => None,
-        };
+        let make = |node| Ok(apply_request(command.clone(), node));
+        let began = Instant::now();
         let history = &SendHistory::default();
         let attempt = || async {
-            let ask = RetriableRequest { make: &make, take, patience: META_DEADLINE, history };
+            let ask = RetriableRequest { make: &make, take: apply_reply_in, patience: META_DEADLINE, history };
             let answer = self.ask(ask).await;
             let is_too_old =
                 history.unclear_since.get().is_some_and(|since: &Instant| since.elapsed() >= CHANGE_REPEATED_MAX);
@@ -445,10 +455,11 @@ impl MetaStore for MetaClient {
                 _ => error,
             })
         };
-        Ok(match self.patience.repeat(WaitCause::Metadata, attempt).await? {
-            EitherEncoding::New(response) => response,
-            EitherEncoding::Base(response) => ExtendedResponse::of_base(&command.op)(response),
-        })
+        match self.patience.repeat(WaitCause::Metadata, attempt).await {
+            Ok(EitherEncoding::New(response)) => Ok(response),
+            Ok(EitherEncoding::Base(response)) => Ok(ExtendedResponse::of_base(&command.op)(response)),
+            Err(error) => Err(self.fence_rejected_commit(&command, began, error).await),
+        }
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {

@@ -40,6 +40,8 @@ struct Cluster {
     stripes: Mutex<Vec<Stripe>>,
     /// The responses to the next changes, in reverse order.
     faults: Mutex<Vec<MetaFault>>,
+    /// Whether an empty batch finds a stored response.
+    has_applied_earlier_attempt: AtomicBool,
 }
 
 /// One node of it.
@@ -89,8 +91,11 @@ impl MetaService for Node {
     async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
         self.lead().await?;
         self.cluster.faults.lock().pop().map_or(Ok(()), Err)?;
+        if command.op.ops().is_empty() && !self.cluster.has_applied_earlier_attempt.load(Ordering::SeqCst) {
+            return Ok(MetaResponse::Batch(Vec::new()));
+        }
         self.cluster.applied.lock().entry(command.request).or_default();
-        if let Some(change) = command.op.ops()[0].content() {
+        if let Some(change) = command.op.ops().first().and_then(MetaOp::content) {
             *self.cluster.stripes.lock() = change.stripes.clone();
         }
         self.behave().await?;
@@ -211,6 +216,16 @@ async fn the_leader_is_found_behind_any_address() {
     assert_eq!(fixture.nodes[0].0.attempts.load(Ordering::SeqCst), before, "the leader is remembered");
 }
 
+/// What the state machine knows about the attempts of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AttemptFate {
+    Refused,
+    NotApplied,
+    Applied,
+    /// The leader rejects the empty batch too.
+    Unknown,
+}
+
 #[tokio::test]
 async fn a_stripe_is_released_after_any_error_unless_an_earlier_attempt_may_have_committed_it() {
     use ErrorKind::{Conflict, NoSpace, NotFound, PermissionDenied, ReadOnly, Stale, Timeout, TooLarge};
@@ -222,10 +237,13 @@ async fn a_stripe_is_released_after_any_error_unless_an_earlier_attempt_may_have
     for kind in [Conflict, NoSpace, NotFound, PermissionDenied, ReadOnly, Stale, TooLarge] {
         // A leader that steps down may have replicated the change.
         let earlier = [None, Some(MetaFault::NotLeader(None)), Some(Error::new(Timeout, "no quorum").into())];
-        for (earlier, is_stored) in earlier.iter().flat_map(|fault| [(fault, false), (fault, true)]) {
+        let fates = [AttemptFate::Refused, AttemptFate::NotApplied, AttemptFate::Applied, AttemptFate::Unknown];
+        for (earlier, fate) in earlier.iter().flat_map(|fault| fates.map(|fate| (fault, fate))) {
             let error = Error::new(kind, "no");
-            let last = if is_stored { error.into_refusal() } else { error };
-            *fixture.cluster.faults.lock() = [last.into()].into_iter().chain(earlier.clone()).collect();
+            let of_fence = (fate == AttemptFate::Unknown).then(|| error.clone().into());
+            let last = if fate == AttemptFate::Refused { error.into_refusal() } else { error };
+            *fixture.cluster.faults.lock() = of_fence.into_iter().chain([last.into()]).chain(earlier.clone()).collect();
+            fixture.cluster.has_applied_earlier_attempt.store(fate == AttemptFate::Applied, Ordering::SeqCst);
 
             let id = ids.next().expect("a number");
             let stripe = Stripe { id, shape, nodes: vec![Some(NodeId(1)); 6], hashes: Vec::new() };
@@ -233,7 +251,8 @@ async fn a_stripe_is_released_after_any_error_unless_an_earlier_attempt_may_have
             let change = ContentChange { stripes: vec![stripe], ..ContentChange::nothing() };
             assert_eq!(session.commit(InodeId(2), change).await.expect_err("fails").kind(), kind);
             let is_released = !session.uncommitted().release().is_empty();
-            assert_eq!(is_released, is_stored || earlier.is_none(), "{kind:?} after {earlier:?}, stored: {is_stored}");
+            let is_certain = earlier.is_none() || matches!(fate, AttemptFate::Refused | AttemptFate::NotApplied);
+            assert_eq!(is_released, is_certain, "{kind:?} after {earlier:?}: {fate:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A client frees the stripes of its refused commits. What clients with a scope store and do not commit is limited, and is
 //! freed without their help.
 
-use crate::cluster::{TestCluster, content, until};
+use crate::cluster::{TestCluster, content, directory, name, until};
 use crate::seeded::{scenario, seed};
 use async_trait::async_trait;
 use rand::rngs::StdRng;
@@ -11,13 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with, revoke_token};
-use torchfs_core::layout::{Profile, StripeShape};
+use torchfs_core::client::bulk::{EntryCreation, NameOccupant, create_entries};
+use torchfs_core::layout::{Extent, Profile, StripeShape};
 use torchfs_core::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, Heartbeat, HeartbeatReply, MetaOp,
-    MetaQuery, MetaRequest, MetaResponse, MetaStore, QueryReply, Quota, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ContentChange, ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, Heartbeat,
+    HeartbeatReply, IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind,
+    QueryReply, Quota, Watch, WatchAnswer,
 };
+use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
-use torchfs_core::{Client, ErrorKind, NodeId, Result, StripeId, UploadOptions};
+use torchfs_core::{Client, ErrorKind, InodeId, NodeId, Result, StripeId, UploadOptions};
 use torchfs_meta::MetaSettings;
 use torchfs_meta::state::StandaloneMetaStore;
 use torchfs_protocol::ClusterId;
@@ -204,5 +207,65 @@ fn refused_moves_leave_no_stripe() {
             sleep(Duration::from_secs(1)).await;
             assert_eq!(stripes(), before, "{files} files, recode: {is_recode}");
         }
+    });
+}
+
+/// Stores a stripe, and returns the creation of a file with it.
+async fn creation(client: &Client, file: &str) -> MetaOp {
+    let shape = StripeShape::for_content(Profile::DEFAULT, 100);
+    let stripe = client.stripes().write(shape, content(1, 100)).await.expect("writes");
+    let extents = vec![Extent { offset: 0, len: 100, stripe: stripe.id, stripe_offset: 0 }];
+    MetaOp::Create {
+        parent: InodeId::ROOT,
+        name: name(file),
+        inode: NewInode { kind: NewKind::File, ..directory() },
+        if_exists: IfExists::Fail,
+        content: Some(ContentChange { extents, stripes: vec![stripe], ..ContentChange::nothing() }),
+    }
+}
+
+/// The leader rejects a batch with this operation before it proposes it.
+fn forbidden() -> MetaOp {
+    MetaOp::Internal(InternalOp::ReserveStripes { count: 1 })
+}
+
+async fn cluster_with_stores(metas: u64) -> TestCluster {
+    let mut cluster = TestCluster::start(metas, MetaSettings::default()).await;
+    cluster.wait_for_format_level(FORMAT_LEVEL).await;
+    cluster.add_stores(Profile::DEFAULT.shards()).await;
+    cluster.wait_for_stores().await;
+    cluster
+}
+
+/// Regression: the leader's rejection said nothing about the attempts at other nodes.
+#[test]
+fn a_commit_that_a_new_leader_rejects_leaves_no_stripe() {
+    scenario(async {
+        let mut cluster = cluster_with_stores(3).await;
+        let client = cluster.file_client().await;
+        let ops = vec![creation(&client, "file").await, forbidden()];
+        let leader = cluster.leader().await;
+        cluster.kill(leader);
+        let rejection = client.meta().batch(ops).await.expect_err("is rejected");
+        client.stripes().release_uncommitted(EXPIRY).await;
+        assert_eq!(shards(&cluster), 0, "{rejection}");
+    });
+}
+
+/// Regression: the first batch that failed cancelled the others, so their outcome was unknown.
+#[test]
+fn concurrent_batches_that_are_refused_leave_no_stripe() {
+    scenario(async {
+        let cluster = cluster_with_stores(1).await;
+        let client = cluster.file_client().await;
+        let mut entries = Vec::new();
+        for batch in 0..6 {
+            let op = creation(&client, &batch.to_string()).await;
+            let ops = std::iter::once(op).chain(std::iter::repeat_n(forbidden(), BATCH_OPS_MAX - 1));
+            entries.extend(ops.map(|op| EntryCreation { op, occupant: NameOccupant::Nothing }));
+        }
+        let rejection = create_entries(client.namespace(), &entries).await.expect_err("is rejected");
+        client.stripes().release_uncommitted(EXPIRY).await;
+        assert_eq!(shards(&cluster), 0, "{rejection}");
     });
 }

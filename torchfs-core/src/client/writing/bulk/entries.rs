@@ -7,7 +7,8 @@ use crate::meta::{AddedOp, Attr, FileKind, IfExists, MetaOp, Name, NewKind, Rena
 use crate::namespace::{Namespace, staging_name};
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::{BoxFuture, join_all};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Batches in flight.
 const BATCHES_AT_A_TIME: usize = 4;
@@ -49,7 +50,22 @@ pub async fn create_entries(namespace: &Namespace, entries: &[EntryCreation]) ->
     let ops_each = if entries.iter().all(|entry| entry.occupant == NameOccupant::Nothing) { 1 } else { 2 };
     let batches: Vec<_> =
         entries.chunks(BATCH_OPS_MAX / ops_each).map(|batch| create_batch(namespace, batch)).collect();
-    stream::iter(batches).buffered(BATCHES_AT_A_TIME).try_concat().await
+
+    // After a failure, the batches in flight are awaited. Otherwise their outcome is unknown, and their stripes stay.
+    let has_failed = AtomicBool::new(false);
+    let batches = batches.into_iter().take_while(|_| !has_failed.load(Ordering::Relaxed));
+    let mut replies = stream::iter(batches).buffered(BATCHES_AT_A_TIME).boxed();
+    let (mut results, mut failure) = (Vec::new(), None);
+    while let Some(reply) = replies.next().await {
+        match reply {
+            Ok(some) => results.extend(some),
+            Err(error) => {
+                has_failed.store(true, Ordering::Relaxed);
+                failure.get_or_insert(error);
+            }
+        }
+    }
+    failure.map_or(Ok(results), Err)
 }
 
 /// Repeats operations that have found their names taken, and replaces what has them. A file that keeps the permissions
