@@ -193,7 +193,9 @@ impl RecodeRun<'_> {
             let mut moves = Vec::new();
             for (&source, usage) in some.iter().zip(usage) {
                 let empties_source = usage.is_none_or(|usage| usage.live_bytes <= source.used_bytes());
-                let recoder = Recoder { client: self.client, mode: self.mode, source, empties_source };
+                let is_source_pinned = source.stripe.id < self.backup_boundary;
+                let recoder =
+                    Recoder { client: self.client, mode: self.mode, source, empties_source, is_source_pinned };
                 moves.push(recoder.run().map(move |done| (source, empties_source, done)).boxed());
             }
 

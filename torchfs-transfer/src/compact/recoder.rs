@@ -34,6 +34,8 @@ pub(super) struct Recoder<'a> {
     pub source: &'a OutdatedStripe,
     /// Whether the stripe has no other users.
     pub empties_source: bool,
+    /// Whether the stripe stays until the next backup.
+    pub is_source_pinned: bool,
 }
 
 /// What the recode of one stripe has done.
@@ -151,10 +153,13 @@ impl<'a> Recoder<'a> {
         Ok(copy)
     }
 
-    /// Whether the move frees as much as it writes. Then it may use the reserve, like a compaction.
+    /// Whether the move frees as much as it writes. Then it may use the reserve, like a compaction. If a backup
+    /// pins the source, writes lack that space until the next one. Only a move that gains space is worth that.
     fn returns_its_space(&self) -> bool {
         let written_bytes: u64 = self.source.parts().iter().map(|part| stored_bytes(&part.shape)).sum();
-        self.empties_source && written_bytes <= stored_bytes(&self.source.stripe.shape)
+        let freed_bytes = stored_bytes(&self.source.stripe.shape);
+
+        self.empties_source && (written_bytes < freed_bytes || written_bytes == freed_bytes && !self.is_source_pinned)
     }
 }
 
@@ -183,7 +188,9 @@ pub(crate) fn recode_entries(
             batch.add(file, profile)?;
         }
 
-        let recode = |source| Recoder { client, mode: RecodeMode::NewFiles, source, empties_source: false }.run();
+        let recode = |source| {
+            Recoder { client, mode: RecodeMode::NewFiles, source, empties_source: false, is_source_pinned: false }.run()
+        };
         let moves: Vec<_> = batch.stripes.values().map(recode).collect();
         let moves = commits_until(moves, |done| done.as_ref().is_err_and(ends_recode));
         let mut moves = moves.buffer_unordered(stripes_in_flight(client, profile));

@@ -141,6 +141,23 @@ fn a_recode_asks_for_new_backups_and_the_latest_one_survives_a_full_cluster() {
     });
 }
 
+/// Regression: the recode counted on the space of old copies that the backup pinned.
+#[test]
+fn a_recode_that_frees_nothing_takes_the_space_of_writes_only_without_a_backup() {
+    scenario(async {
+        for has_backup in [false, true] {
+            // They fill 84 % of the nodes.
+            let rig = MoveRig::start(26).await;
+            if has_backup {
+                rig.back_up().await;
+            }
+            let stop = rig.recode(false).await.err();
+            let codes = rig.client.meta().overview().await.expect("answers").codes;
+            assert_eq!(codes.iter().any(|(code, _)| *code == Profile::DEFAULT), !has_backup, "{stop:?}");
+        }
+    });
+}
+
 #[test]
 fn nodes_that_the_backup_needs_leave_only_after_a_new_one() {
     scenario(async {
