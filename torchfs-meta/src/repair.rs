@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_protocol::meta::maintenance::NodeOrders;
 use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus, ShardMove};
+use torchfs_protocol::placement::Candidate;
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{NodeId, NodeUuid, Result, ShardId};
 use tracing::debug;
@@ -66,7 +67,7 @@ impl MetadataServer {
         let replaced: Vec<NodeId> = survey.leaving.iter().filter(is_done).map(|(node, _)| *node).collect();
         // Repair comes first, as far as it can do anything.
         let may_move = !cluster.census.is_counting() && survey.urgent.iter().all(|found| !found.is_readable);
-        let (targets, status) = self.assign(term, round, &cluster, (survey, took));
+        let (targets, status) = self.assign(term, round, &cluster, (survey, took))?;
         if may_move {
             progress.search = self.plan_moves(term, &cluster, progress.search.clone(), (targets, &status)).await?;
         }
@@ -89,7 +90,8 @@ impl MetadataServer {
         round: u32,
         cluster: &CountedCluster,
         (survey, took): (RepairSurvey, Duration),
-    ) -> (RepairTargets, RepairStatus) {
+    ) -> Result<(RepairTargets, RepairStatus)> {
+        let headroom_bytes = self.headroom_bytes(term, cluster)?;
         let mut repairs = self.repairs.lock();
         let repairs = repairs.for_term(term);
         let bad = repairs.new_bad_shards(&survey);
@@ -100,8 +102,9 @@ impl MetadataServer {
             [0, usize::MAX].map(|wanted| tracker.candidates(&cluster.nodes, &[], wanted))
         };
         let mut targets = RepairTargets::new(cluster.machines.topology.clone(), reliable, all, round);
+        targets.headroom_bytes = headroom_bytes;
         repairs.assign(survey, &mut targets, &*self.policy, took);
-        (targets, repairs.status())
+        Ok((targets, repairs.status()))
     }
 
     /// Spreads crowded stripes, and then goes on with a rebalancing. If nothing is left to move, that ends.
@@ -159,11 +162,23 @@ impl MetadataServer {
         Ok(silences.into_iter().map(|(node, silence)| (node, left(node, silence))).collect())
     }
 
+    /// The nodes that take shards, and those that are down but may only reboot. Their reserve counts as free.
+    pub(crate) fn lasting_nodes(&self, term: u64, records: &[NodeRecord]) -> Result<Vec<Candidate>> {
+        let grace_left = self.grace_left(term, records)?;
+        let mut records = records.to_vec();
+        for record in &mut records {
+            if grace_left.iter().any(|(node, left)| *node == record.id && !left.is_zero()) {
+                record.state = NodeState::Up;
+            }
+        }
+        Ok(self.node_tracker.lock().for_term(term).with_reserve(&records))
+    }
+
     /// What a storage node must know beside its assignments.
     pub(crate) fn node_orders(&self, term: u64, uuid: NodeUuid) -> Result<NodeOrders> {
         let view = self.state.view()?;
         let take = |node: NodeId| {
-            let needs_space = self.reclaim.lock().nodes.contains_key(&node);
+            let needs_space = self.are_writes_refused() || self.reclaim.lock().nodes.contains_key(&node);
             self.repairs.lock().for_term(term).take_moved(node, needs_space)
         };
         let moved =

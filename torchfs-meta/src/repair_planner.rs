@@ -67,6 +67,8 @@ pub struct RepairPlanner {
     stored: VecDeque<(Instant, u64)>,
     /// The shards that have left each node, and when.
     moved: BTreeMap<NodeId, VecDeque<(Instant, ShardId)>>,
+    /// When each node was last told to delete some of them.
+    last_deletions: BTreeMap<NodeId, Instant>,
 }
 
 /// A shard that a node is storing.
@@ -137,6 +139,10 @@ impl RepairPlanner {
         }
         self.queues.clear();
         self.moved.retain(|node, _| targets.is_up(*node) || survey.leaving.contains_key(node));
+        self.last_deletions.retain(|node, _| self.moved.contains_key(node));
+        for assignment in self.assigned.values() {
+            targets.take_headroom(assignment.node, assignment.bytes);
+        }
         let urgent = survey.urgent.into_iter();
         let unassigned: u64 = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
         self.status = RepairStatus {
@@ -188,6 +194,10 @@ impl RepairPlanner {
             }
             let shard_bytes = stripe.shape.shard_len(index.into()) as u64;
             let own = stripe.nodes[usize::from(index)].filter(|node| bad.contains(&index) && !holders.contains(node));
+            // A good shard of a node that is being drained can wait for space.
+            let is_running = stripe.nodes[usize::from(index)].is_some_and(|from| !targets.topology.is_down(from));
+            let can_wait = is_running && !bad.contains(&index) && !stripe.is_under_spread();
+            let too_full = if can_wait { targets.without_headroom(shard_bytes) } else { BTreeSet::new() };
             let mut choose = |failed: &[NodeId]| {
                 let own = own.filter(|node| !failed.contains(node));
                 // A node first checks its own shard, because a report of damage may be wrong.
@@ -195,8 +205,11 @@ impl RepairPlanner {
                     return own;
                 }
                 // The state refuses a second shard on a node, even if the first one is damaged.
-                let is_excluded =
-                    |node, _| failed.contains(&node) || stripe.nodes.contains(&Some(node)) && own != Some(node);
+                let is_excluded = |node, _| {
+                    failed.contains(&node)
+                        || too_full.contains(&node)
+                        || stripe.nodes.contains(&Some(node)) && own != Some(node)
+                };
                 targets
                     .choose(policy, (&stripe, index.into()), &holders, is_excluded)
                     .or(own.filter(|node| targets.is_up(*node)))
@@ -206,13 +219,7 @@ impl RepairPlanner {
                 homeless += 1;
                 continue;
             };
-            // A good shard of a node that is being drained can wait for space.
-            let is_running = stripe.nodes[usize::from(index)].is_some_and(|from| !targets.topology.is_down(from));
-            if is_running
-                && !bad.contains(&index)
-                && !stripe.is_under_spread()
-                && targets.would_crowd(&stripe, &holders, node)
-            {
+            if can_wait && targets.would_crowd(&stripe, &holders, node) {
                 homeless += 1;
                 continue;
             }
@@ -320,7 +327,16 @@ impl RepairPlanner {
     pub(crate) fn take_moved(&mut self, node: NodeId, needs_space: bool) -> Vec<ShardId> {
         let Some(moved) = self.moved.get_mut(&node) else { return Vec::new() };
         let count = moved.partition_point(|(at, _)| needs_space || at.elapsed() >= OLD_COPY_TIME);
+        if count > 0 {
+            self.last_deletions.insert(node, Instant::now());
+        }
         moved.drain(..count).map(|(_, shard)| shard).collect()
+    }
+
+    /// Whether a node has old copies, if it takes `deletion_time` to delete them and to report that.
+    pub(crate) fn has_old_copies(&self, node: NodeId, deletion_time: Duration) -> bool {
+        self.moved.get(&node).is_some_and(|moved| !moved.is_empty())
+            || self.last_deletions.get(&node).is_some_and(|at| at.elapsed() < deletion_time)
     }
 
     /// The progress of repair.

@@ -3,7 +3,7 @@
 use crate::shard_limits::Excess;
 use crate::tolerance::StripeLimits;
 use crate::topology::Topology;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use torchfs_protocol::NodeId;
 use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::ShardMove;
@@ -19,11 +19,14 @@ pub struct RepairTargets {
     pub(crate) topology: Topology,
     pub(crate) reliable: Vec<Candidate>,
     pub(crate) all: Vec<Candidate>,
+    /// What each node can take before earlier versions give way. A node without an entry has no such limit.
+    pub(crate) headroom_bytes: BTreeMap<NodeId, u64>,
     /// Varies the choices, so that a shard does not wait for the same slow node in each plan.
     round: u32,
     assigned_bytes: BTreeMap<NodeId, u64>,
     limits: StripeLimits,
     tolerances: HashMap<Profile, FailureCounts>,
+    assured: HashMap<Profile, FailureCounts>,
 }
 
 impl RepairTargets {
@@ -32,10 +35,12 @@ impl RepairTargets {
             topology,
             reliable,
             all,
+            headroom_bytes: BTreeMap::new(),
             round,
             assigned_bytes: BTreeMap::new(),
             limits: StripeLimits::default(),
             tolerances: HashMap::new(),
+            assured: HashMap::new(),
         }
     }
 
@@ -46,6 +51,25 @@ impl RepairTargets {
 
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         self.all.iter().any(|candidate| candidate.node == node)
+    }
+
+    /// The nodes on which a shard would displace earlier versions. Only a stripe that is at risk may use them.
+    pub(crate) fn without_headroom(&self, shard_bytes: u64) -> BTreeSet<NodeId> {
+        let added = |node| self.assigned_bytes.get(node).unwrap_or(&0) + shard_bytes;
+        self.headroom_bytes.iter().filter(|(node, bytes)| **bytes < added(*node)).map(|(node, _)| *node).collect()
+    }
+
+    /// Counts a shard of an earlier plan that the node is still storing.
+    pub(crate) fn take_headroom(&mut self, node: NodeId, shard_bytes: u64) {
+        self.headroom_bytes.entry(node).and_modify(|bytes| *bytes = bytes.saturating_sub(shard_bytes));
+    }
+
+    /// Whether a whole stripe is at risk, and does not merely await a rebalancing.
+    fn is_crowded(&mut self, stripe: &Stripe) -> bool {
+        let profile = stripe.shape.profile;
+        let assured = *self.assured.entry(profile).or_insert_with(|| self.topology.assured(profile));
+        let holders: Vec<NodeId> = stripe.nodes.iter().flatten().copied().collect();
+        self.topology.tolerance(&holders, profile.parity.into()).counts().is_below(assured)
     }
 
     /// Whether a shard on `to`, beside those on `holders`, lets a stripe survive fewer machine or rack failures than it
@@ -94,6 +118,11 @@ impl RepairTargets {
     /// Moves the shard that exceeds the limits most to a node where it exceeds them less. So each move is a
     /// gain, and the moves of a stripe end.
     pub(crate) fn spread(&mut self, policy: &dyn PlacementPolicy, stripe: &Stripe) -> Option<(NodeId, ShardMove)> {
+        let mut too_full = self.without_headroom(stripe.shape.shard_bytes.into());
+        if !too_full.is_empty() && self.is_crowded(stripe) {
+            too_full.clear();
+        }
+
         let limits = self.limits.of(&self.topology, &stripe.shape);
         let judge = |(index, node): (usize, &Option<NodeId>)| {
             let others: Vec<NodeId> = stripe.nodes.iter().filter(|other| *other != node).flatten().copied().collect();
@@ -102,7 +131,8 @@ impl RepairTargets {
         let mut shards: Vec<_> = stripe.nodes.iter().enumerate().filter_map(judge).collect();
         shards.sort_unstable();
         shards.into_iter().rev().find_map(|(before, index, others)| {
-            let to = self.choose(policy, (stripe, index), &others, |_, after| after >= before)?;
+            let to = self
+                .choose(policy, (stripe, index), &others, |node, after| after >= before || too_full.contains(&node))?;
             Some((to, ShardMove { stripe: stripe.clone(), index: index as u8 }))
         })
     }

@@ -238,8 +238,8 @@ impl MetadataServer {
                 self.repairs.lock().check_assigned(*shard, *to)?;
             }
             if let MetaOp::SetDraining { node, is_draining: true } = op {
-                self.read_barrier().await?;
-                Box::pin(self.admit_drain(*node)).await?;
+                let term = self.read_barrier().await?;
+                Box::pin(self.admit_drain(term, *node)).await?;
             }
             if let Some(ExtendedOp::Maintenance(MaintenanceOp::SetTolerance(change))) = op.extended() {
                 Box::pin(self.admit_tolerance(*change)).await?;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::maintenance::{MaintenanceOp, SpaceShortage};
 use torchfs_protocol::meta::{
-    Allocate, BACKUP_HOLD, DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_0_7, FORMAT_LEVEL_VERSIONS, MetaOp, Timestamp,
-    VERSIONS_DROPPED_MAX,
+    Allocate, BACKUP_HOLD, DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_0_7, FORMAT_LEVEL_VERSIONS, MetaOp, NodeState,
+    Timestamp, VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
@@ -150,7 +150,18 @@ impl MetadataServer {
 
     /// The bytes to free. The maximum stands for all versions, whose records fill the disks of metadata.
     fn needed_bytes(&self, term: u64) -> Result<u64> {
-        if self.consensus.is_disk_short() { Ok(u64::MAX) } else { self.excess_bytes(term) }
+        if self.consensus.is_disk_short() {
+            return Ok(u64::MAX);
+        }
+        let excess = self.excess_bytes(term)?;
+        Ok(if excess > 0 && self.has_old_copies()? { 0 } else { excess })
+    }
+
+    /// Whether the load of a node that takes shards includes the old copies of moved ones. They are deleted soon.
+    fn has_old_copies(&self) -> Result<bool> {
+        let nodes = state::nodes(&*self.state.view()?)?;
+        let repairs = self.repairs.lock();
+        Ok(nodes.iter().any(|node| node.state == NodeState::Up && repairs.has_old_copies(node.id, DELETION_TIME)))
     }
 
     /// Whether a version that ended before a time helps to free so many bytes.
@@ -196,7 +207,7 @@ impl MetadataServer {
     /// Of the garbage, only `staying_bytes` count.
     fn bytes_above_limit(&self, term: u64, staying_bytes: u64) -> Result<u64> {
         let view = self.state.view()?;
-        let nodes = self.node_tracker.lock().for_term(term).with_reserve(&state::nodes(&*view)?);
+        let nodes = self.lasting_nodes(term, &state::nodes(&*view)?)?;
         let (mut used, mut capacity) = (0, 0);
         for node in nodes.iter().filter(|node| node.capacity_bytes > 0) {
             used += u128::from(node.used_bytes);
@@ -231,7 +242,7 @@ impl MetadataServer {
         let just_dropped = time.minus(DROPPED_AGE + STEP_EFFECT_MAX)..time.minus(DROPPED_AGE / 2);
         let is_collecting = !self.closed_orphans(just_dropped).await?.is_empty();
         if began.elapsed() < SHORTAGE_PAUSE && (has_garbage || is_deleting)
-            || began.elapsed() < STEP_EFFECT_MAX && is_collecting
+            || began.elapsed() < STEP_EFFECT_MAX && (is_collecting || self.has_old_copies()?)
         {
             return Ok(true);
         }
@@ -289,7 +300,7 @@ impl MetadataServer {
     }
 
     /// Whether a write has found no space a moment ago.
-    fn are_writes_refused(&self) -> bool {
+    pub(crate) fn are_writes_refused(&self) -> bool {
         is_within(self.reclaim.lock().shortage.map(|(_, last)| last), SHORTAGE_PAUSE)
     }
 

@@ -3,14 +3,14 @@
 use super::MetadataServer;
 use crate::kv::KvRead;
 use crate::machines::MachineMap;
-use crate::state::{self, StripeCensus};
+use crate::state::{self, Amount, StripeCensus};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_protocol::Result;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::NodeRecord;
+use torchfs_protocol::{NodeId, Result};
 
 /// A question waits for the count of so many stripes, so a small cluster always gets an exact answer.
 const READS_MAX: usize = 16 * 1024;
@@ -32,6 +32,11 @@ pub(crate) struct CountedCluster {
 }
 
 impl CountedCluster {
+    /// The shards of a node that are no garbage.
+    pub(crate) fn shards_on(&self, node: NodeId) -> Amount {
+        self.census.tally.nodes.get(&node).map(|shards| shards.all).unwrap_or_default()
+    }
+
     /// The whole stripes with too many shards on one machine or rack.
     pub(crate) fn crowded_stripes(&self) -> u64 {
         self.census.tally.stripes(|class| class.is_crowded(&self.machines.topology))

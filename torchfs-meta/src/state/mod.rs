@@ -113,7 +113,7 @@ pub(crate) use allocation::{
 pub(crate) use backup_hold::{BackupHold, does_backup_need, kept_before, pinned_before};
 pub(crate) use balance::NodeBalance;
 pub use balance::{BalancePlan, balance_plan, is_rebalancing};
-pub(crate) use census::{StripeCensus, StripeChange, StripeTally, stripe_changes};
+pub(crate) use census::{Amount, StripeCensus, StripeChange, StripeTally, stripe_changes};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;

@@ -21,6 +21,14 @@ fn limit_bytes(node: &Candidate) -> u64 {
     (u128::from(node.capacity_bytes) * FULLNESS_MAX_PERCENT / 100) as u64
 }
 
+/// The nodes above their limit, if stripes need them, and the bytes of files and versions that exceed it.
+pub(super) fn tight_nodes(cluster: &CountedCluster, nodes: &[Candidate]) -> (BTreeSet<NodeId>, u64) {
+    let tight = needed(cluster, nodes, |node| node.used_bytes > limit_bytes(node));
+    let excess = |node: &Candidate| cluster.shards_on(node.node).bytes.saturating_sub(limit_bytes(node));
+    let excess_bytes = nodes.iter().filter(|node| tight.contains(&node.node)).map(excess).sum();
+    (tight, excess_bytes)
+}
+
 /// The nodes that are short of space, if new stripes would be degraded or crowded without them.
 fn needed(cluster: &CountedCluster, nodes: &[Candidate], is_short: impl Fn(&Candidate) -> bool) -> BTreeSet<NodeId> {
     let writable = || nodes.iter().filter(|node| node.capacity_bytes > 0);
@@ -47,7 +55,7 @@ impl MetadataServer {
         has_homeless: bool,
     ) -> Result<(), MetaFault> {
         let with_reserve = self.node_tracker.lock().for_term(term).with_reserve(&cluster.nodes);
-        let tight = needed(cluster, &with_reserve, |node| node.used_bytes > limit_bytes(node));
+        let (tight, excess) = tight_nodes(cluster, &self.lasting_nodes(term, &cluster.nodes)?);
         let mut full = needed(cluster, &with_reserve, |node| is_node_full(node.capacity_bytes, node.used_bytes));
         if !full.is_empty() && !self.do_files_lack_places(cluster, has_homeless).await? {
             full.clear();
@@ -60,11 +68,6 @@ impl MetadataServer {
         };
         // The garbage of a node goes first, and may suffice.
         full.retain(|node| before.get(node) == Some(&SpaceNeed::Now));
-        let excess = |node: &Candidate| {
-            let in_use = cluster.census.tally.nodes.get(&node.node).map_or(0, |shards| shards.all.bytes);
-            in_use.saturating_sub(limit_bytes(node))
-        };
-        let excess: u64 = with_reserve.iter().filter(|node| tight.contains(&node.node)).map(excess).sum();
         let is_due =
             !full.is_empty() || excess > 0 && !is_resting && !self.are_moves_tight() && self.excess_bytes(term)? == 0;
         if !is_due || self.are_writes_refused() || self.is_deletion_suspended()? {
@@ -89,6 +92,18 @@ impl MetadataServer {
             self.note_early_expiry(SpaceShortage::Nodes).await?;
         }
         self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
+    }
+
+    /// What each node can take until it reaches its limit. Empty if no version could give way.
+    pub(crate) fn headroom_bytes(&self, term: u64, cluster: &CountedCluster) -> Result<BTreeMap<NodeId, u64>> {
+        if state::retained_bytes(&*self.state.view()?)? == 0 {
+            return Ok(BTreeMap::new());
+        }
+
+        let nodes = self.node_tracker.lock().for_term(term).with_reserve(&cluster.nodes);
+        // The census already has the shards that a node has stored since its last report.
+        let used = |node: &Candidate| node.used_bytes.max(cluster.shards_on(node.node).bytes);
+        Ok(nodes.iter().map(|node| (node.node, limit_bytes(node).saturating_sub(used(node)))).collect())
     }
 
     /// Whether a file has a crowded stripe, or a degraded one while repair finds no place.

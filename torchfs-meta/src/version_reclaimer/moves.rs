@@ -1,6 +1,7 @@
 //! Admits the moves of recoding, compaction and draining. Unlike a write, a move displaces nothing but garbage: it stops
 //! before it costs a write, an earlier version, redundancy or the latest backup.
 
+use super::full_nodes::tight_nodes;
 use super::{DELETION_TIME, FULLNESS_MAX_PERCENT, is_within};
 use crate::limited_placement::LimitedPlacement;
 use crate::service::{MetadataServer, SHARD_OVERHEAD_BYTES};
@@ -173,14 +174,20 @@ impl MetadataServer {
     }
 
     /// Refuses to begin a drain that would cost the backup files, or fill the other nodes until versions are dropped.
-    pub(crate) async fn admit_drain(&self, node: NodeId) -> Result<()> {
+    pub(crate) async fn admit_drain(&self, term: u64, node: NodeId) -> Result<()> {
         if state::node_record(&*self.state.view()?, node)?.is_none_or(|record| record.state != NodeState::Up) {
             return Ok(());
         }
         self.require_backup_without(node).await?;
 
         let cluster = self.with_census(|_, cluster| Ok(cluster)).await?;
-        let used = |id| cluster.census.tally.nodes.get(&id).map_or(0, |shards| u128::from(shards.all.bytes));
+        let loads = self.node_tracker.lock().for_term(term).loads();
+        // A load includes the headers of shards, but also garbage and old copies.
+        let used = |id| {
+            let shards = cluster.shards_on(id);
+            let most = shards.bytes + shards.count * u64::from(SHARD_OVERHEAD_BYTES);
+            u128::from(loads.get(&id).map_or(0, |load| load.used_bytes).clamp(shards.bytes, most))
+        };
         let running = cluster.nodes.iter().filter(|other| other.state != NodeState::Down);
         let needed: u128 = running.clone().map(|other| used(other.id)).sum();
         let capacity: u128 =
@@ -191,6 +198,20 @@ impl MetadataServer {
                 "without storage node {node}, the others would be {} % full, and deleted files expire early above \
                  {FULLNESS_MAX_PERCENT} %: add a storage node or free space first",
                 (needed * 100).div_ceil(capacity)
+            );
+            return Err(Error::new(ErrorKind::NoSpace, message));
+        }
+
+        let mut nodes = self.lasting_nodes(term, &cluster.nodes)?;
+        let (_, excess_before) = tight_nodes(&cluster, &nodes);
+        nodes.retain(|other| other.node != node);
+        let (tight, excess) = tight_nodes(&cluster, &nodes);
+        if excess > excess_before && state::retained_bytes(&*self.state.view()?)? > 0 {
+            let tight: Vec<String> = tight.iter().map(NodeId::to_string).collect();
+            let message = format!(
+                "without storage node {node}, files would need nodes that are more than {FULLNESS_MAX_PERCENT} % full \
+                 ({}), and deleted files would expire early: {SPACE_ADVICE} first",
+                tight.join(", ")
             );
             return Err(Error::new(ErrorKind::NoSpace, message));
         }

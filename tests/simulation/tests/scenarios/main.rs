@@ -21,6 +21,7 @@ mod members;
 mod moves;
 mod network;
 mod restore;
+mod retention;
 #[path = "../search/mod.rs"]
 mod search;
 mod security;
