@@ -255,8 +255,8 @@ Without it, emptier nodes get more of the new files, and only crowded stripes ar
 `torchfs repair --rate` sets the rate.
 
 The tolerance is the number of machines, or of racks, whose failure files are spread to survive. It rises by itself with \
-new hardware if that costs little space, and never falls by itself. `torchfs status` shows it, and the free space with \
-another one.")]
+new hardware if that costs little space. It falls by itself only after a removal, if the next new nodes cannot restore \
+it at little cost, and never below what you have set. `torchfs status` shows it, and the free space with another one.")]
 pub struct RebalanceArgs {
     /// Stop moving shards
     #[arg(long)]
