@@ -15,8 +15,8 @@ use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::admin;
 use torchfs_core::layout::{Profile, Stripe};
+use torchfs_core::{NodeId, admin};
 use torchfs_transfer::{CompactOptions, Progress, recode_tree};
 
 const NEW_CODE: Profile = Profile { data: 6, parity: 3, ..Profile::DEFAULT };
@@ -79,10 +79,11 @@ impl AgeingRun {
         let (stripes, mut failures) = (self.stripes().await, Vec::new());
         let chosen = self.random.random_range(0..stripes.len());
         for (number, stripe) in stripes.iter().enumerate() {
-            let holds = |disk: &&FleetDisk| disk.node.is_some() && stripe.nodes.contains(&Some(disk.id));
+            // A disk may have two shards of a stripe that was written when the others were full.
+            let holder = |node: &NodeId| self.fleet.disks.iter().find(|disk| disk.id == *node && disk.node.is_some());
             let needed = stripe.shape.stored_shards().count() - usize::from(stripe.shape.profile.parity);
             for (unit_of, claim) in claims {
-                let mut left: Vec<u32> = self.fleet.disks.iter().filter(holds).map(unit_of).collect();
+                let mut left: Vec<u32> = stripe.nodes.iter().flatten().filter_map(holder).map(unit_of).collect();
                 let fail_worst = |_| {
                     let worst = *left.iter().max_by_key(|unit| left.iter().filter(|other| other == unit).count())?;
                     left.retain(|unit| *unit != worst);
@@ -153,7 +154,7 @@ impl AgeingRun {
         self.end_step("a new code").await;
     }
 
-    /// Fills four fifths of what can be written, and then writes twice the rest. Headers take 6 % of such small shards.
+    /// Fills nine tenths of what can be written, and then writes three times the rest.
     async fn churn(&mut self) {
         let client = self.fleet.client.clone();
         admin::set_rebalancing(&client, true).await.expect("begins");
@@ -161,7 +162,7 @@ impl AgeingRun {
             .await;
         let room = client.writable_bytes(NEW_CODE).await.expect("answers").expect("has enough nodes");
         let slots = room as usize / CHECKPOINT_BYTES;
-        for number in (0..slots * 4 / 5).chain((0..slots * 2 / 5).map(|round| round % 3)) {
+        for number in (0..slots * 9 / 10).chain((0..slots * 3 / 10).map(|round| round % 3)) {
             self.write(format!("/checkpoint-{number}"), CHECKPOINT_BYTES).await;
             sleep(Duration::from_millis(100)).await;
         }
