@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::publish::TRANSACTION_OPS_MAX;
 use torchfs_core::meta::{AttrChange, IfExists, MetaOp, NewInode, NewKind, SetTime, Timestamp};
-use torchfs_core::{Error, ErrorKind, Result, admin};
+use torchfs_core::{Error, ErrorKind, NodeId, Result, admin};
 use torchfs_meta::{MetaSettings, backup};
 use torchfs_transfer::{CompactOptions, CompactReport, Progress, compact_tree, copy_tree, recode_tree};
 
@@ -133,6 +133,8 @@ impl CheckedFleet {
             OperatorStep::Recode | OperatorStep::KillRecode | OperatorStep::RecodeWithoutDisk => {
                 self.switch_code().await;
                 let down = self.some_disks(matches!(step, OperatorStep::RecodeWithoutDisk).into());
+                // Repair may displace earlier versions, which must not count against the move.
+                self.hold_repair(&down, RETENTION).await;
                 self.fleet.switch(|disk| down.contains(&disk.id)).await;
                 let path = *["/", "/data", "/data/large"].choose(&mut self.random).expect("a path");
                 if matches!(step, OperatorStep::KillRecode) {
@@ -145,6 +147,7 @@ impl CheckedFleet {
                     self.recode(path, Duration::MAX).await;
                 }
                 self.fleet.switch(|_| false).await;
+                self.hold_repair(&down, Duration::ZERO).await;
             }
             OperatorStep::Rebalance | OperatorStep::Drain => {
                 let node = self.some_disks(1)[0];
@@ -169,6 +172,12 @@ impl CheckedFleet {
             }
             OperatorStep::Reboot(outage) => Box::pin(self.reboot_machines(outage)).await,
             OperatorStep::Publish(names) => Box::pin(self.publish(names)).await,
+        }
+    }
+
+    async fn hold_repair(&self, disks: &[NodeId], time: Duration) {
+        for disk in disks {
+            admin::hold_repair(&self.fleet.client, &disk.to_string(), time).await.expect("holds");
         }
     }
 

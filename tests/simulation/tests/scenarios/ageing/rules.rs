@@ -64,12 +64,6 @@ impl CheckedFleet {
         space.used_bytes * 100 / space.capacity_bytes
     }
 
-    fn fullest_disk_percent(&self) -> u64 {
-        let nodes = self.fleet.disks.iter().filter_map(|disk| disk.node.as_ref());
-        let loads = nodes.map(|node| node.store().load().expect("measures"));
-        loads.map(|load| load.used_bytes * 100 / load.capacity_bytes).max().unwrap_or(0)
-    }
-
     pub async fn stripes_of(&self, path: &str) -> Vec<Stripe> {
         let ino = self.fleet.client.stat(path).await.expect("exists").ino;
         self.fleet.client.meta().open(ino).await.expect("opens").1.stripes
@@ -92,9 +86,9 @@ impl CheckedFleet {
     /// Runs a command that moves data. It may refuse, but it costs no redundancy, no earlier version and no write.
     pub async fn check_move(&mut self, command: impl Future<Output = Vec<Error>>) {
         let client = self.fleet.client.clone();
-        let is_written = self.write("/checkpoint", FILE_BYTES).await.is_ok();
-        // On fuller disks of this size, that write may have taken the last room, and so may old copies that a backup pins.
-        let had_room = is_written && self.fullest_disk_percent() <= 85;
+        // One write may take the last room. The second one leaves a version, whose space a third one can have.
+        let had_room =
+            self.write("/checkpoint", FILE_BYTES).await.is_ok() && self.write("/checkpoint", FILE_BYTES).await.is_ok();
         if self.percent_full().await > 70 {
             // Writes displace earlier versions from full nodes within 25 s, which must not count against the move.
             sleep(7 * SETTLING).await;
