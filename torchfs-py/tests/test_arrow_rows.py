@@ -99,6 +99,16 @@ def test_a_row_needs_only_its_ranges(tmp_path, monkeypatch, view):
         assert sum(each.length for each in row) <= len(sample) + 200
 
 
+def test_a_lookup_loads_no_values_because_the_samples_may_skip_their_columns(tmp_path, monkeypatch):
+    loaded = []
+    monkeypatch.setattr(arrow_rows, "load_pages", loaded.extend)
+    datasets.Dataset.from_dict({str(number): range(ROWS) for number in range(20)}).save_to_disk(str(tmp_path))
+    dataset = datasets.load_from_disk(str(tmp_path))
+    rows = arrow_rows.ArrowRows(dataset, dataset.cache_files[0]["filename"]).rows(range(ROWS))
+    assert [len(row) for row in rows] == [20] * ROWS
+    assert not loaded
+
+
 def test_media_files_are_announced_beside_their_rows(tmp_path):
     mount = RangeMount(tmp_path)
     paths = [str(tmp_path / f"{number}.png") for number in range(20)]

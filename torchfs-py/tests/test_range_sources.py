@@ -21,6 +21,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import torchfs
 from torchfs._datasets.page_advice import PAGE_BYTES, advise
 from torchfs._datasets.range_source import RangeSource
+from torchfs._orders.advice_trial import AdviceTrial
 from torchfs._orders.read_check import ReadCheck
 from torchfs._orders.samples import SampleFiles
 from torchfs.records import Record
@@ -250,7 +251,9 @@ def stored(nodes, tmp_path_factory):
     return flat(shuffled(Contents(root, 100)))
 
 
-def test_a_mount_fetches_only_the_ranges_that_workers_read(cluster, stored):
+def test_a_mount_fetches_only_the_ranges_that_workers_read(cluster, stored, monkeypatch):
+    # The kernel may read ahead of a witness.
+    monkeypatch.setattr(AdviceTrial, "advisable", lambda _trial, _point, spans, _batches: spans)
     with cluster.mount() as point:
         dataset = Contents(f"{point}/slices", 100)
         assert flat(torchfs.announce(shuffled(dataset, num_workers=2), paths=Table(dataset))) == stored

@@ -165,7 +165,7 @@ def main():
         if not (child := os.fork()):
             try:
                 globals()[request["call"]](request)
-            except BaseException:  # noqa: BLE001
+            except BaseException:
                 traceback.print_exc()
                 os._exit(1)
             os._exit(0)

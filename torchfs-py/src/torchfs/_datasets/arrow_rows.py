@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torchfs._datasets.mapped_files import MappedFiles, load_pages
 from torchfs._datasets.page_advice import PAGE_BYTES
-from torchfs._datasets.range_source import LoadedRecord, RangeSource
+from torchfs._datasets.range_source import RangeSource, SharedPages
 from torchfs.records import Record
 
 # Over a hundred such values share a page, as labels and offsets do. So their pages tend to stay in the page cache.
@@ -156,8 +156,9 @@ class _BufferSearch:
             if is_narrow or loads_ends:
                 pages = low, high = start & -PAGE_BYTES, (stop - 1) & -PAGE_BYTES
                 if pages not in loaded:
-                    loaded[pages] = LoadedRecord(file, low, high + PAGE_BYTES - low)
-                    self._pages[origin + low] = self._pages[origin + high] = None
+                    loaded[pages] = SharedPages(file, low, high + PAGE_BYTES - low)
+                    if loads_ends:
+                        self._pages[origin + low] = self._pages[origin + high] = None
             row.append(loaded[pages] if is_narrow else Record(file, start, stop - start))
 
 

@@ -36,7 +36,7 @@ class RangeSource:
         raise NotImplementedError
 
 
-class LoadedRecord(Record):
-    """Whole pages that a source has loaded into the page cache itself. They are advised, but no order names them."""
+class SharedPages(Record):
+    """Whole pages that many samples share, so the page cache tends to have them. They are advised, but no order names them."""
 
     __slots__ = ()

@@ -11,7 +11,7 @@ from typing import Any
 from torchfs._client.urls import is_url
 from torchfs._datasets.order_lines import relative_paths
 from torchfs._datasets.page_advice import PageSpan, page_spans
-from torchfs._datasets.range_source import LoadedRecord
+from torchfs._datasets.range_source import SharedPages
 from torchfs._datasets.recent_pages import RecentPages
 from torchfs._datasets.record_orders import RecordLines
 from torchfs._datasets.tree import Leaf, Node, Row, entry_path, spread
@@ -42,7 +42,7 @@ class SourceLines(RecordLines):
         self._point = point
         self.has_pages = not is_url(point)
         self._length = len(tree)
-        # The files of all `LoadedRecord`s so far.
+        # The files of all `SharedPages`s so far.
         self.loaded_files: set[str] = set()
         # By sample: how often it is announced and unread, and its pages.
         self._waiting: OrderedDict[int, tuple[int, tuple[PageSpan, ...]]] = OrderedDict()
@@ -118,7 +118,7 @@ class SourceLines(RecordLines):
                 if names[entry]:
                     whole.append((entry, 0, RECORD_BYTES_MAX))
             elif names[entry[0]]:
-                if type(entry) is LoadedRecord:
+                if type(entry) is SharedPages:
                     self.loaded_files.add(entry.file)
                     loaded.append((entry.file, entry.offset, entry.offset + entry.length))
                 else:

@@ -239,13 +239,16 @@ def install() -> None:
     def next_index(iterator: Any) -> Any:
         item = plain_next(iterator)
         sampler = getattr(iterator, "_index_sampler", None)
-        files = sampler._announced_files if type(sampler) is _IndexSampler else None
-        if files is None:
+        if type(sampler) is not _IndexSampler:
+            return item
+        files = sampler._announced_files
+        trial = sampler._advice_trial
+        if files is None or trial is None:
             return item
         if files.numbering is None:
-            return advised(item, files, iterator, sampler._advice_trial)
+            return advised(item, files, iterator, trial)
         keys = _NumberedItem(item, files.numbering(item))
-        passed_on = advised(keys, files, iterator, sampler._advice_trial)
+        passed_on = advised(keys, files, iterator, trial)
         return item if passed_on is keys else passed_on
 
     plain_batch = _BaseDataLoaderIter.__next__
