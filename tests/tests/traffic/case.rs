@@ -57,6 +57,8 @@ pub enum Access {
     Unbuffered,
     /// The same, and it reads the end of each range first, as readers of ZIP and Parquet do.
     FooterFirst,
+    /// The same, and it first opens each file of a sample for its header, as readers of medical images do.
+    HeaderFirst,
     Buffered,
     Mapped,
 }
@@ -71,6 +73,8 @@ pub enum Event {
     NodesDown,
     /// A mount's page cache keeps the dataset between the epochs.
     AmpleMemory,
+    /// Python makes its loaders again for each epoch.
+    NewLoaders,
 }
 
 /// The samples of one loader.
@@ -220,25 +224,39 @@ fn draw_case(
 ) -> TrafficCase {
     let access = match way {
         _ if kind.is_arrow() => Access::Mapped,
-        Way::Mount | Way::ReadOnlyMount => {
-            *[Access::Exact, Access::FooterFirst, Access::Exact, Access::Unbuffered, Access::Buffered, Access::Mapped]
-                .choose(random)
-                .expect("is one")
-        }
+        Way::Mount | Way::ReadOnlyMount => *[
+            Access::Exact,
+            Access::FooterFirst,
+            Access::Exact,
+            Access::HeaderFirst,
+            Access::Unbuffered,
+            Access::Buffered,
+            Access::Mapped,
+        ]
+        .choose(random)
+        .expect("is one"),
         _ if random.random_ratio(1, 5) => Access::Buffered,
         _ => Access::Exact,
     };
     let mut events = Vec::new();
-    for event in
-        [Event::ModelFirst, Event::Validation, Event::SecondJob, Event::Restart, Event::NodesDown, Event::AmpleMemory]
-    {
+    for event in [
+        Event::ModelFirst,
+        Event::Validation,
+        Event::SecondJob,
+        Event::Restart,
+        Event::NodesDown,
+        Event::AmpleMemory,
+        Event::NewLoaders,
+    ] {
         let is_possible = match event {
             Event::SecondJob => !events.contains(&Event::Validation),
             Event::Restart => kind != JobKind::KeptInMemory,
             Event::AmpleMemory => way.is_mount(),
+            // Each loader has a first credit of its own, and warns when that is used up.
+            Event::NewLoaders => kind == JobKind::ShortEpochs && (way.is_mount() || way == Way::Url),
             _ => true,
         };
-        if random.random_ratio(1, 6) && is_possible {
+        if random.random_ratio(1, if event == Event::NewLoaders { 2 } else { 6 }) && is_possible {
             events.push(event);
         }
     }
@@ -289,7 +307,10 @@ fn split(
 fn draw_samples(kind: JobKind, datasets: &Datasets, sizes: &Sizes, random: &mut StdRng) -> (Samples, Samples, bool) {
     let files = datasets.files.choose(random).expect("is one");
     match kind {
-        JobKind::WholeFiles => (each_alone(files), each_alone(files), true),
+        JobKind::WholeFiles => {
+            let samples: Samples = files.chunks_exact(random.random_range(1..=2)).map(<[_]>::to_vec).collect();
+            (samples.clone(), samples, true)
+        }
         JobKind::Crops => {
             let length = sizes.length(random, KIB..=files[0].length / 3);
             let is_header = random.random_ratio(1, 3);

@@ -91,6 +91,7 @@ impl<'a> RunningFrontend<'a> {
             "splits": self.case.splits().collect::<Vec<_>>(),
             "is_concurrent": self.case.has(Event::SecondJob),
             "keeps_pages": self.case.has(Event::AmpleMemory),
+            "renews_loaders": self.case.has(Event::NewLoaders),
             "workers": self.case.workers,
             "is_predictable": self.case.is_predictable,
         }));

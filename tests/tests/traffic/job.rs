@@ -22,6 +22,7 @@ pub struct JobTraffic {
     /// The statistics of the frontend, over its restarts.
     pub reported: TrafficStats,
     pub unread_bytes: u64,
+    pub has_backed_off: bool,
     /// The received bytes by the sum of the epochs, as far as it has epochs.
     pub received_in_epochs: u64,
     /// What `torchfs stats --epochs` has printed at the end, unless the job is in Rust.
@@ -38,6 +39,7 @@ impl JobTraffic {
         let (traffic, rows) = frontend.statistics();
         self.reported += traffic;
         self.unread_bytes += rows.iter().map(|row| row.unread_bytes).sum::<u64>();
+        self.has_backed_off |= rows.iter().any(|row| row.backed_off);
         let of_epochs = rows.iter().filter_map(|row| row.traffic).map(|traffic| traffic.received_bytes);
         self.received_in_epochs += if rows.is_empty() { traffic.received_bytes } else { of_epochs.sum() };
     }

@@ -36,6 +36,9 @@ class Samples:
             if index in self.kept:
                 return 0
             self.kept.add(index)
+        if self.access == "HeaderFirst":
+            for path, offset, length in self.reads[index]:
+                self.read_mount(path, offset, min(length, 348))
         read = self.read_url if self.root == "torchfs://" else self.read_mount
         for path, offset, length in self.reads[index]:
             assert len(read(path, offset, length)) == length
@@ -103,6 +106,8 @@ class Job:
             Path(self.root + request["path"]).read_bytes()
 
     def run_epoch(self, request):
+        if self.request["renews_loaders"]:
+            self.loaders = [self.make_loader(split) for split in self.request["splits"]]
         if self.root != "torchfs://" and not self.request["keeps_pages"]:
             self.empty_page_cache()
         passes = [self.steps(loader, split, request["epoch"]) for loader, split in zip(self.loaders, self.request["splits"])]

@@ -27,6 +27,7 @@ const WASTE_VERDICT: &str = "Wasted traffic";
 pub fn check(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -> Vec<String> {
     let mut results = vec![never_worse(case, plain, announced), cache_adds_hits(case, announced)];
     results.push(use_is_not_invented(case, plain, announced));
+    results.push(prefetching_stays_on(case, announced));
     for (name, traffic) in [("unannounced", plain), ("announced", announced)] {
         let own = [received_is_true(traffic), waste_is_true(case, traffic), waste_is_named(case, traffic)];
         results.extend(own.map(|result| result.map_err(|failure| format!("{failure} ({name})"))));
@@ -47,7 +48,7 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
 
 /// Rule (b): with a share c of its pages in the cache, a later epoch fetches at most 1.15 - c of them.
 fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), String> {
-    let is_unbuffered = matches!(case.training.access, Access::Exact | Access::Unbuffered | Access::FooterFirst);
+    let is_unbuffered = !matches!(case.training.access, Access::Buffered | Access::Mapped);
     let is_alone = !case.has(Event::NodesDown) && !case.has(Event::SecondJob);
     if !case.training.kind.reads_all_it_names() || !is_unbuffered || !is_alone {
         return Ok(());
@@ -63,6 +64,17 @@ fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), Str
         }
         result => result,
     }
+}
+
+/// Rule (a) is easy to keep without prefetching. A job that reads what it announces must not lose that.
+fn prefetching_stays_on(case: &TrafficCase, announced: &JobTraffic) -> Result<(), String> {
+    // The page cache serves what the kernel has read around the samples of other jobs.
+    let needs_all = case.training.names_files || case.training.access == Access::Exact;
+    if announced.has_backed_off && case.training.kind.reads_all_it_names() && needs_all && !case.has(Event::AmpleMemory)
+    {
+        return Err("prefetching has backed off, although the job reads all that it announces".to_owned());
+    }
+    Ok(())
 }
 
 /// The combinations for which rule (b) does not hold yet.

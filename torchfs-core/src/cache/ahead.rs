@@ -193,7 +193,7 @@ impl Cache {
         let prepared: PreparedSchedule = schedule.into();
         self.change_orders(|index| {
             index.withdraw_prefetched(None, |epoch| prepared.replaces(epoch));
-            index.residency.announce(prepared)
+            index.residency.announce(prepared).inspect(|()| _ = index.prefetched.begin(None))
         })
     }
 
@@ -205,7 +205,7 @@ impl Cache {
         let prepared: PreparedSchedule = schedule.into();
         self.change_orders(|index| {
             index.withdraw_prefetched(Some(name), |epoch| prepared.replaces(epoch));
-            index.residency.announce_named(name, prepared)
+            index.residency.announce_named(name, prepared).inspect(|()| _ = index.prefetched.begin(Some(name)))
         })
     }
 
@@ -279,7 +279,7 @@ impl Cache {
             pinned = self.open_in(&mut index, file.key, file.bytes);
             let now = Instant::now();
             index.pace.opened(file.bytes, now);
-            index.prefetched.probes.note_traffic(self.shared.counters.storage_bytes.get());
+            index.prefetched.ledger.probes.note_traffic(self.shared.counters.storage_bytes.get());
             index.examine_prefetched(now);
             let Index { epochs, residency, prefetched, .. } = &mut *index;
             let (order, file) = residency.orders().reader_of(file);

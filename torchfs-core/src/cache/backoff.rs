@@ -8,11 +8,12 @@
 
 mod withdrawals;
 
+use crate::policy::OrderName;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use withdrawals::WithdrawalDebt;
+use withdrawals::{WithdrawalDebt, WithdrawalDebts};
 
 /// So many read bytes pay for an unread one.
 const READ_PER_UNREAD: u64 = 4;
@@ -34,10 +35,6 @@ const DEBT_BYTES: i64 = 1 << 20;
 /// much, as with a partly warm page cache, keeps many of its hits.
 const PROBE_PART: u64 = 8;
 
-/// A file that is opened and not read is usually in the page cache. That costs credit only after so many bytes, because the
-/// page cache of a busy machine soon loses a small dataset again.
-const PAGE_CACHE_BYTES_FREE: u64 = 256 << 20;
-
 /// After so many files in a row that were opened and not read, the page cache seems to hold the dataset. From then on, one
 /// of so many cached files is still loaded, to notice when that ends.
 const PAGE_CACHE_RUN_FILES: u64 = 32;
@@ -48,6 +45,13 @@ const TRIAL_BYTES: u64 = 2 << 20;
 /// The lengths of an account differ by a factor of four at most.
 fn account_of(len: u64) -> usize {
     (len.max(1).ilog2() / 2) as usize
+}
+
+/// What the back-offs of all orders share.
+#[derive(Debug, Default)]
+pub(crate) struct BackoffLedger {
+    pub probes: ProbeBudget,
+    debts: WithdrawalDebts,
 }
 
 /// The bytes that the probes of all paused orders may take.
@@ -127,13 +131,12 @@ struct PrefetchAccounts {
 /// The accounts of one order.
 #[derive(Debug)]
 pub(crate) struct PrefetchBackoff {
-    probes: Arc<ProbeBudget>,
+    ledger: Arc<BackoffLedger>,
     accounts: Mutex<PrefetchAccounts>,
     /// A bit for each account with debt.
     paused: AtomicU32,
     /// Since the last report.
     unread_bytes: AtomicU64,
-    page_cache_bytes: AtomicU64,
     /// The latest entries in a row that were opened and not read.
     unread_opens: AtomicU64,
     /// The files that were offered during such runs.
@@ -141,7 +144,9 @@ pub(crate) struct PrefetchBackoff {
     is_withdrawing: AtomicBool,
     /// What the present withdrawal has wasted.
     withdrawn_bytes: AtomicU64,
-    withdrawals: Mutex<WithdrawalDebt>,
+    withdrawals: Arc<Mutex<WithdrawalDebt>>,
+    /// Whether they have limited the depth when that was last needed.
+    is_limited: AtomicBool,
     /// The length of the prefetched entries that the reader has not begun.
     ahead_bytes: AtomicU64,
 }
@@ -154,21 +159,21 @@ pub(crate) struct BackoffReport {
 }
 
 impl PrefetchBackoff {
-    pub fn new(probes: Arc<ProbeBudget>) -> Arc<Self> {
+    pub fn new(ledger: Arc<BackoffLedger>, name: Option<&OrderName>) -> Arc<Self> {
         Arc::new(PrefetchBackoff {
-            probes,
             accounts: Mutex::new(PrefetchAccounts {
                 each: Default::default(),
                 shared_credit_bytes: FIRST_CREDIT_BYTES,
             }),
             paused: 0.into(),
             unread_bytes: 0.into(),
-            page_cache_bytes: 0.into(),
             unread_opens: 0.into(),
             offered_files: 0.into(),
             is_withdrawing: false.into(),
             withdrawn_bytes: 0.into(),
-            withdrawals: Mutex::default(),
+            withdrawals: ledger.debts.of(name),
+            is_limited: false.into(),
+            ledger,
             ahead_bytes: 0.into(),
         })
     }
@@ -179,12 +184,12 @@ impl PrefetchBackoff {
 
     /// Whether an entry of this length is left to its reader.
     pub fn declines(&self, len: u64) -> bool {
-        self.is_paused(len) && !self.probes.allows(len)
+        self.is_paused(len) && !self.ledger.probes.allows(len)
     }
 
-    /// Whether any account is paused.
-    pub fn has_paused(&self) -> bool {
-        self.paused.load(Relaxed) != 0
+    /// Whether any account is paused, or the depth is limited.
+    pub fn has_backed_off(&self) -> bool {
+        self.paused.load(Relaxed) != 0 || self.is_limited.load(Relaxed)
     }
 
     /// The reader has come to an entry of this length, prefetched or not.
@@ -194,7 +199,9 @@ impl PrefetchBackoff {
 
     /// What remains of a prefetch depth, if withdrawals have wasted too much.
     pub fn depth_limit(&self, depth_bytes: u64) -> Option<u64> {
-        self.withdrawals.lock().depth_limit(depth_bytes)
+        let limit = self.withdrawals.lock().depth_limit(depth_bytes);
+        self.is_limited.store(limit.is_some_and(|limit| limit < depth_bytes), Relaxed);
+        limit
     }
 
     /// Whether a further entry of this length would exceed [`PrefetchBackoff::depth_limit`].
@@ -212,7 +219,7 @@ impl PrefetchBackoff {
     pub fn tally(self: &Arc<Self>, own_len: u64, len: u64, is_whole_file: bool) -> Arc<ReadTally> {
         let is_probe = self.is_paused(own_len);
         if is_probe {
-            self.probes.spent_bytes.fetch_add(len.saturating_mul(PROBE_PART), Relaxed);
+            self.ledger.probes.spent_bytes.fetch_add(len.saturating_mul(PROBE_PART), Relaxed);
         }
         self.ahead_bytes.fetch_add(len, Relaxed);
         Arc::new(ReadTally {
@@ -239,7 +246,7 @@ impl PrefetchBackoff {
     }
 
     pub fn take_report(&self) -> BackoffReport {
-        BackoffReport { unread_bytes: self.unread_bytes.swap(0, Relaxed), is_paused: self.has_paused() }
+        BackoffReport { unread_bytes: self.unread_bytes.swap(0, Relaxed), is_paused: self.has_backed_off() }
     }
 
     fn settle(&self, tally: &ReadTally, used_bytes: u64, unread_bytes: u64) {
@@ -249,8 +256,9 @@ impl PrefetchBackoff {
         let PrefetchAccounts { each, shared_credit_bytes } = &mut *self.accounts.lock();
         let PrefetchAccount { credit_bytes: credit, crops_in_a_row } = &mut each[account];
         let was_paused = *credit < 0;
-        // Probes have a budget of their own. All other waste is owed, or each resumption could waste a prefetch depth.
-        let credit_min = if tally.is_probe { (*credit).min(-debt) } else { i64::MIN };
+        // Probes have a budget of their own, and the page cache of a busy machine soon loses a dataset again. All other waste is
+        // owed, or each resumption could waste a prefetch depth.
+        let credit_min = if tally.is_probe || tally.is_in_page_cache() { (*credit).min(-debt) } else { i64::MIN };
         *credit += (used_bytes / READ_PER_UNREAD).cast_signed() - unread_bytes.cast_signed();
         *crops_in_a_row = if (1..unread_bytes).contains(&used_bytes) { crops_in_a_row.saturating_add(1) } else { 0 };
         if !was_paused && *credit < 0 {
@@ -267,7 +275,7 @@ impl PrefetchBackoff {
         }
         *credit = if was_paused { DEBT_BYTES } else { (*credit).min(-debt) };
         self.paused.fetch_xor(1 << account, Relaxed);
-        self.probes.use_up();
+        self.ledger.probes.use_up();
     }
 }
 
@@ -317,6 +325,11 @@ impl ReadTally {
         self.read_bytes.load(Relaxed) > 0
     }
 
+    /// A file that is opened and not read is usually in the page cache. It costs credit, but is no mistake of the order.
+    fn is_in_page_cache(&self) -> bool {
+        self.is_opened.load(Relaxed) && !self.has_reads()
+    }
+
     pub fn unread_bytes(&self) -> u64 {
         self.len.saturating_sub(self.read_bytes.load(Relaxed))
     }
@@ -328,7 +341,7 @@ impl ReadTally {
         }
         let backoff = &self.backoff;
         self.leave_depth();
-        if self.read_bytes.load(Relaxed) > 0 {
+        if self.has_reads() {
             backoff.unread_opens.store(0, Relaxed);
         } else if self.is_opened.load(Relaxed) {
             backoff.unread_opens.fetch_add(1, Relaxed);
@@ -339,17 +352,15 @@ impl ReadTally {
             return;
         }
         let used = self.read_bytes.load(Relaxed).min(fetched);
-        if used > 0 || !self.is_opened.load(Relaxed) {
+        if !self.is_in_page_cache() {
             backoff.unread_bytes.fetch_add(fetched - used, Relaxed);
-        } else if backoff.page_cache_bytes.fetch_add(fetched, Relaxed) < PAGE_CACHE_BYTES_FREE {
-            return;
         }
         if backoff.is_withdrawing.load(Relaxed) {
             backoff.withdrawn_bytes.fetch_add(fetched - used, Relaxed);
             return;
         }
         if self.is_probe {
-            backoff.probes.refund(used);
+            backoff.ledger.probes.refund(used);
         }
         backoff.settle(self, used, fetched - used);
     }
@@ -386,7 +397,7 @@ mod tests {
             {
                 traffic += tally.as_ref().map_or(used, |tally| tally.len);
                 read += used;
-                backoff.probes.traffic_bytes.fetch_add(used, Relaxed);
+                backoff.ledger.probes.traffic_bytes.fetch_add(used, Relaxed);
                 if let Some(tally) = tally {
                     tally.note_fetched(tally.len);
                     tally.note_read(&(0..used));
@@ -403,7 +414,7 @@ mod tests {
             let mut random = StdRng::seed_from_u64(seed);
             let len = 1 << random.random_range(16..30);
             let share = f64::from(seed as u32 + 1) / 20.0;
-            let backoff = PrefetchBackoff::new(Arc::default());
+            let backoff = PrefetchBackoff::new(Arc::default(), None);
             let (traffic, early) = follow(&backoff, || match seed % 2 {
                 0 => (len, if random.random_bool(share) { len } else { 0 }),
                 _ => (len, (len as f64 * share) as u64),
@@ -419,7 +430,7 @@ mod tests {
     #[test]
     fn an_unread_kind_of_entry_does_not_pause_the_others() {
         let mut kinds = [(20_000, 20_000), (300_000, 0)].into_iter().cycle();
-        let (traffic, early) = follow(&PrefetchBackoff::new(Arc::default()), || kinds.next().unwrap());
+        let (traffic, early) = follow(&PrefetchBackoff::new(Arc::default(), None), || kinds.next().unwrap());
         assert!(traffic <= 1.3 && early > 0.999, "{traffic}, {early}");
     }
 }

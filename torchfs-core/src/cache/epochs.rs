@@ -49,7 +49,7 @@ pub struct EpochRow {
     /// Prefetched bytes that its readers have passed over, or that were withdrawn.
     #[serde(default)]
     pub unread_bytes: u64,
-    /// Whether prefetching was paused for some of its entries, because too many bytes went unread.
+    /// Whether prefetching was paused or limited for some of its entries, because too many bytes went unread.
     #[serde(default)]
     pub backed_off: bool,
     /// What its training loop has reported.

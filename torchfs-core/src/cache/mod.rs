@@ -90,7 +90,7 @@ mod writers;
 #[doc(hidden)]
 pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
-pub(crate) use backoff::{BackoffReport, FileTrial, PrefetchBackoff, ProbeBudget, ReadTally};
+pub(crate) use backoff::{BackoffLedger, BackoffReport, FileTrial, PrefetchBackoff, ReadTally};
 pub(crate) use builder::CACHE_BYTES_DEFAULT;
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;

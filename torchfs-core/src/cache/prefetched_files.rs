@@ -1,6 +1,6 @@
 //! [`PrefetchedFiles`]: keeps the [`ReadTally`] of each file that a timeline has prefetched, until its epoch is done with it.
 
-use super::backoff::{BackoffReport, PrefetchBackoff, ProbeBudget, ReadTally};
+use super::backoff::{BackoffLedger, BackoffReport, PrefetchBackoff, ReadTally};
 use super::entry::CacheEntry;
 use super::{Index, SMALL_FILE_BYTES_MAX};
 use crate::ids::FileKey;
@@ -24,7 +24,7 @@ const LATER_OPENS_MIN: u64 = 8;
 /// It has at most the files of the cache.
 #[derive(Debug, Default)]
 pub(super) struct PrefetchedFiles {
-    pub probes: Arc<ProbeBudget>,
+    pub ledger: Arc<BackoffLedger>,
     orders: Vec<PrefetchedOrder>,
     files: BTreeMap<FileKey, PrefetchedFile>,
     examined: Option<FileKey>,
@@ -59,7 +59,9 @@ impl PrefetchedFiles {
         self.orders.iter().find(|order| order.name.as_ref() == name).map(|order| &order.backoff)
     }
 
-    pub fn declines(&self, name: Option<&OrderName>, len: u64, depth_bytes: u64) -> bool {
+    /// All orders share `ahead_bytes_max`.
+    pub fn declines(&self, name: Option<&OrderName>, len: u64, ahead_bytes_max: u64) -> bool {
+        let depth_bytes = ahead_bytes_max / self.orders.len().max(1) as u64;
         self.backoff(name).is_some_and(|backoff| backoff.declines(len) || backoff.exceeds_depth(len, depth_bytes))
     }
 
@@ -79,16 +81,21 @@ impl PrefetchedFiles {
         self.backoff(name).map(|backoff| backoff.take_report()).unwrap_or_default()
     }
 
-    pub fn add(&mut self, name: Option<&OrderName>, epoch: u64, entry: &CacheEntry) {
-        let backoff = self.backoff(name).cloned().unwrap_or_else(|| {
-            let backoff = PrefetchBackoff::new(self.probes.clone());
+    /// The back-off of an order. Call it when that is announced, because an inherited debt concerns its first file too.
+    pub fn begin(&mut self, name: Option<&OrderName>) -> Arc<PrefetchBackoff> {
+        self.backoff(name).cloned().unwrap_or_else(|| {
+            let backoff = PrefetchBackoff::new(self.ledger.clone(), name);
             self.orders.push(PrefetchedOrder {
                 name: name.cloned(),
                 backoff: backoff.clone(),
                 opened: VecDeque::new(),
             });
             backoff
-        });
+        })
+    }
+
+    pub fn add(&mut self, name: Option<&OrderName>, epoch: u64, entry: &CacheEntry) {
+        let backoff = self.begin(name);
         let tally = backoff.tally(entry.len, entry.len, true);
         entry.tally.get_or_init(|| Arc::downgrade(&tally));
         self.files.insert(entry.key, PrefetchedFile { name: name.cloned(), epoch, tally, idle: None });
@@ -116,7 +123,9 @@ impl Index {
     /// Settles files that are finished. Waiting for [`IDLE_TIME`] would let a fast reader waste much meanwhile.
     pub(super) fn settle_opened(&mut self, EarlierOpens { previous, turn_ago }: EarlierOpens) {
         let has_reads = |key| self.prefetched.files.get(&key).is_some_and(|file| file.tally.has_reads());
-        let previous = previous.filter(|file| has_reads(file.key) && !self.is_open(file.key));
+        // A reader may return to a large file after its header. That of a small one counts as the whole file.
+        let previous = previous
+            .filter(|file| file.bytes <= SMALL_FILE_BYTES_MAX && has_reads(file.key) && !self.is_open(file.key));
         // A read-only mount keeps files open for a while. A small one is read at once.
         let turn_ago = turn_ago.filter(|file| file.bytes <= SMALL_FILE_BYTES_MAX || !self.is_open(file.key));
         for file in previous.into_iter().chain(turn_ago) {

@@ -31,6 +31,8 @@ pub struct TrafficWaste {
 pub enum WasteCause {
     /// An order named them.
     Prefetching,
+    /// They belonged to announced files of which only the first bytes were read, or which the page cache had.
+    OpenedFiles,
     /// They followed a read, or belonged to a small file whose first bytes were read.
     Readahead,
     /// One of these two. Only epochs count them apart.
@@ -46,6 +48,7 @@ pub enum WasteCause {
 struct WasteSum {
     traffic: TrafficStats,
     opens: u64,
+    announced_opens: u64,
     fetched_bytes: u64,
     unread_bytes: u64,
     /// What may still be read.
@@ -60,6 +63,10 @@ impl TrafficWaste {
         let mut sum = WasteSum::default();
         let mut found = None;
         for (at, row) in rows.iter().enumerate().rev() {
+            // The reads before a thrifty order are history, as a recording pass is.
+            if row.stats.epoch.is_none() && found.is_none() && sum.is_thrifty_order() {
+                break;
+            }
             let is_latest = || rows[at + 1..].iter().all(|later| later.name != row.name);
             sum.add(row, row.stats.opens < row.stats.entries && is_latest());
             found = sum.waste().or(found);
@@ -97,6 +104,9 @@ impl WasteSum {
         let traffic = row.traffic.unwrap_or_default();
         self.traffic += traffic;
         self.opens += row.stats.opens;
+        if row.stats.epoch.is_some() {
+            self.announced_opens += row.stats.opens;
+        }
         self.fetched_bytes += row.stats.storage_bytes;
         self.unread_bytes += row.unread_bytes;
         if is_unfinished {
@@ -104,17 +114,23 @@ impl WasteSum {
         }
     }
 
+    fn is_thrifty_order(&self) -> bool {
+        self.announced_opens > self.opens / 2 && self.unread_bytes < self.traffic.used_bytes
+    }
+
     fn waste(&self) -> Option<TrafficWaste> {
         let TrafficStats { received_bytes, used_bytes, .. } = self.traffic;
         let overhead = received_bytes.saturating_sub(self.fetched_bytes);
         let overhead = overhead.min(self.fetched_bytes.saturating_mul(OVERHEAD_PER_FETCHED_MAX));
         let settled = self.fetched_bytes.saturating_sub(self.pending_bytes);
+        let unexplained =
+            if self.announced_opens > self.opens / 2 { WasteCause::OpenedFiles } else { WasteCause::Readahead };
         let causes = [
             (
                 overhead,
                 if is_degraded(self.traffic, self.opens) { WasteCause::DegradedReads } else { WasteCause::SmallReads },
             ),
-            (settled.saturating_sub(used_bytes + self.unread_bytes), WasteCause::Readahead),
+            (settled.saturating_sub(used_bytes + self.unread_bytes), unexplained),
             (self.unread_bytes, WasteCause::Prefetching),
         ];
         let (_, cause) = causes.into_iter().max_by_key(|(bytes, _)| *bytes)?;
@@ -156,6 +172,16 @@ mod tests {
         let waste = TrafficWaste::of_epochs(&[row(9000, 9000, 9000, 0), row(50, 50, 10, 0), row(50, 50, 10, 0)]);
         assert_eq!(waste.map(|waste| waste.received_bytes), Some(100 << 20));
         assert_eq!(cause(&[row(50, 50, 10, 0), row(900, 900, 900, 0)]), None);
+    }
+
+    #[test]
+    fn an_order_is_not_blamed_for_readahead_or_for_the_pass_before_it() {
+        let announced = |mut row: EpochRow| {
+            row.stats.epoch = Some(0);
+            row
+        };
+        assert_eq!(cause(&[announced(row(50, 50, 0, 0))]), Some(WasteCause::OpenedFiles));
+        assert_eq!(cause(&[row(100, 100, 10, 0), announced(row(11, 11, 10, 0))]), None);
     }
 
     #[test]

@@ -212,10 +212,10 @@ pub fn verdict(row: &EpochRow) -> String {
 
 fn backoff_verdict(row: &EpochRow) -> Option<String> {
     row.backed_off.then(|| match row.unread_bytes {
-        0 => "Prefetching has backed off, because the page cache has the files or they are not read".to_owned(),
+        0 => "Prefetching has backed off, because epochs end early, the page cache has the files, or they are not read".to_owned(),
         bytes => format!(
-            "{} were prefetched and not read, so prefetching has backed off. Unless the page cache has these bytes, announce \
-             only what each sample reads: {RECORD_HINT}",
+            "{} were prefetched and not read, so prefetching has backed off. Unless epochs end early or the page cache has \
+             these bytes, announce only what each sample reads: {RECORD_HINT}",
             size_text(bytes)
         ),
     })

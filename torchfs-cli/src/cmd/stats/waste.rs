@@ -33,6 +33,10 @@ pub fn verdict(TrafficWaste { received_bytes, used_bytes, cause }: TrafficWaste)
             "Most of the waste was announced and not read. Unless epochs end early or the page cache has these bytes, \
              announce only what each sample reads: {RECORD_HINT}"
         ),
+        WasteCause::OpenedFiles => format!(
+            "Most of the waste is announced files that were opened, but came from the page cache or were read only in part. \
+             For parts, announce their ranges: {RECORD_HINT}"
+        ),
         WasteCause::Readahead => format!(
             "Most of the waste is readahead, which also fetches a small file whole when its first bytes are read. \
              Announce the ranges of each sample: {RECORD_HINT}"

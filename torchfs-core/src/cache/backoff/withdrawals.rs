@@ -2,11 +2,50 @@
 //!
 //! Its epochs may end early, or may read nothing. Each withdrawal wastes one depth, so the depth must follow what is read.
 
+use crate::policy::OrderName;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
 /// So many bytes that the reader reaches pay for one that is withdrawn.
 const REACHED_PER_WITHDRAWN: u64 = 8;
 
 /// The first withdrawal may be a look at the first batch, which must not slow down the training that follows.
 const FREE_WITHDRAWALS: u64 = 1;
+
+/// A reader that has had no new order for this long begins without debt.
+const DEBT_LIFETIME: Duration = Duration::from_secs(15 * 60);
+
+/// Beyond so many debts, those without an order are forgotten.
+const DEBTS_MAX: usize = 4096;
+
+/// The debts of readers, which outlast their orders. A program may make a new loader or new workers for each epoch.
+#[derive(Debug, Default)]
+pub(super) struct WithdrawalDebts(Mutex<BTreeMap<String, (Instant, Arc<Mutex<WithdrawalDebt>>)>>);
+
+impl WithdrawalDebts {
+    /// The debt for a new order.
+    pub fn of(&self, name: Option<&OrderName>) -> Arc<Mutex<WithdrawalDebt>> {
+        let now = Instant::now();
+        let mut debts = self.0.lock();
+        let is_full = debts.len() >= DEBTS_MAX;
+        debts.retain(|_, (used, debt)| Arc::strong_count(debt) > 1 || (!is_full && now < *used + DEBT_LIFETIME));
+
+        let reader = reader_of(name.map_or("", OrderName::as_str));
+        let (used, debt) = debts.entry(reader).or_insert_with(|| (now, Arc::default()));
+        *used = now;
+        debt.clone()
+    }
+}
+
+/// What `LABEL #2 (PROCESS)` shares with the earlier orders of its reader. Workers are new processes in each epoch.
+fn reader_of(name: &str) -> String {
+    let Some((label, process)) = name.rsplit_once(" (pid ") else { return name.to_owned() };
+    let label = label.rsplit_once(" #").map_or(label, |(label, _)| label);
+    if label.contains(" worker ") { label.to_owned() } else { format!("{label} {process}") }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct WithdrawalDebt {
@@ -72,6 +111,21 @@ mod tests {
                 assert!(wasted <= 2 * DEPTH_BYTES + reached / 4, "seed {seed}: {wasted} for {reached}");
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_loaders_and_workers_inherit_a_debt_for_a_while_and_other_jobs_do_not() {
+        let debts = WithdrawalDebts::default();
+        let withdrawals = |name: &str| {
+            let debt = debts.of(Some(&OrderName::new(name).expect("is a name")));
+            let mut debt = debt.lock();
+            debt.note_withdrawn(1);
+            debt.withdrawals
+        };
+        assert_eq!(["val (pid 7)", "val #2 (pid 7)", "val (pid 8)", "train (pid 7)"].map(withdrawals), [1, 2, 1, 1]);
+        assert_eq!(["a worker 0 (pid 9)", "a worker 0 (pid 10)", "a worker 1 (pid 11)"].map(withdrawals), [1, 2, 1]);
+        tokio::time::advance(DEBT_LIFETIME).await;
+        assert_eq!(withdrawals("val (pid 7)"), 1);
     }
 
     #[test]

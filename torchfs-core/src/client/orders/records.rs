@@ -18,7 +18,7 @@ pub(super) use part::EntryList;
 
 use super::entries::OrderPlace;
 use crate::cache::{
-    Availability, BackoffReport, Cache, CachedFile, FileTrial, PrefetchBackoff, ProbeBudget, ReadBuffers, RecordRead,
+    Availability, BackoffLedger, BackoffReport, Cache, CachedFile, FileTrial, PrefetchBackoff, ReadBuffers, RecordRead,
 };
 use crate::client::batch::file::BatchFile;
 use crate::content::RangeReader;
@@ -62,7 +62,7 @@ pub(in crate::client) struct RecordOrders {
     /// Only announcing and withdrawing lock it for writing.
     registry: RwLock<OrderRegistry>,
     fetcher: RecordFetcher,
-    probes: Arc<ProbeBudget>,
+    ledger: Arc<BackoffLedger>,
     /// For each name, the epoch in which it got the id of its dataset, and that id.
     dataset_ids: Mutex<BTreeMap<OrderName, (u64, u64)>>,
 }
@@ -127,7 +127,7 @@ impl RecordOrders {
         RecordOrders {
             registry: RwLock::default(),
             fetcher: RecordFetcher::new(reader, cache, buffers, further_bytes),
-            probes: Arc::default(),
+            ledger: Arc::default(),
             dataset_ids: Mutex::default(),
         }
     }
@@ -167,7 +167,7 @@ impl RecordOrders {
                 None => _ = registry.ranged_files.insert(file.file.key, Arc::downgrade(file)),
             }
         }
-        let new = || SerialMutex::new(FollowedOrder::new(self.probes.clone()));
+        let new = || SerialMutex::new(FollowedOrder::new(PrefetchBackoff::new(self.ledger.clone(), Some(&name))));
         let mut order = registry.orders.entry(name.clone()).or_insert_with(new).lock();
         order.fetches.dataset_id = dataset_id;
         let announced = order.announce(part, room, self.fetcher.buffers.tick());
@@ -359,7 +359,7 @@ impl RecordOrders {
         let share_bytes = self.share_bytes(registry.unfinished.max(1));
         let depth_limit = order.backoff.depth_limit(share_bytes.min(PREFETCH_DEPTH_BYTES));
         let own_bytes = depth_limit.map_or(share_bytes, |limit| limit.min(share_bytes));
-        order.set_doubted(own_bytes < share_bytes.min(PREFETCH_DEPTH_BYTES) || order.backoff.has_paused());
+        order.set_doubted(order.backoff.has_backed_off());
         let planner = &mut order.planner;
         planner.set_share(own_bytes);
         order.recent.trim(share_bytes, planner.parts().next().map_or(1, |part| part.turn_records));
@@ -367,7 +367,7 @@ impl RecordOrders {
         if is_off || planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        self.probes.note_traffic(self.fetcher.reader.used_bytes());
+        self.ledger.probes.note_traffic(self.fetcher.reader.used_bytes());
         while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
             let mut group = order.planner.next_group();
             group.retain(|(_, key)| (1..=own_bytes).contains(&key.len.into()));
@@ -415,9 +415,9 @@ impl RecordOrders {
 }
 
 impl FollowedOrder {
-    fn new(probes: Arc<ProbeBudget>) -> FollowedOrder {
+    fn new(backoff: Arc<PrefetchBackoff>) -> FollowedOrder {
         FollowedOrder {
-            backoff: PrefetchBackoff::new(probes),
+            backoff,
             trial: FileTrial::default(),
             planner: RecordPlanner::default(),
             footprint: Footprint::default(),
