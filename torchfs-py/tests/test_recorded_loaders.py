@@ -1,5 +1,6 @@
 """`announce(loader, record=...)` on a real mount and by URL. A loader gets its own samples, prefetched or after one warning."""
 
+import ctypes
 import errno
 import json
 import multiprocessing
@@ -22,6 +23,7 @@ from spans import CONTENT, LoadLog, Samples, read, rows, span, spans_of
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SubsetRandomSampler
 
 import torchfs
+from torchfs._reads import survey
 from torchfs._reads.table import RecordedReads
 
 COUNT = 48
@@ -199,6 +201,21 @@ def test_a_loader_that_cannot_be_recorded_gets_one_warning(file, make_loader, ca
     assert os.listdir(os.path.dirname(file)) == ["data"]
     with pytest.raises(ValueError, match=cause):
         torchfs.announce(make_loader(), record=f"{file}.reads", strict=True)
+
+
+def test_a_sampler_that_deadlocks_after_a_fork_ends_no_job(file, monkeypatch):
+    class ForkUnsafe:
+        def __iter__(self):
+            if multiprocessing.parent_process():
+                # As with the thread pool of a C library, no signal handler of Python runs during the wait.
+                mutex = ctypes.create_string_buffer(64)
+                for _ in range(2):
+                    ctypes.CDLL(None).pthread_mutex_lock(mutex)
+            return iter(WINDOWS)
+
+    monkeypatch.setattr(survey, "_SECONDS_MAX", 0.5)
+    with pytest.warns(RuntimeWarning, match="ForkUnsafe cannot be listed: that takes more than"):
+        torchfs.announce(loader_of(Raster(file), sampler=ForkUnsafe()), record=f"{file}.reads")
 
 
 def test_a_table_that_cannot_be_stored_ends_no_job(file, monkeypatch):

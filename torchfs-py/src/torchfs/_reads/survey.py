@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import operator
 import signal
+import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import cached_property
@@ -75,13 +76,22 @@ class SamplerSurvey:
     def _findings(self) -> _Findings:
         if multiprocessing.current_process().daemon:
             return self._unknown("a daemonic process of multiprocessing cannot run it in a fork")
+        deadline = time.monotonic() + _SECONDS_MAX
+
+        def check_deadline() -> None:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"that takes more than {_SECONDS_MAX} s")
+
         with closing(Observer(self._job)) as observer:
-            return observer.receive()
+            try:
+                return observer.receive(check_deadline)
+            except TimeoutError as error:
+                return self._unknown(str(error))
 
     def _job(self, _: Iterator[Any]) -> Generator[_Findings, None, None]:
         detach_from_caller()
-        signal.signal(signal.SIGALRM, _time_out)
-        signal.alarm(_SECONDS_MAX)
+        # A handler would not run while C code waits, so this process could outlive its caller.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         try:
             # A rehearsal refuses a sampler that would involve other processes.
             Rehearsal(self._announced)
@@ -96,7 +106,6 @@ class SamplerSurvey:
             if isinstance(error, IrreversibleError) and _needs_rehearsal(self._announced):
                 raise NoTableError(f"the order cannot be known in advance: {error}") from None
             found = self._unknown(str(error) or repr(error))
-        signal.alarm(0)
         yield found
 
     def _unknown(self, reason: str) -> _Findings:
@@ -159,10 +168,6 @@ def _needs_rehearsal(sampler: Any) -> bool:
 
 def _is_list(key: Any) -> bool:
     return isinstance(key, (list, range)) or getattr(key, "ndim", 0) == 1
-
-
-def _time_out(*_: Any) -> None:
-    raise TimeoutError(f"that takes more than {_SECONDS_MAX} s")
 
 
 def _start_method(loader: Any) -> str:
