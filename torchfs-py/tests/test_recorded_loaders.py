@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import pickle
 import random
+import shutil
 import subprocess
 import sys
 import uuid
@@ -23,7 +24,7 @@ from spans import CONTENT, LoadLog, Samples, read, rows, span, spans_of
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SubsetRandomSampler
 
 import torchfs
-from torchfs._reads import survey
+from torchfs._reads import probe, survey
 from torchfs._reads.table import RecordedReads
 
 COUNT = 48
@@ -256,6 +257,31 @@ def test_a_rank_checks_the_table_with_samples_of_its_sampler(file, tmp_path):
         return len(log.indices()), log.indices() <= set(sampler)
 
     assert run_ranks(check, 2) == [(8, True)] * 2
+
+
+@pytest.mark.parametrize("change", ["a file", "two samples", "all samples"])
+def test_no_rank_records_alone_while_the_others_wait_for_it(file, tmp_path, monkeypatch, change):
+    def load(index):
+        log(index)
+        return read(rare if index in own else file, STRIDE * index + 9000 * (index in moved), 9000)
+
+    rare = shutil.copy(file, f"{file}.rare")
+    log = LoadLog(tmp_path / "log")
+    # The sizes of the files of the others are checked by all ranks.
+    own = sorted(set(range(COUNT)) - set(probe._spread(range(COUNT), probe._SIZE_CHECKED_SAMPLES)))
+    own = [index for index in own if index % 2][:4]
+    moved = []
+    torchfs.announce(Samples(COUNT, load), record=f"{file}.reads")
+
+    if change == "a file":
+        os.truncate(rare, len(CONTENT) - 1)
+    else:
+        moved += own[:2] if change == "two samples" else own
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    log = LoadLog(tmp_path / "log")
+    warnings_of(lambda: torchfs.announce(loader_of(Samples(COUNT, load), sampler=own), record=f"{file}.reads"))
+    assert len(log.indices()) == (COUNT if change == "all samples" else len(own))
 
 
 def test_a_scheduled_sampler_keeps_its_own_paths(file):

@@ -49,10 +49,17 @@ class BufferWaste(NamedTuple):
 
 
 class Probe:
-    """It loads only `own_samples`. `while_waiting` is called about once a second."""
+    """It loads only `own_samples`. `while_waiting` is called about once a second.
 
-    def __init__(self, settings: LoaderSettings, own_samples: Sequence[int], while_waiting: Callable[[], None]) -> None:
+    With several `ranks`, a table is stale only by findings that the others make too. A rank that recorded alone would keep
+    them waiting until their collective times out.
+    """
+
+    def __init__(
+        self, settings: LoaderSettings, own_samples: Sequence[int], ranks: int, while_waiting: Callable[[], None]
+    ) -> None:
         self._settings = settings
+        self._is_alone = ranks == 1
         # Each start of a training probes, so that leaves the page cache alone.
         self._light_settings = settings._replace(drops_pages=False)
         self._own_samples = own_samples
@@ -101,7 +108,7 @@ class Probe:
         for (index, row), recorded in zip(rows.items(), table.sample_rows(list(rows))):
             if recorded and table.relocate(index, [read.file for read in row]):
                 break
-        changed = table.changed_files([*rows, *_spread(range(len(table)), _SIZE_CHECKED_SAMPLES)])
+        changed = table.changed_files([*(rows if self._is_alone else ()), *_spread(range(len(table)), _SIZE_CHECKED_SAMPLES)])
         return f"{changed[0]} has changed or is gone" if changed else None
 
     def changed_reads(self, table: RecordedReads, *, is_new: bool) -> str | None:
@@ -109,7 +116,7 @@ class Probe:
         rows = self.result.rows
         recorded = dict(zip(rows, table.sample_rows(list(rows))))
         changed = [index for index, row in rows.items() if overlap(row, recorded[index]) < 0.5]
-        if changed and 4 * len(changed) >= len(rows):
+        if changed and 4 * len(changed) >= (1 if self._is_alone else 3) * len(rows):
             return f"sample {changed[0]} now reads other bytes"
         smaller = [index for index, row in rows.items() if 2 * byte_count(row) < byte_count(recorded[index])]
         if smaller and 4 * len(smaller) >= 3 * len(rows) and not is_new:

@@ -106,7 +106,8 @@ class _TableRequest:
 
         has_ranks = self._share.ranks > 1
         self._claims = PassClaims(self._agent, f"{location}.claims" if has_ranks else None, self._variants.name)
-        self._probe = Probe(settings, self._share.own_samples(order() if has_ranks else ()), self._claims.renew)
+        own_samples = self._share.own_samples(order() if has_ranks else ())
+        self._probe = Probe(settings, own_samples, self._share.ranks, self._claims.renew)
         self._process = os.urandom(8).hex()
         # Why the newest table of the dataset is not used.
         self._mismatch: str | None = None
