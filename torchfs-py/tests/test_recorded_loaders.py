@@ -26,6 +26,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 import torchfs
 from torchfs._reads import probe, survey
 from torchfs._reads.table import RecordedReads
+from torchfs._reads.table_parts import TableParts
 
 COUNT = 48
 STRIDE = 40_000
@@ -282,6 +283,18 @@ def test_no_rank_records_alone_while_the_others_wait_for_it(file, tmp_path, monk
     log = LoadLog(tmp_path / "log")
     warnings_of(lambda: torchfs.announce(loader_of(Samples(COUNT, load), sampler=own), record=f"{file}.reads"))
     assert len(log.indices()) == (COUNT if change == "all samples" else len(own))
+
+
+def test_ranks_with_keys_of_their_own_each_get_a_table(file, monkeypatch):
+    together = multiprocessing.get_context("fork").Barrier(2)
+    prepare = TableParts.prepare
+    monkeypatch.setattr(TableParts, "prepare", lambda parts: (together.wait(60), prepare(parts)))
+
+    def record():
+        loader = loader_of(Raster(file), sampler=WINDOWS[int(os.environ["RANK"]) :: 2])
+        return torchfs.announce(loader, record=f"{file}.reads")._torchfs.request.files.table_locations[0]
+
+    assert len(set(run_ranks(record, 2))) == 2
 
 
 def test_a_scheduled_sampler_keeps_its_own_paths(file):

@@ -123,7 +123,7 @@ class _TableRequest:
             # While this claim is held, no other rank begins a pass. Where it cannot be stored, none can.
             with suppress(OSError):
                 self._claims.take(PROBE_CLAIM + self._process)
-            serial, parts = self._variants.new_table()
+            serial, parts = self._variants.new_table(self._share.ranks)
             # A pass of other ranks may be loading the samples of the probe. It shows that a pass helps.
             is_running = any(name.startswith(pass_claim(serial)) for name in self._claims.of_others())
             if passes == _PASSES_MAX or not (is_running and self._probe.can_observe()):
@@ -133,7 +133,7 @@ class _TableRequest:
                 if is_fresh or passes == _PASSES_MAX:
                     break
                 self._check_pass_helps()
-                serial, parts = self._variants.new_table()
+                serial, parts = self._variants.new_table(self._share.ranks)
 
             try:
                 parts.prepare()

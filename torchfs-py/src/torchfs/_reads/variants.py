@@ -1,6 +1,6 @@
 """`TableVariants`: the tables of all datasets that were recorded for one path. A new one replaces none.
 
-The first is at the path itself. Each other one is `PATH.variants/SAMPLES[-LABEL].SERIAL`.
+The first is at the path itself, unless ranks record it by keys. Each other one is `PATH.variants/SAMPLES[-LABEL].SERIAL`.
 """
 
 from __future__ import annotations
@@ -36,10 +36,14 @@ class TableVariants:
         """Where a table of the dataset may be, the newest first."""
         return [*map(self._path, sorted(self._serials(self._entries()), reverse=True)), self._location]
 
-    def new_table(self) -> tuple[int, TableParts]:
+    def new_table(self, ranks: int) -> tuple[int, TableParts]:
         """The serial number and the parts of the dataset's next table. All ranks get the same until it is complete."""
         entries = self._entries()
         serial = max(self._serials(entries), default=0) + 1
+        if self._label and ranks > 1:
+            # Each rank may have keys of its own, and all would find the path free at the same time.
+            return serial, self._parts(self._path(serial))
+
         first = self._parts(self._location)
         is_begun = any(entry[0] == f"{self.name}.{serial}.parts" for entry in entries)
         # A join stores the table before it removes the parts.
