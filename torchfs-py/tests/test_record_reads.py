@@ -25,7 +25,7 @@ from spans import CONTENT, PAGE, SIZE, LoadLog, Samples, expected, read, rows, s
 
 import torchfs
 from torchfs import Record, record_reads
-from torchfs._reads import claims, mapped_reads, page_tables, seccomp, variants
+from torchfs._reads import claims, mapped_reads, page_tables, probe, seccomp, variants
 from torchfs._reads.ranges import joined, without
 
 FORK = multiprocessing.get_context("fork")
@@ -306,6 +306,15 @@ def test_a_failing_sample_has_no_ranges(file, table, fail, message):
     with pytest.warns(RuntimeWarning, match=f"1 of 64 samples failed.*sample 41 .*{message}"):
         reads = record_reads(spans_of(file, 64, lambda index: index == 41 and fail()), table, workers=2, timeout=3)
     assert rows(reads) == [[] if index == 41 else row for index, row in enumerate(expected(file, 64))]
+
+
+def test_a_pass_ends_if_many_samples_hang(file, table, tmp_path):
+    log = LoadLog(tmp_path / "log")
+    probed = probe._spread(range(64), 8)
+    dataset = spans_of(file, 64, lambda index: index % 2 and index not in probed and (log(index), signal.pause()))
+    with pytest.warns(RuntimeWarning, match="training continues.*3 samples hang.*more than 0.5 s"):
+        record_reads(dataset, table, workers=1, timeout=0.5)
+    assert len(log.indices()) <= 3
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,15 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from torchfs._reads.observed_loader import LoaderSettings, ObservedLoader, SampleError
+from torchfs._reads.observed_loader import LoaderSettings, ObservedLoader, SampleError, SampleTimeoutError
 from torchfs._reads.ranges import byte_count, joined, without
 from torchfs.records import Record
 
 _REMEMBERED_FILES_MAX = 1 << 16
 _RESTARTS_PER_PART_MAX = 3
+# The pass ends once so many samples hang, if they are also this share of the loads. Each costs its whole timeout.
+_TIMEOUTS_MAX = 3
+_TIMEOUT_SHARE_MAX = 0.001
 
 
 class _FirstUse(NamedTuple):
@@ -32,6 +35,8 @@ class PartRecorder:
         # None for a file whose own ranges are known.
         self._first_uses: OrderedDict[str, _FirstUse | None] = OrderedDict()
         self._futile_restarts = 0
+        self._loads = 0
+        self._timeouts = 0
 
     def close(self) -> None:
         """Ends the loader. The next sample starts a new one."""
@@ -66,9 +71,13 @@ class PartRecorder:
         if self._loader and not self._loader.is_usable:
             self.close()
         self._loader = self._loader or ObservedLoader(self._settings)
+        self._loads += 1
         try:
             return self._loader.load(index)
         except SampleError as error:
+            self._timeouts += isinstance(error, SampleTimeoutError)
+            if self._timeouts >= max(_TIMEOUTS_MAX, _TIMEOUT_SHARE_MAX * self._loads):
+                raise RuntimeError(f"{self._timeouts} samples hang in the processes that record them: {error}") from None
             # A sample that has its row is only loaded again for comparison.
             if not self.rows.get(index):
                 self.failures[index] = str(error)
