@@ -245,6 +245,16 @@ def test_trials_take_bounded_space_and_leave_the_largest_table(file, table, monk
     assert [count for count, location in locations.items() if os.path.exists(location)] == [1, 9, 3, 2]
 
 
+@pytest.mark.filterwarnings("ignore:torchfs. the table")
+def test_a_split_without_a_seed_takes_bounded_space_with_many_ranks(file, table, monkeypatch):
+    monkeypatch.setattr(variants, "_VARIANTS_MAX", 1)
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1000")
+    for run in range(3):
+        record_reads(Samples(4, lambda index, run=run: read(file, *span(4 * run + index))), table)
+    assert os.listdir(f"{table}.variants") == ["4.2"]
+
+
 def test_a_changed_file_makes_the_table_stale(cluster, name, root):
     with cluster.mount() as point:
         file = f"{point}/{name}/growing"

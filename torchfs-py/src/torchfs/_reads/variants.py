@@ -54,6 +54,10 @@ class TableVariants:
     def trim(self, ranks: int) -> None:
         """Removes the oldest variants, except the table with the most samples. Each rank may have keys of its own."""
         with suppress(OSError):
+            # The ranks share the tables of one name, so these do not grow with their number.
+            for serial in sorted(self._serials(self._entries()))[:-_VARIANTS_MAX]:
+                table_io.remove(self._agent, self._path(serial))
+
             entries = self._entries()
             if len(entries) <= _VARIANTS_MAX * ranks:
                 return
