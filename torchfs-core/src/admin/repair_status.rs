@@ -22,6 +22,10 @@ const BLOCKED_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a repair may make no progress for another reason.
 const IDLE_PATIENCE: Duration = Duration::from_secs(600);
 
+/// The leader does not report why a shard has no place, so this cause is named for each drain that waits.
+const DRAIN_LIMIT_TEXT: &str = "; while there are earlier versions, a drain also fills no node beyond 90 % (`torchfs \
+                                versions -r /` lists them, and `torchfs rm --now` deletes them)";
+
 /// A storage node, and what happens to its shards.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -110,7 +114,10 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
 fn homeless_text(repair: &RepairStatus) -> String {
     let shards = counted(repair.homeless_shards, "shard has", "shards have");
     let otherwise = if repair.silent_nodes.is_empty() { "" } else { ", unless those that are down will return" };
-    format!("{shards} no eligible node: start another storage node with `torchfs store`{otherwise}")
+    let is_drained = |(node, left): &(NodeId, u64)| *left > 0 && of_node(&repair.silent_nodes, *node).is_none();
+    let of_drain = if repair.leaving_nodes.iter().any(is_drained) { DRAIN_LIMIT_TEXT } else { "" };
+
+    format!("{shards} no eligible node: start another storage node with `torchfs store`{otherwise}{of_drain}")
 }
 
 /// What happens to the shards of a node that is silent or being drained.

@@ -94,7 +94,8 @@ fn a_drain_waits_before_it_fills_a_machine_until_versions_expire() {
         let drained = fleet.drain(node).await;
         sleep(RECLAIM_TIME).await;
         assert_eq!(fleet.versions().await, 1);
-        assert!(drained.expect_err("waits").to_string().contains("no eligible node"));
+        let reason = drained.expect_err("waits").to_string();
+        assert!(reason.contains("no eligible node") && reason.contains("earlier versions"), "{reason}");
 
         let versions = fleet.client.versions("/0").await.expect("lists");
         fleet.client.drop_versions(versions).await.expect("drops");
