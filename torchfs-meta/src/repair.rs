@@ -65,9 +65,9 @@ impl MetadataServer {
         (progress.search, progress.nodes) = (search, nodes);
         let is_done = |(node, shards): &(&NodeId, &u64)| **shards == 0 && is_replaced(**node, &cluster.nodes);
         let replaced: Vec<NodeId> = survey.leaving.iter().filter(is_done).map(|(node, _)| *node).collect();
-        // Repair comes first, as far as it can do anything.
-        let may_move = !cluster.census.is_counting() && survey.urgent.iter().all(|found| !found.is_readable);
         let (targets, status) = self.assign(term, round, &cluster, (survey, took))?;
+        // Repair comes first, as far as it can do anything.
+        let may_move = !cluster.census.is_counting() && !self.repairs.lock().for_term(term).can_repair();
         if may_move {
             progress.search = self.plan_moves(term, &cluster, progress.search.clone(), (targets, &status)).await?;
         }

@@ -63,6 +63,8 @@ pub struct RepairPlanner {
     /// The damaged and missing shards of the last survey.
     bad: BTreeSet<ShardId>,
     status: RepairStatus,
+    /// Whether the last survey has a shard that can be read and that a node can take.
+    can_repair: bool,
     /// When shards were stored, and their size.
     stored: VecDeque<(Instant, u64)>,
     /// The shards that have left each node, and when.
@@ -143,8 +145,15 @@ impl RepairPlanner {
         for assignment in self.assigned.values() {
             targets.take_headroom(assignment.node, assignment.bytes);
         }
-        let urgent = survey.urgent.into_iter();
-        let unassigned: u64 = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
+
+        let mut unassigned = 0;
+        self.can_repair = false;
+        for repairable in survey.urgent {
+            let readable_shards = if repairable.is_readable { repairable.shards.len() as u64 } else { 0 };
+            let homeless = self.assign_stripe(repairable, targets, policy);
+            self.can_repair |= homeless < readable_shards;
+            unassigned += homeless;
+        }
         self.status = RepairStatus {
             waiting_shards: survey.shards,
             waiting_bytes: survey.bytes,
@@ -220,6 +229,7 @@ impl RepairPlanner {
                 continue;
             };
             if can_wait && targets.would_crowd(&stripe, &holders, node) {
+                targets.release(node, shard_bytes);
                 homeless += 1;
                 continue;
             }
@@ -239,6 +249,11 @@ impl RepairPlanner {
                 self.queues.entry(node).or_default().push_back(next);
             }
         }
+    }
+
+    /// Whether the plan restores or drains a shard. A drain that waits for space does not.
+    pub(crate) fn can_repair(&self) -> bool {
+        self.can_repair
     }
 
     /// Whether no node is storing an assigned shard.

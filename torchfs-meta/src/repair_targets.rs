@@ -115,6 +115,14 @@ impl RepairTargets {
         Some(node)
     }
 
+    /// Returns the space that [`RepairTargets::choose`] has assigned to a shard that stays where it is.
+    pub(crate) fn release(&mut self, node: NodeId, shard_bytes: u64) {
+        for candidate in self.reliable.iter_mut().chain(&mut self.all).filter(|candidate| candidate.node == node) {
+            candidate.used_bytes -= shard_bytes;
+        }
+        self.assigned_bytes.entry(node).and_modify(|bytes| *bytes -= shard_bytes);
+    }
+
     /// Moves the shard that exceeds the limits most to a node where it exceeds them less. So each move is a
     /// gain, and the moves of a stripe end.
     pub(crate) fn spread(&mut self, policy: &dyn PlacementPolicy, stripe: &Stripe) -> Option<(NodeId, ShardMove)> {

@@ -93,7 +93,7 @@ impl Fleet {
         let running: Vec<NodeId> = self.disks.iter().flat_map(|disk| &disk.node).map(StoreNode::id).collect();
         until("the leader knows which nodes run", async || {
             let nodes = self.client.meta().map().await.expect("answers").nodes;
-            nodes.iter().all(|node| (node.state == NodeState::Up) == running.contains(&node.id))
+            nodes.iter().all(|node| (node.state != NodeState::Down) == running.contains(&node.id))
         })
         .await;
     }

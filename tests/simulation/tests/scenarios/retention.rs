@@ -104,6 +104,26 @@ fn a_drain_waits_before_it_fills_a_machine_until_versions_expire() {
     });
 }
 
+/// Regression: the shards that waited counted as a repair, which comes before all other moves.
+#[test]
+#[ignore = "long tier"]
+fn crowded_stripes_are_spread_while_a_drain_waits() {
+    scenario(async {
+        let mut fleet = start().await;
+        fleet.add_disks(&[1, 2, 2, 3, 3]).await;
+        fleet.write_files(29, FILE_BYTES).await;
+        fleet.client.unlink("/0").await.expect("removes");
+        fleet.drain(fleet.disks[0].id).await.expect_err("waits");
+
+        fleet.switch(|disk| disk.machine == 3).await;
+        fleet.client.write_file("/saved", content(0, FILE_BYTES / 4)).await.expect("writes");
+        fleet.switch(|_| false).await;
+
+        fleet.heal().await;
+        assert_eq!(fleet.versions().await, 1);
+    });
+}
+
 /// Regression: the drain moved nothing, but it left the stripes only full disks on one machine.
 #[test]
 #[ignore = "long tier"]
