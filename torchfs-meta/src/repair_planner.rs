@@ -65,6 +65,8 @@ pub struct RepairPlanner {
     status: RepairStatus,
     /// Whether the last survey has a shard that can be read and that a node can take.
     can_repair: bool,
+    /// The homeless shards of the last survey that are good, and only wait to be drained.
+    postponed_shards: u64,
     /// When shards were stored, and their size.
     stored: VecDeque<(Instant, u64)>,
     /// The shards that have left each node, and when.
@@ -148,6 +150,7 @@ impl RepairPlanner {
 
         let mut unassigned = 0;
         self.can_repair = false;
+        self.postponed_shards = 0;
         for repairable in survey.urgent {
             let readable_shards = if repairable.is_readable { repairable.shards.len() as u64 } else { 0 };
             let homeless = self.assign_stripe(repairable, targets, policy);
@@ -225,11 +228,13 @@ impl RepairPlanner {
             };
             let untried = choose(self.failed.get(&shard).map_or(&[], Vec::as_slice));
             let Some(node) = untried.or_else(|| self.failed.remove(&shard).and_then(|_| choose(&[]))) else {
+                self.postponed_shards += u64::from(can_wait);
                 homeless += 1;
                 continue;
             };
             if can_wait && targets.would_crowd(&stripe, &holders, node) {
                 targets.release(node, shard_bytes);
+                self.postponed_shards += 1;
                 homeless += 1;
                 continue;
             }
@@ -254,6 +259,11 @@ impl RepairPlanner {
     /// Whether the plan restores or drains a shard. A drain that waits for space does not.
     pub(crate) fn can_repair(&self) -> bool {
         self.can_repair
+    }
+
+    /// Whether a shard has no place, and does not merely wait to be drained.
+    pub(crate) fn lacks_places(&self) -> bool {
+        self.status.homeless_shards > self.postponed_shards
     }
 
     /// Whether no node is storing an assigned shard.

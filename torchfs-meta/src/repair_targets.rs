@@ -6,8 +6,8 @@ use crate::topology::Topology;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use torchfs_protocol::NodeId;
 use torchfs_protocol::layout::{Profile, Stripe};
-use torchfs_protocol::meta::ShardMove;
 use torchfs_protocol::meta::tolerance::FailureCounts;
+use torchfs_protocol::meta::{NodeState, ShardMove};
 use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing, stable_hash};
 
 /// The policy chooses among at most so many nodes.
@@ -73,10 +73,13 @@ impl RepairTargets {
     }
 
     /// Whether a shard on `to`, beside those on `holders`, lets a stripe survive fewer machine or rack failures than it
-    /// does now, and than the tolerance of the cluster.
+    /// does now, and than the tolerance of the cluster. Nodes that are down count, because they may only reboot.
     pub(crate) fn would_crowd(&mut self, stripe: &Stripe, holders: &[NodeId], to: NodeId) -> bool {
         let profile = stripe.shape.profile;
-        let target = *self.tolerances.entry(profile).or_insert_with(|| self.topology.target(profile));
+        let target = *self.tolerances.entry(profile).or_insert_with(|| {
+            let nodes = [NodeState::Up, NodeState::Down].map(|state| self.topology.nodes_in(state));
+            self.topology.target_on(profile, &nodes.concat())
+        });
         let spare = profile.parity.into();
         let before = self.topology.tolerance(&stripe.nodes.iter().flatten().copied().collect::<Vec<_>>(), spare);
         // Shards that have no new node yet count as well spread.

@@ -124,6 +124,30 @@ fn crowded_stripes_are_spread_while_a_drain_waits() {
     });
 }
 
+/// Regression: with a disk down, the shards that waited counted as redundancy without a place. With a machine down, they
+/// moved to nodes that crowded their stripes.
+#[test]
+#[ignore = "long tier"]
+fn a_reboot_while_a_drain_waits_costs_neither_versions_nor_tolerance() {
+    scenario(async {
+        let mut fleet = start().await;
+        fleet.add_disks(&[1, 2, 2, 3, 3]).await;
+        fleet.write_files(29, FILE_BYTES).await;
+        fleet.client.unlink("/0").await.expect("removes");
+        fleet.drain(fleet.disks[0].id).await.expect_err("waits");
+
+        let of_machine: Vec<NodeId> = fleet.disks.iter().filter(|disk| disk.machine == 3).map(|disk| disk.id).collect();
+        for down in [&of_machine[..1], &of_machine] {
+            fleet.switch(|disk| down.contains(&disk.id)).await;
+            sleep(REPAIR_AFTER / 2).await;
+            fleet.switch(|_| false).await;
+            sleep(RECLAIM_TIME).await;
+            assert_eq!(fleet.versions().await, 1, "{down:?}");
+            assert_eq!(fleet.health().await.verdict, admin::Verdict::Healthy, "{down:?}");
+        }
+    });
+}
+
 /// Regression: the drain moved nothing, but it left the stripes only full disks on one machine.
 #[test]
 #[ignore = "long tier"]
