@@ -210,7 +210,10 @@ impl Cache {
     }
 
     fn change_orders<T>(&self, change: impl FnOnce(&mut Index) -> T) -> T {
-        let result = change(&mut self.shared.index());
+        let mut index = self.shared.index();
+        index.prefetched.ledger.probes.note_traffic(self.shared.counters.storage_bytes.get());
+        let result = change(&mut index);
+        drop(index);
         self.shared.note_orders();
         self.shared.update_next_uses(AffectedFiles::All);
         self.shared.index().pace.restart();

@@ -197,6 +197,15 @@ impl PrefetchBackoff {
         self.withdrawals.lock().note_reached(len);
     }
 
+    /// The same for a file that waits in the cache. Only those that are not cached need a prefetch depth.
+    pub fn note_reached_file(&self, len: u64) {
+        self.withdrawals.lock().note_reached_within(len, self.traffic_bytes());
+    }
+
+    fn traffic_bytes(&self) -> u64 {
+        self.ledger.probes.traffic_bytes.load(Relaxed)
+    }
+
     /// What remains of a prefetch depth, if withdrawals have wasted too much.
     pub fn depth_limit(&self, depth_bytes: u64) -> Option<u64> {
         let limit = self.withdrawals.lock().depth_limit(depth_bytes);
@@ -241,7 +250,7 @@ impl PrefetchBackoff {
         self.is_withdrawing.store(true, Relaxed);
         let result = change();
         self.is_withdrawing.store(false, Relaxed);
-        self.withdrawals.lock().note_withdrawn(self.withdrawn_bytes.swap(0, Relaxed));
+        self.withdrawals.lock().note_withdrawn(self.withdrawn_bytes.swap(0, Relaxed), self.traffic_bytes());
         result
     }
 

@@ -70,7 +70,7 @@ impl PrefetchedFiles {
         let Some(order) = self.orders.iter_mut().find(|order| order.name.as_ref() == name) else {
             return EarlierOpens::default();
         };
-        order.backoff.note_reached(file.bytes);
+        order.backoff.note_reached_file(file.bytes);
         let previous = order.opened.back().copied();
         order.opened.push_back(file);
         let is_full = order.opened.len() as u64 > turn_files.max(LATER_OPENS_MIN);

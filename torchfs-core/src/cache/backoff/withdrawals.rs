@@ -56,6 +56,8 @@ pub(super) struct WithdrawalDebt {
     reached_bytes: u64,
     /// Between the last two.
     earlier_bytes: u64,
+    /// The part of the client's traffic that has been matched with reached bytes, or that came before the last withdrawal.
+    matched_bytes: u64,
 }
 
 impl WithdrawalDebt {
@@ -63,8 +65,17 @@ impl WithdrawalDebt {
         self.reached_bytes = self.reached_bytes.saturating_add(bytes);
     }
 
-    pub fn note_withdrawn(&mut self, wasted_bytes: u64) {
+    /// As [`WithdrawalDebt::note_reached`], as far as the client has had traffic. A reader of cached files pays nothing.
+    pub fn note_reached_within(&mut self, bytes: u64, traffic_bytes: u64) {
+        let paid_bytes = bytes.min(traffic_bytes.saturating_sub(self.matched_bytes));
+        self.matched_bytes += paid_bytes;
+        self.note_reached(paid_bytes);
+    }
+
+    /// `traffic_bytes` is all traffic of the client so far.
+    pub fn note_withdrawn(&mut self, wasted_bytes: u64, traffic_bytes: u64) {
         if wasted_bytes > 0 {
+            self.matched_bytes = traffic_bytes;
             self.withdrawals += 1;
             self.earlier_bytes = std::mem::take(&mut self.reached_bytes);
             self.debt_bytes =
@@ -92,7 +103,7 @@ mod tests {
     fn end_epoch(debt: &mut WithdrawalDebt, reached_bytes: u64) -> u64 {
         debt.note_reached(reached_bytes);
         let depth = debt.depth_limit(DEPTH_BYTES).map_or(DEPTH_BYTES, |limit| limit.min(DEPTH_BYTES));
-        debt.note_withdrawn(depth);
+        debt.note_withdrawn(depth, 0);
         depth
     }
 
@@ -119,13 +130,24 @@ mod tests {
         let withdrawals = |name: &str| {
             let debt = debts.of(Some(&OrderName::new(name).expect("is a name")));
             let mut debt = debt.lock();
-            debt.note_withdrawn(1);
+            debt.note_withdrawn(1, 0);
             debt.withdrawals
         };
         assert_eq!(["val (pid 7)", "val #2 (pid 7)", "val (pid 8)", "train (pid 7)"].map(withdrawals), [1, 2, 1, 1]);
         assert_eq!(["a worker 0 (pid 9)", "a worker 0 (pid 10)", "a worker 1 (pid 11)"].map(withdrawals), [1, 2, 1]);
         tokio::time::advance(DEBT_LIFETIME).await;
         assert_eq!(withdrawals("val (pid 7)"), 1);
+    }
+
+    #[test]
+    fn only_files_that_cost_traffic_pay_a_debt() {
+        let mut debt = WithdrawalDebt::default();
+        debt.note_withdrawn(DEPTH_BYTES, DEPTH_BYTES);
+        debt.note_withdrawn(DEPTH_BYTES, 2 * DEPTH_BYTES);
+        debt.note_reached_within(100 * DEPTH_BYTES, 2 * DEPTH_BYTES);
+        assert_eq!(debt.depth_limit(DEPTH_BYTES), Some(0));
+        debt.note_reached_within(100 * DEPTH_BYTES, 10 * DEPTH_BYTES);
+        assert_eq!(debt.depth_limit(DEPTH_BYTES), None);
     }
 
     #[test]
