@@ -7,9 +7,11 @@ use crate::job::JobTraffic;
 /// The prefetch depth with the memory of these cases.
 const DEPTH_BYTES: u64 = 8 * MIB;
 
-/// What each start of a job may waste: the first credit of the back-off, and one depth on each side of the reader when
-/// that is used up.
-const ALLOWANCE_BYTES: u64 = 16 * MIB + 2 * DEPTH_BYTES;
+/// The first credit of the back-off.
+const CREDIT_BYTES: u64 = 16 * MIB;
+
+/// A read-only mount gets no closes, so it judges a file after so many further ones.
+const UNJUDGED_FILES: u64 = 8;
 
 /// With two of six nodes down, a third of the reads needs four shards.
 const DEGRADED_FACTOR: u64 = 2;
@@ -41,9 +43,18 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
     let degraded = if case.has(Event::NodesDown) { DEGRADED_FACTOR } else { 1 };
     let fetched_once = if case.cache_percent >= 100 { case.dataset_bytes() } else { 0 };
     let limit = plain.sent_bytes() * 13 / 10
-        + degraded * (starts * ALLOWANCE_BYTES + fetched_once)
+        + degraded * (starts * allowance_bytes(case) + fetched_once)
         + recording_bytes(case, plain);
     at_most("rule (a): the announced job has received", announced.sent_bytes(), limit)
+}
+
+/// What each start of a job may waste: the first credit, and one depth on each side of the reader when that is used up.
+fn allowance_bytes(case: &TrafficCase) -> u64 {
+    let file_bytes = case.training.named[0][0].length;
+    let waits_in_cache = case.training.names_files && file_bytes > MIB / 2;
+    let ahead_bytes = if waits_in_cache { DEPTH_BYTES.max(case.cache_bytes() / 4) } else { DEPTH_BYTES };
+    let unjudged_bytes = if waits_in_cache && case.way == Way::ReadOnlyMount { UNJUDGED_FILES * file_bytes } else { 0 };
+    CREDIT_BYTES + ahead_bytes + DEPTH_BYTES.max(unjudged_bytes)
 }
 
 /// Rule (b): with a share c of its pages in the cache, a later epoch fetches at most 1.15 - c of them.

@@ -294,7 +294,7 @@ impl Cache {
             epochs.opened((name, epoch), file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
             let mut earlier = EarlierOpens::default();
             if epoch.is_some() {
-                earlier = prefetched.note_opened(name, file, timeline.loader_entries());
+                earlier = prefetched.note_opened(name, file, timeline.announced_loader_entries());
                 epochs.note_backoff((name, epoch), prefetched.take_report(name));
             }
             drop(epochs);

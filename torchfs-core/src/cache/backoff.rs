@@ -52,6 +52,8 @@ fn account_of(len: u64) -> usize {
 pub(crate) struct BackoffLedger {
     pub probes: ProbeBudget,
     debts: WithdrawalDebts,
+    /// All prefetched bytes that went unread.
+    wasted_bytes: AtomicU64,
 }
 
 /// The bytes that the probes of all paused orders may take.
@@ -199,11 +201,12 @@ impl PrefetchBackoff {
 
     /// The same for a file that waits in the cache. Only those that are not cached need a prefetch depth.
     pub fn note_reached_file(&self, len: u64) {
-        self.withdrawals.lock().note_reached_within(len, self.traffic_bytes());
+        self.withdrawals.lock().note_reached_within(len, self.useful_traffic_bytes());
     }
 
-    fn traffic_bytes(&self) -> u64 {
-        self.ledger.probes.traffic_bytes.load(Relaxed)
+    /// The waste of one order must not pay the debt of another.
+    fn useful_traffic_bytes(&self) -> u64 {
+        self.ledger.probes.traffic_bytes.load(Relaxed).saturating_sub(self.ledger.wasted_bytes.load(Relaxed))
     }
 
     /// What remains of a prefetch depth, if withdrawals have wasted too much.
@@ -250,7 +253,7 @@ impl PrefetchBackoff {
         self.is_withdrawing.store(true, Relaxed);
         let result = change();
         self.is_withdrawing.store(false, Relaxed);
-        self.withdrawals.lock().note_withdrawn(self.withdrawn_bytes.swap(0, Relaxed), self.traffic_bytes());
+        self.withdrawals.lock().note_withdrawn(self.withdrawn_bytes.swap(0, Relaxed), self.useful_traffic_bytes());
         result
     }
 
@@ -361,6 +364,9 @@ impl ReadTally {
             return;
         }
         let used = self.read_bytes.load(Relaxed).min(fetched);
+        if used < fetched {
+            backoff.ledger.wasted_bytes.fetch_add(fetched - used, Relaxed);
+        }
         if !self.is_in_page_cache() {
             backoff.unread_bytes.fetch_add(fetched - used, Relaxed);
         }

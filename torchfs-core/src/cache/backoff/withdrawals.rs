@@ -72,7 +72,7 @@ impl WithdrawalDebt {
         self.note_reached(paid_bytes);
     }
 
-    /// `traffic_bytes` is all traffic of the client so far.
+    /// `traffic_bytes` is all useful traffic of the client so far.
     pub fn note_withdrawn(&mut self, wasted_bytes: u64, traffic_bytes: u64) {
         if wasted_bytes > 0 {
             self.matched_bytes = traffic_bytes;

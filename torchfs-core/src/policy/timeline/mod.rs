@@ -163,9 +163,13 @@ impl Timeline {
     }
 
     /// How many files the reader may open at once.
-    pub(crate) fn loader_entries(&self) -> u64 {
-        let announced = self.epochs().back().map_or(0, |epoch| epoch.schedule().loader_entries());
-        announced.max(LOADER_ENTRIES_MIN).into()
+    pub(super) fn loader_entries(&self) -> u64 {
+        self.announced_loader_entries().max(LOADER_ENTRIES_MIN.into())
+    }
+
+    /// The same, as far as the order says it.
+    pub(crate) fn announced_loader_entries(&self) -> u64 {
+        self.epochs().back().map_or(0, |epoch| epoch.schedule().loader_entries()).into()
     }
 
     /// What the announced orders say about a file that is opened now. `None` if they do not contain it.
