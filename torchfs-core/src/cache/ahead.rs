@@ -298,7 +298,10 @@ impl Cache {
                 epochs.note_backoff((name, epoch), prefetched.take_report(name));
             }
             drop(epochs);
+            let paused_lengths = prefetched.paused_lengths(name);
+            let is_doubt_changed = residency.set_doubted_lengths(order, paused_lengths);
             let changed = residency.opened_in((order, file));
+            let changed = if is_doubt_changed { AffectedFiles::All } else { changed };
             index.settle_opened(earlier);
             (changed, index.may_have_work(), announced)
         };

@@ -194,6 +194,13 @@ impl PrefetchBackoff {
         self.paused.load(Relaxed) != 0 || self.is_limited.load(Relaxed)
     }
 
+    /// The lengths of the paused accounts.
+    pub fn paused_lengths(&self) -> Vec<Range<u64>> {
+        let paused = self.paused.load(Relaxed);
+        let accounts = (0..u32::BITS - paused.leading_zeros()).filter(|account| paused & (1 << account) != 0);
+        accounts.map(|account| 4_u64.pow(account)..4_u64.saturating_pow(account + 1)).collect()
+    }
+
     /// The reader has come to an entry of this length, prefetched or not.
     pub fn note_reached(&self, len: u64) {
         self.withdrawals.lock().note_reached(len);

@@ -7,7 +7,7 @@ use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::{DataFile, OrderName};
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -75,6 +75,10 @@ impl PrefetchedFiles {
         order.opened.push_back(file);
         let is_full = order.opened.len() as u64 > turn_files.max(LATER_OPENS_MIN);
         EarlierOpens { previous, turn_ago: if is_full { order.opened.pop_front() } else { None } }
+    }
+
+    pub fn paused_lengths(&self, name: Option<&OrderName>) -> Vec<Range<u64>> {
+        self.backoff(name).map(|backoff| backoff.paused_lengths()).unwrap_or_default()
     }
 
     pub fn take_report(&self, name: Option<&OrderName>) -> BackoffReport {

@@ -11,6 +11,7 @@ use super::prefetch::{CacheView, FetchCandidate, Prefetch, PrefetchFactory, Urge
 use super::timeline::{DataFile, FileLookup, PreparedSchedule, Timeline};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use std::ops::Range;
 
 /// Most named orders at the same time.
 const NAMES_MAX: usize = 1024;
@@ -46,6 +47,8 @@ struct FollowedOrder {
     opens_per_16: u64,
     window_bytes: u64,
     window_entries: u64,
+    /// Files of these lengths go unread, so naming them earns them no place in the cache.
+    doubted_lengths: Vec<Range<u64>>,
 }
 
 /// One order of an [`OrderSet`], until a name is removed.
@@ -68,7 +71,15 @@ struct SoonestUse {
 
 impl FollowedOrder {
     fn new(name: Option<OrderName>, planner: PrefetchPlanner) -> FollowedOrder {
-        FollowedOrder { name, planner, recent_opens: 0, opens_per_16: 16, window_bytes: 0, window_entries: 0 }
+        FollowedOrder {
+            name,
+            planner,
+            recent_opens: 0,
+            opens_per_16: 16,
+            window_bytes: 0,
+            window_entries: 0,
+            doubted_lengths: Vec::new(),
+        }
     }
 
     fn has_epochs(&self) -> bool {
@@ -267,19 +278,28 @@ impl OrderSet {
         self.orders.iter_mut().for_each(|order| order.planner.removed(key));
     }
 
+    /// Returns whether they have changed.
+    pub(crate) fn set_doubted_lengths(&mut self, order: OrderIndex, lengths: Vec<Range<u64>>) -> bool {
+        let doubted = &mut self.orders[order.0].doubted_lengths;
+        std::mem::replace(doubted, lengths) != *doubted
+    }
+
     /// When a file is read next. With one order this is its place. With several it is an estimated time, which changes
-    /// with their paces.
-    pub fn next_use(&self, key: FileKey) -> NextUse {
-        match self.soonest_use(key) {
+    /// with their paces. Orders that doubt files of its length do not count.
+    pub fn next_use(&self, key: FileKey, file_bytes: Option<u64>) -> NextUse {
+        match self.soonest_use(key, file_bytes) {
             SoonestUse { next_use: NextUse::At(_), wait, .. } if self.count() > 1 => NextUse::At(self.clock + wait),
             soonest => soonest.next_use,
         }
     }
 
-    fn soonest_use(&self, key: FileKey) -> SoonestUse {
+    fn soonest_use(&self, key: FileKey, file_bytes: Option<u64>) -> SoonestUse {
         let mut soonest = SoonestUse { order: OrderIndex::UNNAMED, next_use: NextUse::Unknown, wait: u64::MAX };
         let mut lookup = FileLookup::new(key);
         for (at, order) in self.orders.iter().enumerate() {
+            if file_bytes.is_some_and(|bytes| order.doubted_lengths.iter().any(|lengths| lengths.contains(&bytes))) {
+                continue;
+            }
             match order.planner.timeline().next_use_of(&mut lookup) {
                 next_use @ NextUse::At(place) if order.wait(place) < soonest.wait => {
                     soonest = SoonestUse { order: OrderIndex(at), next_use, wait: order.wait(place) };
@@ -305,7 +325,7 @@ impl OrderSet {
             return own.victims(eviction, wanted, bytes, bytes_of, is_protected);
         }
         let wait = self.wait_for(order, wanted);
-        let may_leave = |key| match self.soonest_use(key) {
+        let may_leave = |key| match self.soonest_use(key, None) {
             SoonestUse { next_use: NextUse::At(_), order: other, wait: later } if other != order => later > wait,
             soonest => own.is_used_later(wanted, soonest.next_use),
         };

@@ -11,6 +11,7 @@ use crate::error::Result;
 use crate::ids::{FileKey, InodeId, Version};
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::ops::Range;
 
 /// With several orders, next uses are estimates. Each open renews those of this many files, in turn.
 const RENEWED_PER_OPEN: usize = 4;
@@ -204,7 +205,7 @@ impl<C> ResidencyEngine<C> {
         self.file_bytes += u128::from(file.bytes);
         self.files.insert(file.key, resident);
         self.eviction.note(CacheEvent::Added(file.key));
-        let next_use = self.orders.next_use(file.key);
+        let next_use = self.orders.next_use(file.key, Some(file.bytes));
         if next_use != NextUse::Unknown {
             self.eviction.note(CacheEvent::NextUse(file.key, next_use));
         }
@@ -300,7 +301,12 @@ impl<C> ResidencyEngine<C> {
 
     /// When a file is read next.
     pub(crate) fn next_use(&self, key: FileKey) -> NextUse {
-        self.orders.next_use(key)
+        self.orders.next_use(key, self.files.get(&key).map(|resident| resident.file_bytes))
+    }
+
+    /// The files of these lengths that an order names go unread. If it returns true, [replan](Self::replan) all files.
+    pub(crate) fn set_doubted_lengths(&mut self, order: OrderIndex, lengths: Vec<Range<u64>>) -> bool {
+        self.orders.set_doubted_lengths(order, lengths)
     }
 
     pub(crate) fn file_bytes(&self) -> u64 {
@@ -397,7 +403,7 @@ impl<C> ResidencyEngine<C> {
     /// Tells the eviction policy when these files are read next.
     pub fn replan(&mut self, keys: impl IntoIterator<Item = FileKey>) {
         for key in keys {
-            self.eviction.note(CacheEvent::NextUse(key, self.orders.next_use(key)));
+            self.eviction.note(CacheEvent::NextUse(key, self.next_use(key)));
         }
     }
 
