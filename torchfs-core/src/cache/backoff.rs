@@ -4,7 +4,7 @@
 //! Entries of a similar length share an account, so an unused kind of file does not pause the others. A paused account still
 //! gets some *probes*, and resumes when they are read (docs/decisions/0131-prefetch-backoff.md).
 //!
-//! Entries that are withdrawn say nothing about the reader. They limit the prefetch depth instead: see [`WithdrawalDebt`].
+//! Entries that are withdrawn say nothing about the reader. They limit the prefetch depth instead: see [`withdrawals`].
 
 mod withdrawals;
 
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use withdrawals::{WithdrawalDebt, WithdrawalDebts};
+use withdrawals::{SharedDebt, WithdrawalDebts};
 
 /// So many read bytes pay for an unread one.
 const READ_PER_UNREAD: u64 = 4;
@@ -146,7 +146,7 @@ pub(crate) struct PrefetchBackoff {
     is_withdrawing: AtomicBool,
     /// What the present withdrawal has wasted.
     withdrawn_bytes: AtomicU64,
-    withdrawals: Arc<Mutex<WithdrawalDebt>>,
+    withdrawals: SharedDebt,
     /// Whether they have limited the depth when that was last needed.
     is_limited: AtomicBool,
     /// The length of the prefetched entries that the reader has not begun.

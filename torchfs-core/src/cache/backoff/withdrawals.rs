@@ -21,13 +21,15 @@ const DEBT_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// Beyond so many debts, those without an order are forgotten.
 const DEBTS_MAX: usize = 4096;
 
+pub(super) type SharedDebt = Arc<Mutex<WithdrawalDebt>>;
+
 /// The debts of readers, which outlast their orders. A program may make a new loader or new workers for each epoch.
 #[derive(Debug, Default)]
-pub(super) struct WithdrawalDebts(Mutex<BTreeMap<String, (Instant, Arc<Mutex<WithdrawalDebt>>)>>);
+pub(super) struct WithdrawalDebts(Mutex<BTreeMap<String, (Instant, SharedDebt)>>);
 
 impl WithdrawalDebts {
     /// The debt for a new order.
-    pub fn of(&self, name: Option<&OrderName>) -> Arc<Mutex<WithdrawalDebt>> {
+    pub fn of(&self, name: Option<&OrderName>) -> SharedDebt {
         let now = Instant::now();
         let mut debts = self.0.lock();
         let is_full = debts.len() >= DEBTS_MAX;
