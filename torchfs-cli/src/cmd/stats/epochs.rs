@@ -38,7 +38,7 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     write_with(out, rows, TrafficWaste::of_epochs(rows).map(waste::verdict))
 }
 
-/// As [`write`], with the verdict on the waste of these and further rows.
+/// As [`write()`], with the verdict on the waste of these and further rows.
 pub fn write_with(out: &mut impl Write, rows: &[EpochRow], waste: Option<String>) -> io::Result<()> {
     if rows.is_empty() {
         return writeln!(out, "no file was opened for reading yet");
