@@ -208,6 +208,7 @@ def _why_unknown(dataset: Any) -> str:
         if function_of(getattr_static(dataset, attribute, None)):
             return f"{name}.{attribute} is computed, and TorchFS does not run it. If it has the files, pass them as paths="
     return (
-        f"the files of {name} were not found. If its samples read files or parts of files, use {RECORDING_ADVICE}. "
+        f"the files of {name} were not found. If its samples read files or parts of files, use {RECORDING_ADVICE}, "
+        "or name them with paths=. "
         "If they are in memory, remove `announce`"
     )
