@@ -1,6 +1,7 @@
 //! The requests `open_dataset` and `dataset_rows`.
 
 use crate::answer::{RequestError, RequestResult, quoted};
+use crate::dataset_table::DatasetHolder;
 use crate::frame::{FrameStream, header_pieces};
 use crate::indexes::positions;
 use crate::request::{AgentRequest, check_entries, required, split_paths};
@@ -58,7 +59,9 @@ async fn open_shared(
     }
 
     let id = found.digest();
-    let shared = agent.datasets.share(&id);
+    let holder = DatasetHolder { process: peer.process, reports_drops: request.dropped.is_some() };
+    agent.datasets.release(&request.dropped.unwrap_or_default(), holder);
+    let shared = agent.datasets.share(&id, &found, holder);
     let progress = progress.get_or_init(|| shared.progress.clone()).clone();
     let report = move |done, total| {
         progress.bytes_total.store(total, Relaxed);
@@ -67,6 +70,7 @@ async fn open_shared(
     shared.data.get_or_try_init(|| client.dataset(Source::records(found.clone()).on_progress(report))).await?;
     // This counts as a use, however long the scan was.
     let data = agent.datasets.get(&id)?;
+    agent.datasets.trim();
 
     let state_ids = match found.snapshot_id().zip(found.files.first()) {
         Some((snapshot, file)) => Some(state_ids(snapshot, &client.snapshot_originals(file.path.bytes()).await?)),

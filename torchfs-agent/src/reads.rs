@@ -58,14 +58,19 @@ pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[
     }
     let is_single = count > 0 && !payload.is_empty() && !payload.contains(&0);
     let paths = split_paths(payload, if is_single { 1 } else { count })?;
-    let joined: Vec<Vec<u8>>;
+    let mut joined = Vec::new();
     let paths: Vec<&[u8]> = match request.directory {
         Some(directory) if directory.0.len() > PATH_BYTES_MAX => {
             return Err(RequestError::new(Errno::NAMETOOLONG, format!("a path has at most {PATH_BYTES_MAX} bytes")));
         }
         Some(directory) => {
-            joined = paths.map(|path| [&directory.0, &b"/"[..], path].concat()).collect();
-            joined.iter().map(Vec::as_slice).collect()
+            let mut append = |path: &[u8]| {
+                let start = joined.len();
+                [&directory.0, &b"/"[..], path].iter().for_each(|piece| joined.extend_from_slice(piece));
+                start..joined.len()
+            };
+            let bounds: Vec<_> = paths.map(&mut append).collect();
+            bounds.into_iter().map(|bounds| &joined[bounds]).collect()
         }
         None => paths.collect(),
     };
@@ -133,7 +138,8 @@ pub async fn send_batch(
     let mut left = total - table_bytes;
     let (mut batch, _memory) = with_window(agent, batch, left, streams);
     // A small answer takes one system call.
-    let mut pieces = vec![Bytes::from(table)];
+    let mut pieces = Vec::with_capacity(batch.lengths().len() + 3);
+    pieces.push(Bytes::from(table));
     while let Some(parts) = batch.next_parts().await {
         for part in parts {
             left -= part.len;

@@ -10,7 +10,7 @@ use torchfs_core::snapshot_index::Selection;
 pub const PROTOCOL: u32 = 1;
 
 /// What `hello` announces. Each name stands for requests and fields that not every agent of this protocol has.
-pub const CAPABILITIES: [&str; 9] = [
+pub const CAPABILITIES: [&str; 10] = [
     "versions",
     "snapshots",
     "exchange",
@@ -20,6 +20,7 @@ pub const CAPABILITIES: [&str; 9] = [
     "staged_directories",
     "lines",
     "datasets",
+    "dropped_datasets",
 ];
 
 /// Most entries of one request.
@@ -176,6 +177,7 @@ pub struct AgentRequest {
     pub bound: Option<u64>,
     pub select: Option<Selection>,
     pub dataset: Option<String>,
+    pub dropped: Option<Vec<String>>,
     pub names: bool,
     pub fields: bool,
     pub sources: Option<Vec<SourceField>>,

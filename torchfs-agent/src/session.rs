@@ -39,8 +39,6 @@ const READ_BYTES_MAX: usize = ENTRIES_MAX * (reads::ENTRY_BYTES + PATH_BYTES_MAX
 struct AgentSession {
     peer: AgentPeer,
     stream: FrameStream,
-    /// Zero if the peer is in another pid namespace.
-    process: u32,
     has_greeted: bool,
     /// All peers that name none share one.
     job: Job,
@@ -58,9 +56,9 @@ pub fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connection: 
             return;
         };
         let client = agent.client.with_creator((credentials.uid(), credentials.gid()), agent.client.umask());
-        let peer = AgentPeer { orders: agent.schedule.open(orders::USER), agent, connection, client };
         let process = credentials.pid().unwrap_or(0).cast_unsigned();
-        let mut session = AgentSession { peer, stream, process, has_greeted: false, job: Job::new("", None) };
+        let peer = AgentPeer { orders: agent.schedule.open(orders::USER), agent, connection, process, client };
+        let mut session = AgentSession { peer, stream, has_greeted: false, job: Job::new("", None) };
         if let Err(error) = session.run().await {
             tracing::debug!(%error, process, "a connection has ended within a request");
         }
@@ -89,11 +87,11 @@ impl AgentSession {
             agent.counters.requests.fetch_add(1, Relaxed);
             agent.counters.in_flight.fetch_add(1, Relaxed);
             let began = Instant::now();
-            let answer = called_by(self.process, self.job.scope(Box::pin(self.answer(request, payload))));
+            let answer = called_by(self.peer.process, self.job.scope(Box::pin(self.answer(request, payload))));
             let (answered, waits) = measured(answer).await;
             agent.counters.in_flight.fetch_sub(1, Relaxed);
             answered?;
-            let answered = AnsweredRequest { thread: self.process, began, ended: Instant::now(), waits };
+            let answered = AnsweredRequest { thread: self.peer.process, began, ended: Instant::now(), waits };
             agent.client.vfs().request_answered(&answered);
         }
         Ok(())

@@ -92,6 +92,8 @@ pub struct AgentCounters {
 pub struct AgentPeer {
     pub agent: Arc<AgentState>,
     pub connection: u64,
+    /// Zero if it is in another pid namespace.
+    pub process: u32,
     /// Creates files with the group and umask of the process.
     pub client: Client,
     pub orders: OrderInput,
@@ -111,7 +113,7 @@ impl AgentState {
             schedule,
             control,
             handles: HandleTable::new(),
-            datasets: DatasetTable::default(),
+            datasets: DatasetTable::new(memory.share_bytes(MemoryUse::AgentScans)),
             request_pool: pool(MemoryUse::AgentRequests),
             work_pool: pool(MemoryUse::AgentWork),
             copy_pool: pool(MemoryUse::AgentCopies),

@@ -351,7 +351,7 @@ impl Filesystem for Adapter {
         self.answer(call, reply, move |volume, ino| async move {
             if skips_open {
                 let (bytes, locked) = (offset..offset + u64::from(size), convert::locked_bytes(offset, size, flags));
-                volume.read_inode(ino, bytes, locked, Caller(call.record.thread)).await
+                volume.read_inode(ino, bytes, locked).await
             } else {
                 volume.read(handle.0, offset, size as usize).await
             }

@@ -231,8 +231,8 @@ async fn assert_samples_are_whole(client: &Client, directory: &str, release: &Re
 async fn assert_machine_cache_has_the_samples(cluster: &Cluster, release: &RecordedRelease) {
     let mut caches = std::fs::read_dir(cluster.dir().join("machine-cache")).expect("lists");
     let dir = caches.next().expect("a cache").expect("lists").path();
-    // Another limit would empty it.
-    let cache = Cache::builder(dir).max_bytes(16 << 20).shared();
+    // The release had a limit of 16 MiB.
+    let cache = Cache::builder(dir).max_bytes(1 << 30).shared();
     let client = cluster.client_builder().cache(cache).connect().await.expect("connects");
     assert_samples_are_whole(&client, "/samples", release).await;
 

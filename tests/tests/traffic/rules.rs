@@ -66,15 +66,7 @@ fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), Str
     }
     let ranges = case.splits().filter(|split| !split.names_files).map(|split| split.reads.len() as u64).sum::<u64>();
     let limit = (case.dataset_bytes() + ranges * PROOF_BYTES) * (115 - case.cache_percent.min(100)) / 100;
-    let result =
-        at_most("rule (b): the last epoch has received", announced.epoch_bytes[case.epochs as usize - 1], limit);
-    match result {
-        Err(failure) if is_known_gap(case) => {
-            println!("known gap: {failure}");
-            Ok(())
-        }
-        result => result,
-    }
+    at_most("rule (b): the last epoch has received", announced.epoch_bytes[case.epochs as usize - 1], limit)
 }
 
 /// Rule (a) is easy to keep without prefetching. A job that reads what it announces must not lose that.
@@ -86,15 +78,6 @@ fn prefetching_stays_on(case: &TrafficCase, announced: &JobTraffic) -> Result<()
         return Err("prefetching has backed off, although the job reads all that it announces".to_owned());
     }
     Ok(())
-}
-
-/// The combinations for which rule (b) does not hold yet.
-fn is_known_gap(case: &TrafficCase) -> bool {
-    // A cache of files forgets its ranges when it closes.
-    let forgets_ranges = case.has(Event::Restart) && !case.training.names_files && case.way != Way::RustWithPages;
-    // A cache of pages does not prefer a dataset to a model that was read once.
-    let keeps_model = case.has(Event::ModelFirst) && case.way == Way::RustWithPages;
-    forgets_ranges || keeps_model
 }
 
 /// Rule (c), for the received bytes: in total, and as the sum of the epochs.

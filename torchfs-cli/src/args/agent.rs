@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use torchfs_core::MemoryBudget;
 use torchfs_core::config::job::{
-    CACHE_DIR_VARIABLE, CACHE_SIZE_VARIABLE, JobSettings, MEMORY_VARIABLE, TIMEOUT_VARIABLE,
+    CACHE_DIR_VARIABLE, CACHE_SIZE_DEFAULT, CACHE_SIZE_VARIABLE, JobSettings, MEMORY_VARIABLE, TIMEOUT_VARIABLE,
 };
 
 /// The variable of the agent's `--metrics`.
@@ -103,7 +103,8 @@ pub struct AgentOptions {
 
 impl Default for AgentOptions {
     fn default() -> Self {
-        let JobSettings { cache_dir, cache_size, memory, retry_timeout, .. } = JobSettings::default();
+        let JobSettings { cache_dir, memory, retry_timeout, .. } = JobSettings::default();
+        let cache_size = CACHE_SIZE_DEFAULT;
         let idle = TimeSpan(Duration::from_secs(300));
         let timeout = TimeSpan(retry_timeout);
         AgentOptions { cache_dir, cache_size, memory, group: GroupArgs::default(), idle, timeout, metrics: None }
@@ -114,7 +115,7 @@ impl AgentOptions {
     pub fn job(&self) -> JobSettings {
         JobSettings {
             cache_dir: self.cache_dir.clone(),
-            cache_size: self.cache_size,
+            cache_size: Some(self.cache_size),
             memory: self.memory,
             retry_timeout: self.timeout.0,
             group: self.group.job_group(),

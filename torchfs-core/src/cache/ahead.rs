@@ -20,7 +20,9 @@ use super::{
 use crate::error::{Error, Result};
 use crate::ids::FileKey;
 use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
-use crate::policy::{AffectedFiles, EpochProgress, Fetch, InsertCause, OrderName, PreparedSchedule, Timeline};
+use crate::policy::{
+    AffectedFiles, EpochProgress, Fetch, InsertCause, OrderName, OrderPosition, PreparedSchedule, Timeline,
+};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -276,7 +278,7 @@ impl Cache {
     #[must_use]
     pub fn opened(&self, file: DataFile) -> Option<CachedFile> {
         let pinned;
-        let (changed, may_have_work, announced) = {
+        let (changed, may_have_work, announced, position) = {
             let mut index = self.shared.index();
             let found = index.availability(file.key);
             pinned = self.open_in(&mut index, file.key, file.bytes);
@@ -288,6 +290,9 @@ impl Cache {
             let (order, file) = residency.orders().reader_of(file);
             let (name, timeline) = residency.orders().get(order);
             let announced = timeline.announced_open(file.key).filter(|announced| announced.epoch < PREDICTED_EPOCHS);
+            let position = announced.and_then(|_| timeline.place_in_turn(file.key)).map(|place| {
+                OrderPosition::new(name.cloned(), place, timeline.announced_loader_entries() / 2, timeline.drift())
+            });
             let of = |number| timeline.progress().find(|epoch| epoch.epoch == number);
             let epoch = announced.map(|announced| announced.epoch);
             let mut epochs = epochs.lock();
@@ -303,14 +308,14 @@ impl Cache {
             let changed = residency.opened_in((order, file));
             let changed = if is_doubt_changed { AffectedFiles::All } else { changed };
             index.settle_opened(earlier);
-            (changed, index.may_have_work(), announced)
+            (changed, index.may_have_work(), announced, position)
         };
         self.shared.update_next_uses(changed);
         // Most opens start no prefetch, and waking the prefetcher takes longer than an open.
         if may_have_work {
             self.shared.work.notify_one();
         }
-        pinned.map(|pinned| pinned.with_announced(announced))
+        pinned.map(|pinned| pinned.with_announced(announced, position))
     }
 
     /// As [`CachedFile::with_content`], for a file that is opened soon. This counts neither as an open nor as a read.
@@ -323,6 +328,13 @@ impl Cache {
             entry
         };
         CachedFile::new(self.shared.clone(), entry).peek_content(use_content)
+    }
+
+    /// As [`Timeline::unread_files`].
+    pub(crate) fn unread_files(&self, name: Option<&OrderName>, places: Range<u64>) -> Vec<Option<DataFile>> {
+        let index = self.shared.index();
+        let own = index.residency.timelines().find(|(other, _)| *other == name);
+        own.map(|(_, timeline)| timeline.unread_files(places)).unwrap_or_default()
     }
 
     /// How far each epoch that was announced without a name is read, by number.
@@ -524,7 +536,7 @@ impl Index {
         let declines = |name: Option<&OrderName>, len| self.prefetched.declines(name, len, ahead_bytes_max);
         let (order, place, Fetch { file, evicted }) =
             self.residency.next_fetch_unless(&declines, ahead_bytes_max, entry)?;
-        self.prefetched_files.add(1);
+        shared.counters.prefetched_files.add(1);
         let (entry, evicted) = (self.entry(file.key)?, self.evicted(evicted));
         self.hold(&entry);
         let (name, timeline) = self.residency.orders().get(order);

@@ -235,13 +235,13 @@ impl PrefetchBackoff {
     }
 
     /// Call this when an entry is prefetched. It has `len` bytes together with the entries that overlap it.
-    pub fn tally(self: &Arc<Self>, own_len: u64, len: u64, is_whole_file: bool) -> Arc<ReadTally> {
+    pub fn tally(self: &Arc<Self>, own_len: u64, len: u64, is_whole_file: bool) -> ReadTally {
         let is_probe = self.is_paused(own_len);
         if is_probe {
             self.ledger.probes.spent_bytes.fetch_add(len.saturating_mul(PROBE_PART), Relaxed);
         }
         self.ahead_bytes.fetch_add(len, Relaxed);
-        Arc::new(ReadTally {
+        ReadTally {
             backoff: self.clone(),
             own_len,
             is_probe,
@@ -252,7 +252,7 @@ impl PrefetchBackoff {
             is_opened: false.into(),
             is_ahead: true.into(),
             is_settled: false.into(),
-        })
+        }
     }
 
     /// Runs a change that withdraws entries. Their tallies pause no account.

@@ -4,12 +4,14 @@ use super::disk::Disk;
 use super::index_file::IndexRecord;
 use super::instance_dir::machine_dir;
 use super::machine_cache::MachineCache;
-use super::{Cache, CacheLock, DiskHealth};
+use super::store::{ContentStore, FileStore, PageStore};
+use super::{Cache, CacheLock, DiskHealth, warn_user};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
 use crate::policy::prefetch::{Prefetch, PrefetchFactory, PrefetchPolicy};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Default limit of a cache: 10 GiB.
 pub(crate) const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
@@ -19,6 +21,8 @@ pub(crate) const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 pub struct CacheBuilder {
     pub(crate) dir: PathBuf,
     pub(crate) max_bytes: u64,
+    /// Whether `max_bytes` was chosen.
+    pub(crate) has_limit: bool,
     pub(super) eviction: Box<dyn EvictionPolicy>,
     pub(super) prefetch: Prefetch,
     pub(super) own_prefetch: Option<PrefetchFactory>,
@@ -38,6 +42,7 @@ impl CacheBuilder {
         CacheBuilder {
             dir,
             max_bytes: CACHE_BYTES_DEFAULT,
+            has_limit: false,
             eviction,
             prefetch,
             own_prefetch: None,
@@ -53,14 +58,15 @@ impl CacheBuilder {
     #[must_use]
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;
+        self.has_limit = true;
         self
     }
 
     /// Shares one copy of the content and one limit with the other processes that open this directory so, such as the ranks
     /// of a job. The runtime needs its timers.
     ///
-    /// The limit of running processes applies. If none runs, another limit empties the cache. Eviction policies have no
-    /// effect. Pinned files are copies of this process, in addition to the limit.
+    /// The limit of running processes applies. If none runs, the cache keeps what fits into a new limit. Without
+    /// [`CacheBuilder::max_bytes`], it keeps its limit. An eviction policy has no effect, and gets a warning. Pinned files are copies of this process, in addition to the limit.
     #[must_use]
     pub fn shared(mut self) -> Self {
         self.is_shared = true;
@@ -127,8 +133,8 @@ impl CacheBuilder {
         self
     }
 
-    /// Opens the cache in its directory, or in a subdirectory if other processes use it too. Complete files from the
-    /// same source are kept, and all others are deleted. Blocks on the disk.
+    /// Opens the cache in its directory, or in a subdirectory if other processes use it too. Content from the
+    /// same source is kept as far as it fits, and all other content is deleted. Blocks on the disk.
     ///
     /// # Errors
     /// `Conflict` if 1,024 processes use the directory, `InvalidInput` if it contains other data, or what the
@@ -147,8 +153,14 @@ impl CacheBuilder {
             }
             opened => opened?,
         };
-        self.max_bytes = machine.as_ref().map_or(self.max_bytes, MachineCache::limit_bytes);
-        Ok(Cache::new(self, disk, records, machine))
+        let Some(machine) = machine else { return Ok(Cache::new(self, disk, records, Arc::new(FileStore))) };
+        if self.has_own_eviction {
+            let name = self.eviction.name();
+            warn_user(&format!("the eviction policy {name} does not apply to a shared cache: leave out `shared()`"));
+        }
+        self.max_bytes = machine.limit_bytes();
+        let store: Arc<dyn ContentStore> = Arc::new(PageStore(Arc::new(machine)));
+        Ok(Cache::new(self, disk, records, store))
     }
 
     fn open_disk(&mut self) -> Result<(Disk, Vec<IndexRecord>, Option<MachineCache>)> {
@@ -157,7 +169,8 @@ impl CacheBuilder {
             Some(lock) => Disk::open_locked(lock, cluster)?,
             None => Disk::open(&self.dir, cluster)?,
         };
-        let join = || MachineCache::open(&machine_dir(&self.dir), cluster, self.max_bytes, disk.health.clone());
+        let limit = self.has_limit.then_some(self.max_bytes);
+        let join = || MachineCache::open(&machine_dir(&self.dir), cluster, limit, disk.health.clone());
         let machine = (self.is_shared && self.max_bytes > 0).then(join).transpose()?;
         Ok((disk, records, machine))
     }

@@ -215,7 +215,7 @@ async fn bytes_that_do_not_fit_are_read_through() {
 }
 
 #[tokio::test]
-async fn complete_files_survive_a_restart_and_damaged_ones_are_fetched_again() {
+async fn content_survives_a_restart_and_damaged_chunks_are_fetched_again() {
     let mut rig = CacheRig::new(64 * MIB);
     rig.read(1, 2 * MIB + 5).await;
     rig.read(2, 3 * MIB).await;
@@ -225,8 +225,10 @@ async fn complete_files_survive_a_restart_and_damaged_ones_are_fetched_again() {
         partly.read(&source, 0..10).await.expect("read");
         partly.settle().await;
     }
+    let used = rig.cache().stats().used_bytes;
+    assert!(used > 5 * MIB + 5, "a part of the third file is stored");
     rig.restart();
-    assert_eq!(rig.backing_files().len(), 2);
+    assert_eq!(rig.backing_files().len(), 3);
     assert_eq!(rig.read(1, 2 * MIB + 5).await, 0);
     let damaged = rig.pin(2, 3 * MIB).expect("fits").path();
     let mut bytes = std::fs::read(&damaged).expect("read");
@@ -235,7 +237,7 @@ async fn complete_files_survive_a_restart_and_damaged_ones_are_fetched_again() {
     rig.restart();
     assert_eq!(rig.read(2, 3 * MIB).await, MIB, "only the damaged chunk");
     assert_eq!(rig.read(2, 3 * MIB).await, 0);
-    assert_eq!(rig.cache().stats().used_bytes, 5 * MIB + 5);
+    assert_eq!(rig.cache().stats().used_bytes, used);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use super::reading::{Reading, whole_bytes_max};
 use super::{ByteSource, CHUNK_BYTES, DataFile, Shared};
 use crate::buffer_pool;
 use crate::error::Result;
-use crate::policy::AnnouncedOpen;
+use crate::policy::{AnnouncedOpen, OrderPosition};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::ops::Range;
@@ -25,6 +25,7 @@ pub struct CachedFile {
     readahead: OnceLock<Arc<Readahead>>,
     hold: EntryHold,
     announced: Option<AnnouncedOpen>,
+    position: Option<OrderPosition>,
     /// Whether its open has counted for an epoch without an order.
     is_unannounced: bool,
     reads_ahead: bool,
@@ -36,11 +37,18 @@ impl CachedFile {
     }
 
     pub(super) fn held(hold: EntryHold) -> Self {
-        CachedFile { readahead: OnceLock::new(), hold, announced: None, is_unannounced: false, reads_ahead: true }
+        CachedFile {
+            readahead: OnceLock::new(),
+            hold,
+            announced: None,
+            position: None,
+            is_unannounced: false,
+            reads_ahead: true,
+        }
     }
 
-    pub(super) fn with_announced(self, announced: Option<AnnouncedOpen>) -> Self {
-        CachedFile { announced, is_unannounced: announced.is_none(), ..self }
+    pub(super) fn with_announced(self, announced: Option<AnnouncedOpen>, position: Option<OrderPosition>) -> Self {
+        CachedFile { announced, position, is_unannounced: announced.is_none(), ..self }
     }
 
     /// For a reader of single ranges.
@@ -69,6 +77,10 @@ impl CachedFile {
     #[must_use]
     pub fn next_announced(&self) -> Option<DataFile> {
         self.announced?.next
+    }
+
+    pub(crate) fn order_position(&self) -> Option<OrderPosition> {
+        self.position.clone()
     }
 
     /// Calls `use_content` with the whole content of a file of at most 1 MiB, if it can be read without waiting for

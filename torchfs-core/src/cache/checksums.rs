@@ -52,6 +52,12 @@ pub(crate) struct CheckedSpan {
     pub checksum: u32,
 }
 
+impl CheckedSpan {
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        crc32c_append(self.seed, bytes) == self.checksum
+    }
+}
+
 /// Consecutive spans that cover a read.
 #[derive(Debug)]
 pub(crate) struct ReadCheck(pub Vec<CheckedSpan>);
@@ -70,7 +76,7 @@ impl ReadCheck {
 
     /// The spans that do not match the bytes that were read.
     pub fn mismatches(&self, bytes: &[u8]) -> impl Iterator<Item = &CheckedSpan> {
-        self.0.iter().filter(|span| crc32c_append(span.seed, &bytes[self.place_of(&span.range)]) != span.checksum)
+        self.0.iter().filter(|span| !span.matches(&bytes[self.place_of(&span.range)]))
     }
 
     pub fn passes(&self, bytes: &[u8]) -> bool {

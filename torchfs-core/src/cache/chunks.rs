@@ -5,6 +5,7 @@
 
 use super::CHUNK_BYTES;
 use super::checksums::{CheckedSpan, ReadCheck, SECTION_BYTES, SectionChecksums};
+use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// Unit of presence: a page of the kernel, and a block of most file systems.
@@ -13,11 +14,23 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 /// If a range has more gaps than this, stored bytes between close gaps are fetched again. That saves requests.
 const GAPS_MAX: usize = 16;
 
+/// One bit for each page of a chunk.
+type PageBits = [u64; (CHUNK_BYTES / PAGE_BYTES / 64) as usize];
+
+/// What the index has of a chunk of an incomplete file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ChunkRecord {
+    number: u32,
+    /// `None` if the chunk is complete.
+    pages: Option<PageBits>,
+    /// The CRC32C of each of these pages, or of the chunk.
+    checksums: Vec<u32>,
+}
+
 /// The pages of a partial chunk.
 #[derive(Clone, Debug, Default)]
 struct StoredPages {
-    /// One bit for each page of the chunk.
-    bits: [u64; (CHUNK_BYTES / PAGE_BYTES / 64) as usize],
+    bits: PageBits,
     /// The CRC32C of each stored page, in order.
     checksums: Vec<u32>,
 }
@@ -135,6 +148,11 @@ impl ChunkMap {
         self.stored_bytes == self.len
     }
 
+    /// Whether each chunk is complete, and has its checksum.
+    pub fn is_confirmed(&self) -> bool {
+        self.is_complete() && self.chunks.iter().all(|(chunk, _)| matches!(chunk, Chunk::Complete(..)))
+    }
+
     /// When any part was last used.
     pub fn last_use(&self) -> u64 {
         self.last_use
@@ -238,20 +256,57 @@ impl ChunkMap {
     /// What a read of a range must pass. `None` unless all of it is stored.
     pub fn check(&self, range: &Range<u64>) -> Option<ReadCheck> {
         let mut spans = self.contains(range).then(Vec::new)?;
+        self.add_spans(range, &mut spans);
+        Some(ReadCheck(spans))
+    }
+
+    /// Appends the spans that cover a stored range.
+    pub fn add_spans(&self, range: &Range<u64>, spans: &mut Vec<CheckedSpan>) {
         for part in cut(range.clone(), CHUNK_BYTES) {
-            let widened = |unit| widen(&part, unit, self.len);
+            let units = |unit| cut(widen(&part, unit, self.len), unit);
             let span = |(range, &checksum): (_, &u32)| CheckedSpan { range, seed: 0, checksum };
             match &self.chunks[chunk_at(part.start) as usize].0 {
-                Chunk::Missing => return None,
+                Chunk::Missing => {}
                 Chunk::Partial(pages) => {
-                    let checksums = &pages.checksums[pages.rank(part.start)..];
-                    spans.extend(cut(widened(PAGE_BYTES), PAGE_BYTES).zip(checksums).map(span));
+                    spans.extend(units(PAGE_BYTES).zip(&pages.checksums[pages.rank(part.start)..]).map(span));
                 }
-                Chunk::Complete(_, Some(sections)) => spans.push(sections.span(widened(SECTION_BYTES))),
-                Chunk::Complete(checksum, None) => spans.push(span((widened(CHUNK_BYTES), checksum))),
+                Chunk::Complete(_, Some(sections)) => spans.extend(units(SECTION_BYTES).map(|it| sections.span(it))),
+                Chunk::Complete(checksum, None) => spans.extend(units(CHUNK_BYTES).zip([checksum]).map(span)),
             }
         }
-        Some(ReadCheck(spans))
+    }
+
+    /// The chunks that have any bytes, for the index.
+    pub fn records(&self) -> Vec<ChunkRecord> {
+        let record = |(number, (chunk, _)): (u32, &(Chunk, u64))| match chunk {
+            Chunk::Missing => None,
+            Chunk::Partial(it) => Some(ChunkRecord { number, pages: Some(it.bits), checksums: it.checksums.clone() }),
+            Chunk::Complete(checksum, _) => Some(ChunkRecord { number, pages: None, checksums: vec![*checksum] }),
+        };
+        (0..).zip(&self.chunks).filter_map(record).collect()
+    }
+
+    /// Adds a chunk that was found at start, unless its record is impossible.
+    pub fn add_found(&mut self, ChunkRecord { number, pages, checksums }: ChunkRecord) {
+        if !self.chunks.get(number as usize).is_some_and(|(chunk, _)| chunk.is_missing()) {
+            return;
+        }
+        let range = self.bytes_of(number);
+        let (chunk, bytes) = match (pages, &checksums[..]) {
+            (None, &[checksum]) => (Chunk::Complete(checksum, None), range.end - range.start),
+            (Some(bits), [_, ..]) => {
+                let is_stored = |page: &Range<u64>| bits[page_bit(page.start).0] & page_bit(page.start).1 != 0;
+                let stored = || cut(range.clone(), PAGE_BYTES).filter(is_stored);
+                if stored().count() != checksums.len() {
+                    return;
+                }
+                let bytes = stored().map(|page| page.end - page.start).sum();
+                (Chunk::Partial(Box::new(StoredPages { bits, checksums })), bytes)
+            }
+            _ => return,
+        };
+        self.chunks[number as usize].0 = chunk;
+        self.stored_bytes += bytes;
     }
 
     /// The checksums of all chunks, if all are stored.

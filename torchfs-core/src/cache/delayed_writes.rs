@@ -150,6 +150,13 @@ impl Shared {
         }
     }
 
+    /// Waits until what has arrived of groups is on the disk, or is not kept.
+    pub(super) async fn settle_groups(&self) {
+        // A closed tracker still counts new writes.
+        self.group_writes.close();
+        self.disk.health.unless_hanging(self.group_writes.wait()).await.ok();
+    }
+
     /// Frees memory for further prefetches, without waiting for the disk.
     pub(super) fn start_due_writes(self: &Arc<Self>) {
         let queue = &mut *self.delayed_writes.queue.lock();
@@ -163,9 +170,9 @@ impl Shared {
         let writes = &self.delayed_writes;
         let now = Instant::now();
         // A disk that is set aside would only lose the content, and so might a machine cache.
-        let is_old = |delayed: &DelayedWrite| match self.machine {
-            Some(_) => delayed.write.is_read(),
-            None => delayed.due <= now && !self.disk.health.is_set_aside(),
+        let is_old = |delayed: &DelayedWrite| match self.store.has_other_writers() {
+            true => delayed.write.is_read(),
+            false => delayed.due <= now && !self.disk.health.is_set_aside(),
         };
         queue.is_disk_behind = false;
 
@@ -251,8 +258,6 @@ impl Cache {
             }
         }
         drop(self.shared.write_permit(super::UNWRITTEN_UNITS_MAX * super::CHUNK_BYTES as usize).await);
-        // A closed tracker still counts new writes.
-        self.shared.machine_writes.close();
-        self.disk_health().unless_hanging(self.shared.machine_writes.wait()).await.ok();
+        self.shared.settle_groups().await;
     }
 }

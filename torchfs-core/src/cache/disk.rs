@@ -1,8 +1,8 @@
-//! The directory of a cache: content files, an index of the complete ones, and a lock.
+//! The directory of a cache: content files, their index, and a lock.
 //!
 //! ```text
 //! lock                    held by the process that uses the directory
-//! index                   one record per complete file
+//! index                   one record per complete file, and the parts of the others at the last close
 //! pins                    pinned paths; absent if none was ever pinned
 //! files/<2 hex>/<name>    content, byte for byte; sparse unless complete. Or a segment of several small files
 //! mounts/<number>/        the same again, for each further process that uses the directory at the same time
@@ -119,7 +119,7 @@ impl Disk {
             }
         };
         let next_name = records.iter().map(|record| record.name.max(record.location().0) + 1).max().unwrap_or(0);
-        let records = retain_complete(&files, records)?;
+        let records = retain_recorded(&files, records)?;
         let index = match IndexFile::create(dir, cluster, &records) {
             Err(error) if error.kind() == ErrorKind::NoSpace => IndexFile::reopen(dir, cluster).ok_or(error)?,
             created => created?,
@@ -300,7 +300,7 @@ impl Disk {
         }
     }
 
-    /// Records that files are complete.
+    /// Adds records to the index.
     ///
     /// # Errors
     /// What the operating system reports. The files are then not found after a restart.
@@ -412,8 +412,11 @@ pub(super) fn content_path(dir: &Path, name: u64) -> PathBuf {
 const DIRECTORIES_PER_THREAD: usize = 64;
 
 /// Frees all content that has no record, and returns the records whose content exists at its full length.
-fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexRecord>> {
+fn retain_recorded(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexRecord>> {
     let newest: FxHashMap<FileKey, usize> = records.iter().map(IndexRecord::key).zip(0..).collect();
+    let without_chunks = records.iter().zip(0..).filter(|(record, _)| record.chunks.is_empty());
+    let restarts: FxHashMap<FileKey, usize> = without_chunks.map(|(record, number)| (record.key(), number)).collect();
+    let names: Vec<u64> = records.iter().map(|record| record.name).collect();
     let FoundContent { mut lengths, strays } = FoundContent::below(files)?;
     // The length of each segment, and the pages of its members.
     let mut segments: BTreeMap<u64, (u64, Vec<Range<u64>>)> = BTreeMap::new();
@@ -429,7 +432,14 @@ fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexR
         pages.filter(|pages| pages.end <= *len).map(|pages| members.push(pages)).is_some()
     };
     let kept: Vec<IndexRecord> = (records.into_iter().enumerate())
-        .filter(|(number, record)| newest.get(&record.key()) == Some(number) && is_whole(record))
+        .filter(|(number, record)| {
+            let last = newest[&record.key()];
+            if record.chunks.is_empty() {
+                return last == *number && is_whole(record);
+            }
+            let is_current = names[last] == record.name && restarts.get(&record.key()).is_none_or(|it| it < number);
+            is_current && record.len <= super::CACHED_FILE_BYTES_MAX && own_len(record.name) == Some(record.len)
+        })
         .map(|(_, record)| record)
         .collect();
     for (name, (len, mut members)) in segments.into_iter().filter(|(_, (_, members))| !members.is_empty()) {

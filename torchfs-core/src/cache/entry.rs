@@ -3,7 +3,7 @@
 
 use super::backoff::ReadTally;
 use super::budget::MemoryPermit;
-use super::chunks::{ChunkMap, widen};
+use super::chunks::{ChunkMap, ChunkRecord, widen};
 use super::disk;
 use super::fetched_part::{FetchedPart, PartWrite, part_result};
 use super::index_file::{IndexRecord, SegmentPlace};
@@ -46,6 +46,8 @@ pub(super) struct EntryState {
     pub has_file: bool,
     /// Whether an earlier process has written that file.
     pub is_inherited: bool,
+    /// The bytes of the parts that the index has of it.
+    pub recorded_bytes: u64,
     /// Set if that file is a [segment](super::segments).
     pub place: Option<SegmentPlace>,
     /// Whether fetched bytes first stay in [memory](super::delayed_writes).
@@ -64,10 +66,26 @@ impl CacheEntry {
     }
 
     pub fn found(record: IndexRecord) -> Self {
+        if !record.chunks.is_empty() {
+            let entry = CacheEntry::empty(record.key(), record.len, record.name);
+            entry.add_found(record.chunks);
+            return entry;
+        }
         let chunks = ChunkMap::found(record.len, &record.checksums);
         let mut entry = CacheEntry::new(record.key(), record.len, record.name, chunks);
         entry.state.get_mut().place = record.place;
         entry
+    }
+
+    /// Adds parts that were found at start. Returns their bytes.
+    pub fn add_found(&self, chunks: Vec<ChunkRecord>) -> u64 {
+        let mut state = self.state();
+        let before = state.chunks.stored_bytes();
+        chunks.into_iter().for_each(|chunk| state.chunks.add_found(chunk));
+        state.has_file = true;
+        state.is_inherited = true;
+        state.recorded_bytes = state.chunks.stored_bytes();
+        state.recorded_bytes - before
     }
 
     fn new(key: FileKey, len: u64, name: u64, chunks: ChunkMap) -> Self {
@@ -75,6 +93,7 @@ impl CacheEntry {
         let state = EntryState {
             has_file,
             is_inherited: has_file,
+            recorded_bytes: 0,
             place: None,
             is_written_later: false,
             opened: 0,
@@ -417,8 +436,8 @@ impl EntryHold {
 
     /// Writes if the disk has space, after evicting other content if necessary. Returns how many bytes are new.
     pub fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor, is_direct: bool) -> Result<u64> {
-        if let Some(machine) = self.shared.machine_for(self.entry.key).and(self.machine()) {
-            return self.write_shared(machine, fetched);
+        if self.shared.store_of(self.entry.key).has_other_writers() && !self.entry.state().has_file {
+            return self.offer(fetched);
         }
         let _reservation = self.shared.reserve_disk(fetched.bytes(), purpose)?;
         let written = match self.write(fetched, is_direct) {
@@ -508,16 +527,17 @@ impl Shared {
             return None;
         }
         let shared = self.clone();
-        self.disk.health.run(move || Ok(shared.read_from_peer(key, len, range))).await.ok()?
+        self.disk.health.run(move || Ok(shared.read_from_peer(DataFile { key, bytes: len }, range))).await.ok()?
     }
 
     /// As [`Shared::copy_from_peer`]. Blocks on the disk.
-    pub(super) fn read_from_peer(&self, key: FileKey, len: u64, range: Range<u64>) -> Option<Bytes> {
-        if let Some(machine) = &self.machine {
-            let data = machine.read(DataFile { key, bytes: len }, &range, DiskWait::Blocking)?;
+    pub(super) fn read_from_peer(self: &Arc<Self>, file: DataFile, range: Range<u64>) -> Option<Bytes> {
+        if self.store.has_other_writers() {
+            let data = self.store.read(self, file, &range, DiskWait::Blocking)?;
             self.counters.sibling_bytes.add(data.len() as u64);
             return Some(data);
         }
+        let DataFile { key, bytes: len } = file;
         // Only whole chunks have checksums.
         let chunks = widen(&range, CHUNK_BYTES, len);
         let data = self.peers.read(key, len, &chunks)?;

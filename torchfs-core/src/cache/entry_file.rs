@@ -10,7 +10,7 @@ use super::disk_health::forget_pages;
 use super::entry::EntryHold;
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::FetchedRange;
-use super::machine_cache::{DiskWait, MachineCache};
+use super::machine_cache::DiskWait;
 use super::{CHUNK_BYTES, Shared, disk};
 use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
@@ -63,26 +63,14 @@ impl EntryHold {
         read
     }
 
-    /// Starts to read a stored range into the page cache. The kernel's own readahead would also fill the holes around it.
-    pub fn request_pages(&self, range: &Range<u64>) {
-        let _content = self.entry.content.read();
-        if let Some((check, None)) = self.check(range)
-            && self.machine().is_none()
-            && let Ok(file) = self.open()
-        {
-            let Range { start, end } = check.range();
-            // Advice changes no result, and a file system may refuse it.
-            let _ = rustix::fs::fadvise(&file, start, (end - start).try_into().ok(), rustix::fs::Advice::WillNeed);
-        }
-    }
-
     /// Fills `out` with the bytes at `offset`, if they are stored and intact, and the kernel has them in memory.
     pub fn read_nonblocking(&self, out: &mut [u8], offset: u64) -> bool {
         let (EntryHold { shared, entry }, range) = (self, offset..offset + out.len() as u64);
         let Some(_content) = entry.content.try_read() else { return false };
         let Some((check, place)) = self.check(&range) else { return false };
-        if let Some(machine) = self.machine() {
-            return machine.read(entry.file(), &range, DiskWait::Never).map(|it| out.copy_from_slice(&it)).is_some();
+        if !self.has_file() {
+            let stored = shared.store.read(shared, entry.file(), &range, DiskWait::Never);
+            return stored.map(|bytes| out.copy_from_slice(&bytes)).is_some();
         }
         let open = || Some(shared.descriptors.insert(entry.name, shared.disk.open_nonblocking(entry.name, entry.len)?));
         let (file, start) = match place {
@@ -98,34 +86,33 @@ impl EntryHold {
         bytes.map(|bytes| out.copy_from_slice(self.wanted_part(&check, &bytes, &range))).is_ok()
     }
 
-    /// The machine cache, unless the entry has a file of its own.
-    pub fn machine(&self) -> Option<&MachineCache> {
-        self.shared.machine.as_deref().filter(|_| !self.entry.state().has_file)
+    /// Without a file, its chunks are what this process has seen in a store with other writers.
+    fn has_file(&self) -> bool {
+        self.entry.state().has_file
     }
 
-    /// Copies its own file into the free space of a machine cache. Blocks on the disk.
-    pub fn copy_to(&self, machine: &MachineCache) {
-        for chunk in cut(0..self.entry.len, CHUNK_BYTES) {
-            if machine.used_bytes() + (chunk.end - chunk.start) <= machine.limit_bytes()
+    /// Copies its own file into the free space of such a store. Blocks on the disk.
+    pub fn copy_to_store(&self) {
+        let EntryHold { shared, entry } = self;
+        for chunk in cut(0..entry.len, CHUNK_BYTES) {
+            if shared.store.used_bytes(shared) + (chunk.end - chunk.start) <= shared.limit_bytes
                 && let DiskRead::Bytes(bytes) = self.read_blocking(chunk.clone())
+                && let Ok(fetched) = FetchedRange::new(chunk, vec![bytes])
             {
-                let at = |offset: u64| (offset - chunk.start) as usize;
-                let content = |range: Range<u64>| bytes.slice(at(range.start)..at(range.end));
-                machine.put(self.entry.file(), &chunk, content, &self.shared.disk);
+                shared.offer_pages(entry.file(), &fetched);
             }
         }
     }
 
-    /// As [`EntryHold::write`], into a machine cache.
-    pub fn write_shared(&self, machine: &MachineCache, fetched: &FetchedRange) -> Result<u64> {
-        let content = |range| buffer_pool::concat(&fetched.slices(range).collect::<Vec<_>>());
-        if !machine.put(self.entry.file(), &fetched.range, content, &self.shared.disk) {
+    /// As [`EntryHold::write`], into such a store.
+    pub fn offer(&self, fetched: &FetchedRange) -> Result<u64> {
+        if !self.shared.offer_pages(self.entry.file(), fetched) {
             return Err(Error::new(ErrorKind::NoSpace, "the shared cache is full of pages that are in use"));
         }
         let _content = self.entry.content.read();
         let now = self.shared.buffers.tick();
         let chunks = &mut self.entry.state().chunks;
-        // The machine cache has checksums of its own.
+        // The store has checksums of its own.
         let unused = |part| PartChecksums::of(part, self.entry.len, |_| std::iter::empty::<Bytes>());
         Ok(cut(fetched.range.clone(), CHUNK_BYTES).map(|part| chunks.add(part.clone(), unused(part), now)).sum())
     }
@@ -150,9 +137,10 @@ impl EntryHold {
     pub fn read_blocking(&self, range: Range<u64>) -> DiskRead {
         let content = self.entry.content.read();
         let Some((check, place)) = self.check(&range) else { return DiskRead::Missing };
-        if let Some(machine) = self.machine() {
+        if !self.has_file() {
             drop(content);
-            let Some(bytes) = machine.read(self.entry.file(), &range, DiskWait::Blocking) else {
+            let Some(bytes) = self.shared.store.read(&self.shared, self.entry.file(), &range, DiskWait::Blocking)
+            else {
                 self.remove(Removal::All);
                 return DiskRead::Missing;
             };
@@ -257,6 +245,12 @@ impl EntryHold {
         self.shared.complete(&[IndexRecord::new(self.entry.key, self.entry.len, self.entry.name, checksums)]);
     }
 
+    /// Its own file on the disk, if it has one.
+    pub fn open_stored(&self) -> Option<Arc<File>> {
+        let _content = self.entry.content.read();
+        self.has_file().then(|| self.open().ok())?
+    }
+
     /// Its own file on the disk. Opens or creates it if necessary.
     fn open(&self) -> Result<Arc<File>> {
         let EntryHold { shared, entry } = self;
@@ -300,8 +294,8 @@ impl EntryHold {
         if is_member {
             return self.remove_member(removal);
         }
-        if self.machine().is_some() {
-            return self.forget_shared(removal);
+        if !self.has_file() {
+            return self.forget(removal);
         }
         let file = (entry.stored_bytes() > 0 && !matches!(removal, Removal::All)).then(|| self.open());
         if file.as_ref().is_some_and(|file| file.as_ref().is_err_and(|error| !is_damage(error))) {
@@ -320,7 +314,7 @@ impl EntryHold {
             entry.state().clear(entry.len);
             left = 0;
         }
-        if was_complete && left < before {
+        if left < before && (std::mem::take(&mut entry.state().recorded_bytes) > 0 || was_complete) {
             // A record without checksums withdraws the earlier one.
             self.record(Vec::new());
         }
@@ -328,8 +322,8 @@ impl EntryHold {
         before - left
     }
 
-    /// Only the ledger of a machine cache evicts its pages.
-    fn forget_shared(&self, removal: Removal) -> u64 {
+    /// The store itself evicts these bytes.
+    fn forget(&self, removal: Removal) -> u64 {
         let mut state = self.entry.state();
         let before = state.chunks.stored_bytes();
         match removal {

@@ -303,17 +303,21 @@ impl Epochs {
             self.follow(sign);
         }
         // An order grows if it is announced in parts.
-        let entries = epoch.1.map_or(0, entries);
+        self.count_opens(epoch, epoch.1.map_or(0, entries), availability, 1);
+    }
+
+    /// So many files of an epoch with this number of entries are opened.
+    pub fn count_opens(&mut self, epoch: EpochId<'_>, entries: u64, availability: Availability, opens: u64) {
         let current = self.of(epoch, entries);
         current.stats.entries = current.stats.entries.max(entries);
-        current.stats.opens += 1;
+        current.stats.opens += opens;
         match availability {
-            Availability::Complete => current.stats.hits += 1,
+            Availability::Complete => current.stats.hits += opens,
             Availability::InFlight => {
-                current.stats.late += 1;
-                CACHE_PREFETCHES_LATE.increment(1);
+                current.stats.late += opens;
+                CACHE_PREFETCHES_LATE.increment(opens);
             }
-            Availability::Missing => current.stats.misses += 1,
+            Availability::Missing => current.stats.misses += opens,
         }
         current.stats.duration_ms = current.began.elapsed().as_millis() as u64;
         self.read = current.sequence;

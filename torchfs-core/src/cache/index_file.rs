@@ -1,15 +1,15 @@
-//! The index of a cache: which files are complete. It is read at the next start, and by other processes in the
-//! directory.
+//! The index of a cache: which files are complete, and what it has of the others when it closes. It is read at the next
+//! start, and by other processes in the directory.
 //!
 //! ```text
 //! header     "TFSCACHE", format version, cluster, CRC32C of these
 //! records    one per file that became complete: length, CRC32C, then the record in postcard, and its place
-//!            if it is in a segment
+//!            if it is in a segment. That of an incomplete file ends with some of its chunks
 //! ```
 //! Records are appended. When the index has doubled, it is rewritten without the files that left the cache. So its size
 //! depends on the cache, and not on the number of epochs.
 
-use super::chunks::PAGE_BYTES;
+use super::chunks::{ChunkRecord, PAGE_BYTES};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey, InodeId, Version};
 use parking_lot::Mutex;
@@ -42,7 +42,10 @@ const REWRITTEN_BYTES_MIN: u64 = 1 << 20;
 /// A member of a segment is one chunk, so it is stored whole or not at all.
 pub(super) const MEMBER_BYTES_MAX: u64 = super::CHUNK_BYTES;
 
-/// A complete file in the index.
+/// A record of an incomplete file has at most so many chunks: about 1 MiB.
+const RECORD_CHUNKS_MAX: usize = 1024;
+
+/// A file in the index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IndexRecord {
     ino: u64,
@@ -54,6 +57,10 @@ pub(super) struct IndexRecord {
     /// It follows the other fields, where earlier releases do not look. They find no file `name`, and drop the record.
     #[serde(skip)]
     pub place: Option<SegmentPlace>,
+    /// Parts of a file without `checksums`, in addition to those of the records since its last one without parts. They follow
+    /// a place that means nothing, because earlier releases expect one.
+    #[serde(skip)]
+    pub chunks: Vec<ChunkRecord>,
 }
 
 /// Where a file begins that shares a [segment](super::segments) with others.
@@ -73,7 +80,14 @@ impl SegmentPlace {
 
 impl IndexRecord {
     pub fn new(key: FileKey, len: u64, name: u64, checksums: Vec<u32>) -> Self {
-        IndexRecord { ino: key.ino.0, version: key.version.0, len, name, checksums, place: None }
+        IndexRecord { ino: key.ino.0, version: key.version.0, len, name, checksums, place: None, chunks: Vec::new() }
+    }
+
+    /// The records that replace all earlier ones of a file by these chunks.
+    pub fn of_chunks(key: FileKey, len: u64, name: u64, chunks: &[ChunkRecord]) -> Vec<IndexRecord> {
+        let empty = IndexRecord::new(key, len, name, Vec::new());
+        let parts = chunks.chunks(RECORD_CHUNKS_MAX).map(|some| IndexRecord { chunks: some.to_vec(), ..empty.clone() });
+        [empty.clone()].into_iter().chain(parts).collect()
     }
 
     pub fn in_segment(self, place: SegmentPlace) -> Self {
@@ -300,7 +314,8 @@ fn header(cluster: ClusterId) -> Vec<u8> {
 fn encode(record: &IndexRecord) -> Result<Vec<u8>> {
     let body = match record.place {
         Some(place) => postcard::to_allocvec(&(record, place)),
-        None => postcard::to_allocvec(record),
+        None if record.chunks.is_empty() => postcard::to_allocvec(record),
+        None => postcard::to_allocvec(&(record, SegmentPlace { segment: record.name, offset: 0 }, &record.chunks)),
     };
     let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode a record of the cache's index", error))?;
     let mut bytes = Vec::with_capacity(8 + body.len());
@@ -377,8 +392,15 @@ fn parse_record(bytes: &[u8]) -> Option<(IndexRecord, &[u8])> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    let (record, place): (IndexRecord, _) = postcard::take_from_bytes(body).ok()?;
-    Some((if place.is_empty() { record } else { record.in_segment(postcard::from_bytes(place).ok()?) }, rest))
+    let (record, tail): (IndexRecord, _) = postcard::take_from_bytes(body).ok()?;
+    if tail.is_empty() {
+        return Some((record, rest));
+    }
+    let record = match postcard::take_from_bytes(tail).ok()? {
+        (place, []) => record.in_segment(place),
+        (_, chunks) => IndexRecord { chunks: postcard::from_bytes(chunks).ok()?, ..record },
+    };
+    Some((record, rest))
 }
 
 /// A record for tests.

@@ -151,6 +151,11 @@ impl InflightFetches {
         uncovered(range.clone(), self.near(&range).map(|fetch| fetch.range.clone()))
     }
 
+    /// Where the first fetch within a range begins, or the end of the range. Its first byte is not being fetched.
+    pub fn idle_end(&self, range: Range<u64>) -> u64 {
+        self.near(&range).map(|fetch| fetch.range.start).find(|&start| start > range.start).unwrap_or(range.end)
+    }
+
     /// The bytes of all fetches.
     pub fn bytes(&self) -> u64 {
         self.all().map(|fetch| fetch.range.end - fetch.range.start).sum()

@@ -1,12 +1,20 @@
-//! [`MachineCache`]: pages that the processes of a machine store once, within one limit (docs/decisions/0136-machine-cache.md).
+//! [`MachineCache`]: pages that the processes of a machine store once, within one limit (docs/internals/cache.md).
 //!
 //! No process owns it, and none has its index in memory. Only allocation takes a lock. The checksum of a page covers its
 //! file and offset too, so a race, a killed process or a power cut can only cause a miss. All calls block on the disk.
 
 mod ledger;
+mod page_search;
 mod page_table;
 mod recency;
+mod resize;
+mod transaction;
 
+pub(super) use ledger::RegionReader;
+pub(super) use page_table::{CLAIM_DEADLINE, DiskWait, PageLookup, PagePresence};
+pub(super) use transaction::{PageClaim, PageRefusal, PageTransaction};
+
+use super::builder::CACHE_BYTES_DEFAULT;
 use super::chunks::{PAGE_BYTES, widen};
 use super::disk::{self, Disk};
 use super::disk_health::DiskHealth;
@@ -16,9 +24,9 @@ use crate::ids::ClusterId;
 use crate::policy::DataFile;
 use crate::private_dir::make_private;
 use bytes::Bytes;
-use ledger::{AllocationRule, Ledger, LedgerFile, PagePlace, RegionLayout};
-pub(super) use page_table::{CLAIM_DEADLINE, DiskWait, PageLookup};
-use page_table::{PageSlot, PageState, PageTable};
+use ledger::{Ledger, LedgerFile, PagePlace, RegionLayout};
+use page_search::PageSearch;
+use page_table::{PageSlot, PageTable};
 use parking_lot::Mutex;
 use recency::LocalRecency;
 use rustix::fs::Advice;
@@ -35,78 +43,62 @@ const UNREPORTED_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct MachineCache {
     layout: RegionLayout,
     ledger: LedgerFile,
-    table: PageTable,
+    /// The first gets new pages. The others are those of earlier limits.
+    tables: Vec<PageTable>,
     /// Each process holds a shared lock on it.
-    pages: File,
+    pages: Arc<File>,
     recency: Mutex<LocalRecency>,
     used_bytes: AtomicU64,
     health: Arc<DiskHealth>,
 }
 
-/// What the cache has of consecutive pages.
-#[derive(Debug)]
-pub(super) enum PageRun {
-    Stored(Bytes),
-    /// Another reader is fetching them.
-    Awaited,
-    Missing(Vec<PageLookup>),
-}
-
-/// The result of [`MachineCache::claim`] for one page.
-#[derive(Debug)]
-pub(super) enum PageGrant {
-    /// The caller must fill or release it.
-    Claimed(PageClaim),
-    /// Another reader was faster.
-    Awaited,
-    Refused,
-}
-
-/// A page that has its space. Other readers wait for it until [`CLAIM_DEADLINE`].
-#[derive(Debug)]
-pub(super) struct PageClaim {
-    page: PageLookup,
-    slot: PageSlot,
-}
-
 impl MachineCache {
-    /// Joins the processes that use a directory, and takes their limit. Without any, another limit or cluster empties it.
-    pub fn open(dir: &Path, cluster: ClusterId, limit_bytes: u64, health: Arc<DiskHealth>) -> Result<MachineCache> {
+    /// Joins the processes that use a directory, and takes their limit. Without any, it keeps what fits into a new limit.
+    /// Without a limit, it takes the stored one.
+    pub fn open(dir: &Path, cluster: ClusterId, limit: Option<u64>, health: Arc<DiskHealth>) -> Result<MachineCache> {
         make_private(dir)?;
-        let limit_bytes = limit_bytes.min(disk::disk_bytes(dir).map(|it| if it == 0 { u64::MAX } else { it })?);
-        let wanted = RegionLayout::new(cluster, limit_bytes);
+        let disk_bytes = disk::disk_bytes(dir).map(|bytes| if bytes == 0 { u64::MAX } else { bytes })?;
         let ledger = LedgerFile::new(open_file(dir, "ledger")?);
-        let table = open_file(dir, "table")?;
         let pages = open_file(dir, "pages")?;
 
         let guard = ledger.lock_to_join()?;
         let is_alone = pages.try_lock().is_ok();
         pages.try_lock_shared().map_err(std::io::Error::from).io(|| format!("lock {}", dir.display()))?;
-        let mut found = match guard.read()? {
-            Some(found) if found.layout == wanted || !is_alone => found,
-            _ => {
-                table.set_len(0).and_then(|()| pages.set_len(0)).io(|| format!("empty {}", dir.display()))?;
-                Ledger::new(wanted)
-            }
-        };
-        let layout = found.layout;
-        if layout.cluster != wanted.cluster {
+        let found = guard.read()?;
+        let is_other = |found: &Ledger| found.layout.cluster != cluster.0;
+        if !is_alone && found.as_ref().is_some_and(is_other) {
             let message = format!("the cache {} is in use for another cluster: choose another one", dir.display());
             return Err(Error::new(ErrorKind::Conflict, message));
         }
+        let found = found.filter(|found| !is_other(found));
+        let limit_bytes = limit.or(found.as_ref().map(|found| found.layout.limit_bytes));
+        let wanted = RegionLayout::new(cluster, limit_bytes.unwrap_or(CACHE_BYTES_DEFAULT).min(disk_bytes));
+        let mut found = match found {
+            Some(found) if found.layout == wanted || !is_alone => found,
+            Some(found) => resize::resize(dir, &found, wanted, &pages)?,
+            None => {
+                let emptied = open_file(dir, "table")?.set_len(0).and_then(|()| pages.set_len(0));
+                emptied.io(|| format!("empty {}", dir.display()))?;
+                Ledger::new(wanted)
+            }
+        };
         found.advance(1);
         guard.write(&found)?;
+        let tables = resize::open_tables(dir, &found)?;
         drop(guard);
 
-        if layout != wanted {
-            let used = layout.limit_bytes;
-            tracing::warn!("a cache size of {limit_bytes} bytes does not apply: running processes share one of {used}");
+        let layout = found.layout;
+        if limit.is_some() && layout != wanted {
+            let (wanted, used) = (wanted.limit_bytes, layout.limit_bytes);
+            super::warn_user(&format!(
+                "a cache size of {wanted} bytes does not apply: running processes share one of {used}"
+            ));
         }
         Ok(MachineCache {
             layout,
             ledger,
-            table: PageTable::new(table, layout),
-            pages,
+            tables,
+            pages: Arc::new(pages),
             recency: Mutex::new(LocalRecency::new(found.clock())),
             used_bytes: found.used_bytes().into(),
             health,
@@ -122,98 +114,85 @@ impl MachineCache {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
+    /// The file of all pages.
+    pub fn pages(&self) -> &Arc<File> {
+        &self.pages
+    }
+
+    /// The offset of a page in that file.
+    pub fn position(&self, place: PagePlace) -> u64 {
+        self.layout.position(place)
+    }
+
     /// Orders have changed at the tick `now`. They have no use for what was last read before the tick `used_since`.
     pub fn note_orders(&self, now: u64, used_since: u64) {
         self.recency.lock().note_orders(now, used_since);
     }
 
-    /// Finds the pages of a range.
-    pub fn look_up(&self, file: DataFile, range: &Range<u64>, wait: DiskWait) -> Vec<PageLookup> {
-        self.table.look_up(file, widen(range, PAGE_BYTES, file.bytes), wait)
+    /// Begins to look for pages.
+    pub fn search(&self, wait: DiskWait) -> PageSearch<'_> {
+        let ledger = self.ledger.peek(wait).filter(|ledger| ledger.layout == self.layout);
+        if let Some(ledger) = &ledger {
+            self.used_bytes.store(ledger.used_bytes(), Ordering::Relaxed);
+        }
+        PageSearch::new(&self.tables, ledger, wait)
     }
 
-    /// Starts to read stored pages into the page cache.
-    pub fn request(&self, pages: &[PageLookup]) {
-        for run in pages.chunk_by(|page, next| self.continues(page, next)) {
-            if let Some(position) = self.stored_position(&run[0]) {
-                let bytes: u64 = run.iter().map(PageLookup::bytes).sum();
-                // Advice changes no result, and a file system may refuse it.
-                let _ = rustix::fs::fadvise(&self.pages, position, bytes.try_into().ok(), Advice::WillNeed);
-            }
+    /// Stored pages that follow each other are being read.
+    pub fn note_hit(&self, run: &[PageLookup], reader: RegionReader) {
+        if let PagePresence::Stored(place) = run[0].presence() {
+            let bytes = run.iter().map(PageLookup::bytes).sum();
+            self.recency.lock().note_hit(PagePlace { offset: 0, ..place }, bytes, reader);
         }
     }
 
-    /// Reads consecutive pages. Returns each run with its range in their file.
-    pub fn read_runs(&self, pages: &[PageLookup], wait: DiskWait) -> Vec<(Range<u64>, PageRun)> {
-        let read = |run: &[PageLookup]| {
-            let range = run[0].range.start..run[run.len() - 1].range.end;
-            match self.read_verified(run, wait) {
-                Some(bytes) => (range, PageRun::Stored(bytes)),
-                None if run[0].is_awaited() => (range, PageRun::Awaited),
-                None => (range, PageRun::Missing(run.to_vec())),
-            }
-        };
-        let runs = pages.chunk_by(|page, next| self.continues(page, next)).map(read).collect();
+    pub fn report_hits_when_due(&self) {
         let is_due = self.recency.lock().unreported_bytes() >= UNREPORTED_BYTES_MAX.min(self.layout.region_bytes());
-        if is_due && wait == DiskWait::Blocking {
-            self.transact(|_| Ok(()));
+        if is_due && let Some(transaction) = PageTransaction::begin(self) {
+            transaction.commit();
         }
-        runs
     }
 
-    /// Reads a range if all of it is stored.
-    pub fn read(&self, file: DataFile, range: &Range<u64>, wait: DiskWait) -> Option<Bytes> {
-        let pages = self.look_up(file, range, wait);
-        if pages.iter().any(|page| self.stored_position(page).is_none()) {
+    /// Reads a range if all of it is stored. Damaged pages leave the table.
+    pub fn read(&self, file: DataFile, range: &Range<u64>, reader: RegionReader, wait: DiskWait) -> Option<Bytes> {
+        let mut search = self.search(wait);
+        let pages = search.find(file, range);
+        if !pages.iter().all(|page| matches!(page.presence(), PagePresence::Stored(_))) {
             return None;
         }
         let mut pieces = Vec::new();
-        for (pages, run) in self.read_runs(&pages, wait) {
-            let PageRun::Stored(bytes) = run else { return None };
-            let start = range.start.saturating_sub(pages.start) as usize;
-            pieces.push(bytes.slice(start..(range.end.min(pages.end) - pages.start) as usize));
+        let mut damaged = Vec::new();
+        for run in pages.chunk_by(PageLookup::is_continued_by) {
+            let Some(bytes) = self.read_verified(run, wait) else {
+                damaged.extend_from_slice(run);
+                continue;
+            };
+            self.note_hit(run, reader);
+            let start = run[0].range.start;
+            let end = range.end.min(run[run.len() - 1].range.end);
+            pieces.push(bytes.slice(range.start.saturating_sub(start) as usize..(end - start) as usize));
+        }
+
+        if wait == DiskWait::Blocking && damaged.is_empty() {
+            self.report_hits_when_due();
+        } else if wait == DiskWait::Blocking
+            && let Some(mut transaction) = PageTransaction::begin(self)
+        {
+            transaction.forget(&damaged);
+            transaction.commit();
         }
         let is_exact = widen(range, PAGE_BYTES, file.bytes) == *range;
-        if is_exact && pieces.len() == 1 { pieces.pop() } else { Some(buffer_pool::concat(&pieces)) }
+        damaged.is_empty().then(|| if is_exact { buffer_pool::join(pieces) } else { buffer_pool::concat(&pieces) })
     }
 
-    /// Reserves space for pages that could not be read. Readers wanted `missed_bytes` of them.
-    pub fn claim(&self, missing: &[PageLookup], missed_bytes: u64, disk: &Disk) -> Vec<PageGrant> {
-        let refused = || missing.iter().map(|_| PageGrant::Refused).collect();
+    /// Locks the space for a reader that has missed so many bytes. `None` if the disk is disabled or the lock is held.
+    pub fn begin_claims(&self, missed_bytes: u64, disk: &Disk) -> Option<PageTransaction<'_>> {
         self.health.probe_when_due();
-        if missing.is_empty() || self.health.is_set_aside() {
-            return refused();
+        if self.health.is_set_aside() {
+            return None;
         }
-        let idle_before = self.recency.lock().idle_before();
-        let mut rule = AllocationRule { idle_before, free_bytes: disk.free_bytes(), is_exhausted: false };
-        let granted = self.transact(|ledger| {
-            let mut grants = Vec::with_capacity(missing.len());
-            for pages in missing.chunk_by(PageLookup::shares_bucket) {
-                let mut bucket = self.table.bucket(&pages[0])?;
-                for page in pages {
-                    let current = bucket.find(page);
-                    let place = match current.filter(|slot| ledger.has(slot.place)) {
-                        Some(slot) if slot.is_abandoned() => Some(slot.place),
-                        Some(slot) if slot.is_awaited() || current != page.slot => {
-                            grants.push(PageGrant::Awaited);
-                            continue;
-                        }
-                        // A damaged page gets a new place: after a crash, another page may have the same one.
-                        _ => None,
-                    };
-                    current.inspect(|slot| bucket.clear(slot));
-                    let number = bucket.free_number(|place| ledger.has(place));
-                    let place = number.and_then(|_| place.or_else(|| ledger.allocate(page.bytes(), &mut rule)));
-                    grants.push(number.zip(place).map_or(PageGrant::Refused, |(number, place)| {
-                        PageGrant::Claimed(PageClaim { slot: bucket.claim(number, page, place), page: page.clone() })
-                    }));
-                }
-                self.table.write_bucket(&bucket)?;
-            }
-            ledger.advance(missed_bytes);
-            Ok(grants)
-        });
-        granted.unwrap_or_else(refused)
+        let free_bytes = disk.free_bytes();
+        Some(PageTransaction::begin(self)?.for_claims(missed_bytes, free_bytes))
     }
 
     /// Stores the content of consecutive pages. Returns whether the disk took it.
@@ -229,62 +208,23 @@ impl MachineCache {
     /// Lets the next reader fill these pages.
     pub fn release(&self, claims: &[PageClaim]) {
         let slots: Vec<PageSlot> = claims.iter().map(|claim| claim.slot.abandoned()).collect();
-        if let Err(error) = self.table.write_slots(&slots) {
+        if let Err(error) = self.tables[0].write_slots(&slots) {
             self.note_failure(&error);
         }
     }
 
-    /// Stores those of some whole pages that no reader has stored or claimed. Returns whether the cache has them all now.
-    pub fn put(&self, file: DataFile, range: &Range<u64>, content: impl Fn(Range<u64>) -> Bytes, disk: &Disk) -> bool {
-        let mut missing = self.look_up(file, range, DiskWait::Blocking);
-        missing.retain(|page| page.slot.is_none_or(|slot| slot.is_abandoned()));
-        let mut has_all = true;
-        let mut claims = Vec::new();
-        for grant in self.claim(&missing, 0, disk) {
-            match grant {
-                PageGrant::Claimed(claim) => claims.push(claim),
-                PageGrant::Awaited => {}
-                PageGrant::Refused => has_all = false,
-            }
-        }
-        for run in claims.chunk_by(|claim, next| claim.page.range.end == next.page.range.start) {
-            has_all &= self.fill(run, &content(run[0].page.range.start..run[run.len() - 1].page.range.end));
-        }
-        has_all
-    }
-
     /// Gives `bytes` of the disk to a writer, or all that it has. Returns how many it has freed.
     pub fn free_disk(&self, bytes: u64) -> u64 {
+        let Some(mut transaction) = PageTransaction::begin(self) else { return 0 };
         let mut freed = 0;
-        self.transact(|ledger| {
-            while freed < bytes
-                && let Some(range) = ledger.evict_oldest()
-                && disk::punch(&self.pages, range.clone())
-            {
-                freed += range.end - range.start;
-            }
-            Ok(())
-        });
+        while freed < bytes
+            && let Some(range) = transaction.ledger.evict_oldest()
+            && disk::punch(&self.pages, range.clone())
+        {
+            freed += range.end - range.start;
+        }
+        transaction.commit();
         freed
-    }
-
-    /// Changes the ledger under its lock. `None` if the disk fails, or if a stopped process holds the lock.
-    fn transact<T>(&self, change: impl FnOnce(&mut Ledger) -> Result<T>) -> Option<T> {
-        let changed = self.ledger.lock().and_then(|guard| {
-            let mut ledger = guard.read()?.unwrap_or_else(|| Ledger::new(self.layout));
-            if ledger.layout != self.layout {
-                return Err(Error::new(ErrorKind::Conflict, "another process has replaced the shared cache"));
-            }
-            ledger.advance(1);
-            for (place, bytes) in self.recency.lock().take_hits(ledger.clock()) {
-                ledger.note_hits(place, bytes);
-            }
-            let changed = change(&mut ledger);
-            guard.write(&ledger)?;
-            self.used_bytes.store(ledger.used_bytes(), Ordering::Relaxed);
-            changed
-        });
-        changed.inspect_err(|error| self.note_failure(error)).ok()
     }
 
     fn note_failure(&self, error: &Error) {
@@ -293,22 +233,8 @@ impl MachineCache {
         }
     }
 
-    fn stored_position(&self, page: &PageLookup) -> Option<u64> {
-        let slot = page.slot.filter(|slot| matches!(slot.state, PageState::Stored { .. }))?;
-        Some(self.layout.position(slot.place))
-    }
-
-    /// Whether two pages belong to one run.
-    fn continues(&self, page: &PageLookup, next: &PageLookup) -> bool {
-        match (self.stored_position(page), self.stored_position(next)) {
-            (None, None) => page.is_awaited() == next.is_awaited(),
-            (Some(_), Some(_)) => page.slot.map(|it| it.place.after(page.bytes())) == next.slot.map(|it| it.place),
-            _ => false,
-        }
-    }
-
     fn read_verified(&self, run: &[PageLookup], wait: DiskWait) -> Option<Bytes> {
-        let position = self.stored_position(&run[0])?;
+        let position = self.position(run[0].slot?.place);
         let bytes: u64 = run.iter().map(PageLookup::bytes).sum();
         let content = match wait {
             // A file that ends too early is what a power cut leaves, and no fault of the disk.
@@ -320,25 +246,20 @@ impl MachineCache {
                 buffer_pool::fill(bytes as usize, |content| read(content).then_some(()).ok_or(())).ok()?
             }
         };
-        for (page, content) in run.iter().zip(content.chunks(PAGE_BYTES as usize)) {
-            if page.slot?.state != page.stored_state(content) {
-                return None;
-            }
-        }
-        self.recency.lock().note_hit(PagePlace { offset: 0, ..run[0].slot?.place }, bytes);
-        Some(content)
+        let is_intact = |(page, content): (&PageLookup, &[u8])| page.span().is_some_and(|span| span.matches(content));
+        run.iter().zip(content.chunks(PAGE_BYTES as usize)).all(is_intact).then_some(content)
     }
 
     fn write_pages(&self, claims: &[PageClaim], content: &[u8]) -> Result<()> {
         let mut rest = content;
         for run in claims.chunk_by(|claim, next| claim.slot.place.after(claim.page.bytes()) == next.slot.place) {
             let (bytes, after) = rest.split_at(run.iter().map(|claim| claim.page.bytes() as usize).sum());
-            disk::write_at(&self.pages, bytes, self.layout.position(run[0].slot.place))?;
+            disk::write_at(&self.pages, bytes, self.position(run[0].slot.place))?;
             rest = after;
         }
         let stored = |(claim, page): (&PageClaim, _)| PageSlot { state: claim.page.stored_state(page), ..claim.slot };
         let slots: Vec<PageSlot> = claims.iter().zip(content.chunks(PAGE_BYTES as usize)).map(stored).collect();
-        self.table.write_slots(&slots)
+        self.tables[0].write_slots(&slots)
     }
 }
 

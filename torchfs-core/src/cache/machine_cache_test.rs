@@ -1,6 +1,7 @@
 //! A machine cache with processes that die or stop, and with damaged files.
 
 use super::*;
+use crate::cache::chunks::cut;
 use crate::ids::FileKey;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -23,26 +24,36 @@ fn generated(number: u64) -> (DataFile, Bytes) {
 impl CacheUser {
     fn join(dir: &Path, limit_bytes: u64) -> CacheUser {
         let health = DiskHealth::new(dir.into());
-        let cache = MachineCache::open(dir, ClusterId(1), limit_bytes, health.clone()).unwrap();
+        let cache = MachineCache::open(dir, ClusterId(1), Some(limit_bytes), health.clone()).unwrap();
         CacheUser { cache, disk: Disk::unopened(dir.into(), health) }
     }
 
-    fn claim(&self, number: u64) -> Vec<PageGrant> {
+    fn claim(&self, number: u64) -> Result<Vec<PageClaim>, PageRefusal> {
         let (file, _) = generated(number);
-        self.cache.claim(&self.cache.look_up(file, &(0..file.bytes), DiskWait::Blocking), file.bytes, &self.disk)
+        let begun = self.cache.begin_claims(file.bytes, &self.disk);
+        let mut transaction = begun.ok_or(PageRefusal::Full)?;
+        let mut claims = Vec::new();
+        let mut refusal = PageRefusal::Full;
+        for page in cut(0..file.bytes, PAGE_BYTES) {
+            if let Some(region) = transaction.unneeded_region(|_| false).filter(|_| !transaction.has_room(&page)) {
+                transaction.evict(region);
+            }
+            transaction.claim(file, page, RegionReader::Other).map_or_else(|it| refusal = it, |it| claims.extend(it));
+        }
+        transaction.commit();
+        if claims.is_empty() { Err(refusal) } else { Ok(claims) }
     }
 
     /// Returns whether it was a hit, and stores the file otherwise.
     fn read(&self, number: u64) -> bool {
         let (file, content) = generated(number);
-        if let Some(found) = self.cache.read(file, &(0..file.bytes), DiskWait::Blocking) {
+        if let Some(found) = self.cache.read(file, &(0..file.bytes), RegionReader::Other, DiskWait::Blocking) {
             assert!(found == content, "file {number} has wrong bytes");
             return true;
         }
-        for (grant, page) in self.claim(number).into_iter().zip(content.chunks(PAGE_BYTES as usize)) {
-            if let PageGrant::Claimed(claim) = grant {
-                self.cache.fill(&[claim], page);
-            }
+        for claim in self.claim(number).unwrap_or_default() {
+            let page = content.slice(claim.range().start as usize..claim.range().end as usize);
+            self.cache.fill(&[claim], &page);
         }
         false
     }
@@ -81,11 +92,11 @@ fn a_dead_or_stopped_process_blocks_no_other() {
     let survivor = CacheUser::join(dir.path(), LIMIT_BYTES);
     let victim = CacheUser::join(dir.path(), LIMIT_BYTES);
     victim.read(1);
-    victim.claim(2);
-    assert!(matches!(survivor.claim(2)[0], PageGrant::Awaited));
+    victim.claim(2).unwrap();
+    assert!(matches!(survivor.claim(2), Err(PageRefusal::Taken { .. })));
 
     let stopped = victim.cache.ledger.lock().unwrap();
-    assert!(survivor.read(1) && matches!(survivor.claim(3)[0], PageGrant::Refused));
+    assert!(survivor.read(1) && matches!(survivor.claim(3), Err(PageRefusal::Full)));
     drop(stopped);
     drop(victim);
 
@@ -106,7 +117,38 @@ fn running_processes_set_the_limit_and_writers_get_the_disk() {
     [first, second].iter().for_each(|user| user.cache.pages.unlock().unwrap());
 
     let later = CacheUser::join(dir.path(), 2 * LIMIT_BYTES);
-    assert!(later.cache.limit_bytes() == 2 * LIMIT_BYTES && !later.read(1));
+    assert!(later.cache.limit_bytes() == 2 * LIMIT_BYTES && later.read(1));
     assert!(later.cache.free_disk(1) > 0 && later.cache.pages.metadata().unwrap().blocks() == 0);
     assert!(!later.read(1) && later.read(1));
+}
+
+#[test]
+fn a_process_without_a_limit_takes_the_stored_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let limit_of = |cluster| {
+        let cache =
+            MachineCache::open(dir.path(), ClusterId(cluster), None, DiskHealth::new(dir.path().into())).unwrap();
+        cache.pages.unlock().unwrap();
+        cache.limit_bytes()
+    };
+    CacheUser::join(dir.path(), LIMIT_BYTES).cache.pages.unlock().unwrap();
+    assert_eq!(limit_of(1), LIMIT_BYTES);
+    assert_eq!(limit_of(2), CACHE_BYTES_DEFAULT.min(disk::disk_bytes(dir.path()).unwrap()));
+}
+
+#[test]
+fn any_limits_in_turn_keep_the_pages_that_fit_and_few_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut random = StdRng::seed_from_u64(1);
+    let mut stored = 0;
+    for round in 0..12 {
+        let user = CacheUser::join(dir.path(), random.random_range(4..2000) << 20);
+        // The table with the fewest pages is dropped.
+        let hits = (0..stored).filter(|&number| user.read(number)).count() as u64;
+        assert!(hits + 1 >= stored - stored / 4, "round {round}: {hits} of {stored}");
+        assert!(!user.read(stored) && user.read(stored));
+        stored += 1;
+        assert!(std::fs::read_dir(dir.path()).unwrap().count() <= 6);
+        user.cache.pages.unlock().unwrap();
+    }
 }

@@ -43,6 +43,7 @@
 //! - A random reader fetches the pages that it reads. A sequential one gets readahead, within one budget for all files.
 //! - Parts of open files are evicted, too. So a file may be larger than the cache.
 //! - No reader waits for a write to the disk, unless its file is pinned or being warmed.
+//! - Complete files outlast the process. Parts of files do if the cache was dropped, or its client was shut down.
 //! - Bytes that have no space, or cannot be written, are read through.
 //! - Each read from the disk is verified, and damaged bytes are fetched again. A disk that keeps failing gets no new content.
 //! - No reader waits longer than 16 s for a disk that hangs.
@@ -79,8 +80,10 @@ mod ranges;
 mod readahead;
 mod readers;
 mod reading;
+mod recorded_parts;
 mod room;
 mod segments;
+mod store;
 mod stream;
 mod unnamed;
 mod warm;
@@ -108,7 +111,7 @@ pub use instance_dir::check_entries;
 #[doc(hidden)]
 pub use instance_dir::{CacheLock, root_of_instance};
 pub(crate) use instance_dir::{GROUP_DIRECTORY, instance_dirs};
-pub(crate) use passing::{AdmissionPriority, DatasetDemand, PassingSource, WantedRange};
+pub(crate) use passing::PassingSource;
 pub(crate) use pins::PinnedPath;
 pub use prefetcher::{BatchSource, Prefetcher};
 pub(crate) use ranges::{RecordMemory, RecordRead};
@@ -116,6 +119,7 @@ pub use readahead::READ_BUFFER_BYTES_DEFAULT;
 pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
 pub(crate) use reading::{UncachedFile, whole_bytes_max};
+pub(crate) use store::{AdmissionPriority, DatasetDemand, WantedRange};
 #[doc(hidden)]
 pub use unnamed::called_by;
 pub(crate) use unnamed::{EpochReads, with_caller};
@@ -138,7 +142,6 @@ use disk::Disk;
 use entry::CacheEntry;
 use epochs::Epochs;
 use index_file::IndexRecord;
-use machine_cache::MachineCache;
 use pace::Pace;
 use parking_lot::Mutex;
 use peer_caches::PeerCaches;
@@ -149,11 +152,13 @@ use rustc_hash::FxHashMap;
 use segments::Segments;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
+use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
+use store::{ContentStore, FileStore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 use warm::Warmings;
@@ -254,9 +259,10 @@ struct Shared {
     buffers: Arc<ReadBuffers>,
     pins: PinFile,
     peers: PeerCaches,
-    /// With this, only pinned entries have files. The others record what this process has seen there.
-    machine: Option<Arc<MachineCache>>,
-    machine_writes: TaskTracker,
+    /// Pinned files are in the [`FileStore`] in any case.
+    store: Arc<dyn ContentStore>,
+    /// The writes of [groups](passing) whose bytes have arrived.
+    group_writes: TaskTracker,
     limit_bytes: u64,
     policies: (&'static str, Prefetch),
     has_own_policy: bool,
@@ -317,6 +323,7 @@ struct Counters {
     sibling_bytes: InstanceCounter,
     unkept_bytes: InstanceCounter,
     evictions: InstanceCounter,
+    prefetched_files: InstanceCounter,
 }
 
 impl Default for Counters {
@@ -329,7 +336,17 @@ impl Default for Counters {
             sibling_bytes: InstanceCounter::new(&metrics::CACHE_COPIED_BYTES),
             unkept_bytes: InstanceCounter::new(&metrics::CACHE_UNCACHED_BYTES),
             evictions: InstanceCounter::new(&metrics::CACHE_EVICTIONS),
+            prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),
         }
+    }
+}
+
+/// A small program has no subscriber for its log.
+pub(crate) fn warn_user(message: &str) {
+    if tracing::enabled!(tracing::Level::WARN) {
+        tracing::warn!("{message}");
+    } else {
+        writeln!(std::io::stderr(), "torchfs: {message}").ok();
     }
 }
 
@@ -350,7 +367,6 @@ struct Index {
     pace: Pace,
     prefetched: PrefetchedFiles,
     warmings: Warmings,
-    prefetched_files: InstanceCounter,
     /// Prefetched files that were evicted before a reader opened them.
     wasted_files: InstanceCounter,
 }
@@ -362,7 +378,7 @@ impl Cache {
         CacheBuilder::new(dir.into())
     }
 
-    fn new(settings: CacheBuilder, disk: Disk, records: Vec<IndexRecord>, machine: Option<MachineCache>) -> Cache {
+    fn new(settings: CacheBuilder, disk: Disk, records: Vec<IndexRecord>, store: Arc<dyn ContentStore>) -> Cache {
         let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes, .. } =
             settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
@@ -376,7 +392,6 @@ impl Cache {
             pace: Pace::default(),
             prefetched: PrefetchedFiles::default(),
             warmings: Warmings::default(),
-            prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
         };
         let has_own_policy = settings.has_own_eviction || settings.own_prefetch.is_some() || prefetch == Prefetch::None;
@@ -386,8 +401,8 @@ impl Cache {
         let buffers = ReadBuffers::new(read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let shared = Arc::new(Shared {
             peers: PeerCaches::new(&dir, disk.dir(), cluster),
-            machine: machine.map(Arc::new),
-            machine_writes: TaskTracker::new(),
+            store,
+            group_writes: TaskTracker::new(),
             disk,
             segments,
             descriptors: Descriptors::new(crate::descriptors::limit()),
@@ -409,8 +424,8 @@ impl Cache {
             incoming_bytes: AtomicU64::new(0),
             work: tokio::sync::Notify::new(),
         });
-        let evicted = shared.index().make_room(0);
-        shared.remove(&evicted);
+        shared.free_unrecorded_parts();
+        shared.shrink_to_limit();
         shared.remove_misplaced();
         Cache { shared }
     }
@@ -508,6 +523,7 @@ impl Cache {
     #[must_use]
     pub fn stats(&self) -> CacheStats {
         let counters = &self.shared.counters;
+        let used_bytes = self.shared.store.used_bytes(&self.shared);
         let index = self.shared.index();
         let usage = index.residency.usage();
         CacheStats {
@@ -518,10 +534,10 @@ impl Cache {
             sibling_bytes: counters.sibling_bytes.get(),
             unkept_bytes: counters.unkept_bytes.get(),
             evictions: counters.evictions.get(),
-            ahead_files: index.prefetched_files.get(),
+            ahead_files: counters.prefetched_files.get(),
             ahead_wasted: index.wasted_files.get(),
             files: index.residency.keys().len() as u64,
-            used_bytes: self.shared.machine.as_ref().map_or(usage.bytes, |it| it.used_bytes() + usage.pinned_bytes),
+            used_bytes,
             limit_bytes: self.shared.limit_bytes,
             pinned_files: usage.pinned_files,
             pinned_bytes: usage.pinned_bytes,
@@ -552,15 +568,18 @@ impl Shared {
 
     /// Whether prefetched files must stay in memory until they are read, because the disk may refuse them.
     fn prefetches_into_memory(&self) -> bool {
-        self.machine.is_some() || self.disk.health.is_set_aside()
+        self.store.has_other_writers() || self.disk.health.is_set_aside()
     }
 
-    /// Tells a machine cache that orders have changed.
+    /// The store that gets new content of a file.
+    fn store_of(&self, key: FileKey) -> &dyn ContentStore {
+        if self.store.has_other_writers() && self.index().is_private(key) { &FileStore } else { &*self.store }
+    }
+
+    /// Tells the store that orders have changed.
     fn note_orders(&self) {
-        if let Some(machine) = &self.machine {
-            let used_since = self.index().demand.as_ref().map_or(0, |demand| demand.used_since());
-            machine.note_orders(self.buffers.tick(), used_since);
-        }
+        let used_since = self.index().demand.as_ref().map_or(0, |demand| demand.used_since());
+        self.store.note_orders(self.buffers.tick(), used_since);
     }
 
     /// Leaves evicted entries to [`Shared::remove_evicted`].
@@ -595,7 +614,7 @@ impl Shared {
         }
     }
 
-    /// Records in the index that files are complete, for the next start and for other processes in the directory.
+    /// Adds records to the index, for the next start and for other processes in the directory.
     /// Blocks on the disk.
     fn complete(&self, records: &[IndexRecord]) {
         if records.is_empty() {
@@ -623,10 +642,22 @@ impl Shared {
 
 impl Index {
     fn add_found(&mut self, record: IndexRecord) {
-        let (key, bytes) = (record.key(), record.len);
-        self.residency.insert(DataFile { key, bytes }, InsertCause::Read, Arc::new(CacheEntry::found(record)));
-        self.residency.pin_found(key);
+        let key = record.key();
+        let bytes = if let Some(entry) = self.entry(key) {
+            entry.add_found(record.chunks)
+        } else {
+            let entry = Arc::new(CacheEntry::found(record));
+            let bytes = entry.stored_bytes();
+            self.residency.insert(entry.file(), InsertCause::Read, entry);
+            self.residency.pin_found(key);
+            bytes
+        };
         self.residency.add_bytes(key, bytes);
+    }
+
+    /// The entry of a file, unless it has another length.
+    fn entry_of(&self, file: DataFile) -> Option<&Arc<CacheEntry>> {
+        self.residency.get(file.key).map(|resident| &resident.content).filter(|entry| entry.len == file.bytes)
     }
 
     fn entry(&self, key: FileKey) -> Option<Arc<CacheEntry>> {

@@ -320,7 +320,7 @@ async fn open_files_give_way_to_writers_and_announced_orders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_that_lost_a_part_is_not_complete_after_a_restart() {
+async fn a_file_that_lost_a_part_keeps_the_others_after_a_restart() {
     let rig = PartsRig::new(32 * MIB);
     let shards = [rig.open(1, 8 * MIB), rig.open(2, 8 * MIB)];
     for shard in &shards {
@@ -333,9 +333,11 @@ async fn a_file_that_lost_a_part_is_not_complete_after_a_restart() {
     let PartsRig { cache, traffic, dir } = rig;
     drop((shards, cache));
     let rig = PartsRig { cache: Cache::builder(dir.path()).open().expect("opened"), traffic, dir };
-    assert_eq!(rig.cache.stats().used_bytes, 8 * MIB);
+    assert_eq!(rig.cache.stats().used_bytes, 15 * MIB);
     rig.open(2, 8 * MIB).scan(0..8 * MIB).await;
     assert_eq!(rig.fetched().await, 0);
+    rig.open(1, 8 * MIB).scan(0..8 * MIB).await;
+    assert_eq!(rig.fetched().await, MIB);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

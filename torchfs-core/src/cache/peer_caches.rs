@@ -66,7 +66,7 @@ impl PeerCaches {
     /// Blocks on the disk.
     pub fn read(&self, key: FileKey, len: u64, range: &Range<u64>) -> Option<Bytes> {
         let found = self.find(key);
-        let whole = found.into_iter().filter(|(_, record)| record.len == len);
+        let whole = found.into_iter().filter(|(_, record)| record.len == len && !record.checksums.is_empty());
         whole.filter_map(|(dir, record)| read_checked(&dir, &record, range)).next()
     }
 

@@ -100,7 +100,7 @@ impl PrefetchedFiles {
 
     pub fn add(&mut self, name: Option<&OrderName>, epoch: u64, entry: &CacheEntry) {
         let backoff = self.begin(name);
-        let tally = backoff.tally(entry.len, entry.len, true);
+        let tally = Arc::new(backoff.tally(entry.len, entry.len, true));
         entry.tally.get_or_init(|| Arc::downgrade(&tally));
         self.files.insert(entry.key, PrefetchedFile { name: name.cloned(), epoch, tally, idle: None });
     }

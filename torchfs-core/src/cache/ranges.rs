@@ -5,7 +5,7 @@ use super::chunks::{PAGE_BYTES, widen};
 use super::epochs::Availability;
 use super::readahead::ReadBuffers;
 use super::{BackoffReport, Cache, CachedFile};
-use crate::ids::{FileKey, InodeId};
+use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
 use crate::policy::{DataFile, OrderName};
@@ -25,7 +25,6 @@ pub(crate) struct RecordRead<'a> {
     pub name: &'a OrderName,
     /// The number of its epoch, and the entries of that.
     pub epoch: (u64, u64),
-    pub file: InodeId,
     pub found: Availability,
     /// Whether its bytes come from the memory of the order. Other reads count as reads when they reach the cache.
     pub is_prefetched: bool,
@@ -73,6 +72,11 @@ impl Cache {
         limit.saturating_sub(self.shared.index().residency.pins_bytes())
     }
 
+    /// Whether its evictions follow the next uses that a timeline knows.
+    pub(crate) fn knows_next_uses(&self) -> bool {
+        !self.shared.store.has_other_writers()
+    }
+
     /// Whether a timeline has the orders of this name.
     pub(crate) fn has_order(&self, name: &OrderName) -> bool {
         self.named_progress().iter().any(|(other, _)| other == name)
@@ -92,9 +96,13 @@ impl Cache {
         self.shared.counters.hits.add(count(Availability::Complete));
         self.shared.counters.misses.add(count(Availability::InFlight));
         let mut epochs = self.shared.epochs.lock();
-        for RecordRead { name, epoch: (epoch, entries), file, found, backoff, .. } in reads {
-            epochs.opened((Some(name), Some(*epoch)), *file, |_| *entries, *found);
-            epochs.note_backoff((Some(name), Some(*epoch)), *backoff);
+        let is_alike = |one: &RecordRead<'_>, next: &RecordRead<'_>| {
+            (one.epoch, one.found) == (next.epoch, next.found) && one.name == next.name
+        };
+        for alike in reads.chunk_by(is_alike) {
+            let RecordRead { name, epoch: (epoch, entries), found, .. } = alike[0];
+            epochs.count_opens((Some(name), Some(epoch)), entries, found, alike.len() as u64);
+            alike.iter().for_each(|read| epochs.note_backoff((Some(name), Some(epoch)), read.backoff));
         }
     }
 

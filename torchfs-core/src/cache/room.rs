@@ -132,17 +132,19 @@ impl Shared {
         }
     }
 
-    /// With a machine cache, empties the pinned entries that have no file. Other entries with a file move their content
-    /// there: they were pinned, or are from before the cache was shared. Blocks on the disk.
+    /// Beside a store with other writers, only pinned entries have files. This empties those that have none. Other entries with
+    /// a file move their content to the store: they were pinned, or are from before the cache was shared. Blocks on the disk.
     pub(super) fn remove_misplaced(self: &Arc<Self>) {
-        let Some(machine) = &self.machine else { return };
+        if !self.store.has_other_writers() {
+            return;
+        }
         let keys: Vec<FileKey> = self.index().residency.keys().collect();
         for key in keys {
             let is_private = self.index().is_private(key);
             let misplaced = self.index().entry(key).filter(|entry| entry.state().has_file != is_private);
             if let Some(hold) = misplaced.and_then(|entry| EntryHold::again(self, &entry)) {
                 if !is_private {
-                    hold.copy_to(machine);
+                    hold.copy_to_store();
                 }
                 hold.remove(Removal::All);
             }
@@ -172,23 +174,23 @@ impl Shared {
 
     /// Evicts content until `bytes` of the disk are free, or none is left. Returns how many were freed.
     pub(super) fn free_disk(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> u64 {
-        let mut freed = self.disk.remove_spares();
-        if let Some(machine) = &self.machine {
-            return freed + machine.free_disk(bytes.saturating_sub(freed));
+        let freed = self.disk.remove_spares();
+        freed + self.store.free_disk(self, bytes.saturating_sub(freed), purpose)
+    }
+
+    /// Evicts what exceeds the limit. A large file keeps the parts that fit. Blocks on the disk.
+    pub(super) fn shrink_to_limit(self: &Arc<Self>) {
+        loop {
+            let excess = self.index().residency.usage().bytes.saturating_sub(self.limit_bytes);
+            if excess == 0 || self.evict_next(excess, RoomFor::Prefetch).is_none() {
+                return;
+            }
         }
-        while freed < bytes
-            && let Some(more) = self.evict_next(bytes - freed, purpose)
-        {
-            freed += more;
-        }
-        // The files of the entries just evicted.
-        self.disk.remove_spares();
-        freed
     }
 
     /// Evicts one file, or about `bytes` of one. Returns how many bytes of the disk that frees, or `None` if nothing may be
     /// evicted.
-    fn evict_next(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> Option<u64> {
+    pub(super) fn evict_next(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> Option<u64> {
         let mut index = self.index();
         match index.victim(purpose)? {
             Victim::File(key) => {
@@ -247,6 +249,11 @@ impl Index {
             None if purpose == RoomFor::Writer => Some(Victim::Parts(self.oldest_open(since, |_| true)?, since)),
             None => None,
         }
+    }
+
+    /// Whether a file stays in the directory of this process, where no other one can evict it.
+    pub(super) fn is_private(&self, key: FileKey) -> bool {
+        self.residency.is_pinned(key.ino) || self.residency.get(key).is_some_and(|resident| resident.is_pinned())
     }
 
     fn is_demanded(&self, key: FileKey) -> bool {

@@ -5,22 +5,16 @@
 //! eviction deletes the file. A place is never used again.
 
 use super::chunks::{ChunkMap, PAGE_BYTES};
-use super::entry::{CacheEntry, EntryHold};
+use super::entry::CacheEntry;
 use super::index_file::{IndexRecord, SegmentPlace};
 use super::{RoomFor, Shared, disk};
-use crate::direct_io::AlignedBuffer;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use rustix::fs::Advice;
 use std::fs::File;
 use std::io::{IoSlice, Write};
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-
-/// Members keep the buffer of their common read if at most this part of it is padding. Otherwise they are copied.
-const PADDING_PART: u64 = 8;
 
 static PADDING: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
 
@@ -141,61 +135,6 @@ impl Shared {
             self.descriptors.close(segment);
         }
         Ok(file)
-    }
-
-    /// Reads those entries that are intact members, into one buffer. The disk gets all runs of neighbours at once. Blocks.
-    pub(super) fn read_members(&self, holds: &[&EntryHold]) -> Vec<Option<Bytes>> {
-        let place_of = |(at, hold): (usize, &&EntryHold)| Some((hold.entry.state().place?, hold.entry.len, at));
-        let mut members: Vec<_> = holds.iter().enumerate().filter_map(place_of).collect();
-        members.sort_unstable();
-        let (mut contents, now) = (vec![None; holds.len()], self.buffers.tick());
-        let mut runs = Vec::new();
-        for run in members.chunk_by(|one, next| are_adjacent((one.0, one.1), next.0)) {
-            let ((first, ..), (last, last_len, _)) = (run[0], run[run.len() - 1]);
-            let len = u64::from(last.offset - first.offset) + last_len;
-            if let Ok(file) = self.open_segment(first.segment) {
-                // Advice changes no result, and a file system may refuse it.
-                let _ = rustix::fs::fadvise(&file, first.offset.into(), len.try_into().ok(), Advice::WillNeed);
-                runs.push((first, len as usize, run));
-            }
-        }
-        let (mut buffer, mut filled) = (AlignedBuffer::take(runs.iter().map(|(_, len, _)| len).sum()), 0);
-        let mut intact = Vec::with_capacity(members.len());
-        for (first, len, run) in runs {
-            let file = self.open_segment(first.segment);
-            if file.is_ok_and(|file| file.read_exact_at(&mut buffer[filled..filled + len], first.offset.into()).is_ok())
-            {
-                for &(place, len, at) in run {
-                    let start = filled + (place.offset - first.offset) as usize;
-                    let range = start..start + len as usize;
-                    intact.extend(
-                        holds[at].entry.confirm_member(place, &buffer[range.clone()], now).then_some((at, range)),
-                    );
-                }
-            }
-            filled += len;
-        }
-        let (bytes, used) = (buffer.into_bytes(), intact.iter().map(|(_, range)| range.len() as u64).sum());
-        let is_shared = (filled as u64).saturating_sub(used) <= filled as u64 / PADDING_PART;
-        self.counters.cache_bytes.add(used);
-        for (at, range) in intact {
-            contents[at] = Some(if is_shared { bytes.slice(range) } else { Bytes::copy_from_slice(&bytes[range]) });
-        }
-        contents
-    }
-}
-
-impl CacheEntry {
-    /// Whether bytes that were read from a place are its content. A member loses its place before the hole is made, so
-    /// the read needed no lock.
-    fn confirm_member(&self, place: SegmentPlace, content: &[u8], now: u64) -> bool {
-        let mut state = self.state();
-        if state.place != Some(place) || !state.chunks.check(&(0..self.len)).is_some_and(|check| check.passes(content))
-        {
-            return false;
-        }
-        state.chunks.touch(&(0..self.len), now);
-        true
     }
 }
 

@@ -1,6 +1,7 @@
 //! Small files that pass a cache in groups: what they cost, and what stays of them after evictions, restarts and damage.
 
 use super::super::index_file::MEMBER_BYTES_MAX;
+use super::super::store::{ContentStore, FileStore, GroupPurpose, WantedGroup};
 use super::super::{AdmissionPriority, ByteSource, Cache, DatasetDemand, PassingSource, WantedRange};
 use super::*;
 use crate::ids::FileKey;
@@ -52,8 +53,8 @@ impl PassingSource for CountedGroup<'_> {
         stream::iter(reads).map(fetch).enumerate().boxed()
     }
 
-    fn deliver(&self, number: usize, content: Option<Bytes>) {
-        self.delivered.lock()[number] = content;
+    fn deliver(&self, number: usize, content: Result<Bytes>) {
+        self.delivered.lock()[number] = content.ok();
     }
 }
 
@@ -70,6 +71,10 @@ impl DatasetDemand for ReplacedInodes {
     }
 }
 
+fn whole(&file: &DataFile) -> WantedRange {
+    WantedRange { file, range: 0..file.bytes, has_hash: false, priority: AdmissionPriority::Needed }
+}
+
 /// Returns the contents, and how many files were fetched.
 async fn read_through(
     cache: &Cache,
@@ -78,13 +83,7 @@ async fn read_through(
     failing: Range<u64>,
 ) -> (Vec<Option<Bytes>>, u64) {
     let source = CountedGroup { files, fetches: 0.into(), failing, delivered: vec![None; files.len()].into() };
-    let wanted = |&file: &DataFile| WantedRange {
-        file,
-        range: 0..file.bytes,
-        has_hash: false,
-        priority: AdmissionPriority::Needed,
-    };
-    drop(cache.read_through(files.iter().map(wanted).collect(), Arc::new(ReplacedInodes(replaced)), &source).await);
+    drop(cache.read_through(files.iter().map(whole).collect(), Arc::new(ReplacedInodes(replaced)), &source).await);
     (source.delivered.into_inner(), source.fetches.into_inner())
 }
 
@@ -129,16 +128,13 @@ async fn a_group_is_one_file_and_its_neighbours_share_one_read() {
     let cache = open(dir.path(), 100);
     assert_eq!(pass(&cache, &files(0..100), 0..0).await, 100);
     assert_eq!(content_files(dir.path()).len(), 1);
-    let hold = |file: &DataFile| {
-        let entry = cache.shared.index().entry(file.key).expect("cached");
-        EntryHold::again(&cache.shared, &entry).expect("held")
-    };
     let wanted = files((50..90).rev().chain(0..40).chain([7]));
-    let holds: Vec<EntryHold> = wanted.iter().map(hold).collect();
+    let group = WantedGroup { ranges: wanted.iter().map(whole).collect(), purpose: GroupPurpose::Read };
+    let (found, _) = FileStore.look_up(&cache.shared, &group, group.pieces());
     let (idle, before) = (read_calls(), read_calls());
-    let read = cache.shared.read_members(&holds.iter().collect::<Vec<_>>());
-    assert_eq!(read_calls() - before - (before - idle), 3, "the repeated file divides its run");
-    assert!(read.into_iter().eq(wanted.iter().map(|&file| Some(content(file)))));
+    let read = found.stored.read(&group);
+    assert_eq!(read_calls() - before - (before - idle), 2);
+    assert!(read.len() == 81 && read.into_iter().all(|(piece, read)| read == Some(content(wanted[piece.number]))));
     assert_eq!(fetched_alone(&cache, wanted[3]).await, 0);
     let ready = cache.with_content(wanted[4], Bytes::copy_from_slice);
     assert!(ready.is_none_or(|ready| ready == content(wanted[4])));

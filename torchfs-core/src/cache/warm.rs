@@ -101,8 +101,18 @@ impl Warming {
         while !self.look(is_over) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        while !self.shared.index().count_more(self.number) {
-            crate::blocking::yield_now().await;
+        self.shared.settle_groups().await;
+        loop {
+            let Some((first, files)) = self.look(|list| list?.uncounted()) else { return };
+            let shared = self.shared.clone();
+            let asked = files.clone();
+            let stored = self.shared.disk.health.run(move || Ok(shared.store.stored_bytes(&shared, &asked))).await;
+            let stored = stored.unwrap_or_else(|_| vec![0; files.len()]);
+            let mut index = self.shared.index();
+            let whole: Vec<bool> = files.iter().zip(stored).map(|(file, bytes)| index.has_whole(file, bytes)).collect();
+            if let Some(list) = index.warmings.lists.get_mut(&self.number) {
+                list.count(first, &whole);
+            }
         }
     }
 
@@ -210,21 +220,22 @@ enum FetchStatus {
 }
 
 impl Cache {
-    /// Starts to fetch files into the cache: those of `order`, by index, or all as listed. Examines each of them first.
+    /// Starts to fetch files into the cache: those of `order`, by index, or all as listed. Examines each of them first,
+    /// which may block on the disk.
     #[must_use]
     pub fn warm(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> Warming {
         let (list, cached) = self.shared.select(files, order);
         // The user needs these files, so they are evicted later than others.
         for cached in cached.chunks(FILES_PER_LOCK) {
-            let mut index = self.shared.index();
-            cached.iter().for_each(|&at| index.residency.touch(files.files()[at as usize].key));
+            let cached: Vec<DataFile> = cached.iter().map(|&at| files.files()[at as usize]).collect();
+            self.shared.store.touch(&self.shared, &cached);
         }
         let number = self.shared.index().warmings.add(list);
         self.shared.work.notify_one();
         Warming { shared: self.shared.clone(), number }
     }
 
-    /// How much of some files is cached. Fetches nothing.
+    /// How much of some files is cached. Fetches nothing, and may block on the disk.
     #[must_use]
     pub fn warmth(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> CacheCoverage {
         self.shared.select(files, order).0.coverage()
@@ -239,7 +250,7 @@ impl Cache {
 
 impl Shared {
     /// Selects the files that fit. Also returns the indices of those that are already cached.
-    fn select(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> (WarmList, Vec<u32>) {
+    fn select(self: &Arc<Self>, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> (WarmList, Vec<u32>) {
         let order = order.unwrap_or_else(|| (0..files.files().len() as u32).collect());
         // Pinned files have their space already.
         let mut room = self.room_bytes().saturating_sub(self.index().residency.pins_bytes());
@@ -255,13 +266,16 @@ impl Shared {
         };
         let mut cached = Vec::new();
         for part in order.chunks(FILES_PER_LOCK) {
+            let listed: Vec<DataFile> = part.iter().map(|&at| files.files()[at as usize]).collect();
+            let stored = self.store.stored_bytes(self, &listed);
             let index = self.index();
-            for &at in part {
+            for (&at, stored_bytes) in part.iter().zip(stored) {
                 if list.selections[at as usize] != WarmChoice::NotRequested {
                     continue;
                 }
                 let file = files.files()[at as usize];
-                let (is_cached, stays) = (is_whole(&index.residency, &file), index.residency.is_pinned(file.key.ino));
+                let is_cached = index.has_whole(&file, stored_bytes);
+                let stays = index.residency.is_pinned(file.key.ino);
                 let fits = stays || file.bytes <= room;
                 room -= if fits && !stays { file.bytes } else { 0 };
                 list.warmth.room_bytes += if stays { file.bytes } else { 0 };
@@ -269,14 +283,14 @@ impl Shared {
                 cached.extend(is_cached.then_some(at));
             }
         }
-        list.select_part(&order, room, &self.index().residency);
+        list.select_part(&order, room, |file| self.store.stored_bytes(self, &[file])[0]);
         list.pending.reverse();
         (list, cached)
     }
 
     /// How much the cache can store, given its limit and the free space of its disk.
     pub(super) fn room_bytes(&self) -> u64 {
-        let used_bytes = self.index().residency.usage().bytes;
+        let used_bytes = self.store.used_bytes(self);
         self.limit_bytes.min(used_bytes.saturating_add(self.disk.free_bytes()))
     }
 }
@@ -294,14 +308,15 @@ impl WarmList {
     }
 
     /// Gives the space that whole files leave to the first large file that does not fit.
-    fn select_part(&mut self, order: &[u32], room: u64, residency: &ResidencyEngine<Arc<CacheEntry>>) {
+    fn select_part(&mut self, order: &[u32], room: u64, stored_bytes: impl Fn(DataFile) -> u64) {
         let (files, bytes) = (self.files.files(), room / CHUNK_BYTES * CHUNK_BYTES);
         let is_large = |at: u32| (SMALL_FILE_BYTES_MAX + 1..=CACHED_FILE_BYTES_MAX).contains(&files[at as usize].bytes);
         let is_left_out = |at: u32| self.selections[at as usize] == WarmChoice::NoRoom;
         let Some(at) = order.iter().copied().find(|&at| bytes > 0 && is_left_out(at) && is_large(at)) else { return };
         let file = files[at as usize];
-        if !is_whole(residency, &file) {
-            self.part = Some(PartSelection { at, bytes, cached_bytes: stored_bytes(residency, &file).min(bytes) });
+        let stored_bytes = stored_bytes(file);
+        if stored_bytes < file.bytes {
+            self.part = Some(PartSelection { at, bytes, cached_bytes: stored_bytes.min(bytes) });
             self.selections[at as usize] = WarmChoice::Part;
             self.pending.push(at);
         }
@@ -327,26 +342,39 @@ impl WarmList {
         }
     }
 
-    /// Counts some more files. Returns whether these were the last.
-    fn count_more(&mut self, is_whole: impl Fn(&DataFile) -> bool) -> bool {
+    /// The next files of the final count, with the index of the first.
+    fn uncounted(&self) -> Option<(usize, Vec<DataFile>)> {
+        let first = self.final_count.next;
+        let requested = |(&file, selection): (&DataFile, &WarmChoice)| match selection {
+            // An empty file costs no look-up.
+            WarmChoice::NotRequested => DataFile { bytes: 0, ..file },
+            _ => file,
+        };
+        let rest = self.files.files().iter().zip(&self.selections).skip(first);
+        Some((first, rest.take(FILES_PER_LOCK).map(requested).collect())).filter(|_| first < self.selections.len())
+    }
+
+    /// Counts these files, unless another caller was faster.
+    fn count(&mut self, first: usize, are_whole: &[bool]) {
         let files = self.files.files();
         let FinalCount { next, warmth } = &mut self.final_count;
-        if *next == files.len() {
-            return true;
+        if *next != first {
+            return;
         }
-        let end = files.len().min(*next + FILES_PER_LOCK);
-        for (file, selection) in files[*next..end].iter().zip(&self.selections[*next..end]) {
+        let end = first + are_whole.len();
+        for ((file, selection), &is_whole) in files[first..end].iter().zip(&self.selections[first..end]).zip(are_whole)
+        {
             match selection {
                 WarmChoice::NotRequested => {}
                 WarmChoice::Part => warmth.note_left_out(*file),
-                _ if is_whole(file) => warmth.note_cached(*file),
+                _ if is_whole => warmth.note_cached(*file),
                 WarmChoice::NoRoom => warmth.note_left_out(*file),
                 WarmChoice::Selected => {}
             }
         }
         *next = end;
         if end < files.len() {
-            return false;
+            return;
         }
         let FinalCount {
             warmth: CacheCoverage { cached_files, cached_bytes, left_out_files, left_out_bytes, .. }, ..
@@ -358,7 +386,6 @@ impl WarmList {
             left_out_bytes,
             ..std::mem::take(&mut self.warmth)
         };
-        true
     }
 
     /// Records whether a file has arrived.
@@ -448,19 +475,16 @@ impl Warmings {
     }
 }
 
-fn is_whole(residency: &ResidencyEngine<Arc<CacheEntry>>, file: &DataFile) -> bool {
-    file.bytes == 0 || residency.get(file.key).is_some_and(|resident| resident.content.is_whole())
-}
-
 fn stored_bytes(residency: &ResidencyEngine<Arc<CacheEntry>>, file: &DataFile) -> u64 {
     residency.get(file.key).map_or(0, |resident| resident.content.stored_bytes())
 }
 
 impl Index {
-    /// Counts more cached files of a request that has nothing left to fetch. Returns whether it is finished.
-    fn count_more(&mut self, number: u64) -> bool {
-        let Index { residency, warmings, .. } = self;
-        warmings.lists.get_mut(&number).is_none_or(|list| list.count_more(|file| is_whole(residency, file)))
+    /// Whether a file is cached, of which the store has so many bytes. Its entry may have them in memory, or as a pinned copy.
+    fn has_whole(&self, file: &DataFile, stored_bytes: u64) -> bool {
+        file.bytes == 0
+            || (stored_bytes == file.bytes && !self.is_private(file.key))
+            || self.entry_of(*file).is_some_and(|entry| entry.is_whole())
     }
 
     /// Counts the files of a request that have arrived.

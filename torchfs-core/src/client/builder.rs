@@ -529,7 +529,7 @@ impl Client {
 /// Opens the cache, and what lies in its directory: writes saved for recovery, and pins. It leaves `owner_bytes` of its
 /// size to a cache group. Blocks on the disk.
 fn open_cache(
-    cache: CacheBuilder,
+    mut cache: CacheBuilder,
     owner_bytes: u64,
     cluster: ClusterId,
     is_tolerated: impl Fn(&Path, &Error) -> bool,
@@ -537,7 +537,9 @@ fn open_cache(
 ) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>, u64)> {
     let shared_root = cache.is_shared.then(|| cache.dir.clone());
     let limit_bytes = cache.max_bytes;
-    let cache = cache.max_bytes(limit_bytes - owner_bytes).source_id(cluster.0).open_or_set_aside(is_tolerated)?;
+    cache.max_bytes -= owner_bytes;
+    cache.has_limit |= owner_bytes > 0;
+    let cache = cache.source_id(cluster.0).open_or_set_aside(is_tolerated)?;
     let recovery = RecoveryStore::open(&cache, limit_bytes, cluster, mirror);
     // Of the processes that share a limit, only the first serves the group.
     let served_bytes = if shared_root.is_none_or(|root| root == cache.dir()) { owner_bytes } else { 0 };

@@ -10,12 +10,12 @@ use super::files::shared::SharedFile;
 use super::publishing::directory::split_staged;
 use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
 use crate::RemotePath;
+use crate::cache::warn_user;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
-use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -48,13 +48,8 @@ impl Client {
             return self.note_discarded(target);
         }
         let path = shown(&target.path);
-        let message = format!("the upload to {path} was dropped, which cancels it: call `commit` or `abort`");
-        if tracing::enabled!(tracing::Level::WARN) {
-            tracing::warn!("{message}");
-        } else {
-            // No call will report a forgotten commit.
-            writeln!(std::io::stderr(), "torchfs: {message}").ok();
-        }
+        // No call will report a forgotten commit.
+        warn_user(&format!("the upload to {path} was dropped, which cancels it: call `commit` or `abort`"));
 
         // A link may lead into a staged directory.
         self.note_known_loss(target);

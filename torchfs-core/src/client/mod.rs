@@ -258,7 +258,7 @@ impl Client {
             self.finish_filling(CLEANUP_DEADLINE).await;
             self.release_uncommitted(CLEANUP_DEADLINE).await;
             if let Some(cache) = &self.inner.cache {
-                tokio::time::timeout(CLEANUP_DEADLINE, cache.settle()).await.ok();
+                tokio::time::timeout(CLEANUP_DEADLINE, cache.close()).await.ok();
             }
             tokio::time::timeout(CLEANUP_DEADLINE, self.namespace().leave()).await.ok();
             synced

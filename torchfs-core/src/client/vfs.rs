@@ -1,5 +1,6 @@
 //! [`Vfs`]: what a mount needs from a client besides its namespace and its files.
 
+use super::orders::records::PrefetchedRecord;
 use super::recovery::store::RecoveryStore;
 use super::{Client, File, OpenMode};
 use crate::blocking::blocking;
@@ -9,7 +10,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::{Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, RenameMode};
 use crate::namespace::{LockTable, staging_name};
-use crate::policy::DataFile;
+use crate::policy::{DataFile, OrderName};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,6 +155,28 @@ impl Vfs<'_> {
             Some(content) => Some(use_content(&content)),
             None => inner.cache.as_ref()?.with_content(file, use_content),
         }
+    }
+
+    /// The unread whole files at some places of an order. They end with the epoch of the place before.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unread_files(self, order: Option<&OrderName>, places: Range<u64>) -> Vec<Option<DataFile>> {
+        let inner = &self.client.inner;
+        let in_memory = order.and_then(|name| inner.orders.records.unread_files(name, places.clone()));
+        in_memory.or_else(|| Some(inner.cache.as_ref()?.unread_files(order, places))).unwrap_or_default()
+    }
+
+    /// Counts an announced file as opened and read. Its reader gets the pages that [`Vfs::with_content`] has provided.
+    #[doc(hidden)]
+    pub fn count_as_read(self, file: DataFile) {
+        let _entered = self.client.home().enter();
+        let inner = &self.client.inner;
+        if let Some(expected) = inner.orders.records.take_file(file) {
+            expected.record.inspect(PrefetchedRecord::note_needed_whole);
+        } else if let Some(cached) = inner.cache.as_ref().and_then(|cache| cache.opened(file)) {
+            cached.note_read_whole();
+        }
+        self.client.stripes().note_used(file.bytes);
     }
 
     /// Records an answered request of this client.

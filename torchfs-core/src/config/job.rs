@@ -27,13 +27,16 @@ pub const GROUP_LISTEN_VARIABLE: &str = "TORCHFS_GROUP_LISTEN";
 
 const RETRY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
+/// The size of a new cache.
+pub const CACHE_SIZE_DEFAULT: CacheSize = CacheSize::Bytes(CACHE_BYTES_DEFAULT);
+
 /// The settings of a job. [`ClientBuilder::for_job`](crate::ClientBuilder::for_job) applies them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSettings {
     /// The parent of the cache's directory.
     pub cache_dir: Option<PathBuf>,
-    /// A percentage refers to the disk.
-    pub cache_size: CacheSize,
+    /// A percentage refers to the disk. Without a size, a shared cache keeps its own.
+    pub cache_size: Option<CacheSize>,
     /// The budget of each process.
     pub memory: Option<MemorySize>,
     /// How long operations wait in an outage.
@@ -55,8 +58,13 @@ pub struct JobGroup {
 
 impl Default for JobSettings {
     fn default() -> Self {
-        let cache_size = CacheSize::Bytes(CACHE_BYTES_DEFAULT);
-        JobSettings { cache_dir: None, cache_size, memory: None, retry_timeout: RETRY_TIMEOUT_DEFAULT, group: None }
+        JobSettings {
+            cache_dir: None,
+            cache_size: None,
+            memory: None,
+            retry_timeout: RETRY_TIMEOUT_DEFAULT,
+            group: None,
+        }
     }
 }
 
@@ -82,7 +90,7 @@ impl JobSettings {
         let timeout = parsed(variables, TIMEOUT_VARIABLE, str::parse)?;
         Ok(JobSettings {
             cache_dir: variables(CACHE_DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from),
-            cache_size: parsed(variables, CACHE_SIZE_VARIABLE, str::parse)?.unwrap_or(defaults.cache_size),
+            cache_size: parsed(variables, CACHE_SIZE_VARIABLE, str::parse)?,
             memory: parsed(variables, MEMORY_VARIABLE, str::parse)?,
             retry_timeout: timeout.map_or(defaults.retry_timeout, |TimeSpan(time)| time),
             group: parsed(variables, GROUP_VARIABLE, group_name)?.map(|name| JobGroup { name, size, listen }),
@@ -98,7 +106,8 @@ impl JobSettings {
     }
 
     pub(crate) fn cache_in(&self, dir: PathBuf) -> Result<CacheBuilder> {
-        let bytes = self.cache_size.of(disk_bytes(&dir)?);
+        let Some(size) = self.cache_size else { return Ok(Cache::builder(dir)) };
+        let bytes = size.of(disk_bytes(&dir)?);
         Ok(Cache::builder(dir).max_bytes(bytes))
     }
 }
@@ -158,7 +167,7 @@ mod tests {
     #[test]
     fn each_variable_counts_and_a_bad_one_is_named() {
         let job = with_bad("").unwrap();
-        assert_eq!((job.cache_size.of(0), job.retry_timeout.as_secs()), (4 << 20, 120));
+        assert_eq!((job.cache_size.unwrap().of(0), job.retry_timeout.as_secs()), (4 << 20, 120));
         assert_eq!(MemorySize::budget(job.memory).stats().unwrap().budget_bytes, 1 << 30);
         let group = job.group.unwrap().options(1000);
         assert_eq!((&*group.name, group.size_bytes, group.listen.as_deref()), ("job7", Some(250), Some("host:7")));

@@ -1,6 +1,6 @@
 //! [`FileContent`]: one committed version of a file. It alone turns extents into [locations](Location).
 
-use super::location::{FileRange, LazyFile, Location, ORIGIN_PART_BYTES, OriginPart};
+use super::location::{FileRange, LazyFile, Location, ORIGIN_PART_BYTES, OriginPart, RangeParts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
 use crate::layout::{Extent, ExtentMap, Stripe};
@@ -190,8 +190,9 @@ impl FileContent {
     }
 
     /// Returns the location of each byte of a range, in order.
-    pub(crate) fn locate(&self, range: Range<u64>) -> Result<Vec<(Range<u64>, Location)>> {
-        let (mut parts, mut end) = (Vec::with_capacity(1), range.start);
+    pub(crate) fn locate(&self, range: Range<u64>) -> Result<RangeParts> {
+        let mut parts = RangeParts::new();
+        let mut end = range.start;
         for extent in self.extents.within(range.clone()) {
             if end < extent.offset {
                 parts.push(self.gap(end..extent.offset)?);
@@ -216,7 +217,7 @@ impl FileContent {
         file: &Arc<LazyFile>,
         object: OriginObjectId,
         mut rest: Range<u64>,
-        parts: &mut Vec<(Range<u64>, Location)>,
+        parts: &mut RangeParts,
     ) {
         while !rest.is_empty() {
             let start = rest.start / ORIGIN_PART_BYTES * ORIGIN_PART_BYTES;

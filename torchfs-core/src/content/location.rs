@@ -5,6 +5,7 @@ use crate::integrity::FileHash;
 use crate::layout::{Profile, Stripe};
 use crate::meta::OriginObjectId;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -48,13 +49,16 @@ pub(crate) struct LazyFile {
     pub stored: Mutex<BTreeMap<u64, FileRange>>,
 }
 
+/// Most ranges have one part, which needs no allocation.
+pub(crate) type RangeParts = SmallVec<[(Range<u64>, Location); 1]>;
+
 /// A range of one version of a file, with all that is needed to read it.
 #[derive(Clone, Debug)]
 pub struct FileRange {
     pub(super) key: FileKey,
     pub(super) range: Range<u64>,
     /// Ranges of the file, in order. They cover `range`.
-    pub(super) parts: Vec<(Range<u64>, Location)>,
+    pub(super) parts: RangeParts,
     /// That of all its bytes, if it has one part.
     pub(super) hash: Option<FileHash>,
 }
@@ -62,7 +66,7 @@ pub struct FileRange {
 impl FileRange {
     /// A range that has one location.
     pub(crate) fn at(key: FileKey, range: Range<u64>, location: Location) -> Self {
-        FileRange { key, range: range.clone(), parts: vec![(range, location)], hash: None }
+        FileRange { key, range: range.clone(), parts: SmallVec::from_buf([(range, location)]), hash: None }
     }
 
     pub(crate) fn key(&self) -> FileKey {

@@ -83,6 +83,11 @@ impl RangeReader {
         self.stripes.traffic().used_bytes
     }
 
+    /// The storage nodes that its client has read from lately.
+    pub(crate) fn nodes_in_use(&self) -> u64 {
+        self.stripes.read_nodes_in_use() as u64
+    }
+
     pub(crate) fn has_group(&self) -> bool {
         self.group.is_some()
     }

@@ -43,14 +43,15 @@ impl ListedRows {
         self.positions.as_ref().map_or(row, |positions| positions[row as usize])
     }
 
-    fn path(&self, position: u32) -> Vec<u8> {
+    /// The whole path of a file, in pieces.
+    fn path(&self, position: u32) -> [&[u8]; 4] {
         let [directory, name] = self.listing.get(position as usize).1;
-        [b"/", self.listing.root(), directory, name].concat()
+        [b"/", self.listing.root(), directory, name]
     }
 
     pub fn describe(&self, row: u32) -> ViewRow {
         let position = self.position(row);
-        let mut name = self.path(position);
+        let mut name = self.path(position).concat();
         name.drain(..self.name_start);
         ViewRow { name, offset: 0, size: self.listing.file(position).bytes, hash: None }
     }
@@ -60,13 +61,20 @@ impl ListedRows {
         if matches!(self.scope, ListedScope::Frozen) {
             return client.open_listed(&self.listing, &positions);
         }
-        let paths: Vec<Vec<u8>> = positions.iter().map(|&position| self.path(position)).collect();
-        let entry = |(path, position)| match self.listing.file(position) {
+        let mut joined = Vec::new();
+        let mut append = |&position: &u32| {
+            let start = joined.len();
+            self.path(position).iter().for_each(|piece| joined.extend_from_slice(piece));
+            start..joined.len()
+        };
+        let bounds: Vec<_> = positions.iter().map(&mut append).collect();
+        let paths = bounds.into_iter().map(|bounds| &joined[bounds]);
+        let entry = |(path, position): (_, u32)| match self.listing.file(position) {
             // Another snapshot may get the path.
             file if file.key.version == FROZEN_VERSION => BatchEntry::file(path).of_version(file.key, file.bytes),
             _ => BatchEntry::file(path),
         };
-        let entries: Vec<_> = paths.iter().zip(positions).map(entry).collect();
+        let entries: Vec<_> = paths.zip(positions).map(entry).collect();
         client.open_batch(&entries).await
     }
 

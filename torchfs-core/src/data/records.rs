@@ -8,6 +8,8 @@ use super::source::ScanProgress;
 use crate::Progress;
 use crate::client::{Client, RecordRange, ViewRow};
 use crate::error::{Error, ErrorKind, Result};
+use crate::policy::DataFile;
+use crate::remote_path::RemotePath;
 use crate::snapshot_index::{HashedRecord, Selection, SelectionKind, TextLine};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -78,6 +80,12 @@ impl RecordRows {
 
     pub fn warnings(&self) -> impl Iterator<Item = &str> {
         self.scanned().filter_map(|file| file.warning.as_deref())
+    }
+
+    /// Its files, each in the version that has these records.
+    #[must_use]
+    pub fn versions(&self) -> &[(RemotePath, DataFile)] {
+        &self.files.versions
     }
 
     #[must_use]

@@ -5,6 +5,7 @@ use super::invalid;
 use crate::archive::tar_fields::SampleFields;
 use crate::error::{Error, ErrorKind, Result};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 pub struct Sample {
     pub(super) info: SampleInfo,
     /// At least one.
-    pub(super) parts: Vec<Bytes>,
+    pub(super) parts: SmallVec<[Bytes; 1]>,
     /// For webdataset: the name of each part.
     pub(super) fields: Vec<String>,
     pub(super) array: Option<Arc<ArrayType>>,

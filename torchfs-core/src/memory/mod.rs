@@ -106,6 +106,8 @@ pub enum MemoryUse {
     GroupPort,
     /// Bodies of requests and answers of an S3 gateway.
     GatewayBodies,
+    /// The lines and tar members that an agent has found by scans.
+    AgentScans,
 }
 
 /// A use, its smallest and largest cap in MiB, and the memory that a cap of 100 bytes takes with copies and parity.
@@ -128,9 +130,10 @@ const COMMON_SHARES: [ShareRow; 10] = [
 const MOUNT_SHARES: [ShareRow; 2] = [(MemoryUse::Staging, 20, 512, 100), (MemoryUse::Journal, 4, 32, 100)];
 
 /// An agent stages only queued files.
-const AGENT_SHARES: [ShareRow; 9] = [
+const AGENT_SHARES: [ShareRow; 10] = [
     (MemoryUse::Staging, 4, 64, 100),
-    (MemoryUse::AgentRequests, 8, 512, 100),
+    (MemoryUse::AgentRequests, 8, 384, 100),
+    (MemoryUse::AgentScans, 0, 128, 100),
     (MemoryUse::AgentWork, 3, 384, 100),
     (MemoryUse::AgentCopies, 1, 128, 100),
     (MemoryUse::AgentAnswers, 4, 256, 100),

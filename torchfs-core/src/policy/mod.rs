@@ -39,6 +39,7 @@ pub(crate) mod follower;
 #[doc(hidden)]
 pub mod group;
 mod order_name;
+mod order_position;
 mod orders;
 mod pin_set;
 mod planner;
@@ -49,6 +50,8 @@ mod timeline;
 
 pub use follower::EpochProgress;
 pub use order_name::OrderName;
+#[doc(hidden)]
+pub use order_position::OrderPosition;
 pub use pin_set::PinSet;
 pub use planner::AffectedFiles;
 pub use residency::{Fetch, InsertCause, ResidencyEngine, Resident, Usage};

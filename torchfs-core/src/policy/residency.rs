@@ -168,6 +168,11 @@ impl<C> ResidencyEngine<C> {
         self.files.keys().copied()
     }
 
+    /// What the cache stores for each file.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &C> {
+        self.files.values().map(|resident| &resident.content)
+    }
+
     /// How much is in use.
     #[must_use]
     pub fn usage(&self) -> Usage {

@@ -251,14 +251,16 @@ impl StripeIo {
     async fn read_span(&self, span: StripeRead, readers: Vec<(usize, Range<u32>)>) -> Vec<ArrivedPiece> {
         let pieces = self.read_pieces(&span.stripe, span.range.clone()).await.unwrap_or_default();
         let mut arrived = Vec::with_capacity(readers.len());
+        let mut own = Vec::new();
         for (read, range) in readers {
-            let (mut start, mut own) = (span.range.start, Vec::new());
+            let mut start = span.range.start;
             for piece in &pieces {
                 let (from, to) = (range.start.max(start), range.end.min(start + piece.len() as u32));
                 own.extend((from < to).then(|| piece.slice((from - start) as usize..(to - start) as usize)));
                 start += piece.len() as u32;
             }
-            arrived.push((read, range.start, join(own).await.unwrap_or_default()));
+            let bytes = if own.len() == 1 { own.pop() } else { join(std::mem::take(&mut own)).await.ok() };
+            arrived.push((read, range.start, bytes.unwrap_or_default()));
         }
         arrived
     }

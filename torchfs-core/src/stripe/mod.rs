@@ -271,6 +271,10 @@ impl StripeIo {
             .min(self.shared.read_window_bytes_max)
     }
 
+    pub(crate) fn read_nodes_in_use(&self) -> usize {
+        self.shared.reads.nodes_in_use()
+    }
+
     /// Makes [`StripeIo::read_window_bytes`] count the nodes of a stripe that is about to be read.
     pub(crate) fn count_nodes(&self, stripe: &Stripe) {
         self.shared.reads.note_in_use(stripe.nodes.iter().flatten().copied());

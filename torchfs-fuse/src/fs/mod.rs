@@ -11,7 +11,7 @@ pub mod kernel_cache;
 pub mod kernel_release;
 mod late_client;
 mod new_token;
-mod page_prefetcher;
+pub mod page_prefetcher;
 mod preload_trial;
 pub mod read_only_watcher;
 pub mod signals;

@@ -25,10 +25,14 @@ impl PreloadTrial {
     /// The kernel has requested so many bytes of a file of which it had none. Returns whether that is the whole file.
     pub fn note_witness(&mut self, file_bytes: u64, read_bytes: u64) -> bool {
         let streak = &mut self.0[class_of(file_bytes)];
-        let is_whole = read_bytes >= file_bytes - file_bytes / 10;
+        let is_whole = is_read_whole(file_bytes, read_bytes);
         *streak = if is_whole { FIRST_WITNESSES.min(*streak + 1) } else { FIRST_WITNESSES - RETRIAL_WITNESSES };
         is_whole
     }
+}
+
+pub fn is_read_whole(file_bytes: u64, read_bytes: u64) -> bool {
+    read_bytes >= file_bytes - file_bytes / 10
 }
 
 fn class_of(file_bytes: u64) -> usize {

@@ -25,6 +25,7 @@ use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule, Re
 use crate::fs::kernel_cache::KernelCache;
 use crate::fs::kernel_release::KernelRelease;
 use crate::fs::late_client::LateClient;
+use crate::fs::page_prefetcher::PagePrefetcher;
 use crate::fs::special::{
     CACHE_ATTRIBUTE, ControlInode, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
     RECORDED_ATTRIBUTE, RESTARTS_ATTRIBUTE, UNLISTED_QUEUE, not_permitted,
@@ -146,6 +147,7 @@ pub struct Volume {
     control: ControlFile,
     /// The files that are read without an open, on a read-only mount.
     pub files: InodeFiles,
+    pub pages: PagePrefetcher,
     /// On a read-only mount: the mountpoint of `.torchfs`.
     pub control_dir: Option<PathBuf>,
     pub opens: InstanceCounter,
@@ -185,6 +187,7 @@ impl Volume {
             schedule,
             control,
             files: InodeFiles::default(),
+            pages: PagePrefetcher::default(),
             control_dir: settings.control_dir,
             opens: InstanceCounter::new(&MOUNT_OPENS),
             small_files_written: Latency::default(),

@@ -18,7 +18,7 @@ const UNCLAIMED_BYTES_MAX: u64 = 256 << 10;
 impl PendingFetch {
     /// Whether it must be [streamed](PendingFetch::stream_from), so that no other process fetches it at the same time.
     pub(crate) fn needs_claim(&self) -> bool {
-        self.shared.machine.is_some() && self.len > UNCLAIMED_BYTES_MAX
+        self.shared.store.has_other_writers() && self.len > UNCLAIMED_BYTES_MAX
     }
 
     /// As [`PendingFetch::deliver_from`], with about `window_bytes` in flight.

@@ -2,8 +2,11 @@
 //!
 //! Its clock counts the bytes that readers have missed, so an idle cache does not age.
 
+use super::page_table::DiskWait;
+use crate::cache::chunks::PAGE_BYTES;
+use crate::cache::disk;
 use crate::error::{Error, ErrorKind, IoContext, Result};
-use crate::ids::ClusterId;
+use crate::ids::{ClusterId, FileKey};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
@@ -38,7 +41,7 @@ pub(super) struct RegionLayout {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct PagePlace {
+pub(in crate::cache) struct PagePlace {
     pub region: u8,
     pub generation: u16,
     pub offset: u64,
@@ -51,6 +54,32 @@ pub(super) struct Ledger {
     /// The region that gets the next page.
     filling: Option<u8>,
     regions: Vec<RegionUse>,
+    /// It follows the other fields, where release 0.6 does not look.
+    #[serde(skip)]
+    extension: LedgerExtension,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct LedgerExtension {
+    /// For each region, its latest write or hit for an order.
+    ordered: Vec<OrderedUse>,
+    /// The number of buckets of each table that an earlier limit has left.
+    earlier_tables: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct OrderedUse {
+    /// 0 if the region has had none.
+    time: u64,
+    /// The inode and the version of its file. They tell a later job whether the region is of its dataset.
+    file: (u64, u64),
+}
+
+/// For whom a region is read or written. Only orders protect it from orders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cache) enum RegionReader {
+    Order(FileKey),
+    Other,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -63,15 +92,6 @@ struct RegionUse {
     /// When it was last written, or when `hit_bytes` last reached half of it.
     proven: u64,
     hit_bytes: u64,
-}
-
-/// Which regions the pages of one transaction may take.
-pub(super) struct AllocationRule {
-    /// Those that were last used before this time.
-    pub idle_before: u64,
-    /// Empty ones, up to the free space of the disk.
-    pub free_bytes: u64,
-    pub is_exhausted: bool,
 }
 
 impl RegionLayout {
@@ -99,15 +119,15 @@ impl PagePlace {
     }
 }
 
-impl RegionUse {
-    fn evict(&mut self) {
-        *self = RegionUse { generation: self.generation.wrapping_add(1), ..RegionUse::default() };
-    }
-}
-
 impl Ledger {
     pub fn new(layout: RegionLayout) -> Ledger {
-        Ledger { layout, clock: 0, filling: None, regions: vec![RegionUse::default(); layout.regions() as usize] }
+        let count = layout.regions() as usize;
+        let extension = LedgerExtension { ordered: vec![OrderedUse::default(); count], earlier_tables: Vec::new() };
+        Ledger { layout, clock: 0, filling: None, regions: vec![RegionUse::default(); count], extension }
+    }
+
+    pub fn earlier_tables(&self) -> &[u64] {
+        &self.extension.earlier_tables
     }
 
     pub fn clock(&self) -> u64 {
@@ -128,67 +148,125 @@ impl Ledger {
         region.is_some_and(|region| region.generation == place.generation && place.offset < region.filled_bytes)
     }
 
-    pub fn note_hits(&mut self, place: PagePlace, bytes: u64) {
+    pub fn note_hits(&mut self, place: PagePlace, bytes: u64, reader: RegionReader) {
         if !self.has(place) {
             return;
         }
-        let region = &mut self.regions[usize::from(place.region)];
-        region.used = self.clock;
+        let now = self.clock;
+        let region = self.note_use(place.region, reader);
         region.hit_bytes += bytes;
         if region.hit_bytes >= region.filled_bytes / 2 {
             region.hit_bytes = 0;
-            region.proven = self.clock;
+            region.proven = now;
         }
     }
 
-    /// Finds space for a page. `None` if the cache is full of pages that are in use.
-    pub fn allocate(&mut self, bytes: u64, rule: &mut AllocationRule) -> Option<PagePlace> {
+    pub fn note_written(&mut self, place: PagePlace, reader: RegionReader) {
+        self.note_use(place.region, reader).proven = self.clock;
+    }
+
+    fn note_use(&mut self, number: u8, reader: RegionReader) -> &mut RegionUse {
+        if let RegionReader::Order(key) = reader {
+            let file = (key.ino.0, key.version.0);
+            self.extension.ordered[usize::from(number)] = OrderedUse { time: self.clock, file };
+        }
+        let region = &mut self.regions[usize::from(number)];
+        region.used = self.clock;
+        region
+    }
+
+    /// Whether a page fits. An empty region needs so many free bytes of the disk.
+    pub fn has_room(&self, bytes: u64, free_bytes: u64) -> bool {
+        self.region_for(bytes, free_bytes).is_some()
+    }
+
+    fn region_for(&self, bytes: u64, free_bytes: u64) -> Option<u8> {
         let filled_max = self.layout.region_bytes().checked_sub(bytes)?;
         let filling = self.filling.filter(|&number| self.regions[usize::from(number)].filled_bytes <= filled_max);
-        let number = filling.or_else(|| self.take_region(rule))?;
-        self.filling = Some(number);
+        let empty = || self.regions.iter().position(|region| region.filled_bytes == 0).map(|number| number as u8);
+        filling.or_else(|| empty().filter(|_| free_bytes >= self.layout.region_bytes()))
+    }
 
+    /// Finds free space for a page.
+    pub fn allocate(&mut self, bytes: u64, free_bytes: &mut u64) -> Option<PagePlace> {
+        let number = self.region_for(bytes, *free_bytes)?;
+        if self.filling.replace(number) != Some(number) {
+            *free_bytes -= self.layout.region_bytes();
+        }
         let region = &mut self.regions[usize::from(number)];
         let place = PagePlace { region: number, generation: region.generation, offset: region.filled_bytes };
         region.filled_bytes += bytes;
-        region.used = self.clock;
-        region.proven = self.clock;
         Some(place)
+    }
+
+    /// The least recently used region that is cold, or that no order has used since `idle_before` unless its file `is_needed`.
+    pub fn unneeded_region(&self, idle_before: u64, is_needed: impl Fn(FileKey) -> bool) -> Option<u8> {
+        let cold_before = self.clock.saturating_sub(COLD_LIMITS * self.layout.limit_bytes);
+        let is_unneeded = |region: &RegionUse, OrderedUse { time, file: (ino, version) }| {
+            region.proven < cold_before || (time < idle_before && !is_needed(FileKey::new(ino, version)))
+        };
+        self.oldest(|region, ordered| region.used < self.clock && is_unneeded(region, ordered))
+    }
+
+    /// Evicts a region, and gives it the next pages.
+    pub fn refill(&mut self, number: u8) {
+        let region = &mut self.regions[usize::from(number)];
+        *region = RegionUse { generation: region.generation.wrapping_add(1), ..RegionUse::default() };
+        self.extension.ordered[usize::from(number)] = OrderedUse::default();
+        self.filling = Some(number);
     }
 
     /// Evicts the least recently used region. Returns its bytes in the file of all pages.
     pub fn evict_oldest(&mut self) -> Option<Range<u64>> {
-        let number = self.oldest(|_| true)?;
-        self.regions[usize::from(number)].evict();
+        let number = self.oldest(|_, _| true)?;
+        self.refill(number);
         self.filling = None;
         let start = u64::from(number) * self.layout.region_bytes();
         Some(start..start + self.layout.region_bytes())
     }
 
-    fn take_region(&mut self, rule: &mut AllocationRule) -> Option<u8> {
-        if rule.is_exhausted {
-            return None;
-        }
-        if let Some(empty) = self.regions.iter().position(|region| region.filled_bytes == 0)
-            && let Some(left) = rule.free_bytes.checked_sub(self.layout.region_bytes())
-        {
-            rule.free_bytes = left;
-            return Some(empty as u8);
-        }
-        let idle_before = rule.idle_before.min(self.clock);
-        let cold_before = self.clock.saturating_sub(COLD_LIMITS * self.layout.limit_bytes);
-        let victim = self.oldest(|region| region.used < idle_before || region.proven < cold_before);
-        rule.is_exhausted = victim.is_none();
-        victim.inspect(|&number| self.regions[usize::from(number)].evict())
+    fn oldest(&self, may_leave: impl Fn(&RegionUse, OrderedUse) -> bool) -> Option<u8> {
+        let all = (0..).zip(&self.regions).zip(&self.extension.ordered);
+        let candidates = all.filter(|&((_, region), &ordered)| region.filled_bytes > 0 && may_leave(region, ordered));
+        candidates.min_by_key(|((_, region), _)| region.used).map(|((number, _), _)| number)
     }
 
-    fn oldest(&self, may_leave: impl Fn(&RegionUse) -> bool) -> Option<u8> {
-        let candidates = (0..).zip(&self.regions).filter(|(_, region)| region.filled_bytes > 0 && may_leave(region));
-        candidates.min_by_key(|(_, region)| region.used).map(|(number, _)| number)
+    /// Where a page is in [`Ledger::resized`]. `None` if it is evicted, or does not lie within a region there.
+    pub fn place_in(&self, layout: RegionLayout, place: PagePlace) -> Option<PagePlace> {
+        let filled_bytes = self.regions.get(usize::from(place.region)).filter(|_| self.has(place))?.filled_bytes;
+        let position = self.layout.position(place);
+        let region = position.checked_div(layout.region_bytes()).filter(|&region| region < layout.regions())?;
+        let offset = position % layout.region_bytes();
+        let fits = offset + (filled_bytes - place.offset).min(PAGE_BYTES) <= layout.region_bytes();
+        fits.then_some(PagePlace { region: region as u8, generation: 0, offset })
+    }
+
+    /// The same bytes of the file of all pages, divided into other regions.
+    pub fn resized(&self, layout: RegionLayout, earlier_tables: Vec<u64>) -> Ledger {
+        let mut new = Ledger { clock: self.clock, ..Ledger::new(layout) };
+        new.extension.earlier_tables = earlier_tables;
+        for (number, (region, ordered)) in (0..).zip(new.regions.iter_mut().zip(&mut new.extension.ordered)) {
+            let own = u64::from(number) * layout.region_bytes()..(u64::from(number) + 1) * layout.region_bytes();
+            for ((old_number, old), &old_ordered) in (0..).zip(&self.regions).zip(&self.extension.ordered) {
+                let start = old_number * self.layout.region_bytes();
+                let end = own.end.min(start + old.filled_bytes);
+                if start.max(own.start) < end {
+                    region.filled_bytes = end - own.start;
+                    region.used = region.used.max(old.used);
+                    region.proven = region.proven.max(old.proven);
+                    *ordered = std::cmp::max_by_key(*ordered, old_ordered, |it| it.time);
+                    new.filling = Some(number);
+                }
+            }
+        }
+        new
     }
 
     fn encode(&self) -> Result<Vec<u8>> {
-        let body = postcard::to_allocvec(self);
+        let body = postcard::to_allocvec(&(self, &self.extension)).and_then(|body| {
+            // Only a clock of petabytes makes it so long.
+            if body.len() + HEADER.len() + 8 <= LEDGER_BYTES_MAX { Ok(body) } else { postcard::to_allocvec(self) }
+        });
         let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode the ledger of the cache", error))?;
         Ok([&HEADER[..], &(body.len() as u32).to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat())
     }
@@ -200,7 +278,12 @@ impl Ledger {
         if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
             return None;
         }
-        let ledger: Ledger = postcard::from_bytes(body).ok()?;
+        let (mut ledger, rest): (Ledger, _) = postcard::take_from_bytes(body).ok()?;
+        ledger.extension = postcard::from_bytes(rest).unwrap_or_default();
+        if ledger.extension.ordered.len() != ledger.regions.len() {
+            ledger.extension.ordered =
+                ledger.regions.iter().map(|region| OrderedUse { time: region.used, file: (0, 0) }).collect();
+        }
         let regions = ledger.layout.regions();
         (ledger.regions.len() as u64 == regions && u64::from(ledger.filling.unwrap_or(0)) < regions).then_some(ledger)
     }
@@ -222,6 +305,16 @@ pub(super) struct LedgerGuard<'a> {
 impl LedgerFile {
     pub fn new(file: File) -> LedgerFile {
         LedgerFile { file, is_stuck: Mutex::new(false) }
+    }
+
+    /// Reads it without the lock. `None` if it is being written, too.
+    pub fn peek(&self, wait: DiskWait) -> Option<Ledger> {
+        let mut bytes = [0; LEDGER_BYTES_MAX];
+        match wait {
+            DiskWait::Blocking => _ = self.file.read_at(&mut bytes, 0).ok()?,
+            DiskWait::Never => _ = disk::read_nonblocking(&self.file, &mut bytes, 0),
+        }
+        Ledger::decode(&bytes)
     }
 
     /// After a timeout, later calls do not wait until one finds the lock free.

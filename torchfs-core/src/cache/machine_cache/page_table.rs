@@ -2,6 +2,7 @@
 //! its checksum matches. Eviction leaves the slots of a region behind, and later pages take them.
 
 use super::ledger::{PagePlace, RegionLayout};
+use crate::cache::checksums::CheckedSpan;
 use crate::cache::chunks::{PAGE_BYTES, cut};
 use crate::cache::disk;
 use crate::error::{IoContext, Result};
@@ -24,6 +25,9 @@ const BUCKETS_MIN: u64 = 512;
 
 /// Full pages fill half of the slots, so that hardly a bucket overflows.
 const LIMIT_BYTES_PER_BUCKET: u64 = BUCKET_SLOTS as u64 * PAGE_BYTES / 2;
+
+/// So many slots are moved at a time: 1 MiB.
+const MOVED_SLOTS: usize = 1 << 16;
 
 /// Marks a claim in the byte that has the number of the region.
 const CLAIM_BIT: u8 = 0x80;
@@ -48,10 +52,22 @@ pub(super) struct PageTable {
 pub(in crate::cache) struct PageLookup {
     pub range: Range<u64>,
     pub(super) slot: Option<PageSlot>,
-    bucket: u64,
+    /// It chooses the bucket.
+    span_hash: u64,
     /// Two halves of a hash of its identity: one finds its slot, and the other begins its checksum.
     tag: u32,
     seed: u32,
+}
+
+/// What a cache has of a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cache) enum PagePresence {
+    Stored(PagePlace),
+    /// Another reader is fetching it.
+    Claimed,
+    /// Its claim has expired, and keeps its space for the next one.
+    Abandoned,
+    Missing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,34 +96,34 @@ pub(super) struct SlotBucket {
     changed: Vec<usize>,
 }
 
+pub(super) fn bucket_count(layout: RegionLayout) -> u64 {
+    (layout.limit_bytes / LIMIT_BYTES_PER_BUCKET).max(BUCKETS_MIN)
+}
+
 impl PageTable {
-    pub fn new(file: File, layout: RegionLayout) -> PageTable {
-        let buckets = (layout.limit_bytes / LIMIT_BYTES_PER_BUCKET).max(BUCKETS_MIN);
-        PageTable { file, cluster: layout.cluster, buckets }
+    pub fn new(file: File, cluster: u128, buckets: u64) -> PageTable {
+        PageTable { file, cluster, buckets: buckets.max(1) }
     }
 
-    /// Finds whole pages. Those of an unreadable bucket are missing, and their claim reports the error.
-    pub fn look_up(&self, file: DataFile, range: Range<u64>, wait: DiskWait) -> Vec<PageLookup> {
+    pub fn buckets(&self) -> u64 {
+        self.buckets
+    }
+
+    /// Names whole pages of a file, for any table.
+    pub fn identify(&self, file: DataFile, range: Range<u64>) -> impl Iterator<Item = PageLookup> + use<> {
         let identity =
             [self.cluster as u64, (self.cluster >> 64) as u64, file.key.ino.0, file.key.version.0, file.bytes];
         let file_hash = identity.into_iter().fold(0, mix);
-        let mut pages = Vec::new();
-        for span in cut(range, SPAN_BYTES) {
-            let span_hash = mix(file_hash, span.start / SPAN_BYTES);
-            let bucket = span_hash % self.buckets;
-            let slots = self.read_bucket(bucket, wait).ok();
-            for range in cut(span, PAGE_BYTES) {
-                let hash = mix(span_hash, range.start);
-                let page =
-                    PageLookup { range, slot: None, bucket, tag: (hash as u32).max(1), seed: (hash >> 32) as u32 };
-                pages.push(PageLookup { slot: slots.as_ref().and_then(|slots| slots.find(&page)), ..page });
-            }
-        }
-        pages
+        cut(range, PAGE_BYTES).map(move |range| {
+            let span_hash = mix(file_hash, range.start / SPAN_BYTES);
+            let hash = mix(span_hash, range.start);
+            PageLookup { range, slot: None, span_hash, tag: (hash as u32).max(1), seed: (hash >> 32) as u32 }
+        })
     }
 
-    pub fn bucket(&self, page: &PageLookup) -> Result<SlotBucket> {
-        self.read_bucket(page.bucket, DiskWait::Blocking)
+    /// Whether a page belongs into a bucket.
+    pub fn has_in(&self, bucket: &SlotBucket, page: &PageLookup) -> bool {
+        bucket.first_number == page.span_hash % self.buckets * BUCKET_SLOTS as u64
     }
 
     pub fn write_bucket(&self, bucket: &SlotBucket) -> Result<()> {
@@ -123,7 +139,8 @@ impl PageTable {
     }
 
     /// Slots beyond the end of the file are empty.
-    fn read_bucket(&self, bucket: u64, wait: DiskWait) -> Result<SlotBucket> {
+    pub fn bucket(&self, page: &PageLookup, wait: DiskWait) -> Result<SlotBucket> {
+        let bucket = page.span_hash % self.buckets;
         let mut slots = [[0; SLOT_BYTES]; BUCKET_SLOTS];
         let bytes = slots.as_flattened_mut();
         let position = bucket * BUCKET_BYTES as u64;
@@ -132,6 +149,32 @@ impl PageTable {
             DiskWait::Never => _ = disk::read_nonblocking(&self.file, bytes, position),
         }
         Ok(SlotBucket { first_number: bucket * BUCKET_SLOTS as u64, slots, first_free: 0, changed: Vec::new() })
+    }
+
+    /// Gives each slot another place, or clears it. Returns how many are left.
+    pub fn move_slots(&self, new_place: impl Fn(&PageSlot) -> Option<PagePlace>) -> Result<u64> {
+        let mut block = vec![[0; SLOT_BYTES]; MOVED_SLOTS];
+        let mut position = 0;
+        let mut kept = 0;
+        // The table of a large cache with little content is mostly holes.
+        while let Ok(start) = rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(position)) {
+            let hole = rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Hole(start)).unwrap_or(u64::MAX);
+            let wanted = &mut block[..((hole - start) as usize / SLOT_BYTES).min(MOVED_SLOTS)];
+            let read = self.file.read_at(wanted.as_flattened_mut(), start).io(|| "read the table of the cache")?;
+            let slots = &mut block[..read / SLOT_BYTES];
+            if slots.is_empty() {
+                break;
+            }
+            for bytes in slots.iter_mut().filter(|bytes| bytes[..4] != [0; 4]) {
+                let slot = PageSlot::decode(0, *bytes);
+                let moved = new_place(&slot).map(|place| PageSlot { place, ..slot });
+                kept += u64::from(moved.is_some());
+                *bytes = moved.map_or([0; SLOT_BYTES], |slot| slot.encode());
+            }
+            disk::write_at(&self.file, slots.as_flattened(), start)?;
+            position = start + size_of_val(slots) as u64;
+        }
+        Ok(kept)
     }
 }
 
@@ -177,12 +220,31 @@ impl PageLookup {
         self.range.end - self.range.start
     }
 
-    pub(super) fn is_awaited(&self) -> bool {
-        self.slot.is_some_and(|slot| slot.is_awaited())
+    pub fn presence(&self) -> PagePresence {
+        match self.slot {
+            Some(PageSlot { state: PageState::Stored { .. }, place, .. }) => PagePresence::Stored(place),
+            Some(slot) if slot.is_abandoned() => PagePresence::Abandoned,
+            Some(_) => PagePresence::Claimed,
+            None => PagePresence::Missing,
+        }
+    }
+
+    /// Whether the next page of its file has the same presence, and follows it on the disk if it is stored.
+    pub fn is_continued_by(&self, next: &PageLookup) -> bool {
+        match self.presence() {
+            PagePresence::Stored(place) => next.presence() == PagePresence::Stored(place.after(self.bytes())),
+            presence => next.presence() == presence,
+        }
+    }
+
+    /// What its bytes must pass, if it is stored.
+    pub fn span(&self) -> Option<CheckedSpan> {
+        let PageState::Stored { checksum } = self.slot?.state else { return None };
+        Some(CheckedSpan { range: self.range.clone(), seed: self.seed, checksum })
     }
 
     pub(super) fn shares_bucket(&self, other: &PageLookup) -> bool {
-        self.bucket == other.bucket
+        self.span_hash == other.span_hash
     }
 
     /// The state of its slot if it has this content.
@@ -192,11 +254,6 @@ impl PageLookup {
 }
 
 impl PageSlot {
-    /// Whether a reader is fetching its page.
-    pub fn is_awaited(&self) -> bool {
-        matches!(self.state, PageState::Claimed { .. }) && !self.is_abandoned()
-    }
-
     /// A claim from the future is abandoned too: the clock was set back.
     pub fn is_abandoned(&self) -> bool {
         let PageState::Claimed { since_ms } = self.state else { return false };

@@ -1,6 +1,6 @@
 //! [`LocalRecency`]: the hits that one process has not reported yet, and what it may evict. Times are those of the ledger.
 
-use super::ledger::PagePlace;
+use super::ledger::{PagePlace, RegionReader};
 use rustc_hash::FxHashMap;
 
 /// Beyond this, every second change of the orders is forgotten.
@@ -9,7 +9,7 @@ const ORDER_CHANGES_MAX: usize = 1024;
 #[derive(Debug)]
 pub(super) struct LocalRecency {
     /// Bytes by the start of their region.
-    hits: FxHashMap<PagePlace, u64>,
+    hits: FxHashMap<PagePlace, (u64, RegionReader)>,
     unreported_bytes: u64,
     joined: u64,
     /// The latest time that this process has seen.
@@ -31,7 +31,7 @@ impl LocalRecency {
         }
     }
 
-    /// It may evict regions that were last used before this time. Until its first order, that is plain LRU.
+    /// It may evict regions that no order has used since this time. Until its first order, that is plain LRU.
     pub fn idle_before(&self) -> u64 {
         self.idle_before
     }
@@ -40,12 +40,16 @@ impl LocalRecency {
         self.unreported_bytes
     }
 
-    pub fn note_hit(&mut self, region: PagePlace, bytes: u64) {
-        *self.hits.entry(region).or_default() += bytes;
+    pub fn note_hit(&mut self, region: PagePlace, bytes: u64, reader: RegionReader) {
+        let (sum, latest) = self.hits.entry(region).or_insert((0, reader));
+        *sum += bytes;
+        if reader != RegionReader::Other {
+            *latest = reader;
+        }
         self.unreported_bytes += bytes;
     }
 
-    pub fn take_hits(&mut self, clock: u64) -> FxHashMap<PagePlace, u64> {
+    pub fn take_hits(&mut self, clock: u64) -> FxHashMap<PagePlace, (u64, RegionReader)> {
         self.clock = clock;
         self.unreported_bytes = 0;
         std::mem::take(&mut self.hits)

@@ -27,12 +27,12 @@ use crate::policy::DataFile;
 use crate::remote_path::without_scheme;
 use crate::waits::note_read;
 use bytes::Bytes;
-use file::{BatchFile, LOOKUPS_AT_A_TIME};
+use file::{BatchFile, FoundFile, LOOKUPS_AT_A_TIME};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use reader::{EntrySource, LocatedEntry};
 use resolver::{BatchContent, BatchResolver};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
@@ -111,7 +111,8 @@ impl Client {
     fn open_batch_boxed<'a>(&'a self, entries: &'a [BatchEntry<'_>]) -> BoxFuture<'a, BatchReader> {
         self.home().boxed(async move {
             note_read();
-            let (mut numbers, mut paths) = (FxHashMap::default(), Vec::new());
+            let mut numbers = FxHashMap::with_capacity_and_hasher(entries.len(), FxBuildHasher);
+            let mut paths = Vec::with_capacity(entries.len());
             let mut number_of = |path| {
                 *numbers.entry(path).or_insert_with(|| {
                     paths.push(path);
@@ -126,11 +127,11 @@ impl Client {
             let files = self.find_sources(&paths, &expected, whole).await;
             let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
                 let file = files[number].clone()?;
-                if entry.expected.is_some_and(|expected| expected != file.file) {
+                if entry.expected.is_some_and(|expected| expected != file.file()) {
                     return Err(Error::new(ErrorKind::Stale, "the file has another version now"))
                         .context(|| file.shown());
                 }
-                let range = within(file.file.bytes, entry.offset, entry.len);
+                let range = within(file.file().bytes, entry.offset, entry.len);
                 Ok(LocatedEntry { file, range, hash: entry.hash, source: EntrySource::Range })
             };
             self.open_located(entries.iter().zip(numbers).map(locate).collect())
@@ -138,11 +139,11 @@ impl Client {
     }
 
     /// A batch of whole files that are resolved already.
-    pub(super) fn open_whole(&self, files: impl Iterator<Item = Result<BatchFile>>) -> BatchReader {
+    pub(super) fn open_whole(&self, files: impl Iterator<Item = Result<FoundFile>>) -> BatchReader {
         note_read();
-        let whole = |file: BatchFile| LocatedEntry {
-            range: 0..file.file.bytes,
-            file: Arc::new(file),
+        let whole = |file: FoundFile| LocatedEntry {
+            range: 0..file.file().bytes,
+            file,
             hash: None,
             source: EntrySource::Range,
         };
@@ -151,6 +152,7 @@ impl Client {
 
     /// Reads ranges from the cache if it has them, and otherwise from storage. They count for no order.
     pub(super) fn open_ranges(&self, file: &Arc<BatchFile>, ranges: impl Iterator<Item = Range<u64>>) -> BatchReader {
+        let file = FoundFile::Opened(file.clone());
         let locate = |range| Ok(LocatedEntry { file: file.clone(), range, hash: None, source: EntrySource::Range });
         BatchReader::new(self.clone(), ranges.map(locate).collect())
     }
@@ -159,18 +161,21 @@ impl Client {
         if let Some(cache) = &self.inner.cache {
             cache.note_traffic(self.traffic());
         }
-        let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
+        let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file(), entry.range.clone())).collect();
         let mut unexpected = Vec::new();
         let entries = located.iter_mut().enumerate().filter_map(|(index, entry)| Some((index, entry.as_mut().ok()?)));
         for ((index, entry), expected) in entries.zip(self.inner.orders.records.take(&reads)) {
+            if !matches!(expected, ExpectedRead::Prefetched(_)) {
+                entry.file = FoundFile::Opened(entry.file.opened());
+            }
             entry.source = match expected {
                 ExpectedRead::Prefetched(record) => EntrySource::Record(record),
-                ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
+                ExpectedRead::Unexpected if entry.range == (0..entry.file.file().bytes) => EntrySource::WholeFile,
                 ExpectedRead::Unexpected => {
                     unexpected.push(index);
                     EntrySource::Range
                 }
-                ExpectedRead::Declined if entry.range == (0..entry.file.file.bytes) => EntrySource::DeclinedFile,
+                ExpectedRead::Declined if entry.range == (0..entry.file.file().bytes) => EntrySource::DeclinedFile,
                 ExpectedRead::Unfetched | ExpectedRead::Declined => EntrySource::Range,
             };
         }
@@ -178,9 +183,9 @@ impl Client {
         if unexpected.is_empty() {
             return batch;
         }
-        let unnamed = |file: &BatchFile| {
+        let unnamed = |file: &FoundFile| {
             if let Some(cache) = &self.inner.cache {
-                cache.note_unnamed(file.file.key.ino, true, || Some(file.shown()));
+                cache.note_unnamed(file.file().key.ino, true, || Some(file.shown()));
             }
         };
         batch.with_overlapping(|index| unexpected.binary_search(&index).is_ok(), unnamed)
@@ -192,7 +197,7 @@ impl Client {
         paths: &[&[u8]],
         expected: &[Option<DataFile>],
         content: BatchContent,
-    ) -> Vec<Result<Arc<BatchFile>>> {
+    ) -> Vec<Result<FoundFile>> {
         let orders = &self.inner.orders;
         let listing = async {
             let mut found = orders.listings.resolve(self.namespace(), paths).await?;
@@ -204,8 +209,11 @@ impl Client {
         };
         let others: Vec<&[u8]> =
             paths.iter().zip(&listed).filter(|(_, it)| it.is_none()).map(|(path, _)| *path).collect();
-        let mut others = self.look_up_sources(&others, content).await.into_iter();
-        listed.into_iter().filter_map(|file| file.map(|file| Ok(Arc::new(file))).or_else(|| others.next())).collect()
+        if others.is_empty() {
+            return listed.into_iter().flatten().map(Ok).collect();
+        }
+        let mut others = self.look_up_sources(&others, content).await.into_iter().map(|it| it.map(FoundFile::Opened));
+        listed.into_iter().filter_map(|file| file.map(Ok).or_else(|| others.next())).collect()
     }
 
     fn look_up_sources<'a>(
@@ -255,7 +263,7 @@ impl Client {
         let path = path.path_bytes();
         let open = self.open(path).await?;
         let content = open.latest();
-        let file = Arc::new(BatchFile::with_content(path.into(), content.clone()));
+        let file = BatchFile::with_content(path.into(), content.clone()).into();
         Ok(FileSnapshot { cached: open.cache_entry(&content), content, file, open, range_source: EntrySource::Range })
     }
 }
@@ -265,7 +273,7 @@ impl Client {
 #[derive(Clone, Debug)]
 pub struct FileSnapshot {
     content: Arc<FileContent>,
-    file: Arc<BatchFile>,
+    file: FoundFile,
     cached: Option<Arc<CachedFile>>,
     /// Keeps a removed file in the cluster.
     open: File,

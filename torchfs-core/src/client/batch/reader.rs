@@ -3,9 +3,9 @@
 //! Entries are read in groups. A group whose bytes are all in memory needs no task, and any other group needs one.
 
 use crate::buffer_pool;
-use crate::cache::CachedFile;
+use crate::cache::{AdmissionPriority, CachedFile, WantedRange};
 use crate::client::Client;
-use crate::client::batch::file::{BatchFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
+use crate::client::batch::file::{FoundFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
 use crate::client::batch::shared_pieces::PieceClaim;
 use crate::client::orders::records::{PrefetchedRecord, ReadTurn};
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -14,6 +14,8 @@ use crate::integrity::FileHash;
 use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::pin;
@@ -62,7 +64,7 @@ pub struct BatchPart {
 /// A range of one version of a file.
 #[derive(Clone, Debug)]
 pub(super) struct LocatedEntry {
-    pub file: Arc<BatchFile>,
+    pub file: FoundFile,
     pub range: Range<u64>,
     /// That of a record in an index. A part of it has none.
     pub hash: Option<FileHash>,
@@ -110,7 +112,7 @@ impl BatchReader {
     pub(super) fn with_overlapping(
         mut self,
         may_overlap: impl Fn(usize) -> bool,
-        unnamed: impl Fn(&BatchFile),
+        unnamed: impl Fn(&FoundFile),
     ) -> Self {
         let records = &self.client.inner.orders.records;
         for (index, entry) in std::mem::take(&mut self.waiting) {
@@ -118,7 +120,7 @@ impl BatchReader {
                 self.waiting.push_back((index, entry));
                 continue;
             }
-            let found = records.take_overlapping(entry.file.file, &entry.range);
+            let found = records.take_overlapping(entry.file.file(), &entry.range);
             let found = found.filter(|it| it.turn == ReadTurn::Due || it.pieces.iter().any(|(_, it)| it.is_some()));
             let Some(found) = found else {
                 unnamed(&entry.file);
@@ -141,7 +143,7 @@ impl BatchReader {
             while is_shared && !rest.range.is_empty() && self.waiting.len() < CLAIMS_MAX {
                 let range =
                     rest.range.start..(rest.range.start + 1).next_multiple_of(GROUP_BYTES_MAX).min(rest.range.end);
-                let Some(claim) = self.client.inner.pieces.claim((rest.file.file.key, range.clone())) else { break };
+                let Some(claim) = self.client.inner.pieces.claim((rest.file.file().key, range.clone())) else { break };
                 rest.range.start = range.end;
                 rest.hash = None;
                 let source = EntrySource::Piece(Arc::new(claim));
@@ -162,7 +164,7 @@ impl BatchReader {
     /// The files of the entries that are not read yet.
     #[doc(hidden)]
     pub fn inodes(&self) -> impl Iterator<Item = InodeId> {
-        self.waiting.iter().map(|(_, entry)| entry.file.file.key.ino)
+        self.waiting.iter().map(|(_, entry)| entry.file.file().key.ino)
     }
 
     /// Limits the bytes that are requested at a time, to at least 64 KiB. The default keeps all storage nodes busy.
@@ -218,8 +220,9 @@ impl BatchReader {
 
     /// Returns the bytes of each entry.
     pub async fn read_to_end(mut self) -> Vec<Result<Bytes>> {
-        let mut entries: Vec<Result<Vec<Bytes>>> =
-            std::mem::take(&mut self.lengths).into_iter().map(|len| len.map(|_| Vec::new())).collect();
+        // Most entries have one part.
+        let mut entries: Vec<Result<SmallVec<[Bytes; 1]>>> =
+            std::mem::take(&mut self.lengths).into_iter().map(|len| len.map(|_| SmallVec::new())).collect();
         while let Some(parts) = self.next_parts().await {
             for part in parts {
                 match (&mut entries[part.index], part.bytes) {
@@ -229,11 +232,16 @@ impl BatchReader {
                 }
             }
         }
-        entries.into_iter().map(|pieces| pieces.map(buffer_pool::join)).collect()
+        let join = |pieces: SmallVec<[Bytes; 1]>| {
+            pieces.into_inner().map_or_else(|it| buffer_pool::concat(&it), |[only]| only)
+        };
+        entries.into_iter().map(|pieces| pieces.map(join)).collect()
     }
 
     fn start_group(&mut self, bytes_max: u64) -> PartsToRead {
-        let (mut parts, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut parts = Vec::with_capacity(self.waiting.len().min(GROUP_ENTRIES_MAX));
+        let mut missing = Vec::new();
+        let mut bytes = 0;
         while parts.len() < GROUP_ENTRIES_MAX
             && let Some((index, mut entry)) = self.waiting.pop_front()
         {
@@ -283,7 +291,11 @@ impl LocatedEntry {
     }
 
     fn choose_source(&mut self, client: &Client) {
-        let (cache, file) = (client.inner.cache.as_ref(), self.file.file);
+        if self.is_record() {
+            return;
+        }
+        let cache = client.inner.cache.as_ref();
+        let file = self.file.file();
         let cached = match self.source {
             EntrySource::WholeFile => cache.and_then(|cache| {
                 client.inner.orders.catalogs.note_version(file.key);
@@ -310,7 +322,7 @@ impl LocatedEntry {
     fn ready_bytes(&self) -> Option<Bytes> {
         match &self.source {
             _ if self.range.is_empty() => Some(Bytes::new()),
-            EntrySource::Cache(cached) if self.len() == self.file.file.bytes => cached.ready_content(),
+            EntrySource::Cache(cached) if self.len() == self.file.file().bytes => cached.ready_content(),
             EntrySource::Record(record) => record.ready_bytes(&self.range),
             _ => None,
         }
@@ -333,10 +345,10 @@ impl LocatedEntry {
     /// [`fetch_uncached`] of a large entry, whose pieces are not joined.
     async fn fetch_pieces(&self, client: &Client) -> Result<Vec<Bytes>> {
         let cache = client.inner.cache.as_ref();
-        if cache.is_some_and(|cache| cache.is_shared()) {
+        if cache.is_some_and(|cache| cache.may_have(self.file.file())) {
             return fetch_uncached(client, &[self]).await.into_iter().collect();
         }
-        let located = self.file.locate(client.content(), self.range.clone()).await?;
+        let located = self.file.opened().locate(client.content(), self.range.clone()).await?;
         let pieces = client.content().read_pieces(located).await?;
         if let Some(cache) = cache {
             cache.ranges_fetched(self.len());
@@ -347,8 +359,8 @@ impl LocatedEntry {
     /// Bytes of an origin take long, and would delay the others.
     fn shares_fetch(&self) -> bool {
         let EntrySource::Cache(cached) = &self.source else { return false };
-        let fetched_bytes = if cached.reads_ahead() { self.file.file.bytes } else { self.len() };
-        fetched_bytes <= SHARING_BYTES_MAX && self.file.is_stored()
+        let fetched_bytes = if cached.reads_ahead() { self.file.file().bytes } else { self.len() };
+        fetched_bytes <= SHARING_BYTES_MAX && self.file.opened().is_stored()
     }
 
     async fn read_cached(
@@ -358,8 +370,8 @@ impl LocatedEntry {
         shared: Option<&Arc<SharedFetches>>,
     ) -> Result<Vec<Bytes>> {
         let source = match shared.filter(|_| self.shares_fetch()) {
-            Some(shared) => Arc::new(SharingFile(self.file.clone(), shared.clone())),
-            None => self.file.source(client.content()).await?,
+            Some(shared) => Arc::new(SharingFile(self.file.opened(), shared.clone())),
+            None => self.file.opened().source(client.content()).await?,
         };
         let pieces = cached.read_pieces(&source, self.range.clone()).await?;
         Ok(if self.len() > SHARING_BYTES_MAX { pieces } else { vec![buffer_pool::join(pieces)] })
@@ -419,27 +431,35 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
     all
 }
 
-/// Reads entries that this process has not cached. Another one may have.
+/// Reads entries that this process has not cached whole. It may have a part, and another process may have all.
 async fn fetch_uncached(client: &Client, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
-    let Some(cache) = client.inner.cache.as_ref().filter(|cache| cache.is_shared() && !entries.is_empty()) else {
-        return fetch_from_storage(client, entries).await;
-    };
-    let ranges = entries.iter().map(|entry| (entry.file.file, entry.range.clone())).collect();
-    let mut stored = cache.read_shared_ranges(ranges).await;
-    stored.resize(entries.len(), None);
-    let missing: Vec<_> = entries.iter().zip(&stored).filter(|(_, it)| it.is_none()).map(|(entry, _)| *entry).collect();
-    let mut fetched = fetch_from_storage(client, &missing).await.into_iter();
-    stored.into_iter().filter_map(|stored| stored.map(Ok).or_else(|| fetched.next())).collect()
-}
-
-async fn fetch_from_storage(client: &Client, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
     if entries.is_empty() {
         return Vec::new();
     }
-    let ranges: Vec<_> = entries.iter().map(|entry| (entry.file.clone(), entry.range.clone(), entry.hash)).collect();
-    let fetched = fetch_ranges(client.content(), &ranges).await;
-    if let Some(cache) = &client.inner.cache {
-        cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum());
-    }
-    fetched
+    let cache = client.inner.cache.as_ref();
+    let Some(cache) = cache.filter(|cache| entries.iter().any(|entry| cache.may_have(entry.file.file()))) else {
+        let ranges: Vec<_> =
+            entries.iter().map(|entry| (entry.file.opened(), entry.range.clone(), entry.hash)).collect();
+        let fetched = fetch_ranges(client.content(), &ranges).await;
+        cache.inspect(|cache| cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum()));
+        return fetched;
+    };
+
+    let fetch_each = |reads: Vec<(usize, Range<u64>)>| {
+        let fetch = |(number, range): (usize, Range<u64>)| {
+            let entry = entries[number];
+            let hash = entry.hash.filter(|_| range == entry.range);
+            (entry.file.opened(), range, hash)
+        };
+        let ranges: Vec<_> = reads.into_iter().map(fetch).collect();
+        let fetched = async move { stream::iter(fetch_ranges(client.content(), &ranges).await).enumerate() };
+        fetched.flatten_stream().boxed()
+    };
+    let wanted = |entry: &&LocatedEntry| WantedRange {
+        file: entry.file.file(),
+        range: entry.range.clone(),
+        has_hash: entry.hash.is_some(),
+        priority: AdmissionPriority::Foreign,
+    };
+    cache.read_ranges(entries.iter().map(wanted).collect(), &fetch_each).await
 }

@@ -141,7 +141,12 @@ impl File {
         cache.inspect(|cache| cache.note_traffic(self.client.traffic()));
         if let Some(expected) = orders.records.take_file(file) {
             let record = expected.record.map(|record| record.downgrade());
-            self.reader.ordered.get_or_init(|| OrderedOpen { file, record, next: expected.next });
+            self.reader.ordered.get_or_init(|| OrderedOpen {
+                file,
+                record,
+                next: expected.next,
+                position: expected.position,
+            });
         } else if let Some(cache) = cache
             // The ranges of a file count when they are read.
             && (orders.records.source(file).is_none() || cache.is_announced(key))

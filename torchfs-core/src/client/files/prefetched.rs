@@ -6,7 +6,7 @@ use crate::cache::{ByteSource, whole_bytes_max};
 use crate::client::orders::records::{PrefetchedRecord, ReadTurn, WeakRecord};
 use crate::content::{FileContent, Provenance};
 use crate::error::Result;
-use crate::policy::DataFile;
+use crate::policy::{DataFile, OrderPosition};
 use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -24,6 +24,7 @@ pub(super) struct OrderedOpen {
     pub file: DataFile,
     pub record: Option<WeakRecord>,
     pub next: Option<DataFile>,
+    pub position: Option<OrderPosition>,
 }
 
 fn data_file(base: &FileContent) -> Option<DataFile> {
@@ -34,6 +35,16 @@ impl File {
     /// The whole content of a version, while the order that has expected this open keeps it.
     pub(in crate::client) fn prefetched(&self, base: &FileContent) -> Option<PrefetchedRecord> {
         self.reader.ordered.get().filter(|open| Some(open.file) == data_file(base))?.record.as_ref()?.upgrade()
+    }
+
+    /// Where an announced order had the file when [reading began](File::begin_reading), if that was in its turn.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn order_position(&self) -> Option<OrderPosition> {
+        match self.reader.ordered.get() {
+            Some(open) => open.position.clone(),
+            None => self.reader.cache_entry.lock().as_ref()?.1.as_ref()?.order_position(),
+        }
     }
 
     /// Counts the whole file as read: its reader gets pages that [`Vfs::with_content`](crate::client::Vfs::with_content) has provided.

@@ -7,7 +7,7 @@
 use super::file_table::{FileTable, FileTableBuilder};
 use super::kept::{LastRead, TableUse, trim};
 use crate::blocking::blocking;
-use crate::client::batch::file::BatchFile;
+use crate::client::batch::file::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{ChangeObserver, ChangedObject, FileKind};
@@ -176,15 +176,15 @@ impl DatasetListing {
 
     /// Fills in the files of this listing that have not changed. Returns `false` if it has some of them, and does not
     /// know what has changed.
-    async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]], found: &mut [Option<BatchFile>]) -> Result<bool> {
+    async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]], found: &mut [Option<FoundFile>]) -> Result<bool> {
         let find = |(at, path): (usize, &&[u8])| {
             let from_root = &path[path.iter().take_while(|&&byte| byte == b'/').count()..];
             let file = self.table.find_path(from_root.strip_prefix(self.table.root())?)?;
             // Other files need their extents, which must be requested together with their version.
-            (self.table.place(file).is_some() || self.table.file(file).bytes == 0).then_some((at, file))
+            (self.table.has_place(file) || self.table.file(file).bytes == 0).then_some((at, file))
         };
-        let mut listed: Vec<_> =
-            paths.iter().enumerate().filter(|(at, _)| found[*at].is_none()).filter_map(find).collect();
+        let mut listed = Vec::with_capacity(paths.len());
+        listed.extend(paths.iter().enumerate().filter(|(at, _)| found[*at].is_none()).filter_map(find));
         if listed.is_empty() || !self.is_in_place(namespace).await? {
             return Ok(true);
         }
@@ -195,7 +195,7 @@ impl DatasetListing {
                 listed.retain(|&(_, file)| !self.table.inodes_on_path(file).any(|it| changed.contains(&it)))
             }
         }
-        listed.into_iter().for_each(|(at, file)| found[at] = Some(self.table.batch_file(file)));
+        listed.into_iter().for_each(|(at, file)| found[at] = Some(FoundFile::Row(self.table.clone(), file)));
         Ok(true)
     }
 }
@@ -277,8 +277,8 @@ impl DatasetListings {
     ///
     /// # Errors
     /// If metadata does not answer.
-    pub async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]]) -> Result<Vec<Option<BatchFile>>> {
-        let mut found: Vec<Option<BatchFile>> = paths.iter().map(|_| None).collect();
+    pub async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]]) -> Result<Vec<Option<FoundFile>>> {
+        let mut found: Vec<Option<FoundFile>> = paths.iter().map(|_| None).collect();
         let slots: Vec<Arc<ListingSlot>> = self.slots.lock().iter().rev().cloned().collect();
         for slot in slots {
             if let Some(listing) = slot.latest()

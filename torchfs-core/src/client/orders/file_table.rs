@@ -335,6 +335,10 @@ impl FileTable {
         Some((self.stripes.get(stripe as usize)?, at))
     }
 
+    pub fn has_place(&self, number: u32) -> bool {
+        (self.places[number as usize].stripe as usize) < self.stripes.len()
+    }
+
     pub fn hash(&self, number: u32) -> Option<FileHash> {
         self.hashes.get(number as usize)?.if_known()
     }

@@ -13,7 +13,7 @@ pub use view::{DatasetView, ViewRow};
 use super::file_listing::DatasetListing;
 use super::kept::{IDLE_MAX, LastRead, trim};
 use crate::blocking::blocking;
-use crate::client::batch::file::BatchFile;
+use crate::client::batch::file::{BatchFile, FoundFile};
 use crate::client::{BatchReader, Client};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -261,7 +261,9 @@ impl FrozenDirectory {
             let missing = |path: &[u8]| {
                 Error::new(ErrorKind::NotFound, "no such file").context(shown(&[&self.root[..], path].concat()))
             };
-            let find = |path| table.find_path(path).map(|number| table.batch_file(number)).ok_or_else(|| missing(path));
+            let find = |path| {
+                table.find_path(path).map(|number| FoundFile::Row(table.clone(), number)).ok_or_else(|| missing(path))
+            };
             Ok(client.open_whole(paths.into_iter().map(find)))
         })
     }
@@ -367,11 +369,14 @@ impl FrozenDirectories {
         &self,
         client: &Client,
         (paths, expected): (&[&[u8]], &[Option<DataFile>]),
-        found: &mut [Option<BatchFile>],
+        found: &mut [Option<FoundFile>],
     ) -> Result<()> {
         if expected.iter().flatten().any(|file| file.key.version == FROZEN_VERSION) {
             for (at, archive) in self.archives(client, paths).await.into_iter().enumerate() {
-                found[at] = archive.filter(|archive| Some(archive.file) == expected[at]).or(found[at].take());
+                found[at] = archive
+                    .filter(|archive| Some(archive.file) == expected[at])
+                    .map(FoundFile::from)
+                    .or(found[at].take());
             }
         }
         for directory in self.all(client) {
@@ -388,7 +393,7 @@ impl FrozenDirectories {
             }
             match Box::pin(frozen_at(client, &plain(&directory.root))).await {
                 Ok(Some(ino)) if ino == directory.ino => {
-                    listed.into_iter().for_each(|(at, number)| found[at] = Some(table.batch_file(number)));
+                    listed.into_iter().for_each(|(at, number)| found[at] = Some(FoundFile::Row(table.clone(), number)));
                 }
                 Err(error) if error.kind().is_transient() => return Err(error),
                 _ => {}

@@ -5,6 +5,7 @@ use super::entries::{AnnouncedOrder, OrderPlace};
 use super::file_listing::DatasetListing;
 use super::records::EntryList;
 use crate::blocking::blocking;
+use crate::client::batch::file::FoundFile;
 use crate::client::{BatchReader, Client};
 use crate::credentials::UserCredentials;
 use crate::error::Result;
@@ -84,7 +85,7 @@ impl Client {
 
     /// Opens the files at these positions, in the versions that were listed.
     pub(crate) fn open_listed(&self, DatasetListing { table, .. }: &DatasetListing, positions: &[u32]) -> BatchReader {
-        self.open_whole(positions.iter().map(|&at| Ok(table.batch_file(table.sorted()[at as usize]))))
+        self.open_whole(positions.iter().map(|&at| Ok(FoundFile::Row(table.clone(), table.sorted()[at as usize]))))
     }
 
     /// As [`Client::announce`].

@@ -11,7 +11,7 @@ mod cluster_source;
 pub(super) mod entries;
 pub(super) mod epochs;
 pub(super) mod file_listing;
-mod file_table;
+pub(super) mod file_table;
 pub(super) mod finished;
 pub(super) mod frozen;
 pub(super) mod indices;

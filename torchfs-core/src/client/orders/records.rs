@@ -5,13 +5,17 @@
 
 mod demand;
 mod fetch;
+mod group;
+mod group_size;
+mod neighbours;
 mod open_files;
 mod order;
 mod overlap;
 mod part;
 mod planner;
+mod slots;
 
-pub(in crate::client) use fetch::{PrefetchedRecord, WeakRecord};
+pub(in crate::client) use group::{PrefetchedRecord, WeakRecord};
 pub(in crate::client) use open_files::ReadTurn;
 pub use order::{RecordOrder, RecordRange};
 pub(super) use part::EntryList;
@@ -29,12 +33,14 @@ use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
 use demand::{Footprint, OrderDemand, OrderTable};
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
+use group_size::{GroupSize, PREFETCH_DEPTH_BYTES, ReadVolume};
 use open_files::{RecentEntries, UnexpectedOpens};
 use overlap::{JoinedRecords, join_overlapping};
 use parking_lot::{Mutex, RwLock};
 use part::{OrderPart, RecordKey};
-use planner::{PREFETCH_DEPTH_BYTES, RecordPlanner};
+use planner::RecordPlanner;
 use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -46,9 +52,6 @@ const RECORDS_MAX: u64 = 1 << 26;
 const EPOCHS_MAX: usize = 4096;
 
 const NAMES_MAX: usize = 1024;
-
-/// Most memory of one order: its prefetch depth, and two windows of 512 MiB.
-const SHARE_BYTES_MAX: u64 = (64 + 1024) << 20;
 
 /// So many first entries show the kinds of files that a sample has.
 const TRIAL_ENTRIES: u64 = 16;
@@ -183,11 +186,11 @@ impl RecordOrders {
 
     /// The memory that a further order would get.
     pub fn next_share_bytes(&self) -> u64 {
-        self.share_bytes(self.registry.read().unfinished + 1)
+        GroupSize::new(0, ReadVolume::default(), self.share_bytes(self.registry.read().unfinished + 1)).share_bytes
     }
 
     fn share_bytes(&self, orders: usize) -> u64 {
-        (self.fetcher.bytes_max / orders as u64).min(SHARE_BYTES_MAX)
+        self.fetcher.bytes_max / orders as u64
     }
 
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
@@ -207,7 +210,8 @@ impl RecordOrders {
     pub fn finish(&self, name: &OrderName) {
         self.change(name, |order| {
             order.planner.finish();
-            order.footprint.finish();
+            order.footprint.finish(self.fetcher.buffers.tick());
+            order.tables().for_each(|table| order.footprint.apply_finish(table));
             order.recent = RecentEntries::default();
             order.is_finished = true;
         });
@@ -331,16 +335,9 @@ impl RecordOrders {
                 None if key.len == 0 || cache.has_range(file, &key.range()) => Availability::Complete,
                 None => Availability::Missing,
             };
-            RecordRead {
-                name,
-                epoch: *epoch,
-                file: file.key.ino,
-                found,
-                is_prefetched: record.is_some(),
-                backoff: *backoff,
-            }
+            RecordRead { name, epoch: *epoch, found, is_prefetched: record.is_some(), backoff: *backoff }
         };
-        let counted: Vec<RecordRead<'_>> = reads.into_iter().map(counted).collect();
+        let counted: SmallVec<[RecordRead<'_>; 1]> = reads.into_iter().map(counted).collect();
         if !counted.is_empty() {
             cache.records_read(&counted);
         }
@@ -367,10 +364,11 @@ impl RecordOrders {
         if is_off || planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
+        order.planner.set_nodes(self.fetcher.reader.nodes_in_use());
         self.ledger.probes.note_traffic(self.fetcher.reader.used_bytes());
         while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
             let mut group = order.planner.next_group();
-            group.retain(|(_, key)| (1..=own_bytes).contains(&key.len.into()));
+            group.retain(|(_, key)| (1..=order.planner.size().share_bytes).contains(&key.len.into()));
             self.start_group(registry, order, &group);
         }
     }
@@ -401,15 +399,16 @@ impl RecordOrders {
             places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
             let hash = part.entries.hash(at).filter(|_| range == key.range());
-            entries.push(GroupEntry { table, number, range, hash, ranged_file, tally: Arc::downgrade(&tally) });
+            entries.push(GroupEntry { table, number, range, hash, ranged_file });
             tallies.push(tally);
         }
 
         let bytes: u64 = entries.iter().map(|entry| entry.range.end - entry.range.start).sum();
         let Some(memory) = self.fetcher.take_memory(bytes).filter(|_| bytes > 0) else { return };
-        let records = self.fetcher.fetch_group((entries, tallies), &order.fetches, registry.demand.clone(), memory);
+        let fetches = (&order.fetches, order.planner.size());
+        let group = self.fetcher.fetch_group((entries, tallies), fetches, registry.demand.clone(), memory);
         for (place, index) in places {
-            order.planner.fetching(place, records[index].clone());
+            order.planner.fetching(place, group.record(index));
         }
     }
 }

@@ -74,7 +74,7 @@ impl Client {
         let mean_bytes = entries.announced.bytes / entries.count();
         let turn_bytes = mean_bytes * place.turn_entries().min(entries.count());
         // The order of one process does not decide what a shared cache evicts.
-        let repeated = if cache.is_shared() { 0 } else { entries.announced.repeated };
+        let repeated = if cache.knows_next_uses() { entries.announced.repeated } else { 0 };
         let is_unsuited = entries.large_files + repeated > unsuited_max || turn_bytes > records.next_share_bytes() / 2;
         cache.has_own_policy() || (is_unsuited && !is_known_in_parts)
     }

@@ -152,7 +152,7 @@ async fn warmed_files_serve_other_processes_which_cannot_evict_pinned_ones() {
 async fn the_settings_of_a_program_win_over_those_of_its_job() {
     let rig = ClientRig::new().await;
     let dir = tempfile::tempdir().unwrap();
-    let mut job = JobSettings { cache_size: "4M".parse().unwrap(), memory: "1G".parse().ok(), ..Default::default() };
+    let mut job = JobSettings { cache_size: "4M".parse().ok(), memory: "1G".parse().ok(), ..Default::default() };
     let chosen = Client::builder().patience(Duration::from_secs(7)).memory(MemoryBudget::new(2 << 30).unwrap());
     for (builder, seconds, memory_bytes) in [(Client::builder(), 60, 1 << 30), (chosen, 7, 2 << 30)] {
         let client = rig.client_with(builder.for_job(&job, Some(dir.path().into())).unwrap()).await;

@@ -17,7 +17,8 @@ pub use lru::Lru;
 
 use crate::error::{Error, ErrorKind};
 use crate::ids::FileKey;
-use std::collections::{BTreeSet, HashMap};
+use rustc_hash::FxHashMap;
+use std::collections::BTreeSet;
 use std::fmt::{self, Debug};
 use std::str::FromStr;
 
@@ -166,7 +167,7 @@ impl FromStr for EvictionKind {
 /// got that rank.
 #[derive(Debug, Default)]
 struct EvictionQueue {
-    places: HashMap<FileKey, QueuePosition>,
+    places: FxHashMap<FileKey, QueuePosition>,
     keys: BTreeSet<(QueuePosition, FileKey)>,
     moves: u64,
 }

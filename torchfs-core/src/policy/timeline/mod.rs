@@ -186,6 +186,25 @@ impl Timeline {
         Some(AnnouncedOpen { epoch: self.follower.part_at(place)?.header.epoch, next: next.map(|(_, file)| file) })
     }
 
+    /// The place of a file that is opened now, if that is in its turn.
+    pub(crate) fn place_in_turn(&self, key: FileKey) -> Option<u64> {
+        let place = self.follower.find(key).filter(|&place| !self.follower.is_repeated(key, place))?;
+        (place.abs_diff(self.follower.reached()) <= self.follower.drift()).then_some(place)
+    }
+
+    /// How many places a worker may be behind the others.
+    pub(crate) fn drift(&self) -> u64 {
+        self.follower.drift()
+    }
+
+    /// The unread files at some places, as far as they are in the epoch of the place before.
+    pub(crate) fn unread_files(&self, places: Range<u64>) -> Vec<Option<DataFile>> {
+        let epoch = |place| self.follower.part_at(place).map(|part| part.header.epoch);
+        let own = epoch(places.start.saturating_sub(1));
+        let file = |place| self.unread(place..place + 1).next().map(|(_, file)| file);
+        places.take_while(|&place| own.is_some() && epoch(place) == own).map(file).collect()
+    }
+
     /// The file with the version that the announced orders contain, if any.
     #[must_use]
     pub fn as_announced(&self, key: FileKey) -> Option<DataFile> {

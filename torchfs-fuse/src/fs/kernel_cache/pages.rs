@@ -161,22 +161,24 @@ impl KernelCache {
         }
     }
 
-    /// Stores the pages of an open file on a read-only mount. The pages must be in the cache, and the kernel must have
-    /// the attributes of that version. Returns whether the kernel has the pages now.
-    pub fn store_pages(&self, open: &File, file: DataFile) -> bool {
-        if !is_small(file.bytes) || open.attr().version != file.key.version || self.recorder.is_recording() {
+    /// Keeps the files of which the kernel has the attributes. It takes no pages of others.
+    pub fn retain_storable<T>(&self, files: &mut Vec<T>, file_of: impl Fn(&T) -> DataFile) {
+        let tables = self.tables.lock();
+        files.retain(|file| tables.knows(file_of(file).key));
+    }
+
+    /// Stores the pages of an announced file on a read-only mount. Its content must be in memory or in the cache, and the
+    /// kernel must have the attributes of that version. Returns whether the kernel has the pages now.
+    pub fn store_pages(&self, client: &Client, file: DataFile) -> bool {
+        if self.recorder.is_recording() {
             return false;
         }
-        let is_known = |tables: &CacheTables| {
-            let cached = tables.cached.get(&file.key.ino);
-            cached.is_some_and(|cached| cached.lookups > 0 && cached.attributes == Some(file.key.version))
-        };
         let store = {
             let mut tables = self.tables.lock();
-            let begins = is_known(&tables) && tables.storing.insert(file.key.ino);
+            let begins = tables.knows(file.key) && tables.storing.insert(file.key.ino);
             begins.then(|| PageStore { cache: self, file: file.key, preload: None })
         };
-        store.is_some_and(|store| store.run(|store| open.with_content(store)))
+        store.is_some_and(|store| store.run(|store| client.vfs().with_content(file, store)))
     }
 
     /// Call this when a file has changed on a read-only mount. Afterwards, no pages of an older version are stored.
@@ -231,6 +233,13 @@ impl KernelCache {
     /// How the pages of a file were prepared for this open. The next open gets `None`.
     fn take_preload(&self, ino: InodeId) -> Option<PagePreload> {
         self.tables.lock().cached.get_mut(&ino)?.preload.take()
+    }
+}
+
+impl CacheTables {
+    /// Whether the kernel has the attributes of this version.
+    fn knows(&self, file: FileKey) -> bool {
+        self.cached.get(&file.ino).is_some_and(|cached| cached.lookups > 0 && cached.attributes == Some(file.version))
     }
 }
 

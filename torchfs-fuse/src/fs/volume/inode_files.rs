@@ -1,15 +1,13 @@
 //! [`InodeFiles`]: files by inode number, for a kernel that reads files without opening them.
 
 use super::Volume;
-use crate::fs::caller::Caller;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::OnceCell;
 use torchfs_core::meta::Attr;
-use torchfs_core::policy::DataFile;
 use torchfs_core::serial::SerialMutex;
 use torchfs_core::{File, InodeId, Result};
 
@@ -19,20 +17,10 @@ const RECENT_MAX: usize = 256;
 /// How long a file stays open after the last read.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// A read of a file, and the next file of its announced order.
-#[derive(Clone, Copy, Debug)]
-pub struct AnnouncedRead {
-    pub ino: InodeId,
-    pub file_bytes: u64,
-    pub next: DataFile,
-}
-
 /// The files of one mount that are read without an open.
 #[derive(Debug, Default)]
 pub struct InodeFiles {
     tables: SerialMutex<InodeTables>,
-    /// The latest read from the beginning of a file, if one reader alone follows the announced order.
-    announced_read: watch::Sender<Option<AnnouncedRead>>,
 }
 
 #[derive(Debug, Default)]
@@ -76,23 +64,11 @@ impl InodeFiles {
     /// Begins a read. The kernel locks the pages of `locked` until it is answered.
     pub fn begin_read(&self, ino: InodeId, locked: Range<u64>) -> InodeRead<'_> {
         let mut tables = self.tables.lock();
-        let file = tables.file(ino, Some(&locked));
+        let file = tables.file(ino, &locked);
         tables.last_read += 1;
         let number = tables.last_read;
         tables.reads.insert(number, PendingRead { ino, locked, is_outdated: false });
         InodeRead { files: self, number, file }
-    }
-
-    /// The latest read from the beginning of a file, if one reader alone follows the announced order.
-    pub fn announced_reads(&self) -> watch::Receiver<Option<AnnouncedRead>> {
-        self.announced_read.subscribe()
-    }
-
-    /// The file that is about to be read from its beginning, and whether a read of it has begun recently.
-    pub fn open_ahead(&self, ino: InodeId) -> (Arc<OnceCell<File>>, bool) {
-        let mut tables = self.tables.lock();
-        let is_read = tables.recent.contains_key(&ino);
-        (tables.file(ino, None), is_read)
     }
 
     /// What the kernel has requested of a file lately.
@@ -156,10 +132,10 @@ impl InodeTables {
         }
     }
 
-    fn file(&mut self, ino: InodeId, read: Option<&Range<u64>>) -> Arc<OnceCell<File>> {
+    fn file(&mut self, ino: InodeId, read: &Range<u64>) -> Arc<OnceCell<File>> {
         let used = Instant::now();
-        let is_beginning = read.is_some_and(|read| read.start == 0);
-        let requested_bytes = read.map_or(0, |read| read.end - read.start);
+        let is_beginning = read.start == 0;
+        let requested_bytes = read.end - read.start;
         if let Some(recent) = self.recent.get_mut(&ino).filter(|recent| !(is_beginning && recent.has_begun)) {
             recent.used = used;
             recent.has_begun |= is_beginning;
@@ -201,28 +177,20 @@ impl Drop for InodeRead<'_> {
 impl Volume {
     /// read(2) of a file that the kernel did not open. The kernel locks the pages of `locked` until it is answered. If
     /// the file changes meanwhile, the read is repeated, because the kernel caches the result.
-    pub async fn read_inode(
-        &self,
-        ino: InodeId,
-        bytes: Range<u64>,
-        locked: Range<u64>,
-        reader: Caller,
-    ) -> Result<Bytes> {
+    pub async fn read_inode(&self, ino: InodeId, bytes: Range<u64>, locked: Range<u64>) -> Result<Bytes> {
         loop {
             let read = self.files.begin_read(ino, locked.clone());
             let data = match read.file().get_or_try_init(|| self.open_reader(ino)).await {
                 Ok(file) => {
-                    if bytes.start == 0
-                        && let Some(next) = self.kernel.next_to_store(file, reader)
-                    {
-                        let file_bytes = file.attr().size;
-                        self.files.announced_read.send_replace(Some(AnnouncedRead { ino, file_bytes, next }));
+                    let size = file.attr().size;
+                    let requested_bytes = self.files.requested_bytes(ino).max(bytes.end - bytes.start);
+                    if let Some(position) = file.order_position() {
+                        self.pages.note_read(&position, size, requested_bytes);
                     }
                     let data = file.read_at(bytes.start, (bytes.end - bytes.start) as usize).await;
                     // The kernel reports no close. Files that were read must not fill a small cache. Some readers
                     // begin at the end.
-                    let size = file.attr().size;
-                    if bytes.end - bytes.start >= size || self.files.requested_bytes(ino) >= size {
+                    if requested_bytes >= size {
                         file.release_cache_entry();
                     }
                     data

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from operator import sub
 from typing import Any
+from weakref import WeakValueDictionary
 
 from torchfs._client import url_reads
 from torchfs._client.agent import NOWHERE, Agent, path_column
@@ -29,6 +30,9 @@ Versions = list[tuple[str, IndexedFile]]
 
 # The errors of a request whose files or arguments the agent does not take.
 REFUSALS = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.E2BIG, *NOWHERE})
+
+# The ids in one request.
+DROPPED_MAX = 256
 
 
 @dataclass(eq=False, repr=False)
@@ -48,9 +52,18 @@ class AgentDataset:
     has_skipped: bool = False
     warnings: list[str] = field(default_factory=list)
 
+    def __post_init__(self) -> None:
+        _alive[id(self)] = self
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        _alive[id(self)] = self
+
     @staticmethod
     def open(agent: Agent, urls: list[str], select: Header) -> AgentDataset:
-        header = {"op": "open_dataset", "count": len(urls), "select": select}
+        header: Header = {"op": "open_dataset", "count": len(urls), "select": select}
+        if agent.can("dropped_datasets"):
+            header["dropped"] = _take_dropped()
         payload = [path_column(list(map(path_of, urls)))]
         with closing(ScanProgress(0, f"finding {select['of']}")) as bar:
             answer = agent.request_with_progress(header, payload, lambda it: bar.show(it["scanned_bytes"], it["total_bytes"]))
@@ -60,7 +73,7 @@ class AgentDataset:
         for path, inode, version, size, mtime_ns, count, *_ in answer["files"]:
             files.append((PREFIX + path, IndexedFile(inode, size, mtime_ns, version=version)))
             counts.append(count)
-        return AgentDataset(
+        dataset = AgentDataset(
             agent,
             select,
             files,
@@ -72,6 +85,8 @@ class AgentDataset:
             has_skipped=answer["skipped"] > 0,
             warnings=answer["warnings"],
         )
+        _opened.add(dataset.id)
+        return dataset
 
     def reopen(self) -> None:
         """Raises ESTALE unless all files still have their versions."""
@@ -143,6 +158,21 @@ class AgentDataset:
                     raise OSError(errno.ESTALE, "")
             except OSError as error:
                 raise explained(error, file) from None
+
+
+# The datasets of this process, and the ids that an agent holds for it.
+_alive: WeakValueDictionary[int, AgentDataset] = WeakValueDictionary()
+_opened: set[str] = set()
+
+
+def _take_dropped() -> list[str]:
+    """The ids of some datasets that this process no longer has. The agent may then free their scans."""
+    # Other threads may open datasets meanwhile.
+    opened, alive = list(_opened), _alive.valuerefs()
+    kept = {dataset.id for reference in alive if (dataset := reference()) is not None}
+    dropped = [each for each in opened if each not in kept][:DROPPED_MAX]
+    _opened.difference_update(dropped)
+    return dropped
 
 
 def open_records(

@@ -4,7 +4,7 @@
 
 use super::index::OpenIndex;
 use crate::blocking::blocking;
-use crate::client::batch::file::BatchFile;
+use crate::client::batch::file::{BatchFile, FoundFile};
 use crate::client::orders::file_listing::DatasetListing;
 use crate::client::orders::file_table::{FileTable, FileTableBuilder};
 use crate::client::{BatchReader, Client};
@@ -209,7 +209,7 @@ impl DatasetView {
         self: &Arc<Self>,
         client: &Client,
         positions: &[u32],
-        of_part: impl Fn(&FileTable, u32) -> T,
+        of_part: impl Fn(&Arc<FileTable>, u32) -> T,
         of_row: impl Fn(&IndexRow) -> T,
     ) -> Result<Vec<T>> {
         let alive = |part: &ViewPart| Some((part.positions.clone(), part.table.upgrade()?));
@@ -275,7 +275,7 @@ impl DatasetView {
         client: &'a Client,
         positions: &'a [u32],
     ) -> BoxFuture<'a, Result<Vec<ViewRow>>> {
-        let of_part = |table: &FileTable, number| ViewRow {
+        let of_part = |table: &Arc<FileTable>, number| ViewRow {
             name: table.path(number).concat(),
             offset: 0,
             size: table.file(number).bytes,
@@ -309,7 +309,8 @@ impl DatasetView {
     ) -> BoxFuture<'a, Result<BatchReader>> {
         Box::pin(async move {
             self.require_files()?;
-            let files = self.map_rows(client, positions, FileTable::batch_file, |row| self.batch_file(row)).await?;
+            let of_part = |table: &Arc<FileTable>, number| FoundFile::Row(table.clone(), number);
+            let files = self.map_rows(client, positions, of_part, |row| self.batch_file(row).into()).await?;
             self.index.copy_to_cache(client);
             Ok(client.open_whole(files.into_iter().map(Ok)))
         })

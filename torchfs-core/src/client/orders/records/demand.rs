@@ -18,6 +18,10 @@ pub(super) struct OrderTable {
     used_since: AtomicU64,
     /// If it is partial, any file that was used since this tick may belong to its dataset.
     reading_since: AtomicU64,
+    /// The tick at which the previous epoch of its order began, or 0.
+    previous_began: AtomicU64,
+    /// The tick at which the first pass of its epoch has ended, or the maximum.
+    finished: AtomicU64,
     /// If its order goes unread, naming a file earns that no place in the cache.
     is_doubted: AtomicBool,
 }
@@ -31,6 +35,8 @@ impl OrderTable {
             wanted,
             used_since: 0.into(),
             reading_since: 0.into(),
+            previous_began: 0.into(),
+            finished: u64::MAX.into(),
             is_doubted: false.into(),
         }
     }
@@ -70,6 +76,8 @@ pub(super) struct Footprint {
     previous: Option<u64>,
     /// The length of the entries of that epoch.
     bytes: u64,
+    /// The tick at which the first pass of that epoch has ended.
+    finished: Option<u64>,
 }
 
 impl Footprint {
@@ -77,15 +85,20 @@ impl Footprint {
     pub fn add(&mut self, epoch: u64, bytes: u64, now: u64) -> u64 {
         if self.epoch != Some(epoch) {
             let previous = self.epoch.is_some_and(|latest| latest < epoch).then_some(self.began);
-            *self = Footprint { epoch: Some(epoch), began: now, previous, bytes: 0 };
+            *self = Footprint { epoch: Some(epoch), began: now, previous, bytes: 0, finished: None };
         }
         self.bytes = self.bytes.saturating_add(bytes);
         self.bytes
     }
 
     /// The next pass may have the same number, as that of a validation does.
-    pub fn finish(&mut self) {
+    pub fn finish(&mut self, now: u64) {
         self.bytes = 0;
+        self.finished.get_or_insert(now);
+    }
+
+    pub fn apply_finish(&self, table: &OrderTable) {
+        table.finished.store(self.finished.unwrap_or(u64::MAX), Relaxed);
     }
 
     /// Content is useless if a whole epoch has left it out. A first epoch cannot know that. If its dataset `fits` into the
@@ -94,6 +107,8 @@ impl Footprint {
         let reading_since = self.previous.unwrap_or(self.began);
         table.reading_since.store(reading_since, Relaxed);
         table.used_since.store(if fits || self.previous.is_some() { reading_since } else { 0 }, Relaxed);
+        table.previous_began.store(self.previous.unwrap_or(0), Relaxed);
+        self.apply_finish(table);
     }
 }
 
@@ -111,7 +126,10 @@ impl OrderDemand {
             let by_root = one.files.root().cmp(other.files.root());
             by_root.then(Arc::as_ptr(&one.files).cmp(&Arc::as_ptr(&other.files)))
         });
-        let used_since = tables.iter().map(|table| table.used_since.load(Relaxed)).min().unwrap_or(0);
+        // A validation keeps its epoch, and must not protect all that was read since its first pass.
+        let latest = tables.iter().map(|table| table.previous_began.load(Relaxed)).max().unwrap_or(0);
+        let current = tables.iter().filter(|table| table.finished.load(Relaxed) > latest);
+        let used_since = current.map(|table| table.used_since.load(Relaxed)).min().unwrap_or(0);
         OrderDemand { tables, used_since }
     }
 

@@ -2,8 +2,9 @@
 //! bytes have arrived.
 
 use super::demand::OrderDemand;
-use super::planner::PREFETCH_DEPTH_RECORDS;
-use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, ReadTally, RecordMemory, WantedRange};
+use super::group::{FetchMemory, GroupContents, RecordGroup};
+use super::group_size::GroupSize;
+use crate::cache::{AdmissionPriority, Cache, PassingSource, ReadBuffers, ReadTally, WantedRange};
 use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME};
 use crate::client::orders::file_table::FileTable;
@@ -15,110 +16,19 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use std::ops::Range;
-use std::sync::{Arc, Weak};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
+use std::sync::Arc;
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Most memory beside the read buffers.
 const FURTHER_BYTES_MAX: u64 = 64 << 30;
 
-/// `None` for an entry that could not be fetched.
-type GroupContents = Arc<[SetOnce<Option<Bytes>>]>;
+/// The entries of an order that are being read may fill so many groups. The runs of tiny ones would otherwise delay the first
+/// group for seconds.
+const GROUPS_IN_PROGRESS: usize = 8;
 
-/// An entry that is in memory, or on its way there.
-#[derive(Clone, Debug)]
-pub(in crate::client) struct PrefetchedRecord {
-    fetch: Arc<RecordFetch>,
-    index: usize,
-    /// Its offset in its file.
-    offset: u64,
-    pub(super) tally: Arc<ReadTally>,
-}
-
-/// A [`PrefetchedRecord`] that keeps no memory. A file may stay open for long.
-#[derive(Clone, Debug)]
-pub(in crate::client) struct WeakRecord {
-    fetch: Weak<RecordFetch>,
-    index: usize,
-    offset: u64,
-    tally: Arc<ReadTally>,
-}
-
-/// Entries that are fetched together. Their memory is free when all are read.
-#[derive(Debug)]
-struct RecordFetch {
-    contents: GroupContents,
-    priority: ReadPriority,
-    _memory: FetchMemory,
-    _task: AbortOnDropHandle<()>,
-}
-
-/// The memory of a group, until it is dropped.
-#[derive(Debug)]
-#[expect(dead_code, reason = "it is only dropped")]
-pub(super) enum FetchMemory {
-    Further(OwnedSemaphorePermit),
-    ReadBuffers(RecordMemory),
-}
-
-impl PrefetchedRecord {
-    pub fn has_arrived(&self) -> bool {
-        self.fetch.contents[self.index].initialized()
-    }
-
-    /// A range of the file that lies within the entry, if that has arrived.
-    pub fn ready_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
-        if !self.has_arrived() {
-            return None;
-        }
-        // A failed fetch is not the reader's fault.
-        self.tally.note_read(range);
-        self.peek_bytes(range)
-    }
-
-    /// [`PrefetchedRecord::ready_bytes`] that does not count as a read.
-    pub fn peek_bytes(&self, range: &Range<u64>) -> Option<Bytes> {
-        let content = self.fetch.contents[self.index].get()?.as_ref()?;
-        Some(content.slice((range.start - self.offset) as usize..(range.end - self.offset) as usize))
-    }
-
-    /// Whether it is a whole file, and its reader has begun to read it.
-    pub(super) fn is_read_file(&self) -> bool {
-        self.tally.is_whole_file && self.tally.has_reads()
-    }
-
-    /// As [`ReadTally::note_needed_whole`].
-    pub fn note_needed_whole(&self) {
-        self.tally.note_needed_whole();
-    }
-
-    /// Waits for such a range. `None` if the fetch has failed.
-    pub async fn bytes(&self, range: &Range<u64>) -> Option<Bytes> {
-        self.fetch.priority.raise();
-        self.fetch.contents[self.index].wait().await;
-        self.ready_bytes(range)
-    }
-
-    pub fn downgrade(&self) -> WeakRecord {
-        WeakRecord {
-            fetch: Arc::downgrade(&self.fetch),
-            index: self.index,
-            offset: self.offset,
-            tally: self.tally.clone(),
-        }
-    }
-}
-
-impl WeakRecord {
-    pub fn upgrade(&self) -> Option<PrefetchedRecord> {
-        Some(PrefetchedRecord {
-            fetch: self.fetch.upgrade()?,
-            index: self.index,
-            offset: self.offset,
-            tally: self.tally.clone(),
-        })
-    }
-}
+/// A full group takes so many permits.
+const GROUP_PERMITS: u64 = 1024;
 
 /// An entry to fetch.
 pub(super) struct GroupEntry {
@@ -129,7 +39,6 @@ pub(super) struct GroupEntry {
     pub hash: Option<FileHash>,
     /// Its file, if the order has parts of that.
     pub ranged_file: Option<Arc<BatchFile>>,
-    pub tally: Weak<ReadTally>,
 }
 
 /// What the groups of one order share.
@@ -137,13 +46,13 @@ pub(super) struct GroupEntry {
 pub(super) struct OrderFetches {
     /// By this a cache group knows its dataset.
     pub dataset_id: u64,
-    /// Bounds the entries that are being read. The runs of tiny ones would otherwise delay the first group for seconds.
     in_progress: Arc<Semaphore>,
 }
 
 impl Default for OrderFetches {
     fn default() -> Self {
-        OrderFetches { dataset_id: 0, in_progress: Arc::new(Semaphore::new(PREFETCH_DEPTH_RECORDS as usize)) }
+        let in_progress = Arc::new(Semaphore::new(GROUPS_IN_PROGRESS * GROUP_PERMITS as usize));
+        OrderFetches { dataset_id: 0, in_progress }
     }
 }
 
@@ -177,14 +86,14 @@ impl RecordFetcher {
     /// Starts to read entries of an order, from the cache or from storage.
     pub fn fetch_group(
         &self,
-        (entries, tallies): (Vec<GroupEntry>, Vec<Arc<ReadTally>>),
-        order: &OrderFetches,
+        (entries, tallies): (Vec<GroupEntry>, Vec<ReadTally>),
+        (order, size): (&OrderFetches, GroupSize),
         demand: Arc<OrderDemand>,
         memory: FetchMemory,
-    ) -> Vec<PrefetchedRecord> {
-        let offsets: Vec<u64> = entries.iter().map(|entry| entry.range.start).collect();
-        let contents: GroupContents = entries.iter().map(|_| SetOnce::new()).collect();
-        let turn = order.in_progress.clone().acquire_many_owned(entries.len() as u32);
+    ) -> Arc<RecordGroup> {
+        let contents = Arc::new(GroupContents::new(entries.iter().map(|entry| entry.range.start), tallies));
+        let permits = (entries.len() as u64 * GROUP_PERMITS).div_ceil(size.records);
+        let turn = order.in_progress.clone().acquire_many_owned(permits as u32);
         let reader = self.reader.with_intent(ReadIntent::Order(order.dataset_id));
         let group = EntryGroup { reader, entries, contents: contents.clone() };
         let cache = self.cache.clone();
@@ -198,9 +107,7 @@ impl RecordFetcher {
 
         let priority = ReadPriority::prefetch();
         let task = AbortOnDropHandle::new(tokio::spawn(priority.clone().scope(read.boxed())));
-        let fetch = Arc::new(RecordFetch { contents, priority, _memory: memory, _task: task });
-        let record = |(index, (offset, tally))| PrefetchedRecord { fetch: fetch.clone(), index, offset, tally };
-        offsets.into_iter().zip(tallies).enumerate().map(record).collect()
+        RecordGroup::new(contents, priority, memory, task)
     }
 }
 
@@ -208,20 +115,20 @@ impl RecordFetcher {
 struct EntryGroup {
     reader: RangeReader,
     entries: Vec<GroupEntry>,
-    contents: GroupContents,
+    contents: Arc<GroupContents>,
 }
 
 impl Drop for EntryGroup {
     fn drop(&mut self) {
         for number in 0..self.entries.len() {
-            self.deliver(number, None);
+            self.contents.set(number, None);
         }
     }
 }
 
 impl EntryGroup {
-    fn wanted(&self, demand: &OrderDemand) -> Arc<[WantedRange]> {
-        let wanted = |GroupEntry { table, number, range, hash, ranged_file, .. }: &GroupEntry| WantedRange {
+    fn wanted(&self, demand: &OrderDemand) -> Vec<WantedRange> {
+        let wanted = |GroupEntry { table, number, range, hash, ranged_file }: &GroupEntry| WantedRange {
             file: table.file(*number),
             range: range.clone(),
             has_hash: hash.is_some(),
@@ -236,7 +143,7 @@ impl EntryGroup {
     async fn read_uncached(&self) {
         let mut answers = self.fetch_each(self.entries.iter().map(|entry| entry.range.clone()).enumerate().collect());
         while let Some((number, answer)) = answers.next().await {
-            self.deliver(number, answer.ok());
+            self.deliver(number, answer);
         }
     }
 
@@ -282,10 +189,10 @@ impl PassingSource for EntryGroup {
         // Ranges of one file share a lookup, and stay together to share requests too.
         let mut together = 2 * LOOKUPS_AT_A_TIME;
         for (read, (entry, range)) in reads.into_iter().enumerate() {
-            let GroupEntry { table, number, range: whole, hash, ranged_file, tally } = &self.entries[entry];
+            let GroupEntry { table, number, range: whole, hash, ranged_file } = &self.entries[entry];
             let hash = hash.filter(|_| range == *whole);
             let with_hash = move |located: FileRange| located.with_hash(hash);
-            tally.upgrade().inspect(|tally| tally.note_fetched(range.end - range.start));
+            self.contents.note_fetched(entry, range.end - range.start);
             let known = table.locate(*number, &range).map(Ok).or_else(|| ranged_file.as_ref()?.locate_known(&range));
             if let Some(known) = known {
                 located.push((read, known.map(with_hash)));
@@ -302,7 +209,7 @@ impl PassingSource for EntryGroup {
         stream::iter([located]).chain(later).flat_map_unordered(None, |some| self.fetch_located(some)).boxed()
     }
 
-    fn deliver(&self, number: usize, content: Option<Bytes>) {
-        self.contents[number].set(content).ok();
+    fn deliver(&self, number: usize, content: Result<Bytes>) {
+        self.contents.set(number, content.ok());
     }
 }

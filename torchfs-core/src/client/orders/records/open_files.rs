@@ -2,18 +2,18 @@
 //!
 //! Such a reader takes an entry in several reads, or opens it again. So the latest entries of each order stay in memory.
 
-use super::fetch::PrefetchedRecord;
+use super::group::PrefetchedRecord;
 use super::part::RecordKey;
 use super::{FollowedOrder, OrderRegistry, RecordOrders, TakenEntry};
 use crate::cache::BackoffReport;
 use crate::ids::FileKey;
-use crate::policy::{DataFile, OrderName};
+use crate::policy::{DataFile, OrderName, OrderPosition};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
 
-/// The latest entries that stay: one for each worker, and those that a read-only mount opens ahead.
+/// The latest entries that stay: one for each worker, and those that a read-only mount has just stored.
 const RECENT_ENTRIES_MAX: usize = 256;
 
 /// They take at most this part of an order's memory.
@@ -68,7 +68,7 @@ impl RecentEntries {
             self.bytes -= u64::from(oldest.key.len);
             // An open file keeps its tally, and a read-only mount closes files late.
             if let Some(record) = oldest.record.filter(|record| record.is_read_file()) {
-                record.tally.settle();
+                record.tally().settle();
             }
         }
     }
@@ -84,6 +84,8 @@ pub(in crate::client) struct ExpectedOpen {
     pub record: Option<PrefetchedRecord>,
     /// The whole file that follows it.
     pub next: Option<DataFile>,
+    /// `None` if it is out of turn.
+    pub position: Option<OrderPosition>,
 }
 
 /// How a read relates to the ranges of the orders.
@@ -120,7 +122,7 @@ impl RecordOrders {
     pub fn take_file(&self, file: DataFile) -> Option<ExpectedOpen> {
         let key = RecordKey::new(file.key, &(0..file.bytes));
         let registry = self.registry.read();
-        let mut expecting = Vec::new();
+        let mut expecting = SmallVec::<[_; 8]>::new();
         for (name, order) in &registry.orders {
             let planner = &order.lock().planner;
             if let Some((place, distance)) = planner.find(key) {
@@ -142,19 +144,22 @@ impl RecordOrders {
             }
             if let Some(taken) = again {
                 self.count([(file, &taken)]);
-                return Some(ExpectedOpen { record: taken.record, next: None });
+                return Some(ExpectedOpen { record: taken.record, next: None, position: None });
             }
         }
-        expecting.into_iter().find_map(|(.., name, order)| {
+        expecting.into_iter().find_map(|(is_out_of_turn, _, name, order)| {
             let mut order = order.lock();
             let (place, _) = order.planner.find(key)?;
+            let turn = order.planner.part_at(place).map_or(1, |(part, _)| part.turn_records);
+            let position =
+                (!is_out_of_turn).then(|| OrderPosition::new(Some(name.clone()), place, turn, order.planner.drift()));
             let next = order.planner.part_at(place + 1).and_then(|(part, at)| part.entries.whole_file(at));
             let taken = order.take_and_keep(name, key, place)?;
-            taken.record.as_ref().inspect(|record| record.tally.note_opened());
+            taken.record.as_ref().inspect(|record| record.tally().note_opened());
             self.prefetch_in(&registry, &mut order);
             drop(order);
             self.count([(file, &taken)]);
-            Some(ExpectedOpen { record: taken.record, next })
+            Some(ExpectedOpen { record: taken.record, next, position })
         })
     }
 
@@ -171,6 +176,11 @@ impl RecordOrders {
                 self.prefetch_in(registry, order);
             }
         }
+    }
+
+    /// As [`RecordPlanner::unread_files`](super::planner::RecordPlanner::unread_files). `None` if it has no such order.
+    pub fn unread_files(&self, name: &OrderName, places: Range<u64>) -> Option<Vec<Option<DataFile>>> {
+        Some(self.registry.read().orders.get(name)?.lock().planner.unread_files(places))
     }
 
     /// The content of a whole file that waits for its turn. This does not count as a read.
@@ -238,9 +248,9 @@ impl RecordOrders {
         for TakenEntry { key, record, .. } in &taken {
             // Its reader has wanted it, even if another record provides the same bytes.
             if let Some(record) = record
-                && !pieces.iter().flat_map(|(_, used)| used).any(|used| Arc::ptr_eq(&used.tally, &record.tally))
+                && !pieces.iter().flat_map(|(_, used)| used).any(|used| std::ptr::eq(used.tally(), record.tally()))
             {
-                record.tally.note_read(&(read.start.max(key.offset)..read.end.min(key.range().end)));
+                record.tally().note_read(&(read.start.max(key.offset)..read.end.min(key.range().end)));
             }
         }
         is_declined |= taken.iter().any(|taken| taken.is_declined);

@@ -7,22 +7,15 @@
 //! records that are stored next to it and are needed within the *coalescing distance*. So a reader that shuffles within
 //! a window gets whole shards.
 
+use super::group_size::{GroupSize, ReadVolume};
+use super::neighbours::StoredSequence;
 use super::part::{OrderPart, RecordKey};
-use crate::content::RecordSite;
+use super::slots::{RecordSlots, SlotState};
 use crate::error::Result;
 use crate::ids::FileKey;
-use crate::policy::EpochProgress;
-use crate::policy::follower::{EntryIndex, FollowerRules, OrderFollower, PartHeader, PlacedPart};
-use rustc_hash::FxHashMap;
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, VecDeque};
-use std::ops::{Bound, Range};
-
-/// The prefetch depth in places: what a fast reader takes in a tenth of a second.
-pub(super) const PREFETCH_DEPTH_RECORDS: u64 = 8192;
-
-/// The prefetch depth in bytes, if there is as much memory.
-pub(super) const PREFETCH_DEPTH_BYTES: u64 = 64 << 20;
+use crate::policy::follower::{FollowerRules, OrderFollower, PartHeader};
+use crate::policy::{DataFile, EpochProgress};
+use std::ops::Range;
 
 /// The prefetch depth is at least this many turns of all workers.
 const PREFETCH_DEPTH_TURNS: u64 = 2;
@@ -36,15 +29,11 @@ const COALESCING_RECORDS: u64 = 1 << 16;
 /// A whole file of this length takes no neighbours along. Their memory would cost more CPU time than their requests.
 const LONE_FILE_BYTES_MIN: u64 = 256 << 10;
 
-/// The records within the prefetch depth are fetched in this many groups or more. Each group needs few requests for
-/// each node.
-const GROUPS_AHEAD: u64 = 8;
+/// A run ends after so many neighbours in a row that it cannot take. Other epochs have the same records.
+const SKIPPED_NEIGHBOURS_MAX: usize = 16;
 
-/// Most records of a group, with their runs. The reader of the first waits for all.
-const GROUP_RECORDS: u64 = PREFETCH_DEPTH_RECORDS / GROUPS_AHEAD;
-
-/// A read is compared with at most so many records that begin before its end.
-const OVERLAPPING_MAX: usize = 1024;
+/// Further places are indexed after so many reads. Their lookups in the tables then overlap in the CPU.
+const READS_PER_INDEXING: u64 = 64;
 
 /// So many unexpected files within so many places show where the reader is.
 const SEEK_FILES: usize = 48;
@@ -63,53 +52,30 @@ const RULES: FollowerRules = FollowerRules { cursor_run: 1, is_lasting: true };
 #[derive(Debug)]
 pub(super) struct RecordPlanner<T> {
     follower: OrderFollower<RecordSlots<T>>,
+    /// It has the unoffered places before `sequenced_end`.
+    sequence: StoredSequence,
+    sequenced_end: u64,
     /// All places before this one were offered.
     offered_end: u64,
-    /// Its part of the memory.
-    share_bytes: u64,
-}
-
-/// The indexed places.
-#[derive(Debug)]
-struct RecordSlots<T> {
-    /// The places from `front` on.
-    slots: VecDeque<RecordSlot<T>>,
-    front: u64,
-    /// The bytes of all places before the end of the slots.
-    planned_bytes: u64,
-    unread: UnreadPlaces,
-    /// The unread records that were not offered for fetching.
-    unoffered: BTreeSet<(RecordSite, u64)>,
-    /// Bytes of the slots with content.
-    ahead_bytes: u64,
-}
-
-/// The places of the unread records. Most have only one.
-#[derive(Debug, Default)]
-struct UnreadPlaces {
-    first: FxHashMap<RecordKey, u64>,
-    further: BTreeSet<(RecordKey, u64)>,
-    /// The keys of `first`, from the first search for overlapping ones on. Readers of batches need none.
-    sorted: Option<BTreeSet<RecordKey>>,
-    len_max: u32,
-}
-
-#[derive(Debug)]
-struct RecordSlot<T> {
-    /// The bytes of all places before it.
-    start_bytes: u64,
-    is_read: bool,
-    /// `None` if it was read.
-    record: Option<(RecordKey, RecordSite)>,
-    content: Option<T>,
+    /// The position of the reader when places were last indexed.
+    indexed_at: u64,
+    size: GroupSize,
+    nodes: u64,
+    read: ReadVolume,
 }
 
 impl<T> Default for RecordPlanner<T> {
     fn default() -> Self {
-        let (unread, unoffered) = Default::default();
-        let slots =
-            RecordSlots { slots: VecDeque::new(), front: 0, planned_bytes: 0, unread, unoffered, ahead_bytes: 0 };
-        RecordPlanner { follower: OrderFollower::new(slots, RULES), offered_end: 0, share_bytes: 0 }
+        RecordPlanner {
+            follower: OrderFollower::new(RecordSlots::default(), RULES),
+            sequence: StoredSequence::default(),
+            sequenced_end: 0,
+            offered_end: 0,
+            indexed_at: 0,
+            size: GroupSize::new(0, ReadVolume::default(), 0),
+            nodes: 0,
+            read: ReadVolume::default(),
+        }
     }
 }
 
@@ -144,7 +110,7 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// Moves the reader behind files that it has opened, if they are near each other beyond the indexed places.
     pub fn seek(&mut self, files: &[FileKey]) {
-        let indexed_end = self.follower.index.end();
+        let indexed_end = self.follower.index.places().end;
         let epoch = self.follower.part_at(self.follower.low()).map(|part| part.header.epoch);
         let found = self.follower.parts().iter().filter(|part| Some(part.header.epoch) == epoch).find_map(|part| {
             let entries = part.entries.entries.find_whole(files, indexed_end.saturating_sub(part.first) as usize);
@@ -162,8 +128,19 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// Sets the memory that its records may take.
     pub fn set_share(&mut self, bytes: u64) {
-        self.share_bytes = bytes;
-        self.advance();
+        let size = GroupSize::new(self.nodes, self.read, bytes);
+        if std::mem::replace(&mut self.size, size).share_bytes != size.share_bytes {
+            self.advance();
+        }
+    }
+
+    /// Sets how many storage nodes share a group. It counts from the next [`RecordPlanner::set_share`] on.
+    pub fn set_nodes(&mut self, nodes: u64) {
+        self.nodes = nodes;
+    }
+
+    pub fn size(&self) -> GroupSize {
+        self.size
     }
 
     /// The first unread place of a record, and how far it is from the reader.
@@ -173,14 +150,7 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// The unread records with bytes of a range, by their offsets.
     pub fn overlapping(&mut self, file: FileKey, range: &Range<u64>) -> Vec<RecordKey> {
-        let UnreadPlaces { first, sorted, len_max, .. } = &mut self.follower.index.unread;
-        let sorted = sorted.get_or_insert_with(|| first.keys().copied().collect());
-        let at = |offset| RecordKey { file, offset, len: 0 };
-        let near = sorted.range(at(range.start.saturating_sub((*len_max).into()))..at(range.end)).rev();
-        let mut found: Vec<RecordKey> =
-            near.take(OVERLAPPING_MAX).filter(|key| key.range().end > range.start).copied().collect();
-        found.reverse();
-        found
+        self.follower.index.overlapping(file, range)
     }
 
     /// The content of a place from [`RecordPlanner::find`], if it was fetched.
@@ -202,14 +172,23 @@ impl<T: Clone> RecordPlanner<T> {
     /// content if it was fetched. After a stray or repeated read, the content still waits for its turn.
     pub fn take(&mut self, place: u64) -> Option<((u64, u64), Option<T>)> {
         let slot = self.follower.index.slot(place);
-        let ((key, _), content) = (slot.record?, slot.content.clone());
+        let key = slot.key;
+        let content = slot.content.clone();
         let mut epoch = self.epoch_at(place)?;
         self.follower.read(key, Some(place));
         // A record that is read again does not begin the next epoch.
         if let Some(next) = self.follower.unbegun_part().filter(|next| next.first <= place) {
             epoch = self.epoch_at(next.first.saturating_sub(1)).unwrap_or(epoch);
         }
-        self.advance();
+
+        if content.is_some() {
+            self.read.bytes += u64::from(key.len);
+            self.read.records += 1;
+        }
+        self.drop_passed();
+        if self.follower.position() >= self.indexed_at + READS_PER_INDEXING {
+            self.index_next();
+        }
         Some((epoch, content))
     }
 
@@ -218,88 +197,140 @@ impl<T: Clone> RecordPlanner<T> {
         Some((epoch, self.follower.epoch_entries(epoch)))
     }
 
+    /// The unread whole files at some places, as far as they are in the epoch of the place before.
+    pub fn unread_files(&self, places: Range<u64>) -> Vec<Option<DataFile>> {
+        let epoch = |place| self.follower.part_at(place).map(|part| part.header.epoch);
+        let own = epoch(places.start.saturating_sub(1));
+        let indexed = self.follower.index.places();
+        let file = |place| {
+            let (part, at) = self.part_at(place).filter(|_| indexed.contains(&place))?;
+            part.entries.whole_file(at).filter(|_| self.follower.index.slot(place).state != SlotState::Read)
+        };
+        places.take_while(|&place| place < indexed.end && epoch(place) == own).map(file).collect()
+    }
+
     /// The most bytes of the next group, if one is due and its share has room.
     pub fn due_bytes(&self) -> Option<u64> {
-        let ((depth_end, depth_bytes), index) = (self.prefetch_depth(), &self.follower.index);
-        let (group_bytes, next) = (self.group_bytes(), self.offered_end);
-        let has_places = self.fetch_end().min(next + GROUP_RECORDS) <= depth_end;
-        let has_bytes = self.distance_bytes(next) + group_bytes <= depth_bytes;
-        let is_due = next < index.end().min(depth_end) && has_places && has_bytes;
-        (is_due && index.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
+        let (depth_end, depth_bytes) = self.prefetch_depth();
+        let index = &self.follower.index;
+        let next = self.offered_end;
+        let has_places = self.fetch_end().min(next + self.size.records) <= depth_end;
+        let has_bytes = self.distance_bytes(next) + self.size.bytes <= depth_bytes;
+        let is_due = next < index.places().end.min(depth_end) && has_places && has_bytes;
+        (is_due && index.ahead_bytes() + self.size.bytes <= self.size.share_bytes).then_some(self.size.bytes)
     }
 
     /// Offers the next records for fetching, with their runs. The first may exceed [`RecordPlanner::due_bytes`]. Their
     /// reader fetches those that get no [content](RecordPlanner::fetching).
     pub fn next_group(&mut self) -> Vec<(u64, RecordKey)> {
-        let ((depth_end, depth_bytes), mut room) = (self.prefetch_depth(), self.group_bytes());
-        let (mut group, first) = (Vec::new(), self.offered_end);
-        let end = self.follower.index.end().min(depth_end).min(first + GROUP_RECORDS);
+        self.index_next();
+        let (depth_end, depth_bytes) = self.prefetch_depth();
+        let first = self.offered_end;
+        let end = self.follower.index.places().end.min(depth_end).min(first + self.size.records);
+        let coalesces = self.distance_bytes(first) < self.size.coalescing_bytes;
+        if coalesces {
+            self.extend_sequence(first..end);
+        }
+
+        let mut room = self.size.bytes;
+        let mut group = Vec::with_capacity(end.saturating_sub(first) as usize);
         for place in first..end {
-            let index = &self.follower.index;
-            let unoffered = index.slot(place).record.filter(|&(_, site)| index.unoffered.contains(&(site, place)));
-            let len = unoffered.map_or(0, |(key, _)| key.len.into());
-            let is_full = group.len() as u64 == GROUP_RECORDS || (!group.is_empty() && len > room);
+            let slot = self.follower.index.slot(place);
+            let unoffered = Some(slot.key).filter(|_| slot.state == SlotState::Unoffered);
+            let len = unoffered.map_or(0, |key| key.len.into());
+            let is_full = group.len() as u64 == self.size.records || (!group.is_empty() && len > room);
             if place > first && (is_full || self.distance_bytes(place) >= depth_bytes) {
                 break;
             }
             self.offered_end = place + 1;
-            let Some((key, site)) = unoffered else { continue };
-            self.follower.index.unoffered.remove(&(site, place));
+            let Some(key) = unoffered else { continue };
+            self.follower.index.set_state(place, SlotState::Offered);
             group.push((place, key));
             room = room.saturating_sub(len);
             let is_whole_file = || self.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_none());
-            if self.coalescing_bytes() > 0 && (len < LONE_FILE_BYTES_MIN || !is_whole_file()) {
-                self.add_run((site, place), len, &mut room, &mut group);
+            if coalesces && (len < LONE_FILE_BYTES_MIN || !is_whole_file()) {
+                self.add_run(place, &mut room, &mut group);
             }
         }
         group
     }
 
+    /// Lets the sequence find at least the places of a group.
+    fn extend_sequence(&mut self, group: Range<u64>) {
+        let index = &self.follower.index;
+        for place in self.sequenced_end.max(group.start)..index.places().end {
+            let slot = index.slot(place);
+            if slot.state == SlotState::Unoffered {
+                self.sequence.push(slot.site, place, slot.key.len);
+            }
+        }
+        self.sequenced_end = index.places().end;
+        self.sequence.prepare(group.start, group.end);
+    }
+
     /// Adds the neighbours on both sides of a record, while there is room.
-    fn add_run(&mut self, first: (RecordSite, u64), len: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
-        let (area, mut run) = (first.0.area, first.0.at..first.0.at + len);
-        let gap = self.part_at(first.1).map_or(0, |(part, at)| part.entries.gap_bytes_max(at));
-        let fetch_end = self.fetch_end();
-        for is_forward in [true, false] {
-            let mut edge = first;
-            while (group.len() as u64) < GROUP_RECORDS {
-                let index = &self.follower.index;
-                // The next epoch has the same records, which must not end the run.
-                let is_due = |(_, place): &&(RecordSite, u64)| *place < fetch_end;
-                let next = match is_forward {
-                    true => index.unoffered.range((Bound::Excluded(edge), Bound::Unbounded)).take(3).find(is_due),
-                    false => index.unoffered.range(..edge).rev().take(3).find(is_due),
-                };
-                let Some(&(site, place)) = next.filter(|(site, _)| site.area == area) else { break };
-                let Some((key, _)) = index.slot(place).record else { break };
-                let (len, end) = (u64::from(key.len), site.at + u64::from(key.len));
-                let is_near = site.at <= run.end + gap && run.start <= end + gap;
-                if !is_near || len > *room || self.distance_bytes(place) >= self.coalescing_bytes() {
+    fn add_run(&mut self, first: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
+        let slot = self.follower.index.slot(first);
+        let site = slot.site;
+        let mut run = site.at..site.at + u64::from(slot.key.len);
+        let gap = self.part_at(first).map_or(0, |(part, at)| part.entries.gap_bytes_max(at));
+        let due = first + 1..self.fetch_end();
+        let end_bytes = self.follower.index.bytes_before(self.follower.position()) + self.size.coalescing_bytes;
+
+        let index = &mut self.follower.index;
+        let start = self.sequence.find(site, first);
+        for step in [1, -1] {
+            let mut at = start;
+            let mut skipped = 0;
+            while (group.len() as u64) < self.size.records && skipped < SKIPPED_NEIGHBOURS_MAX {
+                at = at.wrapping_add_signed(step);
+                let Some(next) = self.sequence.get_mut(at).filter(|next| next.site.area == site.area) else { break };
+                let len = u64::from(next.len);
+                if next.site.at > run.end + gap || run.start > next.site.at + len + gap {
                     break;
                 }
-                self.follower.index.unoffered.remove(&(site, place));
-                group.push((place, key));
-                run = run.start.min(site.at)..run.end.max(end);
+                let is_due = !next.is_taken
+                    && due.contains(&next.place)
+                    && index.slot(next.place).state == SlotState::Unoffered
+                    && index.bytes_before(next.place) < end_bytes;
+                if !is_due {
+                    skipped += 1;
+                    continue;
+                }
+                if len > *room {
+                    break;
+                }
+
+                next.is_taken = true;
+                index.set_state(next.place, SlotState::Offered);
+                group.push((next.place, index.slot(next.place).key));
+                run = run.start.min(next.site.at)..run.end.max(next.site.at + len);
                 *room -= len;
-                edge = (site, place);
+                skipped = 0;
             }
         }
     }
 
     /// Makes the unread records without content part of the next groups.
     pub fn offer_again(&mut self) {
-        let RecordSlots { slots, front, unoffered, .. } = &mut self.follower.index;
-        let unfetched = (*front..).zip(&*slots).filter(|(_, slot)| slot.content.is_none());
-        unoffered.extend(unfetched.filter_map(|(place, slot)| Some((slot.record?.1, place))));
-        self.offered_end = *front;
+        let index = &mut self.follower.index;
+        for place in index.places() {
+            if index.slot(place).state == SlotState::Offered && index.slot(place).content.is_none() {
+                index.set_state(place, SlotState::Unoffered);
+            }
+        }
+        self.offered_end = index.places().start;
+        self.forget_sequence();
+    }
+
+    fn forget_sequence(&mut self) {
+        self.sequence = StoredSequence::default();
+        self.sequenced_end = 0;
     }
 
     /// Notes the fetch of a record from [`RecordPlanner::next_group`].
     pub fn fetching(&mut self, place: u64, content: T) {
-        let index = &mut self.follower.index;
-        let slot = &mut index.slots[(place - index.front) as usize];
-        index.ahead_bytes += slot.record.map_or(0, |(key, _)| key.len.into());
-        slot.content = Some(content);
+        self.follower.index.set_content(place, content);
     }
 
     pub fn progress(&self) -> impl Iterator<Item = EpochProgress> {
@@ -319,10 +350,10 @@ impl<T: Clone> RecordPlanner<T> {
     /// The place at which the prefetch depth ends, and its bytes.
     fn prefetch_depth(&self) -> (u64, u64) {
         let turn_records = self.follower.parts().back().map_or(1, |last| last.entries.turn_records);
-        let (turns, reader) =
-            (turn_records.saturating_mul(PREFETCH_DEPTH_TURNS).min(COALESCING_RECORDS), self.follower.position());
-        let depth_bytes = self.distance_bytes(reader + turns).max(PREFETCH_DEPTH_BYTES);
-        (self.fetch_end().min(reader + turns.max(PREFETCH_DEPTH_RECORDS)), depth_bytes.min(self.share_bytes))
+        let turns = turn_records.saturating_mul(PREFETCH_DEPTH_TURNS).min(COALESCING_RECORDS);
+        let reader = self.follower.position();
+        let depth_bytes = self.distance_bytes(reader + turns).max(self.size.depth_bytes);
+        (self.fetch_end().min(reader + turns.max(self.size.depth_records)), depth_bytes.min(self.size.share_bytes))
     }
 
     /// No place from this one on is fetched yet.
@@ -332,143 +363,47 @@ impl<T: Clone> RecordPlanner<T> {
         next.first + turns.clamp(next.header.count / UNBEGUN_PART, next.header.count)
     }
 
-    fn group_bytes(&self) -> u64 {
-        PREFETCH_DEPTH_BYTES.min(self.share_bytes) / GROUPS_AHEAD
-    }
-
-    /// A group frees its memory when all of its records are read. So runs take up to twice the coalescing distance.
-    fn coalescing_bytes(&self) -> u64 {
-        self.share_bytes.saturating_sub(PREFETCH_DEPTH_BYTES) / 2
-    }
-
     /// The bytes of the indexed places between the reader and a place.
     fn distance_bytes(&self, place: u64) -> u64 {
-        let RecordSlots { slots, front, planned_bytes, .. } = &self.follower.index;
-        let bytes_before = |place: u64| {
-            slots.get(place.saturating_sub(*front) as usize).map_or(*planned_bytes, |slot| slot.start_bytes)
-        };
-        bytes_before(place).saturating_sub(bytes_before(self.follower.position()))
+        let index = &self.follower.index;
+        index.bytes_before(place).saturating_sub(index.bytes_before(self.follower.position()))
     }
 
     /// Drops the slots of withdrawn entries, from a place on.
     fn cut(&mut self, end: u64) {
-        let index = &mut self.follower.index;
-        while index.end() > end {
-            index.clear(index.end() - 1);
-            index.planned_bytes = index.slots.pop_back().map_or(0, |slot| slot.start_bytes);
-        }
+        self.follower.index.drop_from(end);
         self.offered_end = self.offered_end.min(end);
+        if self.sequenced_end > end {
+            self.forget_sequence();
+        }
         self.advance();
     }
 
-    /// Drops the places and parts behind the reader, and indexes the next places.
     fn advance(&mut self) {
+        self.drop_passed();
+        self.index_next();
+    }
+
+    /// Drops the places and parts behind the reader.
+    fn drop_passed(&mut self) {
         while self.follower.pop_finished().is_some() {}
-        let (low, reader) = (self.follower.low(), self.follower.position());
+        let low = self.follower.low();
         self.follower.index.drop_before(low);
         self.offered_end = self.offered_end.max(low);
-        let near_end = reader + self.follower.drift().max(PREFETCH_DEPTH_RECORDS);
-        for place in self.follower.index.end()..self.follower.end().min(reader + COALESCING_RECORDS) {
-            if place >= near_end && self.distance_bytes(place) >= self.coalescing_bytes() {
+    }
+
+    fn index_next(&mut self) {
+        let reader = self.follower.position();
+        let near_end = reader + self.follower.drift().max(self.size.depth_records);
+        for place in self.follower.index.places().end..self.follower.end().min(reader + COALESCING_RECORDS) {
+            if place >= near_end && self.distance_bytes(place) >= self.size.coalescing_bytes {
                 break;
             }
-            let record = self.part_at(place).map(|(part, at)| part.entries.entry(at));
-            self.follower.index.push(record);
+            let (part, at) = self.part_at(place).expect("an unread place is in a part");
+            let (key, site) = part.entries.entry(at);
+            self.follower.index.push(key, site);
         }
-    }
-}
-
-impl<T> RecordSlots<T> {
-    fn slot(&self, place: u64) -> &RecordSlot<T> {
-        &self.slots[(place - self.front) as usize]
-    }
-
-    fn end(&self) -> u64 {
-        self.front + self.slots.len() as u64
-    }
-
-    fn push(&mut self, record: Option<(RecordKey, RecordSite)>) {
-        let place = self.end();
-        self.slots.push_back(RecordSlot { start_bytes: self.planned_bytes, is_read: false, record, content: None });
-        if let Some((key, site)) = record {
-            self.planned_bytes += u64::from(key.len);
-            self.unread.push(key, place);
-            self.unoffered.insert((site, place));
-        }
-    }
-
-    fn drop_before(&mut self, place: u64) {
-        while self.front < place && !self.slots.is_empty() {
-            self.clear(self.front);
-            self.slots.pop_front();
-            self.front += 1;
-        }
-        self.front = place;
-    }
-
-    fn clear(&mut self, place: u64) {
-        let slot = &mut self.slots[(place - self.front) as usize];
-        slot.is_read = true;
-        let Some((key, site)) = slot.record.take() else { return };
-        self.unread.remove(key, place);
-        match slot.content.take() {
-            Some(_) => self.ahead_bytes -= u64::from(key.len),
-            None => _ = self.unoffered.remove(&(site, place)),
-        }
-    }
-}
-
-impl UnreadPlaces {
-    /// `place` is after all others.
-    fn push(&mut self, key: RecordKey, place: u64) {
-        if *self.first.entry(key).or_insert(place) != place {
-            self.further.insert((key, place));
-        } else if let Some(sorted) = &mut self.sorted {
-            sorted.insert(key);
-        }
-        self.len_max = self.len_max.max(key.len);
-    }
-
-    fn remove(&mut self, key: RecordKey, place: u64) {
-        let next = self.find_further(key, 0);
-        match (self.first.entry(key), next) {
-            (Entry::Occupied(first), None) if *first.get() == place => {
-                first.remove();
-                if let Some(sorted) = &mut self.sorted {
-                    sorted.remove(&key);
-                }
-            }
-            (Entry::Occupied(mut first), Some(next)) if *first.get() == place => {
-                first.insert(next);
-                self.further.remove(&(key, next));
-            }
-            _ => _ = self.further.remove(&(key, place)),
-        }
-    }
-
-    fn find(&self, key: RecordKey, from: u64) -> Option<u64> {
-        Some(*self.first.get(&key)?).filter(|&first| first >= from).or_else(|| self.find_further(key, from))
-    }
-
-    fn find_further(&self, key: RecordKey, from: u64) -> Option<u64> {
-        self.further.range((key, from)..).next().filter(|(found, _)| *found == key).map(|&(_, place)| place)
-    }
-}
-
-impl<T> EntryIndex for RecordSlots<T> {
-    type Key = RecordKey;
-    type Entries = OrderPart;
-
-    fn find(&self, _: &VecDeque<PlacedPart<OrderPart>>, key: RecordKey, from: u64) -> Option<u64> {
-        self.unread.find(key, from)
-    }
-
-    fn is_unread(&self, _: &PlacedPart<OrderPart>, place: u64) -> bool {
-        place >= self.end() || !self.slot(place).is_read
-    }
-
-    fn pass(&mut self, _: &mut PlacedPart<OrderPart>, place: u64) {
-        self.clear(place);
+        self.indexed_at = reader;
     }
 }
 

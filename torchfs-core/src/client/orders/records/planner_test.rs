@@ -3,6 +3,7 @@
 use super::*;
 use crate::client::batch::file::BatchFile;
 use crate::client::orders::file_table::FileTable;
+use crate::client::orders::records::group_size::{PREFETCH_DEPTH_BYTES, PREFETCH_DEPTH_RECORDS};
 use crate::client::orders::records::part::EntryList;
 use crate::error::ErrorKind;
 use crate::ids::{FileKey, StripeId};
@@ -36,10 +37,10 @@ fn with_share(bytes: u64) -> RecordPlanner<u64> {
     planner
 }
 
-fn unread(planner: &RecordPlanner<u64>) -> Vec<(RecordKey, u64)> {
-    let UnreadPlaces { first, further, .. } = &planner.follower.index.unread;
-    assert!(further.iter().all(|(key, place)| first[key] < *place));
-    first.iter().map(|(key, place)| (*key, *place)).chain(further.iter().copied()).collect()
+/// The indexed places that are unread.
+fn unread(planner: &RecordPlanner<u64>) -> Vec<u64> {
+    let index = &planner.follower.index;
+    index.places().filter(|&place| index.slot(place).state != SlotState::Read).collect()
 }
 
 /// Fetches what is due, and returns the offsets of each group.
@@ -69,12 +70,9 @@ fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
         for offset in [3, 1, 0, 2].into_iter().flat_map(|worker| (0..10).map(move |at| turn + 10 * worker + at)) {
             assert_eq!(read(&mut planner, offset), Some((0, true)));
         }
-        assert!(planner.follower.index.slots.len() as u64 <= PREFETCH_DEPTH_RECORDS);
+        assert!(planner.follower.index.places().count() as u64 <= PREFETCH_DEPTH_RECORDS);
     }
-    assert_eq!(
-        (planner.follower.index.ahead_bytes, unread(&planner).len(), planner.follower.index.unoffered.len()),
-        (0, 0, 0)
-    );
+    assert_eq!((planner.follower.index.ahead_bytes(), unread(&planner).len()), (0, 0));
 }
 
 #[test]
@@ -227,7 +225,7 @@ fn records_per_range(share_bytes: u64) -> f64 {
             group.sort_unstable();
             ranges += group.chunk_by(|one, next| one + u64::from(LEN) == *next).count();
         }
-        assert!(planner.follower.index.ahead_bytes <= share_bytes);
+        assert!(planner.follower.index.ahead_bytes() <= share_bytes);
         let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
         assert_eq!(planner.take(place).unwrap().1, Some(offset));
     }
@@ -257,7 +255,7 @@ fn first_bytes_of_files(len: u32) -> u64 {
     let mut planner = with_share(1 << 30);
     planner.announce(OrderPart { epoch: 0, continues: false, turn_records: 1, entries }).unwrap();
     fetch(&mut planner);
-    planner.follower.index.ahead_bytes
+    planner.follower.index.ahead_bytes()
 }
 
 #[test]
@@ -273,8 +271,28 @@ fn the_runs_of_tiny_records_make_no_group_larger() {
     let mut planner = with_share(512 << 20);
     planner.announce(epoch(0, offsets.clone())).unwrap();
     let groups = fetch(&mut planner);
-    assert_eq!(groups.iter().map(Vec::len).max(), Some(GROUP_RECORDS as usize));
+    assert_eq!(groups.iter().map(Vec::len).max(), Some(planner.size().records as usize));
     offsets.into_iter().for_each(|offset| assert_eq!(read(&mut planner, offset), Some((0, true))));
+}
+
+#[test]
+fn each_node_keeps_its_part_of_a_group_as_the_cluster_grows() {
+    const LEN: u32 = 110_000;
+    for nodes in [6, 24, 36, 100] {
+        let mut planner = with_share(1 << 30);
+        planner.set_nodes(nodes);
+        // None has a neighbour.
+        let offsets = (0..30_000).map(|number| number * 1_000_000);
+        planner.announce(part(0, LEN, offsets.clone())).unwrap();
+        let mut groups = Vec::new();
+        for offset in offsets.take(25_000) {
+            planner.set_share(1 << 30);
+            groups.extend(fetch(&mut planner).iter().map(|group| group.len() as u64));
+            let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
+            assert_eq!(planner.take(place).unwrap().1, Some(offset));
+        }
+        assert!(groups[0] < 80 && groups[groups.len() - 1] >= 9 * nodes, "{nodes} nodes: {groups:?}");
+    }
 }
 
 proptest! {
@@ -293,14 +311,15 @@ proptest! {
                 3 => planner.forget_from(number),
                 _ => drop(read(&mut planner, value)),
             }
-            let slots = planner.follower.index.slots.iter().filter(|slot| slot.record.is_some());
-            let fetched = slots.clone().filter(|slot| slot.content.is_some()).count();
-            prop_assert_eq!(unread(&planner).len(), slots.count());
-            prop_assert_eq!(planner.follower.index.unoffered.len(), unread(&planner).len() - fetched);
-            prop_assert_eq!(planner.follower.index.ahead_bytes, 10 * fetched as u64);
-            for (key, place) in unread(&planner) {
+            let index = &planner.follower.index;
+            let fetched = index.places().filter(|&place| index.slot(place).content.is_some()).count();
+            prop_assert_eq!(index.ahead_bytes(), 10 * fetched as u64);
+            for place in unread(&planner) {
+                let slot = index.slot(place);
                 let (part, at) = planner.part_at(place).unwrap();
-                prop_assert_eq!(part.entries.entry(at).0, key);
+                prop_assert_eq!(part.entries.entry(at).0, slot.key);
+                prop_assert_eq!(slot.state == SlotState::Offered, slot.content.is_some());
+                prop_assert!(index.places_of(slot.key).any(|other| other == place));
             }
         }
     }

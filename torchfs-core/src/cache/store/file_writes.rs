@@ -1,5 +1,6 @@
-//! [`KeptRanges`]: what a group changes on the disk, after its readers have their bytes.
+//! [`FileWrites`]: what a group changes in the files of a cache, after its readers have their bytes.
 
+use super::StoreWrite;
 use crate::cache::entry::{EntryHold, FetchGuard};
 use crate::cache::entry_file::Removal;
 use crate::cache::index_file::MEMBER_BYTES_MAX;
@@ -7,15 +8,13 @@ use crate::cache::inflight::{FetchSender, FetchedRange};
 use crate::cache::{RoomFor, Shared};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// Pages that have their space. Other readers wait for their fetch, and get them from memory until this is dropped.
 pub(super) struct AdmittedPages {
+    range: Range<u64>,
     /// The part of their space that they have not filled.
     unused_bytes: u64,
     _fetch: FetchGuard,
@@ -27,9 +26,9 @@ pub(super) struct AdmittedPages {
 impl AdmittedPages {
     pub fn new(hold: Arc<EntryHold>, pages: Range<u64>) -> AdmittedPages {
         let unused_bytes = pages.end - pages.start;
-        let (_, number, sender) = hold.entry.state().fetches.add(pages, ReadPriority::current());
+        let (_, number, sender) = hold.entry.state().fetches.add(pages.clone(), ReadPriority::current());
         let fetch = FetchGuard { entry: hold.entry.clone(), number };
-        AdmittedPages { unused_bytes, _fetch: fetch, sender: Some(sender), hold }
+        AdmittedPages { range: pages, unused_bytes, _fetch: fetch, sender: Some(sender), hold }
     }
 }
 
@@ -52,76 +51,62 @@ struct UnusedParts {
     before: u64,
 }
 
-#[derive(Default)]
-pub(super) struct KeptRanges {
-    ranges: Vec<(AdmittedPages, FetchedRange)>,
+pub(super) struct FileWrites {
+    shared: Arc<Shared>,
+    /// By their numbers, until they arrive.
+    reserved: Vec<Option<AdmittedPages>>,
+    arrived: Vec<(AdmittedPages, FetchedRange)>,
     /// By the names of their entries.
     unused: FxHashMap<u64, UnusedParts>,
 }
 
-impl KeptRanges {
-    pub fn add(&mut self, mut pages: AdmittedPages, fetched: FetchedRange) {
-        if let Some(sender) = pages.sender.take() {
-            drop(sender.send(Ok(fetched.clone())));
-        }
-        self.ranges.push((pages, fetched));
+impl FileWrites {
+    pub fn new(shared: Arc<Shared>) -> FileWrites {
+        FileWrites { shared, reserved: Vec::new(), arrived: Vec::new(), unused: FxHashMap::default() }
+    }
+
+    pub fn add(&mut self, pages: AdmittedPages) {
+        self.reserved.push(Some(pages));
     }
 
     /// `bytes` of a file have found no space. As many of its parts that the readers leave out make room for later groups.
     pub fn replace_unused(&mut self, hold: &Arc<EntryHold>, bytes: u64, before: u64) {
-        if hold.entry.state().chunks.oldest().is_some_and(|(used, _)| used < before) {
+        if before > 0 && hold.entry.state().chunks.oldest().is_some_and(|(used, _)| used < before) {
             let new = || UnusedParts { hold: hold.clone(), bytes: 0, before };
             self.unused.entry(hold.entry.name).or_insert_with(new).bytes += bytes;
         }
     }
+}
 
-    /// Leaves the changes to another thread. If too much waits for the disk already, returns the wait for their turn.
-    pub fn write(self, shared: &Arc<Shared>) -> Option<BoxFuture<'static, ()>> {
-        let mut holds = self.ranges.iter().map(|(pages, _)| &pages.hold).chain(self.unused.values().map(|it| &it.hold));
-        let owner = holds.next()?.entry.clone();
-        let bytes: u64 = self.ranges.iter().map(|(_, fetched)| fetched.bytes()).sum();
-        let shared = shared.clone();
-        if let Some(permit) = shared.try_write_permit(bytes) {
-            self.start(shared, bytes, permit);
-            return None;
+impl StoreWrite for FileWrites {
+    fn fill(&mut self, reservation: usize, content: Option<Bytes>) {
+        let Some((mut pages, content)) = self.reserved[reservation].take().zip(content) else { return };
+        let Ok(fetched) = FetchedRange::new(pages.range.clone(), vec![content]) else { return };
+        if let Some(sender) = pages.sender.take() {
+            drop(sender.send(Ok(fetched.clone())));
         }
-
-        let backlog = if bytes > 0 { shared.buffers.take_for_backlog(bytes) } else { None };
-        // A returned write is polled only after the other waits of its group, and must hold no permit until then.
-        let queued = backlog.is_some().then(|| shared.queue_for_disk(bytes));
-        let write = async move {
-            if let Some(permit) = queued.unwrap_or_else(|| shared.queue_for_disk(bytes)).await {
-                self.start(shared, bytes, permit);
-            }
-        };
-        let Some(backlog) = backlog else { return Some(write.boxed()) };
-        // Dropping the write locks the entry, and a runtime that has ended drops a task at once. So the write is sent later.
-        let (sender, receiver) = oneshot::channel::<BoxFuture<'static, ()>>();
-        owner.state().fetches.spawn(async move {
-            if let Ok(write) = receiver.await {
-                write.await;
-            }
-            drop(backlog);
-        });
-        drop(sender.send(write.boxed()));
-        None
+        self.arrived.push((pages, fetched));
     }
 
-    fn start(self, shared: Arc<Shared>, bytes: u64, permit: OwnedSemaphorePermit) {
-        shared.writers.clone().run(bytes.max(1), move || {
-            let call = shared.disk.health.begin_call();
-            let evicted = std::mem::take(&mut *shared.evicted.lock());
-            shared.remove(&evicted);
-            for UnusedParts { hold, bytes, before } in self.unused.into_values() {
-                if !shared.index().residency.is_pinned(hold.entry.key.ino) {
-                    hold.remove(Removal::Oldest { bytes, before });
-                }
+    fn bytes(&self) -> Option<u64> {
+        let is_idle = self.arrived.is_empty() && self.unused.is_empty();
+        (!is_idle).then(|| self.arrived.iter().map(|(_, fetched)| fetched.bytes()).sum())
+    }
+
+    fn write(self: Box<Self>) -> bool {
+        let FileWrites { shared, reserved, arrived, unused } = *self;
+        drop(reserved);
+        let call = shared.disk.health.begin_call();
+        let evicted = std::mem::take(&mut *shared.evicted.lock());
+        shared.remove(&evicted);
+        for UnusedParts { hold, bytes, before } in unused.into_values() {
+            if !shared.index().residency.is_pinned(hold.entry.key.ino) {
+                hold.remove(Removal::Oldest { bytes, before });
             }
-            let others = shared.write_small_files(self.ranges);
-            drop(call);
-            shared.write_runs(others);
-            drop((shared, permit));
-        });
+        }
+        let others = shared.write_small_files(arrived);
+        drop(call);
+        shared.write_runs(others)
     }
 }
 
@@ -157,8 +142,8 @@ impl Shared {
         others
     }
 
-    /// Writes each run of neighbours into the content file of its entry. Blocks on the disk.
-    fn write_runs(&self, mut ranges: Vec<(AdmittedPages, FetchedRange)>) {
+    /// Writes each run of neighbours into the content file of its entry. Returns whether all are kept. Blocks on the disk.
+    fn write_runs(&self, mut ranges: Vec<(AdmittedPages, FetchedRange)>) -> bool {
         ranges.sort_unstable_by_key(|(pages, fetched)| (pages.hold.entry.name, fetched.range.start));
         let runs = ranges.chunk_by_mut(|(pages, fetched), (next_pages, next)| {
             pages.hold.entry.name == next_pages.hold.entry.name && fetched.range.end == next.range.start
@@ -180,5 +165,6 @@ impl Shared {
                 new_bytes -= filled;
             }
         }
+        ranges.iter().all(|(pages, _)| pages.unused_bytes == 0)
     }
 }
