@@ -2,7 +2,7 @@
 //!
 //! Each prefetched entry has a [`ReadTally`]. When that is settled, its read bytes earn credit and its unread ones cost credit.
 //! Entries of a similar length share an account, so an unused kind of file does not pause the others. A paused account still
-//! gets some *probes*, and resumes when they are read (docs/decisions/0131-prefetch-backoff.md).
+//! gets some *probes*, and resumes when they are read (docs/internals/cache.md).
 //!
 //! Entries that are withdrawn say nothing about the reader. They limit the prefetch depth instead: see [`withdrawals`].
 

@@ -1,7 +1,7 @@
 //! Chooses where the entries of a named order wait for their reader, by what the order is and never by how it names them.
 //!
 //! Ranges, and small files that are read once, wait in memory. Other files go to the timelines of the cache, which know the
-//! next use of each (docs/decisions/0090-passing-files.md).
+//! next use of each (docs/internals/cache.md).
 
 use super::catalog::Catalog;
 use super::entries::{AnnouncedOrder, OrderPlace, check_epoch};
