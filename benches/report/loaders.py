@@ -20,7 +20,7 @@ import jobs
 import peers
 from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import BASELINE, CURRENT, DEADLINE_SECONDS, LOADER_OPTIONS, FrontEnd, Samples, Version, in_job, mark
-from options import DEFAULT_SYSTEMS, MIB, SYSTEMS, parse_flags
+from options import DEFAULT_SYSTEMS, MIB, RUST_CACHES, SYSTEMS, parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
 from torch.utils.data import DataLoader
 from work import MB, loopback_bytes, print_head, print_row, start_cluster
@@ -80,10 +80,10 @@ class RustLoader:
     sampler = None
 
     @contextlib.contextmanager
-    def running(self, cluster: Any, samples: Samples) -> Iterator[FrontEnd]:
+    def running(self, cluster: Any, samples: Samples, cache_kind: str) -> Iterator[FrontEnd]:
         with tempfile.TemporaryDirectory(prefix="cache-") as cache:
             directory, pipe = f"/{samples.sample_bytes}/files", subprocess.PIPE
-            command = [os.environ["RUST_LOADER"], directory, cache, str(samples.cache_bytes), str(jobs.BATCH)]
+            command = [os.environ["RUST_LOADER"], directory, cache_kind, cache, str(samples.cache_bytes), str(jobs.BATCH)]
             with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=cluster.environment) as process:
                 assert process.stdin and process.stdout
                 self.requests, self.answers = process.stdin, process.stdout
@@ -106,6 +106,7 @@ class Comparison:
         known = {
             "torchfs": System("torchfs", "files", jobs.announced_files),
             "rust": System("torchfs", "files", lambda *_: self.rust),
+            "rust-shared": System("torchfs", "files", lambda *_: self.rust),
             "window": System("torchfs", "files", partial(windowed_files, flags)),
             "tls": System("tls", "files", partial(windowed_files, flags)),
             "tar": System("torchfs", "tars", partial(announced_tars, "tars")),
@@ -113,6 +114,7 @@ class Comparison:
             "mount": System("torchfs", "files", jobs.announced_files),
             "baseline": System("baseline", "files", jobs.announced_files),
             "baseline-tar": System("baseline", "tars", partial(announced_tars, "tars")),
+            "baseline-mount": System("baseline", "files", jobs.announced_files),
             "litdata": System("minio", "chunks", peers.litdata_loader),
             "webdataset": System("minio", "tars", peers.webdataset_loader),
             "s3torchconnector": System("minio", "files", peers.s3torchconnector_loader),
@@ -148,34 +150,40 @@ class Comparison:
         elif isinstance(servers, peers.MinIO):
             with tempfile.TemporaryDirectory(prefix="cache-") as cache:
                 yield FrontEnd(cache)
-        elif name == "rust":
-            with self.rust.running(servers.cluster, samples) as program:
+        elif name in RUST_CACHES:
+            with self.rust.running(servers.cluster, samples, RUST_CACHES[name]) as program:
                 yield program
-        elif name == "mount":
-            with jobs.mount(servers.cluster, samples.cache_bytes) as mount:
+        elif name in ("mount", "baseline-mount"):
+            with jobs.mount(servers.cluster, samples.cache_bytes, servers.version) as mount:
                 yield mount
         else:
             with jobs.agent(servers.cluster, samples.cache_bytes, servers.version) as agent:
                 yield agent
 
-    def counters(self, system: System) -> Figures:
+    def counters(self, system: System, front_end: FrontEnd) -> Figures:
         """The client is every process that is no server: the job, its workers and their children, and the agent or mount."""
         seconds = processor_seconds()
         of_servers = {key: sum(seconds.pop(pid) for pid in servers.pids) for key, servers in self.servers.items()}
-        return {"client": sum(seconds.values()), "servers": of_servers.get(system.servers, 0), "bytes": loopback_bytes()}
+        return {
+            "client": sum(seconds.values()),
+            "daemon": seconds[front_end.pid] if front_end.pid else 0,
+            "servers": of_servers.get(system.servers, 0),
+            "bytes": loopback_bytes(),
+        }
 
     def run(self, name: str, samples: Samples) -> Figures:
         system, count = self.systems[name], len(samples.paths)
 
         def job() -> list[Figures]:
             loader = system.make_loader(front_end.root, samples)
-            return jobs.two_epochs(loader, samples, front_end, partial(self.counters, system))
+            return jobs.two_epochs(loader, samples, front_end, partial(self.counters, system, front_end))
 
         with self.front_end(name, samples) as front_end:
             first, second = in_job(front_end, job)
         return {
             "samples_per_second": count / second["seconds"],
             "client_us": second["client"] * 1e6 / count,
+            "daemon_us": second["daemon"] * 1e6 / count,
             "servers_us": second["servers"] * 1e6 / count,
             "bytes_per_byte": second["bytes"] / samples.total_bytes if system.servers else 0,
             "first_samples_per_second": count / first["seconds"],
@@ -208,7 +216,12 @@ def processor_seconds() -> dict[int, float]:
 
 def print_table(results: dict[str, list[Figures]]) -> None:
     references = [name for name in REFERENCES if name in results]
-    details = {"first_samples_per_second": "first epoch, samples/s", "client_us": "client, µs", "servers_us": "servers, µs"}
+    details = {
+        "first_samples_per_second": "first epoch, samples/s",
+        "client_us": "client, µs",
+        "daemon_us": "of it agent or mount, µs",
+        "servers_us": "servers, µs",
+    }
     print_head("loader", "samples/s", *(REFERENCES[name] for name in references), *details.values(), "bytes per byte")
     for name, runs in results.items():
         cells = [with_spread(column(runs, "samples_per_second"))]

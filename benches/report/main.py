@@ -19,7 +19,7 @@ from pathlib import Path
 import machine
 import plot
 from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-found,unused-ignore]
-from options import DEFAULT_SYSTEMS, add_flags, parse_flags
+from options import DEFAULT_SYSTEMS, RUST_CACHES, add_flags, parse_flags
 
 HERE = Path(__file__).resolve().parent
 # The rows of the section `mounts` that the project's README repeats, beside the worst one.
@@ -218,7 +218,7 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         if name in ("loaders", "checkpoints", "lazy_imports", "text", "corpora"):
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
-            if name == "loaders" and "rust" in (parse_flags().systems or DEFAULT_SYSTEMS):
+            if name == "loaders" and RUST_CACHES.keys() & (parse_flags().systems or DEFAULT_SYSTEMS):
                 variables.append(f"RUST_LOADER={rust_loader()}")
         if name == "index":
             variables.append(f"INDEX_GENERATOR={index_generator()}")

@@ -10,6 +10,7 @@ MIB = 1 << 20
 SYSTEMS = {
     "torchfs": "TorchFS, full shuffle",
     "rust": "TorchFS, full shuffle, Rust",
+    "rust-shared": "TorchFS, full shuffle, Rust, shared cache",
     "window": "TorchFS, window",
     "tls": "TorchFS, window, with TLS",
     "tar": "TorchFS, tar records",
@@ -17,12 +18,15 @@ SYSTEMS = {
     "mount": "TorchFS, mount",
     "baseline": "baseline, full shuffle",
     "baseline-tar": "baseline, tar records",
+    "baseline-mount": "baseline, mount",
     "litdata": "LitData",
     "webdataset": "webdataset",
     "s3torchconnector": "s3torchconnector",
     "local": "local disk",
 }
-DEFAULT_SYSTEMS = ["torchfs", "rust", "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
+# The systems that benches/loader runs, and its word for their cache.
+RUST_CACHES = {"rust": "private", "rust-shared": "shared"}
+DEFAULT_SYSTEMS = ["torchfs", *RUST_CACHES, "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
 CEILING_ROWS = ("load", "save", "shards", "load-stream", "save-stream", "shards-stream", "load-18")
 # The default window has an eighth of the samples, and a window needs 64.
 SAMPLES_MIN = 640

@@ -103,7 +103,7 @@ pub async fn serve(
     connections.shutdown().await;
     agent.handles.clear();
     let appended = agent.appends.close().await;
-    tokio::join!(agent.release_discarded(), agent.client.namespace().leave());
+    tokio::join!(agent.release_discarded(), agent.client.namespace().leave(), agent.client.close_cache());
     let synced = agent.client.sync_all_jobs().await;
     // Appends that were given up are no longer counted.
     synced.and(appended.inspect(|()| agent.confirm_stored()))
@@ -155,6 +155,8 @@ async fn accept_while_used(
             },
             () = sleep(RECEIPT_INTERVAL), if agent.receipt.is_pending() => {}
             _ = checks.tick() => {
+                // The program that held a dataset may have ended.
+                agent.datasets.trim();
                 let may_end = connections.is_empty();
                 used = used.max(agent.client.last_served().unwrap_or(used));
                 // A directory that was removed after its job must stay removed.

@@ -317,7 +317,7 @@ impl MountSession {
                 () = work => (),
             }
             if let Some(client) = volume.client.connected() {
-                client.namespace().leave().await;
+                tokio::join!(client.namespace().leave(), client.close_cache());
                 unmount::take_cache_link(&real_path);
             }
         }

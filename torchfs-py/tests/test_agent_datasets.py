@@ -131,6 +131,34 @@ def test_ranks_share_one_scan_which_outlasts_the_agent(local, url, nodes):
         assert agent.stats()["traffic"]["received_bytes"] < size / 8
 
 
+def test_scans_beyond_their_share_of_memory_leave_unless_a_program_has_them(nodes, monkeypatch):
+    def is_kept(dataset_id):
+        try:
+            agent.request_payload({"op": "dataset_rows", "dataset": dataset_id, "count": 1, "names": False}, [bytes(4)], "/")
+        except OSError as error:
+            assert error.errno == errno.EBADF
+            return False
+        return True
+
+    def opened(name, content=b"1\n" * 1_000_000):
+        fs.pipe(f"{top}/{name}", content)
+        return AgentDataset.open(agent, [f"{top}/{name}"], {"of": "lines"})
+
+    monkeypatch.setenv("TORCHFS_MEMORY", "256M")
+    with private_agent(nodes) as agent:
+        fs = fsspec.filesystem("torchfs", skip_instance_cache=True)
+        top = f"torchfs://{new_directory(fs)}"
+        small = opened("small", b"1\n").id
+        outdated = opened("changed", b"1\n")
+        opened("changed", b"2\n")
+        assert is_kept(small) and not is_kept(outdated.id)
+
+        held = opened("held")
+        dropped = [opened(f"dropped{number}").id for number in range(4)]
+        assert is_kept(held.id)
+        assert not any(map(is_kept, [small, *dropped[:2]]))
+
+
 @pytest.mark.parametrize("make", KINDS.values())
 def test_an_agent_of_an_earlier_release_takes_over(make, local, root, monkeypatch):
     records = make(f"{root}/records")

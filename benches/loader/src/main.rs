@@ -5,12 +5,19 @@ use torchfs_core::cache::Cache;
 use torchfs_core::data::{Sampler, Source};
 use torchfs_core::{Client, MemoryBudget};
 
+const USAGE: &str = "usage: torchfs-bench-loader DIRECTORY private|shared CACHE_DIR CACHE_BYTES BATCH_SIZE";
+
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().collect();
-    let [_, directory, cache_dir, cache_bytes, batch_size] = &arguments[..] else {
-        return Err("usage: torchfs-bench-loader DIRECTORY CACHE_DIR CACHE_BYTES BATCH_SIZE".into());
+    let [_, directory, cache_kind, cache_dir, cache_bytes, batch_size] = &arguments[..] else {
+        return Err(USAGE.into());
     };
     let cache = Cache::builder(cache_dir).max_bytes(cache_bytes.parse()?);
+    let cache = match cache_kind.as_str() {
+        "private" => cache,
+        "shared" => cache.shared(),
+        _ => return Err(USAGE.into()),
+    };
     // An agent has the same budget.
     let client = Client::builder().cache(cache).memory(MemoryBudget::of_process()).connect_sync()?;
     let data = client.dataset(Source::files(directory))?;

@@ -3,7 +3,7 @@
 use super::disk::Disk;
 use super::index_file::IndexRecord;
 use super::instance_dir::machine_dir;
-use super::machine_cache::MachineCache;
+use super::machine_cache::{MachineCache, SharedLimit};
 use super::store::{ContentStore, FileStore, PageStore};
 use super::{Cache, CacheLock, DiskHealth, warn_user};
 use crate::error::{Error, ErrorKind, Result};
@@ -22,7 +22,7 @@ pub struct CacheBuilder {
     pub(crate) dir: PathBuf,
     pub(crate) max_bytes: u64,
     /// Whether `max_bytes` was chosen.
-    pub(crate) has_limit: bool,
+    has_limit: bool,
     pub(super) eviction: Box<dyn EvictionPolicy>,
     pub(super) prefetch: Prefetch,
     pub(super) own_prefetch: Option<PrefetchFactory>,
@@ -66,7 +66,8 @@ impl CacheBuilder {
     /// of a job. The runtime needs its timers.
     ///
     /// The limit of running processes applies. If none runs, the cache keeps what fits into a new limit. Without
-    /// [`CacheBuilder::max_bytes`], it keeps its limit. An eviction policy has no effect, and gets a warning. Pinned files are copies of this process, in addition to the limit.
+    /// [`CacheBuilder::max_bytes`], it keeps its limit. An eviction policy has no effect, and gets a warning. Pinned files are
+    /// copies of this process, in addition to the limit.
     #[must_use]
     pub fn shared(mut self) -> Self {
         self.is_shared = true;
@@ -157,6 +158,7 @@ impl CacheBuilder {
         if self.has_own_eviction {
             let name = self.eviction.name();
             warn_user(&format!("the eviction policy {name} does not apply to a shared cache: leave out `shared()`"));
+            self = self.eviction(EvictionKind::default());
         }
         self.max_bytes = machine.limit_bytes();
         let store: Arc<dyn ContentStore> = Arc::new(PageStore(Arc::new(machine)));
@@ -169,7 +171,8 @@ impl CacheBuilder {
             Some(lock) => Disk::open_locked(lock, cluster)?,
             None => Disk::open(&self.dir, cluster)?,
         };
-        let limit = self.has_limit.then_some(self.max_bytes);
+        let limit =
+            if self.has_limit { SharedLimit::Chosen(self.max_bytes) } else { SharedLimit::IfNew(self.max_bytes) };
         let join = || MachineCache::open(&machine_dir(&self.dir), cluster, limit, disk.health.clone());
         let machine = (self.is_shared && self.max_bytes > 0).then(join).transpose()?;
         Ok((disk, records, machine))

@@ -14,7 +14,6 @@ pub(super) use ledger::RegionReader;
 pub(super) use page_table::{CLAIM_DEADLINE, DiskWait, PageLookup, PagePresence};
 pub(super) use transaction::{PageClaim, PageRefusal, PageTransaction};
 
-use super::builder::CACHE_BYTES_DEFAULT;
 use super::chunks::{PAGE_BYTES, widen};
 use super::disk::{self, Disk};
 use super::disk_health::DiskHealth;
@@ -52,10 +51,22 @@ pub(super) struct MachineCache {
     health: Arc<DiskHealth>,
 }
 
+/// The bytes that a process asks for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SharedLimit {
+    Chosen(u64),
+    /// A cache that exists keeps its limit.
+    IfNew(u64),
+}
+
 impl MachineCache {
     /// Joins the processes that use a directory, and takes their limit. Without any, it keeps what fits into a new limit.
-    /// Without a limit, it takes the stored one.
-    pub fn open(dir: &Path, cluster: ClusterId, limit: Option<u64>, health: Arc<DiskHealth>) -> Result<MachineCache> {
+    pub(super) fn open(
+        dir: &Path,
+        cluster: ClusterId,
+        limit: SharedLimit,
+        health: Arc<DiskHealth>,
+    ) -> Result<MachineCache> {
         make_private(dir)?;
         let disk_bytes = disk::disk_bytes(dir).map(|bytes| if bytes == 0 { u64::MAX } else { bytes })?;
         let ledger = LedgerFile::new(open_file(dir, "ledger")?);
@@ -71,8 +82,11 @@ impl MachineCache {
             return Err(Error::new(ErrorKind::Conflict, message));
         }
         let found = found.filter(|found| !is_other(found));
-        let limit_bytes = limit.or(found.as_ref().map(|found| found.layout.limit_bytes));
-        let wanted = RegionLayout::new(cluster, limit_bytes.unwrap_or(CACHE_BYTES_DEFAULT).min(disk_bytes));
+        let limit_bytes = match (limit, &found) {
+            (SharedLimit::IfNew(_), Some(found)) => found.layout.limit_bytes,
+            (SharedLimit::IfNew(bytes) | SharedLimit::Chosen(bytes), _) => bytes,
+        };
+        let wanted = RegionLayout::new(cluster, limit_bytes.min(disk_bytes));
         let mut found = match found {
             Some(found) if found.layout == wanted || !is_alone => found,
             Some(found) => resize::resize(dir, &found, wanted, &pages)?,
@@ -88,7 +102,7 @@ impl MachineCache {
         drop(guard);
 
         let layout = found.layout;
-        if limit.is_some() && layout != wanted {
+        if layout != wanted {
             let (wanted, used) = (wanted.limit_bytes, layout.limit_bytes);
             super::warn_user(&format!(
                 "a cache size of {wanted} bytes does not apply: running processes share one of {used}"

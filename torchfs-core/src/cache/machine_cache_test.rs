@@ -24,7 +24,7 @@ fn generated(number: u64) -> (DataFile, Bytes) {
 impl CacheUser {
     fn join(dir: &Path, limit_bytes: u64) -> CacheUser {
         let health = DiskHealth::new(dir.into());
-        let cache = MachineCache::open(dir, ClusterId(1), Some(limit_bytes), health.clone()).unwrap();
+        let cache = MachineCache::open(dir, ClusterId(1), SharedLimit::Chosen(limit_bytes), health.clone()).unwrap();
         CacheUser { cache, disk: Disk::unopened(dir.into(), health) }
     }
 
@@ -126,8 +126,13 @@ fn running_processes_set_the_limit_and_writers_get_the_disk() {
 fn a_process_without_a_limit_takes_the_stored_one() {
     let dir = tempfile::tempdir().unwrap();
     let limit_of = |cluster| {
-        let cache =
-            MachineCache::open(dir.path(), ClusterId(cluster), None, DiskHealth::new(dir.path().into())).unwrap();
+        let cache = MachineCache::open(
+            dir.path(),
+            ClusterId(cluster),
+            SharedLimit::IfNew(1 << 30),
+            DiskHealth::new(dir.path().into()),
+        )
+        .unwrap();
         cache.pages.unlock().unwrap();
         cache.limit_bytes()
     };

@@ -538,7 +538,6 @@ fn open_cache(
     let shared_root = cache.is_shared.then(|| cache.dir.clone());
     let limit_bytes = cache.max_bytes;
     cache.max_bytes -= owner_bytes;
-    cache.has_limit |= owner_bytes > 0;
     let cache = cache.source_id(cluster.0).open_or_set_aside(is_tolerated)?;
     let recovery = RecoveryStore::open(&cache, limit_bytes, cluster, mirror);
     // Of the processes that share a limit, only the first serves the group.

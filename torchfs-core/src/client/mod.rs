@@ -257,12 +257,18 @@ impl Client {
             // What misses its deadline is fetched again, or expires.
             self.finish_filling(CLEANUP_DEADLINE).await;
             self.release_uncommitted(CLEANUP_DEADLINE).await;
-            if let Some(cache) = &self.inner.cache {
-                tokio::time::timeout(CLEANUP_DEADLINE, cache.close()).await.ok();
-            }
+            self.close_cache().await;
             tokio::time::timeout(CLEANUP_DEADLINE, self.namespace().leave()).await.ok();
             synced
         })
+    }
+
+    /// Leaves all that the cache has to the next start. Reads may go on.
+    #[doc(hidden)]
+    pub async fn close_cache(&self) {
+        if let Some(cache) = &self.inner.cache {
+            tokio::time::timeout(CLEANUP_DEADLINE, cache.close()).await.ok();
+        }
     }
 
     /// Names, attributes and changes by inode.

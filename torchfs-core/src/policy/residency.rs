@@ -304,6 +304,11 @@ impl<C> ResidencyEngine<C> {
         self.eviction.victim(&|key| self.is_unevictable(key))
     }
 
+    /// The next so many victims. One search passes the files in use once.
+    pub(crate) fn next_victims(&self, count: usize) -> Vec<FileKey> {
+        self.eviction.candidates().filter(|&key| !self.is_unevictable(key)).take(count).collect()
+    }
+
     /// When a file is read next.
     pub(crate) fn next_use(&self, key: FileKey) -> NextUse {
         self.orders.next_use(key, self.files.get(&key).map(|resident| resident.file_bytes))

@@ -7,6 +7,7 @@ use super::link::{Heritage, Link, Message, NamedDescriptors};
 use super::server_process::KEEPER_VARIABLE;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
+use futures::future::join;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Signal, getpid, kill_process, set_parent_process_death_signal};
 use std::convert::Infallible;
@@ -116,7 +117,7 @@ impl KeeperLink {
         if let Some(client) = mounted.client() {
             crate::cmd::finish_filling(client, crate::cmd::CLEANUP_DEADLINE).await;
             // The next server ends what is left of the lease and the delegation.
-            let _ = timeout(RELEASE_DEADLINE, client.namespace().leave()).await;
+            let _ = timeout(RELEASE_DEADLINE, join(client.namespace().leave(), client.close_cache())).await;
         }
         self.link.send(&Message::HandedOver);
         std::future::pending().await

@@ -16,11 +16,15 @@ use crate::policy::{DataFile, InsertCause};
 use crate::serial::SerialGuard;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// An entry takes memory for its whole length. So ranges get no further entries once all are this many times the limit.
 const SPARSENESS_MAX: u64 = 256;
+
+/// A search for victims passes all files that wait for the disk, so each further one of a group takes twice as many.
+const VICTIMS_FIRST: usize = 16;
 
 #[derive(Debug)]
 pub(in crate::cache) struct FileStore;
@@ -32,7 +36,10 @@ struct FileSpace<'a> {
     group: &'a WantedGroup,
     /// The entries of the group, except the members of segments.
     holds: FxHashMap<FileKey, Arc<EntryHold>>,
-    victim: Option<FileKey>,
+    /// The first is the next.
+    victims: VecDeque<FileKey>,
+    /// How many the next search takes. Zero if the last one has found all.
+    searched_victims: usize,
     evicted: Vec<Arc<CacheEntry>>,
     writes: FileWrites,
 }
@@ -57,7 +64,8 @@ impl ContentStore for FileStore {
             shared,
             group,
             holds: FxHashMap::default(),
-            victim: None,
+            victims: VecDeque::new(),
+            searched_victims: VICTIMS_FIRST,
             evicted: Vec::new(),
             writes: FileWrites::new(shared.clone()),
         };
@@ -215,8 +223,12 @@ impl StoreSpace for FileSpace<'_> {
 
     fn next_victim(&mut self) -> Option<AdmissionPriority> {
         let residency = &self.index.residency;
-        self.victim = residency.next_victim();
-        let victim = self.victim?;
+        if self.victims.is_empty() && self.searched_victims > 0 {
+            self.victims = residency.next_victims(self.searched_victims).into();
+            self.searched_victims =
+                if self.victims.len() < self.searched_victims { 0 } else { 2 * self.searched_victims };
+        }
+        let victim = *self.victims.front()?;
         if residency.next_use(victim) != NextUse::Unknown {
             return Some(AdmissionPriority::Needed);
         }
@@ -225,12 +237,12 @@ impl StoreSpace for FileSpace<'_> {
     }
 
     fn evict_victim(&mut self) {
-        let removed = self.victim.take().and_then(|victim| self.index.residency.remove(victim));
+        let removed = self.victims.pop_front().and_then(|victim| self.index.residency.remove(victim));
         self.evicted.extend(self.index.evicted(removed));
     }
 
     fn spare_victim(&mut self) {
-        if let Some(victim) = self.victim.take() {
+        if let Some(victim) = self.victims.pop_front() {
             self.index.residency.touch(victim);
         }
     }
