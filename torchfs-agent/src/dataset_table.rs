@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -32,6 +32,7 @@ pub struct DatasetTable {
 pub struct SharedDataset {
     pub data: OnceCell<SampleSet>,
     pub progress: Arc<Progress>,
+    memory_bytes: OnceLock<usize>,
 }
 
 /// A process that has opened a dataset.
@@ -58,6 +59,10 @@ impl DatasetHolder {
 impl KeptDataset {
     fn rows(&self) -> Option<&RecordRows> {
         self.shared.data.get()?.record_rows()
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.rows().map_or(0, |rows| *self.shared.memory_bytes.get_or_init(|| rows.memory_bytes()))
     }
 
     fn is_opening(&self) -> bool {
@@ -111,8 +116,7 @@ impl DatasetTable {
     /// Evicts the least recently used datasets that no process holds, until all fit into the share.
     pub fn trim(&self) {
         let mut datasets = self.datasets.lock();
-        let bytes_of = |kept: &KeptDataset| kept.rows().map_or(0, RecordRows::memory_bytes);
-        let mut bytes: usize = datasets.values().map(bytes_of).sum();
+        let mut bytes: usize = datasets.values().map(KeptDataset::memory_bytes).sum();
         if bytes <= self.share_bytes && datasets.len() <= DATASETS_MAX {
             return;
         }
@@ -126,7 +130,7 @@ impl DatasetTable {
             if datasets.len() <= DATASETS_MAX && (is_held || bytes <= self.share_bytes) {
                 break;
             }
-            bytes -= datasets.remove(&id).as_ref().map_or(0, bytes_of).min(bytes);
+            bytes -= datasets.remove(&id).as_ref().map_or(0, KeptDataset::memory_bytes).min(bytes);
         }
     }
 

@@ -1,9 +1,13 @@
 //! [`HomeRuntime`]: the runtime on which a client has connected. It has the tasks, timers and sockets of all callers.
 //!
-//! A call stays on the thread of its caller, and enters this runtime for each poll.
+//! A call stays on the thread of its caller, and enters this runtime for each poll. A forked process lacks the threads of the
+//! runtime, so its calls fail.
 
-use futures::future::BoxFuture;
+use crate::error::{Error, ErrorKind, Result};
+use futures::future::{BoxFuture, Either};
+use futures::stream::{BoxStream, poll_fn};
 use futures::{FutureExt, Stream, StreamExt};
+use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
@@ -17,6 +21,7 @@ pub struct HomeRuntime(Option<Arc<WatchedRuntime>>);
 #[derive(Debug)]
 struct WatchedRuntime {
     handle: Handle,
+    process: u32,
     /// It ends only with the runtime.
     sentinel: AbortOnDropHandle<()>,
 }
@@ -29,13 +34,16 @@ pub struct RuntimeBound<T> {
     home: HomeRuntime,
 }
 
+/// A call that is polled within a [`HomeRuntime`], or the error of a forked process.
+pub type RuntimeCall<F> = Either<RuntimeBound<F>, Ready<<F as Future>::Output>>;
+
 impl HomeRuntime {
     /// The runtime of this thread. If it has none, each call uses the runtime of its caller.
     #[must_use]
     pub fn current() -> HomeRuntime {
         HomeRuntime(Handle::try_current().ok().map(|handle| {
             let sentinel = AbortOnDropHandle::new(handle.spawn(std::future::pending()));
-            Arc::new(WatchedRuntime { handle, sentinel })
+            Arc::new(WatchedRuntime { handle, process: std::process::id(), sentinel })
         }))
     }
 
@@ -54,19 +62,77 @@ impl HomeRuntime {
         }
     }
 
-    /// Binds a pinned future or stream.
-    pub fn bind<T: Unpin>(&self, inner: T) -> RuntimeBound<T> {
+    /// Fails in a process that has inherited the runtime.
+    ///
+    /// # Errors
+    /// `InvalidInput`.
+    pub fn check_process(&self) -> Result<()> {
+        match self.0.as_ref().map(|home| home.process) {
+            Some(process) if process != std::process::id() => Err(Error::new(
+                ErrorKind::InvalidInput,
+                format!(
+                    "this client belongs to process {process}, and does not survive a fork: connect again in this process"
+                ),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Binds a pinned future or stream that has no single result. It must [check the process](HomeRuntime::check_process)
+    /// before it waits.
+    pub fn within<T: Unpin>(&self, inner: T) -> RuntimeBound<T> {
         RuntimeBound { inner, home: self.clone() }
     }
 
-    /// Binds any future.
-    pub fn run<F: Future>(&self, future: F) -> RuntimeBound<Pin<Box<F>>> {
-        self.bind(Box::pin(future))
+    /// Binds work that cannot fail. A forked process leaves it to its parent.
+    pub fn finish<'a, T: Default + Send + 'a>(&self, work: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
+        if self.check_process().is_ok() { Box::pin(self.within(work.boxed())) } else { Box::pin(ready(T::default())) }
+    }
+
+    /// Binds a call with `count` results.
+    pub fn each<'a, T: Send + 'a>(
+        &self,
+        count: usize,
+        call: impl Future<Output = Vec<Result<T>>> + Send + 'a,
+    ) -> BoxFuture<'a, Vec<Result<T>>> {
+        match self.check_process() {
+            Ok(()) => Box::pin(self.within(call.boxed())),
+            Err(error) => Box::pin(ready((0..count).map(|_| Err(error.clone())).collect())),
+        }
+    }
+
+    /// Binds a stream. In a forked process, it ends with an error.
+    #[must_use]
+    pub fn stream<'a, T: 'a>(&self, items: BoxStream<'a, Result<T>>) -> BoxStream<'a, Result<T>> {
+        let mut items = Some(self.within(items));
+        Box::pin(poll_fn(move |context| {
+            let Some(bound) = &mut items else { return Poll::Ready(None) };
+            let Err(error) = bound.home.check_process() else { return bound.poll_next_unpin(context) };
+            // Its drop would end work of the parent.
+            std::mem::forget(items.take());
+            Poll::Ready(Some(Err(error)))
+        }))
+    }
+
+    /// Binds a pinned call.
+    pub fn bind<T, F: Future<Output = Result<T>> + Unpin>(&self, call: F) -> RuntimeCall<F> {
+        match self.check_process() {
+            Ok(()) => Either::Left(self.within(call)),
+            Err(error) => Either::Right(ready(Err(error))),
+        }
+    }
+
+    /// Binds any call.
+    pub fn run<T, F: Future<Output = Result<T>>>(&self, call: F) -> RuntimeCall<Pin<Box<F>>> {
+        self.bind(Box::pin(call))
     }
 
     /// [`HomeRuntime::run`] for functions that return a `BoxFuture`.
-    pub fn boxed<'a, T: 'a>(&self, future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
-        Box::pin(self.bind(future.boxed()))
+    pub fn boxed<'a, T: Send + 'a>(
+        &self,
+        call: impl Future<Output = Result<T>> + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        Box::pin(self.bind(call.boxed()))
     }
 }
 

@@ -81,7 +81,7 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
 
 /// The number and size of the earlier versions. `None` if metadata does not tell within three seconds.
 pub async fn retained_totals(client: &Client) -> Option<RetainedTotals> {
-    client.home().run(if_known(client.meta().retained_totals())).await
+    client.home().finish(if_known(client.meta().retained_totals())).await
 }
 
 /// Waits until each storage node has reported to the leader and is connected, or is marked as down. Until then, a node

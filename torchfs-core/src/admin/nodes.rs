@@ -173,7 +173,8 @@ pub async fn scrub(
         Some(node) => vec![find(client, node).await?],
         None => client.meta().map().await?.nodes,
     };
-    let answers = client.home().run(join_all(nodes.iter().map(|node| scrub_node(&endpoint, node, request)))).await;
+    let answers =
+        client.home().each(nodes.len(), join_all(nodes.iter().map(|node| scrub_node(&endpoint, node, request)))).await;
     Ok(nodes.into_iter().zip(answers).collect())
 }
 

@@ -65,7 +65,7 @@ pub(super) async fn if_known<T>(query: impl Future<Output = Result<T>>) -> Optio
 
 /// Asks for the progress of repair. `None` if the metadata nodes run an earlier release.
 pub(super) async fn find(client: &Client) -> Option<RepairStatus> {
-    client.home().run(if_known(client.meta().repair_status())).await
+    client.home().finish(if_known(client.meta().repair_status())).await
 }
 
 /// Seconds until all shards are restored at the present rate; `None` if nothing is being restored.

@@ -138,21 +138,19 @@ fn a_process_without_a_limit_takes_the_stored_one() {
     };
     CacheUser::join(dir.path(), LIMIT_BYTES).cache.pages.unlock().unwrap();
     assert_eq!(limit_of(1), LIMIT_BYTES);
-    assert_eq!(limit_of(2), CACHE_BYTES_DEFAULT.min(disk::disk_bytes(dir.path()).unwrap()));
+    assert_eq!(limit_of(2), (1 << 30).min(disk::disk_bytes(dir.path()).unwrap()));
 }
 
 #[test]
 fn any_limits_in_turn_keep_the_pages_that_fit_and_few_tables() {
     let dir = tempfile::tempdir().unwrap();
     let mut random = StdRng::seed_from_u64(1);
-    let mut stored = 0;
-    for round in 0..12 {
+    for stored in 0..12 {
         let user = CacheUser::join(dir.path(), random.random_range(4..2000) << 20);
         // The table with the fewest pages is dropped.
         let hits = (0..stored).filter(|&number| user.read(number)).count() as u64;
-        assert!(hits + 1 >= stored - stored / 4, "round {round}: {hits} of {stored}");
+        assert!(hits + 1 >= stored - stored / 4, "{hits} of {stored}");
         assert!(!user.read(stored) && user.read(stored));
-        stored += 1;
         assert!(std::fs::read_dir(dir.path()).unwrap().count() <= 6);
         user.cache.pages.unlock().unwrap();
     }

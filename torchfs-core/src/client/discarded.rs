@@ -13,10 +13,11 @@ use crate::RemotePath;
 use crate::cache::warn_user;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, XattrMode, XattrName};
+use crate::meta::{Attr, FileKind, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -25,6 +26,29 @@ const MARK_PREFIX: &str = "user.discarded.1.";
 
 /// How long a round of marks, or the search for repeated saves, waits for metadata.
 const METADATA_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Where an open file is, seen from the source of a rename.
+#[derive(PartialEq)]
+enum WriterPlace {
+    Outside,
+    /// With the end of its path, behind that of the source.
+    Within(Vec<u8>),
+    /// Another client has moved it, or it has further names.
+    Unknown,
+}
+
+/// An open file that a rename moves.
+pub(super) struct MovingWriter {
+    file: Arc<SharedFile>,
+    below: Vec<u8>,
+}
+
+impl MovingWriter {
+    /// What it discards from now on is missing at its new path.
+    pub fn note_moved(self, to: &[u8]) {
+        *self.file.path.lock() = Some([&plain(to)[..], &self.below].concat());
+    }
+}
 
 fn still_open(path: &[u8]) -> Error {
     Error::new(ErrorKind::Io, format!("writes to {} are not stored: `close` or `commit` its writer first", shown(path)))
@@ -105,7 +129,7 @@ impl Client {
 
     /// Tells other clients of the discarded writes. The next call repeats what fails.
     pub(crate) fn mark_discarded(&self) -> BoxFuture<'_, ()> {
-        self.home().boxed(async move {
+        self.home().finish(async move {
             let unmarked = self.discarded(|write| !write.is_marked);
             let stale = self.inner.writing.saves.lock().stale_marks.clone();
             if unmarked.is_empty() && stale.is_empty() {
@@ -158,7 +182,7 @@ impl Client {
         for file in files {
             if let Some(path) = file.uncommitted_path() {
                 let version = file.state().latest.attr.version;
-                let target = SaveTarget { path: path.to_vec(), file: Some((file.ino, version)), is_whole: true };
+                let target = SaveTarget { path, file: Some((file.ino, version)), is_whole: true };
                 self.mark_staging(u64::MAX - file.ino.0, target).await.if_found()?;
             }
         }
@@ -175,30 +199,65 @@ impl Client {
         self.require_repeated(top, |write| !write.is_reported).await
     }
 
-    /// Refuses a rename or copy that would complete a save without its bytes. An open file commits what was flushed first.
-    pub(super) fn require_saved<'a>(&'a self, from: &'a [u8], to: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+    /// A rename or copy declares a save complete. So it commits the flushed writers at or below its source, and is refused if
+    /// the save would lack its bytes. Returns the writers there.
+    pub(super) fn complete_save<'a>(
+        &'a self,
+        from: &'a [u8],
+        to: &'a [u8],
+    ) -> BoxFuture<'a, Result<Vec<MovingWriter>>> {
         Box::pin(async move {
             let from = plain(from);
             self.require_reported(&from).await?;
 
-            // A log with committed content may be rotated while it is written.
-            let files = self.open_files().all();
-            let is_unsaved = |file: &&Arc<SharedFile>| file.uncommitted_path().is_some() && file.state().visible() == 0;
-            let unsaved = Vec::from_iter(files.iter().filter(is_unsaved));
-            if unsaved.is_empty() {
-                return Ok(());
+            let mut writers = self.open_files().all();
+            writers.retain(|file| file.writers.load(SeqCst) > 0 && file.path.lock().is_some());
+            if writers.is_empty() {
+                return Ok(Vec::new());
             }
-            let source = self.lstat(&from).await.if_found()?.map(|attr| attr.ino);
-            if let Some(file) = unsaved.iter().find(|file| Some(file.ino) == source)
-                && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino)
-            {
-                if file.has_buffered_bytes() {
-                    return Err(still_open(&from));
+            let Some(source) = self.lstat(&from).await.if_found()? else { return Ok(Vec::new()) };
+            let mut moving = Vec::new();
+            for file in writers {
+                let place = self.place_of(&file, &from, &source).await?;
+                if place == WriterPlace::Outside {
+                    continue;
                 }
-                self.open_inode(file.ino).await?.commit().await?;
+                if let Some(path) = file.uncommitted_path() {
+                    if !file.has_buffered_bytes() {
+                        self.open_inode(file.ino).await?.commit().await.context(|| shown(&path))?;
+                    } else if file.ino == source.ino && self.would_replace_content(&file, to).await? {
+                        return Err(still_open(&from));
+                    }
+                }
+                if let WriterPlace::Within(below) = place {
+                    moving.push(MovingWriter { file, below });
+                }
             }
-            Ok(())
+            Ok(moving)
         })
+    }
+
+    async fn place_of(&self, file: &SharedFile, from: &[u8], source: &Attr) -> Result<WriterPlace> {
+        if source.kind != FileKind::Directory {
+            return Ok(if file.ino == source.ino { WriterPlace::Within(Vec::new()) } else { WriterPlace::Outside });
+        }
+        let path = file.path.lock().clone().unwrap_or_default();
+        let (path, top) = (self.without_links(&path).await?, self.without_links(from).await?);
+        let links = match self.lstat(&path).await {
+            Ok(attr) if attr.ino == file.ino && is_within(&path, &top) => {
+                return Ok(WriterPlace::Within(path[top.len()..].to_vec()));
+            }
+            Ok(attr) if attr.ino == file.ino => attr.nlink - 1,
+            Err(error) if error.kind().is_transient() => return Err(error),
+            _ => self.namespace().attr(file.ino).await.if_found()?.map_or(0, |attr| attr.nlink),
+        };
+        Ok(if links > 0 { WriterPlace::Unknown } else { WriterPlace::Outside })
+    }
+
+    /// A log with committed content may be rotated while it is written.
+    async fn would_replace_content(&self, file: &SharedFile, to: &[u8]) -> Result<bool> {
+        let is_empty = file.state().visible() == 0;
+        Ok(is_empty && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino))
     }
 
     /// Refuses the publication of a staged directory that lacks written bytes. `staging` is the directory above it.
@@ -276,7 +335,7 @@ impl Client {
 
     fn uncommitted_paths(&self) -> Vec<Vec<u8>> {
         let files = self.open_files().all();
-        let mut paths = Vec::from_iter(files.iter().filter_map(|file| file.uncommitted_path().map(<[u8]>::to_vec)));
+        let mut paths = Vec::from_iter(files.iter().filter_map(|file| file.uncommitted_path()));
         paths.extend(self.inner.writing.saves.lock().uploads.values().cloned());
         paths
     }

@@ -303,7 +303,7 @@ impl Client {
     }
 
     fn release_uncommitted_boxed(&self, deadline: Duration) -> BoxFuture<'_, ()> {
-        self.home().boxed(async move {
+        self.home().finish(async move {
             let began = tokio::time::Instant::now();
             let left = || deadline.saturating_sub(began.elapsed());
             if tokio::time::timeout(deadline, self.drain_queue()).await.is_err() {

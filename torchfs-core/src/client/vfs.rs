@@ -116,7 +116,7 @@ impl Vfs<'_> {
         let Some(recovery) = self.client.inner.recovery.clone().filter(|recovery| recovery.may_contain(ino)) else {
             return;
         };
-        self.client.home().run(self.forget_unnamed(recovery, ino)).await;
+        self.client.home().finish(self.forget_unnamed(recovery, ino)).await;
     }
 
     /// Deletes the saved writes of a file if it has no name left.

@@ -224,7 +224,7 @@ impl RangeReader {
     }
 
     fn read_many_boxed(&self, ranges: Vec<FileRange>) -> BoxFuture<'_, Vec<Result<Bytes>>> {
-        self.namespace.home().boxed(async move {
+        self.namespace.home().each(ranges.len(), async move {
             let wanted: Vec<(FileKey, Range<u64>)> = ranges.iter().map(|range| (range.key, range.offsets())).collect();
             // Only failed ranges need a future of their own.
             let (mut answers, failed): (Vec<_>, Vec<_>) =
@@ -240,7 +240,7 @@ impl RangeReader {
         let wanted = ranges.iter().map(|range| (range.key, range.offsets())).collect();
         let home = self.namespace.home();
         let _entered = home.enter();
-        home.bind(Box::pin(self.follow_moved(wanted, self.fetch_each(ranges))))
+        home.within(Box::pin(self.follow_moved(wanted, self.fetch_each(ranges))))
     }
 
     /// Repeats the reads of `wanted` ranges whose content has moved.

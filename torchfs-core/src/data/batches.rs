@@ -103,7 +103,7 @@ impl Batches {
             stream::iter(0..part.batches.ends.len())
                 .then(move |number| read_batch(data.clone(), part.clone(), number, options))
         };
-        Batches { stream: home.bind(parts.map_ok(read).try_flatten().fuse().boxed()).boxed(), remaining }
+        Batches { stream: home.stream(parts.map_ok(read).try_flatten().fuse().boxed()), remaining }
     }
 
     /// The number of batches that are left. `None` for an endless order, for an iterator of unknown length, and for several

@@ -63,7 +63,7 @@ impl DataSummary {
         }
 
         let of_directory = table.frozen.as_ref().map(|directory| directory.snapshot_id());
-        let earlier_identity = DataIdentity { fingerprint: earlier_hasher.finalize().into(), snapshot: of_directory };
+        let earlier_identity = DataIdentity::new(earlier_hasher.finalize().into(), of_directory);
         let lineages = match &table.frozen {
             Some(directory) => [(directory.snapshot_id(), client.originals_around(directory.ino()).await?)].into(),
             None => find_lineages(client, named.frozen.into_values().collect()).await?,
@@ -76,7 +76,7 @@ impl DataSummary {
             _ => Ok(Vec::new()),
         };
         let identity = match contents {
-            Ok(contents) => DataIdentity { fingerprint: hasher.update(&contents.concat()).finalize().into(), snapshot },
+            Ok(contents) => DataIdentity::new(hasher.update(&contents.concat()).finalize().into(), snapshot),
             Err(error) => {
                 tracing::warn!(
                     "saved states identify this dataset by its paths, because a sample is unreadable: {error}"

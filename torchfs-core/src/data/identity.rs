@@ -8,6 +8,8 @@ pub(super) struct DataIdentity {
     pub fingerprint: [u8; 32],
     /// The ids of its snapshots, sorted and separated by commas.
     pub snapshot: Option<String>,
+    /// The fingerprint of a concatenation covers the snapshots of its parts. This one does not.
+    live_fingerprint: [u8; 32],
 }
 
 /// What a sampler knows of a dataset.
@@ -25,6 +27,19 @@ pub(super) struct DataSummary {
 }
 
 impl DataIdentity {
+    pub fn new(fingerprint: [u8; 32], snapshot: Option<String>) -> DataIdentity {
+        DataIdentity { fingerprint, snapshot, live_fingerprint: fingerprint }
+    }
+
+    /// The identity of the same samples in no snapshot.
+    pub fn live(&self) -> DataIdentity {
+        DataIdentity::new(self.live_fingerprint, None)
+    }
+
+    pub fn is_fingerprint_of_snapshots(&self) -> bool {
+        self.fingerprint != self.live_fingerprint
+    }
+
     pub fn fingerprint_text(&self) -> String {
         blake3::Hash::from(self.fingerprint).to_hex()[..16].to_owned()
     }
@@ -36,11 +51,17 @@ impl DataIdentity {
     }
 
     fn subset(&self, indices: &[usize]) -> DataIdentity {
-        let mut hasher = blake3::Hasher::new_keyed(&self.fingerprint);
-        for &index in indices {
-            hasher.update(&(index as u64).to_le_bytes());
-        }
-        DataIdentity { fingerprint: hasher.finalize().into(), snapshot: self.snapshot.clone() }
+        let of_subset = |whole: &[u8; 32]| {
+            let mut hasher = blake3::Hasher::new_keyed(whole);
+            for &index in indices {
+                hasher.update(&(index as u64).to_le_bytes());
+            }
+            hasher.finalize().into()
+        };
+        let fingerprint = of_subset(&self.fingerprint);
+        let live_fingerprint =
+            if self.is_fingerprint_of_snapshots() { of_subset(&self.live_fingerprint) } else { fingerprint };
+        DataIdentity { fingerprint, snapshot: self.snapshot.clone(), live_fingerprint }
     }
 }
 
@@ -69,7 +90,7 @@ impl DataSummary {
     }
 
     pub fn concat(parts: &[&DataSummary]) -> DataSummary {
-        let fingerprint = |identity: fn(&DataSummary) -> &DataIdentity| {
+        let fingerprint = |identity: fn(&DataSummary) -> DataIdentity| {
             let ids: String = parts.iter().map(|part| identity(part).source_id(part.samples)).collect();
             blake3::hash(ids.as_bytes()).into()
         };
@@ -85,8 +106,12 @@ impl DataSummary {
         DataSummary {
             samples,
             originals: (0..generations).map(original).collect(),
-            identity: DataIdentity { fingerprint: fingerprint(|part| &part.identity), snapshot },
-            earlier_identity: DataIdentity { fingerprint: fingerprint(|part| &part.earlier_identity), snapshot: None },
+            identity: DataIdentity {
+                fingerprint: fingerprint(|part| part.identity.clone()),
+                snapshot,
+                live_fingerprint: fingerprint(|part| part.identity.live()),
+            },
+            earlier_identity: DataIdentity::new(fingerprint(|part| part.earlier_identity.clone()), None),
             mean_bytes: (bytes / samples.max(1) as u128) as u64,
             window_obstacle: parts.iter().find_map(|part| part.window_obstacle),
         }

@@ -9,6 +9,7 @@ use super::permutation::hashed;
 use super::windows::{PASS_BITS, ShuffledPass, WindowState};
 use crate::error::Result;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Weights become whole numbers with about this sum.
@@ -102,13 +103,17 @@ impl MixState {
         self.since.1 = epoch_samples;
     }
 
-    /// Takes each source that `present` lacks for the new one at its position there, if their lengths are equal.
-    pub fn rename_sources(&mut self, present: &MixState) {
-        let saved = self.sources.clone();
-        let has = |sources: &[MixSource], id: &str| sources.iter().any(|source| source.id == id);
-        for (old, new) in self.sources.iter_mut().zip(&present.sources) {
-            if old.samples == new.samples && !has(&present.sources, &old.id) && !has(&saved, &new.id) {
-                old.id.clone_from(&new.id);
+    /// Takes each source that `present` lacks for the first new one there that has its length, and that `is_same`. That
+    /// gets the position and the id of the source, and the position of the new one.
+    pub fn rename_sources(&mut self, present: &MixState, is_same: impl Fn(usize, &str, usize) -> bool) {
+        let ids = |mix: &MixState| BTreeSet::from_iter(mix.sources.iter().map(|source| source.id.clone()));
+        let (saved_ids, present_ids) = (ids(self), ids(present));
+        let mut added =
+            Vec::from_iter(present.sources.iter().enumerate().filter(|(_, new)| !saved_ids.contains(&new.id)));
+        for (position, old) in self.sources.iter_mut().enumerate().filter(|(_, old)| !present_ids.contains(&old.id)) {
+            let fits = |&(at, new): &(usize, &MixSource)| old.samples == new.samples && is_same(position, &old.id, at);
+            if let Some(found) = added.iter().position(fits) {
+                old.id.clone_from(&added.remove(found).1.id);
             }
         }
     }
@@ -158,7 +163,7 @@ impl MixState {
         match (earlier.first(), added) {
             (Some(lost), Some(number)) => Err(format!(
                 "source {number} is new and a saved source with {} samples is absent, so data or a snapshot may have \
-                 changed; if the data is unchanged, use resume_unchanged; to replace a source, keep the old one with the weight 0",
+                 changed; if the data is unchanged, use resume_any_snapshot; to replace a source, keep the old one with the weight 0",
                 lost.samples
             )),
             _ => {

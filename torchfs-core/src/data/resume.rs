@@ -1,5 +1,6 @@
 //! [`Sampler::resume`]: checks that a state is of the same samples in the same order, and moves the sampler there.
 
+use super::identity::DataIdentity;
 use super::invalid;
 use super::mix::{MixOrder, MixState};
 use super::sampler::Sampler;
@@ -7,8 +8,6 @@ use super::state::SamplerState;
 use super::windows::WindowState;
 use crate::error::Result;
 use std::sync::Arc;
-
-const UNCHANGED_ADVICE: &str = "if the data is unchanged, use resume_unchanged";
 
 impl Sampler {
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
@@ -31,8 +30,31 @@ impl Sampler {
         Ok(())
     }
 
-    /// As [`Sampler::resume`], for the same samples in another snapshot. The caller vouches for that: only their
-    /// number is compared. The sources of a mix must keep their positions.
+    /// As [`Sampler::resume`], but the samples may be in another snapshot. Their fingerprints are still compared.
+    ///
+    /// # Errors
+    /// `InvalidInput` for the state of other samples, or of another order.
+    pub fn resume_any_snapshot(&mut self, mut state: SamplerState) -> Result<()> {
+        self.upgrade(&mut state);
+        let saved_live_ids = state.live_source_ids();
+        if let (Some(saved), Some(present)) = (&mut state.mix, &self.start.mix) {
+            let live = |at: usize| self.sources[at].identity.live();
+            let id_in =
+                |snapshot, at| DataIdentity::new(live(at).fingerprint, snapshot).source_id(self.sources[at].samples);
+            saved.rename_sources(present, |position, id, at| match saved_live_ids.get(position) {
+                Some(live_id) => *live_id == id_in(None, at),
+                None => id == id_in(state.snapshot.clone(), at),
+            });
+        }
+        if state.live_fingerprint() == self.start.live_fingerprint() {
+            state.fingerprint.clone_from(&self.start.fingerprint);
+        }
+        state.snapshot.clone_from(&self.start.snapshot);
+        self.resume(state)
+    }
+
+    /// As [`Sampler::resume_any_snapshot`], but the caller vouches for the samples: only their number is compared. The
+    /// sources of a mix must keep their positions.
     ///
     /// # Errors
     /// `InvalidInput` for another number of samples, or another order.
@@ -41,14 +63,17 @@ impl Sampler {
         state.snapshot.clone_from(&self.start.snapshot);
         state.fingerprint.clone_from(&self.start.fingerprint);
         if let (Some(saved), Some(present)) = (&mut state.mix, &self.start.mix) {
-            saved.rename_sources(present);
+            saved.rename_sources(present, |position, _, at| position == at);
         }
         self.resume(state)
     }
 
     /// Replaces the identities that release 0.5 gave to this data, and those of other copies of its snapshots.
     fn upgrade(&self, state: &mut SamplerState) {
-        if self.data.identities().any(|it| state.fingerprint == it.fingerprint_text() && state.snapshot == it.snapshot)
+        if self
+            .data
+            .identities()
+            .any(|it| state.own_fingerprint() == it.fingerprint_text() && state.snapshot == it.snapshot)
         {
             state.snapshot.clone_from(&self.start.snapshot);
             state.fingerprint.clone_from(&self.start.fingerprint);
@@ -86,13 +111,15 @@ impl Sampler {
         if state.snapshot != own.snapshot {
             let [saved, own] = [&state, own]
                 .map(|it| it.snapshot.as_ref().map_or("live data".into(), |id| format!("the snapshot {id}")));
-            return Err(format!("it is of {saved}, and the dataset is of {own}; {UNCHANGED_ADVICE}"));
+            return Err(format!(
+                "it is of {saved}, and the dataset is of {own}; if the data is unchanged, use resume_any_snapshot"
+            ));
         }
         if self.custom.is_none() && state.samples != own.samples {
             return Err(format!("it is of {} samples, and the dataset has {}", state.samples, own.samples));
         }
         if state.fingerprint != own.fingerprint {
-            return Err(format!("the dataset has other samples now, or has them in another order; {UNCHANGED_ADVICE}"));
+            return Err("the dataset has other samples now, or has them in another order".to_owned());
         }
         if let Some(custom) = &self.custom {
             self.use_custom(custom.of_epoch(state.seed, state.epoch));

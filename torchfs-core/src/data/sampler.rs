@@ -163,6 +163,7 @@ impl Sampler {
         let sources =
             Vec::from_iter(self.sources.iter().map(|it| (it.saved_identity().source_id(it.samples), it.samples)));
         self.start.mix = Some(MixState::new(&sources, &Vec::from_iter(weights.into_iter().map(Into::into)))?);
+        self.start.note_live_sources(&self.sources);
         match self.start.windows().map(|windows| windows.bytes) {
             Some(bytes) => self.window(bytes),
             None => Ok(self),

@@ -15,6 +15,8 @@ pub struct SamplerState {
     pub(super) consumed: usize,
     /// Those of an epoch.
     pub(super) samples: usize,
+    /// Words with spaces between them. The first is the fingerprint. If that covers snapshots, the next is the one of the
+    /// same samples as live data, and a mix adds the ids that its sources would have then.
     pub(super) fingerprint: String,
     pub(super) snapshot: Option<String>,
     #[serde(default)]
@@ -50,14 +52,19 @@ impl OrderKind {
 
 impl SamplerState {
     pub(super) fn new(data: &DataSummary, order: OrderKind, seed: u64) -> Self {
+        let identity = data.saved_identity();
+        let mut fingerprint = identity.fingerprint_text();
+        if identity.is_fingerprint_of_snapshots() {
+            fingerprint = format!("{fingerprint} {}", identity.live().fingerprint_text());
+        }
         SamplerState {
             order,
             seed,
             epoch: 0,
             consumed: 0,
             samples: data.samples,
-            fingerprint: data.saved_identity().fingerprint_text(),
-            snapshot: data.saved_identity().snapshot.clone(),
+            fingerprint,
+            snapshot: identity.snapshot.clone(),
             mix: None,
         }
     }
@@ -73,6 +80,27 @@ impl SamplerState {
     #[must_use]
     pub fn consumed(&self) -> usize {
         self.consumed
+    }
+
+    /// Call it when these sources get their weights.
+    pub(super) fn note_live_sources(&mut self, sources: &[DataSummary]) {
+        if self.fingerprint.contains(' ') {
+            let ids = sources.iter().map(|source| source.identity.live().source_id(source.samples));
+            self.fingerprint.extend(ids.map(|id| format!(" {id}")));
+        }
+    }
+
+    pub(super) fn own_fingerprint(&self) -> &str {
+        self.fingerprint.split(' ').next().unwrap_or_default()
+    }
+
+    pub(super) fn live_fingerprint(&self) -> &str {
+        self.fingerprint.split(' ').nth(1).unwrap_or(&self.fingerprint)
+    }
+
+    /// Empty unless the fingerprint of a mix covers snapshots.
+    pub(super) fn live_source_ids(&self) -> Vec<String> {
+        self.fingerprint.split(' ').skip(2).map(str::to_owned).collect()
     }
 
     pub(super) fn windows(&self) -> Option<&WindowState> {

@@ -124,7 +124,7 @@ impl Namespace {
         let call = async {
             self.watcher.cache_metadata().await;
         };
-        self.home().run(call).await
+        self.home().finish(call).await
     }
 
     /// Returns the changes of all clients from now on. The client [caches metadata](Namespace::cache_metadata) while
@@ -143,7 +143,7 @@ impl Namespace {
             }
             self.watcher.leave().await;
         };
-        self.home().run(call).await
+        self.home().finish(call).await
     }
 
     /// The id of the cluster.

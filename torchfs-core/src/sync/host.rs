@@ -74,6 +74,10 @@ impl RuntimeHost {
 impl Drop for RuntimeHost {
     fn drop(&mut self) {
         let Some((client, runtime)) = self.parts.take() else { return };
+        // The lease, the cache and the queued changes are the parent's.
+        if client.home().check_process().is_err() {
+            return std::mem::forget((client, runtime));
+        }
         outside_runtimes(move || {
             if let Err(error) = runtime.block_on(client.shutdown()) {
                 report_without_result(&format!("a dropped client has not stored its changes: {error}"));
@@ -111,7 +115,9 @@ impl<T> HostedValue<T> {
 
     /// Ends a writer, and waits until other clients know what it has discarded. One of them may publish next.
     pub fn end_writer(&mut self, end: impl FnOnce(T)) {
-        if let Some(value) = self.value.take() {
+        if self.host.client().home().check_process().is_ok()
+            && let Some(value) = self.value.take()
+        {
             end(value);
             self.host.block_on(self.host.client().mark_discarded());
         }
@@ -124,7 +130,11 @@ impl<T> HostedValue<T> {
 
 impl<T> Drop for HostedValue<T> {
     fn drop(&mut self) {
-        let _entered = self.host.client().home().enter();
+        let home = self.host.client().home();
+        if home.check_process().is_err() {
+            return std::mem::forget(self.value.take());
+        }
+        let _entered = home.enter();
         self.value = None;
     }
 }

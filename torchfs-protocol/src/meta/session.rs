@@ -405,7 +405,7 @@ impl MetaSession {
     /// before the client ends. Otherwise the client delays others once, for at most a
     /// [`LEASE`](crate::settings::LEASE).
     pub async fn leave(&self) {
-        self.home().run(self.sender.cache.leave(self.sender.client)).await;
+        self.home().finish(self.sender.cache.leave(self.sender.client)).await;
     }
 
     /// The store with its cache.

@@ -281,7 +281,6 @@ async fn damage_costs_only_one_fetch() {
 async fn warmth_is_what_the_store_has() {
     for mut job in jobs(&[SampleKind::Files]) {
         let files = Dataset::new(job.samples.iter().map(|(file, _)| *file).collect()).expect("a dataset");
-        let files = Arc::<Dataset>::from(files);
         let cache = job.open(1.2);
         let _prefetcher = Prefetcher::start(cache.clone(), Arc::new(WarmedFiles));
         // Only pages are shared with other processes.

@@ -109,7 +109,10 @@ impl Client {
     }
 
     fn open_batch_boxed<'a>(&'a self, entries: &'a [BatchEntry<'_>]) -> BoxFuture<'a, BatchReader> {
-        self.home().boxed(async move {
+        let open = async move {
+            if let Err(error) = self.home().check_process() {
+                return BatchReader::new(self.clone(), vec![Err(error); entries.len()]);
+            }
             note_read();
             let mut numbers = FxHashMap::with_capacity_and_hasher(entries.len(), FxBuildHasher);
             let mut paths = Vec::with_capacity(entries.len());
@@ -135,7 +138,8 @@ impl Client {
                 Ok(LocatedEntry { file, range, hash: entry.hash, source: EntrySource::Range })
             };
             self.open_located(entries.iter().zip(numbers).map(locate).collect())
-        })
+        };
+        Box::pin(self.home().within(Box::pin(open)))
     }
 
     /// A batch of whole files that are resolved already.

@@ -179,7 +179,7 @@ impl BatchReader {
     /// It is safe to cancel: the next call returns the same parts.
     pub async fn next_parts(&mut self) -> Option<Vec<BatchPart>> {
         let home = self.client.home().clone();
-        home.bind(pin!(self.next_group())).await
+        home.within(pin!(self.next_group())).await
     }
 
     async fn next_group(&mut self) -> Option<Vec<BatchPart>> {

@@ -232,7 +232,7 @@ impl File {
         self.check_change(Some(size))?;
         self.open.state().truncate(size);
         if size == 0 {
-            self.client.home().run(self.forget_losses()).await;
+            self.client.home().finish(self.forget_losses()).await;
         }
         Ok(())
     }

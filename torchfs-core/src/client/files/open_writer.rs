@@ -43,7 +43,7 @@ impl OpenWriter {
 impl Drop for OpenWriter {
     fn drop(&mut self) {
         let file = &self.file;
-        let Some(path) = file.path.get() else {
+        let Some(path) = file.path.lock().clone() else {
             file.writers.fetch_sub(1, SeqCst);
             return;
         };
@@ -56,7 +56,7 @@ impl Drop for OpenWriter {
 
         let old = state.latest.attr.clone();
         let is_replacing = self.replacement.get() == Some(&(state.replacements, old.version));
-        let target = SaveTarget { path: path.clone(), file: Some((old.ino, old.version)), is_whole: is_replacing };
+        let target = SaveTarget { path, file: Some((old.ino, old.version)), is_whole: is_replacing };
         let is_interrupted = is_replacing && state.answered_changes.is_none() && std::thread::panicking();
         let is_discarded = state.awaits_commit() || is_interrupted;
         let mut abandoned = None;

@@ -90,7 +90,7 @@ impl OpenOptions {
         if file.mode == OpenMode::Read {
             file.begin_reading_at(Some(path));
         } else {
-            file.open.path.get_or_init(|| plain(path).into_owned());
+            file.open.path.lock().get_or_insert_with(|| plain(path).into_owned());
             let version = file.open.state().latest.attr.version;
             let is_whole = self.truncate || self.create_new;
             client

@@ -30,8 +30,9 @@ pub(in crate::client) struct SharedFile {
     pub ino: InodeId,
     /// The directory and name under which this client created the file. Used in messages.
     pub name: OnceLock<(InodeId, Name)>,
-    /// The normalised path with which the file was first opened for writing. Mounts open by inode.
-    pub path: OnceLock<Vec<u8>>,
+    /// The normalised path with which the file was first opened for writing, or to which this client has moved it since.
+    /// Mounts open by inode.
+    pub path: Mutex<Option<Vec<u8>>>,
     /// Each [`FileWriter`](crate::FileWriter) holds a clone while it has bytes that are not staged.
     pub buffers: Arc<()>,
     /// Serialises commits.
@@ -228,7 +229,7 @@ impl SharedFile {
         SharedFile {
             ino: base.attr.ino,
             name: OnceLock::new(),
-            path: OnceLock::new(),
+            path: Mutex::default(),
             buffers: Arc::default(),
             locks: OnceLock::new(),
             writers: AtomicUsize::new(0),
@@ -244,8 +245,8 @@ impl SharedFile {
     }
 
     /// Its path, if it was opened by one, and a program may still expect writes to be stored.
-    pub fn uncommitted_path(&self) -> Option<&[u8]> {
-        let path = self.path.get()?;
+    pub fn uncommitted_path(&self) -> Option<Vec<u8>> {
+        let path = self.path.lock().clone()?;
         (self.has_buffered_bytes() || self.state().awaits_commit()).then_some(path)
     }
 
@@ -256,7 +257,7 @@ impl SharedFile {
 
     fn warn_of_loss(&self, state: &OpenFileState) {
         if state.is_dirty() && state.changes > state.reported_changes {
-            let file = self.path.get().map_or_else(|| format!("inode {}", self.ino), |path| shown(path));
+            let file = self.path.lock().as_ref().map_or_else(|| format!("inode {}", self.ino), |path| shown(path));
             tracing::warn!("uncommitted writes to {file} are lost: call `File::close` before dropping the file");
         }
     }

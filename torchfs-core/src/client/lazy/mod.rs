@@ -158,7 +158,7 @@ impl Client {
     /// ends; otherwise the next reader fetches these bytes again. Returns whether it was done within `deadline`.
     pub async fn finish_filling(&self, deadline: Duration) -> bool {
         let call = async { timeout(deadline, self.content().origins().settle()).await.is_ok() };
-        self.home().run(call).await
+        self.home().finish(call).await
     }
 
     /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.
@@ -169,7 +169,7 @@ impl Client {
             let versions: Vec<_> = inodes.iter().map(|&ino| self.stored_version(ino, pace)).collect();
             join_all(versions).await
         };
-        self.home().run(call).await
+        self.home().each(inodes.len(), call).await
     }
 
     /// The present version of a file, without bytes at an origin.

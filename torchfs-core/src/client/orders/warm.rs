@@ -90,7 +90,7 @@ impl Warming {
         if let Some((_, filled)) = &self.group_fill {
             filled.cancelled().await;
         }
-        self.home.run(self.warming.ended()).await;
+        self.home.finish(self.warming.ended()).await;
     }
 }
 

@@ -129,8 +129,10 @@ impl Client {
 
     /// Renames an entry and replaces an existing target, like rename(2).
     ///
+    /// It first commits this client's flushed writers at or below the source. They stay open.
+    ///
     /// # Errors
-    /// The errors of rename(2). `Io` if writes to the source were discarded, or if it would replace a file before its own
+    /// The errors of rename(2) and of those commits. `Io` if writes to the source were discarded, or if it would replace a file before its own
     /// content is flushed.
     pub async fn rename<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<()> {
         self.rename_as(from.path_bytes(), to.path_bytes(), RenameMode::Replace).await
@@ -140,10 +142,13 @@ impl Client {
         let source = self.entry(from).await.context(|| shown(from))?;
         let target = self.entry(to).await.context(|| shown(to))?;
         let rename = async {
-            self.require_saved(from, to).await?;
-            self.vfs().rename(source, target, mode).await
+            let writers = self.complete_save(from, to).await?;
+            self.vfs().rename(source, target, mode).await?;
+            writers.into_iter().for_each(|writer| writer.note_moved(to));
+            self.note_created(to);
+            Ok::<_, Error>(())
         };
-        rename.await.map(|_| self.note_created(to)).context(|| format!("rename {} to {}", shown(from), shown(to)))
+        rename.await.context(|| format!("rename {} to {}", shown(from), shown(to)))
     }
 
     /// Removes a file, link or other entry that is not a directory.

@@ -153,6 +153,82 @@ fn dropping_an_upload_cancels_it_as_in_release_0_5() {
     }
 }
 
+/// The spellings of a file to write, the source and target of a rename, and the file's path afterwards.
+const MOVES: [[&str; 4]; 6] = [
+    ["/run/tmp/w", "/run/tmp/w", "/run/w", "/run/w"],
+    ["/run/tmp/w", "/run/tmp/w", "/a/data/labels", "/a/data/labels"],
+    ["/run/tmp/w", "/run/tmp", "/run/step", "/run/step/w"],
+    ["/run/tmp/w", "/run", "/done", "/done/tmp/w"],
+    ["/link/w", "/run/tmp", "/run/step", "/run/step/w"],
+    ["/run/tmp/w", "/link/../tmp", "/step", "/step/w"],
+];
+
+fn clients_for_moves() -> (sync::Client, Client) {
+    let (client, other) = two_clients();
+    client.mkdir_all("/run/tmp").unwrap();
+    client.block_on(client.as_async().symlink("/run/tmp", "/link")).unwrap();
+    (client, other)
+}
+
+#[test]
+fn a_rename_commits_the_flushed_writers_that_it_moves_and_no_others() {
+    for (case @ [path, from, to, moved], is_closed) in MOVES.into_iter().flat_map(|case| [(case, false), (case, true)])
+    {
+        let (client, other) = clients_for_moves();
+        let [mut file, beside] = [path, "/running"].map(|path| {
+            let mut file = client.create(path).unwrap();
+            file.write_all(b"new").unwrap();
+            file.flush().unwrap();
+            file
+        });
+        client.rename(from, to).unwrap();
+        assert_eq!(block_on(other.read_file(moved)).unwrap(), "new", "{case:?}");
+        assert_eq!(block_on(other.read_file("/running")).unwrap(), "", "{case:?}");
+        beside.abort();
+        if is_closed {
+            file.write_all(b" and more").unwrap();
+            file.close().unwrap();
+            assert_eq!(block_on(other.read_file(moved)).unwrap(), "new and more", "{case:?}");
+        } else {
+            drop(file);
+        }
+        client.shutdown().unwrap();
+    }
+}
+
+#[test]
+fn a_rename_commits_a_writer_that_another_client_has_moved_or_linked_below_its_source() {
+    for is_link in [false, true] {
+        let (client, other) = clients_for_moves();
+        let mut file = client.create("/w").unwrap();
+        file.write_all(b"new").unwrap();
+        file.flush().unwrap();
+        if is_link {
+            block_on(other.link("/w", "/run/tmp/w")).unwrap();
+        } else {
+            block_on(other.rename("/w", "/run/tmp/w")).unwrap();
+        }
+        client.rename("/run/tmp", "/run/step").unwrap();
+        assert_eq!(block_on(other.read_file("/run/step/w")).unwrap(), "new");
+        file.close().unwrap();
+    }
+}
+
+#[test]
+fn a_write_that_is_discarded_after_a_rename_is_missing_at_its_new_path() {
+    for case @ [path, from, to, moved] in MOVES.into_iter().filter(|[.., moved]| !moved.ends_with("labels")) {
+        let (client, _) = clients_for_moves();
+        let mut file = client.create(path).unwrap();
+        file.write_all(b"not flushed").unwrap();
+        client.rename(from, to).unwrap();
+        drop(file);
+        let directory = RemotePath::new(moved.as_bytes()).parent();
+        let refused = client.block_on(client.as_async().create_snapshot(directory, "v1")).unwrap_err();
+        assert!(refused.to_string().contains(moved), "{case:?}: {refused}");
+        client.sync().unwrap_err();
+    }
+}
+
 #[test]
 fn a_temporary_file_without_its_bytes_replaces_nothing() {
     for case @ (kind, _) in all_cases().filter(|&case| is_reported(case)) {

@@ -150,3 +150,81 @@ fn the_synchronous_client_stays_on_the_thread_of_its_caller() {
         runtime.block_on(runtime.spawn(async move { calls() })).unwrap();
     }
 }
+
+/// Returns whether `child` has ended in time and without a panic.
+#[expect(unsafe_code, reason = "the standard library has no fork(2)")]
+fn in_forked_process(child: impl FnOnce()) -> bool {
+    unsafe extern "C" {
+        fn fork() -> i32;
+        fn waitpid(pid: i32, status: *mut i32, options: i32) -> i32;
+        safe fn alarm(seconds: u32) -> u32;
+        safe fn _exit(code: i32) -> !;
+    }
+    // SAFETY: the child never returns into the test harness. If it waits for a lock of another thread, its alarm ends it.
+    let pid = unsafe { fork() };
+    if pid == 0 {
+        alarm(20);
+        _exit(std::panic::catch_unwind(std::panic::AssertUnwindSafe(child)).is_err().into());
+    }
+    let mut status = -1;
+    // SAFETY: `status` outlives the call.
+    unsafe { waitpid(pid, &raw mut status, 0) };
+    status == 0
+}
+
+#[test]
+fn a_forked_process_is_told_to_connect_again_and_leaves_its_parent_alone() {
+    use std::io::{Read, Write};
+    fn refused<T, E: std::fmt::Display>(result: Result<T, E>) {
+        let error = result.err().expect("fails").to_string();
+        assert!(error.contains("connect again"), "{error}");
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let builder = Client::builder().cache(Cache::builder(dir.path()));
+    let client = sync::Client::over(async { Ok(start().await.0.client(builder).await) }).unwrap();
+    client.write_file("/a/data/large", pattern(1, 3 << 20)).unwrap();
+    let data = client.dataset(Source::files("/a/data")).unwrap();
+    let sampler = Sampler::shuffled(&data, 1).endless();
+    let mut batches = data.batches(&sampler, 1);
+    batches.next().unwrap().unwrap();
+    let mut writer = client.create("/new").unwrap();
+    writer.write_all(b"new").unwrap();
+    let (reader, upload) = (client.open("/a/data/large").unwrap(), client.upload("/up").unwrap());
+    // No thread of the runtime holds a lock when it is idle.
+    client.block_on(async { tokio::time::sleep(Duration::from_millis(300)).await });
+    let mut held = Some((batches, reader, writer, upload, data, client));
+
+    assert!(in_forked_process(|| {
+        let (mut batches, mut reader, writer, upload, data, client) = held.take().unwrap();
+        refused(data.get(0));
+        refused(batches.next().unwrap());
+        assert!(batches.next().is_none());
+        refused(data.batches(&sampler, 1).next().unwrap());
+        refused(reader.read_to_end(&mut Vec::new()));
+        refused(reader.read_ranges(&[0..1, 5..6]));
+        refused(writer.close());
+        refused(upload.commit());
+        refused(client.stat("/a"));
+        refused(client.walk("/a").next().unwrap());
+        refused(client.write_file("/f", "new"));
+        refused(client.sync());
+        let own_runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let inherited = client.as_async();
+        refused(own_runtime.block_on(inherited.read_file("/a/data/labels")));
+        refused(own_runtime.block_on(inherited.read_batch(&[BatchEntry::range("/a/data/large", 0, 3)])).remove(0));
+        refused(
+            own_runtime
+                .block_on(inherited.write_files(vec![(b"/f".into(), "new".into())], UploadOptions::default()))
+                .remove(0),
+        );
+        drop((batches, reader, data, client));
+        sync::Client::in_memory().unwrap().write_file("/f", "new").unwrap();
+    }));
+
+    let (mut batches, _, writer, upload, _, client) = held.unwrap();
+    batches.next().unwrap().unwrap();
+    writer.close().unwrap();
+    upload.abort();
+    client.shutdown().unwrap();
+}

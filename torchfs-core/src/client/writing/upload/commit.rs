@@ -98,7 +98,7 @@ impl Client {
     }
 
     fn commit_in_groups(&self, uploads: Vec<Result<StoredUpload>>) -> BoxFuture<'_, Vec<Result<Attr>>> {
-        self.home().boxed(async move {
+        self.home().each(uploads.len(), async move {
             // Many files share their stripes and requests anyway.
             if let [Ok((upload, parent, name))] = &uploads[..]
                 && upload.is_small()

@@ -115,7 +115,7 @@ impl Client {
         mode: Option<u32>,
         pace: FillPace,
     ) -> Result<Upload> {
-        self.require_saved(from, to).await?;
+        self.complete_save(from, to).await?;
         let attr = self.stat(from).await?;
         if attr.kind == FileKind::Directory {
             return Err(is_directory().context(shown(from)));
