@@ -163,7 +163,7 @@ impl MixState {
         match (earlier.first(), added) {
             (Some(lost), Some(number)) => Err(format!(
                 "source {number} is new and a saved source with {} samples is absent, so data or a snapshot may have \
-                 changed; if the data is unchanged, use resume_any_snapshot; to replace a source, keep the old one with the weight 0",
+                 changed; to replace a source, keep the old one with the weight 0",
                 lost.samples
             )),
             _ => {

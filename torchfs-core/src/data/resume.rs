@@ -22,9 +22,17 @@ impl Sampler {
     /// `InvalidInput` for the state of other samples, of another snapshot, or of another order.
     pub fn resume(&mut self, mut state: SamplerState) -> Result<()> {
         self.upgrade(&mut state);
+        let advice = match (&state.snapshot, &self.start.snapshot) {
+            (saved, own) if saved == own => "",
+            (Some(_), Some(_)) => "if the data is unchanged, use resume_any_snapshot; ",
+            // A fingerprint of live data covers more than one of a snapshot.
+            _ => "if the data is unchanged, use resume_unchanged; ",
+        };
         let mut resumed = self.clone();
         resumed.move_to(state).map_err(|reason| {
-            invalid(format!("the state does not fit this sampler: {reason}; set_epoch begins a new epoch without it"))
+            invalid(format!(
+                "the state does not fit this sampler: {reason}; {advice}set_epoch begins a new epoch without it"
+            ))
         })?;
         *self = resumed.with_divided_windows()?;
         Ok(())
@@ -49,7 +57,9 @@ impl Sampler {
         if state.live_fingerprint() == self.start.live_fingerprint() {
             state.fingerprint.clone_from(&self.start.fingerprint);
         }
-        state.snapshot.clone_from(&self.start.snapshot);
+        if state.snapshot.is_some() == self.start.snapshot.is_some() || state.fingerprint == self.start.fingerprint {
+            state.snapshot.clone_from(&self.start.snapshot);
+        }
         self.resume(state)
     }
 
@@ -111,9 +121,7 @@ impl Sampler {
         if state.snapshot != own.snapshot {
             let [saved, own] = [&state, own]
                 .map(|it| it.snapshot.as_ref().map_or("live data".into(), |id| format!("the snapshot {id}")));
-            return Err(format!(
-                "it is of {saved}, and the dataset is of {own}; if the data is unchanged, use resume_any_snapshot"
-            ));
+            return Err(format!("it is of {saved}, and the dataset is of {own}"));
         }
         if self.custom.is_none() && state.samples != own.samples {
             return Err(format!("it is of {} samples, and the dataset has {}", state.samples, own.samples));

@@ -101,7 +101,10 @@ struct PartsToRead {
 }
 
 impl BatchReader {
-    pub(super) fn new(client: Client, entries: Vec<Result<LocatedEntry>>) -> Self {
+    pub(super) fn new(client: Client, mut entries: Vec<Result<LocatedEntry>>) -> Self {
+        if let Err(error) = client.home().check_process() {
+            entries.fill(Err(error));
+        }
         let lengths = entries.iter().map(|entry| entry.as_ref().map(LocatedEntry::len).map_err(Error::clone)).collect();
         let waiting = entries.into_iter().enumerate().filter_map(|(index, entry)| Some((index, entry.ok()?))).collect();
         let window_bytes = client.content().stripe_window_bytes();

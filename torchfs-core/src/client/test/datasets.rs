@@ -216,7 +216,8 @@ async fn unchanged_data_resumes_in_a_later_snapshot_and_live() {
         for path in ["/d@v2", "/d"] {
             let later = client.dataset(Source::files(path)).await.unwrap();
             let mut sampler = sampler_of(&later);
-            assert!(sampler.resume(state()).unwrap_err().to_string().contains("resume_any_snapshot"));
+            let advice = if path == "/d" { "resume_unchanged" } else { "resume_any_snapshot" };
+            assert!(sampler.resume(state()).unwrap_err().to_string().contains(advice));
             sampler.resume_unchanged(state()).unwrap();
             assert!(sampler.indices().eq(sampler_of(&first).indices().skip(50)));
             sampler_of(&later.subset(0..119).unwrap()).resume_unchanged(state()).unwrap_err();
@@ -230,9 +231,8 @@ async fn any_snapshot_resumes_only_the_same_samples_however_they_are_combined() 
     write_named(&client, numbered(120)).await;
     client.create_snapshot("/d", "v1").await.unwrap();
     client.create_snapshot("/d", "v2").await.unwrap();
-    client.rename("/d/c1/077.jpg", "/d/c1/other.jpg").await.unwrap();
+    client.rename("/d/c1/077.jpg", "/d/a.jpg").await.unwrap();
     client.create_snapshot("/d", "changed").await.unwrap();
-    client.rename("/d/c1/other.jpg", "/d/c1/077.jpg").await.unwrap();
 
     fn halves(data: &SampleSet) -> SampleSet {
         SampleSet::concat([&data.subset(0..50).unwrap(), &data.subset(50..120).unwrap()]).unwrap()
@@ -252,19 +252,13 @@ async fn any_snapshot_resumes_only_the_same_samples_however_they_are_combined() 
             let sampler = Sampler::shuffled(&data, 1);
             (data, if weights.is_empty() { sampler } else { sampler.weights(weights.iter().copied()).unwrap() })
         };
-        for saved_path in ["/d@v1", "/d"] {
-            let (data, first) = open(saved_path).await;
-            let saved = postcard::to_stdvec(&read(&data, &first, 50).await[0].state()).unwrap();
-            for path in ["/d@v1", "/d@v2", "/d", "/d@changed"] {
-                let (_, mut sampler) = open(path).await;
-                let resumed = sampler.resume_any_snapshot(postcard::from_bytes(&saved).unwrap());
-                assert_eq!(
-                    resumed.is_ok(),
-                    path != "/d@changed",
-                    "shape {number}, {saved_path} to {path}: {resumed:?}"
-                );
-                assert!(resumed.is_err() || sampler.indices().eq(first.indices().skip(50)));
-            }
+        let (data, first) = open("/d@v1").await;
+        let saved = postcard::to_stdvec(&read(&data, &first, 50).await[0].state()).unwrap();
+        for (path, is_same) in [("/d@v1", true), ("/d@v2", true), ("/d@changed", false), ("/d", false)] {
+            let (_, mut sampler) = open(path).await;
+            let resumed = sampler.resume_any_snapshot(postcard::from_bytes(&saved).unwrap());
+            assert_eq!(resumed.is_ok(), is_same, "shape {number} in {path}: {resumed:?}");
+            assert!(resumed.is_err() || sampler.indices().eq(first.indices().skip(50)));
         }
     }
 }
