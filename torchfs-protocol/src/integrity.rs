@@ -9,6 +9,11 @@
 
 #[cfg(feature = "network")]
 mod file_hashes;
+#[cfg(feature = "page-hashes")]
+mod page_hashes;
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub mod pages;
 mod proof;
 mod read_key;
 

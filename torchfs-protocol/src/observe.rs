@@ -8,6 +8,7 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
+use crate::integrity::pages::PageDigests;
 use crate::latency::{Latency, LatencyStats};
 use crate::meta::{
     Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
@@ -266,6 +267,13 @@ impl ShardStore for Observed<dyn ShardStore> {
 
     async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let (bytes, put) = (data.len() as u64, self.inner.put_without_replacing(shard, data, checksums));
+        self.requests.watch(&self.requests.storage_writes, put, |_| true).await?;
+        self.requests.count_written(bytes);
+        Ok(())
+    }
+
+    async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
+        let (bytes, put) = (data.len() as u64, self.inner.put_hashed(shard, data, pages));
         self.requests.watch(&self.requests.storage_writes, put, |_| true).await?;
         self.requests.count_written(bytes);
         Ok(())

@@ -15,6 +15,7 @@ mod directory_offsets;
 mod epochs;
 mod examples;
 mod failed_disk;
+mod forged_hashes;
 mod full_disk;
 mod hosts;
 mod kernel_view;

@@ -5,10 +5,12 @@ use crate::buffer_pool;
 use crate::checksum::block_checksums;
 use crate::erasure::ChosenCodes;
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::ShardId;
 use crate::integrity::ShardHash;
+use crate::integrity::pages::PageDigests;
 use crate::layout::StripeShape;
 use crate::settings::BLOCK_BYTES;
-use crate::shard::{FOLD_BYTES, fold_shard};
+use crate::shard::{FOLD_BYTES, ShardStore, fold_shard};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -17,8 +19,31 @@ use std::ops::Range;
 pub(super) struct EncodedShard {
     pub index: usize,
     pub data: Bytes,
-    pub checksums: Vec<u32>,
+    digests: SentDigests,
     pub hash: ShardHash,
+}
+
+#[derive(Clone, Debug)]
+enum SentDigests {
+    BlockChecksums(Vec<u32>),
+    Pages(PageDigests),
+}
+
+impl EncodedShard {
+    fn new(index: usize, data: Bytes) -> EncodedShard {
+        let (hash, digests) = match PageDigests::of(&data).and_then(|pages| Some((pages.shard_hash()?, pages))) {
+            Some((hash, pages)) => (hash, SentDigests::Pages(pages)),
+            None => (ShardHash::of(&data), SentDigests::BlockChecksums(block_checksums(&data))),
+        };
+        EncodedShard { index, data, digests, hash }
+    }
+
+    pub async fn put(self, store: &dyn ShardStore, id: ShardId) -> Result<()> {
+        match self.digests {
+            SentDigests::BlockChecksums(checksums) => store.put(id, self.data.into(), checksums).await,
+            SentDigests::Pages(pages) => store.put_hashed(id, self.data.into(), pages).await,
+        }
+    }
 }
 
 /// Splits content into shards, and computes parity, checksums and hashes.
@@ -38,12 +63,7 @@ pub(super) fn hash_and_check(codes: &ChosenCodes, shape: StripeShape, shards: &[
     let mut folds = vec![Bytes::new(); shards.len()];
     let mut stored = Vec::with_capacity(shards.len());
     for (index, data) in shards.iter().enumerate().filter(|(_, data)| !data.is_empty()) {
-        stored.push(EncodedShard {
-            index,
-            data: data.clone(),
-            checksums: block_checksums(data),
-            hash: ShardHash::of(data),
-        });
+        stored.push(EncodedShard::new(index, data.clone()));
         // The shard is still in the CPU's cache.
         if is_folded {
             folds[index] = fold_shard(data, shard_bytes).into();

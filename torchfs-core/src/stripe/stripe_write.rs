@@ -213,17 +213,17 @@ impl<'a> StripeWrite<'a> {
         let progress = &mut self.shards[shard];
         progress.sending_to.push(node);
         progress.last_sent = Instant::now();
-        let EncodedShard { index, data, checksums, .. } = progress.coded.clone();
-        let id = ShardId { stripe: self.id, index: index as u8 };
+        let coded = progress.coded.clone();
+        let id = ShardId { stripe: self.id, index: coded.index as u8 };
         let (stores, ended) = (self.shared.stores.clone(), self.ended.clone());
-        let slot = self.shared.sends.slot(node, data.len() as u64, self.position.as_ref());
+        let slot = self.shared.sends.slot(node, coded.data.len() as u64, self.position.as_ref());
         let stored = async move {
             tokio::select! {
                 biased;
                 () = slot.admitted() => slot.send(),
                 () = ended.cancelled() => return Err(Error::new(ErrorKind::Cancelled, "the shard was not sent")),
             }
-            slot.run(async { stores.store(node).await?.put(id, data.into(), checksums).await }).await
+            slot.run(async { coded.put(&*stores.store(node).await?, id).await }).await
         };
         let stored = match self.position {
             Some(_) => run_as_task(stored).map(|result| result?).left_future(),

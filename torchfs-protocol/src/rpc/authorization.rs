@@ -65,6 +65,7 @@ pub(super) fn of_store_message(message: &StoreMessage) -> Permission {
         StoreMessage::Base(request) => of_store_request(request),
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => Permission::ReadShards,
         StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => Permission::ReadShards,
+        StoreMessage::New(ExtendedStoreRequest::PutHashed { .. }) => Permission::ChangeFiles,
     }
 }
 
@@ -77,7 +78,9 @@ pub(super) fn check_scoped_store_message(message: &StoreMessage) -> Result<()> {
         // The store checks each key.
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => return Ok(()),
         // The handler lets it replace nothing.
-        StoreMessage::Base(StoreRpcRequest::Put { .. }) => return Ok(()),
+        StoreMessage::Base(StoreRpcRequest::Put { .. }) | StoreMessage::New(ExtendedStoreRequest::PutHashed { .. }) => {
+            return Ok(());
+        }
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Status }) => return Ok(()),
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Start }) => "start a scrub",
         StoreMessage::Base(StoreRpcRequest::Get { .. } | StoreRpcRequest::GetMany { .. }) => "read without keys",

@@ -6,6 +6,7 @@ use super::store_test::{Running, content, shard, whole};
 use super::*;
 use crate::checksum::block_checksums;
 use crate::ids::{ClusterId, NodeUuid};
+use crate::integrity::pages::PageDigests;
 use crate::integrity::{ReadKey, ShardHash};
 use crate::layout::Profile;
 use crate::meta::memory::MemoryMeta;
@@ -91,6 +92,11 @@ fn requests() -> Vec<StoreMessage> {
         StoreRpcRequest::Scrub { request: ScrubRequest::Start }.into(),
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(vec![KeyedRead { read: whole(1, 10), key: key_of(1) }])),
         StoreMessage::New(ExtendedStoreRequest::GetFold { shard: shard(1), shard_bytes: BYTES as u32 }),
+        StoreMessage::New(ExtendedStoreRequest::PutHashed {
+            shard: shard(4),
+            data: Vec::new().into(),
+            pages: PageDigests::from_entries(Vec::new()),
+        }),
     ]
 }
 
@@ -108,6 +114,7 @@ fn permitted_to(message: &StoreMessage) -> &'static [ClientAccess] {
         StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Start }) => &[],
         StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => ALL,
         StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => &[],
+        StoreMessage::New(ExtendedStoreRequest::PutHashed { .. }) => &[ClientAccess::ReadWrite],
     }
 }
 

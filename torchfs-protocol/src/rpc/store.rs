@@ -10,6 +10,7 @@ use super::{Endpoint, Payload, Service, StoreRpcRequest, StoreRpcResponse};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ShardId;
+use crate::integrity::pages::PageDigests;
 use crate::meta::NodeRecord;
 use crate::metrics::InstanceCounter;
 use crate::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
@@ -99,6 +100,10 @@ impl StoreClient {
         self.requests.last_progress().max(self.uploads.last_progress())
     }
 
+    fn connections_to_put(&self, data: &[u8]) -> &ParallelConnections {
+        if data.len() > SMALL_REQUEST_BYTES_MAX { &self.uploads } else { &self.requests }
+    }
+
     /// Sends a request that moves about `bytes`. While the node is busy, the request is repeated.
     async fn call<R: Into<StoreMessage>>(
         &self,
@@ -156,8 +161,17 @@ impl StoreClient {
 impl ShardStore for StoreClient {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let request = || StoreRpcRequest::Put { shard, data: data.clone(), checksums: checksums.clone() };
-        let connections = if data.len() > SMALL_REQUEST_BYTES_MAX { &self.uploads } else { &self.requests };
-        answer!(self, connections, data.len(), request, Put)
+        answer!(self, self.connections_to_put(&data), data.len(), request, Put)
+    }
+
+    async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
+        if !self.connections_to_put(&data).first().is_extended().await? {
+            let checksums = pages.block_checksums(data.len());
+            return self.put(shard, data, checksums).await;
+        }
+        let request =
+            || StoreMessage::New(ExtendedStoreRequest::PutHashed { shard, data: data.clone(), pages: pages.clone() });
+        answer!(self, self.connections_to_put(&data), data.len(), request, Put)
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
@@ -255,7 +269,11 @@ impl RequestHandler for StoreHandler {
     }
 
     fn is_change(message: &StoreMessage) -> bool {
-        matches!(message, StoreMessage::Base(StoreRpcRequest::Put { .. } | StoreRpcRequest::Delete { .. }))
+        matches!(
+            message,
+            StoreMessage::Base(StoreRpcRequest::Put { .. } | StoreRpcRequest::Delete { .. })
+                | StoreMessage::New(ExtendedStoreRequest::PutHashed { .. })
+        )
     }
 
     fn response_bytes(message: &StoreMessage) -> usize {
@@ -266,6 +284,7 @@ impl RequestHandler for StoreHandler {
             }
             // The node holds the whole shard while it folds it.
             StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => return SHARD_BYTES_MAX,
+            StoreMessage::New(ExtendedStoreRequest::PutHashed { .. }) => return 0,
         };
         match request {
             StoreRpcRequest::Get { read } => read_bytes(read),
@@ -289,23 +308,35 @@ impl RequestHandler for StoreHandler {
                 let blocks = |fold: Bytes| ShardBlocks { offset: 0, data: fold.into(), checksums: Vec::new() };
                 StoreRpcResponse::Get(self.store.get_fold(shard, shard_bytes).await.map(blocks))
             }
+            StoreMessage::New(ExtendedStoreRequest::PutHashed { shard, data, pages }) => {
+                // The hashes of a shard are its key, so a client with a scope must not choose them.
+                if self.peer.scoped_token().is_some() {
+                    let checksums = pages.block_checksums(data.len());
+                    return self.handle_base(StoreRpcRequest::Put { shard, data, checksums }).await;
+                }
+                self.answer_put(shard, self.store.put_hashed(shard, data, pages).await)
+            }
         }
     }
 }
 
 impl StoreHandler {
+    fn answer_put(&self, shard: ShardId, stored: Result<()>) -> StoreRpcResponse {
+        if stored.is_ok() {
+            self.writers.record(shard, self.peer);
+        }
+        StoreRpcResponse::Put(stored)
+    }
+
     async fn handle_base(self, request: StoreRpcRequest) -> StoreRpcResponse {
-        let store = self.store;
+        let store = &self.store;
         match request {
             StoreRpcRequest::Put { shard, data, checksums } => {
                 let stored = match self.peer.scoped_token() {
                     Some(_) => store.put_without_replacing(shard, data, checksums).await,
                     None => store.put(shard, data, checksums).await,
                 };
-                if stored.is_ok() {
-                    self.writers.record(shard, self.peer);
-                }
-                StoreRpcResponse::Put(stored)
+                self.answer_put(shard, stored)
             }
             StoreRpcRequest::Get { read } => StoreRpcResponse::Get(store.get(read).await),
             StoreRpcRequest::GetMany { reads } => {

@@ -1,8 +1,9 @@
 //! [`StoreMessage`]: the requests of [`StoreRpc`](super::StoreRpc), and later ones, which are no API.
 
-use super::StoreRpcRequest;
 use super::peers::Introducing;
+use super::{Payload, StoreRpcRequest};
 use crate::ids::ShardId;
+use crate::integrity::pages::PageDigests;
 use crate::meta::Appended;
 use crate::shard::KeyedRead;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,8 @@ pub(super) enum ExtendedStoreRequest {
     GetWithKeys(Vec<KeyedRead>),
     /// Answered like `Get`, without checksums. Only for nodes that are [extended](super::handshake::Greeted::is_extended).
     GetFold { shard: ShardId, shard_bytes: u32 },
+    /// Answered like `Put`. Only for nodes that are extended.
+    PutHashed { shard: ShardId, data: Payload, pages: PageDigests },
 }
 
 impl From<StoreRpcRequest> for StoreMessage {
@@ -32,6 +35,7 @@ impl RequestName for StoreMessage {
             StoreMessage::Base(request) => request.name(),
             StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => "StoreRpc.get_with_keys",
             StoreMessage::New(ExtendedStoreRequest::GetFold { .. }) => "StoreRpc.get_fold",
+            StoreMessage::New(ExtendedStoreRequest::PutHashed { .. }) => "StoreRpc.put_hashed",
         }
     }
 }

@@ -7,6 +7,7 @@ use super::{KeyedRead, ShardRead, ShardStat, ShardStore, fold_shard};
 use crate::checksum::{block_checksums, verify_blocks};
 use crate::error::ErrorKind;
 use crate::ids::{ShardId, StripeId};
+use crate::integrity::pages::{PAGED_SHARD_BYTES_MIN, PageDigests};
 use crate::integrity::{ReadKey, ShardHash, block_hashes};
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use bytes::Bytes;
@@ -33,6 +34,25 @@ pub async fn suite(store: Arc<dyn ShardStore>) {
     equal_puts_at_once_all_succeed(store).await;
     only_the_key_of_a_shard_reads_it(store).await;
     a_shard_is_folded(store).await;
+    a_shard_with_page_digests_is_checked_and_stored_like_any(store).await;
+}
+
+async fn a_shard_with_page_digests_is_checked_and_stored_like_any(store: &dyn ShardStore) {
+    let (id, content) = (shard(98, 0), bytes(PAGED_SHARD_BYTES_MIN + 5000, 98));
+    // Without the feature, no writer sends them.
+    let Some(pages) = PageDigests::of(&content) else { return };
+    let mut changed = content.to_vec();
+    changed[content.len() - 1] ^= 1;
+    let refused = store.put_hashed(id, changed.into(), pages.clone()).await;
+    assert_eq!(refused.expect_err("is damaged").kind(), ErrorKind::Corrupt);
+    assert_eq!(kind_of_get(store, id, 0..1).await, ErrorKind::NotFound);
+
+    for _ in 0..2 {
+        store.put_hashed(id, content.clone().into(), pages.clone()).await.expect("stores");
+    }
+    assert_reads(store, id, 0..content.len() as u32, &content).await;
+    let hashes = store.get(ShardRead { shard: id.block_hashes(), range: 0..1 }).await.expect("has block hashes");
+    assert!(*hashes.data == block_hashes(&content));
 }
 
 async fn a_shard_is_folded(store: &dyn ShardStore) {

@@ -25,6 +25,7 @@ pub use scrub::{ScrubControl, ScrubRequest, ScrubStatus};
 
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
+use crate::integrity::pages::PageDigests;
 use crate::rpc::payload::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -124,6 +125,16 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
     #[doc(hidden)]
     async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         keyed::check_undamaged(self, shard).await?;
+        self.put(shard, data, checksums).await
+    }
+
+    /// [`ShardStore::put`] of a shard whose writer has hashed its pages. The store checks the bytes, and may leave the
+    /// hashes to its scrub.
+    ///
+    /// The default drops the hashes, so a wrapper should pass the call on.
+    #[doc(hidden)]
+    async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
+        let checksums = pages.block_checksums(data.len());
         self.put(shard, data, checksums).await
     }
 

@@ -4,10 +4,10 @@
 
 use super::direct;
 use super::format::{HEADER_BYTES, ShardHeader, array_at};
-use super::page_table::{PageEntries, table_bytes};
+use super::page_table::{PageEntries, ShardDigests, table_bytes};
 use super::page_table_file::PageTableFile;
 use super::pread::{self, DiskAccess};
-use super::tree::{PAGE_BYTES, PartialTree};
+use super::tree::PartialTree;
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::IoSlice;
@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use torchfs_core::checksum::{block_checksums, verify_blocks};
 use torchfs_core::direct_io::AlignedBuffer;
+use torchfs_core::integrity::pages::PAGE_BYTES;
 use torchfs_core::integrity::{HASH_BYTES, ReadKey, ShardHash, block_hashes};
 use torchfs_core::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use torchfs_core::shard::ShardBlocks;
@@ -84,14 +85,22 @@ pub struct ShardPartRead {
     pub key: Option<ReadKey>,
 }
 
-/// Reads the whole shard. Verifies its stored block hashes too.
+/// Reads and hashes the whole shard. Its stored block hashes may come from its writer, so they must be those of its bytes.
 ///
 /// # Errors
 /// See [`read_header`].
-pub fn read_all(path: &Path, expected: ShardIdentity) -> Result<ShardBlocks> {
+pub fn read_all(path: &Path, expected: ShardIdentity) -> Result<(ShardBlocks, ShardDigests)> {
     let file = ShardFile::open(path.to_owned(), expected)?;
-    let read = file.check_stored_hashes().and_then(|()| file.blocks(&file.whole(), DiskAccess::Buffered));
-    read.context(|| path.display())
+    let read = || {
+        file.check_stored_hashes()?;
+        let whole = file.blocks(&file.whole(), DiskAccess::Buffered)?;
+        let digests = ShardDigests::of(&whole.data);
+        if file.header.hashes_checksum.is_some() && digests.block_hashes != file.stored_hashes {
+            return Err(corrupt("its block hashes are not those of its bytes".to_owned()));
+        }
+        Ok((whole, digests))
+    };
+    read().context(|| path.display())
 }
 
 /// An open file with a verified header.
@@ -405,7 +414,7 @@ mod tests {
         let ShardHeader { cluster, shard, .. } = ShardHeader::decode(header).expect("whole");
         corpus.fuzz_checksummed(|bytes| {
             std::fs::write(&path, bytes).expect("writes");
-            let blocks = read_all(&path, ShardIdentity { cluster, shard }).map_err(|error| {
+            let blocks = read_all(&path, ShardIdentity { cluster, shard }).map(|(blocks, _)| blocks).map_err(|error| {
                 assert!(error.to_string().contains(&path.display().to_string()), "{error}");
             });
             blocks.ok().map(|blocks| blocks.data)

@@ -44,7 +44,7 @@ use crate::disk::journal::{Journal, JournalSettings};
 use crate::disk::meter::LoadMeter;
 use crate::disk::open_shards::OpenShards;
 use crate::disk::space::DiskSpace;
-use crate::disk::write::DamagedFile;
+use crate::disk::write::{DamagedFile, SentDigests};
 use crate::engine::StorageEngine;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
@@ -55,6 +55,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use torchfs_core::disk_monitor::DiskMonitor;
+use torchfs_core::integrity::pages::PageDigests;
 use torchfs_core::integrity::{ReadKey, ShardHash};
 use torchfs_core::meta::NodeLoad;
 use torchfs_core::rpc::Payload;
@@ -152,11 +153,11 @@ impl DiskStore {
         }
     }
 
-    async fn put_shard(&self, shard: ShardId, data: Payload, checksums: Vec<u32>, damaged: DamagedFile) -> Result<()> {
+    async fn put_shard(&self, shard: ShardId, data: Payload, digests: SentDigests, damaged: DamagedFile) -> Result<()> {
         let _request = self.0.meter.begin();
         self.0.check_disk()?;
         let _write = self.0.meter.begin_write();
-        self.writing(move |inner| write::put(inner, shard, &data, checksums, damaged)).await
+        self.writing(move |inner| write::put(inner, shard, &data, digests, damaged)).await
     }
 
     async fn get_all(&self, reads: Vec<(ShardRead, Option<ReadKey>)>) -> Result<Vec<Result<ShardBlocks>>> {
@@ -397,11 +398,15 @@ impl StorageEngine for DiskStore {
 #[async_trait]
 impl ShardStore for DiskStore {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        self.put_shard(shard, data, checksums, DamagedFile::Replace).await
+        self.put_shard(shard, data, SentDigests::BlockChecksums(checksums), DamagedFile::Replace).await
     }
 
     async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        self.put_shard(shard, data, checksums, DamagedFile::Keep).await
+        self.put_shard(shard, data, SentDigests::BlockChecksums(checksums), DamagedFile::Keep).await
+    }
+
+    async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
+        self.put_shard(shard, data, SentDigests::Pages(pages), DamagedFile::Replace).await
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {

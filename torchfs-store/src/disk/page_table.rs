@@ -4,31 +4,27 @@
 //! from. `docs/internals/on-disk-format.md` has the layout.
 
 use super::format::{array_at, u32_at};
-use super::tree::{self, PAGE_BYTES};
 use blake3::hazmat::ChainingValue;
+use torchfs_core::integrity::pages::{PAGE_BYTES, PAGE_ENTRY_BYTES, PAGED_SHARD_BYTES_MIN, PageDigests};
 use torchfs_core::integrity::{HASH_BYTES, block_hashes};
 use torchfs_core::settings::BLOCK_BYTES;
 use torchfs_core::{Error, ErrorKind, Result};
-
-/// Minimum size of a shard with a page table. A table takes at least one block of the file system.
-const SHARD_BYTES_MIN: usize = 256 << 10;
 
 /// The magic, and the format version 1.
 const RECORD_START: &[u8; 12] = b"TFSPAGES\x01\0\0\0";
 
 const PAGES_PER_BLOCK: usize = BLOCK_BYTES / PAGE_BYTES;
-const ENTRY_BYTES: usize = HASH_BYTES + 4;
-const CHECKSUM_AT: usize = RECORD_START.len() + PAGES_PER_BLOCK * ENTRY_BYTES;
+const CHECKSUM_AT: usize = RECORD_START.len() + PAGES_PER_BLOCK * PAGE_ENTRY_BYTES;
 
 /// Size of the record of one block.
 pub const RECORD_BYTES: usize = CHECKSUM_AT + 4;
 
 /// Returns the size of the page table of a shard: 0 if it has none.
 pub fn table_bytes(shard_bytes: usize) -> usize {
-    if shard_bytes < SHARD_BYTES_MIN { 0 } else { shard_bytes.div_ceil(BLOCK_BYTES) * RECORD_BYTES }
+    if shard_bytes < PAGED_SHARD_BYTES_MIN { 0 } else { shard_bytes.div_ceil(BLOCK_BYTES) * RECORD_BYTES }
 }
 
-/// All that a node computes from the data of a shard.
+/// All that follows from the data of a shard.
 pub struct ShardDigests {
     /// The block hashes. Empty for a shard of one block.
     pub block_hashes: Vec<u8>,
@@ -39,24 +35,22 @@ pub struct ShardDigests {
 impl ShardDigests {
     /// Hashes each byte once: the block hashes follow from the page hashes.
     pub fn of(shard: &[u8]) -> Self {
-        let mut page_table = vec![0; table_bytes(shard.len())];
-        if page_table.is_empty() {
-            return ShardDigests { block_hashes: block_hashes(shard), page_table };
+        match PageDigests::of(shard) {
+            Some(pages) => ShardDigests::of_pages(&pages),
+            None => ShardDigests { block_hashes: block_hashes(shard), page_table: Vec::new() },
         }
-        let mut block_hashes = Vec::new();
-        for (number, (block, record)) in shard.chunks(BLOCK_BYTES).zip(page_table.chunks_mut(RECORD_BYTES)).enumerate()
-        {
-            let hashes = tree::page_hashes(number * BLOCK_BYTES, block);
-            let (start, entries) = record.split_at_mut(RECORD_START.len());
+    }
+
+    pub fn of_pages(pages: &PageDigests) -> Self {
+        let block_hashes = pages.block_hashes();
+        let (hashes, _) = block_hashes.as_chunks();
+        let mut page_table = vec![0; hashes.len() * RECORD_BYTES];
+        for ((record, entries), block_hash) in page_table.chunks_mut(RECORD_BYTES).zip(pages.blocks()).zip(hashes) {
+            let (start, rest) = record.split_at_mut(RECORD_START.len());
             start.copy_from_slice(RECORD_START);
-            for ((entry, hash), page) in entries.chunks_mut(ENTRY_BYTES).zip(&hashes).zip(block.chunks(PAGE_BYTES)) {
-                entry[..HASH_BYTES].copy_from_slice(hash);
-                entry[HASH_BYTES..].copy_from_slice(&crc32c::crc32c(page).to_le_bytes());
-            }
-            let block_hash = tree::merge(&hashes);
-            let checksum = record_checksum(record, &block_hash);
+            rest[..size_of_val(entries)].copy_from_slice(entries.as_flattened());
+            let checksum = record_checksum(record, block_hash);
             record[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
-            block_hashes.extend_from_slice(&block_hash);
         }
         ShardDigests { block_hashes, page_table }
     }
@@ -83,7 +77,7 @@ impl PageEntries {
             if !record.starts_with(RECORD_START) || u32_at(record, CHECKSUM_AT) != record_checksum(record, block_hash) {
                 return Err(Error::new(ErrorKind::Corrupt, "a record does not fit its block"));
             }
-            for entry in record[RECORD_START.len()..CHECKSUM_AT].chunks(ENTRY_BYTES) {
+            for entry in record[RECORD_START.len()..CHECKSUM_AT].chunks(PAGE_ENTRY_BYTES) {
                 hashes.push(array_at(entry, 0));
                 checksums.push(u32_at(entry, HASH_BYTES));
             }
@@ -118,7 +112,7 @@ mod tests {
     use torchfs_corpus::Corpus;
 
     fn shard() -> Vec<u8> {
-        (0..SHARD_BYTES_MIN as u32 + 5000).map(|at| (at % 251) as u8).collect()
+        (0..PAGED_SHARD_BYTES_MIN as u32 + 5000).map(|at| (at % 251) as u8).collect()
     }
 
     #[test]

@@ -223,7 +223,7 @@ async fn a_bad_page_table_costs_whole_blocks_until_a_scrub() {
     let other = RandomShard::put(&store, 2, 300_001 + BLOCK_BYTES).await;
     let path = store.0.data_dir.page_table(stored.id);
     let (good, cheap) = (fs::read(&path).expect("reads"), stored.sample_cost(&store).await);
-    assert_eq!(cheap, (4 * tree::PAGE_BYTES + RECORD_BYTES) as u64);
+    assert_eq!(cheap, (4 * torchfs_core::integrity::pages::PAGE_BYTES + RECORD_BYTES) as u64);
     // Magic, version, a hash, the checksum of a page, and that of the record.
     let flipped = [0, 8, 12, 46, RECORD_BYTES - 1].map(|at| {
         let mut bad = good.clone();

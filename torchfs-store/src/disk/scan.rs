@@ -69,9 +69,9 @@ pub fn check_headers(inner: &Inner, shards: &[ShardId]) -> Result<()> {
 /// is full.
 pub fn check_content(inner: &Inner, expected: ShardIdentity) -> Result<ShardHash> {
     let shard = expected.shard;
-    let whole = inner.read_shard(shard, || file::read_all(&inner.data_dir.shard(shard), expected))?;
+    let (whole, ShardDigests { block_hashes, page_table }) =
+        inner.read_shard(shard, || file::read_all(&inner.data_dir.shard(shard), expected))?;
     inner.damage.remove(shard);
-    let ShardDigests { block_hashes, page_table } = ShardDigests::of(&whole.data);
     if !page_table.is_empty()
         && !page_table_file::is_stored(&inner.data_dir.page_table(shard), &page_table)
         && inner.space.available()? >= page_table.len() as u64

@@ -11,6 +11,7 @@ use super::space::Reservation;
 use std::fs;
 use std::path::{Path, PathBuf};
 use torchfs_core::checksum::verify_blocks;
+use torchfs_core::integrity::pages::PageDigests;
 use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::shard::damaged_shard_exists;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, ShardId};
@@ -25,11 +26,18 @@ pub enum DamagedFile {
     Keep,
 }
 
+/// What the sender of a shard has computed.
+#[derive(Debug)]
+pub enum SentDigests {
+    BlockChecksums(Vec<u32>),
+    Pages(PageDigests),
+}
+
 /// Stores a shard durably.
 ///
 /// # Errors
 /// See [`ShardStore`](torchfs_core::shard::ShardStore).
-pub fn put(inner: &Inner, shard: ShardId, data: &[u8], checksums: Vec<u32>, damaged: DamagedFile) -> Result<()> {
+pub fn put(inner: &Inner, shard: ShardId, data: &[u8], digests: SentDigests, damaged: DamagedFile) -> Result<()> {
     if shard.hashed_shard().is_some() {
         return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} names block hashes, not a shard")));
     }
@@ -38,14 +46,21 @@ pub fn put(inner: &Inner, shard: ShardId, data: &[u8], checksums: Vec<u32>, dama
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
     let expected = inner.expected(shard)?;
-    verify_blocks(data, &checksums).context(|| format!("shard {shard} on arrival"))?;
+    let verified = match &digests {
+        SentDigests::BlockChecksums(checksums) => verify_blocks(data, checksums),
+        SentDigests::Pages(pages) => pages.verify(data),
+    };
+    verified.context(|| format!("shard {shard} on arrival"))?;
     inner.durable.check()?;
     let new = ShardPut { inner, expected, path: inner.data_dir.shard(shard), data, damaged };
     // This check only saves work. The check in `rename_synced` decides.
     if let ExistingShard::Same = new.existing()? {
         return new.sync_name();
     }
-    let ShardDigests { block_hashes: hashes, page_table } = ShardDigests::of(data);
+    let (checksums, ShardDigests { block_hashes: hashes, page_table }) = match digests {
+        SentDigests::BlockChecksums(checksums) => (checksums, ShardDigests::of(data)),
+        SentDigests::Pages(pages) => (pages.block_checksums(data.len()), ShardDigests::of_pages(&pages)),
+    };
     let hashes_checksum = (!hashes.is_empty()).then(|| crc32c::crc32c(&hashes));
     let (cluster, bytes) = (expected.cluster, data.len() as u32);
     let header = ShardHeader { cluster, shard, bytes, checksums, hashes_checksum }.encode();
@@ -146,7 +161,7 @@ impl ShardPut<'_> {
 
     fn existing(&self) -> Result<ExistingShard> {
         match file::read_all(&self.path, self.expected) {
-            Ok(blocks) if *blocks.data.0 == *self.data => Ok(ExistingShard::Same),
+            Ok((blocks, _)) if *blocks.data.0 == *self.data => Ok(ExistingShard::Same),
             Ok(_) => Err(Error::new(ErrorKind::Exists, format!("shard {} is here with other bytes", self.shard()))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(ExistingShard::Nothing),
             Err(error) if error.kind() == ErrorKind::Corrupt && self.damaged == DamagedFile::Keep => {

@@ -1,0 +1,43 @@
+//! A node stores the page hashes that a writer sends. The scrub finds wrong ones, and has their shard restored.
+
+use torchfs_core::ShardId;
+use torchfs_core::integrity::block_hashes;
+use torchfs_core::integrity::pages::PageDigests;
+use torchfs_core::rpc::{Endpoint, StoreClient};
+use torchfs_core::security::{Encryption, Keyring, TlsConfig};
+use torchfs_core::shard::{ShardRead, ShardStore};
+use torchfs_tests::{Cluster, Noise, wait_until};
+
+#[test]
+#[ignore = "long tier"]
+fn a_shard_with_forged_page_hashes_is_found_by_the_scrub_and_restored() {
+    let cluster = Cluster::start_small();
+    let content = Noise::new(1).bytes(2 << 20);
+    let client = cluster.client_builder().connect_sync().expect("connects");
+    client.write_file("/weights", content.clone()).expect("writes");
+
+    let known = Keyring::at(cluster.credentials()).clusters().expect("reads").remove(0);
+    let endpoint =
+        Endpoint::default().secured(TlsConfig::new(known.credentials, Encryption::default()).expect("valid"));
+    let stores = [0, 1, 2].map(|number| StoreClient::new(cluster.store_addr(number), endpoint.clone()));
+    let get = |store: &StoreClient, shard: ShardId| {
+        client.block_on(store.get(ShardRead { shard, range: 0..u32::MAX })).map(|blocks| blocks.data)
+    };
+    let shard_of = |store: &StoreClient| client.block_on(store.list(None, 1)).expect("lists")[0].shard;
+    let store = stores.iter().find(|store| shard_of(store).index == 0).expect("has the first data shard");
+    let shard = shard_of(store);
+    let data = get(store, shard).expect("reads");
+
+    let mut entries: Vec<u8> =
+        PageDigests::of(&data).expect("is large").blocks().flatten().flatten().copied().collect();
+    entries[0] ^= 1;
+    client.block_on(store.delete(vec![shard])).expect("deletes");
+    client.block_on(store.put_hashed(shard, data.clone(), PageDigests::from_entries(entries))).expect("stores");
+    let has_right_hashes = |store| get(store, shard.block_hashes()).is_ok_and(|hashes| *hashes == block_hashes(&data));
+    assert!(!stores.iter().any(has_right_hashes));
+
+    cluster.torchfs(["scrub", "--now"]).ok();
+    wait_until("the shard is restored", || stores.iter().any(has_right_hashes));
+    wait_until("the file is intact", || cluster.torchfs(["fsck", "--read-data", "/"]).code == Some(0));
+    assert!(cluster.torchfs(["cat", "/weights"]).stdout == content);
+}
