@@ -42,6 +42,19 @@ def test_writers_and_readers_take_each_form(url):
         assert loaded(storage_reader=reader(url)) == [len(writers)] * 4
 
 
+def test_a_load_by_checkpoint_id_gets_our_reader_only_for_a_url(url, tmp_path_factory, monkeypatch):
+    readers, read_data = [], CheckpointReader.read_data
+    monkeypatch.setattr(CheckpointReader, "read_data", lambda self, *args: readers.append(self) or read_data(self, *args))
+    local = tmp_path_factory.mktemp("local")
+    for path in url, local:
+        dcp.save(STATE, checkpoint_id=path)
+    assert loaded(checkpoint_id=local) == loaded(checkpoint_id=url, storage_reader=FsspecReader(url)) == [0, 1, 2, 3]
+    assert not readers
+    assert loaded(checkpoint_id=url) == [0, 1, 2, 3]
+    torch.testing.assert_close(dcp.state_dict_loader._load_state_dict_from_keys(checkpoint_id=url), STATE)
+    assert len(readers) == 2
+
+
 def test_local_writers_refuse_each_form(url):
     from lightning.fabric.plugins import TorchCheckpointIO
 

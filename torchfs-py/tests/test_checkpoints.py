@@ -13,7 +13,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from agents import kill
 from programs import page_code, run_code, run_ranks
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from urls import counted, new_directory
@@ -114,7 +114,7 @@ def load(url, agent):
     """Returns what the three ranks together read with the reader of TorchFS."""
     expected = distributed()
     for name in ("plain", "ours"):
-        for options in ({"checkpoint_id": f"{url}/{name}"}, {"storage_reader": CheckpointReader(f"{url}/{name}")}):
+        for options in ({"storage_reader": FsspecReader(f"{url}/{name}")}, {"checkpoint_id": f"{url}/{name}"}):
             state = {**distributed(torch.zeros_like), "step": 0}
             dist.barrier()
             with counted(agent) as counts:

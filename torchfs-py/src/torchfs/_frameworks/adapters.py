@@ -143,6 +143,7 @@ _ADAPTERS = {
     "torch.distributed.checkpoint.filesystem": checkpoint_paths.adapt_local_storage,
     "torch.distributed.checkpoint.format_utils": checkpoint_paths.adapt_conversion,
     "torch.distributed.checkpoint.hf_storage": checkpoint_paths.adapt_hugging_face_reader,
+    "torch.distributed.checkpoint.state_dict_loader": checkpoint_paths.adapt_default_reader,
     "torch.distributed.checkpoint.state_dict_saver": checkpoint_paths.adapt_default_writer,
     "torch.serialization": checkpoint_paths.adapt_torch_save,
     "torchdata.stateful_dataloader.stateful_dataloader": _adapt_stateful_loader,

@@ -59,6 +59,18 @@ def adapt_default_writer(module: ModuleType) -> None:
         return original(storage, checkpoint_id, *args, **kwargs)
 
 
+def adapt_default_reader(module: ModuleType) -> None:
+    """PyTorch's reader for `checkpoint_id=url` reads whole stored tensors, one at a time, and copies each."""
+
+    @_around(module, "_storage_setup")
+    def choose(original: Any, storage: Any, checkpoint_id: Any, *args: Any, **kwargs: Any) -> Any:
+        if storage is None and (url := as_url(checkpoint_id)):
+            from torchfs.checkpoint import CheckpointReader
+
+            storage = CheckpointReader(url)
+        return original(storage, checkpoint_id, *args, **kwargs)
+
+
 def adapt_local_storage(module: ModuleType) -> None:
     """Its writers refuse a URL when a save begins, because those for fsspec share their constructor. Its reader takes one."""
 
