@@ -2,15 +2,18 @@
 
 import json
 import os
+import shutil
+import time
 from functools import partial
 from pathlib import Path
 
 import fsspec
 import lightning
 import pytest
+import safetensors.torch
 import torch
 from programs import run_ranks
-from transformers import Trainer, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainingArguments
 from urls import new_directory, run_python
 
 import torchfs.lightning
@@ -101,6 +104,40 @@ def test_the_newest_save_is_kept_and_resumed_after_a_rollback_and_a_copy(fs, tmp
             latest(f"{url}/run")
 
     run_ranks(program)
+
+
+@pytest.mark.parametrize("age_seconds", [0, 100])
+def test_local_checkpoints_of_a_killed_job_do_not_displace_a_new_one(fs, tmp_path, age_seconds):
+    url = f"torchfs://{new_directory(fs)}"
+
+    def program():
+        # This writes in place, as older versions of safetensors do, so a directory keeps its time.
+        safetensors.torch.save_file = lambda tensors, path, **_: Path(path).write_bytes(safetensors.torch.save(tensors))
+        train(url, tmp_path)
+        fs.rm([f"{url}/checkpoint-{step}" for step in (4, 6)], recursive=True)
+        for path in tmp_path.iterdir():
+            os.utime(path, (time.time() - age_seconds,) * 2)
+        train(url, tmp_path, max_steps=4, save_total_limit=1)
+
+    run_ranks(program)
+    assert names(fs, url) == os.listdir(tmp_path) == ["checkpoint-4"]
+
+
+def test_the_rest_of_a_removed_checkpoint_is_not_stored(fs, tmp_path):
+    url = f"torchfs://{new_directory(fs)}"
+
+    class Removing(TrainerCallback):
+        def on_save(self, args, state, control, **_):
+            if args.process_index == 0:
+                shutil.rmtree(Path(args.output_dir, "checkpoint-2"))
+
+    def program():
+        trainer = trainer_for(str(tmp_path / os.environ["RANK"]), [Removing(), CheckpointCallback(url)])
+        with pytest.raises(FileNotFoundError, match="checkpoint is incomplete.*0/checkpoint-2/trainer_state.json"):
+            trainer.train()
+
+    run_ranks(program, 2)
+    assert names(fs, url) == []
 
 
 @pytest.mark.parametrize("output_dir", ["torchfs:///run/a", "torchfs:/run/a", os.path.join("{cwd}", "torchfs:/run/a")])

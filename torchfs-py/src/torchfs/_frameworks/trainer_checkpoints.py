@@ -8,10 +8,12 @@ import os
 import posixpath
 import re
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from transformers import TrainerCallback
 
@@ -20,12 +22,22 @@ from torchfs._client.staging_names import is_staging_name, staging_prefix
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
 from torchfs._frameworks.write_checks import check_writable
+from torchfs.notices import warn
+
+if TYPE_CHECKING:
+    from torchfs._frameworks.background_upload import BackgroundUpload
 
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
 # Each stored checkpoint has this file, with a number above those of all earlier saves. Times would not survive a copy.
 _SEQUENCE = ".sequence"
+# The trainer writes it last.
+_STATE = "trainer_state.json"
 # What a killed job has left, also one of an earlier release.
 _UNFINISHED = staging_prefix("checkpoint"), ".checkpoint-"
+# Ranks that wait for an upload meet this often, so that a long one exceeds no timeout of a collective.
+_POLL_SECONDS = 0.2
+# Far more than the second within which the trainer's rotation distrusts the times of directories.
+_STALE_AGE_SECONDS = 60
 
 
 class CheckpointCallback(TrainerCallback):
@@ -33,9 +45,17 @@ class CheckpointCallback(TrainerCallback):
 
     Training continues when the copy is durable. Resume with `trainer.train(resume_from_checkpoint=this.download(args))`.
     `meta` names the metadata nodes of the cluster.
+
+    With `background`, training continues after the local save. The next save and the end of training wait for the copy.
+    If it fails, all ranks raise OSError at the next step.
     """
 
-    def __init__(self, url: str | os.PathLike[str], *, meta: str | None = None) -> None:
+    # A pickle of an earlier release lacks these.
+    _is_background = _has_warned = False
+    _upload: BackgroundUpload | None = None
+    _stale_steps: frozenset[int] = frozenset()
+
+    def __init__(self, url: str | os.PathLike[str], *, meta: str | None = None, background: bool = False) -> None:
         if not is_url(url):
             raise ValueError(f"torchfs: CheckpointCallback takes a URL such as 'torchfs:///run', not {url!r}")
         # `AnnounceCallback` works without fsspec.
@@ -43,51 +63,87 @@ class CheckpointCallback(TrainerCallback):
 
         self.url = url_of(url)
         self._fs = TorchFileSystem(meta=meta)
+        self._is_background = background
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         refuse_urls(args)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        from torchfs._frameworks.background_upload import check_links, remove_links
+
         refuse_urls(args)
+        # An exception may have ended the previous training.
+        self._finish_upload()
         if state.is_hyper_param_search:
             raise ValueError("torchfs: CheckpointCallback keeps one run. For a search, put output_dir on a mount")
         if args.save_strategy == "no":
             return
         check_saves(args)
+        if args.should_save:
+            self._stale_steps = _backdate_later_checkpoints(args.output_dir, state.global_step)
         if args.process_index == 0:
             # What a killed job has left may fill the quota. If it cannot be removed, the check tells why.
             with suppress(OSError):
                 left = [name for name in self._names() if name.startswith(_UNFINISHED) and is_staging_name(name)]
                 self._fs.rm([f"{self.url}/{name}" for name in left], recursive=True)
+        if args.local_process_index == 0:
+            remove_links(args.output_dir)
         _gather(None)
         with _failing_together():
             if args.local_process_index == 0:
                 check_writable(self.url, meta=self._fs.meta)
+                if self._is_background:
+                    check_links(args.output_dir)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step in self._stale_steps:
+            # A save over the old files may not renew the time of their directory.
+            with suppress(OSError):
+                os.utime(Path(args.output_dir, f"checkpoint-{state.global_step}"))
+        self._poll_upload(0)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._finish_upload()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        from torchfs._frameworks.background_upload import BackgroundUpload, write_markers
+
         local = Path(args.output_dir, f"checkpoint-{state.global_step}")
+        self._end_previous_upload(local, args, control)
         # This also waits until all ranks have written their files.
         _gather(None)
-        names = _gather(_files_below(local))
+        listings = _gather((_files_below(local), str(local) if args.should_save else None))
+        names = [files for files, _ in listings]
         if not any(names):
             raise FileNotFoundError(errno.ENOENT, "torchfs: the trainer has saved no checkpoint", str(local))
+        if incomplete := [directory for files, directory in listings if directory and _STATE not in files]:
+            raise FileNotFoundError(errno.ENOENT, "torchfs: the local checkpoint is incomplete", f"{incomplete[0]}/{_STATE}")
         # Ranks may or may not share a disk. Each file is stored by the first rank that has it.
-        own = sorted(names[args.process_index].difference(*names[: args.process_index]))
+        owners = {name: rank for rank in reversed(range(len(names))) for name in names[rank]}
+        own = sorted(name for name, rank in owners.items() if rank == args.process_index)
         with _failing_together():
             target = path_of(self._path(state.global_step))
             staged = StagedDirectory.begin(self._fs._agent, target) if args.process_index == 0 else None
-        partial = _gather(staged and staged.path)[0]
+        # Only rank 0 is sure to know the best checkpoint.
+        path, inode, best = _gather(staged and (staged.path, staged.inode, _best_step(vars(state))))[0]
+        shared = StagedDirectory(self._fs._agent, target, path, inode)
+        publish = partial(self._publish, shared, {state.global_step, best}, args.save_total_limit)
         try:
+            if self._is_background:
+                with _failing_together():
+                    if staged:
+                        write_markers(self._fs, staged, set(owners.values()))
+                self._upload = BackgroundUpload(self._fs, local, shared, args.process_index)
+                if own:
+                    self._upload.start(own, publish)
+                return
             with _failing_together():
                 if own:
-                    self._fs.put([str(local / name) for name in own], [f"{partial}/{name}" for name in own])
+                    self._fs.put([str(local / name) for name in own], [f"{path}/{name}" for name in own])
                     self._fs.sync()
             with _failing_together():
                 if staged:
-                    self._fs.pipe_file(f"{partial}/{_SEQUENCE}", b"%d\n" % (max(self._saves().values(), default=0) + 1))
-                    staged.publish(may_take_two_steps=True)
-                    self._fs.sync()
-                    self._remove_outdated(state, args.save_total_limit)
+                    publish()
         except OSError:
             if staged:
                 staged.abort()
@@ -99,6 +155,7 @@ class CheckpointCallback(TrainerCallback):
         Returns its local path for `resume_from_checkpoint`, or None if the URL has no checkpoint yet.
         """
         refuse_urls(args)
+        self._finish_upload()
         steps = list(self._saves())
         if step is not None and step not in steps:
             raise FileNotFoundError(errno.ENOENT, f"torchfs: the stored steps are {sorted(steps)}", self._path(step))
@@ -107,12 +164,58 @@ class CheckpointCallback(TrainerCallback):
             return None
         if args.local_process_index == 0:
             # `load_best_model_at_end` reads an earlier one.
-            best = _best_step(json.loads(self._fs.cat_file(f"{self._path(step)}/trainer_state.json")))
+            best = _best_step(json.loads(self._fs.cat_file(f"{self._path(step)}/{_STATE}")))
             if args.load_best_model_at_end and best is not None and best != step and best in steps:
                 self._fetch(best, args.output_dir)
             self._fetch(step, args.output_dir)
         _gather(None)
         return os.path.join(args.output_dir, f"checkpoint-{step}")
+
+    def _end_previous_upload(self, local: Path, args: Any, control: Any) -> None:
+        upload = self._upload
+        if upload and upload.local == local:
+            # The trainer has saved this step again, over the files of the upload.
+            self._discard_upload(upload)
+            return
+        self._poll_upload(0)
+        if self._upload and args.process_index == 0 and not control.should_training_stop and not self._has_warned:
+            self._has_warned = True
+            warn(f"training waits for the upload of {self._upload.local.name}, because the next save is due: save less often")
+        self._finish_upload()
+
+    def _finish_upload(self) -> None:
+        while self._upload:
+            self._poll_upload(_POLL_SECONDS)
+
+    def _poll_upload(self, wait_seconds: float) -> None:
+        """All ranks forget the upload together, once it has ended on all. If it has failed on one, all raise OSError."""
+        if (upload := self._upload) is None:
+            return
+        reports = _gather((upload.has_ended(wait_seconds), upload.failure))
+        if failures := [failure for _, failure in reports if failure]:
+            # The local one has its cause.
+            failure = upload.failure or failures[0]
+            self._discard_upload(upload)
+            raise failure
+        if all(has_ended for has_ended, _ in reports):
+            self._upload = None
+
+    def _discard_upload(self, upload: BackgroundUpload) -> None:
+        upload.cancel()
+        # A later write would create the staged directory again.
+        while not all(_gather(upload.has_ended(_POLL_SECONDS))):
+            pass
+        self._upload = None
+        if upload.rank == 0:
+            upload.staged.abort()
+        # A launcher ends all ranks as soon as one has raised.
+        _gather(None)
+
+    def _publish(self, staged: StagedDirectory, kept: set[int | None], limit: int | None) -> None:
+        self._fs.pipe_file(f"{staged.path}/{_SEQUENCE}", b"%d\n" % (max(self._saves().values(), default=0) + 1))
+        staged.publish(may_take_two_steps=True)
+        self._fs.sync()
+        self._remove_outdated(kept, limit)
 
     def _path(self, step: int) -> str:
         return posixpath.join(self.url, f"checkpoint-{step}")
@@ -127,9 +230,9 @@ class CheckpointCallback(TrainerCallback):
         numbers = map(_sequence_number, paths, self._fs.cat_ranges(paths, None, None))
         return {step: number for number, step in sorted(zip(numbers, steps))}
 
-    def _remove_outdated(self, state: Any, limit: int | None) -> None:
-        """The new checkpoint and the best one always stay."""
-        steps, kept = self._saves(), {state.global_step, _best_step(vars(state))}
+    def _remove_outdated(self, kept: set[int | None], limit: int | None) -> None:
+        """`kept` has the steps of the new checkpoint and of the best one, which always stay."""
+        steps = self._saves()
         surplus = max(len(steps) - limit, 0) if limit and limit > 0 else 0
         outdated = [self._path(step) for step in steps if step not in kept][:surplus]
         for path in outdated:
@@ -181,6 +284,22 @@ def check_saves(args: Any) -> None:
         # Each rank saves the state of its random numbers.
         if args.should_save or (args.local_process_index == 0 and not args.save_only_model):
             check_writable(args.output_dir)
+
+
+def _backdate_later_checkpoints(output_dir: str, step: int) -> frozenset[int]:
+    """Returns the local steps beyond `step`, as a killed job leaves them.
+
+    The trainer's rotation would take one of them for the newest, and remove a new checkpoint before `on_save`.
+    """
+    matches = (_CHECKPOINT.fullmatch(path.name) for path in Path(output_dir).glob("checkpoint-*"))
+    later = frozenset(int(match[1]) for match in matches if match and int(match[1]) > step)
+    for each in later:
+        # If this fails and matters, `on_save` raises.
+        with suppress(OSError):
+            path = Path(output_dir, f"checkpoint-{each}")
+            status = path.stat()
+            os.utime(path, (status.st_atime, min(status.st_mtime, time.time() - _STALE_AGE_SECONDS)))
+    return later
 
 
 def _sequence_number(path: str, content: bytes | OSError) -> int:
