@@ -9,6 +9,7 @@ import re
 import time
 import warnings
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -94,6 +95,7 @@ class Step:
 
 STEPS = {
     "dcp.save": Step("dcp", lambda way, model, url: dcp.save(model.state_dict(), storage_writer=way.writer(url))),
+    "dcp.async_save": Step("dcp", lambda way, model, url: dcp.async_save(model.state_dict(), storage_writer=way.writer(url))),
     "dcp.load": Step("dcp", dcp_load, is_load=True),
     "dcp.load by 3 replicas": Step("dcp", dcp_load, is_load=True, replicas=3),
     "safetensors, save": Step("safe", lambda way, model, url: way.save_model(model, url)),
@@ -111,17 +113,26 @@ def random_weights(size: int) -> list[torch.Tensor]:
     return weights
 
 
-def replica(way_class: type, step: Step, weights: list[torch.Tensor], barrier: Any) -> None:
+def finish(result: object) -> None:
+    if isinstance(result, Future):
+        result.result(STEP_SECONDS_MAX)
+
+
+def replica(way_class: type, step: Step, weights: list[torch.Tensor], barrier: Any, stall: Any) -> None:
     """A small model comes first, so that no import and no connection is measured."""
     own = [torch.zeros_like(each) if step.is_load else each for each in weights]
     try:
         way = way_class()
-        step.work(way, torch.nn.ParameterList([torch.zeros(MB)]), f"{way.root}/small-{step.file}")
+        finish(step.work(way, torch.nn.ParameterList([torch.zeros(MB)]), f"{way.root}/small-{step.file}"))
         model = torch.nn.ParameterList(own)
         for phase in range(4):
             barrier.wait()
             if phase == 1:
-                step.work(way, model, f"{way.root}/{step.file}")
+                began = time.monotonic()
+                result = step.work(way, model, f"{way.root}/{step.file}")
+                with stall.get_lock():
+                    stall.value = max(stall.value, time.monotonic() - began)
+                finish(result)
     except BaseException:
         barrier.abort()
         raise
@@ -137,7 +148,8 @@ def job(way_class: type, step: Step, weights: list[torch.Tensor], agent: list[in
 
     context = multiprocessing.get_context("fork")
     barrier = context.Barrier(step.replicas + 1, timeout=STEP_SECONDS_MAX)
-    processes = [context.Process(target=replica, args=(way_class, step, weights, barrier)) for _ in range(step.replicas)]
+    stall = context.Value("d", 0.0)
+    processes = [context.Process(target=replica, args=(way_class, step, weights, barrier, stall)) for _ in range(step.replicas)]
     for process in processes:
         process.start()
     programs = [process.pid or 0 for process in processes]
@@ -148,7 +160,7 @@ def job(way_class: type, step: Step, weights: list[torch.Tensor], agent: list[in
     barrier.wait()
     rate = MODEL_BYTES / MB / (time.monotonic() - began)
     figures = {name: (value - before[name]) / MODEL_BYTES for name, value in counters().items()}
-    figures.update(rate=rate, memory=sum(map(peak_mib, programs + agent)) - memory)
+    figures.update(rate=rate, stall=stall.value, memory=sum(map(peak_mib, programs + agent)) - memory)
     barrier.wait()
     for process in processes:
         process.join(STEP_SECONDS_MAX)
@@ -174,7 +186,7 @@ def main() -> None:
     dcp.save({"weight": weights[0]}, checkpoint_id=f"{os.environ['TMPDIR']}/imports")
     libraries = ", ".join(f"{name} {version(name)}" for name in ("torch", "safetensors", PEER))
     print(f"Runs of each row: {flags.runs}. A model of {MODEL_BYTES // MB} MB. Libraries: {libraries}.\n")
-    details = {"program": "program, s/GB", "agent": "agent", "servers": "servers", "memory": "memory, MiB"}
+    details = {"stall": "stall, s", "program": "program, s/GB", "agent": "agent", "servers": "servers", "memory": "memory, MiB"}
     print_head("work", "system", "MB/s", "of the peer", *details.values(), "wire", "disk")
     for title, step in STEPS.items():
         results = alternate(flags, title, {name: partial(measure, servers, step, weights) for name, servers in systems.items()})

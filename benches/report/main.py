@@ -47,6 +47,7 @@ JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
     "prefetching": Section("fetched bytes, CPU time and the gain of announcing, for each kind of dataset", 3600),
     "checkpoints": Section("saves and loads of a model by URL against s3torchconnector", 3600),
+    "stalls": Section("how long a checkpoint holds up Trainer and dcp.async_save on a limited link", 1800),
     "ceilings": Section("the throughput of one agent or mount on 96 emulated cores", 3600),
     "lazy_imports": Section("an epoch from a slow bucket against LitData's StreamingRawDataset", 3600),
     "text": Section("lines against streaming `datasets`, columns of Parquet, and the start of a mix", 1800),
