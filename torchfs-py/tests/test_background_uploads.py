@@ -148,14 +148,18 @@ def test_the_last_machine_publishes_without_a_further_step(fs, url, nodes, tmp_p
 
 def test_a_failure_stops_all_ranks_at_the_next_step_and_cancels_their_uploads(fs, url, tmp_path):
     def program():
-        rank, threads = int(os.environ["RANK"]), []
+        rank, threads, cancelled = int(os.environ["RANK"]), [], []
 
         def fail_second(callback):
             threads.append(threading.current_thread())
             if len(threads) == 2 and rank == 1:
                 raise OSError(errno.EDQUOT, "quota exceeded")
-            # An endless upload.
-            wait_until(lambda: len(threads) == 1 or callback.relative_update(0))
+            if len(threads) == 2:
+                # An endless upload.
+                with pytest.raises(OSError) as raised:
+                    wait_until(lambda: callback.relative_update(0))
+                cancelled.append(raised.value.errno == errno.ECANCELED)
+                raise raised.value
 
         def after_save(step):
             if step == 4 and rank == 1:
@@ -165,6 +169,7 @@ def test_a_failure_stops_all_ranks_at_the_next_step_and_cancels_their_uploads(fs
         trainer = background_trainer(url, tmp_path / str(rank), after=[Events(on_save=after_save)], save_total_limit=1)
         with pytest.raises(OSError, match="upload of checkpoint-4 has failed on rank 1: quota exceeded") as raised:
             trainer.train()
+        assert rank == 1 or cancelled == [True]
         return raised.value.errno, trainer.state.global_step
 
     assert run_ranks(program, 2) == [(errno.EDQUOT, 5)] * 2
