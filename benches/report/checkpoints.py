@@ -24,7 +24,7 @@ import peers
 import torch
 import torch.distributed.checkpoint as dcp
 from harness import expect  # type: ignore[import-not-found,unused-ignore]
-from jobs import CURRENT, FrontEnd, in_job
+from jobs import BASELINE, CURRENT, FrontEnd, in_job
 from loaders import TorchFSServers, processor_seconds
 from minio_server import ENDPOINT, REGION
 from options import parse_flags
@@ -173,7 +173,8 @@ def measure(servers: Any, step: Step, weights: list[torch.Tensor]) -> Figures:
     if not is_peer and not step.is_load:
         # Earlier saves would fill the disk.
         servers.cluster.torchfs("rm", "-rf", "--now", *{f"/{each.file}" for each in STEPS.values()})
-    with contextlib.nullcontext(FrontEnd("")) if is_peer else jobs.agent(servers.cluster, 4 * MODEL_BYTES) as front_end:
+    started = contextlib.nullcontext(FrontEnd("")) if is_peer else jobs.agent(servers.cluster, 4 * MODEL_BYTES, servers.version)
+    with started as front_end:
         agent = [front_end.pid] if front_end.pid else []
         return in_job(front_end, partial(job, ByConnector if is_peer else ByUrl, step, weights, agent, servers.pids))
 
@@ -182,6 +183,8 @@ def main() -> None:
     warnings.filterwarnings("ignore", module=r"torch\.")
     flags, weights, minio = parse_flags(), random_weights(MODEL_BYTES), peers.MinIO()
     systems = {"TorchFS": TorchFSServers(CURRENT), "with TLS": TorchFSServers(CURRENT, is_encrypted=True), PEER: minio}
+    if BASELINE:
+        systems["baseline"] = TorchFSServers(BASELINE)
     # PyTorch imports much at the first save, which each job would repeat.
     dcp.save({"weight": weights[0]}, checkpoint_id=f"{os.environ['TMPDIR']}/imports")
     libraries = ", ".join(f"{name} {version(name)}" for name in ("torch", "safetensors", PEER))

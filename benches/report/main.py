@@ -80,6 +80,7 @@ SECTIONS = {
 FOR_MAINTAINERS = ("scale", "serial", "python")
 # These run the Python package of the baseline too.
 WITH_BASELINE_PACKAGE = (
+    "checkpoints",
     *("loaders", "prefetching", "ceilings", "lazy_imports", "text"),
     *("scattered", "scale", "metadata", "serial", "dlio"),
 )

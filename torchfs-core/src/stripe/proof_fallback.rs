@@ -6,6 +6,7 @@
 use super::offload;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
+use crate::integrity::pages::PageDigests;
 use crate::layout::widen_to_blocks;
 use crate::rpc::Payload;
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, SHARD_BYTES_MAX};
@@ -165,6 +166,7 @@ fn missing_as_not_found(answer: Result<ShardBlocks>) -> Result<ShardBlocks> {
 }
 
 #[async_trait]
+#[warn(clippy::missing_trait_methods)]
 impl ShardStore for ProvingStore {
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
         if read.shard.proven_shard().is_none() || self.may_prove() {
@@ -197,6 +199,14 @@ impl ShardStore for ProvingStore {
 
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         self.inner.put(shard, data, checksums).await
+    }
+
+    async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
+        self.inner.put_without_replacing(shard, data, checksums).await
+    }
+
+    async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
+        self.inner.put_hashed(shard, data, pages).await
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
