@@ -271,7 +271,8 @@ def test_an_upload_outlasts_a_crash_of_the_loop(fs, url, tmp_path):
     assert names(fs, url) == os.listdir(tmp_path / "run") == ["checkpoint-2"]
 
 
-def test_a_download_after_a_crash_waits_for_the_upload(url, tmp_path):
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_download_after_a_crash_waits_for_the_upload(url, tmp_path, is_new):
     def program():
         released = threading.Event()
         hold_uploads(released.is_set)
@@ -280,9 +281,25 @@ def test_a_download_after_a_crash_waits_for_the_upload(url, tmp_path):
         with pytest.raises(ZeroDivisionError):
             trainer.train()
         threading.Timer(0.2, released.set).start()
-        return checkpoints.download(trainer.args)
+        return (CheckpointCallback(url) if is_new else checkpoints).download(trainer.args)
 
     assert run_ranks(program) == [str(tmp_path / "checkpoint-2")]
+
+
+def test_links_that_the_disk_keeps_cost_no_checkpoint(fs, url, tmp_path):
+    def program():
+        rmdir = os.rmdir
+
+        def keep_links(path, **options):
+            if "_torchfs-upload-" in str(path):
+                raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
+            rmdir(path, **options)
+
+        os.rmdir = keep_links
+        background_trainer(url, tmp_path, save_total_limit=1).train()
+
+    run_ranks(program)
+    assert names(fs, url) == ["checkpoint-6"]
 
 
 def test_a_disk_without_hard_links_is_refused_before_the_first_step(url, tmp_path):

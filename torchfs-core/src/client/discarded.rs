@@ -6,18 +6,15 @@
 //! Writers keep their paths as the program has spelled them. Symbolic links are resolved only when a check needs that.
 
 use super::Client;
-use super::files::shared::SharedFile;
 use super::publishing::directory::split_staged;
 use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
 use crate::RemotePath;
 use crate::cache::warn_user;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, XattrMode, XattrName};
+use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -27,30 +24,7 @@ const MARK_PREFIX: &str = "user.discarded.1.";
 /// How long a round of marks, or the search for repeated saves, waits for metadata.
 const METADATA_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Where an open file is, seen from the source of a rename.
-#[derive(PartialEq)]
-enum WriterPlace {
-    Outside,
-    /// With the end of its path, behind that of the source.
-    Within(Vec<u8>),
-    /// Another client has moved it, or it has further names.
-    Unknown,
-}
-
-/// An open file that a rename moves.
-pub(super) struct MovingWriter {
-    file: Arc<SharedFile>,
-    below: Vec<u8>,
-}
-
-impl MovingWriter {
-    /// What it discards from now on is missing at its new path.
-    pub fn note_moved(self, to: &[u8]) {
-        *self.file.path.lock() = Some([&plain(to)[..], &self.below].concat());
-    }
-}
-
-fn still_open(path: &[u8]) -> Error {
+pub(super) fn still_open(path: &[u8]) -> Error {
     Error::new(ErrorKind::Io, format!("writes to {} are not stored: `close` or `commit` its writer first", shown(path)))
 }
 
@@ -199,67 +173,6 @@ impl Client {
         self.require_repeated(top, |write| !write.is_reported).await
     }
 
-    /// A rename or copy declares a save complete. So it commits the flushed writers at or below its source, and is refused if
-    /// the save would lack its bytes. Returns the writers there.
-    pub(super) fn complete_save<'a>(
-        &'a self,
-        from: &'a [u8],
-        to: &'a [u8],
-    ) -> BoxFuture<'a, Result<Vec<MovingWriter>>> {
-        Box::pin(async move {
-            let from = plain(from);
-            self.require_reported(&from).await?;
-
-            let mut writers = self.open_files().all();
-            writers.retain(|file| file.writers.load(SeqCst) > 0 && file.path.lock().is_some());
-            if writers.is_empty() {
-                return Ok(Vec::new());
-            }
-            let Some(source) = self.lstat(&from).await.if_found()? else { return Ok(Vec::new()) };
-            let mut moving = Vec::new();
-            for file in writers {
-                let place = self.place_of(&file, &from, &source).await?;
-                if place == WriterPlace::Outside {
-                    continue;
-                }
-                if let Some(path) = file.uncommitted_path() {
-                    if !file.has_buffered_bytes() {
-                        self.open_inode(file.ino).await?.commit().await.context(|| shown(&path))?;
-                    } else if file.ino == source.ino && self.would_replace_content(&file, to).await? {
-                        return Err(still_open(&from));
-                    }
-                }
-                if let WriterPlace::Within(below) = place {
-                    moving.push(MovingWriter { file, below });
-                }
-            }
-            Ok(moving)
-        })
-    }
-
-    async fn place_of(&self, file: &SharedFile, from: &[u8], source: &Attr) -> Result<WriterPlace> {
-        if source.kind != FileKind::Directory {
-            return Ok(if file.ino == source.ino { WriterPlace::Within(Vec::new()) } else { WriterPlace::Outside });
-        }
-        let path = file.path.lock().clone().unwrap_or_default();
-        let (path, top) = (self.without_links(&path).await?, self.without_links(from).await?);
-        let links = match self.lstat(&path).await {
-            Ok(attr) if attr.ino == file.ino && is_within(&path, &top) => {
-                return Ok(WriterPlace::Within(path[top.len()..].to_vec()));
-            }
-            Ok(attr) if attr.ino == file.ino => attr.nlink - 1,
-            Err(error) if error.kind().is_transient() => return Err(error),
-            _ => self.namespace().attr(file.ino).await.if_found()?.map_or(0, |attr| attr.nlink),
-        };
-        Ok(if links > 0 { WriterPlace::Unknown } else { WriterPlace::Outside })
-    }
-
-    /// A log with committed content may be rotated while it is written.
-    async fn would_replace_content(&self, file: &SharedFile, to: &[u8]) -> Result<bool> {
-        let is_empty = file.state().visible() == 0;
-        Ok(is_empty && self.lstat(to).await.if_found()?.is_some_and(|old| old.size > 0 && old.ino != file.ino))
-    }
-
     /// Refuses the publication of a staged directory that lacks written bytes. `staging` is the directory above it.
     pub(super) async fn require_complete(&self, staged: &RemotePath, staging: &Attr) -> Result<()> {
         let top = plain(staged.bytes());
@@ -325,7 +238,7 @@ impl Client {
     }
 
     /// A path that leads nowhere any more has only its own spelling.
-    async fn without_links(&self, path: &[u8]) -> Result<Vec<u8>> {
+    pub(super) async fn without_links(&self, path: &[u8]) -> Result<Vec<u8>> {
         match self.real_path(&RemotePath::new(path)).await {
             Ok(real) => Ok(plain(real.bytes()).into_owned()),
             Err(error) if error.kind().is_transient() => Err(error),

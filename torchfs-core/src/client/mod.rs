@@ -24,6 +24,7 @@
 mod append_hold;
 mod batch;
 mod builder;
+mod completed_saves;
 mod connection;
 mod discarded;
 mod files;

@@ -24,9 +24,11 @@ impl Sampler {
         self.upgrade(&mut state);
         let advice = match (&state.snapshot, &self.start.snapshot) {
             (saved, own) if saved == own => "",
-            (Some(_), Some(_)) => "if the data is unchanged, use resume_any_snapshot; ",
-            // A fingerprint of live data covers more than one of a snapshot.
-            _ => "if the data is unchanged, use resume_unchanged; ",
+            // For records, a fingerprint of live data covers more than one of a snapshot.
+            (None, _) | (_, None) if state.live_fingerprint() != self.start.live_fingerprint() => {
+                "if the data is unchanged, use resume_unchanged; "
+            }
+            _ => "if the data is unchanged, use resume_any_snapshot; ",
         };
         let mut resumed = self.clone();
         resumed.move_to(state).map_err(|reason| {

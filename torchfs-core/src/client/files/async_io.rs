@@ -212,7 +212,9 @@ impl FileWriter {
         let begin = self.position + self.buffer.len() as u64;
         self.file.check_change(begin.checked_add(data.len() as u64))?;
         self.buffer.extend_from_slice(data);
-        self.unstaged.get_or_insert_with(|| self.file.open.buffers.clone());
+        if !data.is_empty() {
+            self.unstaged.get_or_insert_with(|| self.file.open.buffers.clone());
+        }
         Ok(data.len())
     }
 

@@ -132,8 +132,8 @@ impl Client {
     /// It first commits this client's flushed writers at or below the source. They stay open.
     ///
     /// # Errors
-    /// The errors of rename(2) and of those commits. `Io` if writes to the source were discarded, or if it would replace a file before its own
-    /// content is flushed.
+    /// The errors of rename(2) and of those commits. `Io` if writes to the source were discarded, or if it would
+    /// replace a file before its own content is flushed.
     pub async fn rename<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<()> {
         self.rename_as(from.path_bytes(), to.path_bytes(), RenameMode::Replace).await
     }
@@ -142,7 +142,7 @@ impl Client {
         let source = self.entry(from).await.context(|| shown(from))?;
         let target = self.entry(to).await.context(|| shown(to))?;
         let rename = async {
-            let writers = self.complete_save(from, to).await?;
+            let writers = self.complete_renamed(from, to).await?;
             self.vfs().rename(source, target, mode).await?;
             writers.into_iter().for_each(|writer| writer.note_moved(to));
             self.note_created(to);

@@ -216,7 +216,9 @@ async fn unchanged_data_resumes_in_a_later_snapshot_and_live() {
         for path in ["/d@v2", "/d"] {
             let later = client.dataset(Source::files(path)).await.unwrap();
             let mut sampler = sampler_of(&later);
-            let advice = if path == "/d" { "resume_unchanged" } else { "resume_any_snapshot" };
+            let is_comparable = sampler.clone().resume_any_snapshot(state()).is_ok();
+            assert!(is_comparable || path == "/d");
+            let advice = if is_comparable { "resume_any_snapshot" } else { "resume_unchanged" };
             assert!(sampler.resume(state()).unwrap_err().to_string().contains(advice));
             sampler.resume_unchanged(state()).unwrap();
             assert!(sampler.indices().eq(sampler_of(&first).indices().skip(50)));

@@ -2,11 +2,11 @@
 //!
 //! A call reports each loss, but the drop of an upload outside of a staged directory is a cancellation.
 
-use super::pattern;
 use super::snapshots::start;
+use super::{ClientRig, pattern};
 use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::{MetaQuery, MetaStore, QueryReply};
-use crate::{Client, ExistingFile, OpenOptions, RemotePath, UploadOptions, sync};
+use crate::{Client, ErrorKind, ExistingFile, OpenOptions, RemotePath, UploadOptions, sync};
 use futures::executor::block_on;
 use object_store::ObjectStoreExt;
 use std::io::Write;
@@ -212,6 +212,60 @@ fn a_rename_commits_a_writer_that_another_client_has_moved_or_linked_below_its_s
         assert_eq!(block_on(other.read_file("/run/step/w")).unwrap(), "new");
         file.close().unwrap();
     }
+}
+
+#[test]
+fn a_rename_leaves_a_moved_or_linked_writer_outside_of_its_source_alone() {
+    for is_link in [false, true] {
+        let (client, other) = clients_for_moves();
+        let mut file = client.create("/a/data/labels").unwrap();
+        file.write_all(b"half").unwrap();
+        file.flush().unwrap();
+        if is_link {
+            block_on(other.link("/a/data/labels", "/labels")).unwrap();
+        } else {
+            block_on(other.rename("/a/data/labels", "/labels")).unwrap();
+        }
+        client.rename("/run/tmp", "/run/step").unwrap();
+        assert_eq!(block_on(other.read_file("/labels")).unwrap(), "cat dog");
+        file.abort();
+    }
+}
+
+#[test]
+fn a_file_that_is_created_again_and_not_written_keeps_its_content_in_a_copy_or_rename() {
+    let (client, other) = two_clients();
+    let file = client.create("/a/data/labels").unwrap();
+    client.block_on(client.as_async().copy_file("/a/data/labels", "/backup")).unwrap();
+    client.rename("/a", "/b").unwrap();
+    client.rename("/b/data/labels", "/labels").unwrap();
+    file.abort();
+    for path in ["/backup", "/labels"] {
+        assert_eq!(block_on(other.read_file(path)).unwrap(), "cat dog", "{path}");
+    }
+}
+
+#[test]
+fn a_copy_through_a_link_has_the_flushed_bytes() {
+    let (client, other) = two_clients();
+    let mut file = client.create("/w").unwrap();
+    file.write_all(b"new").unwrap();
+    file.flush().unwrap();
+    block_on(other.symlink("/w", "/latest")).unwrap();
+    client.block_on(client.as_async().copy_file("/latest", "/copy")).unwrap();
+    assert_eq!(block_on(other.read_file("/copy")).unwrap(), "new");
+}
+
+#[tokio::test]
+async fn a_rename_whose_commit_has_failed_can_be_repeated() {
+    let rig = ClientRig::new().await;
+    let client = rig.client().await;
+    let file = client.create("/w").await.unwrap();
+    file.write_at(0, "new".into()).await.unwrap();
+    rig.meta.commit_faults.lock().push(ErrorKind::NoSpace);
+    assert_eq!(client.rename("/w", "/done").await.unwrap_err().kind(), ErrorKind::NoSpace);
+    client.rename("/w", "/done").await.unwrap();
+    assert_eq!(rig.client().await.read_file("/done").await.unwrap(), "new");
 }
 
 #[test]

@@ -7,6 +7,7 @@ of the markers. That succeeds once.
 
 from __future__ import annotations
 
+import atexit
 import errno
 import os
 import shutil
@@ -75,7 +76,8 @@ class BackgroundUpload:
             try:
                 self._store()
             finally:
-                shutil.rmtree(self._links)
+                # NFS and FUSE keep a file that a forked worker has open. The next training removes it.
+                shutil.rmtree(self._links, ignore_errors=True)
             if self._is_last():
                 publish()
         except Exception as error:
@@ -117,9 +119,12 @@ class BackgroundUpload:
         else:
             self.failure = OSError(errno.EIO, f"torchfs: {message}: {type(error).__name__}: {error}")
         self.failure.__cause__ = error
-        # No step is left that could raise it.
-        if not threading.main_thread().is_alive():
-            warn(f"{message}: {error}")
+        atexit.register(self._warn_of_failure)
+
+    def _warn_of_failure(self) -> None:
+        """No step is left that could raise it. One that has raised it has cancelled the upload."""
+        if self.failure and not self._cancelled.is_set():
+            warn(str(self.failure.strerror).removeprefix("torchfs: "))
 
 
 class _BlockCallback(Callback):
@@ -142,8 +147,11 @@ def write_markers(fs: TorchFileSystem, staged: StagedDirectory, ranks: Iterable[
         fs.pipe({f"{staged.path}/{_MARKERS}/{rank}": b"" for rank in ranks})
 
 
-def remove_links(output_dir: str) -> None:
+def remove_links(output_dir: str, running: Iterable[BackgroundUpload]) -> None:
     """Frees the space that a killed job still holds. Other machines may be doing the same on a shared disk."""
+    # The other ranks of a running upload have links there too.
+    if any(upload.local.parent.resolve() == Path(output_dir).resolve() for upload in running):
+        return
     for links in Path(output_dir).glob(f"{_LINKS_PREFIX}*"):
         shutil.rmtree(links, ignore_errors=True)
 
@@ -159,7 +167,7 @@ def check_links(output_dir: str) -> None:
         message = f"torchfs: CheckpointCallback with background=True needs hard links in output_dir: {error.strerror}"
         raise OSError(error.errno, message, output_dir) from error
     finally:
-        shutil.rmtree(links)
+        shutil.rmtree(links, ignore_errors=True)
 
 
 def _new_links_path(output_dir: Path) -> Path:

@@ -39,6 +39,10 @@ _POLL_SECONDS = 0.2
 # Far more than the second within which the trainer's rotation distrusts the times of directories.
 _STALE_AGE_SECONDS = 60
 
+# The upload of each URL that the ranks have not seen end. A notebook that tries again makes a new callback.
+_uploads: dict[str, BackgroundUpload] = {}
+os.register_at_fork(after_in_child=_uploads.clear)
+
 
 class CheckpointCallback(TrainerCallback):
     """Copies each checkpoint from the local `output_dir` to `url`, and applies `save_total_limit` there.
@@ -52,7 +56,6 @@ class CheckpointCallback(TrainerCallback):
 
     # A pickle of an earlier release lacks these.
     _is_background = _has_warned = False
-    _upload: BackgroundUpload | None = None
     _stale_steps: frozenset[int] = frozenset()
 
     def __init__(self, url: str | os.PathLike[str], *, meta: str | None = None, background: bool = False) -> None:
@@ -64,6 +67,10 @@ class CheckpointCallback(TrainerCallback):
         self.url = url_of(url)
         self._fs = TorchFileSystem(meta=meta)
         self._is_background = background
+
+    @property
+    def _upload(self) -> BackgroundUpload | None:
+        return _uploads.get(self.url)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         refuse_urls(args)
@@ -87,7 +94,7 @@ class CheckpointCallback(TrainerCallback):
                 left = [name for name in self._names() if name.startswith(_UNFINISHED) and is_staging_name(name)]
                 self._fs.rm([f"{self.url}/{name}" for name in left], recursive=True)
         if args.local_process_index == 0:
-            remove_links(args.output_dir)
+            remove_links(args.output_dir, _uploads.values())
         _gather(None)
         with _failing_together():
             if args.local_process_index == 0:
@@ -133,9 +140,9 @@ class CheckpointCallback(TrainerCallback):
                 with _failing_together():
                     if staged:
                         write_markers(self._fs, staged, set(owners.values()))
-                self._upload = BackgroundUpload(self._fs, local, shared, args.process_index)
+                upload = _uploads[self.url] = BackgroundUpload(self._fs, local, shared, args.process_index)
                 if own:
-                    self._upload.start(own, publish)
+                    upload.start(own, publish)
                 return
             with _failing_together():
                 if own:
@@ -198,14 +205,14 @@ class CheckpointCallback(TrainerCallback):
             self._discard_upload(upload)
             raise failure
         if all(has_ended for has_ended, _ in reports):
-            self._upload = None
+            del _uploads[self.url]
 
     def _discard_upload(self, upload: BackgroundUpload) -> None:
         upload.cancel()
         # A later write would create the staged directory again.
         while not all(_gather(upload.has_ended(_POLL_SECONDS))):
             pass
-        self._upload = None
+        del _uploads[self.url]
         if upload.rank == 0:
             upload.staged.abort()
         # A launcher ends all ranks as soon as one has raised.

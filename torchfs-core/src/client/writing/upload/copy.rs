@@ -14,7 +14,7 @@ use crate::ids::StripeId;
 use crate::layout::Extent;
 use crate::meta::publish::is_content_attribute;
 use crate::meta::{Attr, FileKind};
-use crate::namespace::shown;
+use crate::namespace::{plain, shown};
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,11 +115,12 @@ impl Client {
         mode: Option<u32>,
         pace: FillPace,
     ) -> Result<Upload> {
-        self.complete_save(from, to).await?;
+        self.require_reported(&plain(from)).await?;
         let attr = self.stat(from).await?;
         if attr.kind == FileKind::Directory {
             return Err(is_directory().context(shown(from)));
         }
+        Box::pin(self.complete_file(from, &attr, to)).await?;
         let mode = mode.unwrap_or(options.mode & attr.mode);
         // A wrong target fails before anything is fetched from an origin.
         let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?.abort_on_drop();
