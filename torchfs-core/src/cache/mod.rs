@@ -426,6 +426,8 @@ impl Cache {
         });
         shared.free_unrecorded_parts();
         shared.shrink_to_limit();
+        // A file that has shrunk has lost its record.
+        shared.record_parts();
         shared.remove_misplaced();
         Cache { shared }
     }

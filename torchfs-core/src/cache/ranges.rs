@@ -72,9 +72,9 @@ impl Cache {
         limit.saturating_sub(self.shared.index().residency.pins_bytes())
     }
 
-    /// Whether its evictions follow the next uses that a timeline knows.
+    /// Whether it keeps files for the next uses that a timeline knows.
     pub(crate) fn knows_next_uses(&self) -> bool {
-        !self.shared.store.has_other_writers()
+        self.shared.limit_bytes > 0 && !self.shared.store.has_other_writers()
     }
 
     /// Whether a timeline has the orders of this name.

@@ -14,7 +14,13 @@ const OVERHEAD_BYTES: u64 = 64 << 10;
 impl Cache {
     /// Leaves all that it has to the next start. It can still be used.
     pub(crate) async fn close(&self) {
+        // On a slow disk, the caller's deadline may come before the last write.
+        self.record_stored_parts().await;
         self.settle().await;
+        self.record_stored_parts().await;
+    }
+
+    async fn record_stored_parts(&self) {
         let shared = self.shared.clone();
         let record = move || {
             shared.record_parts();
@@ -27,7 +33,7 @@ impl Cache {
 
 impl Shared {
     /// Blocks on the disk.
-    fn record_parts(&self) {
+    pub(super) fn record_parts(&self) {
         let entries = self.index().partial_entries();
         for entry in entries {
             // No part is removed until the record is in the index.

@@ -21,6 +21,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 const DATASET_BYTES: u64 = 6 << 20;
 
@@ -247,6 +248,43 @@ async fn another_limit_keeps_what_fits() {
             close(cache).await;
         }
     }
+}
+
+/// Gives the job the directory that a kill would leave now.
+fn copy_directory(job: &mut Job) -> tempfile::TempDir {
+    fn copy(from: &Path, to: &Path) {
+        std::fs::create_dir_all(to).expect("creates");
+        for entry in std::fs::read_dir(from).expect("lists").map(|entry| entry.expect("entry")) {
+            let (from, to) = (entry.path(), to.join(entry.file_name()));
+            if from.is_dir() { copy(&from, &to) } else { drop(std::fs::copy(from, to).expect("copies")) }
+        }
+    }
+    let old = std::mem::replace(&mut job.dir, tempfile::tempdir().expect("directory"));
+    copy(old.path(), job.dir.path());
+    old
+}
+
+#[tokio::test]
+async fn a_close_that_misses_its_deadline_keeps_what_was_written() {
+    let mut job = Job::new(StoreKind::Files, SampleKind::Members, 1);
+    let cache = job.open(0.5);
+    job.epoch(&cache).await;
+    let _slow_write = cache.shared.write_permit(1).await;
+    tokio::time::timeout(Duration::from_secs(1), cache.close()).await.expect_err("waits for the write");
+    let _old = copy_directory(&mut job);
+    job.expect_epoch(&job.open(0.5), 0.5, "after the deadline").await;
+}
+
+#[tokio::test]
+async fn what_fits_a_smaller_limit_survives_a_kill() {
+    let mut job = Job::new(StoreKind::Files, SampleKind::Members, 1);
+    let cache = job.open(0.9);
+    job.epoch(&cache).await;
+    close(cache).await;
+    let _killed = job.open(0.7);
+    let _old = copy_directory(&mut job);
+    let fetched = job.epoch(&job.open(0.7)).await;
+    assert!(fetched < 0.6, "fetched {fetched}");
 }
 
 #[tokio::test]

@@ -292,6 +292,15 @@ async fn an_epoch_comes_in_parts_with_and_without_repeated_files() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn without_a_cache_repeated_files_are_prefetched_to_memory() {
+    let listed = ListedRig::new(0).await;
+    let repeated: Vec<u32> = (0..FILES).map(|index| index / 4).collect();
+    listed.announce(0, &repeated, false).await.unwrap();
+    assert!(listed.client.inner.orders.records.has(&name()));
+    listed.read(&repeated).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_order_for_the_cache_uses_the_table_of_its_listing_and_asks_metadata_nothing() {
     let listed = ListedRig::new(200).await;
     // Another listing would have other indices.

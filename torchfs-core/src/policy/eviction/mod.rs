@@ -71,6 +71,7 @@ pub trait EvictionPolicy: Debug + Send {
     }
 
     /// The next file to evict. Files for which `is_protected` returns true stay: they are open or pinned.
+    /// Where the cache evicts many files at once, it follows [`candidates`](Self::candidates) instead.
     fn victim(&self, is_protected: &dyn Fn(FileKey) -> bool) -> Option<FileKey> {
         self.candidates().find(|&key| !is_protected(key))
     }
