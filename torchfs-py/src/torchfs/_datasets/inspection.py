@@ -19,7 +19,7 @@ from torchfs._datasets.holdings import Holdings
 from torchfs._datasets.listed_files import ListsFiles
 from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.sample_paths import EntryRows, Paths, as_list, as_range, begins_with_path, is_column, is_plain, row_reader
-from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection
+from torchfs._datasets.tree import Concatenation, Leaf, Node, Resized, Row, Selection
 from torchfs.records import RecordDataset, RecordIndex
 
 _WRAPPERS_MAX = 8
@@ -50,8 +50,9 @@ class SourceFinder:
 
 
 def inspect_dataset(dataset: Any, inspection: Inspection = Inspection.FULL, *, finder: SourceFinder | None = None) -> Node:
-    """The tree refers to the lists of the dataset, and copies no content."""
-    return _node(dataset, inspection, finder or SourceFinder(), (), is_measured=True)
+    """The tree refers to the lists of the dataset, and copies no content. Each node has the length of its dataset."""
+    length = _length(dataset, is_measured=True)
+    return _with_length(_node(dataset, length, inspection, finder or SourceFinder(), ()), length or None)
 
 
 def given_rows(dataset: Any, paths: Paths) -> list[Row]:
@@ -84,20 +85,26 @@ def _selected(entries: list[Any], splits: list[Sequence[int]]) -> list[Any]:
     return entries
 
 
-def _node(dataset: Any, inspection: Inspection, finder: SourceFinder, wrappers: tuple[Any, ...], *, is_measured: bool) -> Node:
-    """is_measured: whether the training process calls `len` on this dataset anyway."""
-    # `len` comes first, because it may fill the lists.
-    length = _length(dataset) if is_measured or not has_lazy_length(dataset) else 0
+def _with_length(node: Node, length: int | None) -> Node:
+    return node if length is None or length == len(node) else Resized(node, length)
+
+
+def _node(dataset: Any, length: int, inspection: Inspection, finder: SourceFinder, wrappers: tuple[Any, ...]) -> Node:
+    """The node has as many entries as the dataset lists. `_length` comes first, because `len` may fill the lists."""
     if (source := finder.recorded(dataset, length)) is not None:
         return Leaf(type(dataset).__name__, len(source), source=source, agent=source._agent)
     records = dataset.records if isinstance(dataset, RecordDataset) else stored(dataset, "records")
     if isinstance(records, RecordIndex):
         return Leaf(type(dataset).__name__, length or len(records), records=records, unchecked_roots=())
     if _is_subset(dataset, inspection):
-        return Selection(_node(dataset.dataset, inspection, finder, wrappers, is_measured=False), dataset.indices)
+        whole_length = _length(dataset.dataset, is_measured=False)
+        whole = _node(dataset.dataset, whole_length, inspection, finder, wrappers)
+        return Selection(_with_length(whole, whole_length or None), dataset.indices)
     if all(_attribute(dataset, name, inspection) is not None for name in ("cumulative_sizes", "datasets")):
-        parts = [_node(part, inspection, finder, wrappers, is_measured=True) for part in dataset.datasets]
-        return Concatenation(parts, dataset.cumulative_sizes, is_mix=isinstance(dataset, ConcatenatedDataset))
+        ends = dataset.cumulative_sizes
+        nodes = (_node(part, _length(part, is_measured=True), inspection, finder, wrappers) for part in dataset.datasets)
+        parts = [_with_length(node, int(end - start)) for node, start, end in zip(nodes, [0, *ends], ends)]
+        return Concatenation(parts, ends, is_mix=isinstance(dataset, ConcatenatedDataset))
 
     leaf = _declared_leaf(dataset, inspection, length)
     if inspection is not Inspection.FULL or leaf.listed is not None:
@@ -110,7 +117,7 @@ def _node(dataset: Any, inspection: Inspection, finder: SourceFinder, wrappers: 
         wrappers = (*wrappers, dataset)
         measured = set(map(id, used_by_length(dataset)))
         others = (each for each in holdings.datasets if id(each) not in map(id, wrappers))
-        inner = (_node(each, inspection, finder, wrappers, is_measured=id(each) in measured) for each in others)
+        inner = (_node(each, _length(each, is_measured=id(each) in measured), inspection, finder, wrappers) for each in others)
         tree = guess(leaf, length, holdings, inner, has_paths=stored(dataset, "paths") is not None)
         return _with_source(tree, finder.mapped(dataset)) if is_arrow_dataset(dataset) else tree
     except Exception as error:
@@ -142,7 +149,10 @@ def _is_subset(dataset: Any, inspection: Inspection) -> bool:
     return False
 
 
-def _length(dataset: Any) -> int:
+def _length(dataset: Any, *, is_measured: bool) -> int:
+    """0 if it is unknown. is_measured: whether the training process calls `len` on this dataset anyway."""
+    if not is_measured and has_lazy_length(dataset):
+        return 0
     try:
         return len(dataset)
     except Exception:

@@ -45,8 +45,12 @@ class Node:
         of_leaf: Callable[[Leaf], _Result],
         select: Callable[[_Result, Sequence[int]], _Result],
         join: Callable[[list[_Result], Sequence[int]], _Result],
+        resize: Callable[[_Result, int], _Result] | None = None,
     ) -> _Result:
-        """Combines the results of the leaves. `select` gets the indices of a selection, and `join` the ends of the parts."""
+        """Combines the results of the leaves. `select` gets the indices of a selection, and `join` the ends of the parts.
+
+        `resize` gets the length of a `Resized` node. Without it, the result is that of all entries which the dataset lists.
+        """
         raise NotImplementedError
 
     def walk(self) -> Iterator[Node]:
@@ -126,7 +130,7 @@ class Leaf(Node):
     def gather(self, indices: Sequence[int], query: Callable[[Leaf, Sequence[int]], Sequence[_Result]]) -> Sequence[_Result]:
         return query(self, indices)
 
-    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any) -> _Result:
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
         return of_leaf(self)
 
     def leaves(self) -> list[Leaf]:
@@ -189,8 +193,8 @@ class Selection(Node):
         chosen = (int(self.indices[index]) for index in indices)
         return self.whole.gather([index if index >= 0 else index + len(self.whole) for index in chosen], query)
 
-    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any) -> _Result:
-        return select(self.whole.fold(of_leaf, select, join), self.indices)
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
+        return select(self.whole.fold(of_leaf, select, join, resize), self.indices)
 
     def first_path(self) -> str | None:
         return self.whole.first_path()
@@ -212,8 +216,37 @@ class Concatenation(Node):
     def gather(self, indices: Sequence[int], query: Callable[[Leaf, Sequence[int]], Sequence[_Result]]) -> Sequence[_Result]:
         return by_parts(self.ends, indices, lambda part, share: self.parts[part].gather(share, query))
 
-    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any) -> _Result:
-        return join([part.fold(of_leaf, select, join) for part in self.parts], self.ends)
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
+        return join([part.fold(of_leaf, select, join, resize) for part in self.parts], self.ends)
+
+
+@dataclass(eq=False, repr=False)
+class Resized(Node):
+    """A dataset that lists more or fewer entries than it has samples, as with a limit in its `__len__`."""
+
+    whole: Node
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+    def children(self) -> Sequence[Node]:
+        return [self.whole]
+
+    def gather(self, indices: Sequence[int], query: Callable[[Leaf, Sequence[int]], Sequence[_Result]]) -> Sequence[_Result]:
+        return self.whole.gather(indices, query)
+
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
+        result = self.whole.fold(of_leaf, select, join, resize)
+        return resize(result, self.length) if resize else result
+
+    def first_path(self) -> str | None:
+        return self.whole.first_path()
+
+
+def as_listed(tree: Node) -> Node:
+    """The tree with all entries that its dataset lists, whatever its `__len__` says."""
+    return tree.whole if isinstance(tree, Resized) else tree
 
 
 def entry_path(entry: Any) -> str:

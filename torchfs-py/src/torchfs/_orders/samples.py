@@ -21,7 +21,7 @@ from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.record_orders import RecordLines, RowLines, has_several_listings
 from torchfs._datasets.sample_paths import Paths
 from torchfs._datasets.source_lines import SourceLines, other_paths, probe_rows, source_paths
-from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, entry_path, spread
+from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, as_listed, entry_path, spread
 from torchfs._orders.orders import follows_names, takes_ranges
 from torchfs._orders.source_trees import announced_tree, given_sources
 from torchfs.agent_mount import AgentMount
@@ -166,7 +166,7 @@ class SampleFiles:
 
     def _has_changed(self, dataset: Any) -> bool:
         has_sources = isinstance(self.lines, SourceLines)
-        tree = announced_tree(dataset, self._given_sources) if has_sources else inspect_dataset(dataset)
+        tree = announced_tree(dataset, self._given_sources) if has_sources else as_listed(inspect_dataset(dataset))
         return self._probes != _probes_of(tree)
 
     def _warn_once(self, warning: str) -> None:
@@ -198,7 +198,7 @@ class SampleFiles:
                 return
             if self._find_ranges(tree):
                 return
-            tree = inspect_dataset(dataset)
+            tree = as_listed(inspect_dataset(dataset))
 
         if not tree.record_indexes():
             _check_leaves(tree)

@@ -118,9 +118,16 @@ def _groups_of(tree: Node, run_samples: int) -> _Groups:
             return _groups_of(wrapped, run_samples)
         if rows := row_indexes(leaf):
             return _Groups(torch.frombuffer(rows[0].row_starts, dtype=torch.int64).clone())
-        return _Groups(_arange(0, len(leaf) + run_samples, run_samples).clamp(max=len(leaf)))
+        return runs(len(leaf))
 
-    return tree.fold(of_leaf, _selected, _joined)
+    def runs(length: int) -> _Groups:
+        return _Groups(_arange(0, length + run_samples, run_samples).clamp(max=length))
+
+    def resized(whole: _Groups, length: int) -> _Groups:
+        listed = int(whole.starts[-1])
+        return _selected(whole, range(length)) if length <= listed else _joined([whole, runs(length - listed)], [listed, length])
+
+    return tree.fold(of_leaf, _selected, _joined, resized)
 
 
 def _selected(whole: _Groups, indices: Sequence[int]) -> _Groups:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from torchfs._datasets.fingerprints import fingerprint
 from torchfs._datasets.snapshot_ids import StateIds, find_state_ids, replace_ids, snapshot_ids
-from torchfs._datasets.tree import Concatenation, Node
+from torchfs._datasets.tree import Concatenation, Node, as_listed
 from torchfs._samplers.group_order import GroupOrder
 from torchfs._samplers.partition import RankPartition
 from torchfs._samplers.permutation import KeyedPermutation, _hashed
@@ -263,9 +263,10 @@ def _pass_of(source: MixSource, passes: int, seed: int | None, order: GroupOrder
 
 def sources_of(tree: Node, length: int, *, is_single: bool) -> list[tuple[Node, int]]:
     """Each source with its length."""
-    if is_single or not isinstance(tree, Concatenation):
+    listed = as_listed(tree)
+    if is_single or not isinstance(listed, Concatenation):
         return [(tree, length)]
-    return [(part, int(end - start)) for part, start, end in zip(tree.parts, [0, *tree.ends], tree.ends)]
+    return [(part, len(part)) for part in listed.parts]
 
 
 def identify_sources(sources: list[tuple[Node, int]]) -> tuple[list[str], frozenset[StateIds]]:

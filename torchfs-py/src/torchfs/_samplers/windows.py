@@ -105,7 +105,7 @@ def _is_ascending(node: Node) -> bool:
 
 def _positions(tree: Node) -> torch.Tensor | None:
     """Numbers that sort the samples as they are below all selections, or None without one. `random_split` shuffles."""
-    return tree.fold(_leaf_positions, _selected_positions, _joined_positions)
+    return tree.fold(_leaf_positions, _selected_positions, _joined_positions, _resized_positions)
 
 
 def _leaf_positions(leaf: Leaf) -> torch.Tensor | None:
@@ -119,6 +119,10 @@ def _selected_positions(whole: torch.Tensor | None, indices: Sequence[int]) -> t
         return None
     chosen = torch.as_tensor(indices, dtype=torch.int64)
     return chosen if whole is None else whole[chosen]
+
+
+def _resized_positions(whole: torch.Tensor | None, length: int) -> torch.Tensor | None:
+    return None if whole is None or len(whole) < length else whole[:length]
 
 
 def _joined_positions(parts: list[torch.Tensor | None], ends: Sequence[int]) -> torch.Tensor | None:
