@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, TypeVar
 
 from torchfs._client.agent import Agent
@@ -81,7 +81,7 @@ class Node:
 
     def paths(self) -> Iterable[str]:
         """The path that the dataset declares for each sample. Raises TypeError if there is none."""
-        return self.fold(Leaf.paths, _selected_paths, lambda parts, _: chain.from_iterable(parts))
+        return self.fold(Leaf.paths, _selected_paths, lambda parts, _: chain.from_iterable(parts), islice)
 
     def first_path(self) -> str | None:
         """A declared path that identifies the mount; None without samples."""
@@ -91,7 +91,7 @@ class Node:
         """The paths of all samples in one listing, if each leaf has one."""
         if any(leaf.listed is None for leaf in self.leaves()):
             return None
-        found = self.fold(_leaf_listing, _selected_listing, _joined_listing)
+        found = self.fold(_leaf_listing, _selected_listing, _joined_listing, _resized_listing)
         return found
 
 
@@ -222,7 +222,9 @@ class Concatenation(Node):
 
 @dataclass(eq=False, repr=False)
 class Resized(Node):
-    """A dataset that lists more or fewer entries than it has samples, as with a limit in its `__len__`."""
+    """A dataset that lists more or fewer entries than it has samples, as with a limit in its `__len__`. Its samples are
+    taken for the first entries.
+    """
 
     whole: Node
     length: int
@@ -239,6 +241,9 @@ class Resized(Node):
     def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
         result = self.whole.fold(of_leaf, select, join, resize)
         return resize(result, self.length) if resize else result
+
+    def paths(self) -> Iterable[str]:
+        return self.whole.paths()
 
     def first_path(self) -> str | None:
         return self.whole.first_path()
@@ -272,6 +277,10 @@ def _leaf_listing(leaf: Leaf) -> ListedFiles | None:
 
 def _selected_listing(files: ListedFiles | None, indices: Sequence[int]) -> ListedFiles | None:
     return None if files is None else files.subset(indices)
+
+
+def _resized_listing(files: ListedFiles | None, length: int) -> ListedFiles | None:
+    return None if files is None else files.subset(range(min(length, len(files))))
 
 
 def _joined_listing(parts: list[ListedFiles | None], _: Sequence[int]) -> ListedFiles | None:

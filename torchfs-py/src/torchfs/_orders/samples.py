@@ -21,7 +21,7 @@ from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.record_orders import RecordLines, RowLines, has_several_listings
 from torchfs._datasets.sample_paths import Paths
 from torchfs._datasets.source_lines import SourceLines, other_paths, probe_rows, source_paths
-from torchfs._datasets.tree import Concatenation, Leaf, Node, Row, Selection, as_listed, entry_path, spread
+from torchfs._datasets.tree import Concatenation, Leaf, Node, Resized, Row, Selection, as_listed, entry_path, spread
 from torchfs._orders.orders import follows_names, takes_ranges
 from torchfs._orders.source_trees import announced_tree, given_sources
 from torchfs.agent_mount import AgentMount
@@ -166,8 +166,8 @@ class SampleFiles:
 
     def _has_changed(self, dataset: Any) -> bool:
         has_sources = isinstance(self.lines, SourceLines)
-        tree = announced_tree(dataset, self._given_sources) if has_sources else as_listed(inspect_dataset(dataset))
-        return self._probes != _probes_of(tree)
+        tree = announced_tree(dataset, self._given_sources) if has_sources else inspect_dataset(dataset)
+        return self._probes != _probes_of(as_listed(tree))
 
     def _warn_once(self, warning: str) -> None:
         if warning != self._last_warning:
@@ -190,7 +190,7 @@ class SampleFiles:
     def _inspect(self, dataset: Any) -> None:
         earlier = self._probes
         self._probes = []
-        tree = announced_tree(dataset, self._given_sources)
+        tree = _listed_tree(announced_tree(dataset, self._given_sources))
         if tree.range_sources():
             self._probes = _probes_of(tree)
             if earlier == self._probes and isinstance(self.lines, SourceLines):
@@ -198,7 +198,7 @@ class SampleFiles:
                 return
             if self._find_ranges(tree):
                 return
-            tree = as_listed(inspect_dataset(dataset))
+            tree = _listed_tree(inspect_dataset(dataset))
 
         if not tree.record_indexes():
             _check_leaves(tree)
@@ -319,6 +319,14 @@ class SampleFiles:
         if (given := self._given_mount) is not None:
             return given if isinstance(given, Mount) else find_mount(given)
         return next(filter(None, (find_mount(path) for path, _ in firsts)), None)
+
+
+def _listed_tree(tree: Node) -> Node:
+    """Raises TypeError if samples lie beyond the list of a dataset. `announce` also refuses a list that is too long."""
+    for node in tree.walk():
+        if isinstance(node, Resized) and len(node) > len(node.whole) and not any(leaf.obstacle for leaf in node.leaves()):
+            raise TypeError(f"a dataset has {len(node)} samples and {len(node.whole)} paths: name the files of each with paths=")
+    return as_listed(tree)
 
 
 def _check_leaves(tree: Node) -> None:

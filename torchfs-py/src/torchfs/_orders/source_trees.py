@@ -10,7 +10,7 @@ from typing import Any
 from torchfs._datasets.arrow_rows import ArrowRows
 from torchfs._datasets.inspection import SourceFinder, inspect_dataset
 from torchfs._datasets.range_source import RangeSource
-from torchfs._datasets.tree import Concatenation, Leaf, Node, as_listed
+from torchfs._datasets.tree import Concatenation, Leaf, Node
 from torchfs._orders.orders import takes_ranges
 from torchfs.mount import find_mount
 
@@ -49,8 +49,7 @@ def announced_tree(dataset: Any, sources: Sequence[RangeSource]) -> Node:
                 f"it is unknown which samples of its inner dataset a {leaf.class_name} reads: "
                 "use `record=PATH` in place of `paths=`"
             )
-    # `announce` compares the entries with the length of the dataset.
-    return as_listed(tree)
+    return tree
 
 
 class _SourceMatcher(SourceFinder):
