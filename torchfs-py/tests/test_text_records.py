@@ -5,6 +5,7 @@ import json
 import pickle
 import random
 import struct
+from contextlib import nullcontext
 from pathlib import Path
 
 import fsspec
@@ -176,7 +177,64 @@ def test_a_damaged_index_of_megatron_is_refused(tmp_path):
             torchfs.megatron_records(tmp_path)
 
 
-def test_a_decompressed_c4_is_not_sent_to_unpack_again(tmp_path):
-    (tmp_path / "c4-train.00000-of-01024.json").write_text("{}\n{}\n")
-    with pytest.raises(FileNotFoundError, match='such as suffixes=".json": '):
-        torchfs.jsonl_records(tmp_path)
+def test_json_files_with_an_object_a_line_are_taken_if_no_others_are(agent, nodes, tmp_path):
+    shards = [[{"text": "long " * 300_000}, {"text": "b"}], [{"text": "c"}, {"text": "d"}], [{"text": "alone"}]]
+    files = {f"en/c4-train.{number}.json": "".join(json.dumps(it) + "\n" for it in shard) for number, shard in enumerate(shards)}
+    files |= {"en/info.json": '{"version": 1}\n', "en/config.json": '{\n"a": 1\n}', "other/0.jsonl": '{"text": "e"}'}
+    files |= {"arrays/0.json": "[1]\n[2]\n", "both/0.jsonl": "1", "both/1.json": "{}\n{}\n"}
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(content)
+    path = f"{new_directory(fsspec.filesystem('torchfs'))}/corpora"
+    nodes.run("put", "-r", str(tmp_path), path)
+    nodes.run("snapshot", path, "v1", "--index")
+
+    for root in tmp_path, f"torchfs://{path}", f"torchfs://{path}@v1":
+        records = torchfs.jsonl_records([f"{root}/en", f"{root}/other"])
+        assert samples(records) == [*sum(shards, []), {"text": "e"}]
+        assert records._is_indexed == ("@" in str(root))
+        with pytest.warns(RuntimeWarning, match="skips others such as .*1.json"):
+            assert samples(torchfs.jsonl_records(f"{root}/both")) == [1]
+        with pytest.raises(FileNotFoundError, match='one object each.* such as suffixes=".json": '):
+            torchfs.jsonl_records(f"{root}/arrays")
+        with pytest.raises(FileNotFoundError):
+            torchfs.jsonl_records(f"{root}/en", suffixes=".jsonl")
+
+
+@pytest.mark.parametrize(("names", "warning"), [
+    (["c4-train.0.jsonl", "c4-validation.0.jsonl"], "validation files such as .*c4-validation.0.jsonl beside .*c4-train"),
+    (["train_test_split/0.jsonl", "train_test_split/Train/0.jsonl"], "test files"),
+    (["00.jsonl", "val2017.jsonl"], "validation files"),
+    (["validation-0.jsonl", "validation-1.jsonl"], None),
+    (["train.jsonl", "latest.jsonl", "devices.jsonl"], None),
+])
+def test_other_splits_in_a_directory_get_a_warning(names, warning, agent, nodes, tmp_path):
+    for name in names:
+        (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
+        (tmp_path / name).write_text("{}")
+    path = f"{new_directory(fsspec.filesystem('torchfs'))}/test"
+    nodes.run("put", "-r", str(tmp_path), path)
+    for root in tmp_path, f"torchfs://{path}":
+        with pytest.warns(RuntimeWarning, match=warning) if warning else nullcontext():
+            assert len(torchfs.jsonl_records(root)) == len(names)
+        assert len(torchfs.jsonl_records(f"{root}/**/*.jsonl")) == len(names)
+
+
+def test_directories_of_splits_get_a_warning(tmp_path):
+    for name in ("train/train/0.png", "train/test tube/0.png", "val/train/0.png"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).touch()
+    for kind in torchfs.file_dataset, torchfs.ImageFolder:
+        assert len(kind(tmp_path / "train")) == 2
+        with pytest.warns(RuntimeWarning, match="the splits train and val"):
+            kind(tmp_path)
+
+
+@pytest.mark.parametrize("log", ["_delta_log/00000000000000000001.json", "metadata/v2.metadata.json", ".hoodie/1.commit"])
+def test_the_directory_of_a_table_format_gets_a_warning(log, tmp_path):
+    pyarrow.parquet.write_table(pyarrow.table({"id": [1]}), tmp_path / "0.parquet")
+    (tmp_path / log).parent.mkdir()
+    (tmp_path / log).write_text("{}")
+    with pytest.warns(RuntimeWarning, match="replaced or deleted"):
+        torchfs.parquet_records(tmp_path)
+    torchfs.parquet_records([tmp_path / "0.parquet"])

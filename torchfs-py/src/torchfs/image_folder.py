@@ -27,6 +27,7 @@ from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.file_formats import is_of_macos
+from torchfs._datasets.foreign_files import warn_of_split_directories
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs.mount import PathLike
 from torchfs.notices import warn
@@ -90,6 +91,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         if not len(self.samples if self._files is None else self._files):
             reason = "is_valid_file accepts none" if is_valid_file else walk.why_empty(self.extensions)
             warn(f"the dataset of {walk.root} has no samples in the directories of its classes: {reason}")
+        warn_of_split_directories(walk.root, self.class_to_idx.__contains__)
 
     @cached_property
     def samples(self) -> list[tuple[str, int]]:

@@ -22,6 +22,7 @@ from torchfs._client.frozen import StaleFileError
 from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import spans
 from torchfs._client.urls import PREFIX, is_url, path_of
+from torchfs._datasets.foreign_files import warn_of_splits
 from torchfs._datasets.indexed_files import IndexedFile, explained, file_version, warn_of_live_files
 from torchfs._datasets.line_scan import ScannedLines, ScanProgress
 from torchfs.notices import warn
@@ -210,6 +211,7 @@ def open_records(
             walk(paths)
         else:
             warn_of_live_files(agent, dataset.files)
+            warn_of_splits(paths, (file for file, _ in dataset.files))
     for warning in dataset.warnings:
         warn(warning)
     return dataset.files, dataset

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 from collections.abc import Iterable, Mapping
@@ -10,7 +9,7 @@ from typing import NamedTuple
 
 from torchfs._client.agent import Agent
 from torchfs._datasets.file_formats import is_of_macos
-from torchfs._datasets.file_starts import starts_of
+from torchfs._datasets.json_lines import has_json_lines, with_object_lines
 from torchfs.notices import warn
 
 COMPRESSIONS = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4")
@@ -42,12 +41,21 @@ class FileChoice(NamedTuple):
     def has_suffix(self, name: str) -> bool:
         return name.lower().endswith(self.suffixes + self.also) and not is_of_macos(name)
 
+    def substitutes(self, agent: Agent, directory: str, names: Iterable[str]) -> set[str]:
+        """The similar files that it takes if no file has its suffixes. `unpack` makes those of C4's `.json.gz` files."""
+        if self.is_explicit:
+            return set()
+        similar = (name for name in names if name.lower().endswith(self.similar) and not is_of_macos(name))
+        paths = {os.path.join(directory, name): name for name in similar if not is_hidden(name, self.hidden)}
+        return {paths[path] for path in with_object_lines(agent, list(paths))}
+
     def report(self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
         """Files are given by relative paths and sizes. It draws from `others` only until it has a reason to warn."""
         if not self.is_explicit and (found := self._first_loss(agent, directory, chosen, others)):
             name, reason = found
+            taken = " and ".join(self.suffixes) if any(map(self.has_suffix, chosen)) else "JSON Lines"
             warn(
-                f"{self.subject} takes only the {' and '.join(self.suffixes)} files of {directory}, and skips others "
+                f"{self.subject} takes only the {taken} files of {directory}, and skips others "
                 f"such as {os.path.join(directory, name)}. {reason}. If they are not samples, name your files with a pattern"
             )
 
@@ -68,7 +76,7 @@ class FileChoice(NamedTuple):
                 if similar_bytes >= min(chosen_bytes, _SIMILAR_BYTES_MIN):
                     return name, _SIMILAR_ADVICE
                 probes += 1
-                if probes <= _LINE_PROBES and _has_json_lines(agent, os.path.join(directory, name)):
+                if probes <= _LINE_PROBES and _is_data(agent, os.path.join(directory, name)):
                     return name, _SIMILAR_ADVICE
             other_bytes += size
             if other_bytes > max(chosen_bytes, _OTHER_BYTES_MIN):
@@ -80,16 +88,12 @@ def is_hidden(path: str, first_characters: str) -> bool:
     return any(f"/{first}" in f"/{path}" for first in first_characters)
 
 
-def _has_json_lines(agent: Agent, file: str) -> bool:
-    """Settings are one value. Here, the first line is a whole value, and more follows."""
+def _is_data(agent: Agent, file: str) -> bool:
     try:
-        content = starts_of(agent, [file], _SIMILAR_BYTES_MIN).get(file, b"")
-        first, _, rest = content.decode("utf-8-sig", "replace").strip().partition("\n")
-        json.loads(first)
-    except (OSError, RecursionError, ValueError):
+        return has_json_lines(agent, file)
+    except OSError:
         # The index does not need this file, which may be private.
         return False
-    return bool(rest)
 
 
 def unpack_advice(directory: str) -> str:

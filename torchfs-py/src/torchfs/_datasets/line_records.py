@@ -133,7 +133,8 @@ def jsonl_records(files: Files, *, suffixes: Suffixes = _JSON_SUFFIXES, meta: st
     A line that is no JSON raises ValueError when it is read, with its file and number.
 
     files: a file, a directory, a pattern such as `train-*.json`, or a list of these.
-    suffixes: selects the files of a directory. By default, it warns if others look like a part of the data.
+    suffixes: selects the files of a directory. By default, it warns if others look like a part of the data, and a
+        directory without these suffixes stands for its `.json` files with one object a line.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     return _open(_JsonIndex, agent_for(meta), files, lower_suffixes(suffixes))
@@ -168,6 +169,8 @@ def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[st
         if "some have" in str(error.strerror):
             present = str(error.strerror).rpartition("some have ")[2].split(", ")
             advice = "suffixes= chooses others" + (', such as suffixes=".json"' if ".json" in present else "")
+            if ".json" in present and not is_explicit:
+                advice = f"No .json file has several lines with one object each. {advice}"
             if set(present) != {".json"}:
                 advice += f". If the data is compressed, {unpack_advice(error.filename)}"
             error.strerror = f"{error.strerror}. {advice}"

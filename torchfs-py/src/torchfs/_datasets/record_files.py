@@ -15,6 +15,7 @@ from typing import Union
 from torchfs._client.agent import Agent
 from torchfs._client.patterns import WILDCARD, expand_braces, has_braces, is_match, split_existing
 from torchfs._client.tree_walk import TreeEntry, TreeWalk
+from torchfs._datasets.foreign_files import warn_of_splits, warn_of_table_log
 from torchfs._datasets.indexed_files import (
     IndexedFile,
     add_checksums,
@@ -102,6 +103,7 @@ def indexed_files(agent: Agent, files: Files, choice: FileChoice) -> list[tuple[
             found.append((given, version))
             named.append((given, version))
     warn_of_live_files(agent, named)
+    warn_of_splits(paths, (path for path, _ in found))
     if not found:
         warn("the index has no records, because its list of files is empty")
     # A file that is named twice has one version.
@@ -164,6 +166,9 @@ def _below(agent: Agent, directory: str, choice: FileChoice) -> list[tuple[str, 
     others: list[TreeEntry] = []
     for entry in walk.files():
         (chosen if choice.has_suffix(entry.path) else others).append(entry)
+    if not chosen and (substitutes := choice.substitutes(agent, directory, (entry.path for entry in others))):
+        chosen = [entry for entry in others if entry.path in substitutes]
+        others = [entry for entry in others if entry.path not in substitutes]
     shown = [entry for entry in chosen if not is_hidden(entry.path, choice.hidden)]
     if chosen and not shown:
         raise FileNotFoundError(errno.ENOENT, f"the directory has only hidden files, such as {chosen[0].path}", directory)
@@ -175,6 +180,8 @@ def _below(agent: Agent, directory: str, choice: FileChoice) -> list[tuple[str, 
     found = _with_versions(agent, walk, shown)
     sizes = {entry.path: version.size for entry, (_, version) in zip(shown, found)}
     choice.report(agent, directory, sizes, _sizes(walk, others))
+    if ".parquet" in choice.suffixes:
+        warn_of_table_log(directory, (entry.path for entry in others))
     return found
 
 
