@@ -6,23 +6,27 @@ import json
 import os
 import pickle
 import random
+from contextlib import nullcontext
 from itertools import chain, islice
 
 import fsspec
 import pytest
 import torch
 from torch.utils.data import DataLoader, Subset
+from torchdata.stateful_dataloader import StatefulDataLoader
 from urls import counted, new_directory
 
 # isort: split
 import datasets
 import pyarrow
+import pyarrow.dataset
 import pyarrow.parquet
 from PIL import Image
 
 import torchfs
 from torchfs import ResumableSampler
-from torchfs._datasets import parquet_footer
+from torchfs._datasets import grouped_rows, parquet_footer
+from torchfs._samplers import row_windows
 
 
 def write_groups(path, sizes, row_bytes=0):
@@ -109,7 +113,8 @@ def test_no_source_repeats_a_sample_before_it_has_given_all(seed, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["plain", "mix", "split", "resumed", "spawned"])
-def test_ranks_and_workers_read_each_group_about_once(kind, agent, tmp_path):
+def test_ranks_and_workers_read_each_group_about_once(kind, agent, monkeypatch, tmp_path):
+    monkeypatch.setattr(row_windows, "WINDOW_BYTES", 120_000)
     path = write_groups(tmp_path / "0.parquet", [50] * 80, 500)
     url = f"torchfs://{new_directory(fsspec.filesystem('torchfs'))}/0.parquet"
     fsspec.filesystem("torchfs").put_file(str(path), url)
@@ -170,9 +175,155 @@ def test_a_full_shuffle_gets_right_rows_and_a_warning(tmp_path):
 
 def test_other_windows_are_refused(tmp_path):
     path = write_groups(tmp_path / "0.parquet", [5] * 9)
-    with pytest.raises(ValueError, match="was 4 of 9 groups, and is 2 of 9"):
+    with pytest.raises(ValueError, match="was 9 of 9 groups, and is 2 of 9"):
         ResumableSampler(rows_of(path, window_groups=2)).load_state_dict(ResumableSampler(rows_of(path)).state_dict())
     with pytest.raises(ValueError, match="pass window_groups="):
         ResumableSampler(rows_of(path), window="1GiB")
     with pytest.raises(ValueError, match="above 0"):
         rows_of(path, window_groups=0)
+
+
+BOUND = 1 << 20
+
+
+@pytest.fixture
+def small_bound(monkeypatch):
+    monkeypatch.setattr(row_windows, "WINDOW_BYTES", BOUND)
+
+
+def write_columns(path, columns, group_rows, **options):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    pyarrow.parquet.write_table(pyarrow.table(columns), path, row_group_size=group_rows, **options)
+    return path
+
+
+def kept_bytes(dataset):
+    return os.fstat(dataset.records._cache.descriptor()).st_blocks * 512
+
+
+# The last two are encoded in a small part of the size of their rows.
+CONTENTS = {
+    "text": lambda choose: choose.randbytes(500),
+    "repeated": lambda choose: choose.choice("ab") * 500,
+    "tokens": lambda choose: [choose.randrange(2) << 40 for _ in range(60)],
+}
+
+
+@pytest.mark.parametrize("is_mix", [False, True])
+@pytest.mark.parametrize("content", CONTENTS)
+def test_the_windows_of_all_sources_fill_one_bound(content, is_mix, small_bound, tmp_path):
+    choose = random.Random(0)
+    sources = []
+    for number, count in enumerate([200, 4000, 5000]):
+        columns = {"value": [CONTENTS[content](choose) for _ in range(count)]}
+        sources.append(rows_of(write_columns(tmp_path / f"{number}.parquet", columns, 50)))
+    dataset = torchfs.concat_dataset(sources)
+    sampler = ResumableSampler(dataset, weights=list(map(len, sources)) if is_mix else None)
+    for _ in DataLoader(dataset, 50, sampler=sampler, collate_fn=len):
+        pass
+    assert sum(each.records._decoded_groups for each in sources) <= len(dataset) // 50 + 2
+    # A rank keeps two windows. In one source, each index has 8 spare groups.
+    assert 1.2 * BOUND < sum(map(kept_bytes, sources)) < (2.3 if is_mix else 3) * BOUND
+
+
+@pytest.mark.parametrize("groups", [100, 250, 1000, 5000])
+def test_64_ranks_decode_at_most_twice_as_much_as_with_small_windows(groups, small_bound, tmp_path):
+    path = write_groups(tmp_path / "0.parquet", [2] * groups, 7000)
+
+    def decodes(dataset):
+        sampler = ResumableSampler(dataset, 64, 0)
+        total = 0
+        for sampler.rank in range(64):
+            total += len({index // 2 for index in sampler})
+        return total
+
+    assert decodes(rows_of(path)) <= 2 * decodes(rows_of(path, window_groups=min(max(groups // 64, 4), 16)))
+
+
+@pytest.mark.parametrize(("column", "is_sorted"), [
+    (lambda row, _: row // 2000, True),
+    (lambda row, _: f"class {row // 100}", True),
+    (lambda row, _: row / 7, True),
+    (lambda row, _: row, False),
+    (lambda _, choose: choose.randrange(10), False),
+    (lambda _, choose: choose.random() < 0.01, False),
+    (lambda *_: "en", False),
+])
+def test_a_sorted_column_that_the_window_cannot_mix_gets_a_warning(column, is_sorted, small_bound, tmp_path):
+    choose = random.Random(0)
+    columns = {"text": [choose.randbytes(1000) for _ in range(10_000)], "key": [column(row, choose) for row in range(10_000)]}
+    path = write_columns(tmp_path / "0.parquet", columns, 200)
+    with pytest.warns(RuntimeWarning, match="sorted by 'key'.*window_groups=") if is_sorted else nullcontext():
+        ResumableSampler(rows_of(path, columns="text"))
+    ResumableSampler(rows_of(path, columns="key"))
+    ResumableSampler(rows_of(path), shuffle=False)
+    ResumableSampler(rows_of(path, window_groups=4))
+
+
+def test_rows_that_are_larger_than_the_footers_show_get_a_warning(monkeypatch, tmp_path):
+    monkeypatch.setattr(grouped_rows, "_KEPT_BYTES_MAX", BOUND)
+    dataset = rows_of(write_columns(tmp_path / "0.parquet", {"text": ["a" * 2000] * 2000}, 100, write_statistics=False))
+    with pytest.warns(RuntimeWarning, match="about 3 MiB in 20 decoded row groups"):
+        dataset.__getitems__(list(islice(ResumableSampler(dataset), 50)))
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+def test_a_state_brings_its_window_also_to_running_workers(small_bound, tmp_path):
+    path = write_groups(tmp_path / "0.parquet", [20] * 60, 5000)
+
+    def loader(**options):
+        dataset = rows_of(path, **options)
+
+        def collate(rows):
+            return [row["id"] for row in rows], dataset.records._decoded_groups
+
+        return StatefulDataLoader(dataset, 10, sampler=ResumableSampler(dataset), num_workers=1, collate_fn=collate)
+
+    first = loader(window_groups=60)
+    batches = iter(first)
+    next(batches)
+    second = loader()
+    second.load_state_dict(first.state_dict())
+    ids, decoded_groups = zip(*second)
+    assert list(ids) == [each for each, _ in batches]
+    assert decoded_groups[-1] == 60
+
+
+class Repeated:
+    def __init__(self, base):
+        self.base = base
+
+    def __len__(self):
+        return 10 * len(self.base) - 5
+
+    def __getitem__(self, index):
+        return self.base[index % len(self.base)]
+
+
+def test_the_copies_of_a_repeated_row_are_in_other_windows(tmp_path):
+    dataset = Repeated(rows_of(write_groups(tmp_path / "0.parquet", [20] * 100), window_groups=4))
+    sampler = ResumableSampler(dataset)
+    indices = list(sampler)
+    assert sorted(indices) == list(range(len(dataset)))
+    assert len({index % 2000 for index in indices[:200]}) > 170
+
+    # The state and the order of release 0.6.
+    state = ResumableSampler(dataset).state_dict()
+    sampler.load_state_dict({**state, "mix": state["mix"].replace("4 of 1000 groups with repeats", "4 of 100 groups")})
+    assert list(islice(sampler, 5)) == [5840, 5849, 4470, 7854, 19775]
+
+
+@pytest.mark.parametrize("columns", [["id", "lang", "year"], ["year"]])
+def test_partition_columns_are_those_of_pyarrow(columns, tmp_path):
+    table = pyarrow.table({"id": range(12), "lang": ["en", "a b/c", None] * 4, "year": [2020, -1] * 6})
+    pyarrow.parquet.write_to_dataset(table, tmp_path, ["lang", "year"])
+    expected = pyarrow.parquet.read_table(tmp_path, columns=columns, partitioning=pyarrow.dataset.partitioning(flavor="hive"))
+    assert sorted(all_of(rows_of(tmp_path, columns=columns)), key=repr) == sorted(expected.to_pylist(), key=repr)
+    assert list(rows_of(tmp_path)[0]) == ["id"]
+
+
+def test_a_part_of_a_name_with_a_dot_is_no_column(tmp_path):
+    path = write_columns(tmp_path / "0.parquet", {"observation.state": [1], "id": [2]}, 1)
+    assert all_of(rows_of(path, columns="observation.state")) == [{"observation.state": 1}]
+    with pytest.raises(ValueError, match="no column 'observation', only observation.state, id"):
+        rows_of(path, columns=["observation", "id"])

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from numbers import Integral
 from typing import Any
 
@@ -28,6 +28,7 @@ from torchfs._samplers.group_order import GroupOrder, row_indexes
 from torchfs._samplers.lookahead import DRAWING, Deferred
 from torchfs._samplers.mix import PLACES, Mix, identify_sources, listed_weights, sources_of
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
+from torchfs._samplers.row_windows import keep_windows, row_orders, warn_of_sorted_rows
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import SHUFFLE_COMPUTED, SHUFFLE_STORED, loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
@@ -78,7 +79,7 @@ class ResumableSampler(DistributedSampler):
     `load_state_dict`, the ranks share the rest. The length stays that of a whole epoch, because frameworks ask for it once.
 
     Rows of Parquet have another order: their row groups are shuffled fully, and the rows within windows of some groups. Each
-    rank reads a contiguous part of that, also with `shuffle=False`.
+    rank reads a contiguous part of that, also with `shuffle=False`. A loaded state replaces the default size of those windows.
 
     The arguments are those of DistributedSampler. Without a process group, there is one rank.
     pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
@@ -109,6 +110,8 @@ class ResumableSampler(DistributedSampler):
     # The finished epoch that a larger `epoch_samples` has extended.
     _extended_epoch: int | None = None
 
+    # Whether a PackedLoader trains on a copy of it.
+    _is_packed = False
     _any_snapshot = False
     _has_epoch_samples = False
     # The tree to which the fingerprint and the windows refer. A sampler from an earlier release's pickle has this value.
@@ -200,12 +203,23 @@ class ResumableSampler(DistributedSampler):
     ) -> None:
         if window is not None and all(row_indexes(tree) for tree, _ in sources):
             raise ValueError("window= has no effect on rows of Parquet: pass window_groups= to parquet_records")
-        self._group_orders = [_group_order(tree, window, sample_bytes) for tree, _ in sources]
-        for rows, count in Counter(each for tree, _ in sources for each in set(row_indexes(tree))).items():
-            rows._keep_windows(count)
+        trees = [tree for tree, _ in sources]
+        of_rows = row_orders(trees, int(self.num_replicas), shuffle=self.shuffle)
+        self._use_orders(trees, [order or _run_order(tree, window, sample_bytes) for tree, order in zip(trees, of_rows)])
         self._mix = mix.with_windows(self._group_orders, int(self.num_replicas))
         self.num_samples = (self._length() + (0 if self.drop_last else self.num_replicas - 1)) // self.num_replicas
         self.total_size = self.num_samples * self.num_replicas
+
+    def _use_orders(self, trees: list[Node], orders: list[GroupOrder | None]) -> None:
+        keep_windows(trees, orders)
+        for tree, order in zip(trees, orders):
+            if self.shuffle and self.rank == 0 and order not in self._group_orders:
+                warn_of_sorted_rows(tree, order)
+        self._group_orders = orders
+
+    def _source_trees(self) -> list[Node]:
+        sources = sources_of(inspect_dataset(self.dataset), len(self.dataset), is_single=len(self._mix.sources) == 1)
+        return [tree for tree, _ in sources]
 
     def __getstate__(self) -> dict[str, Any]:
         return worker_copies.pickled_attributes(self)
@@ -253,6 +267,11 @@ class ResumableSampler(DistributedSampler):
 
         Raises RuntimeError if that is unknown, because a DataLoader with workers is used without `track`.
         """
+        if self._is_packed:
+            warn("a PackedLoader reads a copy of this sampler, so this state restarts the data: save the state of the loader")
+        return self._position()
+
+    def _position(self) -> dict[str, Any]:
         if not self._drawn and worker_copies.is_left_behind(self):
             raise RuntimeError(
                 "the workers of the DataLoader read copies of this sampler: "
@@ -327,6 +346,7 @@ class ResumableSampler(DistributedSampler):
         self._move(state["epoch"], state["consumed"])
 
     def _load_mix(self, state: Mapping[str, Any]) -> None:
+        trees = cache(self._source_trees)
         try:
             if not self._mix or state.get("shuffle") not in _SHUFFLE_OF_MIX.values():
                 raise ValueError(f"it was saved {'without' if self._mix else 'with'} weights or rows of Parquet")
@@ -338,9 +358,11 @@ class ResumableSampler(DistributedSampler):
             if self._mix.snapshots not in ("", saved.snapshots):
                 saved = saved.on_snapshots(self._mix.state_ids)
             found = self._find_sources(saved, state)
-            self._mix.check_windows(saved, found)
+            orders = saved.resumed_orders(found, self._group_orders, trees)
         except ValueError as error:
             raise ValueError(f"the state does not fit this sampler: {error}") from None
+        if orders != list(self._group_orders):
+            self._use_orders(trees(), orders)
         self.seed = state["seed"]
         self._loads += 1
 
@@ -664,9 +686,7 @@ def _window_sizes(dataset: Any, tree: Node, window: int | str, sample_bytes: int
     return {"window": window_bytes, "sample_bytes": mean}
 
 
-def _group_order(source: Node, window: int | str | None, sample_bytes: int | str | None) -> GroupOrder | None:
-    if row_indexes(source):
-        return GroupOrder.of_rows(source)
+def _run_order(source: Node, window: int | str | None, sample_bytes: int | str | None) -> GroupOrder | None:
     if window is None:
         return None
     if has_near_copies(source):

@@ -7,36 +7,44 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from torchfs._datasets.parquet_statistics import GroupStatistics
 from torchfs._datasets.row_cache import RowCache, worker_count
 from torchfs.notices import warn
 from torchfs.records import Range, RecordIndex
 
+# The decoded rows in the default windows of all sources of a sampler. A window may exceed that to have its fewest groups.
+WINDOW_BYTES = 256 << 20
+WINDOW_GROUPS_MIN = 4
+
 # Fingerprints read these bytes of some groups, so saved states depend on this number.
 _SHOWN_BYTES_MAX = 4096
 
-# A process warns if it has decoded so many windows, and so many rows for each one that it has returned.
-_WASTED_WINDOWS_MIN = 16
+# A process warns if it has decoded so many times the groups that it keeps, and so many rows for each one that it has returned.
+_WASTED_CACHES_MIN = 8
 _WASTE_FACTOR_MIN = 16
+# A process warns if its first groups show that the kept ones will take this much.
+_KEPT_BYTES_MAX = 4 * WINDOW_BYTES
 
 
 class GroupedRows(RecordIndex):
     """As a `Record`, a row shows the first bytes of its group.
 
     row_starts: the first row of each group, and the number of all rows.
-    window_groups: the groups whose rows a sampler shuffles together. A rank keeps two such windows.
+    window_groups: the groups whose rows a sampler shuffles together, or None if the sampler chooses.
     """
 
     # Each group takes a lookup, so an order begins with a short part.
     _is_indexed = True
+    _decoded_bytes = 0
 
-    def __init__(self, groups: RecordIndex, row_starts: array[int], window_groups: int) -> None:
+    def __init__(self, groups: Any, row_starts: array[int], window_groups: int | None) -> None:
         self._groups = groups
         self.files = groups.files
         self._agent = groups._agent
         self._versions = groups._versions
         self.row_starts = row_starts
         self.window_groups = window_groups
-        self._kept_groups = 2 * window_groups
+        self._kept_groups = 2 * (window_groups or WINDOW_GROUPS_MIN)
         self._cache = RowCache()
         # The latest groups of the announced order, which the cache will have when it gets there.
         self._announced: dict[int, None] = {}
@@ -45,9 +53,18 @@ class GroupedRows(RecordIndex):
     def __len__(self) -> int:
         return self.row_starts[-1]
 
-    def _keep_windows(self, sources: int) -> None:
-        """So many sources of a mix read these rows in turn, each in a window of its own."""
-        self._kept_groups = max(self._kept_groups, 2 * self.window_groups * sources)
+    def _keep(self, groups: int) -> None:
+        """Keeps at least so many decoded groups, also in workers that are running."""
+        if groups > self._kept_groups:
+            self._kept_groups = groups
+            self._cache.reserve(groups)
+
+    def _statistics(self, positions: Iterable[int]) -> list[GroupStatistics]:
+        """Those of the group of each row."""
+        return self._groups._statistics([group for group, _ in self._locate(positions)])
+
+    def _mean_group_bytes(self) -> float:
+        return self._groups._uncompressed_bytes() / max(len(self._groups), 1)
 
     def _locate(self, positions: Iterable[int]) -> list[tuple[int, int]]:
         """The group of each row, and the rows before it there."""
@@ -83,7 +100,7 @@ class GroupedRows(RecordIndex):
 
         # Workers can be two batches each apart.
         in_flight = 2 * worker_count() * len(located) * len(self._groups) // max(len(self), 1)
-        found = self._cache.rows(wanted, self._kept_groups + in_flight, self._table)
+        found = self._cache.rows(wanted, max(self._kept_groups, self._cache.reserved()) + in_flight, self._table)
         rows = {group: iter(its) for group, its in found.items()}
         return [next(rows[group]) for group, _ in located]
 
@@ -94,13 +111,26 @@ class GroupedRows(RecordIndex):
 
         self._decoded_groups += 1
         self._decoded_rows += len(table)
-        is_due = self._decoded_groups == _WASTED_WINDOWS_MIN * self.window_groups
+        self._decoded_bytes += table.nbytes
+        self._warn_of_costs()
+        return table
+
+    def _warn_of_costs(self) -> None:
+        is_due = self._decoded_groups == _WASTED_CACHES_MIN * self._kept_groups
         if is_due and self._decoded_rows > _WASTE_FACTOR_MIN * self._returned_rows:
             warn(
                 f"{self._decoded_rows} rows of Parquet were decoded for {self._returned_rows} samples: "
                 "ResumableSampler shuffles so that each row group is decoded once"
             )
-        return table
+
+        kept = min(self._kept_groups, len(self._groups))
+        kept_bytes = kept * self._decoded_bytes // self._decoded_groups
+        is_due = self._decoded_groups == WINDOW_GROUPS_MIN and self.window_groups is None and kept > 2 * WINDOW_GROUPS_MIN
+        if is_due and kept_bytes > _KEPT_BYTES_MAX:
+            warn(
+                f"a rank will keep about {kept_bytes >> 20} MiB in {kept} decoded row groups of files such as {self.files[0]}: "
+                "to take less, begin the run with a smaller window_groups= in parquet_records"
+            )
 
     def _layout(self) -> list[bytes]:
         return [self.row_starts.tobytes()]

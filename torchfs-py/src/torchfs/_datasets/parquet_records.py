@@ -6,7 +6,7 @@ import io
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -14,20 +14,16 @@ from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.derived_index import DerivedIndex, IndexWriter, derived_index, index_name
 from torchfs._datasets.file_formats import START_BYTES, foreign_format
 from torchfs._datasets.grouped_rows import GroupedRows
+from torchfs._datasets.hive_partitions import partition_type, partitions_of
 from torchfs._datasets.indexed_files import IndexedFile, read_indexed
 from torchfs._datasets.left_out import FileChoice
 from torchfs._datasets.line_scan import ScanProgress
 from torchfs._datasets.parquet_footer import MAGIC, TRAILER_BYTES, parsed, split, with_one_group
+from torchfs._datasets.parquet_statistics import GroupStatistics, statistics_of
 from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files
 from torchfs.records import RECORD_BYTES_MAX, Range, RecordIndex
 
 _FOOTER_BYTES_AT_ONCE = 16 << 20
-
-# The default window. Saved states depend on these numbers.
-_WINDOW_BYTES = 256 << 20
-_WINDOW_GROUPS_MIN = 4
-_WINDOW_GROUPS_MAX = 16
-_WINDOWS_MIN = 64
 
 
 class _FileSummary(NamedTuple):
@@ -65,9 +61,21 @@ class _RowGroupIndex(FileRunsIndex):
         self._ranges_per_record = max([1, *(each.width for each in self._summaries)])
 
     def _rows(self, window_groups: int | None) -> GroupedRows:
-        fitting = _WINDOW_BYTES * len(self) // max(sum(each.uncompressed_bytes for each in self._summaries), 1)
-        default = max(min(fitting, len(self) // _WINDOWS_MIN, _WINDOW_GROUPS_MAX), _WINDOW_GROUPS_MIN)
-        return GroupedRows(self, self._index.numbers(self._row_starts_position, len(self) + 1), int(window_groups or default))
+        return GroupedRows(self, self._index.numbers(self._row_starts_position, len(self) + 1), window_groups)
+
+    def _uncompressed_bytes(self) -> int:
+        return sum(each.uncompressed_bytes for each in self._summaries)
+
+    def _statistics(self, positions: Sequence[int]) -> list[GroupStatistics]:
+        found = []
+        parts = self._read([ranges[-1] for ranges in self._all_ranges(positions)])
+        for (number, group), part in zip(self._locate(positions), parts):
+            file = self.files[number]
+            with _naming(f"row group {group} of {file}"):
+                metadata = self._metadata(number, part)
+            leaves = _chosen_leaves(metadata.schema, self._columns)
+            found.append(statistics_of(metadata.row_group(0), leaves, partitions_of(file)))
+        return found
 
     def _all_ranges(self, positions: Iterable[int]) -> list[list[Range]]:
         found = []
@@ -90,13 +98,31 @@ class _RowGroupIndex(FileRunsIndex):
         for (number, group), ranges in zip(self._locate(positions), wanted):
             fetched = {offset: next(contents) for _, offset, _ in ranges[:-1]}
             source = _FetchedFile(self._versions[number].size, fetched, partial(self._read_one, number))
-            its = self._summaries[number]
-            frame = bytes(self._index.read(its.position, its.head_bytes + its.tail_bytes))
-            footer = with_one_group(frame[: its.head_bytes], next(contents), frame[its.head_bytes :])
             with _naming(f"row group {group} of {self.files[number]}"):
-                file = ParquetFile(source, metadata=parsed(footer), pre_buffer=False)
-                tables.append(file.read_row_group(0, self._columns, use_threads=False))
+                file = ParquetFile(source, metadata=self._metadata(number, next(contents)), pre_buffer=False)
+                table = file.read_row_group(0, self._columns, use_threads=False)
+            tables.append(self._with_partitions(table, self.files[number], file.metadata))
         return tables
+
+    def _metadata(self, number: int, group: bytes) -> Any:
+        """That of a file with only this part of its footer."""
+        its = self._summaries[number]
+        frame = bytes(self._index.read(its.position, its.head_bytes + its.tail_bytes))
+        return parsed(with_one_group(frame[: its.head_bytes], group, frame[its.head_bytes :]))
+
+    def _with_partitions(self, table: Any, file: str, metadata: Any) -> Any:
+        import pyarrow
+
+        for name, value in _chosen_partitions(file, metadata, self._columns).items():
+            if name not in self._partition_types:
+                self._partition_types[name] = partition_type(name, self.files)
+            scalar = pyarrow.scalar(value, pyarrow.string()).cast(self._partition_types[name])
+            table = table.append_column(name, pyarrow.repeat(scalar, metadata.row_group(0).num_rows))
+        return table
+
+    @cached_property
+    def _partition_types(self) -> dict[str, Any]:
+        return {}
 
     def _read_one(self, number: int, offset: int, length: int) -> bytes:
         return self._read([(number, offset, length)])[0]
@@ -135,10 +161,12 @@ def parquet_records(
     """The rows or row groups of Parquet files. It needs pyarrow. The first use on a machine builds an index of the footers.
 
     files: a file, a directory of `.parquet` files, a pattern such as `train-*.parquet`, or a list of these.
-    columns: only these are fetched. `"meta.url"` names a field of a struct. By default, all.
+    columns: only these are fetched. `"meta.url"` names a field of a struct, and `"lang"` the value of a directory `lang=en`.
+        By default, all that the files store.
     rows: a sample is a dict, as from `Table.to_pylist`. Shuffle these with `ResumableSampler`, which decodes a group once.
         By default, a sample is a `pyarrow.Table`, as from `ParquetFile.read_row_group`.
-    window_groups: the row groups whose rows are shuffled together. A rank keeps twice as many. By default, 4 to 16.
+    window_groups: the row groups whose rows are shuffled together. A rank keeps twice as many. By default, the
+        sampler chooses: the windows of all its sources have up to 256 MiB of rows, and at least 4 groups each.
     index_dir: the URL of a directory through which machines share the index.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
@@ -157,7 +185,7 @@ def parquet_records(
 
     index = derived_index(agent, index_name(agent, ["parquet", chosen], found), index_dir, lambda: sum(lengths()), build)
     groups = _RowGroupIndex(agent, found, chosen, index)
-    return groups._rows(window_groups) if rows else groups
+    return groups._rows(window_groups and int(window_groups)) if rows else groups
 
 
 def _read_ends(agent: Agent, files: list[tuple[str, IndexedFile]], lengths: list[int], skipped: int) -> list[bytes]:
@@ -192,7 +220,8 @@ def _write_index(
         with _naming(f"the footer of {file}"):
             metadata = parsed(footer)
             head, tail, bounds = split(footer)
-        leaves = _chosen_leaves(file, metadata.schema, columns)
+        _chosen_partitions(file, metadata, columns)
+        leaves = _chosen_leaves(metadata.schema, columns)
         footer_offset = version.size - TRAILER_BYTES - len(footer)
 
         groups = []
@@ -214,14 +243,27 @@ def _write_index(
     return {"files": summaries, "row_starts": writer.append(row_starts.tobytes())}
 
 
-def _chosen_leaves(file: str, schema: Any, columns: list[str] | None) -> list[int]:
+def _chosen_leaves(schema: Any, columns: list[str] | None) -> list[int]:
     """The numbers of the columns of the file that make up the chosen ones."""
-    paths = [f"{schema.column(number).path}." for number in range(len(schema))]
     prefixes = ("",) if columns is None else tuple(f"{name}." for name in columns)
-    for name, prefix in zip(columns or (), prefixes):
-        if not any(path.startswith(prefix) for path in paths):
-            raise ValueError(f"{file} has no column {name!r}, only {', '.join(schema.to_arrow_schema().names)}")
-    return [number for number, path in enumerate(paths) if path.startswith(prefixes)]
+    return [number for number in range(len(schema)) if f"{schema.column(number).path}.".startswith(prefixes)]
+
+
+def _chosen_partitions(file: str, metadata: Any, columns: list[str] | None) -> dict[str, str | None]:
+    """The chosen columns that only the path of the file has. Raises ValueError for any other, which pyarrow would ignore."""
+    if columns is None:
+        return {}
+    from pyarrow.parquet import ParquetFile
+
+    # A dot may also be a part of a name.
+    paths = ParquetFile(io.BytesIO(), metadata=metadata).reader.column_paths
+    stored = {".".join(path[: end + 1]) for path in paths for end in range(len(path))}
+    partitions = partitions_of(file)
+    for name in columns:
+        if name not in stored and name not in partitions:
+            present = dict.fromkeys([*(path[0] for path in paths), *partitions])
+            raise ValueError(f"{file} has no column {name!r}, only {', '.join(present)}")
+    return {name: partitions[name] for name in columns if name not in stored}
 
 
 def _spans_of(chunks: Iterable[Any]) -> list[list[int]]:

@@ -1,7 +1,8 @@
 """`RowCache`: the decoded row groups of one rank. Its DataLoader workers share them, so only one decodes each group.
 
 They are in an anonymous memory file, which needs no room in /dev/shm. The kernel frees it and its locks after any kill.
-Region 0 assigns the further regions to groups. Each of those has the number of its group, offsets, and pickled rows.
+Region 0 has the reserved capacity, and assigns the further regions to groups. Each of those has the number of its group,
+offsets, and pickled rows.
 """
 
 from __future__ import annotations
@@ -47,6 +48,15 @@ class RowCache:
             self._file = _MemoryFile(_anonymous_file())
             self._owner = os.getpid()
         return self._file.descriptor
+
+    def reserve(self, capacity: int) -> None:
+        """For workers that are running. A StatefulDataLoader starts them before its sampler loads a state."""
+        with _thread_lock:
+            _write(self.descriptor(), _NUMBER.pack(capacity), 0)
+
+    def reserved(self) -> int:
+        with _thread_lock:
+            return _number_at(self.descriptor(), 0)
 
     def rows(self, wanted: Mapping[int, Sequence[int]], capacity: int, decode: Callable[[int], Any]) -> dict[int, list[Any]]:
         """The wanted rows of each group. `decode` returns the table of a group that is not among the last `capacity`."""
@@ -101,8 +111,8 @@ def _assign_regions(file: int, groups: Iterable[int], capacity: int) -> list[tup
     """Each group with the start of its region. A new group evicts the least recently used one."""
     fcntl.lockf(file, fcntl.LOCK_EX, 1)
     try:
-        length = int.from_bytes(os.pread(file, _NUMBER.size, 0), sys.byteorder)
-        regions = pickle.loads(os.pread(file, length, _NUMBER.size)) if length else {}
+        length = _number_at(file, _NUMBER.size)
+        regions = pickle.loads(os.pread(file, length, 2 * _NUMBER.size)) if length else {}
         assigned = []
         for group in sorted(groups, key=regions.__contains__, reverse=True):
             if group in regions or len(regions) >= capacity:
@@ -111,7 +121,7 @@ def _assign_regions(file: int, groups: Iterable[int], capacity: int) -> list[tup
                 regions[group] = len(regions) + 1
             assigned.append((group, regions[group] * _REGION_BYTES))
         content = pickle.dumps(regions)
-        _write(file, _NUMBER.pack(len(content)) + content, 0)
+        _write(file, _NUMBER.pack(len(content)) + content, _NUMBER.size)
         return assigned
     finally:
         fcntl.lockf(file, fcntl.LOCK_UN, 1)
@@ -133,6 +143,10 @@ def _store(file: int, start: int, group: int, table: Any) -> None:
 def _load(file: int, start: int, row: int) -> Any:
     offset, end = _BOUNDS.unpack(os.pread(file, _BOUNDS.size, start + _NUMBER.size * (row + 1)))
     return pickle.loads(os.pread(file, end - offset, offset))
+
+
+def _number_at(file: int, offset: int) -> int:
+    return int.from_bytes(os.pread(file, _NUMBER.size, offset), sys.byteorder)
 
 
 def _write(file: int, content: bytes, offset: int) -> None:

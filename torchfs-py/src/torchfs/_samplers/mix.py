@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import accumulate, count
+from itertools import accumulate, count, zip_longest
 from typing import Any, NamedTuple
 
 from torchfs._datasets.fingerprints import fingerprint
@@ -155,11 +155,20 @@ class Mix:
             )
         return found
 
-    def check_windows(self, saved: Mix, found: list[int | None]) -> None:
-        """Raises ValueError if a source would resume in another order."""
-        for number, (at, source) in enumerate(zip(found, self.sources)):
-            if at is not None and (window := (saved.sources + saved.absent)[at].window) != source.window:
-                raise ValueError(f"the window of source {number} was {window or 'none'}, and is {source.window or 'none'}")
+    def resumed_orders(
+        self, found: list[int | None], orders: Sequence[GroupOrder | None], trees: Callable[[], list[Node]]
+    ) -> list[GroupOrder | None]:
+        """`orders` with the windows of this saved mix. Raises ValueError if a source would resume in another order."""
+        resumed = list(orders)
+        for number, (at, order) in enumerate(zip_longest(found, orders)):
+            if at is None:
+                continue
+            saved = (self.sources + self.absent)[at].window
+            if order and order.description != saved:
+                order = resumed[number] = order.as_saved(trees()[number], saved)
+            if saved != (window := order.description if order else ""):
+                raise ValueError(f"the window of source {number} was {saved or 'none'}, and is {window or 'none'}")
+        return resumed
 
     def continues(self, saved: Mix) -> bool:
         """Whether each place has the sample that it has in `saved`."""
