@@ -32,7 +32,8 @@ COUNT = 3 * STEP
 URL = "torchfs:///composed"
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:'set_vital' is deprecated", "ignore:torchfs.*(Unknown|prefetched|TorchFS mount|only from files)"
+    "ignore:'set_vital' is deprecated",
+    "ignore:torchfs.*(Unknown|prefetched|TorchFS mount|only from files|samples and .* paths|were not found)",
 )
 
 
@@ -87,6 +88,34 @@ class Twice(Transformed):
         return self.base[index % len(self.base)]
 
 
+class Limited:
+    """It lists more files than it has samples."""
+
+    def __init__(self, directory):
+        self.samples = [f"{directory}/{name}" for name in torchfs.listing(directory)]
+
+    def __len__(self):
+        return len(self.samples) - STEP
+
+    def __getitem__(self, index):
+        return torchfs.read_many([self.samples[range(len(self))[index]]])[0]
+
+
+class Crops(Limited):
+    """It lists fewer."""
+
+    def __len__(self):
+        return len(self.samples) + STEP
+
+    def __getitem__(self, index):
+        return torchfs.read_many([self.samples[index * len(self.samples) // len(self)]])[0], index
+
+
+class ShortSubset(Subset):
+    def __len__(self):
+        return len(self.indices) - 1
+
+
 class Unknown:
     def __len__(self):
         return STEP
@@ -118,14 +147,16 @@ def composed(choose, root, depth, has_rows=False):
     if depth == 0:
         source = f"{root}/{choose.choice('abc')}"
         if has_rows:
-            rows = torchfs.parquet_records(f"{source}.parquet", rows=True, window_groups=choose.randint(1, 3))
+            rows = torchfs.parquet_records(f"{source}.parquet", rows=True, window_groups=choose.choice([1, 2, 3, None]))
             return torchfs.record_dataset(rows)
-        kind = choose.choice([torchfs.file_dataset, LazyHandle, None])
+        kind = choose.choice([torchfs.file_dataset, LazyHandle, Limited, Crops, None])
         return kind(source) if kind else torchfs.record_dataset(torchfs.line_records(f"{source}.txt"))
     base = composed(choose, root, depth - 1, has_rows)
-    kind = choose.choice([Transformed, Transformed, Twice, Subset, Fold, ConcatDataset, torchfs.concat_dataset])
+    kind = choose.choice([Transformed, Transformed, Twice, Subset, ShortSubset, Fold, ConcatDataset, torchfs.concat_dataset])
     if kind in (Transformed, Twice):
         return kind(base)
+    if kind is ShortSubset:
+        return kind(base, [*choose.sample(range(len(base)), len(base)), 0])
     if kind in (Subset, Fold):
         return kind(base, choose.sample(range(len(base)), STEP * choose.randint(2, len(base) // STEP)))
     return kind([base, Unknown() if choose.random() < 0.2 else composed(choose, root, choose.randrange(depth))])
@@ -288,6 +319,40 @@ def test_an_interrupted_job_neither_skips_nor_repeats_a_row(seed, local):
         assert all(Counter(seen[start : start + len(plain)]) == expected for start in range(0, len(seen), len(plain)))
 
 
+@pytest.mark.parametrize("seed", ROW_SEEDS)
+def test_each_loop_has_each_index_once(seed, local):
+    choose = random.Random(seed)
+    for _ in range(5):
+        parts = [composed(choose, local, choose.randint(0, 2), has_rows) for has_rows in (True, False, False)]
+        dataset = ConcatDataset(choose.sample(parts, len(parts)))
+        ranks = choose.randint(1, 3)
+        samplers = [ResumableSampler(dataset, ranks, rank, seed=seed) for rank in range(ranks)]
+        for _ in range(2):
+            assert sorted(chain.from_iterable(samplers)) == list(range(len(dataset)))
+
+
+@pytest.mark.parametrize("seed", ROW_SEEDS)
+def test_batches_of_sorted_rows_are_mixed_as_by_a_full_shuffle(seed, tmp_path):
+    choose = random.Random(seed)
+    classes = choose.choice([10, 30])
+    labels = sorted(choose.choices(range(classes), k=3000))
+    cuts = [0, *sorted(choose.sample(range(1, len(labels)), choose.randint(0, 2))), len(labels)]
+    parts = []
+    for start, end in zip(cuts, cuts[1:]):
+        path = tmp_path / f"{start}.parquet"
+        pyarrow.parquet.write_table(pyarrow.table({"label": labels[start:end]}), path, row_group_size=choose.choice([20, 100]))
+        parts.append(torchfs.record_dataset(torchfs.parquet_records(path, rows=True)))
+    dataset = choose.choice([Transformed, lambda whole: whole])(torchfs.concat_dataset(parts))
+
+    def classes_in_a_batch(indices):
+        batches = list(BatchSampler(indices, 50, drop_last=True))
+        return sum(len({labels[index] for index in batch}) for batch in batches) / len(batches)
+
+    ranks = choose.randint(1, 3)
+    ours = classes_in_a_batch(ResumableSampler(dataset, ranks, choose.randrange(ranks), seed=seed))
+    assert ours > 0.95 * classes_in_a_batch(choose.sample(range(len(labels)), len(labels)))
+
+
 def plain_samples(sampler):
     while True:
         yield from (sampler.dataset[index] for index in sampler)
@@ -322,3 +387,33 @@ def test_an_interrupted_packer_gets_the_tokens_of_the_plain_documents(seed, loca
             assert tokens == list(islice(expected, shape["length"]))
             assert positions == [before + 1 if token else 0 for token, before in zip(tokens, [-1, *positions])]
             assert labels == [-100, *(token or -100 for token in tokens[1:])]
+    with pytest.warns(RuntimeWarning, match="this loop is empty"):
+        assert not list(loader)
+
+
+@pytest.mark.parametrize("seed", [*SEEDS[::3], *ROW_SEEDS[::2]])
+def test_each_validation_has_each_document_once_in_equally_many_steps(seed, local):
+    choose = random.Random(seed)
+    ranks = choose.randint(1, 3)
+    length = choose.choice([4, 16])
+    options = {"length": length, "batch_size": choose.randint(1, 3), "num_workers": choose.choice([0, 0, 0, 2])}
+    depth = choose.randint(0, 2)
+    dataset, plain = (composed(random.Random(seed), root, depth, seed in ROW_SEEDS) for root in (f"{URL}@v1", local))
+
+    documents = []
+    steps = set()
+    for rank in range(ranks):
+        sampler = ResumableSampler(dataset, ranks, rank, shuffle=seed % 4 == 0, drop_last=True)
+        loader = torchfs.PackedLoader(sampler, lambda sample: [-1, *tokenize(sample)[1:]], validation=True, **options)
+        # As in a sanity check.
+        list(islice(loader, 1))
+        first, second = ([[batch[name].flatten().tolist() for name in ("input_ids", "labels")] for batch in loader] for _ in "12")
+        assert first == second
+        steps |= {len(first), len(loader)}
+        for tokens, labels in first:
+            assert labels == [token if token > 0 and at % length else -100 for at, token in enumerate(tokens)]
+            for token in filter(None, tokens):
+                documents += [[]] if token == -1 else []
+                documents[-1].append(token)
+    assert len(steps) == 1
+    assert sorted(documents) == sorted([-1, *tokenize(plain[index])[1:]] for index in range(len(plain)))

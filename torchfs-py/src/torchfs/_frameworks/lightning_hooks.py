@@ -7,9 +7,12 @@ import weakref
 from functools import partial
 from typing import Any
 
+import torch.distributed as dist
+
 from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import check_writable
 from torchfs._orders.loaders import Role, Training, torch_loader
+from torchfs._orders.packing import PackedLoader
 from torchfs.resumable import is_resumable, resume_lightning
 
 
@@ -49,6 +52,18 @@ class LightningHooks:
         # Among several loaders, this raises an error: one count of batches cannot be corrected for all of them.
         if trainer.ckpt_path is not None and any(map(is_resumable, trainer.fit_loop._combined_loader.flattened)):
             resume_lightning(trainer)
+        for loader in _packed_loaders(trainer).values():
+            loader._is_gathered = True
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Lightning calls it on all ranks, and keeps the states of the first one's loaders."""
+        if trainer.world_size == 1:
+            return
+        for place in _packed_loaders(trainer):
+            states = checkpoint["loops"]["fit_loop"]["state_dict"]["combined_loader"]
+            of_ranks: list[Any] = [None] * dist.get_world_size()
+            dist.all_gather_object(of_ranks, states[place])
+            states[place] = {key: value for state in of_ranks for key, value in state.items()}
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._end()
@@ -60,6 +75,14 @@ class LightningHooks:
         training, self._training = self._training, None
         if training:
             training.withdraw()
+
+
+def _packed_loaders(trainer: Any) -> dict[int, PackedLoader]:
+    """By their place among the training loaders that have a state."""
+    combined = trainer.fit_loop._combined_loader
+    loaders = [] if combined is None else combined.flattened
+    stateful = (each for each in loaders if hasattr(each, "state_dict") and hasattr(each, "load_state_dict"))
+    return {place: each for place, each in enumerate(stateful) if isinstance(each, PackedLoader)}
 
 
 def _saves(callback: Any) -> bool:
@@ -88,7 +111,8 @@ def _role_of(reference: weakref.ref[Any], loader: Any) -> Role | None:
     combined: Any = loop and loop._combined_loader
     loaders = [] if combined is None else combined.flattened
     place = next((place for place, each in enumerate(loaders) if torch_loader(each) is loader), None)
-    if place is None:
+    # A PackedLoader announces itself, and its steps are not the batches of its documents.
+    if place is None or isinstance(loaders[place], PackedLoader):
         return None
     label = "train" if trainer.training else "test" if trainer.testing else "predict" if trainer.predicting else "validation"
     if len(loaders) > 1:

@@ -210,6 +210,10 @@ def register(dataset: Any, request: Request) -> None:
     install()
 
 
+def is_registered(dataset: Any) -> bool:
+    return _requests.get(dataset) is not None
+
+
 def torch_loader(loader: Any) -> Any | None:
     """The DataLoader that does the work for a loader of Accelerate, Fabric, XLA, timm or webdataset."""
     attributes = getattr(loader, "__dict__", {})

@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import copy
 import json
+import sys
 import zlib
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from torchfs._orders.loaders import announce
+from torchfs._orders.document_orders import announce_documents
+from torchfs._orders.packed_batch import flash_attention_bounds, has_flash_attention, packed_batch
 from torchfs._orders.samples import whole
 from torchfs._samplers.mix import Mix
+from torchfs.notices import FRAMEWORKS, package_of, warn
 from torchfs.resumable import ResumableSampler
 
 _DOCUMENTS_PER_TASK = 64
 # A rank fails after so many epochs in a row without a token.
 _EMPTY_EPOCHS_MAX = 16
-# The default `ignore_index` of PyTorch's losses.
-_NO_LABEL = -100
+
+_SAVING_ADVICE = "each rank must save its own state, as with torch.distributed.checkpoint or Lightning's AnnounceCallback"
+
+# The number of a document in its pass, its tokens, and how many of those are used already.
+_Document = tuple[int, "array[int]", int]
 
 
 class _Cursor(NamedTuple):
@@ -35,16 +43,30 @@ class _Cursor(NamedTuple):
 
 
 class PackedLoader:
-    """Packs the documents of a sampler into batches of sequences, without padding. It announces their order.
+    """Packs the documents of a sampler into batches of sequences, for pretraining. It announces their order.
 
     A batch has three tensors of shape `(batch_size, length)`: `input_ids`; `position_ids`, which restart at 0 with each
     document and sequence; and `labels`, which are the tokens, with -100 at those starts.
+    Call a model of transformers as `model(**batch, use_cache=False)`. With a cache, documents see each other.
 
-    sampler: the order of the documents. The loader uses a copy, and continues through its epochs.
+    sampler: the order of the documents. The loader uses a copy, and continues through its epochs. Save the loader's state.
     tokenize: returns the token ids of a sample, with any separator. It must be deterministic. None if samples are tokens.
     steps: the batches of each rank in the whole run. `step` counts those that were yielded, also before a resume.
+    validation: in place of `steps`. Each loop then has each document once, and all ranks take `len(loader)` steps. Batches end
+        with padding, whose labels are -100. All ranks must make this loader together, because they count their tokens.
+    flash_attention: whether a batch also has `cu_seq_lens_q`, `cu_seq_lens_k`, `max_length_q` and `max_length_k`, without which
+        flash attention joins the documents of several sequences. By default, if `batch_size` is above 1 and transformers has
+        loaded such a kernel.
     options: for the DataLoader of the documents, such as `num_workers`. They do not change the batches.
     """
+
+    # The tokens of this rank in a loop, for validation.
+    _validation_tokens: int | None = None
+    _flash_attention: bool | None = None
+    # The program's sampler, with its epoch and its number of loads when it was copied.
+    _original: tuple[ResumableSampler, tuple[int, int]] | None = None
+    # Whether a callback joins the states of all ranks.
+    _is_gathered = False
 
     def __init__(
         self,
@@ -53,21 +75,28 @@ class PackedLoader:
         *,
         length: int,
         batch_size: int,
-        steps: int,
+        steps: int | None = None,
+        validation: bool = False,
+        flash_attention: bool | None = None,
         **options: Any,
     ) -> None:
         if not isinstance(sampler, ResumableSampler):
             raise TypeError(f"PackedLoader takes a ResumableSampler, not a {type(sampler).__name__}")
+        if (steps is None) != bool(validation):
+            raise TypeError("PackedLoader takes either steps= to train, or validation=True to read each document once")
+        if validation and sampler._mix and (len(sampler._mix.sources) > 1 or sampler._length() != len(sampler.dataset)):
+            raise ValueError("validation=True reads each document once, so its sampler takes neither weights nor epoch_samples")
         if sampler._length() < sampler.num_replicas:
             raise ValueError(f"an epoch has {sampler._length()} documents, which is too few for {sampler.num_replicas} ranks")
         if options.get("drop_last") or not options.get("in_order", True):
             raise ValueError("drop_last=True and in_order=False would lose documents")
         self._length = _positive("length", length)
         self._batch_size = _positive("batch_size", batch_size)
-        self._steps = _positive("steps", steps)
+        self._steps = 0 if validation else _positive("steps", steps)
+        self._flash_attention = flash_attention
         self.step = 0
 
-        self._cursor = _Cursor(dict(sampler.state_dict()))
+        self._cursor = _Cursor(dict(sampler._position()))
         self._sampler = copy.copy(sampler)
         # The ranks need not end an epoch together.
         self._sampler.pad = self._sampler.drop_last = False
@@ -78,43 +107,41 @@ class PackedLoader:
         # With its own generator, the start of an epoch does not change the random numbers of the model.
         options = {"generator": torch.Generator(), "persistent_workers": bool(options.get("num_workers")), **options}
         collate = partial(_tokenized, tokenize)
-        self._loader = announce(
-            DataLoader(sampler.dataset, _DOCUMENTS_PER_TASK, sampler=self._sampler, collate_fn=collate, **options)
-        )
+        self._loader = DataLoader(sampler.dataset, _DOCUMENTS_PER_TASK, sampler=self._sampler, collate_fn=collate, **options)
+        announce_documents(self._loader)
+        if validation:
+            self._count_steps()
+        else:
+            sampler._is_packed = True
+            self._original = sampler, (sampler.epoch, sampler._loads)
 
     def __len__(self) -> int:
         return self._steps
 
     def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
         self._generation += 1
-        generation = self._generation
-        documents = self._documents(self._cursor)
-        document = array("q")
-        number = used = checksum = 0
-        while self.step < self._steps:
-            if generation != self._generation:
-                raise RuntimeError("torchfs: the loader has loaded a state or begun another loop: iterate over it again")
-            tokens = array("q")
-            starts = []
-            while missing := self._batch_size * self._length - len(tokens):
-                while used == len(document):
-                    number, document, used = next(documents)
-                    checksum = zlib.crc32(document)
-                starts.append(len(tokens))
-                tokens += document[used : used + missing]
-                used = min(used + missing, len(document))
-
-            self._cursor = _Cursor(dict(self._sampler._state(number)), used, checksum)
-            self.step += 1
-            yield _batch(tokens, starts, self._length)
+        tokens = self._validation_tokens
+        yield from self._training_batches() if tokens is None else self._validation_batches(tokens)
 
     def state_dict(self) -> dict[str, str]:
-        """The position of this rank, under a key of its own. Each rank must save it, as `torch.distributed.checkpoint` does."""
+        """The position of this rank, under a key of its own. Each rank must save it, as `torch.distributed.checkpoint` does.
+
+        With `validation`, it is empty.
+        """
+        if self._validation_tokens is not None:
+            return {}
+        caller = package_of(sys._getframe(1).f_globals.get("__name__"))
+        if caller in FRAMEWORKS and self._sampler.num_replicas > 1 and not self._is_gathered:
+            warn(f"{caller} saves the PackedLoader of only one rank, so this checkpoint cannot resume it: {_SAVING_ADVICE}")
         fields = {"ranks": self._sampler.num_replicas, "step": self.step, "cursor": self._cursor._asdict()}
         return {self._key: json.dumps(fields)}
 
     def load_state_dict(self, state: Mapping[str, str]) -> None:
         """Takes the state of this rank, or the union of all. Raises ValueError for another number of ranks or other data."""
+        if self._validation_tokens is not None:
+            if state:
+                raise ValueError("with validation=True, each loop begins at the first document, so there is no position to load")
+            return
         try:
             fields = json.loads(state.get(self._key) or next(iter(state.values())))
             cursor = _Cursor(**fields["cursor"])
@@ -125,7 +152,7 @@ class PackedLoader:
         if ranks != self._sampler.num_replicas:
             raise ValueError(f"the state is of {ranks} ranks, and cannot resume with {self._sampler.num_replicas}")
         if self._key not in state:
-            raise ValueError(f"the state lacks {self._key}: each rank must save its own, as with torch.distributed.checkpoint")
+            raise ValueError(f"the state lacks {self._key}: {_SAVING_ADVICE}")
 
         trial = copy.copy(self._sampler)
         trial.load_state_dict(cursor.sampler)
@@ -135,8 +162,70 @@ class PackedLoader:
         self.step = step
         self._generation += 1
 
-    def _documents(self, cursor: _Cursor) -> Iterator[tuple[int, array[int], int]]:
-        """Yields the number of each document in its pass, its tokens, and how many of those are used already."""
+    def _training_batches(self) -> Iterator[dict[str, torch.Tensor]]:
+        if self._original and (self._original[0].epoch, self._original[0]._loads) != self._original[1]:
+            warn("a PackedLoader reads a copy of its sampler, so it ignores a later set_epoch or load_state_dict of that")
+        if self.step >= self._steps:
+            warn(
+                f"this loop is empty, because the PackedLoader has yielded all its {self._steps} steps. "
+                "To train further, raise steps=. To read the same documents in each loop, pass validation=True"
+            )
+        generation = self._generation
+        packer = _Packer(self._documents(self._cursor))
+        while self.step < self._steps:
+            self._check_generation(generation)
+            tokens, starts = packer.take(self._batch_size * self._length)
+            self._cursor = _Cursor(dict(self._sampler._state(packer.number)), packer.used_tokens, packer.checksum)
+            self.step += 1
+            yield self._batch(tokens, starts)
+
+    def _validation_batches(self, total_tokens: int) -> Iterator[dict[str, torch.Tensor]]:
+        generation = self._generation
+        packer = _Packer((0, array("q", content), 0) for content in self._whole_epoch())
+        self.step = 0
+        while self.step < self._steps:
+            self._check_generation(generation)
+            # The steps get equally many tokens, because a batch without a label has the loss NaN.
+            first, end = (total_tokens * step // self._steps for step in (self.step, self.step + 1))
+            tokens, starts = packer.take(end - first)
+            self.step += 1
+            if len(tokens) < end - first or (self.step == self._steps and packer.take(1)[0]):
+                raise ValueError("the documents have other tokens than the loader has counted: tokenize must be deterministic")
+            yield self._batch(tokens, starts)
+
+    def _check_generation(self, generation: int) -> None:
+        if generation != self._generation:
+            raise RuntimeError("torchfs: the loader has loaded a state or begun another loop: iterate over it again")
+
+    def _batch(self, tokens: array[int], starts: list[int]) -> dict[str, torch.Tensor]:
+        batch = packed_batch(tokens, starts, (self._batch_size, self._length))
+        is_needed = self._batch_size > 1 and has_flash_attention()
+        if is_needed if self._flash_attention is None else self._flash_attention:
+            batch.update(flash_attention_bounds(batch["position_ids"]))
+        return batch
+
+    def _count_steps(self) -> None:
+        """The rank with the most tokens decides. Without a process group of these ranks, each counts for all."""
+        sampler = self._sampler
+        own_rank = sampler.rank
+        counts = [0] * sampler.num_replicas
+        is_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() == len(counts) > 1
+        for rank in [own_rank] if is_group else range(len(counts)):
+            sampler.rank = rank
+            counts[rank] = sum(map(len, self._whole_epoch())) // array("q").itemsize
+        sampler.rank = own_rank
+        self._validation_tokens = counts[own_rank]
+        if is_group:
+            dist.all_gather_object(counts, self._validation_tokens)
+        if not max(counts):
+            raise ValueError("the documents have no token, so there is nothing to validate")
+        self._steps = -(-max(counts) // (self._batch_size * self._length))
+
+    def _whole_epoch(self) -> Iterator[bytes]:
+        self._sampler._move(self._sampler.epoch, 0)
+        return chain.from_iterable(self._loader)
+
+    def _documents(self, cursor: _Cursor) -> Iterator[_Document]:
         self._sampler.load_state_dict(cursor.sampler)
         used = cursor.used_tokens
         empty_epochs = 0
@@ -153,6 +242,30 @@ class PackedLoader:
         raise ValueError(f"the documents of {self._key} had no token in {_EMPTY_EPOCHS_MAX} epochs")
 
 
+class _Packer:
+    """Cuts documents into stretches of tokens. Its attributes describe the last document of which it has given tokens."""
+
+    def __init__(self, documents: Iterator[_Document]) -> None:
+        self._documents = documents
+        self._document = array("q")
+        self.number = self.used_tokens = self.checksum = 0
+
+    def take(self, count: int) -> tuple[array[int], list[int]]:
+        """So many tokens, or all that remain, and where each document begins among them."""
+        tokens = array("q")
+        starts: list[int] = []
+        while missing := count - len(tokens):
+            while self.used_tokens == len(self._document):
+                if (following := next(self._documents, None)) is None:
+                    return tokens, starts
+                self.number, self._document, self.used_tokens = following
+                self.checksum = zlib.crc32(self._document)
+            starts.append(len(tokens))
+            tokens += self._document[self.used_tokens : self.used_tokens + missing]
+            self.used_tokens = min(self.used_tokens + missing, len(self._document))
+        return tokens, starts
+
+
 def _positive(name: str, number: Any) -> int:
     if (checked := whole(name, number, 1)) is None:
         raise TypeError(f"{name} is a whole number, not None")
@@ -160,6 +273,8 @@ def _positive(name: str, number: Any) -> int:
 
 
 def _tokenized(tokenize: Callable[[Any], Sequence[int]] | None, samples: list[Any]) -> list[bytes]:
+    if tokenize is None and any(isinstance(sample, (bytes, bytearray)) for sample in samples):
+        warn("PackedLoader takes each byte of a sample for a token, even a header: decode it in tokenize, or pass tokenize=list")
     documents = []
     for sample in samples:
         tokens: Any = sample if tokenize is None else tokenize(sample)
@@ -168,12 +283,3 @@ def _tokenized(tokenize: Callable[[Any], Sequence[int]] | None, samples: list[An
         except TypeError:
             raise TypeError(f"tokenize must return a flat sequence of token ids, not {tokens!r:.80}") from None
     return documents
-
-
-def _batch(tokens: array[int], starts: list[int], length: int) -> dict[str, torch.Tensor]:
-    input_ids = torch.frombuffer(tokens, dtype=torch.int64).view(-1, length).clone()
-    is_start = torch.zeros_like(input_ids)
-    is_start.view(-1)[starts] = 1
-    columns = torch.arange(length, device="cpu")
-    position_ids = columns - (is_start * columns).cummax(1).values
-    return {"input_ids": input_ids, "position_ids": position_ids, "labels": input_ids.masked_fill(position_ids == 0, _NO_LABEL)}
