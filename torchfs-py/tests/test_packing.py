@@ -3,7 +3,7 @@
 import pytest
 import torch
 from torch.utils.data import TensorDataset
-from transformers import LlamaConfig, LlamaForCausalLM
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
 from transformers import modeling_flash_attention_utils as flash
 
 import torchfs
@@ -51,7 +51,7 @@ def attend(*tensors, **_):
     return torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True).transpose(1, 2)
 
 
-def attend_within_bounds(*tensors, cu_seqlens_q, cu_seqlens_k, max_seqlen_q, max_seqlen_k):
+def attend_within_bounds(*tensors, cu_seqlens_q, cu_seqlens_k, max_seqlen_q, max_seqlen_k, **_):
     lengths = cu_seqlens_q.diff().tolist()
     assert cu_seqlens_q.dtype == torch.int32 and cu_seqlens_q.equal(cu_seqlens_k) and max_seqlen_q == max_seqlen_k == max(lengths)
     return torch.cat([attend(*(each[None] for each in parts))[0] for parts in zip(*(each.split(lengths) for each in tensors))])
@@ -64,7 +64,7 @@ def test_attention_stays_within_a_document(attention, options, monkeypatch):
     for name in ("_loaded_implementation", "_flash_fn", "_flash_varlen_fn"):
         monkeypatch.setattr(flash, name, None)
     monkeypatch.setattr(flash, "_lazy_imports", lambda *_, **__: (attend, attend_within_bounds, None, None, None))
-    monkeypatch.setattr(LlamaForCausalLM, "_flash_attn_can_dispatch", lambda *_, **__: True)
+    monkeypatch.setattr(PreTrainedModel, "_flash_attn_can_dispatch", lambda *_, **__: True)
     monkeypatch.setattr("transformers.modeling_utils.is_kernels_available", lambda: False)
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}

@@ -269,9 +269,6 @@ class ResumableSampler(DistributedSampler):
         """
         if self._is_packed:
             warn("a PackedLoader reads a copy of this sampler, so this state restarts the data: save the state of the loader")
-        return self._position()
-
-    def _position(self) -> dict[str, Any]:
         if not self._drawn and worker_copies.is_left_behind(self):
             raise RuntimeError(
                 "the workers of the DataLoader read copies of this sampler: "

@@ -96,8 +96,11 @@ class PackedLoader:
         self._flash_attention = flash_attention
         self.step = 0
 
-        self._cursor = _Cursor(dict(sampler._position()))
+        was_packed = sampler._is_packed
+        sampler._is_packed = False
+        self._cursor = _Cursor(dict(sampler.state_dict()))
         self._sampler = copy.copy(sampler)
+        sampler._is_packed = was_packed or not validation
         # The ranks need not end an epoch together.
         self._sampler.pad = self._sampler.drop_last = False
         self._key = f"rank {sampler.rank}"
@@ -112,7 +115,6 @@ class PackedLoader:
         if validation:
             self._count_steps()
         else:
-            sampler._is_packed = True
             self._original = sampler, (sampler.epoch, sampler._loads)
 
     def __len__(self) -> int:
