@@ -6,6 +6,7 @@ import pickle
 import random
 import struct
 from contextlib import nullcontext
+from itertools import product
 from pathlib import Path
 
 import fsspec
@@ -20,6 +21,7 @@ import pyarrow
 import pyarrow.parquet
 
 import torchfs
+from torchfs._client.indexes import FrozenDirectory
 from torchfs._datasets import line_records, line_scan
 
 VECTORS = json.loads((Path(__file__).parents[2] / "torchfs-core/src/snapshot_index/line_vectors.json").read_text())
@@ -220,14 +222,18 @@ def test_other_splits_in_a_directory_get_a_warning(names, warning, agent, nodes,
         assert len(torchfs.jsonl_records(f"{root}/**/*.jsonl")) == len(names)
 
 
-def test_directories_of_splits_get_a_warning(tmp_path):
-    for name in ("train/train/0.png", "train/test tube/0.png", "val/train/0.png"):
-        (tmp_path / name).parent.mkdir(parents=True)
+def test_directories_of_splits_get_a_warning(agent, nodes, monkeypatch, tmp_path):
+    for name in ("train/train/0.png", "train/test tube/0.png", "train.png", "val/train/0.png"):
+        (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
         (tmp_path / name).touch()
-    for kind in torchfs.file_dataset, torchfs.ImageFolder:
-        assert len(kind(tmp_path / "train")) == 2
+    path = f"{new_directory(fsspec.filesystem('torchfs'))}/splits"
+    nodes.run("put", "-r", str(tmp_path), path)
+    nodes.run("snapshot", path, "v1", "--index")
+    monkeypatch.setattr(FrozenDirectory, "select_large", FrozenDirectory.select)
+    for kind, root in product((torchfs.file_dataset, torchfs.ImageFolder), (tmp_path, f"torchfs://{path}@v1")):
+        assert len(kind(f"{root}/train")) == 2
         with pytest.warns(RuntimeWarning, match="the splits train and val"):
-            kind(tmp_path)
+            kind(root)
 
 
 @pytest.mark.parametrize("log", ["_delta_log/00000000000000000001.json", "metadata/v2.metadata.json", ".hoodie/1.commit"])

@@ -11,7 +11,7 @@ from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, refuse_other_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.column_views import is_arrow_dataset
-from torchfs._datasets.foreign_files import warn_of_split_directories
+from torchfs._datasets.foreign_files import has_files_below, warn_of_split_directories
 from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs._datasets.order_lines import path_lines
@@ -63,7 +63,7 @@ class FileDataset(ListsFiles):
         files = files if indexed else files.with_suffixes(wanted)
         if not files:
             warn(f"the dataset of {self.root} has no samples: {walk.why_empty(wanted)}")
-        warn_of_split_directories(self.root, walk.directory)
+        warn_of_split_directories(self.root, lambda name: has_files_below(files, self.root, name))
         if type(self).paths is FileDataset.paths:
             self._listed = files
         else:

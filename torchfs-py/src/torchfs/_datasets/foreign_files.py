@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from torchfs.notices import warn
 
@@ -43,6 +43,13 @@ def warn_of_split_directories(root: str, has_directory: Callable[[str], object])
         held_out = (name for name, split in _SPLITS.items() if split != "train")
         if name := next(filter(has_directory, held_out), None):
             warn(f"the dataset of {root} has the splits train and {name}: to choose one, name its directory")
+
+
+def has_files_below(files: Sequence[str], root: str, name: str) -> bool:
+    """`files` are sorted. It looks at few of them, so a dataset with an index needs neither a listing nor metadata."""
+    directory = os.path.join(root, name, "")
+    at = bisect_left(files, directory)
+    return at < len(files) and files[at].startswith(directory)
 
 
 def warn_of_table_log(directory: str, others: Iterable[str]) -> None:
