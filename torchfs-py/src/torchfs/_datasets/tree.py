@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, TypeVar
 
 from torchfs._client.agent import Agent
@@ -45,8 +45,12 @@ class Node:
         of_leaf: Callable[[Leaf], _Result],
         select: Callable[[_Result, Sequence[int]], _Result],
         join: Callable[[list[_Result], Sequence[int]], _Result],
+        resize: Callable[[_Result, int], _Result] | None = None,
     ) -> _Result:
-        """Combines the results of the leaves. `select` gets the indices of a selection, and `join` the ends of the parts."""
+        """Combines the results of the leaves. `select` gets the indices of a selection, and `join` the ends of the parts.
+
+        `resize` gets the length of a `Resized` node. Without it, the result is that of all entries which the dataset lists.
+        """
         raise NotImplementedError
 
     def walk(self) -> Iterator[Node]:
@@ -77,7 +81,7 @@ class Node:
 
     def paths(self) -> Iterable[str]:
         """The path that the dataset declares for each sample. Raises TypeError if there is none."""
-        return self.fold(Leaf.paths, _selected_paths, lambda parts, _: chain.from_iterable(parts))
+        return self.fold(Leaf.paths, _selected_paths, lambda parts, _: chain.from_iterable(parts), islice)
 
     def first_path(self) -> str | None:
         """A declared path that identifies the mount; None without samples."""
@@ -87,7 +91,7 @@ class Node:
         """The paths of all samples in one listing, if each leaf has one."""
         if any(leaf.listed is None for leaf in self.leaves()):
             return None
-        found = self.fold(_leaf_listing, _selected_listing, _joined_listing)
+        found = self.fold(_leaf_listing, _selected_listing, _joined_listing, _resized_listing)
         return found
 
 
@@ -126,7 +130,7 @@ class Leaf(Node):
     def gather(self, indices: Sequence[int], query: Callable[[Leaf, Sequence[int]], Sequence[_Result]]) -> Sequence[_Result]:
         return query(self, indices)
 
-    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any) -> _Result:
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
         return of_leaf(self)
 
     def leaves(self) -> list[Leaf]:
@@ -189,8 +193,8 @@ class Selection(Node):
         chosen = (int(self.indices[index]) for index in indices)
         return self.whole.gather([index if index >= 0 else index + len(self.whole) for index in chosen], query)
 
-    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any) -> _Result:
-        return select(self.whole.fold(of_leaf, select, join), self.indices)
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
+        return select(self.whole.fold(of_leaf, select, join, resize), self.indices)
 
     def first_path(self) -> str | None:
         return self.whole.first_path()
@@ -212,8 +216,42 @@ class Concatenation(Node):
     def gather(self, indices: Sequence[int], query: Callable[[Leaf, Sequence[int]], Sequence[_Result]]) -> Sequence[_Result]:
         return by_parts(self.ends, indices, lambda part, share: self.parts[part].gather(share, query))
 
-    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any) -> _Result:
-        return join([part.fold(of_leaf, select, join) for part in self.parts], self.ends)
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
+        return join([part.fold(of_leaf, select, join, resize) for part in self.parts], self.ends)
+
+
+@dataclass(eq=False, repr=False)
+class Resized(Node):
+    """A dataset that lists more or fewer entries than it has samples, as with a limit in its `__len__`. Its samples are
+    taken for the first entries.
+    """
+
+    whole: Node
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+    def children(self) -> Sequence[Node]:
+        return [self.whole]
+
+    def gather(self, indices: Sequence[int], query: Callable[[Leaf, Sequence[int]], Sequence[_Result]]) -> Sequence[_Result]:
+        return self.whole.gather(indices, query)
+
+    def fold(self, of_leaf: Callable[[Leaf], _Result], select: Any, join: Any, resize: Any = None) -> _Result:
+        result = self.whole.fold(of_leaf, select, join, resize)
+        return resize(result, self.length) if resize else result
+
+    def paths(self) -> Iterable[str]:
+        return self.whole.paths()
+
+    def first_path(self) -> str | None:
+        return self.whole.first_path()
+
+
+def as_listed(tree: Node) -> Node:
+    """The tree with all entries that its dataset lists, whatever its `__len__` says."""
+    return tree.whole if isinstance(tree, Resized) else tree
 
 
 def entry_path(entry: Any) -> str:
@@ -239,6 +277,10 @@ def _leaf_listing(leaf: Leaf) -> ListedFiles | None:
 
 def _selected_listing(files: ListedFiles | None, indices: Sequence[int]) -> ListedFiles | None:
     return None if files is None else files.subset(indices)
+
+
+def _resized_listing(files: ListedFiles | None, length: int) -> ListedFiles | None:
+    return None if files is None else files.subset(range(min(length, len(files))))
 
 
 def _joined_listing(parts: list[ListedFiles | None], _: Sequence[int]) -> ListedFiles | None:
