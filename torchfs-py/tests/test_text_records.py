@@ -214,12 +214,23 @@ def test_other_splits_in_a_directory_get_a_warning(names, warning, agent, nodes,
     for name in names:
         (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
         (tmp_path / name).write_text("{}")
-    path = f"{new_directory(fsspec.filesystem('torchfs'))}/test"
+    path = f"{new_directory(fsspec.filesystem('torchfs'))}/test-corpus"
     nodes.run("put", "-r", str(tmp_path), path)
     for root in tmp_path, f"torchfs://{path}":
         with pytest.warns(RuntimeWarning, match=warning) if warning else nullcontext():
             assert len(torchfs.jsonl_records(root)) == len(names)
         assert len(torchfs.jsonl_records(f"{root}/**/*.jsonl")) == len(names)
+
+
+@pytest.mark.parametrize("split", ["train", "validation"])
+def test_the_directory_of_one_split_gets_no_warning(split, tmp_path):
+    (tmp_path / split).mkdir()
+    for name in ("books.jsonl", "python-dev.jsonl"):
+        (tmp_path / split / name).write_text("{}")
+    assert len(torchfs.jsonl_records(tmp_path / split)) == 2
+    (tmp_path / split / "train.jsonl").write_text("{}")
+    with pytest.warns(RuntimeWarning, match="validation files"):
+        torchfs.jsonl_records(tmp_path / split)
 
 
 def test_directories_of_splits_get_a_warning(agent, nodes, monkeypatch, tmp_path):

@@ -28,7 +28,9 @@ def warn_of_splits(named: Iterable[str], files: Iterable[str]) -> None:
         below = paths[bisect_left(paths, directory) : bisect_left(paths, f"{directory[:-1]}0")]
         examples = {_split_of(path[len(directory) :]): path for path in reversed(below)}
         split = next((each for each in ("validation", "test") if each in examples), None)
-        if split and len(examples) > 1:
+        # The program has chosen a split, and the word is a part of a name such as "python-dev".
+        is_chosen = os.path.basename(directory[:-1]).lower() in _SPLITS and "train" not in examples
+        if split and len(examples) > 1 and not is_chosen:
             held_out = examples.pop(split)
             warn(
                 f"the index of {directory} has {split} files such as {held_out} beside others such as "
