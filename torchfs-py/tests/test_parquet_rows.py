@@ -289,6 +289,16 @@ def test_a_state_brings_its_window_also_to_running_workers(small_bound, tmp_path
     assert decoded_groups[-1] == 60
 
 
+def test_a_kept_row_costs_the_same_among_many_groups(monkeypatch, tmp_path):
+    dataset = rows_of(write_groups(tmp_path / "0.parquet", [1] * 500))
+    dataset.__getitems__(list(ResumableSampler(dataset)))
+    lengths = []
+    read = os.pread
+    monkeypatch.setattr(os, "pread", lambda file, length, offset: lengths.append(length) or read(file, length, offset))
+    assert dataset[7]["id"] == 7
+    assert sum(lengths) < 200
+
+
 class Repeated:
     def __init__(self, base):
         self.base = base

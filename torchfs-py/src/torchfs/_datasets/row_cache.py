@@ -26,6 +26,8 @@ _REGION_BYTES = 1 << 40
 _NUMBER = struct.Struct("q")
 _BOUNDS = struct.Struct("2q")
 _CONVERTED_ROWS_MAX = 128
+# Offsets in region 0: the number of further regions, a clock, and arrays with a slot for the group and the last use of each.
+_COUNT, _TIME, _GROUPS, _USES = 8, 16, 24, _REGION_BYTES // 2
 
 _caches: weakref.WeakSet[RowCache] = weakref.WeakSet()
 # A file lock does not exclude the threads of its own process.
@@ -36,6 +38,7 @@ class RowCache:
     def __init__(self, inherited: Any = None) -> None:
         self._file = inherited and _MemoryFile(inherited.detach())
         self._owner: int | None = None
+        self._hints: dict[int, int] = {}
         with _thread_lock:
             _caches.add(self)
 
@@ -63,7 +66,8 @@ class RowCache:
         found = {}
         with _thread_lock:
             file = self.descriptor()
-            waiting = deque((group, start, fcntl.LOCK_NB) for group, start in _assign_regions(file, wanted, capacity))
+            regions = _assign_regions(file, wanted, capacity, self._hints)
+            waiting = deque((group, start, fcntl.LOCK_NB) for group, start in regions)
             while waiting:
                 group, start, flags = waiting.popleft()
                 try:
@@ -107,24 +111,43 @@ def _anonymous_file() -> int:
     return descriptor
 
 
-def _assign_regions(file: int, groups: Iterable[int], capacity: int) -> list[tuple[int, int]]:
-    """Each group with the start of its region. A new group evicts the least recently used one."""
+def _assign_regions(file: int, groups: Iterable[int], capacity: int, hints: dict[int, int]) -> list[tuple[int, int]]:
+    """Each group with the start of its region. A new group evicts the least recently used one.
+
+    hints: where this process last saw each group. It saves a search, which a dataset's wrapper would repeat for each row.
+    """
     fcntl.lockf(file, fcntl.LOCK_EX, 1)
     try:
-        length = _number_at(file, _NUMBER.size)
-        regions = pickle.loads(os.pread(file, length, 2 * _NUMBER.size)) if length else {}
+        count, time = _number_at(file, _COUNT), _number_at(file, _TIME)
+        if len(hints) > 2 * count:
+            hints.clear()
+        found = {group: _slot_of(file, group, count, hints.get(group)) for group in groups}
         assigned = []
-        for group in sorted(groups, key=regions.__contains__, reverse=True):
-            if group in regions or len(regions) >= capacity:
-                regions[group] = regions.pop(group if group in regions else next(iter(regions)))
-            else:
-                regions[group] = len(regions) + 1
-            assigned.append((group, regions[group] * _REGION_BYTES))
-        content = pickle.dumps(regions)
-        _write(file, _NUMBER.pack(len(content)) + content, _NUMBER.size)
+        for group in sorted(found, key=lambda group: found[group] is None):
+            if (slot := found[group]) is None:
+                if count < capacity:
+                    slot, count = count, count + 1
+                else:
+                    uses = array("q", os.pread(file, _NUMBER.size * count, _USES))
+                    slot = uses.index(min(uses))
+                _write(file, _NUMBER.pack(group + 1), _GROUPS + _NUMBER.size * slot)
+            time += 1
+            _write(file, _NUMBER.pack(time), _USES + _NUMBER.size * slot)
+            hints[group] = slot
+            assigned.append((group, (slot + 1) * _REGION_BYTES))
+        _write(file, _NUMBER.pack(count) + _NUMBER.pack(time), _COUNT)
         return assigned
     finally:
         fcntl.lockf(file, fcntl.LOCK_UN, 1)
+
+
+def _slot_of(file: int, group: int, count: int, hint: int | None) -> int | None:
+    if hint is not None and hint < count and _number_at(file, _GROUPS + _NUMBER.size * hint) == group + 1:
+        return hint
+    try:
+        return array("q", os.pread(file, _NUMBER.size * count, _GROUPS)).index(group + 1)
+    except ValueError:
+        return None
 
 
 def _store(file: int, start: int, group: int, table: Any) -> None:
