@@ -18,6 +18,7 @@ from urls import counted, new_directory
 
 # isort: split
 import datasets
+import numpy
 import pyarrow
 import pyarrow.dataset
 import pyarrow.parquet
@@ -226,6 +227,25 @@ def test_the_windows_of_all_sources_fill_one_bound(content, is_mix, small_bound,
     assert 1.2 * BOUND < sum(map(kept_bytes, sources)) < (2.3 if is_mix else 3) * BOUND
 
 
+@pytest.mark.parametrize("values", [
+    pyarrow.array(["a", "m" * 2000, "z"]),
+    pyarrow.array(["p" * 5000]).dictionary_encode(),
+], ids=["text", "category"])
+def test_long_strings_in_a_dictionary_keep_the_bound(values, small_bound, tmp_path):
+    column = values.take([row % len(values) for row in range(6000)])
+    dataset = rows_of(write_columns(tmp_path / "0.parquet", {"value": column}, 30))
+    dataset.__getitems__(list(ResumableSampler(dataset)))
+    assert BOUND < kept_bytes(dataset) < 2.5 * BOUND
+
+
+@pytest.mark.parametrize("kind", [pyarrow.timestamp("us"), pyarrow.timestamp("us", "UTC"), pyarrow.decimal128(22, 2)], ids=str)
+def test_times_and_decimals_keep_the_bound(kind, small_bound, tmp_path):
+    column = pyarrow.array([row % 100 for row in range(60_000)]).cast(kind)
+    dataset = rows_of(write_columns(tmp_path / "0.parquet", {"a": column}, 1000))
+    dataset.__getitems__(list(ResumableSampler(dataset)))
+    assert BOUND < kept_bytes(dataset) < 2.5 * BOUND
+
+
 @pytest.mark.parametrize("groups", [100, 250, 1000, 5000])
 def test_64_ranks_decode_at_most_twice_as_much_as_with_small_windows(groups, small_bound, tmp_path):
     path = write_groups(tmp_path / "0.parquet", [2] * groups, 7000)
@@ -248,6 +268,9 @@ def test_64_ranks_decode_at_most_twice_as_much_as_with_small_windows(groups, sma
     (lambda _, choose: choose.randrange(10), False),
     (lambda _, choose: choose.random() < 0.01, False),
     (lambda *_: "en", False),
+    (lambda _, choose: numpy.uint64(choose.getrandbits(64)), False),
+    (lambda _, choose: decimal.Decimal(choose.randrange(-99, 99)), False),
+    (lambda _, choose: numpy.float16(choose.gauss(0, 1)), False),
 ])
 def test_a_sorted_column_that_the_window_cannot_mix_gets_a_warning(column, is_sorted, small_bound, tmp_path):
     choose = random.Random(0)

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from torchfs._datasets.parquet_statistics import GroupStatistics
+from torchfs._datasets.parquet_statistics import GroupStatistics, string_bytes
 from torchfs._datasets.row_cache import RowCache, worker_count
 from torchfs.notices import warn
 from torchfs.records import Range, RecordIndex
@@ -63,6 +63,11 @@ class GroupedRows(RecordIndex):
         """Those of the group of each row."""
         return self._groups._statistics([group for group, _ in self._locate(positions)])
 
+    def _string_bytes(self, position: int) -> int:
+        """Those in the group of this row, which it fetches."""
+        ((group, _),) = self._locate([position])
+        return string_bytes(self._groups._samples([group])[0])
+
     def _mean_group_bytes(self) -> float:
         return self._groups._uncompressed_bytes() / max(len(self._groups), 1)
 
@@ -111,7 +116,7 @@ class GroupedRows(RecordIndex):
 
         self._decoded_groups += 1
         self._decoded_rows += len(table)
-        self._decoded_bytes += table.nbytes
+        self._decoded_bytes += max(table.nbytes, string_bytes(table)) if self._decoded_groups <= WINDOW_GROUPS_MIN else 0
         self._warn_of_costs()
         return table
 

@@ -74,7 +74,7 @@ class _RowGroupIndex(FileRunsIndex):
             with _naming(f"row group {group} of {file}"):
                 metadata = self._metadata(number, part)
             leaves = _chosen_leaves(metadata.schema, self._columns)
-            found.append(statistics_of(metadata.row_group(0), leaves, partitions_of(file)))
+            found.append(statistics_of(metadata, leaves, partitions_of(file)))
         return found
 
     def _all_ranges(self, positions: Iterable[int]) -> list[list[Range]]:

@@ -17,7 +17,7 @@ from torchfs._samplers.group_order import GroupOrder, row_indexes, wrapped_tree
 from torchfs._samplers.permutation import KeyedPermutation
 from torchfs.notices import warn
 
-# Each batch looks at the list of all groups that are kept.
+# Each group that is decoded takes a search among those that are kept.
 _WINDOW_GROUPS_MAX = 4096
 # The groups of a source whose footers are read.
 _PROBED_GROUPS = 64
@@ -26,9 +26,11 @@ _SPARE_GROUPS = 8
 
 
 class _RowSource:
-    def __init__(self, tree: Node, order: GroupOrder) -> None:
+    def __init__(self, tree: Node, order: GroupOrder, fetched_bytes_max: float = 0) -> None:
+        """fetched_bytes_max: the size of a group that it may decode to check the footers."""
         self._tree = tree
         self.order = order
+        self._fetched_bytes_max = fetched_bytes_max
 
     @cached_property
     def shares(self) -> dict[GroupedRows, float]:
@@ -37,17 +39,28 @@ class _RowSource:
         return {index: len(rows) / len(groups) for index, rows in self._first_rows(groups).items()}
 
     @cached_property
-    def statistics(self) -> list[GroupStatistics]:
+    def _probed_rows(self) -> dict[GroupedRows, list[int]]:
         count = self.order.group_count
-        groups = list(KeyedPermutation(count, 0, 0).samples(range(min(count, _PROBED_GROUPS))))
-        return [each for index, rows in self._first_rows(groups).items() for each in index._statistics(rows)]
+        return self._first_rows(list(KeyedPermutation(count, 0, 0).samples(range(min(count, _PROBED_GROUPS)))))
+
+    @cached_property
+    def statistics(self) -> list[GroupStatistics]:
+        return [each for index, rows in self._probed_rows.items() for each in index._statistics(rows)]
+
+    def _understatement(self) -> float:
+        """The factor by which the strings of one group exceed its estimate. A dictionary stores a repeated one once."""
+        probes = ((index, row) for index, rows in self._probed_rows.items() for row in rows)
+        for (index, row), its in zip(probes, self.statistics):
+            if its.has_dictionary and 0 < its.decoded_bytes <= self._fetched_bytes_max:
+                return max(index._string_bytes(row) / its.decoded_bytes, 1)
+        return 1
 
     @cached_property
     def decoded_bytes(self) -> float:
         probed = sum(each.decoded_bytes for each in self.statistics) / min(self.order.group_count, _PROBED_GROUPS)
         # The probes may miss a few large groups.
         encoded = sum(share * index._mean_group_bytes() for index, share in self.shares.items())
-        return max(probed, encoded, 1) * self.order.group_count
+        return max(probed * self._understatement(), encoded, 1) * self.order.group_count
 
     def default_window(self, budget_bytes: float, ranks: int) -> int:
         count = self.order.group_count
@@ -68,8 +81,10 @@ class _RowSource:
 def row_orders(trees: Sequence[Node], ranks: int, *, shuffle: bool) -> list[GroupOrder | None]:
     """The order of each source that has rows. The default windows share `WINDOW_BYTES` equally, and small ones leave a rest."""
     orders = [GroupOrder.of_rows(tree) if row_indexes(tree) else None for tree in trees]
+    # A source with larger groups has about the smallest window anyway.
+    fetched_bytes_max = WINDOW_BYTES / WINDOW_GROUPS_MIN / max(sum(map(bool, orders)), 1)
     sources = {
-        number: _RowSource(trees[number], order)
+        number: _RowSource(trees[number], order, fetched_bytes_max)
         for number, order in enumerate(orders)
         if shuffle and order and order.has_default_window and order.group_count > WINDOW_GROUPS_MIN
     }
