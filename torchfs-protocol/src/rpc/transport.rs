@@ -41,10 +41,6 @@ const INBOX_BYTES: usize = 16 * 1024;
 /// vectored write.
 const INLINE_BYTES_MAX: usize = 4 * 1024;
 
-/// Payloads from this size on begin at an address from which disks take direct writes.
-const ALIGNED_PAYLOAD_BYTES_MIN: usize = 256 * 1024;
-const PAYLOAD_ALIGN_BYTES: usize = 512;
-
 /// Queued bytes above which the sender has to wait.
 const QUEUED_BYTES_MAX: usize = 256 * 1024;
 
@@ -211,8 +207,6 @@ struct PartialFrame {
     /// Payload bytes that lie in the inbox after the message. They are already copied into `payload`.
     early_bytes: usize,
     payload: Option<Vec<u8>>,
-    /// Unused bytes at the start of `payload`.
-    padding_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -284,7 +278,6 @@ impl<S: AsyncRead + Unpin, In: Incoming, Out> Transport<S, In, Out> {
                     header: FrameHeader::parse(header)?,
                     early_bytes: 0,
                     payload: None,
-                    padding_bytes: 0,
                 })
             }
         };
@@ -299,21 +292,18 @@ impl<S: AsyncRead + Unpin, In: Incoming, Out> Transport<S, In, Out> {
             let payload = match &mut arriving.payload {
                 Some(payload) => payload,
                 None => {
-                    let (payload, padding_bytes) = start_payload(&self.inbox, header);
-                    arriving.padding_bytes = padding_bytes;
-                    arriving.early_bytes = payload.len() - padding_bytes;
+                    let payload = start_payload(&self.inbox, header);
+                    arriving.early_bytes = payload.len();
                     arriving.payload.insert(payload)
                 }
             };
-            let end = arriving.padding_bytes + header.payload_bytes;
-            ready!(poll_payload(&mut self.stream, payload, end, slot.as_deref_mut(), cx))?;
+            ready!(poll_payload(&mut self.stream, payload, header.payload_bytes, slot.as_deref_mut(), cx))?;
         }
         ready!(self.admission.poll_memory(header.bytes(), cx));
         if let Some(slot) = slot {
             slot.release();
         }
-        let area =
-            arriving.payload.take().map(buffer_pool::share).unwrap_or_default().split_off(arriving.padding_bytes);
+        let area = arriving.payload.take().map(buffer_pool::share).unwrap_or_default();
         let used = header.message_bytes + arriving.early_bytes;
         self.arriving = None;
         let wire = codec::decode(&self.inbox[..header.message_bytes], area)?;
@@ -366,16 +356,12 @@ fn poll_inbox<S: AsyncRead + Unpin>(
     Poll::Ready(Ok(Filled::Enough))
 }
 
-/// Returns a buffer for the frame's payloads, with the payload bytes that were read together with the message, and
-/// the length of the padding before them.
-fn start_payload(inbox: &BytesMut, header: FrameHeader) -> (Vec<u8>, usize) {
-    let alignment = if header.payload_bytes < ALIGNED_PAYLOAD_BYTES_MIN { 1 } else { PAYLOAD_ALIGN_BYTES };
-    let mut payload = buffer_pool::take(header.payload_bytes + alignment - 1);
-    let padding_bytes = payload.as_ptr().align_offset(alignment);
-    payload.resize(padding_bytes, 0);
+/// Returns a buffer for the frame's payloads, with the payload bytes that were read together with the message.
+fn start_payload(inbox: &BytesMut, header: FrameHeader) -> Vec<u8> {
+    let mut payload = buffer_pool::take(header.payload_bytes);
     let behind_message = &inbox[header.message_bytes..];
     payload.extend_from_slice(&behind_message[..behind_message.len().min(header.payload_bytes)]);
-    (payload, padding_bytes)
+    payload
 }
 
 fn poll_payload<S: AsyncRead + Unpin>(

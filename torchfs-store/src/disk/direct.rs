@@ -8,7 +8,6 @@
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::fs::File;
-use std::io::IoSlice;
 use std::os::unix::fs::FileExt;
 use torchfs_core::direct_io::{AlignedBuffer, direct_alignment};
 
@@ -31,16 +30,7 @@ pub fn write(file: &File, parts: [&[u8]; 2]) -> std::io::Result<usize> {
     let written = past_page_cache(file, |align| {
         let end = total - total % align;
         let mut buffer = AlignedBuffer::take(BUFFER_BYTES);
-        let head_bytes = parts[0].len().next_multiple_of(align);
-        let body = &parts[1][head_bytes - parts[0].len()..end - parts[0].len()];
-        let mut written = 0;
-        if body.as_ptr().addr().is_multiple_of(align) {
-            let head = &mut buffer[..head_bytes];
-            fill(head, parts, 0);
-            written =
-                rustix::io::retry_on_intr(|| rustix::io::pwritev(file, &[IoSlice::new(head), IoSlice::new(body)], 0))?;
-        }
-        for at in (written..end).step_by(BUFFER_BYTES) {
+        for at in (0..end).step_by(BUFFER_BYTES) {
             let chunk = &mut buffer[..BUFFER_BYTES.min(end - at)];
             fill(chunk, parts, at);
             file.write_all_at(chunk, at as u64)?;

@@ -256,7 +256,11 @@ fn copy_directory(job: &mut Job) -> tempfile::TempDir {
         std::fs::create_dir_all(to).expect("creates");
         for entry in std::fs::read_dir(from).expect("lists").map(|entry| entry.expect("entry")) {
             let (from, to) = (entry.path(), to.join(entry.file_name()));
-            if from.is_dir() { copy(&from, &to) } else { drop(std::fs::copy(from, to).expect("copies")) }
+            if from.is_dir() {
+                copy(&from, &to);
+            } else {
+                std::fs::copy(from, to).expect("copies");
+            }
         }
     }
     let old = std::mem::replace(&mut job.dir, tempfile::tempdir().expect("directory"));
