@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
-from urls import counted, new_directory
+from urls import counted, new_directory, orders_named
 
 # isort: split
 import datasets
@@ -360,3 +360,17 @@ def test_a_part_of_a_name_with_a_dot_is_no_column(tmp_path):
     assert all_of(rows_of(path, columns="observation.state")) == [{"observation.state": 1}]
     with pytest.raises(ValueError, match="no column 'observation', only observation.state, id"):
         rows_of(path, columns=["observation", "id"])
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_groups_that_stay_decoded_are_not_announced_again(agent, workers, tmp_path):
+    url = f"torchfs://{new_directory(fsspec.filesystem('torchfs'))}/0.parquet"
+    fsspec.filesystem("torchfs").put_file(str(write_groups(tmp_path / "0.parquet", [20] * 8)), url)
+    dataset, name = rows_of(url), f"kept{workers}"
+    sampler = ResumableSampler(dataset)
+    loader = torchfs.announce(DataLoader(dataset, 16, sampler=sampler, collate_fn=list, num_workers=workers), name=name)
+    assert sum(map(len, loader)) == 160
+    sampler.set_epoch(1)
+    batches = iter(loader)
+    next(batches)
+    assert not any(order["entries"] for order in orders_named(name) if order["epoch"] > 0)

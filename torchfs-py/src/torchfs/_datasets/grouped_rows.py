@@ -94,7 +94,8 @@ class GroupedRows(RecordIndex):
         return found
 
     def _restart_order(self) -> None:
-        self._announced = {}
+        """If all groups fit, none is evicted, so the decoded ones are not read again."""
+        self._announced = dict.fromkeys(self._cache.groups() if self._kept_groups >= len(self._groups) else ())
 
     def _samples(self, positions: Sequence[int]) -> list[Any]:
         located = self._locate(positions)

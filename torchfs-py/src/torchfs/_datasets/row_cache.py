@@ -61,6 +61,12 @@ class RowCache:
         with _thread_lock:
             return _number_at(self.descriptor(), 0)
 
+    def groups(self) -> list[int]:
+        """Those that are kept, or are being decoded."""
+        with _thread_lock:
+            file = self.descriptor()
+            return [each - 1 for each in array("q", os.pread(file, _NUMBER.size * _number_at(file, _COUNT), _GROUPS))]
+
     def rows(self, wanted: Mapping[int, Sequence[int]], capacity: int, decode: Callable[[int], Any]) -> dict[int, list[Any]]:
         """The wanted rows of each group. `decode` returns the table of a group that is not among the last `capacity`."""
         found = {}
