@@ -327,6 +327,8 @@ fn orders_warming_and_pins_work_and_writes_do_not() {
         let read = fs::read(reader.join(format!("data/{number:03}"))).expect("reads");
         assert!(read == fs::read(source.join(format!("{number:03}"))).expect("reads"), "{number}");
     }
+    // A file counts just after the kernel has got its pages.
+    wait_until("all are counted", || reader.stats()["epochs"][0]["opens"].as_u64() >= Some(FILES as u64));
     let stats = reader.stats();
     let epoch = &stats["epochs"][0];
     assert_eq!((&epoch["opens"], &epoch["misses"]), (&FILES.into(), &0.into()), "{epoch}");

@@ -95,9 +95,12 @@ impl Volume {
     /// Takes the bytes from the memory of the order, or from the cache. If they have not arrived, the file becomes a mark.
     fn store_announced(&self, order: &Option<OrderName>, (place, file): PlacedFile) {
         // A store waits for a request of the same pages. The reader has then counted the file.
-        if self.kernel.store_pages(&self.client, file)
-            && self.pages.with_window(order, |window| window.note_stored(place)) == Some(true)
-        {
+        if !self.kernel.store_pages(&self.client, file) {
+            return;
+        }
+        // A fast reader may have had the pages, and moved the window past them. The order still expects the file then.
+        let is_expected = || self.client.vfs().unread_files(order.as_ref(), place..place + 1) == [Some(file)];
+        if self.pages.with_window(order, |window| window.note_stored(place)) == Some(true) || is_expected() {
             self.client.vfs().count_as_read(file);
             self.opens.add(1);
         }
