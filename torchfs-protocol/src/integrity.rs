@@ -9,8 +9,6 @@
 
 #[cfg(feature = "network")]
 mod file_hashes;
-#[cfg(feature = "page-hashes")]
-mod page_hashes;
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub mod pages;

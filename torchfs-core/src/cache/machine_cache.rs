@@ -11,7 +11,7 @@ mod resize;
 mod transaction;
 
 pub(super) use ledger::RegionReader;
-pub(super) use page_table::{CLAIM_DEADLINE, DiskWait, PageLookup, PagePresence};
+pub(super) use page_table::{CLAIM_DEADLINE, PageLookup, PagePresence};
 pub(super) use transaction::{PageClaim, PageRefusal, PageTransaction};
 
 use super::chunks::{PAGE_BYTES, widen};
@@ -37,6 +37,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The ledger learns of hits after at most so many bytes.
 const UNREPORTED_BYTES_MAX: u64 = 4 << 20;
+
+/// Whether a read may wait for the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiskWait {
+    Blocking,
+    /// What the kernel does not have in memory counts as missing.
+    Never,
+}
 
 #[derive(Debug)]
 pub(super) struct MachineCache {

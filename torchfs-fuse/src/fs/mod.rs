@@ -11,7 +11,6 @@ pub mod kernel_cache;
 pub mod kernel_release;
 mod late_client;
 mod new_token;
-pub mod page_prefetcher;
 mod preload_trial;
 pub mod read_only_watcher;
 pub mod signals;

@@ -3,7 +3,7 @@
 //! Asking for the next changes confirms the previous ones, so the caches are invalidated in between. Metadata
 //! acknowledges a change only after the confirmation, or after this mount has been silent for the length of a lease.
 
-use super::page_prefetcher;
+use super::volume::page_prefetcher;
 use crate::fs::volume::Volume;
 use std::ops::Range;
 use std::sync::Arc;

@@ -9,6 +9,7 @@ mod handover;
 pub mod inode_files;
 mod listing;
 mod locks;
+pub mod page_prefetcher;
 mod refused_renames;
 mod repeated_opens;
 mod request;
@@ -25,11 +26,11 @@ use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule, Re
 use crate::fs::kernel_cache::KernelCache;
 use crate::fs::kernel_release::KernelRelease;
 use crate::fs::late_client::LateClient;
-use crate::fs::page_prefetcher::PagePrefetcher;
 use crate::fs::special::{
     CACHE_ATTRIBUTE, ControlInode, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
     RECORDED_ATTRIBUTE, RESTARTS_ATTRIBUTE, UNLISTED_QUEUE, not_permitted,
 };
+use crate::fs::volume::page_prefetcher::PagePrefetcher;
 use crate::journal::{FileChange, FileLogs, MountJournal};
 use crate::kept::KeptMount;
 use inode_files::InodeFiles;

@@ -1,6 +1,9 @@
 //! [`PageDigests`]: a hash and a checksum for each 4 KiB of a shard. The hash of the shard, its block hashes and the
 //! checksums of its blocks follow from them, so each byte is hashed once.
 
+#[cfg(feature = "page-hashes")]
+mod page_hashes;
+
 use super::{HASH_BYTES, ShardHash};
 use crate::error::{Error, ErrorKind, Result};
 use crate::rpc::Payload;
@@ -40,7 +43,7 @@ impl PageDigests {
         }
         let mut entries = Vec::with_capacity(shard.len().div_ceil(PAGE_BYTES) * PAGE_ENTRY_BYTES);
         for (number, block) in shard.chunks(BLOCK_BYTES).enumerate() {
-            let hashes = super::page_hashes::page_hashes(number * BLOCK_BYTES, block);
+            let hashes = page_hashes::page_hashes(number * BLOCK_BYTES, block);
             for (hash, page) in hashes.iter().zip(block.chunks(PAGE_BYTES)) {
                 entries.extend_from_slice(hash);
                 entries.extend_from_slice(&crc32c::crc32c(page).to_le_bytes());

@@ -2,7 +2,7 @@
 //!
 //! Its clock counts the bytes that readers have missed, so an idle cache does not age.
 
-use super::page_table::DiskWait;
+use super::DiskWait;
 use crate::cache::chunks::PAGE_BYTES;
 use crate::cache::disk;
 use crate::error::{Error, ErrorKind, IoContext, Result};

@@ -1,7 +1,8 @@
 //! [`PageSearch`]: finds pages in the tables of a machine cache, without a lock.
 
+use super::DiskWait;
 use super::ledger::Ledger;
-use super::page_table::{DiskWait, PageLookup, PagePresence, PageTable, SlotBucket};
+use super::page_table::{PageLookup, PagePresence, PageTable, SlotBucket};
 use crate::cache::CHUNK_BYTES;
 use crate::cache::chunks::{PAGE_BYTES, cut, widen};
 use crate::policy::DataFile;

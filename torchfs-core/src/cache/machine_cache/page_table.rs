@@ -1,6 +1,7 @@
 //! [`PageTable`]: a hash table on the disk that locates the pages of a machine cache. It is only a hint: a page counts if
 //! its checksum matches. Eviction leaves the slots of a region behind, and later pages take them.
 
+use super::DiskWait;
 use super::ledger::{PagePlace, RegionLayout};
 use crate::cache::checksums::CheckedSpan;
 use crate::cache::chunks::{PAGE_BYTES, cut};
@@ -31,14 +32,6 @@ const MOVED_SLOTS: usize = 1 << 16;
 
 /// Marks a claim in the byte that has the number of the region.
 const CLAIM_BIT: u8 = 0x80;
-
-/// Whether a read may wait for the disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cache) enum DiskWait {
-    Blocking,
-    /// What the kernel does not have in memory counts as missing.
-    Never,
-}
 
 #[derive(Debug)]
 pub(super) struct PageTable {

@@ -1,8 +1,9 @@
 //! [`PageTransaction`]: changes of the ledger and the tables of a machine cache, under the lock of all processes.
 
+use super::DiskWait;
 use super::MachineCache;
 use super::ledger::{Ledger, LedgerGuard, RegionReader};
-use super::page_table::{DiskWait, PageLookup, PageSlot, SlotBucket};
+use super::page_table::{PageLookup, PageSlot, SlotBucket};
 use crate::cache::chunks::PAGE_BYTES;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;

@@ -2,7 +2,6 @@
 
 use crate::buffer_pool;
 use crate::cache::ByteSource;
-use crate::client::orders::file_table::FileTable;
 use crate::content::{FileContent, FileRange, Location, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
@@ -32,41 +31,6 @@ pub struct BatchFile {
     /// Its only stripe and its offset there, if a listing has told them. Then no extents are needed.
     pub place: Option<(Arc<Stripe>, u32)>,
     pub hash: Option<FileHash>,
-}
-
-/// The file of an entry of a batch. A prefetched one is only a row of its table.
-#[derive(Clone, Debug)]
-pub(in crate::client) enum FoundFile {
-    Row(Arc<FileTable>, u32),
-    Opened(Arc<BatchFile>),
-}
-
-impl FoundFile {
-    pub fn file(&self) -> DataFile {
-        match self {
-            FoundFile::Row(table, number) => table.file(*number),
-            FoundFile::Opened(file) => file.file,
-        }
-    }
-
-    /// Each call for a row makes another object.
-    pub fn opened(&self) -> Arc<BatchFile> {
-        match self {
-            FoundFile::Row(table, number) => Arc::new(table.batch_file(*number)),
-            FoundFile::Opened(file) => file.clone(),
-        }
-    }
-
-    /// The path for messages.
-    pub fn shown(&self) -> String {
-        self.opened().shown()
-    }
-}
-
-impl From<BatchFile> for FoundFile {
-    fn from(file: BatchFile) -> FoundFile {
-        FoundFile::Opened(Arc::new(file))
-    }
 }
 
 /// A listed file as a source for the cache.

@@ -4,6 +4,7 @@
 //! Ranges come from prefetched records or the cache if they are there. Otherwise exactly their bytes are fetched.
 
 pub(super) mod file;
+pub(super) mod found;
 mod range_stream;
 mod reader;
 mod resolver;
@@ -27,7 +28,8 @@ use crate::policy::DataFile;
 use crate::remote_path::without_scheme;
 use crate::waits::note_read;
 use bytes::Bytes;
-use file::{BatchFile, FoundFile, LOOKUPS_AT_A_TIME};
+use file::{BatchFile, LOOKUPS_AT_A_TIME};
+use found::FoundFile;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use reader::{EntrySource, LocatedEntry};

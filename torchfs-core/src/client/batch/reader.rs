@@ -5,7 +5,8 @@
 use crate::buffer_pool;
 use crate::cache::{AdmissionPriority, CachedFile, WantedRange};
 use crate::client::Client;
-use crate::client::batch::file::{FoundFile, SharedFetches, SharingFile, fetch_ranges, shared_fetches};
+use crate::client::batch::file::{SharedFetches, SharingFile, fetch_ranges, shared_fetches};
+use crate::client::batch::found::FoundFile;
 use crate::client::batch::shared_pieces::PieceClaim;
 use crate::client::orders::records::{PrefetchedRecord, ReadTurn};
 use crate::error::{Context, Error, ErrorKind, Result};

@@ -7,7 +7,7 @@
 use super::file_table::{FileTable, FileTableBuilder};
 use super::kept::{LastRead, TableUse, trim};
 use crate::blocking::blocking;
-use crate::client::batch::file::FoundFile;
+use crate::client::batch::found::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{ChangeObserver, ChangedObject, FileKind};

@@ -5,7 +5,7 @@ use super::entries::{AnnouncedOrder, OrderPlace};
 use super::file_listing::DatasetListing;
 use super::records::EntryList;
 use crate::blocking::blocking;
-use crate::client::batch::file::FoundFile;
+use crate::client::batch::found::FoundFile;
 use crate::client::{BatchReader, Client};
 use crate::credentials::UserCredentials;
 use crate::error::Result;

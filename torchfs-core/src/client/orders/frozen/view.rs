@@ -4,7 +4,8 @@
 
 use super::index::OpenIndex;
 use crate::blocking::blocking;
-use crate::client::batch::file::{BatchFile, FoundFile};
+use crate::client::batch::file::BatchFile;
+use crate::client::batch::found::FoundFile;
 use crate::client::orders::file_listing::DatasetListing;
 use crate::client::orders::file_table::{FileTable, FileTableBuilder};
 use crate::client::{BatchReader, Client};

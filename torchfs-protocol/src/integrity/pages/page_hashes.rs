@@ -1,7 +1,7 @@
 //! The chaining values of pages, through an interface of BLAKE3 that is not stable.
 
-use super::chaining_value;
-use super::pages::PAGE_BYTES;
+use super::PAGE_BYTES;
+use crate::integrity::chaining_value;
 use crate::settings::HASH_CHUNK_BYTES;
 use blake3::IncrementCounter;
 use blake3::hazmat::ChainingValue;
