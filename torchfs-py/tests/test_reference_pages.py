@@ -23,6 +23,7 @@ NOT_VARIABLES = re.compile(
     | FULL_\w+ | \w+_IA | DEEP_ARCHIVE | GLACIER_IR | INTELLIGENT_TIERING | REDUCED_REDUNDANCY  # S3's protocol
     | (LOAD|STORE|JUMP)_\w+ | IMPORT_FROM | POP_EXCEPT | RAISE_VARARGS | WITH_EXCEPT_START      # Python's bytecode
     | F8_\w+                                                                      # types of safetensors
+    | BYTE_ARRAY                                                                  # a type of Parquet
     """,
     re.VERBOSE,
 )
