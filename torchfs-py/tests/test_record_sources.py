@@ -12,9 +12,10 @@ import fsspec
 import numpy
 import pytest
 from braceexpand import braceexpand
-from urls import new_directory
+from urls import new_directory, sent_requests
 
 import torchfs
+from torchfs._client.tree_walk import TreeWalk
 
 VECTORS = json.loads((Path(__file__).parents[2] / "torchfs-core/src/namespace/pattern_vectors.json").read_text())
 TOKENS = numpy.array([70_000, 1, 128_000, 2], "<i4")
@@ -124,6 +125,31 @@ def test_random_braces_expand_as_in_webdataset():
         assert expand_braces(pattern) == list(braceexpand(pattern)), pattern
     with pytest.raises(ValueError, match="more than 100,000"):
         expand_braces("{0..999999999999}")
+
+
+def test_a_long_pattern_with_braces_is_refused_before_it_fills_memory():
+    from torchfs._client.patterns import expand_braces
+
+    with pytest.raises(ValueError, match="16 MiB"):
+        expand_braces("{1..99999}" + 10_000 * "x")
+
+
+def test_braces_beside_a_wildcard_list_each_directory_once(root, monkeypatch):
+    names = [f"{root}/many/part{number % 3}/train-{number:03}.txt" for number in range(200)]
+    for name in names:
+        with fsspec.open(name, "wb", auto_mkdir=True) as file:
+            file.write(b"line\n")
+    scanned = []
+    scan = TreeWalk.children
+    monkeypatch.setattr(TreeWalk, "children", lambda *given, **options: scanned.append(1) or scan(*given, **options))
+    sent = sent_requests(monkeypatch)
+
+    for pattern in ("**/train-{000..199}.txt", "*/*{000..199}*"):
+        assert torchfs.line_records(f"{root}/many/{pattern}").files == names
+        if root.startswith("torchfs:"):
+            found = fsspec.filesystem("torchfs").glob(f"{root}/many/{pattern}")
+            assert [f"torchfs://{path}" for path in found] == names
+    assert len(scanned) < 20 and len(sent) < 100 and all(len(header.get("paths", ())) < 20 for header in sent)
 
 
 def test_shards_in_braces_keep_their_order_and_none_may_be_missing(root):

@@ -1,36 +1,43 @@
 //! Expands `{a,b}` and `{000..099}` as a shell and WebDataset do. Other braces are literal.
 
-/// A list or a range, and the positions of its braces.
-struct BraceGroup {
-    open: usize,
-    close: usize,
-    choices: Vec<Vec<u8>>,
-}
+/// The most text that an expansion makes, its steps included. It bounds memory and time for any length of a pattern.
+pub(super) const EXPANDED_BYTES_MAX: usize = 16 << 20;
+
+/// Two ends and a step.
+const RANGE_BYTES_MAX: usize = 3 * 18 + 4;
 
 pub(super) fn has_braces(pattern: &[u8]) -> bool {
-    first_group(pattern, 1).is_some()
+    first_group(pattern).is_some()
 }
 
-/// What a pattern stands for, in the written order. `None` for more than `count_max`.
+/// What a pattern stands for, in the written order. `None` for more than `count_max`, or for too much text.
 pub(super) fn expand_braces(pattern: &[u8], count_max: usize) -> Option<Vec<Vec<u8>>> {
     let mut done = Vec::new();
     let mut waiting = vec![pattern.to_vec()];
+    let mut bytes = 0;
     while let Some(text) = waiting.pop() {
-        let Some(BraceGroup { open, close, choices }) = first_group(&text, count_max + 1) else {
+        let Some(bounds) = first_group(&text) else {
             done.push(text);
             continue;
         };
-        if done.len() + waiting.len() + choices.len() > count_max {
+        let before = &text[..bounds[0]];
+        let after = &text[bounds[bounds.len() - 1] + 1..];
+        let mut choices = Vec::from_iter(bounds.windows(2).map(|pair| text[pair[0] + 1..pair[1]].to_vec()));
+        if let [only] = &choices[..] {
+            choices = range(only, count_max + 1)?;
+        }
+        bytes += choices.iter().map(|choice| before.len() + choice.len() + after.len()).sum::<usize>();
+        if done.len() + waiting.len() + choices.len() > count_max || bytes > EXPANDED_BYTES_MAX {
             return None;
         }
-        waiting.extend(choices.iter().rev().map(|choice| [&text[..open], choice, &text[close + 1..]].concat()));
+        waiting.extend(choices.iter().rev().map(|choice| [before, choice, after].concat()));
     }
     Some(done)
 }
 
-/// The leftmost one. A range is cut at `choices_max`.
-fn first_group(text: &[u8], choices_max: usize) -> Option<BraceGroup> {
-    let mut first: Option<BraceGroup> = None;
+/// The positions of the braces and commas of the leftmost list or range.
+fn first_group(text: &[u8]) -> Option<Vec<usize>> {
+    let mut first: Option<Vec<usize>> = None;
     // For each open brace, its position and those of its commas.
     let mut opened: Vec<Vec<usize>> = Vec::new();
     let mut bytes = text.iter().enumerate();
@@ -39,15 +46,14 @@ fn first_group(text: &[u8], choices_max: usize) -> Option<BraceGroup> {
             (b'\\', _) => _ = bytes.next(),
             (b'{', _) => opened.push(vec![at]),
             (b',', Some(bounds)) => bounds.push(at),
-            (b'}', Some(bounds)) => {
+            (b'}', Some(_)) => {
+                let mut bounds = opened.pop()?;
                 bounds.push(at);
-                let open = bounds[0];
-                if first.as_ref().is_none_or(|group| open < group.open) {
-                    let parts: Vec<_> = bounds.windows(2).map(|pair| text[pair[0] + 1..pair[1]].to_vec()).collect();
-                    let choices = if parts.len() > 1 { Some(parts) } else { range(&parts[0], choices_max) };
-                    first = choices.map(|choices| BraceGroup { open, close: at, choices }).or(first);
+                let inside = &text[bounds[0] + 1..at];
+                let is_group = bounds.len() > 2 || (inside.len() <= RANGE_BYTES_MAX && range(inside, 0).is_some());
+                if is_group && first.as_ref().is_none_or(|first| bounds[0] < first[0]) {
+                    first = Some(bounds);
                 }
-                opened.pop();
             }
             _ => {}
         }

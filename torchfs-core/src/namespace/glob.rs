@@ -1,23 +1,28 @@
-//! Finds the paths that match a pattern.
+//! Finds the paths that match a pattern. The alternatives of braces share the listing of each directory.
 
 use super::Namespace;
-use super::braces::{expand_braces, has_braces};
+use super::braces::{EXPANDED_BYTES_MAX, expand_braces, has_braces};
 use super::pattern::{NamePattern, has_wildcards, may_be_pattern};
+use super::pattern_set::PatternSet;
 use super::walk::TreeRoot;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::messages::{count_text, hinted};
+use crate::messages::{count_text, hinted, size_text};
 use crate::meta::{Attr, FileKind, Name};
 use crate::remote_path::RemotePath;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// Maximum number of matches, for bounded memory. A shell accepts fewer.
 const MATCHES_MAX: usize = 100_000;
 
 /// Concurrent requests: enough to hide the round trip.
 const REQUESTS: usize = 16;
+
+/// After so many names that no pattern can match, a listing begins again at the next one that can. It is about a page.
+const SKIPPED_NAMES_MAX: usize = 1024;
 
 /// What a pattern matches.
 #[derive(Debug)]
@@ -60,6 +65,19 @@ impl SourceMatches {
     }
 }
 
+/// The search for the alternatives of one pattern.
+struct PatternSearch {
+    only_directories: bool,
+    purpose: PatternUse,
+    matches: AtomicUsize,
+}
+
+/// The number of an alternative, and its components that are not matched yet.
+type PatternRest<'a> = (usize, &'a [u8]);
+
+/// The number of an alternative, and its matches.
+type AlternativeMatches = (usize, Vec<RemotePath>);
+
 /// A directory that `**` matches.
 struct ReachedDirectory {
     path: RemotePath,
@@ -80,7 +98,14 @@ impl Namespace {
         if !has_wildcards(pattern) {
             return Ok(None);
         }
-        self.match_below(&base, pattern, path.has_trailing_slash(), PatternUse::Change).await.map(Some)
+        let mut components = Vec::from_iter(components_of(pattern));
+        let last = components.pop().unwrap_or_default();
+        let mut directories = vec![base];
+        for component in components {
+            directories = self.match_names(&directories, &[component], true, PatternUse::Change).await?.concat();
+        }
+        let paths = self.match_names(&directories, &[last], path.has_trailing_slash(), PatternUse::Change).await?;
+        Ok(Some(PatternMatches { paths: paths.concat(), directories, last: NamePattern::parse(last) }))
     }
 
     /// As [`Namespace::match_pattern`], for paths that are read. Braces are expanded, unless matches have them in their names.
@@ -98,23 +123,17 @@ impl Namespace {
             if !may_be_pattern(pattern) {
                 return Ok(None);
             }
-            let paths = self.match_below(&base, pattern, path.has_trailing_slash(), purpose).await?.paths;
+            let only_directories = path.has_trailing_slash();
+            let paths = self.match_each(&base, &[pattern.to_vec()], only_directories, purpose).await?.concat();
             if !paths.is_empty() || !has_braces(pattern) {
                 return Ok(Some(SourceMatches { paths, missing: None }));
             }
 
-            let alternatives = expand_braces(pattern, MATCHES_MAX).ok_or_else(too_many_matches)?;
-            let search = |at: usize| self.match_below(&base, &alternatives[at], path.has_trailing_slash(), purpose);
-            let mut searches = stream::iter(0..alternatives.len()).map(search).buffered(REQUESTS).enumerate();
-            let mut found = SourceMatches::default();
-            while let Some((at, matches)) = searches.next().await {
-                let paths = matches?.paths;
-                if paths.is_empty() && found.missing.is_none() {
-                    found.missing = Some(RemotePath::new(&[base.bytes(), &alternatives[at]].concat()));
-                }
-                found.paths.extend(paths);
-                check_matches(found.paths.len())?;
-            }
+            let alternatives = expand_braces(pattern, MATCHES_MAX).ok_or_else(too_many_alternatives)?;
+            let matches = self.match_each(&base, &alternatives, only_directories, purpose).await?;
+            let missing = matches.iter().position(Vec::is_empty);
+            let missing = missing.map(|at| RemotePath::new(&[base.bytes(), &alternatives[at]].concat()));
+            let found = SourceMatches { paths: matches.concat(), missing };
             Ok(Some(found))
         })
     }
@@ -128,34 +147,76 @@ impl Namespace {
         Ok(base)
     }
 
-    fn match_below<'a>(
-        &'a self,
-        base: &'a RemotePath,
-        pattern: &'a [u8],
+    /// The matches of each alternative.
+    async fn match_each(
+        &self,
+        base: &RemotePath,
+        alternatives: &[Vec<u8>],
         only_directories: bool,
         purpose: PatternUse,
-    ) -> BoxFuture<'a, Result<PatternMatches>> {
-        let mut components: Vec<&[u8]> = pattern.split(|&byte| byte == b'/').filter(|name| !name.is_empty()).collect();
-        if purpose == PatternUse::Samples && components.ends_with(&[b"**"]) {
-            components.push(b"*");
-        }
-        let last = NamePattern::parse(components.pop().unwrap_or_default());
-        let is_deep = purpose != PatternUse::Change && components.contains(&&b"**"[..]);
-
-        Box::pin(async move {
-            let mut directories = vec![base.clone()];
-            for component in components {
-                directories = if is_deep && component == b"**" {
-                    self.directories_below(directories).await?
-                } else {
-                    self.match_names(&directories, &NamePattern::parse(component), true, purpose).await?
-                };
-            }
-            let mut paths = self.match_names(&directories, &last, only_directories, purpose).await?;
-            if is_deep || purpose == PatternUse::Samples {
+    ) -> Result<Vec<Vec<RemotePath>>> {
+        let search = PatternSearch { only_directories, purpose, matches: AtomicUsize::new(0) };
+        let rests = Vec::from_iter(alternatives.iter().map(Vec::as_slice).enumerate());
+        let mut matches = vec![Vec::new(); alternatives.len()];
+        for (number, mut paths) in self.match_rests(vec![base.clone()], rests, &search).await? {
+            if purpose == PatternUse::Samples || components_of(&alternatives[number]).any(|name| name == b"**") {
                 paths.sort();
             }
-            Ok(PatternMatches { paths, directories, last })
+            matches[number] = paths;
+        }
+        Ok(matches)
+    }
+
+    /// Continues the alternatives that have led to the same directories.
+    fn match_rests<'a>(
+        &'a self,
+        mut directories: Vec<RemotePath>,
+        mut rests: Vec<PatternRest<'a>>,
+        search: &'a PatternSearch,
+    ) -> BoxFuture<'a, Result<Vec<AlternativeMatches>>> {
+        Box::pin(async move {
+            let mut found = Vec::new();
+            // A loop follows a single branch, so that the depth of a pattern takes no stack.
+            while !directories.is_empty() && !rests.is_empty() {
+                let mut last = BTreeMap::<&[u8], Vec<usize>>::new();
+                let mut inner = BTreeMap::<&[u8], Vec<PatternRest<'_>>>::new();
+                for (number, rest) in std::mem::take(&mut rests) {
+                    match split_component(rest) {
+                        (b"**", None) if search.purpose == PatternUse::Samples => {
+                            inner.entry(b"**").or_default().push((number, b"*"));
+                        }
+                        (component, None) => last.entry(component).or_default().push(number),
+                        (component, Some(rest)) => inner.entry(component).or_default().push((number, rest)),
+                    }
+                }
+
+                let components = Vec::from_iter(last.keys().copied());
+                let matches =
+                    self.match_names(&directories, &components, search.only_directories, search.purpose).await?;
+                for (numbers, paths) in last.into_values().zip(matches) {
+                    let count = numbers.len() * paths.len();
+                    check_matches(search.matches.fetch_add(count, Relaxed) + count)?;
+                    found.extend(numbers.into_iter().map(|number| (number, paths.clone())));
+                }
+
+                let deep = inner.remove(&b"**"[..]);
+                let components = Vec::from_iter(inner.keys().copied());
+                let matches = self.match_names(&directories, &components, true, search.purpose).await?;
+                let mut branches = Vec::from_iter(matches.into_iter().zip(inner.into_values()));
+                if let Some(deep) = deep {
+                    branches.push((self.directories_below(std::mem::take(&mut directories)).await?, deep));
+                }
+                if branches.len() == 1 {
+                    (directories, rests) = branches.remove(0);
+                    continue;
+                }
+                let branches = branches.into_iter().map(|(below, rests)| self.match_rests(below, rests, search));
+                let mut searches = stream::iter(Vec::from_iter(branches)).buffered(REQUESTS);
+                while let Some(matches) = searches.try_next().await? {
+                    found.extend(matches);
+                }
+            }
+            Ok(found)
         })
     }
 
@@ -208,61 +269,100 @@ impl Namespace {
         Ok(found)
     }
 
-    /// The matching entries of all directories.
-    async fn match_names(
-        &self,
-        directories: &[RemotePath],
-        pattern: &NamePattern,
+    /// For each component, the matching entries of all directories.
+    fn match_names<'a>(
+        &'a self,
+        directories: &'a [RemotePath],
+        components: &'a [&'a [u8]],
         only_directories: bool,
         purpose: PatternUse,
-    ) -> Result<Vec<RemotePath>> {
-        let listings = stream::iter(0..directories.len())
-            .map(|at| self.match_in(&directories[at], pattern, only_directories, purpose));
-        let (mut listings, mut found) = (listings.buffered(REQUESTS), Vec::new());
-        while let Some(matching) = listings.try_next().await? {
-            found.extend(matching);
-            check_matches(found.len())?;
-        }
-        Ok(found)
+    ) -> BoxFuture<'a, Result<Vec<Vec<RemotePath>>>> {
+        Box::pin(async move {
+            let mut literals = Vec::new();
+            let mut listed = Vec::new();
+            for (number, &component) in components.iter().enumerate() {
+                match NamePattern::parse(component).literal() {
+                    Some(name) => literals.push((number, name)),
+                    None => listed.push((number, component)),
+                }
+            }
+            // One listing is cheaper than many lookups. A single directory is not listed, which a scope may forbid.
+            if literals.len() > REQUESTS && directories.len() > 1 {
+                listed.extend(literals.drain(..).map(|(number, _)| (number, components[number])));
+            }
+
+            let patterns = PatternSet::new(&listed);
+            let searches_each = literals.len() + usize::from(!listed.is_empty());
+            let search = |at: usize| {
+                let directory = &directories[at / searches_each];
+                match literals.get(at % searches_each) {
+                    Some((number, name)) => self.match_literal(*number, directory.join(name)).boxed(),
+                    None => self.match_in(directory, &patterns, only_directories, purpose).boxed(),
+                }
+            };
+            let mut searches = stream::iter(0..directories.len() * searches_each).map(search).buffered(REQUESTS);
+            let mut found = vec![Vec::new(); components.len()];
+            let mut count = 0;
+            while let Some(matching) = searches.try_next().await? {
+                count += matching.len();
+                check_matches(count)?;
+                for (number, path) in matching {
+                    found[number].push(path);
+                }
+            }
+            Ok(found)
+        })
     }
 
-    /// The matching entries of a directory. Requests only names that begin like the pattern.
+    async fn match_literal(&self, number: usize, path: RemotePath) -> Result<Vec<(usize, RemotePath)>> {
+        Ok(Vec::from_iter(self.exists(&path).await?.then_some((number, path))))
+    }
+
+    /// The matching entries of a directory, with the numbers of their patterns. Requests only names near their prefixes.
     async fn match_in(
         &self,
         directory: &RemotePath,
-        pattern: &NamePattern,
+        patterns: &PatternSet<'_>,
         only_directories: bool,
         purpose: PatternUse,
-    ) -> Result<Vec<RemotePath>> {
-        let (prefix, mut found) = (pattern.prefix(), Vec::new());
-        if let Some(name) = pattern.literal() {
-            let path = directory.join(&name);
-            return Ok(self.exists(&path).await?.then_some(path).into_iter().collect());
-        }
+    ) -> Result<Vec<(usize, RemotePath)>> {
+        let mut found = Vec::new();
         let Some(parent) = self.directory_attr(directory).await? else { return Ok(found) };
-        let tree = TreeRoot::from(&parent);
-        let tree = if pattern.names_snapshots() { tree.with_snapshots() } else { tree };
-        // The listing begins behind this name, which is smaller than every match.
-        let after = prefix.split_last().and_then(|(_, before)| Name::new(before).ok());
-        let mut entries = self.list(parent.ino).after(after).entries();
+        let mut prefixes = &patterns.prefixes[..];
+        let mut entries = self.list(parent.ino).after(name_before(&prefixes[0])).entries();
+        let mut skipped = 0;
         while let Some(entry) = entries.try_next().await? {
             let name = entry.name.as_bytes();
-            if name > &prefix[..] && !name.starts_with(&prefix) {
-                break;
-            }
-            let may_lead_on = matches!(entry.attr.kind, FileKind::Directory | FileKind::Symlink);
-            if !pattern.matches(name) || (only_directories && !may_lead_on) {
+            prefixes = &prefixes[prefixes.partition_point(|prefix| name > &prefix[..] && !name.starts_with(prefix))..];
+            let Some(prefix) = prefixes.first() else { break };
+            if !name.starts_with(prefix) {
+                skipped += 1;
+                if skipped > SKIPPED_NAMES_MAX && name_before(prefix).is_some_and(|before| before > entry.name) {
+                    entries = self.list(parent.ino).after(name_before(prefix)).entries();
+                    skipped = 0;
+                }
                 continue;
             }
-            let path = directory.join(name);
-            if purpose == PatternUse::Samples {
-                let ends_at_directory = may_lead_on && !only_directories && self.directory_attr(&path).await?.is_some();
-                if ends_at_directory || !tree.includes(&entry) {
+            skipped = 0;
+
+            let may_lead_on = matches!(entry.attr.kind, FileKind::Directory | FileKind::Symlink);
+            for (number, pattern) in patterns.matching(name) {
+                let path = directory.join(name);
+                let is_wildcard = pattern.literal().is_none();
+                if is_wildcard && only_directories && !may_lead_on {
                     continue;
                 }
+                if is_wildcard && purpose == PatternUse::Samples {
+                    let tree = TreeRoot::from(&parent);
+                    let tree = if pattern.names_snapshots() { tree.with_snapshots() } else { tree };
+                    let is_last = may_lead_on && !only_directories;
+                    if !tree.includes(&entry) || (is_last && self.directory_attr(&path).await?.is_some()) {
+                        continue;
+                    }
+                }
+                found.push((number, path));
+                check_matches(found.len())?;
             }
-            found.push(path);
-            check_matches(found.len())?;
         }
         Ok(found)
     }
@@ -283,6 +383,24 @@ impl Namespace {
     }
 }
 
+fn components_of(pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
+    pattern.split(|&byte| byte == b'/').filter(|name| !name.is_empty())
+}
+
+/// The first component, and the others if there are any.
+fn split_component(pattern: &[u8]) -> (&[u8], Option<&[u8]>) {
+    let start = pattern.iter().take_while(|&&byte| byte == b'/').count();
+    let first = components_of(pattern).next().unwrap_or_default();
+    let rest = &pattern[start + first.len()..];
+    (first, components_of(rest).next().map(|_| rest))
+}
+
+/// A name that is smaller than all that begin with `prefix`, and close to them.
+fn name_before(prefix: &[u8]) -> Option<Name> {
+    let (last, before) = prefix.split_last()?;
+    Name::new([before, &[last.saturating_sub(1), u8::MAX]].concat()).or_else(|_| Name::new(before)).ok()
+}
+
 /// A link in a pattern may lead nowhere, or to a file. A pattern may be longer than a name.
 pub(crate) fn unless_missing<T>(found: Result<T>) -> Result<Option<T>> {
     use ErrorKind::{NameTooLong, NotDirectory, NotFound, SymlinkLoop};
@@ -295,6 +413,15 @@ pub(crate) fn unless_missing<T>(found: Result<T>) -> Result<Option<T>> {
 /// Refuses too many matches.
 pub(crate) fn check_matches(matches: usize) -> Result<()> {
     if matches <= MATCHES_MAX { Ok(()) } else { Err(too_many_matches()) }
+}
+
+fn too_many_alternatives() -> Error {
+    let message = format!(
+        "the braces of this pattern stand for more than {} paths or {} of text",
+        count_text(MATCHES_MAX as u64),
+        size_text(EXPANDED_BYTES_MAX as u64)
+    );
+    hinted(Error::new(ErrorKind::InvalidInput, message), "use * instead")
 }
 
 fn too_many_matches() -> Error {

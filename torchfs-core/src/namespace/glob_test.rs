@@ -3,7 +3,13 @@
 use crate::client::{Client, PatternScope};
 use crate::data::Source;
 use crate::error::ErrorKind;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
+use crate::meta::{MetaQuery, MetaStore, QueryReply};
 use crate::remote_path::RemotePath;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 #[derive(serde::Deserialize)]
 struct PatternVectors {
@@ -59,4 +65,56 @@ async fn a_change_takes_neither_deeper_files_nor_braces() {
     }
     assert_eq!(text(client.glob("/{2..0}.x").await.unwrap()), "/0.x /1.x");
     assert_eq!(client.glob("/{0..999999999999}").await.unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[derive(Debug)]
+struct ListingCounter(Arc<dyn MetaStore>, Arc<AtomicUsize>);
+
+#[async_trait::async_trait]
+impl MetaHooks for ListingCounter {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.0
+    }
+
+    async fn query(&self, query: MetaQuery) -> crate::Result<QueryReply> {
+        self.1.fetch_add(usize::from(matches!(query, MetaQuery::List { .. })), Relaxed);
+        self.0.query(query).await
+    }
+}
+
+#[tokio::test]
+async fn braces_match_what_their_alternatives_match_and_share_their_listings() {
+    let listings = Arc::new(AtomicUsize::new(0));
+    let meta = HookedMeta::new(Arc::new(ListingCounter(
+        Arc::new(crate::meta::memory::MemoryMeta::with_nodes(6)),
+        listings.clone(),
+    )));
+    let stores = Arc::new(crate::shard::memory::MemoryStores::with_nodes(6));
+    let client = Client::builder().build_with(meta, stores).await.unwrap();
+    let mut random = StdRng::seed_from_u64(1);
+    for _ in 0..300 {
+        let directories = (0..random.random_range(0..3)).map(|_| format!("/d{}", random.random_range(0..3)));
+        let directory = format!("/top{}", String::from_iter(directories));
+        client.mkdir_all(&directory).await.unwrap();
+        client.write_file(format!("{directory}/s-{:02}.x", random.random_range(0..40)), "").await.unwrap();
+    }
+
+    for _ in 0..40 {
+        let directory =
+            ["", "**/", "*/", "d1/", "d[02]/**/", "{d0,d?,**}/", "**/d{0..20}/"].choose(&mut random).unwrap();
+        let name = ["s-{00..39}.x", "s-{30..05}*", "*{0..40}.?", "{s-0*,s-01.x,*9*}"].choose(&mut random).unwrap();
+        let pattern = format!("/top/{directory}{name}");
+        listings.store(0, Relaxed);
+        let found = client.glob(&pattern).await.unwrap();
+        assert!(listings.load(Relaxed) <= 8 * 13, "{pattern} took {listings:?} listings of 13 directories");
+
+        let mut expected = Vec::new();
+        for alternative in super::braces::expand_braces(pattern.as_bytes(), 10_000).unwrap() {
+            expected.extend(client.glob(alternative).await.unwrap());
+        }
+        assert_eq!(found, expected, "{pattern}");
+    }
+
+    let error = client.glob(format!("/top/{{1..99999}}{}", "x/".repeat(1000))).await.unwrap_err();
+    assert!(error.to_string().contains("the braces of this pattern"), "{error}");
 }

@@ -14,6 +14,7 @@ mod listing;
 mod locks;
 mod paths;
 mod pattern;
+mod pattern_set;
 mod publication;
 mod usage;
 pub(crate) mod walk;

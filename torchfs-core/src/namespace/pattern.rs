@@ -87,6 +87,12 @@ impl NamePattern {
         self.0.iter().take_while(|part| matches!(part, Part::Literal(_))).count()
     }
 
+    /// The runs of literal characters. Each match contains them all.
+    pub(super) fn literal_runs(&self) -> impl Iterator<Item = Vec<u8>> {
+        let runs = self.0.split(|part| !matches!(part, Part::Literal(_)));
+        runs.filter(|run| !run.is_empty()).map(|run| NamePattern(run.to_vec()).prefix())
+    }
+
     /// Whether it has the `@` of the name of a snapshot.
     pub(crate) fn names_snapshots(&self) -> bool {
         self.0.contains(&Part::Literal('@'.into()))

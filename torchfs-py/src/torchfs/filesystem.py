@@ -7,11 +7,11 @@ import io
 import os
 import shutil
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cache, partial
 from glob import has_magic
 from itertools import dropwhile
 from operator import index
@@ -27,7 +27,7 @@ from torchfs._client import handles
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, agent_for, contents
 from torchfs._client.earlier_agents import tree_entries
 from torchfs._client.handles import OpenFile, PendingCopy, Upload
-from torchfs._client.patterns import expand_braces, has_braces, split_existing
+from torchfs._client.patterns import PatternIndex, expand_braces, has_braces, split_existing
 from torchfs._client.staging_names import is_staging_name
 from torchfs._client.urls import path_of, url_of
 from torchfs._url_files import transfers
@@ -174,9 +174,29 @@ class TorchFileSystem(AbstractFileSystem):
         """Finds paths by a pattern. A snapshot matches only a name with `@`, or a pattern that lists one directory."""
         found = self._glob(path, maxdepth, {"_reach": _listed_reach_of(path), **options})
         if not found:
-            for each in self._alternatives(path):
-                found.update(self._glob(each, maxdepth, {"_reach": _listed_reach_of(each), **options}))
+            found = self._glob_each(self._alternatives(path), maxdepth, options)
         return found if options.get("detail") else list(found)
+
+    def _glob_each(self, patterns: list[str], maxdepth: int | None, options: dict[str, Any]) -> dict[str, Details]:
+        """Lists each tree once. For each pattern, fsspec gets only the paths that may match it."""
+        patterns_index = PatternIndex([self._strip_protocol(pattern) for pattern in patterns])
+
+        @cache
+        def candidates(root: str, depth: int | None, withdirs: bool, reach: _Reach) -> dict[int, dict[str, Details]]:
+            by_pattern: dict[int, dict[str, Details]] = {}
+            for path, details in self.find(root, depth, withdirs, detail=True, _reach=reach).items():
+                for number in patterns_index.candidates(path):
+                    by_pattern.setdefault(number, {})[path] = details
+            return by_pattern
+
+        def find(number: int, *arguments: Any) -> dict[str, Details]:
+            return candidates(*arguments).get(number, {})
+
+        found: dict[str, Details] = {}
+        for number, pattern in enumerate(patterns):
+            shared = {"_reach": _listed_reach_of(pattern), "_find": partial(find, number)}
+            found.update(self._glob(pattern, maxdepth, {**shared, **options}))
+        return found
 
     def _glob(self, pattern: str, maxdepth: int | None, options: dict[str, Any]) -> dict[str, Details]:
         """By the rules of fsspec, which has no braces."""
@@ -199,9 +219,12 @@ class TorchFileSystem(AbstractFileSystem):
         detail: bool = False,
         *,
         _reach: _Reach | None = None,
+        _find: Callable[..., dict[str, Details]] | None = None,
         **_: Any,
     ) -> Any:
         """Lists files recursively. Leaves out the snapshots below `path`, unless `maxdepth` is 1."""
+        if _find:
+            return _find(path, maxdepth, withdirs, _reach)
         _check_depth(maxdepth)
         try:
             found = [self.info(path)]

@@ -8,12 +8,13 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, suppress
-from functools import partial
-from itertools import accumulate, chain
+from functools import cache, partial
+from itertools import accumulate
 from typing import Union
 
 from torchfs._client.agent import Agent
-from torchfs._client.patterns import WILDCARD, expand_braces, has_braces, is_match, split_existing
+from torchfs._client.pattern_walk import matching_entries
+from torchfs._client.patterns import WILDCARD, expand_braces, has_braces, split_existing
 from torchfs._client.tree_walk import TreeEntry, TreeWalk
 from torchfs._datasets.foreign_files import warn_of_splits, warn_of_table_log
 from torchfs._datasets.indexed_files import (
@@ -70,20 +71,28 @@ def pieces_of(agent: Agent, file: str, version: IndexedFile) -> Iterator[bytes]:
 
 
 def named_paths(agent: Agent, files: Files) -> list[str]:
-    """The absolute paths and patterns of an argument. Braces stand for a list, unless files have them in their names."""
+    """The absolute paths and patterns of an argument. Braces stay beside a `*` or `?`.
+
+    The agent then lists each directory once for all their alternatives.
+    """
     found = []
     for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
-        if has_braces(given) and not _names_files(agent, given):
-            directory, rest = split_existing(given, partial(exists, agent))
-            found += [absolute(directory + each) for each in expand_braces(rest)]
-        else:
-            found.append(given)
+        is_wild = has_braces(given) and re.search(r"(?<!\\)[*?]", re.sub(r"(?s)\{.*\}", "", given))
+        found += [given] if is_wild else _alternatives(agent, given)
     return found
+
+
+def _alternatives(agent: Agent, pattern: str) -> list[str]:
+    """Braces stand for a list, unless files have them in their names."""
+    if not has_braces(pattern) or _names_files(agent, pattern):
+        return [pattern]
+    directory, rest = split_existing(pattern, partial(exists, agent))
+    return [absolute(directory + each) for each in expand_braces(rest)]
 
 
 def _names_files(agent: Agent, pattern: str) -> bool:
     try:
-        return exists(agent, pattern) or bool(WILDCARD.search(pattern) and _matches(agent, pattern))
+        return exists(agent, pattern) or bool(WILDCARD.search(pattern) and _matches(agent, [pattern]))
     except FileNotFoundError:
         return False
 
@@ -92,11 +101,12 @@ def indexed_files(agent: Agent, files: Files, choice: FileChoice) -> list[tuple[
     """The path and version of each file. A directory stands for a choice of the files below it, a pattern for its matches."""
     found: list[tuple[str, IndexedFile]] = []
     named: list[tuple[str, IndexedFile]] = []
-    paths = named_paths(agent, files)
-    listed = listed_versions(agent, paths)
+    paths = [each for given in named_paths(agent, files) for each in _alternatives(agent, given)]
+    matches = _matches(agent, (given for given in paths if WILDCARD.search(given) and not exists(agent, given)))
+    listed = listed_versions(agent, [given for given in paths if given not in matches])
     for given in paths:
-        if WILDCARD.search(given) and not exists(agent, given):
-            found += _matches(agent, given)
+        if given in matches:
+            found += matches[given]
         elif (version := listed.get(given) or current_version(agent, given)) is None:
             found += _below(agent, given, choice)
         else:
@@ -192,27 +202,25 @@ def _sizes(walk: TreeWalk, entries: list[TreeEntry]) -> Iterator[tuple[str, int]
             yield entry.path, entry.attributes.size if entry.attributes else os.path.getsize(walk.path(entry.path))
 
 
-def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
-    """The files that match, as in a shell, where `**` is any number of directories. Only a name with `@` matches a snapshot."""
-    directory, rest = split_existing(re.sub(r"/\*\*$", "/**/*", pattern), partial(exists, agent))
-    names = rest.split("/")
-    walk = TreeWalk(agent, absolute(directory))
-    found = [walk.top] if walk.directory("") else []
-    for name in names:
-        directories = [entry for entry in found if entry.identity or entry is walk.top]
-        if name == "**":
-            below = {entry.path: entry for top in directories for entry in walk.directories_below(top)}
-            found = [below[path] for path in sorted(below)]
-            continue
-        listed = walk.children(directories, with_snapshots="@" in name, selects=partial(is_match, name))
-        found = list(chain.from_iterable(listed))
-    if chosen := [entry for entry in found if entry.identity is None]:
-        if "**" in names:
-            chosen.sort(key=lambda entry: entry.path)
-        return _with_versions(agent, walk, chosen)
-    reason = ", and only a name with @ matches a snapshot" if walk.snapshots else ""
-    reason = ", only special files or links that dangle" if walk.left_out else reason
-    raise FileNotFoundError(errno.ENOENT, f"no file matches{reason}", pattern)
+def _matches(agent: Agent, patterns: Iterable[str]) -> dict[str, list[tuple[str, IndexedFile]]]:
+    """The files that each pattern matches. Patterns with the same directory share one walk."""
+    is_existing = cache(partial(exists, agent))
+    by_directory: dict[str, dict[str, str]] = {}
+    for pattern in patterns:
+        directory, rest = split_existing(re.sub(r"/\*\*$", "/**/*", pattern), is_existing)
+        by_directory.setdefault(directory, {})[pattern] = rest
+
+    found = {}
+    for directory, rests in by_directory.items():
+        walk = TreeWalk(agent, absolute(directory))
+        matches = dict(zip(rests, matching_entries(walk, list(rests.values()))))
+        if missing := next((pattern for pattern, entries in matches.items() if not entries), None):
+            reason = ", and only a name with @ matches a snapshot" if walk.snapshots else ""
+            reason = ", only special files or links that dangle" if walk.left_out else reason
+            raise FileNotFoundError(errno.ENOENT, f"no file matches{reason}", missing)
+        files = iter(_with_versions(agent, walk, [entry for entries in matches.values() for entry in entries]))
+        found.update({pattern: [next(files) for _ in entries] for pattern, entries in matches.items()})
+    return found
 
 
 def _with_versions(agent: Agent, walk: TreeWalk, entries: list[TreeEntry]) -> list[tuple[str, IndexedFile]]:
