@@ -1,5 +1,7 @@
 //! [`ObjectTarget`]: writes and deletes the objects below a prefix. An upload in parts is completed or aborted.
 
+mod copy;
+
 use crate::access::Access;
 use crate::digest::md5_of;
 use crate::object_url::{ObjectUrl, UrlRoot};
@@ -16,7 +18,7 @@ use object_store::path::Path;
 use object_store::{Attribute, Attributes, MultipartUpload, ObjectStore, PutResult, StaticCredentialProvider};
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::task::TaskTracker;
@@ -38,6 +40,7 @@ pub struct ObjectTarget {
     memory_kib: Arc<Semaphore>,
     /// Begin and abort uploads, also if the caller has gone.
     tasks: TaskTracker,
+    copy_warning: Arc<Once>,
 }
 
 /// Aborts an upload when it is dropped.
@@ -65,6 +68,7 @@ impl ObjectTarget {
                 bucket,
                 memory_kib: Arc::new(Semaphore::new(MEMORY_KIB_MAX as usize)),
                 tasks: TaskTracker::new(),
+                copy_warning: Arc::new(Once::new()),
             })
         };
         open().map_err(|error| error.context(url.shown()))
@@ -74,6 +78,14 @@ impl ObjectTarget {
     #[must_use]
     pub fn source(&self) -> &ObjectSource {
         &self.source
+    }
+
+    /// The objects whose keys begin with `directory/`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn source_below(&self, directory: &str) -> ObjectSource {
+        let url = self.source.url().join(&format!("{directory}/"));
+        ObjectSource::new(&url, Arc::new(self.bucket.with_url(&url)))
     }
 
     /// Writes an object with one request, and returns its ETag. Unless it is empty, `label` is stored in the object's
@@ -101,24 +113,25 @@ impl ObjectTarget {
         let describe = |error| self.describe("write", key, error);
         let path = self.path(key).map_err(describe)?;
         if size <= PART_BYTES_MIN {
-            let (_memory, bytes) = self.read_part(&read, 0..size).await.map_err(describe)?;
+            let (_memory, bytes) = self.read_part(&read, 0..size).await?;
             return self.put(key, bytes, label).await;
         }
+        // An error of `read` does not get the URL, which would blame the bucket.
         let upload = async {
-            let mut unfinished = self.begin(path, label).await?;
+            let mut unfinished = self.begin(path, label).await.map_err(describe)?;
             let Some(upload) = &mut unfinished.upload else { unreachable!("it is taken only when it ends") };
             // The order of the calls of `put_part` is the order of the parts.
             let parts =
                 stream::iter(part_ranges(size)).then(|range| self.read_part(&read, range)).map_ok(|(memory, bytes)| {
-                    upload.put_part(bytes.into()).map_ok(|()| drop(memory)).map_err(protocol_error)
+                    upload.put_part(bytes.into()).map_ok(|()| drop(memory)).map_err(protocol_error).map_err(describe)
                 });
             // Without the box, the compiler cannot prove that callers are `Send`.
             parts.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().boxed().await?;
-            let etag = etag_of(upload.complete().await)?;
+            let etag = etag_of(upload.complete().await).map_err(describe)?;
             unfinished.upload = None;
             Ok(etag)
         };
-        Box::pin(upload).await.map_err(describe)
+        Box::pin(upload).await
     }
 
     /// Whether `etag` proves that [`upload`](Self::upload) has written the bytes that `read` supplies. That needs an ETag

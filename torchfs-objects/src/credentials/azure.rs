@@ -7,10 +7,12 @@ use super::{
 };
 use crate::access::{Access, read_settings};
 use crate::object_url::is_plain_name;
-use crate::transport::{Connections, CredentialRenewal, RequestSigner, StoreConnector, store_error};
+use crate::transport::{AZURE_COPY_SOURCE, Connections, CredentialRenewal, RequestSigner, StoreConnector, store_error};
 use async_trait::async_trait;
 use http::HeaderValue;
-use object_store::azure::{AzureAuthorizer, AzureConfigKey, AzureCredentialProvider, MicrosoftAzureBuilder};
+use object_store::azure::{
+    AzureAuthorizer, AzureConfigKey, AzureCredential, AzureCredentialProvider, MicrosoftAzureBuilder,
+};
 use object_store::client::HttpRequest;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -74,6 +76,9 @@ impl RequestSigner for AzureSigner {
         if let Some(found) = self.credentials.get() {
             let credential = found.provider.get_credential().await;
             let credential = credential.map_err(|error| credentials_error(&found.origin, &error))?;
+            if let AzureCredential::SASToken(pairs) = &*credential {
+                authorize_copy_source(&mut request, pairs)?;
+            }
             let signed = AzureAuthorizer::new(&credential, &self.account).try_authorize(&mut request);
             signed.map_err(|error| store_error(&error, ErrorKind::InvalidInput))?;
         }
@@ -89,6 +94,15 @@ impl RequestSigner for AzureSigner {
     fn renewal(&self) -> &dyn CredentialRenewal {
         &self.credentials
     }
+}
+
+/// A shared access signature covers only the URL that has it, and a copy names two.
+fn authorize_copy_source(request: &mut HttpRequest, signature: &[(String, String)]) -> Result<()> {
+    let Some(source) = request.headers_mut().get_mut(AZURE_COPY_SOURCE) else { return Ok(()) };
+    let query = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(signature).finish();
+    *source = HeaderValue::from_bytes(&[source.as_bytes(), b"?", query.as_bytes()].concat())
+        .map_err(|error| Error::caused(ErrorKind::InvalidInput, "the source of a copy", error))?;
+    Ok(())
 }
 
 fn find_credentials(

@@ -72,6 +72,11 @@ impl BucketProvider {
         })
     }
 
+    /// Another prefix of the same bucket.
+    pub(crate) fn with_url(&self, url: &ObjectUrl) -> Self {
+        BucketProvider { url: url.clone(), prefix: url.prefix(), ..self.clone() }
+    }
+
     pub(crate) fn request(&self, method: Method, key: &str) -> Result<HttpRequest> {
         let key = format!("{}{key}", self.prefix);
         check_addressable(&key)?;

@@ -71,7 +71,7 @@ impl HubProvider {
             repository: repository.clone(),
             endpoint,
             commit: OnceCell::new(),
-            transport: HttpTransport::new(Arc::default(), Some(signer), access.requests_max).following_redirects(),
+            transport: HttpTransport::new(Arc::default(), Some(signer), access.requests_max).for_hub(),
             checksum_use: ChecksumUse::of(access),
         })
     }

@@ -19,7 +19,7 @@ const PAGE_FILES: usize = 1000;
 const LARGE_BYTES_MIN: usize = 1024;
 
 /// The private dataset `owner/name`. Like the Hub, it lists in pages and redirects to another server for large files.
-/// That server refuses requests with a token.
+/// That server refuses requests with a token. The redirect of a request for a range holds only for that range.
 #[derive(Debug)]
 pub struct MockHub {
     history: Arc<Mutex<HubHistory>>,
@@ -136,7 +136,7 @@ impl HubHistory {
                 serve_file(request, &hash, &content)
             }
             ("resolve", Some((hash, _))) => MockResponse::new(302, "")
-                .header("location", format!("http://{storage}/{rest}?signature=1"))
+                .header("location", format!("http://{storage}/{rest}?range={}", range_of(request)))
                 .header("x-linked-etag", format!("\"{hash}\"")),
             _ => refusal(404, "EntryNotFound"),
         }
@@ -160,7 +160,8 @@ impl HubHistory {
     }
 
     fn answer_storage(&self, request: &MockRequest) -> MockResponse {
-        let path = request.target.trim_start_matches('/').strip_suffix("?signature=1");
+        let signed = request.target.trim_start_matches('/').rsplit_once("?range=");
+        let path = signed.filter(|(_, range)| ["", range_of(request)].contains(range)).map(|(path, _)| path);
         match path.and_then(|path| self.split(path)).and_then(|(commit, path)| self.file(commit, &path)) {
             Some((_, content)) if !request.headers.contains_key("authorization") => {
                 serve_file(request, &"f".repeat(64), &content)
@@ -168,6 +169,10 @@ impl HubHistory {
             _ => MockResponse::new(400, ""),
         }
     }
+}
+
+fn range_of(request: &MockRequest) -> &str {
+    request.headers.get("range").map_or("", String::as_str)
 }
 
 fn hash_of(content: &[u8]) -> String {

@@ -8,6 +8,7 @@ mod hedge;
 mod limit;
 mod outage;
 mod redirect;
+mod redirect_cache;
 mod refusal;
 mod retry;
 mod server;
@@ -28,7 +29,7 @@ use hedge::HedgePolicy;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use object_store::client::{HttpRequest, HttpRequestBody};
 use outage::OutageWatch;
-use redirect::RedirectCache;
+use redirect_cache::RedirectCache;
 use retry::FAILING_MAX;
 use server::{ServerState, ServerTable};
 use std::sync::Arc;
@@ -38,6 +39,10 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// The header with which the Hub names the version of a file in its redirect.
 pub(crate) const LINKED_ETAG: &str = "x-linked-etag";
+/// The headers that name the source of a copy.
+pub(crate) const S3_COPY_SOURCE: &str = "x-amz-copy-source";
+pub(crate) const GOOGLE_COPY_SOURCE: &str = "x-goog-copy-source";
+pub(crate) const AZURE_COPY_SOURCE: &str = "x-ms-copy-source";
 const REQUESTS_MAX: usize = 256;
 const REDIRECTS_MAX: usize = 10;
 const DOCUMENT_BYTES_MAX: usize = 256 << 20;
@@ -122,6 +127,11 @@ impl HttpTransport {
         HttpTransport { follows_redirects: true, ..self }
     }
 
+    pub(crate) fn for_hub(self) -> Self {
+        self.redirects.enable();
+        self.following_redirects()
+    }
+
     /// Limits each server by itself, and gives up those that are dead.
     pub(crate) fn for_list(self, requests_max: Option<usize>, server_requests_max: usize) -> Self {
         let servers = ServerTable::new(requests_max.unwrap_or(REQUESTS_MAX), server_requests_max);
@@ -167,10 +177,10 @@ impl HttpTransport {
                 let body = read_body(&mut answer.response, bytes_max).await;
                 let headers = std::mem::take(answer.response.headers_mut());
                 drop(answer);
-                // S3 sends status 200 before it joins the parts of an upload, and may then fail.
+                // S3 sends status 200 before it copies, or joins the parts of an upload, and may then fail.
+                let may_fail_late = request.method() == Method::POST || request.headers().contains_key(S3_COPY_SOURCE);
                 let late_refusal = |body: &Bytes| {
-                    let refusal =
-                        (request.method() == Method::POST).then(|| HttpRefusal::new(StatusCode::OK, &headers, body));
+                    let refusal = may_fail_late.then(|| HttpRefusal::new(StatusCode::OK, &headers, body));
                     refusal.filter(|refusal| !refusal.code.is_empty())
                 };
                 match body.and_then(|body| late_refusal(&body).map_or(Ok(body), |refusal| Err(self.error(&refusal)))) {
@@ -379,13 +389,9 @@ impl HttpTransport {
 
     /// Sends a request once, and follows its redirects.
     async fn attempt(&self, server: &ServerState, first: HttpRequest) -> Result<Answered<reqwest::Response>> {
-        if let Some((request, linked_etag)) = self.redirects.get(&first) {
-            let response = self.connections.send(request).await.ok();
-            if let Some(mut response) = response.filter(|response| is_success(&first, response.status())) {
-                response.headers_mut().insert(LINKED_ETAG, linked_etag);
-                return Ok(Ok(response));
-            }
-            self.redirects.remove(&first);
+        if let Some(response) = Box::pin(self.redirects.read_range(&self.connections, &first)).await {
+            server.record_answer();
+            return Ok(Ok(response));
         }
         let (mut request, mut linked_etag, mut cookies) = (first.clone(), None, RedirectCookies::default());
         for redirects in 0..REDIRECTS_MAX {
@@ -401,7 +407,7 @@ impl HttpTransport {
             if is_success(&first, status) {
                 if let Some(etag) = linked_etag {
                     if request.uri().authority() != first.uri().authority() {
-                        self.redirects.insert(&first, request.uri(), &etag);
+                        self.redirects.learn(&first, request.uri(), &etag);
                     }
                     response.headers_mut().insert(LINKED_ETAG, etag);
                 }

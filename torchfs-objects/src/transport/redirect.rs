@@ -1,45 +1,11 @@
 //! Redirects. Credentials do not follow one to another server, and https never becomes http.
 
 use super::parse_uri;
-use http::header::{AUTHORIZATION, RANGE};
-use http::{HeaderValue, Uri};
+use http::HeaderValue;
+use http::header::AUTHORIZATION;
 use object_store::client::HttpRequest;
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use url::{Host, Url};
-
-const REMEMBERED_MAX: usize = 1024;
-
-/// Where the Hub has redirected reads of parts of files. It counts each request against a limit, so the further parts
-/// are read from there until that is refused.
-#[derive(Default)]
-pub(super) struct RedirectCache(Mutex<HashMap<Uri, (Uri, HeaderValue)>>);
-
-impl RedirectCache {
-    pub(super) fn insert(&self, request: &HttpRequest, target: &Uri, linked_etag: &HeaderValue) {
-        if request.headers().contains_key(RANGE) {
-            let mut targets = self.0.lock();
-            if targets.len() >= REMEMBERED_MAX {
-                targets.clear();
-            }
-            targets.insert(request.uri().clone(), (target.clone(), linked_etag.clone()));
-        }
-    }
-
-    /// Returns the request for the remembered server, and the version that the Hub has named.
-    pub(super) fn get(&self, request: &HttpRequest) -> Option<(HttpRequest, HeaderValue)> {
-        let (target, linked_etag) = self.0.lock().get(request.uri())?.clone();
-        let mut request = request.clone();
-        request.headers_mut().remove(AUTHORIZATION);
-        *request.uri_mut() = target;
-        Some((request, linked_etag))
-    }
-
-    pub(super) fn remove(&self, request: &HttpRequest) {
-        self.0.lock().remove(request.uri());
-    }
-}
 
 /// Points a request at the target of its redirect.
 pub(super) fn follow(request: &mut HttpRequest, location: &HeaderValue) -> Result<()> {

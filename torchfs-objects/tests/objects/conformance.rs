@@ -201,11 +201,12 @@ async fn writes_are_whole_or_absent(rig: &ProviderRig, target: &ObjectTarget) {
     let objects = listing(source).await;
     assert_eq!((&objects["small"].etag, &objects["parts"].etag), (&small, &large));
     assert!(objects["small"].modified.is_some());
-    // MinIO does not store Google's metadata.
+    // MinIO knows neither Google's metadata nor its copies.
     if !rig.url.to_string().starts_with("gs:") {
         for (key, label) in [("small", Some("1.5")), ("parts", Some("2.5")), ("empty", None)] {
             assert_eq!(source.label(key).await.expect("exists").as_deref(), label);
         }
+        copies_stay_on_the_server(rig, target, "a +%&é", content.clone()).await;
     }
     let content = &content;
     let failing = |range: Range<u64>| async move {
@@ -224,6 +225,37 @@ async fn writes_are_whole_or_absent(rig: &ProviderRig, target: &ObjectTarget) {
         assert_eq!(target.put(key, Bytes::new(), "").await.expect_err("refuses").kind(), ErrorKind::InvalidInput);
     }
     assert_eq!(target.delete("x/../small").await.expect_err("refuses").kind(), ErrorKind::InvalidInput);
+}
+
+async fn copies_stay_on_the_server(rig: &ProviderRig, target: &ObjectTarget, key: &str, content: Bytes) {
+    let size = content.len() as u64;
+    target.upload(key, size, "", |range| slice(&content, range)).await.expect("uploads");
+    let object = target.source().head(key).await.expect("exists");
+    let earlier = rig.proxy.requests().len();
+    target.copy(&object, "copies/one").await.expect("copies");
+    assert!(!rig.proxy.requests()[earlier..].iter().any(|request| request.starts_with("GET")));
+    target.put(key, "other".into(), "").await.expect("writes");
+
+    let copies = target.source_below("copies");
+    assert!(copies.read(&listing(&copies).await["one"], 0..size).await.expect("reads") == content);
+    target.delete(key).await.expect("deletes");
+    target.delete("copies/one").await.expect("deletes");
+}
+
+#[tokio::test]
+#[ignore = "long tier"]
+async fn a_large_object_is_copied_in_parts_and_any_object_without_the_server() {
+    for server in [TestServer::minio().await, TestServer::seaweedfs().await] {
+        let rig = ProviderRig::of_bucket(&server).await;
+        let target = ObjectTarget::open(&rig.url, &rig.access).unwrap();
+        copies_stay_on_the_server(&rig, &target, "large", pattern(1_000_003).repeat(135).into()).await;
+
+        target.put("small", "content".into(), "").await.unwrap();
+        let source = target.source();
+        rig.proxy.inject("PUT", 1, ProxyFault::Status { code: 501, retry_after_seconds: None });
+        target.copy(&source.head("small").await.unwrap(), "copy").await.unwrap();
+        assert_eq!(source.read(&source.head("copy").await.unwrap(), 0..7).await.unwrap(), "content");
+    }
 }
 
 async fn run_s3_suite(server: &TestServer, raw_keys: &[&str]) {

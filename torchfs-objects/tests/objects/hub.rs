@@ -2,6 +2,7 @@
 
 use crate::{access, list, locate};
 use futures::TryStreamExt;
+use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use torchfs_objects::testing::{MockHub, MockResponse, MockServer, TestProxy};
@@ -23,9 +24,8 @@ async fn a_source_stays_at_its_commit_and_calls_the_api_twice() {
     for source in [&source, &ObjectSource::open(&url, &access).unwrap()] {
         assert_eq!(source.read(&objects[1], 0..5).await.unwrap(), "first");
         // The server of large files refuses requests that have the token.
-        for start in 0..10 {
-            assert_eq!(source.read(&objects[0], start..start + 1).await.unwrap(), [1][..]);
-        }
+        let reads = (0..10).map(|start| source.read(&objects[0], start..start + 1));
+        assert_eq!(try_join_all(reads).await.unwrap().concat(), [1; 10]);
     }
     let count = |pattern| proxy.requests().iter().filter(|request| request.contains(pattern)).count();
     assert_eq!((count("/api/"), count("/large")), (2, 2));
