@@ -17,6 +17,7 @@ mod streams;
 mod tar_format;
 #[cfg(test)]
 mod test;
+mod windows;
 pub mod zip_encoding;
 mod zip_format;
 mod zip_index;
@@ -38,6 +39,7 @@ use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FileKind, Name};
 use torchfs_core::text::printable;
 use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, Result};
+use windows::WindowBudget;
 
 /// Archives that are read at a time. The headers of one archive can only be found one after the other.
 const ARCHIVES_AT_ONCE: usize = 4;
@@ -91,13 +93,17 @@ fn unpack_boxed<'a>(
         let sizes: Vec<u64> = stream::iter(sizes).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
         options.progress.bytes_total.fetch_add(sizes.iter().sum(), Relaxed);
         let mut extraction = Extraction::new(client, target, profile, &options);
-        let (mut waiting, mut readers) = (archives.iter().zip(directories), VecDeque::new());
+        let windows = WindowBudget::of_process();
+        let mut waiting = archives.iter().zip(directories);
+        let mut readers = VecDeque::new();
         for (number, archive) in archives.iter().enumerate() {
             for (archive, directory) in waiting.by_ref().take(ARCHIVES_AT_ONCE - readers.len()) {
                 let (sender, groups) = MemberSender::new(client, profile, directory, options.clone());
-                let (client, archive) = (client.clone(), archive.clone());
-                readers
-                    .push_back((groups, tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender))));
+                let client = client.clone();
+                let archive = archive.clone();
+                let turn = windows.turn();
+                let reader = tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender, turn));
+                readers.push_back((groups, reader));
             }
             let (groups, reader) = readers.pop_front().expect("each archive has a reader");
             extraction.begin_archive(number);

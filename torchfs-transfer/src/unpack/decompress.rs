@@ -7,6 +7,7 @@ pub mod source;
 
 use super::options::UnpackOptions;
 use super::report::{UnpackProblem, UnpackReport};
+use super::windows::WindowBudget;
 use super::{ends_all, target_profile};
 use crate::tasks::joined;
 use futures::future::BoxFuture;
@@ -19,7 +20,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
 
-/// Bounds of the files in flight. Between them, each core gets one. Each file holds several stripes.
+/// Bounds of the files in flight. Between them, each core gets one, if its window fits. Each file holds several stripes.
 const FILES_AT_ONCE_MIN: usize = 2;
 const FILES_AT_ONCE_MAX: usize = 16;
 
@@ -72,6 +73,7 @@ fn decompress_boxed<'a>(
         options.progress.bytes_total.fetch_add(inputs.iter().map(|input| input.size).sum(), Relaxed);
 
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let windows = WindowBudget::of_process();
         let mut waiting = inputs.into_iter();
         let mut running = JoinSet::new();
         loop {
@@ -79,8 +81,10 @@ fn decompress_boxed<'a>(
                 let client = client.for_upload();
                 let target = target.clone();
                 let options = options.clone();
-                running
-                    .spawn(async move { (Box::pin(output::write(&client, &input, &target, &options)).await, input) });
+                let windows = windows.clone();
+                running.spawn(async move {
+                    (Box::pin(output::write(&client, &input, &target, &options, &windows)).await, input)
+                });
             }
             let Some(done) = running.join_next().await else { break };
             let (change, input) = joined(done)?;

@@ -5,6 +5,7 @@ use super::format::ArchiveFormat;
 use super::group::MemberSender;
 use super::options::ArchiveSource;
 use super::tar_format::{self, TarInput};
+use super::windows::DecoderTurn;
 use super::zip_index::{ZipIndex, split_archive};
 use super::{streams, zip_format};
 use std::fs::File;
@@ -23,11 +24,11 @@ const BUFFER_BYTES: usize = 128 << 10;
 ///
 /// # Errors
 /// If the archive cannot be read to its end.
-pub fn read(client: &Client, archive: &ArchiveSource, mut sender: MemberSender) -> Result<()> {
+pub fn read(client: &Client, archive: &ArchiveSource, mut sender: MemberSender, mut turn: DecoderTurn) -> Result<()> {
     let progress = sender.progress().clone();
     let (format, result) = match open(client, archive, &progress)? {
-        OpenArchive::File(file) => read_file(Arc::new(file), &mut sender),
-        OpenArchive::Pipe(pipe) => read_pipe(CountedPipe { pipe, progress }, &mut sender),
+        OpenArchive::File(file) => read_file(Arc::new(file), &mut sender, &mut turn),
+        OpenArchive::Pipe(pipe) => read_pipe(CountedPipe { pipe, progress }, &mut sender, &mut turn),
     }
     .map_err(|error| explained(error, &sender))?;
     let Err(error) = result else { return sender.send().map_err(|error| explained(error, &sender)) };
@@ -68,11 +69,16 @@ fn open(client: &Client, archive: &ArchiveSource, progress: &Progress) -> Result
 }
 
 /// Returns the format, and the result of reading the members.
-fn read_file(file: Arc<ArchiveFile>, sender: &mut MemberSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
+fn read_file(
+    file: Arc<ArchiveFile>,
+    sender: &mut MemberSender,
+    turn: &mut DecoderTurn,
+) -> io::Result<(ArchiveFormat, io::Result<()>)> {
     sender.file = Some(file.clone());
     let mut cursor = ArchiveCursor::new(file.clone(), sender.progress().clone());
     let start = tar_format::read_block(&mut cursor)?;
     let format = ArchiveFormat::of(&start);
+    turn.reserve(&start);
     cursor.rewind()?;
     // A self-extracting zip archive begins with a program, and a later volume with any bytes.
     if matches!(format, ArchiveFormat::Zip | ArchiveFormat::Unknown) {
@@ -104,9 +110,14 @@ fn read_file(file: Arc<ArchiveFile>, sender: &mut MemberSender) -> io::Result<(A
 }
 
 /// As [`read_file`].
-fn read_pipe(mut pipe: CountedPipe, sender: &mut MemberSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
+fn read_pipe(
+    mut pipe: CountedPipe,
+    sender: &mut MemberSender,
+    turn: &mut DecoderTurn,
+) -> io::Result<(ArchiveFormat, io::Result<()>)> {
     let start = tar_format::read_block(&mut pipe)?;
     let format = ArchiveFormat::of(&start);
+    turn.reserve(&start);
     Ok((format, read_stream(format, BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(pipe)), sender)))
 }
 

@@ -1,10 +1,12 @@
 //! Decompresses all streams of a file, also with the zeros that programs such as bsdtar write behind them.
 
+use super::archive_file::cause_of;
 use super::format::{ArchiveFormat, other_data, refusal};
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use std::io::{self, BufRead, Read};
+use torchfs_core::{Error, ErrorKind};
 
 /// The largest window that zstd(1) writes, with `--long=31`.
 const ZSTD_WINDOW_LOG_MAX: u32 = 31;
@@ -33,7 +35,34 @@ fn padded<'a, R: BufRead + 'a, D: Read + 'a>(
     begin: fn(R) -> io::Result<D>,
     end: fn(D) -> R,
 ) -> io::Result<Box<dyn Read + 'a>> {
-    Ok(Box::new(PaddedStreams { format, has_content: false, decoder: Some(begin(input)?), begin, end }))
+    Ok(Box::new(PaddedStreams {
+        format,
+        has_content: false,
+        decoder: Some(begin(input).map_err(unless_damage)?),
+        begin,
+        end,
+    }))
+}
+
+/// Gives a cause to the errors that an intact stream can have. Callers take those without one for damage.
+fn unless_damage(error: io::Error) -> io::Error {
+    // The crate zstd has only the texts of its errors.
+    let text = error.to_string();
+    let (kind, message) = match error.kind() {
+        _ if cause_of(&error).is_some() => return error,
+        kind if kind == io::ErrorKind::OutOfMemory || text.starts_with("Allocation error") => {
+            (ErrorKind::TooLarge, "its window does not fit in memory; raise the limit of this process".to_owned())
+        }
+        _ if text.starts_with("Frame requires too much memory") => {
+            (ErrorKind::Unsupported, "its header asks for a window above 2 GiB, which is not supported".to_owned())
+        }
+        _ if text.starts_with("Dictionary mismatch") => {
+            (ErrorKind::Unsupported, "was compressed with a dictionary; decompress it with `zstd -D`".to_owned())
+        }
+        io::ErrorKind::Unsupported => (ErrorKind::Unsupported, format!("needs another program: {text}")),
+        _ => return error,
+    };
+    io::Error::other(Error::new(kind, message))
 }
 
 /// Gives each stream a decoder of its own.
@@ -48,7 +77,7 @@ struct PaddedStreams<R, D> {
 impl<R: BufRead, D: Read> Read for PaddedStreams<R, D> {
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
         while let Some(decoder) = &mut self.decoder {
-            let bytes = decoder.read(room)?;
+            let bytes = decoder.read(room).map_err(unless_damage)?;
             self.has_content |= bytes > 0;
             if bytes > 0 || room.is_empty() {
                 return Ok(bytes);
@@ -59,7 +88,9 @@ impl<R: BufRead, D: Read> Read for PaddedStreams<R, D> {
             }
             match input.fill_buf()? {
                 [] => {}
-                next if self.format.may_begin_with(next) => self.decoder = Some((self.begin)(input)?),
+                next if self.format.may_begin_with(next) => {
+                    self.decoder = Some((self.begin)(input).map_err(unless_damage)?)
+                }
                 // The skippable frames of lz4 are those of zstd.
                 next if !self.has_content => return Err(refusal(next)),
                 _ => return Err(other_data("the compressed stream")),

@@ -5,6 +5,7 @@ use crate::local_tree::open_source;
 use crate::unpack::archive_file::{ArchiveCursor, ArchiveFile, cause_of};
 use crate::unpack::format::{ArchiveFormat, refusal};
 use crate::unpack::streams::decompressed;
+use crate::unpack::windows::DecoderTurn;
 use bytes::{Buf, Bytes};
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
@@ -23,25 +24,31 @@ const CHUNKS_AHEAD: usize = 8;
 /// The first bytes of a file that tell its format.
 const START_BYTES: u64 = 64;
 
+/// The empty block that ends a file of bgzip. Each block has its bytes 10 to 15.
+const BGZIP_END: [u8; 28] = *b"\x1f\x8b\x08\x04\0\0\0\0\0\xff\x06\0BC\x02\0\x1b\0\x03\0\0\0\0\0\0\0\0\0";
+
 /// Returns the plain bytes, and the task that reports whether they are complete. Dropping the receiver ends it.
 pub fn start(
     client: Client,
     input: &TreeInput,
     progress: Arc<Progress>,
+    turn: DecoderTurn,
 ) -> (mpsc::Receiver<Bytes>, JoinHandle<Result<()>>) {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-    let decoder = InputDecoder { sender, is_compressed: input.is_compressed() };
+    let mut decoder = InputDecoder { sender, name: input.shown(), is_compressed: input.is_compressed(), turn };
     let location = input.location.clone();
     (chunks, tokio::task::spawn_blocking(move || decoder.run(client, location, progress)))
 }
 
 struct InputDecoder {
     sender: mpsc::Sender<Bytes>,
+    name: String,
     is_compressed: bool,
+    turn: DecoderTurn,
 }
 
 impl InputDecoder {
-    fn run(&self, client: Client, location: InputLocation, progress: Arc<Progress>) -> Result<()> {
+    fn run(&mut self, client: Client, location: InputLocation, progress: Arc<Progress>) -> Result<()> {
         let file = Arc::new(match location {
             InputLocation::Stored(ino) => {
                 let content = Handle::current().block_on(client.content().open(ino))?;
@@ -66,11 +73,23 @@ impl InputDecoder {
         sent.map_err(|error| explained(&error))
     }
 
-    fn send(&self, input: &mut dyn BufRead) -> io::Result<()> {
+    fn send(&mut self, input: &mut dyn BufRead) -> io::Result<()> {
         let mut start = Vec::new();
         input.take(START_BYTES).read_to_end(&mut start)?;
         let format = if self.is_compressed { compression_of(&start)? } else { ArchiveFormat::Unknown };
-        let mut plain = decompressed(format, Read::chain(start.as_slice(), input))?;
+        self.turn.reserve(if self.is_compressed { &start } else { &[] });
+        let mut input = TailReader { input: Read::chain(start.as_slice(), input), tail: Vec::new() };
+        self.send_all(decompressed(format, BufReader::with_capacity(CHUNK_BYTES, &mut input))?)?;
+
+        // Early writers of the format had no such block, so the file may be whole.
+        let is_bgzip = format == ArchiveFormat::Gzip && start.get(10..16) == BGZIP_END.get(10..16) && start[3] == 4;
+        if is_bgzip && !input.tail.ends_with(&BGZIP_END) {
+            tracing::warn!("{} lacks the end marker of bgzip, so it is probably truncated", self.name);
+        }
+        Ok(())
+    }
+
+    fn send_all(&self, mut plain: impl Read) -> io::Result<()> {
         loop {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
             if plain.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? == 0 {
@@ -98,6 +117,21 @@ fn explained(error: &io::Error) -> Error {
         Some(cause) => cause.clone(),
         None if error.kind() == io::ErrorKind::UnexpectedEof => Error::new(ErrorKind::Corrupt, "is truncated"),
         None => Error::new(ErrorKind::Corrupt, format!("is damaged: {error}")),
+    }
+}
+
+/// Remembers the last bytes of its input.
+struct TailReader<R> {
+    input: R,
+    tail: Vec<u8>,
+}
+
+impl<R: Read> Read for TailReader<R> {
+    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.input.read(room)?;
+        self.tail.extend_from_slice(&room[bytes.saturating_sub(BGZIP_END.len())..bytes]);
+        self.tail.drain(..self.tail.len().saturating_sub(BGZIP_END.len()));
+        Ok(bytes)
     }
 }
 

@@ -6,11 +6,13 @@ use crate::content_reader::ContentReader;
 use crate::stream::store;
 use crate::tasks::joined;
 use crate::unpack::options::UnpackOptions;
+use crate::unpack::windows::WindowBudget;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::io::StreamReader;
 use torchfs_core::client::bulk::StreamRoom;
@@ -37,6 +39,7 @@ pub async fn write(
     input: &TreeInput,
     target: &RemotePath,
     options: &UnpackOptions,
+    windows: &Arc<WindowBudget>,
 ) -> Result<OutputChange> {
     let relative = input.output_path();
     let path = target.join(relative.as_os_str().as_bytes());
@@ -51,7 +54,7 @@ pub async fn write(
         let is_foreign = !mark.starts_with(output_version(file).as_bytes());
         if is_foreign && !options.is_dry_run && is_in_place(client, input, target).await? {
             // A kill can leave a complete output without its mark.
-            if file.kind != FileKind::File || !Box::pin(has_same_bytes(client, input, file, options)).await? {
+            if file.kind != FileKind::File || !Box::pin(has_same_bytes(client, input, file, options, windows)).await? {
                 let message = format!("{path} exists with other content; remove it, or exclude this file");
                 return Err(Error::new(ErrorKind::Exists, message));
             }
@@ -68,7 +71,7 @@ pub async fn write(
     let parent = client.mkdir_all(path.parent()).await?.ino;
     let (profile, _) = client.namespace().profile(parent).await?;
     let room = StreamRoom::new(parent, profile, existing.as_ref());
-    let (mut chunks, decoder) = decoding::start(client.clone(), input, options.progress.clone());
+    let (mut chunks, decoder) = decoding::start(client.clone(), input, options.progress.clone(), windows.turn());
     let plain = stream::poll_fn(move |context| chunks.poll_recv(context)).map(io::Result::Ok).boxed();
     let content = Box::pin(store(client, profile, Some(room), StreamReader::new(plain))).await??;
     if let Err(error) = joined(decoder.await)? {
@@ -106,10 +109,16 @@ async fn is_in_place(client: &Client, input: &TreeInput, target: &RemotePath) ->
     Ok(client.lstat(&path).await.if_found()?.is_some_and(|attr| attr.ino == ino))
 }
 
-async fn has_same_bytes(client: &Client, input: &TreeInput, file: &Attr, options: &UnpackOptions) -> Result<bool> {
+async fn has_same_bytes(
+    client: &Client,
+    input: &TreeInput,
+    file: &Attr,
+    options: &UnpackOptions,
+    windows: &Arc<WindowBudget>,
+) -> Result<bool> {
     let mut content = ContentReader::open(client, file.ino).await?;
     let mut stored = Bytes::new();
-    let (mut chunks, decoder) = decoding::start(client.clone(), input, options.progress.clone());
+    let (mut chunks, decoder) = decoding::start(client.clone(), input, options.progress.clone(), windows.turn());
     let mut plain_bytes = 0;
     while let Some(mut plain) = chunks.recv().await {
         plain_bytes += plain.len() as u64;

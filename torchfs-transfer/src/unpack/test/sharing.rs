@@ -88,7 +88,9 @@ async fn an_archive_that_changes_meanwhile_is_an_error() {
         let client = rig.rig.client.clone();
         let (sender, mut groups) = MemberSender::new(&client, Profile::DEFAULT, Vec::new(), UnpackOptions::default());
         let is_local = archive == rig.local("a.tar");
-        let reading = tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender));
+        let reading = tokio::task::spawn_blocking(move || {
+            reader::read(&client, &archive, sender, crate::unpack::windows::WindowBudget::of_process().turn())
+        });
         while groups.is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }

@@ -113,3 +113,12 @@ async fn another_file_with_the_same_size_and_time_is_not_skipped() {
         assert_eq!(rig.text("/t/a").await, name);
     }
 }
+
+#[tokio::test]
+async fn an_intact_file_that_needs_a_dictionary_is_not_called_damaged() {
+    let rig = UnpackRig::new().await;
+    rig.shell("mkdir in; seq 30000 > all; zstd -q --train -B500 all -o words; seq 99 | zstd -D words > in/a.zst");
+    let report = rig.decompress(&CompressedSource::Local(rig.path("in")), "/t").await;
+    let error = &report.failed[0].error;
+    assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("zstd -D"), "{error}");
+}
