@@ -1,4 +1,4 @@
-"""A real S3 gateway for the root of a cluster, MinIO with the same key, and requests whose bodies a test can send in parts."""
+"""A real S3 gateway for a cluster, MinIO and SeaweedFS with the same key, and requests whose bodies can be sent in parts."""
 
 import hashlib
 import hmac
@@ -54,6 +54,19 @@ def minio(program, directory):
     # MINIO_CI_CD allows a drive on the root disk.
     environment.update(MINIO_CI_CD="1", MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_CALLHOME_ENABLE="off")
     with serving(s3, [program, "server", "--quiet", "--address", s3.host, directory / "drive"], environment):
+        yield s3
+
+
+@contextmanager
+def seaweedfs(program, directory):
+    first = free_ports(8)
+    s3 = Gateway(first)
+    flags = f"-dir={directory} -ip=127.0.0.1 -master.telemetry=false -master.peers=none -volume.max=100 -s3 -s3.port.iceberg=0"
+    flags += f" -s3.localSocket={directory}/s3.sock -filer.localSocket={directory}/filer.sock"
+    for number, service in enumerate(["s3", "master", "volume", "filer"]):
+        flags += f" -{service}.port={first + 2 * number} -{service}.port.grpc={first + 2 * number + 1}"
+    environment = {"HOME": str(directory), "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": SECRET}
+    with serving(s3, [program, "server", *flags.split()], environment):
         yield s3
 
 

@@ -1,6 +1,5 @@
 """Snapshots leave their cluster: through MinIO, and to a second cluster. TORCHFS_OFFSITE_SEEDS is the number of random trees."""
 
-import copy
 import json
 import os
 import select
@@ -8,18 +7,15 @@ import shutil
 import signal
 import socket
 import socketserver
-import subprocess
 import threading
 from contextlib import contextmanager, suppress
-from itertools import count
-from pathlib import Path
 from random import Random
 
 import pytest
-from agents import private_agent
-from cluster import BINARY, Cluster
-from gateway import SECRET, minio
+from cluster import BINARY
+from gateway import minio
 from random_trees import change_tree
+from sites import NUMBERS, running_site, server_program
 from torch.utils.data import ConcatDataset
 from urls import sent_requests
 
@@ -29,81 +25,11 @@ pytestmark = pytest.mark.skipif(not BINARY or not shutil.which("rsync"), reason=
 
 MANIFEST = ".torchfs-manifest"
 LOCK = ".torchfs-upload-receive-0000000000000000"
-NUMBERS = count()
-
-
-class Site(Cluster):
-    def __init__(self, folder, s3):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("TORCHFS_CREDENTIALS", str(folder / "credentials"))
-            super().__init__(folder)
-        self.meta = self.environment["TORCHFS_META"]
-        self.environment = {name: value for name, value in self.environment.items() if not name.startswith("AWS_")}
-        self.environment.update(AWS_ENDPOINT_URL=f"http://{s3.host}", AWS_REGION="us-east-1")
-        self.environment.update(AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY=SECRET)
-
-    def start(self, *arguments):
-        command = [BINARY, *map(str, arguments)]
-        return subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-
-    def exits_with(self, code, *arguments):
-        process = self.start(*arguments)
-        _, errors = process.communicate(timeout=120)
-        assert process.returncode == code, errors
-        return errors
-
-    def sync(self, *arguments):
-        return json.loads(self.run("sync", "--json", *arguments))
-
-    def publish(self, local, snapshot, *options):
-        self.sync("-p", "--checksum", "--delete", local, "/" + snapshot.partition("@")[0])
-        self.run("snapshot", snapshot, *options)
-
-    def digest(self, snapshot):
-        return self.run("snapshot", "digest", "--verify", snapshot).strip()
-
-    def assert_equals(self, path, local):
-        copied = self.folder / f"copy-{next(NUMBERS)}"
-        self.sync("-p", f"/{path}", copied)
-        for one, other in [(local, copied), (copied, local)]:
-            assert subprocess.check_output(["rsync", "-naHXci", "--modify-window=-1", f"{one}/", f"{other}/"]) == b""
-
-    def token(self, *options):
-        return self.run("token", "create", "client", *options, tries=60, reason="counting").strip()
-
-    def machine(self, *tokens):
-        """A user of this site who has only these tokens."""
-        machine = copy.copy(self)
-        machine.environment = {**self.environment, "TORCHFS_CREDENTIALS": str(self.folder / f"machine-{next(NUMBERS)}")}
-        for token in tokens:
-            machine.run("connect", token)
-        return machine
-
-    @contextmanager
-    def agent(self):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("TORCHFS_CREDENTIALS", self.environment["TORCHFS_CREDENTIALS"])
-            with private_agent(self):
-                yield
-
-
-@contextmanager
-def running_site(tmp_path_factory, s3):
-    site = Site(tmp_path_factory.mktemp("site"), s3)
-    try:
-        site.run("put", __file__, "/ready", tries=60)
-        yield site
-    finally:
-        site.stop()
 
 
 @pytest.fixture(scope="module")
 def s3(tmp_path_factory):
-    install = Path(__file__).parents[2] / "tests/servers/install"
-    programs = subprocess.run([install], stdout=subprocess.PIPE, text=True, check=False)
-    if programs.returncode:
-        pytest.skip("no MinIO: tests/servers/install failed")
-    with minio(Path(programs.stdout.strip(), "minio"), tmp_path_factory.mktemp("minio")) as server:
+    with minio(server_program("minio"), tmp_path_factory.mktemp("minio")) as server:
         server("PUT", "/vault").close()
         yield server
 
@@ -272,7 +198,22 @@ def test_a_receive_overwrites_no_work_without_force(far, data, tmp_path):
     far.run("snapshot", data, "own")
     far.exits_with(4, "sync", "--force", url, f"{data}@own")
     far.exits_with(2, "sync", "--exclude", "large", url, f"{data}@v2")
-    assert far.sync(url, f"{data}@v2")["copied_files"] == 1
+    assert f"{data}@own keeps" in far.exits_with(0, "sync", url, f"{data}@v2")
+    far.assert_equals(f"{data}@v2", tmp_path)
+
+
+def test_a_receive_warns_only_if_it_goes_back(near, far, data, tmp_path):
+    (tmp_path / "train/0").write_bytes(b"new")
+    near.publish(tmp_path, f"{data}@v2")
+    near.sync(f"{data}@v2", f"s3://vault{data}-v2")
+    for url, label in [(data, "v1"), (f"{data}-v2", "v2")]:
+        assert "newer work" not in far.exits_with(0, "sync", f"s3://vault{url}", f"{data}@{label}")
+    assert f"{data}@v2 keeps" in far.exits_with(0, "sync", f"s3://vault{data}", f"{data}@v1-again")
+
+
+def test_a_snapshot_is_no_replica_of_itself(near, data):
+    assert "source itself" in near.exits_with(2, "sync", f"{data}@v1", f"{data}@v1", "--to-meta", near.meta)
+    assert "same cluster" in near.exits_with(0, "sync", f"{data}@v1", f"{data}-twin@v1", "--to-meta", near.meta)
 
 
 def test_plain_objects_are_imported_into_a_new_directory_with_an_at_sign(near, far, data):
@@ -374,7 +315,7 @@ def test_an_interrupted_transfer_leaves_no_snapshot_and_resumes(near, far, s3, d
     (tmp_path / "train/9").write_bytes(b"new")
     near.publish(tmp_path, f"{data}@v2")
     interrupt(near, s3, how, f"{data}@v2", url)
-    far.exits_with(3, "sync", url, f"{data}@v2")
+    assert far.sync(url, f"{data}@v1")["digest"] == near.digest(f"{data}@v1")
     assert near.sync(f"{data}@v2", url)["copied_files"] == 1
 
     interrupt(far, s3, how, url, f"{data}@v2")

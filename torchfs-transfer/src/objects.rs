@@ -8,6 +8,8 @@ pub mod etag;
 pub mod failed_urls;
 pub mod fetch;
 pub mod key_tree;
+pub mod keys;
+mod new_keys;
 pub mod report;
 pub mod upload;
 pub mod window;

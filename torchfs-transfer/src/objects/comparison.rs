@@ -3,6 +3,7 @@
 
 use super::cluster_entry::{ClusterEntries, ClusterEntry, below};
 use super::key_tree::{KeyStep, KeyTree};
+use super::report::PREVIOUS_PREFIX;
 use crate::exclusions::Exclusions;
 use crate::sync::options::SyncOptions;
 use futures::StreamExt;
@@ -112,6 +113,7 @@ impl<'a> ListingComparison<'a> {
             }
             let Some(listing) = &mut self.listing else { return self.failure.take().map_or(Ok(None), Err) };
             match listing.next().await {
+                Some(Ok(object)) if object.key.starts_with(PREVIOUS_PREFIX) => {}
                 Some(Ok(object)) if is_excluded(self.exclusions, &object.key) => {}
                 Some(Ok(object)) => self.keys.push(object)?,
                 end => {

@@ -10,6 +10,9 @@ pub const MANIFEST_KEY: &str = ".torchfs-manifest";
 /// An empty object that an export writes first. It tells an interrupted export from a prefix with plain objects.
 pub const EXPORT_MARKER_KEY: &str = ".torchfs-manifest.begun";
 
+/// Below it, an export keeps the content that its old manifest needs and that has lost its key.
+pub const PREVIOUS_PREFIX: &str = ".torchfs-manifest.previous/";
+
 /// The result of a copy between objects and the cluster. Paths are relative to source and target.
 #[derive(Debug, Default)]
 #[non_exhaustive]

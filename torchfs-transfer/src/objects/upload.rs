@@ -7,6 +7,7 @@
 use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
+use super::new_keys::NewKeys;
 use super::report::{ObjectReport, SkipReason};
 use super::window::{FILE_BYTES_MIN, FailureStreak, GROUP_BYTES, QUERIES_MAX, TaskWindow};
 use crate::options::Progress;
@@ -64,6 +65,7 @@ pub fn upload_tree<'a>(
             group: Vec::new(),
             group_bytes: 0,
             failures: FailureStreak::default(),
+            new_keys: NewKeys::new()?,
             report: ObjectReport::default(),
         };
         upload.run(comparison).await
@@ -124,6 +126,7 @@ struct ObjectUpload<'a> {
     group: Vec<UploadedFile>,
     group_bytes: u64,
     failures: FailureStreak,
+    new_keys: NewKeys,
     report: ObjectReport,
 }
 
@@ -165,6 +168,12 @@ impl ObjectUpload<'_> {
         }
         self.start_group().await?;
         self.finish_tasks().await?;
+        if !self.options.is_dry_run {
+            let failed = &mut self.report.sync.copied.failed;
+            if !self.new_keys.check(self.writer.target.source(), &extra, failed).boxed().await? {
+                self.report.sync.only_in_target += std::mem::take(&mut extra).len() as u64;
+            }
+        }
         for key in extra {
             if self.options.is_dry_run {
                 self.report.sync.deleted += 1;
@@ -218,8 +227,11 @@ impl ObjectUpload<'_> {
             self.report.sync.copied.failed.push((there.path, error));
             return Ok(());
         };
-        let (file, size) =
-            (UploadedFile { key: key.to_owned(), content: there.content(), object }, there.entry.attr.size);
+        if object.is_none() {
+            self.new_keys.push(key)?;
+        }
+        let size = there.entry.attr.size;
+        let file = UploadedFile { key: key.to_owned(), content: there.content(), object };
         if size > PACK_BYTES_MAX && !self.options.is_dry_run {
             self.make_room().await?;
             self.tasks.spawn(size, Arc::clone(&self.writer).write_large(file));

@@ -1,6 +1,6 @@
 //! [`ManifestEntry`]: one name of a snapshot, and the object that holds its content.
 
-use crate::objects::report::MANIFEST_KEY;
+use crate::objects::report::{MANIFEST_KEY, PREVIOUS_PREFIX};
 use crate::xattr::Xattrs;
 use blake3::Hash;
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,11 @@ impl ManifestEntry {
         let message = format!("hash mismatch: the snapshot has {expected}, but the content has {actual}");
         Err(Error::new(ErrorKind::Corrupt, message))
     }
+}
+
+/// Where content is while a later export replaces its object.
+pub fn previous_key(hash: ContentHash) -> String {
+    format!("{PREVIOUS_PREFIX}{}", Hash::from(hash))
 }
 
 /// Whether buckets take a path as a key, and the export does not need that key itself.

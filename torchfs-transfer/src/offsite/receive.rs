@@ -67,6 +67,7 @@ pub struct ReceiveOptions {
 /// Missing and altered files are listed in the report, which then has no snapshot.
 /// - `NotFound` for an export without a manifest, and `Corrupt` for a damaged manifest
 /// - `NotEmpty` unless the directory is absent, empty or equal to its latest snapshot
+/// - `InvalidInput` if the target is the source itself
 /// - `Exists` if the target exists with another digest
 /// - `Conflict` if another receiver or writer uses the directory
 pub async fn receive_snapshot(
@@ -88,6 +89,7 @@ fn receive<'a>(
         let client = &client.for_upload();
         let target = ReceiveTarget::locate(client, target).await?;
         let root = target.root().await?;
+        target.refuse_own_source(sender).boxed().await?;
         let (mut manifest, sender_walk) = sender.open().boxed().await?;
         check_names(&mut manifest).await?;
 
@@ -186,6 +188,10 @@ impl SnapshotReceiver<'_> {
             let reason =
                 format!("'{}' would be lost: neither the latest snapshot nor the new one has it", printable(path));
             return Err(self.target.refusal(&reason));
+        }
+        let loses_files = plan.removals.count() > 0;
+        if let Some(latest) = latest.filter(|_| loses_files) {
+            self.target.warn_of_newer_work(&latest, &self.manifest.header.ids).await?;
         }
         Ok((base, plan))
     }

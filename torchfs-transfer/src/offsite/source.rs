@@ -1,13 +1,14 @@
-//! [`SnapshotSender`]: where a received snapshot comes from. It supplies the manifest, and content that is not verified yet.
+//! [`SnapshotSender`]: where a received snapshot comes from. It supplies the manifest and the content.
 
-use super::entry::ManifestEntry;
+use super::entry::{ManifestEntry, previous_key};
 use super::manifest::Manifest;
 use super::manifest_line::damaged;
+use super::report::is_damage;
 use super::walk::{ManifestWalk, SentSnapshot, WalkHashes};
 use crate::content_reader::ContentReader;
 use crate::objects::report::MANIFEST_KEY;
 use crate::scratch::{ScratchList, scratch_error, scratch_file};
-use crate::tasks::blocking;
+use crate::tasks::{blocking, hash_each};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
@@ -43,6 +44,23 @@ pub(super) struct WantedFile {
     pub entry: ManifestEntry,
     /// Its location, if the sender is a cluster.
     pub listed: Option<Arc<SortedEntry>>,
+}
+
+/// Where a file of an export may be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExportCopy {
+    Current,
+    /// A later export has saved it, and has not finished.
+    Previous,
+}
+
+impl ExportCopy {
+    fn key(self, entry: &ManifestEntry) -> String {
+        match entry.hash {
+            Some(hash) if self == ExportCopy::Previous => previous_key(hash),
+            _ => entry.key(),
+        }
+    }
 }
 
 impl WantedFile {
@@ -92,34 +110,93 @@ impl SnapshotSender {
         }
     }
 
-    /// Reads whole files. Those of a packed stripe need few requests.
+    /// Reads and verifies whole files. Those of a packed stripe need few requests.
     pub(super) async fn read_small(&self, files: &[&WantedFile]) -> Result<Vec<Result<Bytes>>> {
+        let mut contents = self.read_verified(files, ExportCopy::Current).await?;
+        let is_lost = |at: &usize| contents[*at].as_ref().is_err_and(|error| self.may_have_other_copy(error));
+        let lost = Vec::from_iter((0..files.len()).filter(is_lost));
+        if !lost.is_empty() {
+            let again = Vec::from_iter(lost.iter().map(|&at| files[at]));
+            for (at, previous) in lost.into_iter().zip(self.read_verified(&again, ExportCopy::Previous).await?) {
+                if !previous.as_ref().is_err_and(is_damage) {
+                    contents[at] = previous;
+                }
+            }
+        }
+        Ok(contents)
+    }
+
+    /// Whether a file with this error is worth another attempt.
+    pub(super) fn may_have_other_copy(&self, error: &Error) -> bool {
+        !matches!(self, SnapshotSender::Cluster(..)) && (is_damage(error) || error.kind() == ErrorKind::Stale)
+    }
+
+    /// The copies of a large file, with the likely one first, so that no other version is downloaded in vain.
+    pub(super) async fn copies_of(&self, entry: &ManifestEntry) -> Result<[ExportCopy; 2]> {
+        let key = ExportCopy::Previous.key(entry);
+        let is_saved = match self {
+            SnapshotSender::Export(objects) => objects.head(&key).await.if_found()?.is_some(),
+            SnapshotSender::LocalExport(directory) => {
+                let path = directory.join(key);
+                blocking(move || path.exists()).await?
+            }
+            SnapshotSender::Cluster(..) => false,
+        };
+        let mut copies = [ExportCopy::Current, ExportCopy::Previous];
+        if is_saved {
+            copies.reverse();
+        }
+        Ok(copies)
+    }
+
+    async fn read_verified(&self, files: &[&WantedFile], copy: ExportCopy) -> Result<Vec<Result<Bytes>>> {
+        let contents = hash_each(self.read_unverified(files, copy).await?).await?;
+        let verified = files.iter().zip(contents).map(|(file, content)| {
+            let (bytes, hash) = content?;
+            file.entry.verify(hash).map(|()| bytes)
+        });
+        Ok(verified.collect())
+    }
+
+    async fn read_unverified(&self, files: &[&WantedFile], copy: ExportCopy) -> Result<Vec<Result<Bytes>>> {
         if let SnapshotSender::Cluster(client, _) = self {
             let ranges: Result<_> = files.iter().map(|file| file.content()?.range(0..file.entry.size)).collect();
             return Ok(client.content().read_many(ranges?).await);
         }
         if let SnapshotSender::Export(objects) = self {
-            let reads = Vec::from_iter(files.iter().map(|file| read_object(objects, &file.entry)));
+            let reads = Vec::from_iter(files.iter().map(|file| read_object(objects, &file.entry, copy)));
             return Ok(join_all(reads).await);
         }
         // One at a time, which bounds the open files.
         let mut contents = Vec::new();
         for file in files {
-            let pieces = async { self.stream(file).await?.try_collect::<Vec<Bytes>>().await };
+            let pieces = async { self.stream(file, copy).await?.try_collect::<Vec<Bytes>>().await };
             contents.push(pieces.await.map(|pieces| pieces.concat().into()));
         }
         Ok(contents)
     }
 
-    pub(super) async fn stream(&self, file: &WantedFile) -> Result<BoxStream<'static, Result<Bytes>>> {
+    pub(super) async fn stream(
+        &self,
+        file: &WantedFile,
+        copy: ExportCopy,
+    ) -> Result<BoxStream<'static, Result<Bytes>>> {
         let entry = &file.entry;
         match self {
-            SnapshotSender::Export(objects) => Ok(objects.stream(&find_object(objects, entry).await?, 0..entry.size)),
+            _ if entry.size == 0 => Ok(stream::empty().boxed()),
+            SnapshotSender::Export(objects) => {
+                Ok(objects.stream(&find_object(objects, entry, copy).await?, 0..entry.size))
+            }
             SnapshotSender::LocalExport(directory) => {
-                let path = directory.join(entry.key());
-                let (file, size) = blocking(move || open_regular(&path)).await?.if_found()?.ok_or_else(missing)?;
+                let path = directory.join(copy.key(entry));
+                let (file, size) = match blocking(move || open_regular(&path)).await? {
+                    Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory) => {
+                        return Err(missing());
+                    }
+                    opened => opened?,
+                };
                 check_size(entry, size)?;
-                let capacity = size.clamp(1, LOCAL_READ_BYTES) as usize;
+                let capacity = size.min(LOCAL_READ_BYTES) as usize;
                 let pieces = ReaderStream::with_capacity(tokio::fs::File::from_std(file), capacity);
                 Ok(pieces.map_err(|error| Error::io("read the exported file", error)).boxed())
             }
@@ -148,19 +225,19 @@ pub(super) async fn download_manifest(objects: &ObjectSource, object: &ObjectInf
     blocking(move || Manifest::parse(file, size)).await?.context(|| objects.url().join(MANIFEST_KEY))
 }
 
-async fn read_object(objects: &ObjectSource, entry: &ManifestEntry) -> Result<Bytes> {
-    let exported = ObjectInfo::new(entry.key(), entry.size, &entry.etag);
+async fn read_object(objects: &ObjectSource, entry: &ManifestEntry, copy: ExportCopy) -> Result<Bytes> {
+    let exported = ObjectInfo::new(copy.key(entry), entry.size, &entry.etag);
     match objects.read(&exported, 0..entry.size).await {
         // A copy of the export in another bucket may have other ETags.
         Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => {
-            objects.read(&find_object(objects, entry).await?, 0..entry.size).await
+            objects.read(&find_object(objects, entry, copy).await?, 0..entry.size).await
         }
         read => read,
     }
 }
 
-async fn find_object(objects: &ObjectSource, entry: &ManifestEntry) -> Result<ObjectInfo> {
-    let object = objects.head(&entry.key()).await.if_found()?.ok_or_else(missing)?;
+async fn find_object(objects: &ObjectSource, entry: &ManifestEntry, copy: ExportCopy) -> Result<ObjectInfo> {
+    let object = objects.head(&copy.key(entry)).await.if_found()?.ok_or_else(missing)?;
     check_size(entry, object.size)?;
     Ok(object)
 }

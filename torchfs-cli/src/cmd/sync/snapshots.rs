@@ -105,6 +105,11 @@ pub async fn receive(
         let failure = CommandError::usage("a snapshot is received whole, so --exclude and -L do not apply");
         return Err(failure.hint("to copy some files of an export, name a DST without '@'"));
     }
+    if let SnapshotSender::Cluster(source, _) = sender
+        && source.cluster_id() == client.cluster_id()
+    {
+        note!("warning: --meta and --to-meta lead to the same cluster, so this makes no off-site copy");
+    }
     client.namespace().limit_cache(METADATA_CACHE_BYTES);
 
     let mut options = ReceiveOptions::default();

@@ -1,10 +1,10 @@
 //! [`ReceiveFetcher`]: the tasks that give received files their content. No file gets content with another hash.
 
 use crate::offsite::large_file::store_verified;
-use crate::offsite::source::{SnapshotSender, WantedFile};
+use crate::offsite::report::is_damage;
+use crate::offsite::source::{ExportCopy, SnapshotSender, WantedFile};
 use crate::options::Progress;
 use crate::sharing::shared_file;
-use crate::tasks::hash_each;
 use crate::walk::{EntryContent, SharedContent, SourceEntry};
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl ReceiveFetcher {
                 }
             }
             let mut versions = self.client.stored_versions(&shared).await.into_iter();
-            let mut contents = hash_each(self.sender.read_small(&small).await?).await?.into_iter();
+            let mut contents = self.sender.read_small(&small).await?.into_iter();
 
             for item in &mut items {
                 let content = match &item.supply {
@@ -64,7 +64,7 @@ impl ReceiveFetcher {
                     }
                     ContentSupply::Sender(file) if file.entry.size <= PACK_BYTES_MAX => {
                         let Some(content) = contents.next() else { unreachable!("each file has a result") };
-                        content.and_then(|(bytes, hash)| file.entry.verify(hash).map(|()| EntryContent::Memory(bytes)))
+                        content.map(EntryContent::Memory)
                     }
                     ContentSupply::Sender(file) => Box::pin(self.fetch_large(file)).await,
                 };
@@ -82,7 +82,18 @@ impl ReceiveFetcher {
         if !entry.is_sparse {
             StreamRoom::new(self.directory, self.profile, None).admit_whole(&self.client, entry.size).await?;
         }
-        let pieces = self.sender.stream(file).await?;
+        let [likely, other] = self.sender.copies_of(entry).await?;
+        match self.fetch_copy(file, likely).await {
+            Err(error) if self.sender.may_have_other_copy(&error) => {
+                self.fetch_copy(file, other).await.map_err(|second| if is_damage(&second) { error } else { second })
+            }
+            content => content,
+        }
+    }
+
+    async fn fetch_copy(&self, file: &WantedFile, copy: ExportCopy) -> Result<EntryContent> {
+        let entry = &file.entry;
+        let pieces = self.sender.stream(file, copy).await?;
         let written = store_verified(&self.client, self.profile, entry, pieces, &self.progress).await?;
         Ok(EntryContent::Stored { written: Box::new(written), size: entry.size })
     }

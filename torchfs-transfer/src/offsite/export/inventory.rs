@@ -1,95 +1,91 @@
 //! [`PrefixInventory`]: the objects below a prefix before an export, and what their manifest says about them.
 
-use crate::objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY};
+use super::listing::{ListedObject, PrefixListing};
+use crate::objects::report::MANIFEST_KEY;
+use crate::offsite::entry::previous_key;
 use crate::offsite::source::download_manifest;
-use crate::scratch::{ScratchList, ScratchTable};
-use futures::TryStreamExt;
+use crate::scratch::ScratchTable;
+use futures::FutureExt;
+use futures::future::join;
 use serde::{Deserialize, Serialize};
-use torchfs_core::Result;
-use torchfs_core::meta::{ContentHash, Name};
+use torchfs_core::meta::ContentHash;
+use torchfs_core::{Error, ErrorKind, IfFound, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
 
-#[derive(Serialize, Deserialize)]
 pub struct ExistingObject {
-    pub size: u64,
-    pub etag: String,
-    pub record: ManifestRecord,
+    pub object: ObjectInfo,
+    /// That of the old manifest, unless the object was replaced since.
+    pub hash: Option<ContentHash>,
 }
 
-/// What the old manifest says about an object.
 #[derive(Serialize, Deserialize)]
-pub enum ManifestRecord {
-    Absent,
-    /// The object was replaced since the export.
-    Outdated,
-    Hash(ContentHash),
+struct ManifestRecord {
+    hash: ContentHash,
+    object: ListedObject,
 }
 
 pub struct PrefixInventory {
-    pub has_manifest: bool,
-    pub has_marker: bool,
-    /// Without the manifest and the marker, and without keys that cannot be files.
-    pub keys: ScratchList<String>,
-    /// The keys that the new export has too.
-    pub claimed: ScratchTable<str, ()>,
-    objects: ScratchTable<str, ExistingObject>,
+    pub listing: PrefixListing,
+    /// The error of a manifest that may be intact, but cannot be read here and now.
+    records: Result<ScratchTable<str, ManifestRecord>>,
 }
 
 impl PrefixInventory {
     pub async fn load(source: &ObjectSource, expected_objects: u64) -> Result<Self> {
-        let mut keys = ScratchList::new()?;
-        let objects = ScratchTable::<str, _>::new(expected_objects)?;
-        let mut manifest = None;
-        let mut has_marker = false;
-        let mut listing = source.list();
-        while let Some(object) = listing.try_next().await? {
-            if object.key == MANIFEST_KEY {
-                manifest = Some(object);
-            } else if object.key == EXPORT_MARKER_KEY {
-                has_marker = true;
-            } else if object.key.split('/').all(|name| Name::new(name).is_ok()) {
-                let ObjectInfo { key, size, etag, .. } = object;
-                objects.insert(&key, &ExistingObject { size, etag, record: ManifestRecord::Absent })?;
-                keys.push(&key)?;
-            }
-        }
-
-        let claimed = ScratchTable::new(expected_objects)?;
-        let inventory = PrefixInventory { has_manifest: manifest.is_some(), has_marker, keys, claimed, objects };
-        if let Some(manifest) = manifest {
-            inventory.add_records(source, &manifest).await?;
-        }
-        Ok(inventory)
-    }
-
-    async fn add_records(&self, source: &ObjectSource, manifest: &ObjectInfo) -> Result<()> {
-        let mut manifest = match download_manifest(source, manifest).await {
-            Err(error) if !error.kind().is_transient() => {
+        let listing = PrefixListing::load(source, expected_objects).boxed();
+        let (listing, records) = join(listing, load_records(source, expected_objects).boxed()).await;
+        let listing = listing?;
+        let records = match records {
+            Err(_) if listing.get(MANIFEST_KEY)?.is_none() => ScratchTable::new(0),
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
                 tracing::warn!("comparing each object, because the old manifest is unusable: {error}");
-                return Ok(());
+                ScratchTable::new(0)
             }
-            manifest => manifest?,
+            Err(error) if error.kind().is_transient() => return Err(error),
+            records => records,
         };
-        for entry in manifest.entries.read()? {
-            let entry = entry?;
-            if let Some(hash) = entry.hash
-                && let Some(object) = self.objects.get(&entry.key())?
-            {
-                let record =
-                    if object.etag == entry.etag { ManifestRecord::Hash(hash) } else { ManifestRecord::Outdated };
-                self.objects.insert(&entry.key(), &ExistingObject { record, ..object })?;
-            }
-            tokio::task::consume_budget().await;
-        }
-        Ok(())
+        Ok(PrefixInventory { listing, records })
     }
 
-    /// Returns the object with the key of a file, and protects it from deletion.
-    pub fn claim(&self, key: &str) -> Result<Option<ExistingObject>> {
-        let object = self.objects.get(key)?;
-        if object.is_some() {
-            self.claimed.insert(key, &())?;
-        }
-        Ok(object)
+    pub fn existing(&self, key: &str) -> Result<Option<ExistingObject>> {
+        let Some(listed) = self.listing.get(key)? else { return Ok(None) };
+        let record = self.records.as_ref().map_or(Ok(None), |records| records.get(key))?;
+        let hash = record.filter(|record| record.object == listed).map(|record| record.hash);
+        Ok(Some(ExistingObject { object: ObjectInfo::new(key, listed.size, listed.etag), hash }))
     }
+
+    /// The key to which an object must be copied before it is lost, if the old manifest needs its content.
+    pub fn rescue_key(&self, object: &ObjectInfo) -> Result<Option<String>> {
+        let records = self.records.as_ref().map_err(|error| unreadable_manifest(error.clone()))?;
+        let Some(record) = records.get(&object.key)? else { return Ok(None) };
+        if record.object.size != object.size || object.size == 0 {
+            return Ok(None);
+        }
+        // With another ETag, the prefix was copied from elsewhere, or a failed export has saved and replaced the object.
+        let key = previous_key(record.hash);
+        let is_saved = record.object.etag != object.etag && self.listing.get(&key)?.is_some();
+        Ok((!is_saved).then_some(key))
+    }
+}
+
+async fn load_records(source: &ObjectSource, expected_objects: u64) -> Result<ScratchTable<str, ManifestRecord>> {
+    let records = ScratchTable::<str, _>::new(expected_objects)?;
+    let Some(manifest) = source.head(MANIFEST_KEY).await.if_found()? else { return Ok(records) };
+    let mut manifest = download_manifest(source, &manifest).await?;
+    for entry in manifest.entries.read()? {
+        let entry = entry?;
+        if let Some(hash) = entry.hash {
+            let key = entry.key();
+            records
+                .insert(&key, &ManifestRecord { hash, object: ListedObject { size: entry.size, etag: entry.etag } })?;
+        }
+        tokio::task::consume_budget().await;
+    }
+    Ok(records)
+}
+
+fn unreadable_manifest(error: Error) -> Error {
+    error.context(format!(
+        "no object is replaced while the last export cannot be read; to give that up, delete its {MANIFEST_KEY}"
+    ))
 }

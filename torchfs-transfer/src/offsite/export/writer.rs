@@ -1,6 +1,6 @@
 //! [`ExportWriter`]: the tasks of an export. A file is hashed on its way to the bucket, so a new one is read once.
 
-use super::inventory::{ExistingObject, ManifestRecord, PrefixInventory};
+use super::inventory::{ExistingObject, PrefixInventory};
 use crate::objects::report::MANIFEST_KEY;
 use crate::objects::upload::{ObjectWriter, UploadedFile, read_part};
 use crate::offsite::walk::WalkedEntry;
@@ -17,16 +17,15 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::sync::OnceCell;
 use torchfs_core::meta::ContentHash;
 use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::{Client, Error, Result};
-use torchfs_objects::{ObjectInfo, ObjectTarget};
+use torchfs_core::{Client, Context, Error, Result};
+use torchfs_objects::ObjectTarget;
 
 /// An entry of any kind, and the object with its key.
 pub struct ExportItem {
     pub walked: WalkedEntry,
-    pub object: Option<ExistingObject>,
+    pub existing: Option<ExistingObject>,
     pub outcome: ExportOutcome,
 }
 
@@ -44,8 +43,7 @@ pub enum ExportOutcome {
 pub struct ExportWriter {
     objects: ObjectWriter,
     is_dry_run: bool,
-    /// Set once the prefix has no manifest.
-    invalidation: OnceCell<Result<()>>,
+    inventory: Arc<PrefixInventory>,
 }
 
 impl ExportWriter {
@@ -54,12 +52,12 @@ impl ExportWriter {
         path: &[u8],
         target: &ObjectTarget,
         options: &SyncOptions,
-        inventory: &PrefixInventory,
+        inventory: Arc<PrefixInventory>,
     ) -> Self {
         ExportWriter {
             objects: ObjectWriter::new(client, path, target, &options.copy.progress),
             is_dry_run: options.is_dry_run,
-            invalidation: OnceCell::new_with((!inventory.has_manifest).then_some(Ok(()))),
+            inventory,
         }
     }
 
@@ -73,13 +71,12 @@ impl ExportWriter {
                 return Ok(items);
             }
 
-            self.delete_manifest().await?;
             due.iter().for_each(|item| self.objects.count_found(&item.walked.listed.content));
             let (small, large): (Vec<_>, Vec<_>) =
                 due.into_iter().partition(|item| item.walked.entry.size <= PACK_BYTES_MAX);
             let write_large = async {
                 for item in large {
-                    item.outcome = self.write_large(&item.walked).await.unwrap_or_else(ExportOutcome::Failed);
+                    item.outcome = self.write_large(item).await.unwrap_or_else(ExportOutcome::Failed);
                 }
             };
             let (written, ()) = join(self.write_small(small).boxed(), write_large.boxed()).await;
@@ -90,9 +87,9 @@ impl ExportWriter {
     /// Hashes the files that may equal their objects.
     async fn hash_candidates(&self, items: &mut [ExportItem]) -> Result<()> {
         let mut unhashed = Vec::new();
-        for ExportItem { walked, object, .. } in items.iter_mut() {
-            object.take_if(|object| object.size != walked.entry.size);
-            if object.is_some() && walked.entry.hash.is_none() {
+        for ExportItem { walked, existing, .. } in items.iter() {
+            let has_same_size = existing.as_ref().is_some_and(|existing| existing.object.size == walked.entry.size);
+            if has_same_size && walked.entry.hash.is_none() {
                 unhashed.push(walked.listed.clone());
             }
         }
@@ -106,18 +103,16 @@ impl ExportWriter {
     async fn compare(&self, item: &mut ExportItem) -> Result<()> {
         let WalkedEntry { entry, listed } = &mut item.walked;
         let mut is_unchanged = !entry.is_file();
-        if let Some(ExistingObject { size, etag, record }) = item.object.take() {
-            is_unchanged = match record {
-                ManifestRecord::Hash(hash) => entry.hash == Some(hash),
-                ManifestRecord::Outdated => false,
+        if let Some(ExistingObject { object, hash }) = &item.existing {
+            is_unchanged = if hash.is_some() {
+                entry.hash == *hash
+            } else {
                 // An interrupted or plain export may have written it.
-                ManifestRecord::Absent => {
-                    let object = Some(ObjectInfo::new(entry.key(), size, &etag));
-                    let file = UploadedFile { key: entry.key(), content: listed.content.clone(), object };
-                    self.objects.is_unchanged(&file).await?
-                }
+                let file =
+                    UploadedFile { key: entry.key(), content: listed.content.clone(), object: Some(object.clone()) };
+                self.objects.is_unchanged(&file).await?
             };
-            entry.etag = etag;
+            entry.etag.clone_from(&object.etag);
         }
         if !is_unchanged {
             item.outcome = ExportOutcome::Due;
@@ -132,23 +127,27 @@ impl ExportWriter {
         let mut writes = Vec::new();
         for (item, content) in items.into_iter().zip(contents) {
             writes.push(async move {
-                item.outcome = self.put(&item.walked, content).await.unwrap_or_else(ExportOutcome::Failed);
+                item.outcome = self.put(item, content).await.unwrap_or_else(ExportOutcome::Failed);
             });
         }
         join_all(writes).await;
         Ok(())
     }
 
-    async fn put(&self, file: &WalkedEntry, content: Result<(Bytes, Hash)>) -> Result<ExportOutcome> {
+    async fn put(&self, item: &ExportItem, content: Result<(Bytes, Hash)>) -> Result<ExportOutcome> {
+        let file = &item.walked;
         let (bytes, hash) = content?;
         file.entry.verify(hash)?;
+        self.rescue(item.existing.as_ref()).await?;
         let etag = self.objects.target.put(&file.entry.key(), bytes, &self.objects.label(file.attr())).await?;
         self.objects.progress.files.fetch_add(1, Relaxed);
         self.objects.progress.bytes.fetch_add(file.entry.size, Relaxed);
         Ok(ExportOutcome::Written { hash: hash.into(), etag })
     }
 
-    async fn write_large(&self, file: &WalkedEntry) -> Result<ExportOutcome> {
+    async fn write_large(&self, item: &ExportItem) -> Result<ExportOutcome> {
+        self.rescue(item.existing.as_ref()).await?;
+        let file = &item.walked;
         let hasher = Arc::new(Mutex::new(Hasher::new()));
         let read = |range| self.read_hashed(file, range, hasher.clone()).boxed();
         let label = self.objects.label(file.attr());
@@ -170,13 +169,17 @@ impl ExportWriter {
         Ok(part)
     }
 
-    pub async fn delete(self: Arc<Self>, key: String) -> Result<()> {
-        self.delete_manifest().await?;
+    pub async fn rescue_and_delete(self: Arc<Self>, key: String) -> Result<()> {
+        self.rescue(self.inventory.existing(&key)?.as_ref()).await?;
         self.objects.target.delete(&key).await
     }
 
-    async fn delete_manifest(&self) -> Result<()> {
-        self.invalidation.get_or_init(|| self.objects.target.delete(MANIFEST_KEY).boxed()).await.clone()
+    /// Precedes the loss of an object.
+    async fn rescue(&self, existing: Option<&ExistingObject>) -> Result<()> {
+        let Some(ExistingObject { object, .. }) = existing else { return Ok(()) };
+        let Some(key) = self.inventory.rescue_key(object)? else { return Ok(()) };
+        let copied = self.objects.target.copy(object, &key).boxed().await;
+        copied.context(|| format!("keep the last export restorable (to give it up, delete its {MANIFEST_KEY})"))
     }
 
     pub async fn write_manifest(&self, text: File) -> Result<()> {

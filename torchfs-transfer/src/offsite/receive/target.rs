@@ -1,6 +1,7 @@
 //! [`ReceiveTarget`]: the `DIR@LABEL` of a receive, and the state of its directory.
 
 use crate::diff::diff_trees;
+use crate::offsite::source::SnapshotSender;
 use crate::snapshot_paths::split_label;
 use crate::sync::report::frozen_target;
 use std::os::unix::ffi::OsStrExt;
@@ -31,6 +32,32 @@ impl<'a> ReceiveTarget<'a> {
         };
         snapshot_name(name.as_ref(), &label)?;
         Ok(ReceiveTarget { client, path, directory, label })
+    }
+
+    /// Two addresses may lead to one cluster, and a snapshot is no copy of itself.
+    pub async fn refuse_own_source(&self, sender: &SnapshotSender) -> Result<()> {
+        let SnapshotSender::Cluster(source_client, source) = sender else { return Ok(()) };
+        let Some(attr) = self.client.lstat(self.path.bytes()).await.if_found()? else { return Ok(()) };
+        let Some(target) = self.client.whole_snapshot(&attr).await? else { return Ok(()) };
+        let sent = source_client.whole_snapshot(&source_client.stat(source.bytes()).await?).await?;
+        if sent.is_some_and(|sent| sent.id() == target.id()) {
+            let message = format!("{}: is the source itself, because both addresses lead to one cluster", self.path);
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(())
+    }
+
+    /// Warns unless the directory's latest snapshot is known to precede the one with these ids.
+    pub async fn warn_of_newer_work(&self, latest: &SnapshotInfo, received_ids: &[String]) -> Result<()> {
+        let original = self.client.snapshot_originals(&latest.path).await?.pop().unwrap_or_else(|| latest.id());
+        if received_ids.last().is_none_or(|received| !is_same_or_later(received, &original)) {
+            let latest = printable(&latest.path);
+            tracing::warn!(
+                "{} may have newer work than the source, and this replaces it; the snapshot {latest} keeps that work",
+                self.directory
+            );
+        }
+        Ok(())
     }
 
     /// `None` if the directory does not exist.
@@ -97,4 +124,14 @@ impl<'a> ReceiveTarget<'a> {
         };
         self.client.namespace().apply(op).await.map(drop)
     }
+}
+
+/// Compares two [ids](SnapshotInfo::id). Only those of one cluster have an order.
+fn is_same_or_later(id: &str, other: &str) -> bool {
+    fn split(id: &str) -> Option<(&str, u64)> {
+        let (cluster, number) = id.rsplit_once('-')?;
+        Some((cluster, u64::from_str_radix(number, 16).ok()?))
+    }
+    let Some(((cluster, number), (other_cluster, other_number))) = split(id).zip(split(other)) else { return false };
+    cluster == other_cluster && number >= other_number
 }

@@ -1,0 +1,179 @@
+"""An export that fails at any request leaves a version that can be restored. TORCHFS_EXPORT_SEEDS is the number of histories."""
+
+import http.client
+import http.server
+import os
+import re
+import shutil
+import threading
+from contextlib import contextmanager, suppress
+from random import Random
+
+import pytest
+from cluster import BINARY
+from gateway import minio, seaweedfs
+from random_trees import change_tree, entries, is_directory, is_file
+from sites import NUMBERS, running_site, server_program
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="it needs a binary in TORCHFS")
+
+ROUNDS = 10
+
+
+@pytest.fixture(scope="module", params=[(minio, "minio"), (seaweedfs, "weed")], ids=["minio", "seaweedfs"])
+def s3(request, tmp_path_factory):
+    start, program = request.param
+    with start(server_program(program), tmp_path_factory.mktemp("s3")) as server:
+        server("PUT", "/vault").close()
+        yield server
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory, s3):
+    with running_site(tmp_path_factory, s3) as running:
+        yield running
+
+
+@contextmanager
+def proxy(s3, decide):
+    """Yields an endpoint. `decide(request)` returns the status of an answer that the server does not give, or None."""
+
+    class Relay(http.server.BaseHTTPRequestHandler):
+        def relay(self):
+            self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
+            status, headers, body = decide(self), [("content-length", "0")], b""
+            if status is None:
+                connection = http.client.HTTPConnection(s3.host, timeout=60)
+                connection.request(self.command, self.path, self.body, dict(self.headers))
+                response = connection.getresponse()
+                status, headers, body = response.status, response.getheaders(), response.read()
+                connection.close()
+            with suppress(ConnectionError):
+                self.send_response_only(status)
+                for name, value in headers:
+                    if name.lower() not in ("transfer-encoding", "connection"):
+                        self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(body)
+
+        do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = relay
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Relay) as server:
+        # Closing the server then waits for the requests that have passed.
+        server.daemon_threads = False
+        server.socket.listen(512)
+        threading.Thread(target=server.serve_forever, args=[0.02]).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def export(site, s3, arguments, *, fails_at=None, how=None):
+    """Fails from the change with the number `fails_at` on. Returns the exit code, and the uploads that have passed."""
+    changes, uploads, lock = [], [], threading.Lock()
+
+    def decide(request):
+        with lock:
+            if request.command in ("PUT", "POST", "DELETE"):
+                changes.append(request.path)
+            if fails_at is not None and len(changes) > fails_at:
+                if how == "kill":
+                    process.kill()
+                if how != "full" or request.command in ("PUT", "POST"):
+                    return 507 if how == "full" else 403
+            if request.command == "PUT" and request.body and not request.path.endswith("/.torchfs-manifest"):
+                uploads.append(request.path)
+            return None
+
+    with proxy(s3, decide) as endpoint:
+        process = site.start("sync", "--endpoint", endpoint, *arguments)
+        _, errors = process.communicate(timeout=120)
+    assert fails_at is not None or process.returncode == 0, errors
+    return process.returncode, uploads
+
+
+def keys(s3, prefix):
+    listing = s3("GET", f"/vault?list-type=2&prefix={prefix.replace('/', '%2F')}").read().decode()
+    return [key[len(prefix) :] for key in re.findall("<Key>(.*?)</Key>", listing, re.DOTALL)]
+
+
+def restored(site, prefix):
+    return site.sync(f"s3://vault/{prefix}", f"/restored-{next(NUMBERS)}@copy")["digest"]
+
+
+def change(root, random):
+    """Also rewrites some files, and swaps a file and a directory."""
+    change_tree(root, random, 8)
+    for path in filter(is_file, entries(root)):
+        if random.random() < 0.3:
+            with open(path, "r+b") as file:
+                file.write(random.randbytes(100))
+    swapped = root / "swapped"
+    if is_directory(swapped):
+        shutil.rmtree(swapped)
+        swapped.write_bytes(random.randbytes(100))
+    elif random.random() < 0.7:
+        swapped.unlink(missing_ok=True)
+        (swapped / "below").mkdir(parents=True)
+        for name in ("one", "below/two"):
+            (swapped / name).write_bytes(random.randbytes(100))
+    (root / "large").write_bytes(Random(random.randrange(3)).randbytes((1 << 20) + 1))
+    (root / "images\\1.jpg").write_bytes(bytes([random.randrange(2)]))
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("TORCHFS_EXPORT_SEEDS", "1"))))
+def test_some_version_can_always_be_restored(site, s3, tmp_path, seed):
+    random = Random(seed)
+    prefix = f"history-{seed}"
+    change_tree(tmp_path, random, 30)
+    last = None
+    for number in range(ROUNDS):
+        change(tmp_path, random)
+        snapshot = f"/{prefix}@v{number}"
+        site.publish(tmp_path, snapshot)
+        digest = site.digest(snapshot)
+        arguments = [*["--delete"] * (random.random() < 0.8), snapshot, f"s3://vault/{prefix}"]
+        uploads = []
+        if last:
+            how = random.choice(["kill", "refuse", "full"])
+            code, uploads = export(site, s3, arguments, fails_at=random.randrange(30), how=how)
+            found = restored(site, prefix)
+            assert found == digest or (code != 0 and found == last), (number, how)
+            last = found
+        if not last or random.random() < 0.5:
+            uploads += export(site, s3, arguments)[1]
+            assert len(uploads) == len(set(uploads))
+            assert (last := restored(site, prefix)) == digest
+            assert not [key for key in keys(s3, f"{prefix}/") if key.startswith(".torchfs-manifest.previous")]
+            if "--delete" in arguments:
+                name = "swapped/one" if is_directory(tmp_path / "swapped") else "swapped"
+                assert not is_file(tmp_path / name) or name in keys(s3, f"{prefix}/")
+
+
+def test_an_object_that_the_server_drops_keeps_the_old_manifest(site, s3, tmp_path):
+    (tmp_path / "kept").write_text("kept")
+    site.publish(tmp_path, "/dropped@v1")
+    site.sync("/dropped@v1", "s3://vault/dropped")
+    (tmp_path / "new").write_text("new")
+    site.publish(tmp_path, "/dropped@v2")
+
+    def drop(request):
+        if "list-type" in request.path:
+            s3("DELETE", "/vault/dropped/new").close()
+
+    with proxy(s3, drop) as endpoint:
+        errors = site.exits_with(7, "sync", "--endpoint", endpoint, "/dropped@v2", "s3://vault/dropped")
+    assert "/dropped@v2/new: " in errors and "is complete" not in errors
+    assert restored(site, "dropped") == site.digest("/dropped@v1")
+
+
+def test_a_plain_copy_never_deletes_what_it_has_written(site, s3, tmp_path):
+    (tmp_path / "images\\1.jpg").write_text("content")
+    site.sync(tmp_path, "//plain")
+    for _ in range(2):
+        process = site.start("sync", "--delete", "/plain", "s3://vault/plain")
+        _, errors = process.communicate(timeout=60)
+        (key,) = keys(s3, "plain/")
+        assert (process.returncode == 0) == (key == "images\\1.jpg"), errors
+        assert process.returncode == 0 or "1.jpg" in errors

@@ -1,0 +1,57 @@
+//! [`PrefixListing`]: the keys, sizes and ETags below a prefix at one time, in temporary files.
+
+use crate::objects::keys::directories_of;
+use crate::scratch::{ScratchList, ScratchTable};
+use futures::TryStreamExt;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use torchfs_core::Result;
+use torchfs_core::meta::Name;
+use torchfs_objects::{ObjectInfo, ObjectSource};
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedObject {
+    pub size: u64,
+    pub etag: String,
+}
+
+/// It leaves out the keys that cannot be files.
+pub struct PrefixListing {
+    pub keys: Mutex<ScratchList<String>>,
+    objects: ScratchTable<str, ListedObject>,
+    directories: ScratchTable<str, ()>,
+}
+
+impl PrefixListing {
+    pub async fn load(source: &ObjectSource, expected_objects: u64) -> Result<Self> {
+        let mut keys = ScratchList::new()?;
+        let objects = ScratchTable::<str, _>::new(expected_objects)?;
+        let directories = ScratchTable::<str, _>::new(expected_objects)?;
+        let mut previous = String::new();
+        let mut listing = source.list();
+        while let Some(ObjectInfo { key, size, etag, .. }) = listing.try_next().await? {
+            for directory in directories_of(&key).filter(|directory| !previous.starts_with(&key[..=directory.len()])) {
+                directories.insert(directory, &())?;
+            }
+            if is_file_key(&key) {
+                objects.insert(&key, &ListedObject { size, etag })?;
+                keys.push(&key)?;
+            }
+            previous = key;
+        }
+        Ok(PrefixListing { keys: Mutex::new(keys), objects, directories })
+    }
+
+    pub fn get(&self, key: &str) -> Result<Option<ListedObject>> {
+        self.objects.get(key)
+    }
+
+    /// Whether some key begins with `key/`.
+    pub fn has_directory(&self, key: &str) -> Result<bool> {
+        self.directories.contains(key)
+    }
+}
+
+pub fn is_file_key(key: &str) -> bool {
+    key.split('/').all(|name| Name::new(name).is_ok())
+}
