@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import threading
+import time
 from contextlib import contextmanager, suppress
 from random import Random
 
@@ -25,6 +26,11 @@ def s3(request, tmp_path_factory):
     start, program = request.param
     with start(server_program(program), tmp_path_factory.mktemp("s3")) as server:
         server("PUT", "/vault").close()
+        # SeaweedFS fails uploads until it has its volumes.
+        deadline = time.monotonic() + 60
+        while server.send("PUT", "/vault/ready", b"ready").status != 200:
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
         yield server
 
 
@@ -143,7 +149,7 @@ def test_some_version_can_always_be_restored(site, s3, tmp_path, seed):
             last = found
         if not last or random.random() < 0.5:
             uploads += export(site, s3, arguments)[1]
-            assert len(uploads) == len(set(uploads))
+            assert [path for path in uploads if uploads.count(path) > 1] == []
             assert (last := restored(site, prefix)) == digest
             assert not [key for key in keys(s3, f"{prefix}/") if key.startswith(".torchfs-manifest.previous")]
             if "--delete" in arguments:

@@ -56,6 +56,7 @@ LEFT_OUT = [
 def local(tmp_path_factory):
     files = {f"patterns/{name}": b"1" for name in VECTORS["files"]}
     files |= {f"shards/{number:02}.tar": archive(f"{number}.txt") for number in range(8, 12)}
+    files |= {f"many/part{number % 3}/train-{number:03}.txt": b"1\n2\n" for number in range(200)}
     for at, (_, other, size, _) in enumerate(LEFT_OUT):
         own = {"a.jsonl": b"1" * 100, "a.tar": archive("0.txt"), "a.bin": TOKENS.tobytes(), other: b"2" * size}
         files |= {f"{at}/{name}": content for name, content in own.items()}
@@ -136,9 +137,6 @@ def test_a_long_pattern_with_braces_is_refused_before_it_fills_memory():
 
 def test_braces_beside_a_wildcard_list_each_directory_once(root, monkeypatch):
     names = [f"{root}/many/part{number % 3}/train-{number:03}.txt" for number in range(200)]
-    for name in names:
-        with fsspec.open(name, "wb", auto_mkdir=True) as file:
-            file.write(b"line\n")
     scanned = []
     scan = TreeWalk.children
     monkeypatch.setattr(TreeWalk, "children", lambda *given, **options: scanned.append(1) or scan(*given, **options))

@@ -112,6 +112,8 @@ async fn braces_match_what_their_alternatives_match_and_share_their_listings() {
         for alternative in super::braces::expand_braces(pattern.as_bytes(), 10_000).unwrap() {
             expected.extend(client.glob(alternative).await.unwrap());
         }
+        expected.sort();
+        expected.dedup();
         assert_eq!(found, expected, "{pattern}");
     }
 

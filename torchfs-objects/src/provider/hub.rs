@@ -9,7 +9,7 @@ use crate::credentials::{ANONYMOUS_HINT, bearer_header, checked_endpoint};
 use crate::object_info::ObjectInfo;
 use crate::object_url::{HubRepository, ObjectUrl, UrlRoot, encode_component, encode_path};
 use crate::transport::{
-    CredentialRenewal, HttpTransport, LINKED_ETAG, RequestSigner, header, new_request, origin, parse_uri,
+    CredentialRenewal, HttpTransport, LINKED_ETAG, RequestSigner, ServedByHub, header, new_request, origin, parse_uri,
 };
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, Method};
@@ -128,7 +128,7 @@ impl ObjectProvider for HubProvider {
     }
 
     /// The commit in the URL is the condition.
-    async fn object_request(&self, key: &str, _: Option<&str>) -> Result<HttpRequest> {
+    async fn object_request(&self, key: &str, etag: Option<&str>) -> Result<HttpRequest> {
         let path = self.url.prefix() + key;
         check_addressable(&path)?;
         let HubRepository { kind, id, .. } = &self.repository;
@@ -136,6 +136,10 @@ impl ObjectProvider for HubProvider {
         let url = format!("{}/{repository}/resolve/{}/{}", self.endpoint, self.commit().await?, encode_path(&path));
         let mut request = new_request(Method::GET, &url)?;
         request.headers_mut().insert(http::header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        // Files in Git have a SHA-1, and those in large file storage a SHA-256.
+        if etag.is_some_and(|etag| etag.len() == 40) {
+            request.extensions_mut().insert(ServedByHub);
+        }
         Ok(request)
     }
 

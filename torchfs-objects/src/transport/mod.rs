@@ -17,6 +17,7 @@ pub(crate) use adapter::{StoreConnector, store_error};
 pub(crate) use connections::{Connections, next_chunk};
 pub(crate) use hedge::{HEDGE_HEADER, HedgePermission};
 pub(crate) use limit::RequestPermit;
+pub(crate) use redirect_cache::ServedByHub;
 pub(crate) use refusal::{HttpRefusal, header, http_time};
 pub(crate) use retry::RetryBudget;
 

@@ -22,6 +22,10 @@ const REDIRECTS_MAX: usize = 4;
 /// `None` for a file that the Hub serves itself. Concurrent readers wait for one request.
 type Resolution = Arc<OnceCell<Option<SignedLocation>>>;
 
+/// Marks the request for a file that the Hub is known to serve itself.
+#[derive(Clone, Copy)]
+pub(crate) struct ServedByHub;
+
 #[derive(Default)]
 pub(super) struct RedirectCache {
     is_enabled: AtomicBool,
@@ -50,7 +54,8 @@ impl RedirectCache {
 
     /// Reads a range from the signed URL of its file. After `None`, the caller asks the Hub, which also explains failures.
     pub(super) async fn read_range(&self, connections: &Connections, read: &HttpRequest) -> Option<reqwest::Response> {
-        if !self.is_enabled.load(Relaxed) || !read.headers().contains_key(RANGE) {
+        let may_redirect = self.is_enabled.load(Relaxed) && read.extensions().get::<ServedByHub>().is_none();
+        if !may_redirect || !read.headers().contains_key(RANGE) {
             return None;
         }
         let resolution = self.resolution(read.uri());
