@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import threading
-import time
 from contextlib import contextmanager, suppress
 from random import Random
 
@@ -26,11 +25,6 @@ def s3(request, tmp_path_factory):
     start, program = request.param
     with start(server_program(program), tmp_path_factory.mktemp("s3")) as server:
         server("PUT", "/vault").close()
-        # SeaweedFS fails uploads until it has its volumes.
-        deadline = time.monotonic() + 60
-        while server.send("PUT", "/vault/ready", b"ready").status != 200:
-            assert time.monotonic() < deadline
-            time.sleep(0.1)
         yield server
 
 
@@ -41,8 +35,11 @@ def site(tmp_path_factory, s3):
 
 
 @contextmanager
-def proxy(s3, decide):
-    """Yields an endpoint. `decide(request)` returns the status of an answer that the server does not give, or None."""
+def proxy(s3, decide, accepted):
+    """Yields an endpoint, and adds the requests that succeed to `accepted`.
+
+    `decide(request)` returns the status of an answer that the server does not give, or None.
+    """
 
     class Relay(http.server.BaseHTTPRequestHandler):
         def relay(self):
@@ -54,6 +51,8 @@ def proxy(s3, decide):
                 response = connection.getresponse()
                 status, headers, body = response.status, response.getheaders(), response.read()
                 connection.close()
+                if status == 200:
+                    accepted.append(self)
             with suppress(ConnectionError):
                 self.send_response_only(status)
                 for name, value in headers:
@@ -77,7 +76,7 @@ def proxy(s3, decide):
 
 def export(site, s3, arguments, *, fails_at=None, how=None):
     """Fails from the change with the number `fails_at` on. Returns the exit code, and the uploads that have passed."""
-    changes, uploads, lock = [], [], threading.Lock()
+    changes, accepted, lock = [], [], threading.Lock()
 
     def decide(request):
         with lock:
@@ -88,15 +87,14 @@ def export(site, s3, arguments, *, fails_at=None, how=None):
                     process.kill()
                 if how != "full" or request.command in ("PUT", "POST"):
                     return 507 if how == "full" else 403
-            if request.command == "PUT" and request.body and not request.path.endswith("/.torchfs-manifest"):
-                uploads.append(request.path)
             return None
 
-    with proxy(s3, decide) as endpoint:
+    with proxy(s3, decide, accepted) as endpoint:
         process = site.start("sync", "--endpoint", endpoint, *arguments)
         _, errors = process.communicate(timeout=120)
     assert fails_at is not None or process.returncode == 0, errors
-    return process.returncode, uploads
+    uploads = [request.path for request in accepted if request.command == "PUT" and request.body]
+    return process.returncode, [path for path in uploads if not path.endswith("/.torchfs-manifest")]
 
 
 def keys(s3, prefix):
@@ -168,7 +166,7 @@ def test_an_object_that_the_server_drops_keeps_the_old_manifest(site, s3, tmp_pa
         if "list-type" in request.path:
             s3("DELETE", "/vault/dropped/new").close()
 
-    with proxy(s3, drop) as endpoint:
+    with proxy(s3, drop, []) as endpoint:
         errors = site.exits_with(7, "sync", "--endpoint", endpoint, "/dropped@v2", "s3://vault/dropped")
     assert "/dropped@v2/new: " in errors and "is complete" not in errors
     assert restored(site, "dropped") == site.digest("/dropped@v1")

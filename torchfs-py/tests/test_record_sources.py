@@ -147,7 +147,8 @@ def test_braces_beside_a_wildcard_list_each_directory_once(root, monkeypatch):
         if root.startswith("torchfs:"):
             found = fsspec.filesystem("torchfs").glob(f"{root}/many/{pattern}")
             assert [f"torchfs://{path}" for path in found] == names
-    assert len(scanned) < 20 and len(sent) < 100 and all(len(header.get("paths", ())) < 20 for header in sent)
+    searches = [header for header in sent if header["op"] != "dataset_rows"]
+    assert len(scanned) < 20 and sum(header.get("count", 1) for header in searches) < 50
 
 
 def test_shards_in_braces_keep_their_order_and_none_may_be_missing(root):
