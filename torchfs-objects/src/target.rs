@@ -88,6 +88,14 @@ impl ObjectTarget {
         ObjectSource::new(&url, Arc::new(self.bucket.with_url(&url)))
     }
 
+    /// Whether an object is safe under a key that was a directory a moment ago. SeaweedFS 4.18 removes empty directories
+    /// in the background, and then deletes such an object. It is known after a listing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_replace_directories(&self) -> bool {
+        !self.bucket.is_seaweedfs.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Writes an object with one request, and returns its ETag. Unless it is empty, `label` is stored in the object's
     /// metadata, for [`ObjectSource::label`]. It is a word of printable ASCII.
     ///

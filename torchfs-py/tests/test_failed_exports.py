@@ -102,6 +102,10 @@ def keys(s3, prefix):
     return [key[len(prefix) :] for key in re.findall("<Key>(.*?)</Key>", listing, re.DOTALL)]
 
 
+def is_seaweedfs(s3):
+    return s3("GET", "/").getheader("server").startswith("SeaweedFS")
+
+
 def restored(site, prefix):
     return site.sync(f"s3://vault/{prefix}", f"/restored-{next(NUMBERS)}@copy")["digest"]
 
@@ -150,7 +154,8 @@ def test_some_version_can_always_be_restored(site, s3, tmp_path, seed):
             assert [path for path in uploads if uploads.count(path) > 1] == []
             assert (last := restored(site, prefix)) == digest
             assert not [key for key in keys(s3, f"{prefix}/") if key.startswith(".torchfs-manifest.previous")]
-            if "--delete" in arguments:
+            # SeaweedFS would delete a file that has the name of a former directory.
+            if "--delete" in arguments and not is_seaweedfs(s3):
                 name = "swapped/one" if is_directory(tmp_path / "swapped") else "swapped"
                 assert not is_file(tmp_path / name) or name in keys(s3, f"{prefix}/")
 
@@ -170,6 +175,35 @@ def test_an_object_that_the_server_drops_keeps_the_old_manifest(site, s3, tmp_pa
         errors = site.exits_with(7, "sync", "--endpoint", endpoint, "/dropped@v2", "s3://vault/dropped")
     assert "/dropped@v2/new: " in errors and "is complete" not in errors
     assert restored(site, "dropped") == site.digest("/dropped@v1")
+
+
+def test_a_file_replaces_a_directory_only_where_it_stays(site, s3, tmp_path):
+    (tmp_path / "labels/deep").mkdir(parents=True)
+    (tmp_path / "labels/deep/0").write_text("cat")
+    site.publish(tmp_path, "/swap@v1")
+    shutil.rmtree(tmp_path / "labels")
+    (tmp_path / "labels").write_text("cat")
+    site.publish(tmp_path, "/swap@v2")
+    for label, copied in [("v1", 1), ("v2", 1), ("v2", 0)]:
+        assert site.sync("--delete", f"/swap@{label}", "s3://vault/swap")["copied_files"] == copied
+    assert ("labels" in keys(s3, "swap/")) != is_seaweedfs(s3)
+    assert restored(site, "swap") == site.digest("/swap@v2")
+
+
+def test_the_leftovers_of_a_failed_export_make_room_for_the_next(site, s3, tmp_path):
+    for label, name in [("v1", "old"), ("v2", "new")]:
+        (tmp_path / name).write_text(name)
+        site.publish(tmp_path, f"/full@{label}")
+    site.sync("/full@v1", "s3://vault/full")
+    s3("PUT", "/vault/full/leftover", b"large").close()
+
+    def refuse(request):
+        return 507 if request.command == "PUT" and "leftover" in keys(s3, "full/") else None
+
+    with proxy(s3, refuse, []) as endpoint:
+        assert "bucket is full" in site.exits_with(8, "sync", "--endpoint", endpoint, "/full@v2", "s3://vault/full")
+        site.exits_with(0, "sync", "--delete", "--endpoint", endpoint, "/full@v2", "s3://vault/full")
+    assert restored(site, "full") == site.digest("/full@v2")
 
 
 def test_a_plain_copy_never_deletes_what_it_has_written(site, s3, tmp_path):

@@ -210,6 +210,12 @@ def test_a_receive_warns_only_if_it_goes_back(near, far, data, tmp_path):
         assert "newer work" not in far.exits_with(0, "sync", f"s3://vault{url}", f"{data}@{label}")
     assert f"{data}@v2 keeps" in far.exits_with(0, "sync", f"s3://vault{data}", f"{data}@v1-again")
 
+    far.run("rm", f"{data}/train/1")
+    far.run("snapshot", data, "own")
+    far.run("put", __file__, f"{data}/unsaved")
+    errors = far.exits_with(0, "sync", "--force", f"s3://vault{data}", f"{data}@forced")
+    assert f"{data}@own keeps" in errors and f"no snapshot has, such as {data}/unsaved" in errors
+
 
 def test_a_snapshot_is_no_replica_of_itself(near, data):
     assert "source itself" in near.exits_with(2, "sync", f"{data}@v1", f"{data}@v1", "--to-meta", near.meta)

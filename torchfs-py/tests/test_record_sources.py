@@ -147,8 +147,15 @@ def test_braces_beside_a_wildcard_list_each_directory_once(root, monkeypatch):
         if root.startswith("torchfs:"):
             found = fsspec.filesystem("torchfs").glob(f"{root}/many/{pattern}")
             assert [f"torchfs://{path}" for path in found] == names
-    searches = [header for header in sent if header["op"] != "dataset_rows"]
-    assert len(scanned) < 20 and sum(header.get("count", 1) for header in searches) < 50
+            assert len(fsspec.filesystem("torchfs").cat(f"{root}/many/{pattern}")) == 200
+    searches = [header for header in sent if header["op"] not in ("dataset_rows", "read")]
+    assert len(scanned) < 20 and sum(header.get("count", 1) for header in searches) < 100
+
+
+def test_each_alternative_of_a_megatron_pattern_counts(root):
+    assert len(torchfs.megatron_records(root + "/{mega,mega}*.bin")) == 2
+    with pytest.raises(ValueError, match="names no file"):
+        torchfs.megatron_records(root + "/{mega,arr}*")
 
 
 def test_shards_in_braces_keep_their_order_and_none_may_be_missing(root):

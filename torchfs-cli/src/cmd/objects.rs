@@ -67,9 +67,15 @@ pub fn not_in_torchfs(hint: &str) -> CommandError {
 
 /// A failure of a copy with a URL. If its message names the URL, the cluster is not at fault.
 pub fn copy_failure(error: Error) -> CommandError {
+    let is_full = error.kind() == torchfs_core::ErrorKind::NoSpace;
     let failure = CommandError::from(error);
     if failure.exit == Exit::Unavailable && failure.message.contains("://") {
         return failure.hint("check the endpoint and the network; it is safe to try again");
+    }
+    let names_bucket =
+        |action| ["s3", "gs", "az"].iter().any(|scheme| failure.message.contains(&format!("{action} {scheme}://")));
+    if is_full && ["write", "copy"].iter().any(names_bucket) {
+        return failure.hint("the bucket is full; an export needs room for both versions of the changed files");
     }
     failure
 }

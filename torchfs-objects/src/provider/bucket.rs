@@ -30,6 +30,8 @@ pub(crate) struct BucketProvider {
     pub(crate) transport: Arc<HttpTransport>,
     /// Whether listings ask for versions. The first refusal ends that.
     lists_versions: Arc<AtomicBool>,
+    /// Whether a listing has named that server.
+    pub(crate) is_seaweedfs: Arc<AtomicBool>,
     checksum_use: Option<Arc<ChecksumUse>>,
 }
 
@@ -68,6 +70,7 @@ impl BucketProvider {
             signer,
             transport,
             lists_versions: Arc::default(),
+            is_seaweedfs: Arc::default(),
             checksum_use: ChecksumUse::of(access).map(|usage| Arc::new(ChecksumUse { needs_mode, ..usage })),
         })
     }
@@ -96,7 +99,8 @@ impl BucketProvider {
         let prefix = self.prefix.clone();
         let filter = bucket_page::parameter("prefix", &prefix).unwrap_or_default();
         let url = format!("{}?{query}{filter}{}", self.bucket_url, cursor.unwrap_or_default());
-        let (_, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
+        let (headers, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
+        self.is_seaweedfs.store(is_of_seaweedfs(&headers), Ordering::Relaxed);
         super::parse_page(move || parse(&document, &prefix)).await
     }
 
@@ -116,7 +120,7 @@ impl BucketProvider {
     /// Judges a listing of versions by its first page. That of SeaweedFS 4.18 has wrong ETags, and loses keys between
     /// pages. A reverse proxy may hide the name of the server, so the ETags are compared too.
     async fn trusts_versions(&self, headers: &HeaderMap, first: &ObjectPage) -> Result<bool> {
-        if header(headers, "server").is_some_and(|server| server.starts_with("SeaweedFS")) {
+        if is_of_seaweedfs(headers) {
             return Ok(false);
         }
         let plain = match self.plain_page(None).await {
@@ -239,4 +243,8 @@ impl ObjectProvider for BucketProvider {
     fn shown(&self, key: &str) -> String {
         self.url.join(key).shown()
     }
+}
+
+fn is_of_seaweedfs(headers: &HeaderMap) -> bool {
+    header(headers, "server").is_some_and(|server| server.starts_with("SeaweedFS"))
 }

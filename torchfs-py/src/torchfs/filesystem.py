@@ -174,10 +174,13 @@ class TorchFileSystem(AbstractFileSystem):
         """Finds paths by a pattern. A snapshot matches only a name with `@`, or a pattern that lists one directory."""
         found = self._glob(path, maxdepth, {"_reach": _listed_reach_of(path), **options})
         if not found:
-            found = self._glob_each(self._alternatives(path), maxdepth, options)
+            for _, matches in self._glob_each(self._alternatives(path), maxdepth, _listed_reach_of, options):
+                found.update(matches)
         return found if options.get("detail") else list(found)
 
-    def _glob_each(self, patterns: list[str], maxdepth: int | None, options: dict[str, Any]) -> dict[str, Details]:
+    def _glob_each(
+        self, patterns: list[str], maxdepth: int | None, reach_of: Callable[[str], _Reach], options: dict[str, Any]
+    ) -> Iterator[tuple[str, dict[str, Details]]]:
         """Lists each tree once. For each pattern, fsspec gets only the paths that may match it."""
         patterns_index = PatternIndex([self._strip_protocol(pattern) for pattern in patterns])
 
@@ -192,11 +195,8 @@ class TorchFileSystem(AbstractFileSystem):
         def find(number: int, *arguments: Any) -> dict[str, Details]:
             return candidates(*arguments).get(number, {})
 
-        found: dict[str, Details] = {}
         for number, pattern in enumerate(patterns):
-            shared = {"_reach": _listed_reach_of(pattern), "_find": partial(find, number)}
-            found.update(self._glob(pattern, maxdepth, {**shared, **options}))
-        return found
+            yield pattern, self._glob(pattern, maxdepth, {"_reach": reach_of(pattern), "_find": partial(find, number), **options})
 
     def _glob(self, pattern: str, maxdepth: int | None, options: dict[str, Any]) -> dict[str, Details]:
         """By the rules of fsspec, which has no braces."""
@@ -287,8 +287,8 @@ class TorchFileSystem(AbstractFileSystem):
         """The matches that are read or copied. Only a name with `@` matches a snapshot."""
         found = self._glob(pattern, maxdepth, {"_reach": _reach_of(pattern)})
         if not found:
-            for each in self._alternatives(pattern):
-                found.update(_required(self._glob(each, maxdepth, {"_reach": _reach_of(each)}), each))
+            for each, matches in self._glob_each(self._alternatives(pattern), maxdepth, _reach_of, {}):
+                found.update(_required(matches, each))
         return found
 
     def _victims(self, pattern: str, maxdepth: int | None = None) -> dict[str, Details]:

@@ -6,8 +6,8 @@ use super::key_tree::{KeyStep, KeyTree};
 use super::report::PREVIOUS_PREFIX;
 use crate::exclusions::Exclusions;
 use crate::sync::options::SyncOptions;
-use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use torchfs_core::meta::Name;
@@ -57,16 +57,21 @@ pub struct ListingComparison<'a> {
 pub async fn sorted_listing(source: &ObjectSource) -> BoxStream<'static, Result<ObjectInfo>> {
     // Only buckets are writable, and only they sort their keys.
     if source.url().is_writable() {
-        return source.list();
+        return imported_objects(source);
     }
     sorted_in_memory(source).await
 }
 
 /// Lists all objects of a source, and sorts them. An error is the last item.
 pub async fn sorted_in_memory(source: &ObjectSource) -> BoxStream<'static, Result<ObjectInfo>> {
-    let mut objects: Vec<Result<ObjectInfo>> = source.list().collect().await;
+    let mut objects: Vec<Result<ObjectInfo>> = imported_objects(source).collect().await;
     objects.sort_by_cached_key(|object| object.as_ref().map(|object| object.key.clone()).map_err(drop));
     stream::iter(objects).boxed()
+}
+
+/// Without the copies that an unfinished export has saved.
+fn imported_objects(source: &ObjectSource) -> BoxStream<'static, Result<ObjectInfo>> {
+    source.list().try_filter(|object| std::future::ready(!object.key.starts_with(PREVIOUS_PREFIX))).boxed()
 }
 
 /// Refuses options that objects cannot have.
@@ -113,7 +118,6 @@ impl<'a> ListingComparison<'a> {
             }
             let Some(listing) = &mut self.listing else { return self.failure.take().map_or(Ok(None), Err) };
             match listing.next().await {
-                Some(Ok(object)) if object.key.starts_with(PREVIOUS_PREFIX) => {}
                 Some(Ok(object)) if is_excluded(self.exclusions, &object.key) => {}
                 Some(Ok(object)) => self.keys.push(object)?,
                 end => {

@@ -45,11 +45,11 @@ impl ManifestEntry {
     }
 
     pub fn key(&self) -> String {
-        if self.has_hashed_key {
-            format!("{MANIFEST_KEY}.files/{}", blake3::hash(&self.path))
-        } else {
-            String::from_utf8_lossy(&self.path).into_owned()
-        }
+        if self.has_hashed_key { self.hashed_key() } else { String::from_utf8_lossy(&self.path).into_owned() }
+    }
+
+    pub fn hashed_key(&self) -> String {
+        format!("{MANIFEST_KEY}.files/{}", blake3::hash(&self.path))
     }
 
     /// What it adds to the digest of its snapshot.

@@ -4,6 +4,7 @@
 //! afterwards. One that must change earlier is first copied to a key that a receiver tries too.
 
 mod inventory;
+mod leftovers;
 mod listing;
 mod writer;
 
@@ -22,6 +23,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use inventory::PrefixInventory;
+use leftovers::delete_leftovers;
 use listing::{ListedObject, PrefixListing, is_file_key};
 use serde::{Deserialize, Serialize};
 use std::mem::take;
@@ -51,7 +53,20 @@ pub async fn export_snapshot(
     target: &ObjectTarget,
     options: SyncOptions,
 ) -> Result<SnapshotSyncReport> {
-    export(client, snapshot.as_ref(), target, &options).await
+    let path = snapshot.as_ref();
+    match export(client, path, target, &options).await {
+        Err(error) if error.kind() == ErrorKind::NoSpace && options.is_delete && !options.is_dry_run => {
+            let deleted = delete_leftovers(client, path, target).await.context(|| format!("after '{error}'"))?;
+            if deleted == 0 {
+                return Err(error);
+            }
+            tracing::warn!("trying again without {deleted} objects that belong to neither version: {error}");
+            let mut report = export(client, path, target, &options).await?;
+            report.sync.deleted += deleted;
+            Ok(report)
+        }
+        report => report,
+    }
 }
 
 fn export<'a>(
@@ -189,6 +204,11 @@ impl SnapshotExport<'_> {
             above.extend(inventory.existing(directory)?);
         }
         let is_directory = inventory.listing.has_directory(key)?;
+        if !self.target.can_replace_directories()
+            && (is_directory || inventory.listing.get(&entry.hashed_key())?.is_some())
+        {
+            return Ok(false);
+        }
         if !self.options.is_delete && (is_directory || !above.is_empty()) {
             self.displaced_files += 1;
             return Ok(false);
@@ -289,8 +309,7 @@ impl SnapshotExport<'_> {
     async fn delete_extra(&mut self, listing: &PrefixListing) -> Result<()> {
         let is_complete = self.report.copied.failed.is_empty();
         let mut deletions = TaskWindow::new();
-        let mut keys = std::mem::replace(&mut *listing.keys.lock(), ScratchList::new()?);
-        for key in keys.read()? {
+        for key in listing.take_keys()?.read()? {
             let key = key?;
             if key == MANIFEST_KEY || key == EXPORT_MARKER_KEY || self.settled_keys.contains(&key)? {
                 continue;

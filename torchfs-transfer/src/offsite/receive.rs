@@ -189,8 +189,11 @@ impl SnapshotReceiver<'_> {
                 format!("'{}' would be lost: neither the latest snapshot nor the new one has it", printable(path));
             return Err(self.target.refusal(&reason));
         }
-        let loses_files = plan.removals.count() > 0;
-        if let Some(latest) = latest.filter(|_| loses_files) {
+        if let Some(path) = plan.first_unsaved.as_ref().filter(|_| self.options.is_forced) {
+            tracing::warn!("replacing changes that no snapshot has, such as {}", self.target.directory.join(path));
+        }
+        let has_changes = plan.first_difference.is_some() || plan.updates.count() > 0;
+        if let Some(latest) = latest.filter(|_| has_changes) {
             self.target.warn_of_newer_work(&latest, &self.manifest.header.ids).await?;
         }
         Ok((base, plan))

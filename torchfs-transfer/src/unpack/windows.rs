@@ -84,6 +84,10 @@ impl Drop for DecoderTurn {
 fn window_bytes(start: &[u8]) -> Option<u64> {
     match start {
         [0x28, 0xb5, 0x2f, 0xfd, flags, rest @ ..] => zstd_window_bytes(*flags, rest),
+        // A skippable frame, as pzstd writes before each other one.
+        &[0x50..=0x5f, 0x2a, 0x4d, 0x18, a, b, c, d, ref rest @ ..] => {
+            window_bytes(rest.get(u32::from_le_bytes([a, b, c, d]) as usize..)?)
+        }
         // The stream's header, and then the size and flags of the first block's header.
         [0xfd, b'7', b'z', b'X', b'Z', 0, _, _, _, _, _, _, 1..=255, flags, rest @ ..] => xz_window_bytes(*flags, rest),
         _ => None,
@@ -132,6 +136,7 @@ mod tests {
         for (command, expected) in [
             ("cat plain | zstd --long=31", Some(1 << 31)),
             ("cat plain | zstd --zstd=wlog=17", Some(1 << 17)),
+            (r"printf 'P*M\030\2\0\0\0ab'; cat plain | zstd --long=30", Some(1 << 30)),
             ("zstd -c --long=31 plain", Some(100_000)),
             ("xz -c -T1 --lzma2=dict=3MiB plain", Some(3 << 20)),
             ("xz -c -T2 --delta --x86 --lzma2=dict=2MiB plain", Some(2 << 20)),

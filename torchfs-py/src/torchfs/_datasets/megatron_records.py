@@ -13,7 +13,7 @@ from torchfs._datasets.file_formats import START_BYTES, foreign_format
 from torchfs._datasets.file_starts import starts_of
 from torchfs._datasets.indexed_files import IndexedFile, file_version, read_indexed
 from torchfs._datasets.left_out import FileChoice
-from torchfs._datasets.record_files import FileRunsIndex, Files, exists, indexed_files, named_paths
+from torchfs._datasets.record_files import FileRunsIndex, Files, exists, indexed_files, indexed_groups, named_paths
 from torchfs.notices import warn
 from torchfs.records import RECORD_BYTES_MAX, Range
 
@@ -65,10 +65,11 @@ def megatron_records(files: Files, *, index_dir: str | None = None, meta: str | 
     for given in named_paths(agent, files):
         if not given.endswith(_SUFFIXES) and any(exists(agent, given + suffix) for suffix in _SUFFIXES):
             prefixes.append(given)
-        elif found := [file[:-4] for file, _ in indexed_files(agent, given, FileChoice(_SUFFIXES)) if file.endswith(_SUFFIXES)]:
+            continue
+        for alternative, its in indexed_groups(agent, given, FileChoice(_SUFFIXES)):
+            if not (found := [file[:-4] for file, _ in its if file.endswith(_SUFFIXES)]):
+                raise ValueError(f"{alternative} names no file that ends with .idx or .bin")
             prefixes.extend(dict.fromkeys(found))
-        else:
-            raise ValueError(f"{given} names no file that ends with .idx or .bin")
     tokens = indexed_files(agent, [f"{prefix}.bin" for prefix in prefixes], FileChoice(()))
     indexes = [(path := f"{file[:-4]}.idx", file_version(agent, path)) for file, _ in tokens]
 

@@ -71,15 +71,23 @@ def pieces_of(agent: Agent, file: str, version: IndexedFile) -> Iterator[bytes]:
 
 
 def named_paths(agent: Agent, files: Files) -> list[str]:
-    """The absolute paths and patterns of an argument. Braces stay beside a `*` or `?`.
+    """The absolute paths and patterns of an argument. Braces stay if each alternative is a pattern.
 
-    The agent then lists each directory once for all their alternatives.
+    The agent then lists each directory once for all of them.
     """
     found = []
     for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
-        is_wild = has_braces(given) and re.search(r"(?<!\\)[*?]", re.sub(r"(?s)\{.*\}", "", given))
-        found += [given] if is_wild else _alternatives(agent, given)
+        found += [given] if has_braces(given) and _has_only_patterns(agent, given) else _alternatives(agent, given)
     return found
+
+
+def _has_only_patterns(agent: Agent, pattern: str) -> bool:
+    if exists(agent, pattern):
+        return False
+    directory, rest = split_existing(pattern, partial(exists, agent))
+    alternatives = expand_braces(rest)
+    are_plain = all(WILDCARD.search(each) and {"", ".", ".."}.isdisjoint(each.split("/")) for each in alternatives)
+    return are_plain and not exists(agent, directory + alternatives[0])
 
 
 def _alternatives(agent: Agent, pattern: str) -> list[str]:
@@ -99,28 +107,34 @@ def _names_files(agent: Agent, pattern: str) -> bool:
 
 def indexed_files(agent: Agent, files: Files, choice: FileChoice) -> list[tuple[str, IndexedFile]]:
     """The path and version of each file. A directory stands for a choice of the files below it, a pattern for its matches."""
-    found: list[tuple[str, IndexedFile]] = []
+    return [file for _, its in indexed_groups(agent, files, choice) for file in its]
+
+
+def indexed_groups(agent: Agent, files: Files, choice: FileChoice) -> list[tuple[str, list[tuple[str, IndexedFile]]]]:
+    """Each path and each alternative of braces, with its part of `indexed_files`."""
+    groups: list[list[tuple[str, IndexedFile]]] = []
     named: list[tuple[str, IndexedFile]] = []
     paths = [each for given in named_paths(agent, files) for each in _alternatives(agent, given)]
     matches = _matches(agent, (given for given in paths if WILDCARD.search(given) and not exists(agent, given)))
     listed = listed_versions(agent, [given for given in paths if given not in matches])
     for given in paths:
         if given in matches:
-            found += matches[given]
+            groups.append(matches[given])
         elif (version := listed.get(given) or current_version(agent, given)) is None:
-            found += _below(agent, given, choice)
+            groups.append(_below(agent, given, choice))
         else:
-            found.append((given, version))
+            groups.append([(given, version)])
             named.append((given, version))
-    warn_of_live_files(agent, named)
-    warn_of_splits(paths, (path for path, _ in found))
-    if not found:
-        warn("the index has no records, because its list of files is empty")
+
     # A file that is named twice has one version.
-    versions = dict(found)
+    versions = dict(file for its in groups for file in its)
+    warn_of_live_files(agent, named)
+    warn_of_splits(paths, versions)
+    if not versions:
+        warn("the index has no records, because its list of files is empty")
     add_checksums(list(versions.items()))
     note_mounts(versions)
-    return [(path, versions[path]) for path, _ in found]
+    return [(given, [(path, versions[path]) for path, _ in its]) for given, its in zip(paths, groups)]
 
 
 def sized_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, int]]:

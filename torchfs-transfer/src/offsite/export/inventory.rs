@@ -26,8 +26,8 @@ struct ManifestRecord {
 
 pub struct PrefixInventory {
     pub listing: PrefixListing,
-    /// The error of a manifest that may be intact, but cannot be read here and now.
-    records: Result<ScratchTable<str, ManifestRecord>>,
+    /// `None` without a usable manifest. The error is that of one that may be intact, but cannot be read here and now.
+    records: Result<Option<ScratchTable<str, ManifestRecord>>>,
 }
 
 impl PrefixInventory {
@@ -36,10 +36,10 @@ impl PrefixInventory {
         let (listing, records) = join(listing, load_records(source, expected_objects).boxed()).await;
         let listing = listing?;
         let records = match records {
-            Err(_) if listing.get(MANIFEST_KEY)?.is_none() => ScratchTable::new(0),
+            Err(_) if listing.get(MANIFEST_KEY)?.is_none() => Ok(None),
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 tracing::warn!("comparing each object, because the old manifest is unusable: {error}");
-                ScratchTable::new(0)
+                Ok(None)
             }
             Err(error) if error.kind().is_transient() => return Err(error),
             records => records,
@@ -47,17 +47,29 @@ impl PrefixInventory {
         Ok(PrefixInventory { listing, records })
     }
 
+    pub fn has_manifest(&self) -> bool {
+        matches!(self.records, Ok(Some(_)))
+    }
+
+    pub fn is_in_manifest(&self, key: &str) -> Result<bool> {
+        Ok(self.record(key)?.is_some())
+    }
+
+    fn record(&self, key: &str) -> Result<Option<ManifestRecord>> {
+        if let Ok(Some(records)) = &self.records { records.get(key) } else { Ok(None) }
+    }
+
     pub fn existing(&self, key: &str) -> Result<Option<ExistingObject>> {
         let Some(listed) = self.listing.get(key)? else { return Ok(None) };
-        let record = self.records.as_ref().map_or(Ok(None), |records| records.get(key))?;
+        let record = self.record(key)?;
         let hash = record.filter(|record| record.object == listed).map(|record| record.hash);
         Ok(Some(ExistingObject { object: ObjectInfo::new(key, listed.size, listed.etag), hash }))
     }
 
     /// The key to which an object must be copied before it is lost, if the old manifest needs its content.
     pub fn rescue_key(&self, object: &ObjectInfo) -> Result<Option<String>> {
-        let records = self.records.as_ref().map_err(|error| unreadable_manifest(error.clone()))?;
-        let Some(record) = records.get(&object.key)? else { return Ok(None) };
+        self.records.as_ref().map_err(|error| unreadable_manifest(error.clone()))?;
+        let Some(record) = self.record(&object.key)? else { return Ok(None) };
         if record.object.size != object.size || object.size == 0 {
             return Ok(None);
         }
@@ -68,9 +80,12 @@ impl PrefixInventory {
     }
 }
 
-async fn load_records(source: &ObjectSource, expected_objects: u64) -> Result<ScratchTable<str, ManifestRecord>> {
+async fn load_records(
+    source: &ObjectSource,
+    expected_objects: u64,
+) -> Result<Option<ScratchTable<str, ManifestRecord>>> {
     let records = ScratchTable::<str, _>::new(expected_objects)?;
-    let Some(manifest) = source.head(MANIFEST_KEY).await.if_found()? else { return Ok(records) };
+    let Some(manifest) = source.head(MANIFEST_KEY).await.if_found()? else { return Ok(None) };
     let mut manifest = download_manifest(source, &manifest).await?;
     for entry in manifest.entries.read()? {
         let entry = entry?;
@@ -81,7 +96,7 @@ async fn load_records(source: &ObjectSource, expected_objects: u64) -> Result<Sc
         }
         tokio::task::consume_budget().await;
     }
-    Ok(records)
+    Ok(Some(records))
 }
 
 fn unreadable_manifest(error: Error) -> Error {

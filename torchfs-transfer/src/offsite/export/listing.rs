@@ -17,7 +17,7 @@ pub struct ListedObject {
 
 /// It leaves out the keys that cannot be files.
 pub struct PrefixListing {
-    pub keys: Mutex<ScratchList<String>>,
+    keys: Mutex<ScratchList<String>>,
     objects: ScratchTable<str, ListedObject>,
     directories: ScratchTable<str, ()>,
 }
@@ -40,6 +40,11 @@ impl PrefixListing {
             previous = key;
         }
         Ok(PrefixListing { keys: Mutex::new(keys), objects, directories })
+    }
+
+    /// All keys, in the order of the listing. A second call gets none.
+    pub fn take_keys(&self) -> Result<ScratchList<String>> {
+        Ok(std::mem::replace(&mut *self.keys.lock(), ScratchList::new()?))
     }
 
     pub fn get(&self, key: &str) -> Result<Option<ListedObject>> {

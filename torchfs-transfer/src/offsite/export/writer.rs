@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::ContentHash;
 use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::{Client, Context, Error, Result};
+use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
 use torchfs_objects::ObjectTarget;
 
 /// An entry of any kind, and the object with its key.
@@ -76,7 +76,7 @@ impl ExportWriter {
                 due.into_iter().partition(|item| item.walked.entry.size <= PACK_BYTES_MAX);
             let write_large = async {
                 for item in large {
-                    item.outcome = self.write_large(item).await.unwrap_or_else(ExportOutcome::Failed);
+                    item.outcome = self.write_large(&item.walked).await.unwrap_or_else(ExportOutcome::Failed);
                 }
             };
             let (written, ()) = join(self.write_small(small).boxed(), write_large.boxed()).await;
@@ -127,27 +127,25 @@ impl ExportWriter {
         let mut writes = Vec::new();
         for (item, content) in items.into_iter().zip(contents) {
             writes.push(async move {
-                item.outcome = self.put(item, content).await.unwrap_or_else(ExportOutcome::Failed);
+                item.outcome = self.put(&item.walked, content).await.unwrap_or_else(ExportOutcome::Failed);
             });
         }
         join_all(writes).await;
         Ok(())
     }
 
-    async fn put(&self, item: &ExportItem, content: Result<(Bytes, Hash)>) -> Result<ExportOutcome> {
-        let file = &item.walked;
+    async fn put(&self, file: &WalkedEntry, content: Result<(Bytes, Hash)>) -> Result<ExportOutcome> {
         let (bytes, hash) = content?;
         file.entry.verify(hash)?;
-        self.rescue(item.existing.as_ref()).await?;
+        self.rescue(&file.entry.key()).await?;
         let etag = self.objects.target.put(&file.entry.key(), bytes, &self.objects.label(file.attr())).await?;
         self.objects.progress.files.fetch_add(1, Relaxed);
         self.objects.progress.bytes.fetch_add(file.entry.size, Relaxed);
         Ok(ExportOutcome::Written { hash: hash.into(), etag })
     }
 
-    async fn write_large(&self, item: &ExportItem) -> Result<ExportOutcome> {
-        self.rescue(item.existing.as_ref()).await?;
-        let file = &item.walked;
+    async fn write_large(&self, file: &WalkedEntry) -> Result<ExportOutcome> {
+        self.rescue(&file.entry.key()).await?;
         let hasher = Arc::new(Mutex::new(Hasher::new()));
         let read = |range| self.read_hashed(file, range, hasher.clone()).boxed();
         let label = self.objects.label(file.attr());
@@ -170,16 +168,27 @@ impl ExportWriter {
     }
 
     pub async fn rescue_and_delete(self: Arc<Self>, key: String) -> Result<()> {
-        self.rescue(self.inventory.existing(&key)?.as_ref()).await?;
+        self.rescue(&key).await?;
         self.objects.target.delete(&key).await
     }
 
     /// Precedes the loss of an object.
-    async fn rescue(&self, existing: Option<&ExistingObject>) -> Result<()> {
-        let Some(ExistingObject { object, .. }) = existing else { return Ok(()) };
-        let Some(key) = self.inventory.rescue_key(object)? else { return Ok(()) };
-        let copied = self.objects.target.copy(object, &key).boxed().await;
-        copied.context(|| format!("keep the last export restorable (to give it up, delete its {MANIFEST_KEY})"))
+    async fn rescue(&self, key: &str) -> Result<()> {
+        let target = &self.objects.target;
+        let object = match self.inventory.existing(key)? {
+            Some(existing) => Some(existing.object),
+            // MinIO does not list `a/b` while it has `a`.
+            None if self.inventory.is_in_manifest(key)? => target.source().head(key).await.if_found()?,
+            None => None,
+        };
+        let Some(object) = object else { return Ok(()) };
+        let Some(rescue_key) = self.inventory.rescue_key(&object)? else { return Ok(()) };
+        target.copy(&object, &rescue_key).boxed().await.map_err(|error| match error.kind() {
+            ErrorKind::Unsupported | ErrorKind::PermissionDenied => {
+                error.context(format!("keep the last export restorable (to give it up, delete its {MANIFEST_KEY})"))
+            }
+            _ => error,
+        })
     }
 
     pub async fn write_manifest(&self, text: File) -> Result<()> {

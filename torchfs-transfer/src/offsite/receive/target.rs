@@ -53,7 +53,7 @@ impl<'a> ReceiveTarget<'a> {
         if received_ids.last().is_none_or(|received| !is_same_or_later(received, &original)) {
             let latest = printable(&latest.path);
             tracing::warn!(
-                "{} may have newer work than the source, and this replaces it; the snapshot {latest} keeps that work",
+                "this may revert newer work in {}; the snapshot {latest} keeps what it had then",
                 self.directory
             );
         }
