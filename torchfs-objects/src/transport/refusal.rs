@@ -59,6 +59,8 @@ impl HttpRefusal {
             _ if self.is_throttling() => ErrorKind::Unavailable,
             _ if is_archived => ErrorKind::Unsupported,
             (408 | 500 | 502 | 504 | 520..=524, _) | (_, "RequestTimeout" | "InternalError") => ErrorKind::Unavailable,
+            // MinIO sends this with 400, and Ceph with 403.
+            (_, code) if code.ends_with("QuotaExceeded") => ErrorKind::NoSpace,
             (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "PublicAccessNotPermitted") => {
                 ErrorKind::PermissionDenied
             }

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from torchfs._client import url_reads
@@ -147,13 +148,17 @@ def _is_instance(value: Any, module: str, name: str) -> bool:
 def _watch_new_mappings(devices: Collection[int]) -> None:
     """Disables readahead for mappings that a sample makes with `mmap.mmap`, as `numpy.load` does, before it reads them."""
 
-    def after_mapping(*_: Any) -> None:
-        sys.setprofile(None)
+    def after_mapping(frame: FrameType, *_: Any) -> None:
+        sys.settrace(None)
+        frame.f_trace = None
         page_tables.disable_readahead((mapping.start, mapping.end) for mapping in page_tables.file_mappings(os.getpid(), devices))
 
     def audit(event: str, _: Any) -> None:
-        # The event comes before the mapping. The profile function runs at the first call or return after it.
+        # The event comes before the mapping. A slice of that is no call, so only a trace of each instruction precedes it.
         if event == "mmap.__new__":
-            sys.setprofile(after_mapping)
+            caller = sys._getframe(1)
+            caller.f_trace_opcodes = True
+            caller.f_trace = after_mapping
+            sys.settrace(lambda *_: None)
 
     sys.addaudithook(audit)
