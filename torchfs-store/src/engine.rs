@@ -52,6 +52,15 @@ pub trait StorageEngine: ShardStore {
     /// Marks all known damage as not yet reported.
     fn report_damage_again(&self);
 
+    /// Counts the shards, unless that is done. Until then, [`StorageEngine::load`] is an estimate.
+    ///
+    /// # Errors
+    /// I/O errors, or `Unavailable` once the store is closed. The next call continues the count.
+    #[doc(hidden)]
+    async fn count_shards(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Reads the header of every shard and records damaged shards.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ use crate::{heartbeat, inventory};
 use futures::future::BoxFuture;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -32,6 +33,8 @@ use tracing::{info, warn};
 
 /// The file in the data directory with the addresses of the metadata nodes.
 const METADATA_NODES_FILE: &str = "metadata-nodes";
+
+const COUNT_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// A running storage node. Dropping it stops it without waiting; [`StoreNode::shutdown`] waits.
 #[derive(Debug)]
@@ -216,7 +219,7 @@ impl StoreNode {
         spawn(Box::pin(background.clone().follow_orders()));
         spawn(Box::pin(background.clone().keep_claiming()));
         spawn(Box::pin(background.clone().keep_scrubbing()));
-        spawn(Box::pin(check_headers(store.clone())));
+        spawn(Box::pin(check_shards(store.clone())));
         spawn(Box::pin(certificate.keep_current(meta.clone())));
         spawn(Box::pin(inventory::run(store.clone(), meta)));
         spawn(Box::pin(store.disk().clone().run()));
@@ -299,8 +302,12 @@ async fn open(config: &StoreConfig) -> Result<Arc<dyn StorageEngine>> {
     blocking(move || Ok(Arc::new(DiskStore::open(&path, capacity)?) as Arc<dyn StorageEngine>)).await
 }
 
-/// Finds damage that only a check of every header reveals.
-async fn check_headers(store: Arc<dyn StorageEngine>) {
+/// Counts the shards, and then finds damage that only a check of every header reveals.
+async fn check_shards(store: Arc<dyn StorageEngine>) {
+    while let Err(error) = store.count_shards().await {
+        warn!(%error, "cannot count the shards, so the used space is an estimate; retrying in a minute");
+        tokio::time::sleep(COUNT_RETRY_PAUSE).await;
+    }
     if let Err(error) = store.check_headers().await {
         warn!(%error, "cannot check the headers of all shards");
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! torchfs-store.id      identity of the node
 //! lock                  held by the one process that uses the directory
-//! tmp/                  shards being written; emptied at start
+//! tmp/                  shards being written; emptied at start, except for `usage`
 //! data/<13 hex>/        the shards of 4096 successive stripes; the name is the first 13 of the 16 digits of their ids
 //!   <16 hex>-<2 dec>    one shard
 //! journal/segment-<n>   small shards that may not be durable in data/ yet
@@ -11,6 +11,7 @@
 //! Successive stripes share a directory, so one fsync of a directory serves many puts, and sorted names are sorted ids.
 
 use super::identity::{IDENTITY_FILE, IDENTITY_TEMP};
+use super::saved_usage::SavedUsage;
 use crate::engine::{Registration, StoreIdentity};
 use parking_lot::Mutex;
 use std::fs::{self, File};
@@ -206,7 +207,8 @@ impl DataDir {
     }
 
     fn empty_temp(&self) -> Result<()> {
-        for path in private_dir::list(&self.temp())? {
+        let usage = SavedUsage::path(&self.root);
+        for path in private_dir::list(&self.temp())?.into_iter().filter(|path| *path != usage) {
             if let Err(error) = fs::remove_file(&path) {
                 warn!(path = %path.display(), %error, "cannot remove a temporary file");
             }

@@ -9,6 +9,9 @@
 
 mod aio;
 mod bare;
+mod count;
+#[cfg(test)]
+mod count_test;
 mod damage;
 mod data_dir;
 mod direct;
@@ -26,6 +29,7 @@ mod pread;
 mod reads;
 #[cfg(test)]
 mod reads_test;
+mod saved_usage;
 mod scan;
 mod space;
 #[cfg(test)]
@@ -36,6 +40,7 @@ mod write;
 pub use crate::engine::{Registration, StoreIdentity};
 pub use space::{Capacity, SpaceUsage};
 
+use crate::disk::count::ShardCount;
 use crate::disk::damage::DamagedShards;
 use crate::disk::data_dir::{DataDir, StripeGroup};
 use crate::disk::durable::FsyncCoordinator;
@@ -48,7 +53,7 @@ use crate::disk::write::{DamagedFile, SentDigests};
 use crate::engine::StorageEngine;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -89,6 +94,7 @@ struct Inner {
     data_dir: DataDir,
     identity: Mutex<StoreIdentity>,
     space: Arc<DiskSpace>,
+    count: Mutex<ShardCount>,
     durable: FsyncCoordinator,
     journal: Arc<Journal>,
     open_shards: OpenShards,
@@ -99,14 +105,15 @@ struct Inner {
     reads: Arc<Semaphore>,
     writes: Arc<Semaphore>,
     /// Groups whose directory is durable.
-    groups: Mutex<HashSet<StripeGroup>>,
+    groups: Mutex<BTreeSet<StripeGroup>>,
     /// Locks by hash of the shard id, held while a name is created or removed.
     names: [Mutex<()>; NAME_SLOTS],
     temp_number: AtomicU64,
 }
 
 impl DiskStore {
-    /// Opens or creates a data directory and counts its shards. Blocking.
+    /// Opens or creates a data directory and counts its shards. A directory with many starts with the usage that it has
+    /// saved, and its node counts them later. Blocking.
     ///
     /// # Errors
     /// `InvalidInput` for a directory that holds something else, `Exists` for one that is in use, `Protocol` for
@@ -119,11 +126,12 @@ impl DiskStore {
         let (data_dir, identity) = DataDir::open(path)?;
         let segments = journal::replay(&data_dir, identity, &settings)?;
         let space = Arc::new(DiskSpace::new(data_dir.root(), capacity)?);
-        let damage = DamagedShards::default();
-        let groups = scan::count(&data_dir, &space, &damage)?;
-        page_table_file::delete_orphans(&data_dir, &groups)?;
+        let groups = count::durable_groups(&data_dir)?;
+        // A node that has lost all its shards must know that before it registers.
+        let counts_later = space.has_saved_usage() && count::has_shards(&data_dir, &groups)?;
         let inner = Inner {
             disk: Arc::new(DiskMonitor::new(data_dir.root(), PROBE_DEADLINE)),
+            count: Mutex::new(ShardCount::new(&data_dir)?),
             data_dir,
             identity: Mutex::new(identity),
             space,
@@ -131,7 +139,7 @@ impl DiskStore {
             journal: Arc::new(Journal::new(settings, segments)),
             open_shards: OpenShards::new(torchfs_core::descriptors::limit()),
             shard_uses: Mutex::default(),
-            damage,
+            damage: DamagedShards::default(),
             meter: LoadMeter::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),
             writes: Arc::new(Semaphore::new(WRITES_MAX)),
@@ -139,15 +147,21 @@ impl DiskStore {
             names: std::array::from_fn(|_| Mutex::default()),
             temp_number: AtomicU64::new(0),
         };
+        while !counts_later && !inner.count_step()? {}
+
         let inner = Arc::new(inner);
         journal::start_worker(&inner)?;
         Ok(DiskStore(inner))
     }
 
-    /// Empties the journal, if the disk works, so that the next start has nothing to replay.
-    async fn close_journal(&self) {
+    /// Saves the usage and empties the journal, if the disk works, so that the next start has nothing to replay.
+    async fn close_files(&self) {
         let inner = self.0.clone();
-        let done = tokio::task::spawn_blocking(move || journal::close(&inner)).await;
+        let close = move || {
+            inner.space.close();
+            journal::close(&inner)
+        };
+        let done = tokio::task::spawn_blocking(close).await;
         if let Ok(Err(error)) = done {
             warn!(%error, "the next start of {} replays its journal", self.root().display());
         }
@@ -216,6 +230,11 @@ impl Inner {
             Some(registration) => Ok(ShardIdentity { cluster: registration.cluster, shard }),
             None => Err(Error::new(ErrorKind::Unavailable, "this storage node has not joined a cluster yet")),
         }
+    }
+
+    /// Returns whether all shards are counted. Blocking.
+    fn count_step(&self) -> Result<bool> {
+        self.count.lock().step(self)
     }
 
     /// Reads from a shard's file. If the read fails and the disk works, the shard is damaged. Blocking.
@@ -341,6 +360,11 @@ impl StorageEngine for DiskStore {
         self.0.damage.report_again();
     }
 
+    async fn count_shards(&self) -> Result<()> {
+        while !self.reading(Inner::count_step).await? {}
+        Ok(())
+    }
+
     async fn check_headers(&self) -> Result<()> {
         for group in self.reading(|inner| inner.data_dir.groups()).await?.entries {
             let shards = self.reading(move |inner| inner.data_dir.shards(group)).await?.entries;
@@ -384,7 +408,7 @@ impl StorageEngine for DiskStore {
             self.0.reads.close();
             self.0.writes.close();
             self.0.open_shards.close_all();
-            self.close_journal().await;
+            self.close_files().await;
             self.0.data_dir.unlock();
         };
         if tokio::time::timeout(SHARD_DEADLINE, idle).await.is_err() {
@@ -426,7 +450,12 @@ impl ShardStore for DiskStore {
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
         let _request = self.0.meter.begin();
-        self.writing(move |inner| shards.into_iter().try_for_each(|shard| write::delete(inner, shard))).await
+        let delete = move |inner: &Inner| {
+            shards.into_iter().try_for_each(|shard| write::delete(inner, shard))?;
+            inner.space.save_or_warn();
+            Ok(())
+        };
+        self.writing(delete).await
     }
 
     async fn stat(&self, shard: ShardId) -> Result<ShardStat> {

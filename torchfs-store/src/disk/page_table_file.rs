@@ -3,16 +3,14 @@
 //! A table is derived from its shard, so it is not synced, and its loss is no damage of the shard. Without a valid table,
 //! reads take whole blocks until the scrub writes it again. Releases before 0.4 ignore these files.
 
-use super::data_dir::{DataDir, StripeGroup};
 use super::page_table::{PageEntries, RECORD_BYTES};
 use super::pread::{self, DiskAccess};
 use blake3::hazmat::ChainingValue;
-use std::collections::HashSet;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_core::{Error, IfFound, IoContext, Result, ShardId};
+use torchfs_core::{Error, IfFound, IoContext, Result};
 use tracing::warn;
 
 /// An open page table.
@@ -111,21 +109,4 @@ pub fn write(temp: &Path, path: &Path, table: &[u8]) -> Result<()> {
 /// I/O errors.
 pub fn delete(path: &Path) -> Result<()> {
     fs::remove_file(path).io(|| format!("delete {}", path.display())).if_found().map(drop)
-}
-
-/// Deletes the tables whose shards are gone, after a power cut or because an earlier release deleted them. No put may run.
-///
-/// # Errors
-/// I/O errors.
-pub fn delete_orphans(data_dir: &DataDir, groups: &HashSet<StripeGroup>) -> Result<()> {
-    for group in data_dir.page_table_groups()? {
-        let shards = if groups.contains(&group) { data_dir.shards(group)?.entries } else { Vec::new() };
-        let is_orphan = |shard: &ShardId| shards.binary_search(shard).is_err();
-        for shard in data_dir.page_tables(group)?.into_iter().filter(is_orphan) {
-            delete(&data_dir.page_table(shard))?;
-        }
-        // The operating system refuses to remove a directory with tables.
-        let _ = fs::remove_dir(data_dir.page_table_group(group));
-    }
-    Ok(())
 }

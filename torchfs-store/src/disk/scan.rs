@@ -1,59 +1,18 @@
-//! Scans of the stored shards: counting at start, checks of headers and content, listing, removal of empty groups. Blocking.
+//! Scans of the stored shards: checks of headers and content, listing, removal of empty groups. Blocking.
 
 use super::Inner;
-use super::damage::DamagedShards;
 use super::data_dir::{DataDir, StripeGroup};
 use super::file::{self, ShardIdentity};
 use super::format::data_bytes;
 use super::page_table::ShardDigests;
 use super::page_table_file;
-use super::space::DiskSpace;
 use super::write;
-use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::shard::ShardStat;
-use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId, private_dir};
-use tracing::{info, warn};
-
-const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-
-/// Counts all shards, records shards of impossible length as damaged, and returns the groups. Foreign files are logged
-/// and not touched.
-pub fn count(data_dir: &DataDir, space: &DiskSpace, damage: &DamagedShards) -> Result<HashSet<StripeGroup>> {
-    // A process that was killed between mkdir and fsync may have left names that are not durable.
-    private_dir::sync(&data_dir.data())?;
-    let listed = data_dir.groups()?;
-    log_foreign(&listed.foreign);
-    let (mut shards, mut logged) = (0u64, Instant::now());
-    for &group in &listed.entries {
-        let in_group = data_dir.shards(group)?;
-        log_foreign(&in_group.foreign);
-        for shard in in_group.entries {
-            let path = data_dir.shard(shard);
-            let file_bytes = fs::symlink_metadata(&path).io(|| format!("stat {}", path.display()))?.len();
-            space.add(file_bytes);
-            shards += 1;
-            if data_bytes(file_bytes).is_none() {
-                damage.add(shard, &Error::new(ErrorKind::Corrupt, format!("its file has {file_bytes} bytes")));
-            }
-        }
-        if logged.elapsed() > PROGRESS_EVERY {
-            info!(shards, "counting the shards in {}", data_dir.root().display());
-            logged = Instant::now();
-        }
-    }
-    Ok(listed.entries.into_iter().collect())
-}
-
-fn log_foreign(foreign: &[std::path::PathBuf]) {
-    if let Some(first) = foreign.first() {
-        let others = foreign.len() - 1;
-        warn!(path = %first.display(), others, "the data directory holds files of other programs; they are ignored");
-    }
-}
+use torchfs_core::{Error, IfFound, IoContext, Result, ShardId};
 
 /// Reads the headers of shards and records damaged ones.
 pub fn check_headers(inner: &Inner, shards: &[ShardId]) -> Result<()> {

@@ -107,7 +107,7 @@ pub fn delete(inner: &Inner, shard: ShardId) -> Result<()> {
     inner.damage.remove(shard);
     match removed.io(|| format!("delete {}", path.display())) {
         Ok(file_bytes) => {
-            inner.space.remove(file_bytes);
+            inner.space.remove(shard, file_bytes);
             Ok(())
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -224,12 +224,12 @@ impl ShardPut<'_> {
     /// Updates the usage after the rename. A damaged file may have been replaced: its bytes were lost, and the
     /// checksums of the new ones are verified.
     fn count(&self, existing: &ExistingShard, reservation: Reservation) {
-        reservation.keep();
         if let ExistingShard::Damaged(file_bytes) = existing {
-            self.inner.space.remove(*file_bytes);
+            self.inner.space.remove(self.shard(), *file_bytes);
             self.inner.open_shards.close(self.shard());
             self.inner.damage.remove(self.shard());
         }
+        reservation.keep(self.shard());
     }
 
     fn rename(&self, temp: &Path) -> Result<()> {
