@@ -86,6 +86,7 @@ fn style(things: &'static str, word: String, progress: Arc<Progress>) -> Progres
             word: &word,
             bytes: (progress.bytes_total.load(Relaxed) > 0).then_some((done, total)),
             files: (progress.files.load(Relaxed), progress.files_total.load(Relaxed)),
+            streamed_bytes: progress.bytes.load(Relaxed),
             per_second: state.per_sec() as u64,
             left: state.eta(),
             elapsed: state.elapsed(),
@@ -108,6 +109,8 @@ struct ProgressLine<'a> {
     /// Done and total, if bytes are counted.
     bytes: Option<(u64, u64)>,
     files: (u64, u64),
+    /// Shown while no total is known.
+    streamed_bytes: u64,
     /// Throughput in bytes per second, or in files if no bytes are counted.
     per_second: u64,
     left: Duration,
@@ -120,7 +123,8 @@ impl ProgressLine<'_> {
         let (done, total) = self.bytes.unwrap_or(self.files);
         if total == 0 {
             let spinner = ["|", "/", "-", "\\"][(self.elapsed.as_millis() / REDRAW.as_millis()) as usize % 4];
-            return cut(format!("{} {spinner} listing...", self.word), columns);
+            let state = if self.streamed_bytes == 0 { "listing...".to_owned() } else { size_text(self.streamed_bytes) };
+            return cut(format!("{} {spinner} {state}", self.word), columns);
         }
         let is_moving = self.per_second > 0 && done > 0;
         let left = (is_moving && done < total && self.left < LEFT_MAX).then(|| duration_text(self.left));
@@ -165,6 +169,7 @@ mod tests {
         word: "warming",
         bytes: Some((4 << 30, 137 << 30)),
         files: (41_000, 1_281_167),
+        streamed_bytes: 0,
         per_second: 300 << 20,
         left: Duration::from_secs(454),
         elapsed: Duration::from_millis(250),
@@ -186,6 +191,7 @@ mod tests {
     fn unknown_values_are_not_estimated() {
         let unknown = ProgressLine { bytes: None, files: (0, 0), per_second: 0, left: Duration::ZERO, ..FRAME };
         assert_eq!(unknown.line(79), "warming - listing...");
+        assert_eq!(ProgressLine { streamed_bytes: 5 << 20, ..unknown }.line(79), "warming - 5.00 MiB");
         let still =
             ProgressLine { bytes: Some((0, 5 << 20)), files: (0, 3), per_second: 0, left: Duration::ZERO, ..FRAME };
         assert_eq!(still.line(60), format!("warming >{:20}  0 B of 5.00 MiB  0 of 3 files", ""));

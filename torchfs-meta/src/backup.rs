@@ -4,20 +4,27 @@
 //! the header, the [`BackupHeader`] in postcard, then a snapshot of the state ([`crate::raft::SnapshotFile`]), which has
 //! checksums of its own.
 
-use crate::kv::{DamagePolicy, FjallEngine, KvEngine};
+use crate::kv::{DamagePolicy, FjallEngine, KvEngine, KvStore, StoreOptions};
+use crate::open_backup::STREAM_START;
 use crate::raft::{BackupSnapshot, StateStore};
 use crate::store_size::store_options;
 use crate::{authority, damaged_log, identity};
+use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind as IoErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use torchfs_protocol::meta::maintenance::confirming_transfer;
 use torchfs_protocol::meta::{BackupPart, MembersReply, MembersRequest, MetaStore, RestoredBackup};
 use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::security::{AuthorityPem, CertificateAuthority};
 use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result, private_dir};
+use tracing::warn;
 
 const MAGIC: &[u8; 8] = b"TFSMBACK";
 const VERSION: u32 = 1;
@@ -28,11 +35,21 @@ const PREFIX_BYTES: usize = 20;
 /// Maximum size of a header: a certificate authority and its predecessors.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
 
-/// Number of attempts. Each new leader makes a new snapshot.
+/// Number of attempts in a row that get no further than an earlier one. Each new leader makes a new snapshot.
 const ATTEMPTS: u32 = 5;
 
-/// Maximum number of requests for the first part. Together they wait for about an hour.
+/// How long a backup waits for its next part, and the pause between two requests for it.
+const STALL_MAX: Duration = Duration::from_secs(300);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Maximum number of requests for the first part of a leader before release 0.7. Together they wait for about an hour.
 const FIRST_PART_REQUESTS_MAX: u64 = 3600 / torchfs_protocol::settings::META_DEADLINE.as_secs();
+
+/// The file is synchronised after so many bytes, so that the leader does not wait long for the confirmation.
+const UNSYNCED_BYTES_MAX: usize = 256 << 20;
+
+/// The size of a memtable and of the block cache during a restore.
+const RESTORE_BUFFER_BYTES: u64 = 16 << 20;
 
 /// What a backup contains besides the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,38 +75,68 @@ pub struct RestoredNode {
 /// on disk. Only then does the cluster count it as the latest backup.
 ///
 /// # Errors
-/// `PermissionDenied` without an administrator's access; errors of the cluster and of the disk.
+/// `PermissionDenied` without an administrator's access; `Exists` if another backup writes the same file; errors of the disk,
+/// and those of the cluster once the backup has made no progress for five minutes.
 pub async fn save(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
+    save_with_progress(cluster, path, &AtomicU64::new(0)).await
+}
+
+/// As [`save`]. `written_bytes` follows the size of the file, and returns to 0 if a new leader makes the backup start over.
+///
+/// # Errors
+/// As [`save`].
+#[doc(hidden)]
+pub async fn save_with_progress(
+    cluster: &dyn MetaStore,
+    path: &Path,
+    written_bytes: &AtomicU64,
+) -> Result<RestoredBackup> {
     if path.is_dir() {
         return Err(Error::new(
             ErrorKind::IsDirectory,
             format!("{} is a directory: name a file in it", path.display()),
         ));
     }
-    let mut attempt = 1;
+    // Only a backup that has begun waits for a cluster without a leader.
+    cluster.change_members(MembersRequest::List).await?;
+
+    let mut furthest_bytes = 0;
+    let mut attempts = 0;
     loop {
-        match save_once(cluster, path).await {
+        match save_once(cluster, path, written_bytes).await {
             // Another node leads now.
-            Err(error) if error.kind() == ErrorKind::Stale && attempt < ATTEMPTS => attempt += 1,
+            Err(error) if error.kind() == ErrorKind::Stale => {
+                let bytes = written_bytes.swap(0, Relaxed);
+                attempts = if bytes > furthest_bytes { 1 } else { attempts + 1 };
+                furthest_bytes = furthest_bytes.max(bytes);
+                if attempts == ATTEMPTS {
+                    return Err(error.context(format!("the backup started {ATTEMPTS} times, and got no further")));
+                }
+                warn!(%error, bytes, "the backup starts over, as it must after an election");
+            }
             saved => return saved,
         }
     }
 }
 
-async fn save_once(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
+async fn save_once(cluster: &dyn MetaStore, path: &Path, written_bytes: &AtomicU64) -> Result<RestoredBackup> {
     let mut file = NewFile::create(path)?;
     let transfer = confirming_transfer(rand::random());
-    let mut part = read_first_part(cluster, transfer).await?;
-    let (backup, total_bytes) = (part.backup, part.total_bytes);
+    let mut part = match read_part(cluster, transfer, STREAM_START).await {
+        Err(error) if error.kind() == ErrorKind::Stale => read_first_part_of_file(cluster, transfer).await?,
+        part => part?,
+    };
+    let backup = part.backup;
     file.write(&header_bytes(&BackupHeader { backup, authority: part.authority.take() })?)?;
     let mut offset = 0;
     loop {
         file.write(&part.bytes)?;
         offset += part.bytes.len() as u64;
-        if offset >= total_bytes {
+        written_bytes.store(offset, Relaxed);
+        if offset >= part.total_bytes {
             file.publish()?;
             let unconfirmed = format!("{} is written, but the cluster has not recorded it", path.display());
-            read_part(cluster, transfer, total_bytes).await.map_err(|error| error.context(unconfirmed))?;
+            read_part(cluster, transfer, offset).await.map_err(|error| error.context(unconfirmed))?;
             return Ok(backup);
         }
         part = read_part(cluster, transfer, offset).await?;
@@ -99,11 +146,11 @@ async fn save_once(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBacku
     }
 }
 
-/// The leader writes its whole state before it answers. That may take longer than one request waits.
-async fn read_first_part(cluster: &dyn MetaStore, transfer: u64) -> Result<BackupPart> {
+/// A leader before release 0.7 writes its whole state before it answers. That may take longer than one request waits.
+async fn read_first_part_of_file(cluster: &dyn MetaStore, transfer: u64) -> Result<BackupPart> {
     let mut request = 1;
     loop {
-        match read_part(cluster, transfer, 0).await {
+        match request_part(cluster, transfer, 0).await {
             Err(error) if error.kind().is_transient() && request < FIRST_PART_REQUESTS_MAX => {
                 // A cluster without a leader ends the wait.
                 cluster.change_members(MembersRequest::List).await.map_err(|_| error)?;
@@ -114,7 +161,22 @@ async fn read_first_part(cluster: &dyn MetaStore, transfer: u64) -> Result<Backu
     }
 }
 
+/// Repeats the request through an outage, or while another backup runs.
 async fn read_part(cluster: &dyn MetaStore, transfer: u64, offset: u64) -> Result<BackupPart> {
+    let deadline = Instant::now() + STALL_MAX;
+    loop {
+        match request_part(cluster, transfer, offset).await {
+            Err(error) if error.kind().is_transient() && Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            Err(error) if error.kind().is_transient() => {
+                let minutes = STALL_MAX.as_secs() / 60;
+                return Err(error.context(format!("the backup made no progress for {minutes} minutes")));
+            }
+            part => return part,
+        }
+    }
+}
+
+async fn request_part(cluster: &dyn MetaStore, transfer: u64, offset: u64) -> Result<BackupPart> {
     match cluster.change_members(MembersRequest::Backup { transfer, offset }).await? {
         MembersReply::Backup(part) => Ok(part),
         _ => Err(Error::new(ErrorKind::Protocol, "the metadata leader responded with another kind of message")),
@@ -130,9 +192,11 @@ fn header_bytes(header: &BackupHeader) -> Result<Vec<u8>> {
 
 /// A file that replaces another one when it is complete. Dropping it earlier deletes it.
 struct NewFile {
+    /// Locked, so that a second backup to the same path leaves it alone.
     file: File,
     aside: PathBuf,
     path: PathBuf,
+    unsynced_bytes: usize,
 }
 
 impl NewFile {
@@ -141,26 +205,57 @@ impl NewFile {
         name.push(".part");
         let aside = PathBuf::from(name);
         let what = || format!("write {}", aside.display());
+        if aside.is_file() && OpenOptions::new().write(true).open(&aside).is_ok_and(|other| is_locked(&other)) {
+            return Err(written_by_another(&aside));
+        }
         private_dir::remove_file(&aside)?;
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&aside).io(what)?;
-        Ok(NewFile { file, aside, path: path.to_owned() })
+        if is_locked(&file) {
+            return Err(written_by_another(&aside));
+        }
+        Ok(NewFile { file, aside, path: path.to_owned(), unsynced_bytes: 0 })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.file.write_all(bytes).io(|| format!("write {}", self.aside.display()))
+        let what = || format!("write {}", self.aside.display());
+        self.file.write_all(bytes).io(what)?;
+        self.unsynced_bytes += bytes.len();
+        if self.unsynced_bytes >= UNSYNCED_BYTES_MAX {
+            self.file.sync_data().io(what)?;
+            self.unsynced_bytes = 0;
+        }
+        Ok(())
     }
 
     fn publish(self) -> Result<()> {
         self.file.sync_all().io(|| format!("write {}", self.aside.display()))?;
+        if !self.has_name() {
+            return Err(written_by_another(&self.aside));
+        }
         publish(&self.aside, &self.path)
+    }
+
+    /// False once it is published, or if a backup that sees no locks has replaced it.
+    fn has_name(&self) -> bool {
+        matches!((self.file.metadata(), self.aside.metadata()), (Ok(own), Ok(named)) if own.ino() == named.ino())
     }
 }
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // After `publish` the file has its final name.
-        std::fs::remove_file(&self.aside).ok();
+        if self.has_name() {
+            std::fs::remove_file(&self.aside).ok();
+        }
     }
+}
+
+/// Locks a file, unless another backup has done so. Some file systems have no locks.
+fn is_locked(file: &File) -> bool {
+    flock(file, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK)
+}
+
+fn written_by_another(aside: &Path) -> Error {
+    Error::new(ErrorKind::Exists, format!("another backup is writing {}: let it finish", aside.display()))
 }
 
 /// Creates the data directory of a metadata node from a backup. The node is the only member of its cluster, and has the
@@ -194,7 +289,7 @@ pub fn restore_on(engine: &dyn KvEngine, path: &Path, directory: &Path) -> Resul
         }
         let [log_options, state_options] = store_options(directory, DamagePolicy::Refuse)?;
         let log = engine.open(&directory.join("log"), &log_options)?;
-        let state = engine.open(&directory.join("state"), &state_options)?;
+        let state = open_for_filling(engine, directory, state_options)?;
         let closing = [log.closing(), state.closing()];
         let restored = StateStore::open(state, &directory.join("snapshots"))
             .and_then(|state| snapshot.restore(id, backup, &*log, &state));
@@ -203,6 +298,19 @@ pub fn restore_on(engine: &dyn KvEngine, path: &Path, directory: &Path) -> Resul
         restored
     })?;
     Ok(RestoredNode { id, addr, backup, others: members.into_values().collect() })
+}
+
+/// Creates the store of a state with the options of its node, which its key spaces keep. Opens it again with less memory,
+/// because a restore fills memtables faster than they are written.
+fn open_for_filling(engine: &dyn KvEngine, directory: &Path, options: StoreOptions) -> Result<Arc<dyn KvStore>> {
+    let path = directory.join("state");
+    let store = engine.open(&path, &options)?;
+    let closing = store.closing();
+    let created = StateStore::open(store, &directory.join("snapshots")).and_then(|state| state.sync());
+    damaged_log::close(&[closing]);
+    created?;
+    let memtable_bytes = options.memtable_bytes.min(RESTORE_BUFFER_BYTES);
+    engine.open(&path, &StoreOptions { memtable_bytes, cache_bytes: RESTORE_BUFFER_BYTES, ..options })
 }
 
 /// Reads the header of a backup. Also returns where the snapshot begins.

@@ -1,5 +1,6 @@
 //! Answers requests of administrators about the metadata nodes: adds and removes them, and reads backups.
 
+use crate::open_backup::first_byte;
 use crate::service::MetadataServer;
 use crate::state;
 use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp, is_confirming_transfer};
@@ -84,22 +85,23 @@ impl MetadataServer {
             let message = "a backup contains the certificate authority: connect with an administrator's credentials";
             return Err(Error::new(ErrorKind::PermissionDenied, message).into());
         }
+        let start = first_byte(offset);
         // A repeated request must not make the backup seem newer than its state.
-        if offset == 0 && !self.backup.has(transfer).await {
+        if start == 0 && self.backup.is_new(transfer).await? {
             self.note_backup(BackupStep::Begin).await?;
         }
         // The key is sent with the first part only.
-        let authority = authority.filter(|_| offset == 0);
+        let authority = authority.filter(|_| start == 0);
         let now = self.consensus.reports().wall_time();
         let part = self.backup.read(self.state.clone(), authority, now, (transfer, offset)).await;
-        if offset == 0 {
+        if start == 0 {
             self.note_backup(BackupStep::Seal).await?;
             self.node_tracker.lock().stripes.skip_reserved();
         }
         let (part, confirmation) = part?;
         // Clients before release 0.6 confirm nothing, so their last part must do.
         let unconfirmed_bytes = if is_confirming_transfer(transfer) { 0 } else { part.bytes.len() as u64 };
-        if let Some(step) = confirmation.filter(|_| offset.saturating_add(unconfirmed_bytes) == part.total_bytes) {
+        if let Some(step) = confirmation.filter(|_| start.saturating_add(unconfirmed_bytes) == part.total_bytes) {
             self.note_backup(if self.state.format_level() < FORMAT_LEVEL_0_6 { BackupStep::Finish } else { step })
                 .await?;
         }

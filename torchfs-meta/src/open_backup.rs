@@ -1,6 +1,9 @@
 //! [`OpenBackup`]: the snapshot that an administrator is reading from this node.
+//!
+//! Each part is encoded from one view of the state when it is requested. Clients before release 0.7 need the size first, so
+//! their snapshot is written to a file.
 
-use crate::raft::{SnapshotFile, StateStore};
+use crate::raft::{SnapshotEncoder, SnapshotFile, StateStore};
 use crate::state::BackupHold;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +13,14 @@ use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::maintenance::BackupStep;
 use torchfs_protocol::meta::{BackupPart, RestoredBackup, Timestamp};
 use torchfs_protocol::security::AuthorityPem;
+use torchfs_protocol::settings::META_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, Result};
+
+/// The offset with which a client requests the first part if it needs no size. Earlier releases answer `Stale`.
+pub(crate) const STREAM_START: u64 = u64::MAX;
+
+/// The size of a stream before its last part.
+const UNKNOWN_BYTES: u64 = u64::MAX;
 
 /// Bytes of a backup in one answer.
 const PART_BYTES: usize = 1 << 20;
@@ -18,7 +28,10 @@ const PART_BYTES: usize = 1 << 20;
 /// A snapshot is deleted after this time without a request.
 const EXPIRY: Duration = Duration::from_secs(600);
 
-/// At most one snapshot. A new backup replaces it.
+/// The same while it has a view, which keeps the store from freeing memory and disk space.
+const VIEW_EXPIRY: Duration = Duration::from_secs(120);
+
+/// At most one snapshot. A new backup replaces it, unless it is a stream that is being read.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenBackup(Arc<Mutex<Option<BackupTransfer>>>);
 
@@ -28,8 +41,19 @@ struct BackupTransfer {
     backup: RestoredBackup,
     /// Names the attempt that had begun when the state was copied.
     confirmation: Option<BackupStep>,
-    file: SnapshotFile,
+    source: BackupSource,
     last_read: Instant,
+}
+
+#[derive(Debug)]
+enum BackupSource {
+    File(SnapshotFile),
+    /// The last part is kept with its offset, because its request may be repeated.
+    Stream {
+        encoder: SnapshotEncoder,
+        part_offset: u64,
+        part: Vec<u8>,
+    },
 }
 
 impl OpenBackup {
@@ -37,7 +61,7 @@ impl OpenBackup {
     /// and the offset. Also returns the step that makes it the latest backup.
     ///
     /// # Errors
-    /// `Stale` if this node does not have the snapshot of the transfer, and errors of the disk.
+    /// `Stale` if this node does not have the part, those of [`OpenBackup::is_new`], and errors of the disk.
     pub(crate) async fn read(
         &self,
         state: Arc<StateStore>,
@@ -49,40 +73,94 @@ impl OpenBackup {
         // The blocking task owns the lock. If the client repeats its request, it gets the same snapshot.
         let mut slot = self.0.clone().lock_owned().await;
         let read = blocking(move || {
-            let open = match slot.take_if(|open| open.id == id || offset == 0).filter(|open| open.id == id) {
-                Some(open) => open,
-                None if offset == 0 => {
-                    let begun = BackupHold::read(&*state.view()?)?.map(|hold| hold.begun);
-                    let confirmation = begun.map(|(cluster, wall)| BackupStep::Confirm(cluster, wall));
-                    let (entry, file) = state.write_backup()?;
-                    BackupTransfer {
-                        id,
-                        backup: RestoredBackup { created, entry },
-                        confirmation,
-                        file,
-                        last_read: Instant::now(),
-                    }
-                }
-                None => return Err(Error::new(ErrorKind::Stale, "this metadata node does not know the backup")),
-            };
-            let BackupTransfer { backup, confirmation, .. } = open;
-            let total_bytes = open.file.bytes();
-            let bytes = open.file.read_at(offset, PART_BYTES)?;
-            *slot = Some(BackupTransfer { last_read: Instant::now(), ..open });
-            Ok((BackupPart { backup, authority, total_bytes, bytes }, confirmation))
+            if first_byte(offset) == 0 && is_new(slot.as_ref(), id)? {
+                // The old snapshot gives up its space first.
+                *slot = None;
+                *slot = Some(BackupTransfer::begin(&state, created, request)?);
+            }
+            let open = slot.as_mut().filter(|open| open.id == id).ok_or_else(unknown_part)?;
+            let (bytes, total_bytes) = open.source.read(first_byte(offset))?;
+            open.last_read = Instant::now();
+            Ok((BackupPart { backup: open.backup, authority, total_bytes, bytes }, open.confirmation))
         });
         read.await
     }
 
-    /// Whether this node has the snapshot of a transfer.
-    pub(crate) async fn has(&self, id: u64) -> bool {
-        self.0.lock().await.as_ref().is_some_and(|open| open.id == id)
+    /// Whether a transfer needs a new snapshot.
+    ///
+    /// # Errors
+    /// `Conflict` while another stream is being read. Two long backups would otherwise end each other again and again.
+    pub(crate) async fn is_new(&self, id: u64) -> Result<bool> {
+        is_new(self.0.lock().await.as_ref(), id)
     }
 
     /// Deletes the snapshot if it was read or given up long ago.
     pub(crate) fn expire(&self) {
         if let Ok(mut slot) = self.0.try_lock() {
-            slot.take_if(|open| open.last_read.elapsed() > EXPIRY);
+            slot.take_if(|open| open.last_read.elapsed() > if open.source.has_view() { VIEW_EXPIRY } else { EXPIRY });
         }
+    }
+}
+
+/// Where the part with the offset of a request begins.
+pub(crate) fn first_byte(offset: u64) -> u64 {
+    if offset == STREAM_START { 0 } else { offset }
+}
+
+fn is_new(open: Option<&BackupTransfer>, id: u64) -> Result<bool> {
+    match open {
+        Some(open) if open.id == id => Ok(false),
+        Some(open) if open.source.is_unconfirmed() && open.last_read.elapsed() < META_DEADLINE => {
+            Err(Error::new(ErrorKind::Conflict, "another backup of the metadata is running"))
+        }
+        _ => Ok(true),
+    }
+}
+
+fn unknown_part() -> Error {
+    Error::new(ErrorKind::Stale, "this metadata node does not know the backup")
+}
+
+impl BackupTransfer {
+    fn begin(state: &StateStore, created: Timestamp, (id, offset): (u64, u64)) -> Result<Self> {
+        let begun = BackupHold::read(&*state.view()?)?.map(|hold| hold.begun);
+        let confirmation = begun.map(|(cluster, wall)| BackupStep::Confirm(cluster, wall));
+        let (entry, source) = if offset == STREAM_START {
+            let (entry, encoder) = state.stream_backup()?;
+            (entry, BackupSource::Stream { encoder, part_offset: 0, part: Vec::new() })
+        } else {
+            let (entry, file) = state.write_backup()?;
+            (entry, BackupSource::File(file))
+        };
+        let backup = RestoredBackup { created, entry };
+        Ok(BackupTransfer { id, backup, confirmation, source, last_read: Instant::now() })
+    }
+}
+
+impl BackupSource {
+    /// Returns a part, and the size of the snapshot.
+    fn read(&mut self, offset: u64) -> Result<(Vec<u8>, u64)> {
+        match self {
+            BackupSource::File(file) => Ok((file.read_at(offset, PART_BYTES)?, file.bytes())),
+            BackupSource::Stream { encoder, part_offset, part } => {
+                if offset == *part_offset + part.len() as u64 {
+                    *part = encoder.next_part(PART_BYTES)?;
+                    *part_offset = offset;
+                }
+                if offset != *part_offset {
+                    return Err(unknown_part());
+                }
+                Ok((part.clone(), if encoder.is_done() { offset + part.len() as u64 } else { UNKNOWN_BYTES }))
+            }
+        }
+    }
+
+    fn has_view(&self) -> bool {
+        matches!(self, BackupSource::Stream { encoder, .. } if !encoder.is_done())
+    }
+
+    /// Whether it is a stream whose client has yet to request the empty part at its end.
+    fn is_unconfirmed(&self) -> bool {
+        matches!(self, BackupSource::Stream { part, .. } if !part.is_empty())
     }
 }

@@ -7,7 +7,7 @@
 //! The state itself is Raft's snapshot. Taking one writes nothing, and a follower is sent a view of the latest state.
 
 use super::group::GroupedState;
-use super::snapshot::{SnapshotFile, SnapshotMeta};
+use super::snapshot::{SnapshotEncoder, SnapshotFile, SnapshotMeta};
 use super::stripe_log::StripeLog;
 use super::{ExtendedOutcome, LogEntry, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
@@ -415,6 +415,12 @@ impl StateStore {
         let (_, file) = snapshot.store().and_then(|()| SnapshotFile::open(snapshot.path()))?;
         std::fs::remove_file(file.path()).io(|| format!("remove {}", file.path().display()))?;
         Ok((meta.last_log_id.map_or(0, |id| id.index), file))
+    }
+
+    /// As [`StateStore::write_backup`], without a file. The encoder has a view of the state until its last part.
+    pub(crate) fn stream_backup(&self) -> Result<(u64, SnapshotEncoder)> {
+        let Snapshot { meta, snapshot } = self.take_snapshot()?;
+        Ok((meta.last_log_id.map_or(0, |id| id.index), snapshot.encoder()?))
     }
 
     /// Fills a new store with the state of a backup. `last` becomes its last applied entry.

@@ -44,6 +44,7 @@ pub use self::network::RaftPeers;
 pub use self::recovery::DirectoryReport;
 pub use self::report::{NodeReport, NodeReports, OwnDirectory, ReceivedReport};
 pub use self::restore::BackupSnapshot;
+pub(crate) use self::snapshot::SnapshotEncoder;
 pub use self::snapshot::SnapshotFile;
 pub use crate::disk_reserve::DiskUsage;
 pub use crate::settings::Compaction;

@@ -208,7 +208,7 @@ impl BlockReader<'_> {
 
 /// Produces the bytes of a snapshot in parts.
 #[derive(Debug)]
-pub(super) struct SnapshotEncoder {
+pub(crate) struct SnapshotEncoder {
     /// The view and its next key; `None` after the last block.
     rest: Option<(Arc<dyn KvRead>, Vec<u8>)>,
     encoded: Vec<u8>,
@@ -222,7 +222,7 @@ impl SnapshotEncoder {
     }
 
     /// Returns the next `bytes_max` bytes, or fewer at the end.
-    pub(super) fn next_part(&mut self, bytes_max: usize) -> Result<Vec<u8>> {
+    pub(crate) fn next_part(&mut self, bytes_max: usize) -> Result<Vec<u8>> {
         while self.encoded.len() < bytes_max
             && let Some((view, from)) = &mut self.rest
         {
@@ -240,7 +240,7 @@ impl SnapshotEncoder {
     }
 
     /// Whether all bytes were returned.
-    pub(super) fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.rest.is_none() && self.encoded.is_empty()
     }
 }

@@ -4,6 +4,7 @@
 //! work. The network and the disks are in memory, and a seed decides all random numbers (`seeded.rs`).
 
 mod ageing;
+mod backups;
 mod cache_groups;
 mod cluster;
 mod copied;

@@ -4,17 +4,23 @@ use crate::args::GlobalArgs;
 use crate::cmd::{blocking, connect, endpoint, make_files_private};
 use crate::exit::CommandResult;
 use crate::output::short_time_text;
+use crate::progress::ProgressDisplay;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use torchfs_core::admin;
 use torchfs_core::text::shell_quoted;
 use torchfs_meta::backup::{self, RestoredNode};
+use torchfs_transfer::Progress;
 
 const REVIEW: &str = "review `torchfs token ls`: tokens that were revoked after the backup work again, until `torchfs \
                       token revoke ID` ends them";
 
 pub async fn save(global: &GlobalArgs, file: &Path) -> CommandResult {
     let client = connect(global).await?;
-    let saved = backup::save(admin::backup_source(&client), file).await?;
+    let progress = Arc::<Progress>::default();
+    let display = ProgressDisplay::start("saving", progress.clone(), global);
+    let saved = backup::save_with_progress(admin::backup_source(&client), file, &progress.bytes).await?;
+    drop(display);
     if !global.quiet {
         announce!(
             "{} has all metadata up to entry {} ({})",
