@@ -7,16 +7,16 @@ use std::path::Path;
 use torchfs_protocol::lock_file::lock_directory;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
-/// Each record is read once, and nothing is changed.
+/// Records are read mostly in the order of their keys, and nothing is changed.
 const OPTIONS: StoreOptions = StoreOptions {
-    cache_bytes: 4 << 20,
+    cache_bytes: 16 << 20,
     memtable_bytes: 4 << 20,
     durability: Durability::Process,
     damage: DamagePolicy::Refuse,
 };
 
 /// Returns a description of every violated rule of the metadata in `directory`. The result is empty if all records are
-/// consistent. Needs memory for all records. Blocks the thread.
+/// consistent. It sorts records in temporary files in that directory. Blocks the thread.
 ///
 /// # Errors
 /// `Exists` if a node uses the directory, `NotFound` if it has no metadata, `Corrupt` if a record cannot be read.
@@ -28,7 +28,7 @@ pub fn check_records(directory: &Path) -> Result<Vec<String>> {
     }
     let _lock = lock_directory(directory)?;
     let store = StateStore::open(FjallEngine.open(&path, &OPTIONS)?, &directory.join("snapshots"))?;
-    state::fsck(&*store.view()?)
+    state::fsck_on_disk(&*store.view()?, store.snapshot_directory())
 }
 
 #[cfg(test)]

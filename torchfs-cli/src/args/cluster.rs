@@ -182,8 +182,8 @@ pub struct FsckArgs {
     /// Print a line of JSON for each affected file, and one for the totals
     #[arg(long)]
     pub json: bool,
-    /// Only check that the records in the data directory of a stopped metadata node are consistent. Needs memory for all
-    /// of them
+    /// Only check that the records in the data directory of a stopped metadata node are consistent. It sorts them in
+    /// temporary files there
     #[arg(long, value_name = "DIR", conflicts_with_all = ["path", "read_data", "json"])]
     pub metadata_dir: Option<PathBuf>,
 }

@@ -5,11 +5,13 @@
 
 use super::keys::{self, TreeTable};
 use super::record::StripeRecord;
+use super::rule_checker::RuleChecker;
+use super::sorted_sums::join;
 use super::tx::{Tx, TxResult, decode};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use torchfs_protocol::integrity::{ReadKey, ShardHash};
 use torchfs_protocol::layout::Stripe;
@@ -153,21 +155,23 @@ pub(super) fn of_deleted(tx: &Tx<'_>, id: StripeId, given: Option<ShardHash>) ->
     Ok(StripeFate { condition: StripeCondition::Deleted, forwards, targets })
 }
 
-/// The violated rules, for [`fsck`](super::fsck()).
-pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
+/// The rules of forwards, for [`fsck`](super::fsck()).
+pub(super) fn check_rules(check: &mut RuleChecker<'_>) -> TxResult<()> {
     let stripes_in = |table: TreeTable, trailing_bytes: usize| {
-        let id = |key: &[u8], _: &[u8]| Ok(keys::last_number(&key[..key.len().saturating_sub(trailing_bytes)]));
-        let ids = tx.read_range(&table.start(), &table.end(), usize::MAX, id)?;
-        TxResult::Ok(ids.into_iter().flatten().map(StripeId).collect::<BTreeSet<_>>())
-    };
-    let moved = stripes_in(TreeTable::MovedStripes, 0)?;
-    let expiring = stripes_in(TreeTable::ForwardExpiries, 0)?;
-
-    let mut faults = Vec::new();
-    for id in stripes_in(TreeTable::Forwards, size_of::<u32>())?.union(&moved) {
-        if !moved.contains(id) || in_use(tx, *id)?.is_some() == expiring.contains(id) {
-            faults.push(format!("the forwards of stripe {id} would not expire after it"));
+        let mut ids = check.sums();
+        for row in check.table(table) {
+            let (key, _) = row?;
+            if let Some(id) = keys::last_number(&key[..key.len().saturating_sub(trailing_bytes)]) {
+                ids.add(StripeId(id), ())?;
+            }
         }
+        TxResult::Ok(ids.into_rows())
+    };
+    let sources = join(stripes_in(TreeTable::Forwards, size_of::<u32>())?, stripes_in(TreeTable::MovedStripes, 0)?);
+    for row in join(sources, stripes_in(TreeTable::ForwardExpiries, 0)?) {
+        let (id, (Some((_, moved)), expiring)) = row? else { continue };
+        let will_expire = moved.is_some() && in_use(check.tx, id)?.is_some() != expiring.is_some();
+        check.expect(will_expire, || format!("the forwards of stripe {id} would not expire after it"));
     }
-    Ok(faults)
+    Ok(())
 }

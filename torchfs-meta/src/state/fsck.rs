@@ -1,22 +1,21 @@
 //! [`fsck`]: checks that all records are consistent. It reads the whole state, so it is only for tests and stopped
 //! nodes.
 
-use super::inode::counters;
-use super::keys;
-use super::lock;
+use super::inode::{self, counters};
+use super::keys::{self, TreeTable};
 use super::parity::ParityCounts;
 use super::record::{
     EntryRecord, InodeBody, InodeRecord, ObjectRecord, StateCounters, StripeRecord, VersionOwner, VersionRecord,
 };
-use super::security;
-use super::stripe::garbage_bytes;
+use super::rule_checker::{RuleChecker, first_number};
+use super::sorted_sums::{SortedSums, SpillSettings, join};
 use super::tx::{Tx, TxResult, decode};
 use super::unhashed::UnhashedCount;
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{allocation, delegation, directory_setting, origin, snapshot, tree_count, version};
+use super::{allocation, delegation, directory_setting, lock, origin, security, snapshot, stripe, tree_count, version};
 use crate::kv::KvRead;
-use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{
     FileKind, Name, NodeRecord, OriginObjectId, OriginRecord, RetainedTotals, VERSIONS_MAX, XattrName,
@@ -24,369 +23,398 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::{InodeId, NodeId, Result, StripeId};
 
-/// Returns a description of every violated rule. The result is empty if the state is consistent.
+/// The additions that a table of sums keeps in memory. They take about 10 MiB.
+const RUN_ADDITIONS: usize = 64 * 1024;
+
+/// Returns a description of every violated rule, up to 10,000. The result is empty if the state is consistent. It needs
+/// memory for each file.
 ///
 /// # Errors
 /// If the store fails or a record cannot be read.
 pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
+    check_all(view, None)
+}
+
+/// As [`fsck`] in bounded memory, with temporary files in `directory`.
+pub(crate) fn fsck_on_disk(view: &dyn KvRead, directory: &Path) -> Result<Vec<String>> {
+    check_all(view, Some(SpillSettings { directory, run_additions: RUN_ADDITIONS }))
+}
+
+pub(super) fn check_all(view: &dyn KvRead, spill: Option<SpillSettings<'_>>) -> Result<Vec<String>> {
     let tx = Tx::new(view);
-    let mut check = RecordChecker::read(&tx)?;
-    check.names();
-    check.directories();
-    check.orphans(&tx)?;
-    check.versions(&tx)?;
-    check.contents(&tx)?;
-    check.origins(&tx)?;
-    check.xattrs(&tx)?;
-    check.stripes(&tx)?;
-    check.locks(&tx)?;
-    check.access(&tx)?;
-    check.totals();
-    check.wrong.extend(allocation::faults(&tx)?);
-    check.wrong.extend(delegation::faults(&tx)?);
-    check.wrong.extend(super::failed_save::faults(&tx)?);
-    check.wrong.extend(super::file_hashes::faults(&tx)?);
-    check.wrong.extend(super::lost_entries::faults(&tx)?);
-    check.wrong.extend(super::maintenance::faults(&tx)?);
-    check.wrong.extend(tree_count::faults(&tx, &check.inodes)?);
-    check.wrong.extend(snapshot::faults(&tx, &check.inodes)?);
-    Ok(check.wrong)
+    let mut check = RuleChecker::new(&tx, spill);
+    let counters = counters(&tx)?;
+    names(&mut check, &counters)?;
+    directories(&mut check)?;
+    orphans(&mut check)?;
+    versions(&mut check)?;
+    contents(&mut check, &counters)?;
+    xattrs(&mut check)?;
+    stripe_indexes(&mut check, &counters)?;
+    stripe_counts(&mut check)?;
+    locks(&mut check)?;
+    access(&mut check)?;
+    totals(&mut check, &counters)?;
+    check.report(allocation::faults(&tx)?);
+    check.report(delegation::faults(&tx)?);
+    check.report(super::failed_save::faults(&tx)?);
+    check.report(super::file_hashes::faults(&tx)?);
+    check.report(super::lost_entries::faults(&tx)?);
+    super::maintenance::check_rules(&mut check)?;
+    tree_count::check_rules(&mut check)?;
+    snapshot::check_rules(&mut check)?;
+    Ok(check.into_faults())
 }
 
-struct RecordChecker {
-    counters: StateCounters,
-    inodes: BTreeMap<u64, InodeRecord>,
-    /// The directory, the name as text, and the entry.
-    entries: Vec<(u64, String, EntryRecord)>,
-    extents: BTreeMap<u64, Vec<(u64, Vec<Extent>)>>,
-    stripes: BTreeMap<u64, StripeRecord>,
-    nodes: BTreeSet<u32>,
-    wrong: Vec<String>,
-}
-
-fn table(tx: &Tx<'_>, table: u8) -> TxResult<Vec<(Vec<u8>, Vec<u8>)>> {
-    tx.scan(&[table], &[table + 1], usize::MAX)
-}
-
-/// The number after the table byte.
-fn first_number(key: &[u8]) -> u64 {
-    key.get(1..9).and_then(keys::last_number).unwrap_or(0)
-}
-
-fn numbered<T: DeserializeOwned>(tx: &Tx<'_>, which: u8) -> TxResult<BTreeMap<u64, T>> {
-    table(tx, which)?.iter().map(|(key, bytes)| Ok((first_number(key), decode(key, bytes)?))).collect()
-}
-
-fn key_set(tx: &Tx<'_>, which: u8) -> TxResult<BTreeSet<Vec<u8>>> {
-    Ok(table(tx, which)?.into_iter().map(|(key, _)| key).collect())
-}
-
-impl RecordChecker {
-    fn read(tx: &Tx<'_>) -> TxResult<Self> {
-        let mut entries = Vec::new();
-        for (key, bytes) in table(tx, keys::ENTRIES)? {
-            let name: Name = name_in(&key, &key[..9.min(key.len())])?;
-            entries.push((first_number(&key), name.to_string(), decode(&key, &bytes)?));
-        }
-        let mut extents: BTreeMap<u64, Vec<_>> = BTreeMap::new();
-        for (key, bytes) in table(tx, keys::EXTENTS)? {
-            let chunk = (keys::last_number(&key).unwrap_or(0), decode(&key, &bytes)?);
-            extents.entry(first_number(&key)).or_default().push(chunk);
-        }
-        let nodes = table(tx, keys::NODES)?;
-        let nodes = nodes.iter().map(|(key, bytes)| Ok(decode::<NodeRecord>(key, bytes)?.id.0));
-        Ok(RecordChecker {
-            counters: counters(tx)?,
-            inodes: numbered(tx, keys::INODES)?,
-            entries,
-            extents,
-            stripes: numbered(tx, keys::STRIPES)?,
-            nodes: nodes.collect::<TxResult<_>>()?,
-            wrong: Vec::new(),
-        })
-    }
-
-    fn expect(&mut self, holds: impl Into<Option<bool>>, otherwise: impl FnOnce() -> String) {
-        if holds.into() != Some(true) {
-            self.wrong.push(otherwise());
-        }
-    }
-
-    fn names(&mut self) {
-        let mut names: BTreeMap<u64, u32> = BTreeMap::new();
-        for (directory, name, entry) in self.entries.clone() {
-            *names.entry(entry.ino.0).or_default() += 1;
-            let kind = self.inodes.get(&entry.ino.0).map(InodeRecord::kind);
-            self.expect(kind == Some(entry.kind), || {
-                format!("'{name}' in {directory} is {entry:?}, its inode {kind:?}")
+fn names(check: &mut RuleChecker<'_>, counters: &StateCounters) -> TxResult<()> {
+    let names = check.names(|key| name_in::<Name>(key, &key[..9.min(key.len())]).map(|_| true))?;
+    for row in check.with_inodes(names) {
+        let (ino, (inode, names)) = row?;
+        let names = names.unwrap_or_default();
+        let found_kind = inode.as_ref().map(InodeRecord::kind);
+        for &(directory, kind) in &names {
+            check.expect(found_kind == Some(kind), || {
+                format!("an entry in {directory} names inode {ino} as {kind:?}, which is {found_kind:?}")
             });
-            let in_directory =
-                self.inodes.get(&directory).is_some_and(|directory| directory.is_directory() && directory.nlink > 0);
-            self.expect(in_directory, || format!("'{name}' is in {directory}, which is not a directory with a name"));
-        }
-        for (ino, inode) in self.inodes.clone() {
-            let found = names.get(&ino).copied().unwrap_or(0);
-            let expected = match inode.is_directory() {
-                true if ino == InodeId::ROOT.0 => 0,
-                true => u32::from(inode.nlink > 0),
-                false => inode.nlink,
-            };
-            // Snapshots count the names of their inodes themselves.
-            let is_right = found == expected || inode.is_frozen() && inode.nlink > 0;
-            self.expect(is_right, || format!("inode {ino} has {found} names, should have {expected}"));
-            self.expect(ino < self.counters.next_inode, || format!("inode {ino} was never handed out"));
-        }
-    }
-
-    fn directories(&mut self) {
-        let (mut sizes, mut subdirectories): (BTreeMap<u64, u64>, BTreeMap<u64, u32>) = Default::default();
-        for (directory, name, entry) in self.entries.clone() {
-            *sizes.entry(directory).or_default() += 1;
-            if entry.kind == FileKind::Directory {
-                *subdirectories.entry(directory).or_default() += 1;
-                let parent = match self.inodes.get(&entry.ino.0).map(|inode| &inode.body) {
-                    Some(InodeBody::Directory { parent, .. }) => parent.0,
-                    _ => 0,
-                };
-                self.expect(parent == directory, || {
-                    format!("directory '{name}' is in {directory} and thinks it is in {parent}")
+            if let Some(InodeRecord { body: InodeBody::Directory { parent, .. }, .. }) = inode {
+                check.expect(parent == directory, || {
+                    format!("directory {ino} is in {directory} and thinks it is in {parent}")
                 });
             }
         }
-        for (ino, inode) in self.inodes.clone().into_iter().filter(|(_, inode)| inode.is_directory() && inode.nlink > 0)
-        {
-            let (size, subdirectories) = (sizes.get(&ino).unwrap_or(&0), subdirectories.get(&ino).unwrap_or(&0));
-            self.expect(inode.size == *size, || format!("directory {ino} counts {}, has {size} entries", inode.size));
-            self.expect(inode.nlink == 2 + subdirectories, || format!("directory {ino} has nlink {}", inode.nlink));
-        }
-    }
 
-    fn orphans(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let queued = key_set(tx, keys::ORPHANS)?;
-        let orphans = self.inodes.iter().filter(|(_, inode)| inode.nlink == 0);
-        let since = |inode: &InodeRecord| inode.orphan_since.unwrap_or_default();
-        let expected: BTreeSet<_> =
-            orphans.map(|(&ino, inode)| keys::orphan(since(inode), InodeId(ino)).to_vec()).collect();
-        self.expect(queued == expected, || "the queue of inodes without a name is not what the inodes say".to_owned());
-        Ok(())
-    }
-
-    fn versions(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let (mut listed, mut totals) = (BTreeSet::new(), RetainedTotals::default());
-        for (key, bytes) in table(tx, keys::VERSIONS)? {
-            let (owner, name) = key.split_at(9.min(key.len()));
-            let name = if name.is_empty() { None } else { Some(name_in::<Name>(&key, owner)?) };
-            let owner = VersionOwner { ino: InodeId(first_number(&key)), name };
-            let versions: Vec<VersionRecord> = decode(&key, &bytes)?;
-            self.expect((1..=VERSIONS_MAX).contains(&versions.len()), || {
-                format!("{owner:?}: {} versions", versions.len())
-            });
-            for version in versions {
-                totals.versions += 1;
-                totals.bytes += version.bytes;
-                listed.insert((version.kept_until(), version.ino.0, owner.clone()));
-            }
-        }
-        let mut queued = BTreeSet::new();
-        for (key, bytes) in table(tx, keys::ORPHANS)? {
-            let ino = keys::last_number(&key).unwrap_or_default();
-            let until = self.inodes.get(&ino).and_then(|inode| inode.orphan_since).unwrap_or_default();
-            queued.extend(version::decode_owner(&key, &bytes)?.map(|owner| (until, ino, owner)));
-        }
-        self.expect(listed == queued, || format!("earlier versions are {listed:?}, in the queue {queued:?}"));
-        let found = version::totals(tx)?;
-        self.expect(found == totals, || format!("totals of earlier versions are {found:?}, should be {totals:?}"));
-        for (directory, setting) in directory_setting::directories(tx)? {
-            let is_directory = self.inodes.get(&directory.0).map(InodeRecord::is_directory);
-            self.expect(is_directory, || format!("inode {directory} has a {setting} and is no directory"));
-        }
-        Ok(())
-    }
-
-    fn contents(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let mut live: BTreeMap<u64, u64> = BTreeMap::new();
-        for (ino, chunks) in self.extents.clone() {
-            let mut end = 0;
-            for (key_end, chunk) in &chunks {
-                for extent in chunk {
-                    self.expect(extent.len > 0 && extent.offset >= end, || {
-                        format!("inode {ino}: {extent:?} is out of order")
-                    });
-                    end = extent.end();
-                    if OriginObjectId::of(extent.stripe).is_none() {
-                        *live.entry(extent.stripe.0).or_default() += u64::from(extent.len);
-                    }
-                }
-                self.expect(*key_end == end, || format!("inode {ino}: a chunk ends at {end}, its key says {key_end}"));
-            }
-            let size = self.inodes.get(&ino).filter(|inode| inode.kind() == FileKind::File).map(|inode| inode.size);
-            self.expect(size.map(|size| end <= size), || format!("inode {ino}: extents to {end}, size {size:?}"));
-        }
-        for (ino, inode) in self.inodes.clone() {
-            let extents = self.extents.get(&ino).into_iter().flatten().flat_map(|(_, chunk)| chunk);
-            let allocated: u64 = extents.map(|extent| u64::from(extent.len)).sum();
-            self.expect(inode.allocated == allocated, || {
-                format!("inode {ino} counts {} of {allocated}", inode.allocated)
-            });
-        }
-        for id in live.keys().filter(|id| !self.stripes.contains_key(id)).copied().collect::<Vec<_>>() {
-            self.wrong.push(format!("stripe {} is named and not there", StripeId(id)));
-        }
-        for (id, record) in self.stripes.clone() {
-            let found = live.get(&id).copied().unwrap_or(0);
-            let garbage = record.garbage_since.is_some();
-            self.expect(record.live_bytes == found, || format!("stripe {id} counts {} of {found}", record.live_bytes));
-            let is_held = found == 0 && tx.get_with(&keys::TreeTable::HeldStripes.key(id), |_| Ok(()))?.is_some();
-            let is_right = garbage == (found == 0) || is_held;
-            self.expect(is_right, || format!("stripe {id}: garbage {garbage}, {found} live bytes"));
-        }
-        Ok(())
-    }
-
-    fn origins(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let origins = numbered::<OriginRecord>(tx, keys::ORIGINS)?;
-        for (id, origin) in &origins {
-            self.expect(origin.id().0 == *id, || format!("origin {} has the wrong id {id:016x}", origin.url));
-        }
-        let (mut of_objects, mut of_files): (BTreeMap<u64, u64>, BTreeMap<u64, u64>) = Default::default();
-        for (ino, chunks) in &self.extents {
-            for extent in chunks.iter().flat_map(|(_, chunk)| chunk) {
-                let Some(object) = OriginObjectId::of(extent.stripe) else { continue };
-                *of_objects.entry(object.0).or_default() += u64::from(extent.len);
-                *of_files.entry(*ino).or_default() += u64::from(extent.len);
-            }
-        }
-        for (id, ObjectRecord { object, live_bytes }) in numbered(tx, keys::OBJECTS)? {
-            let found = of_objects.remove(&id);
-            self.expect(found == Some(live_bytes), || format!("object {id} counts {live_bytes} of {found:?}"));
-            self.expect(origins.contains_key(&object.origin.0), || format!("object {id} has no origin"));
-            self.expect(id < self.counters.next_stripe.0, || format!("object {id} was never handed out"));
-        }
-        self.expect(of_objects.is_empty(), || format!("objects are named and not there: {of_objects:?}"));
-        let files = keys::TreeTable::ObjectFiles;
-        for id in
-            tx.scan(&files.start(), &files.end(), usize::MAX)?.iter().filter_map(|(key, _)| keys::last_number(key))
-        {
-            let exists = tx.get::<ObjectRecord>(&keys::object(OriginObjectId(id)))?.is_some();
-            self.expect(exists, || format!("object {id} has a file and is not there"));
-        }
-        let counted = numbered::<u64>(tx, keys::ORIGIN_BYTES)?;
-        self.expect(counted == of_files, || "the bytes of files at origins are not what the extents say".to_owned());
-        of_files.retain(|ino, _| self.inodes.get(ino).is_some_and(|inode| inode.nlink > 0));
-        let expected = (of_files.len() as u64, of_files.into_values().map(u128::from).sum());
-        let totals = origin::totals(tx)?;
-        self.expect((totals.files, totals.bytes) == expected, || format!("{totals:?}, should be {expected:?}"));
-        Ok(())
-    }
-
-    fn xattrs(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let mut bytes: BTreeMap<u64, u32> = BTreeMap::new();
-        for (key, _) in table(tx, keys::XATTRS)? {
-            let name: XattrName = name_in(&key, &key[..9.min(key.len())])?;
-            *bytes.entry(first_number(&key)).or_default() += list_bytes(&name);
-        }
-        for (ino, inode) in self.inodes.clone() {
-            let found = bytes.remove(&ino).unwrap_or(0);
-            self.expect(inode.xattr_bytes == found, || format!("inode {ino}: names of attributes take {found}"));
-        }
-        self.expect(bytes.is_empty(), || format!("attributes of inodes that are not there: {bytes:?}"));
-        for (ino, counted) in numbered::<u64>(tx, keys::XATTR_TOTALS)? {
-            let found = sum_of_values(tx, InodeId(ino))?;
-            let is_right = counted == found && self.inodes.contains_key(&ino);
-            self.expect(is_right, || format!("inode {ino} counts {counted} bytes of attribute values, has {found}"));
-        }
-        Ok(())
-    }
-
-    fn stripes(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let (mut of_node, mut flawed, mut garbage) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        for (id, record) in self.stripes.clone() {
-            let stripe = &record.stripe;
-            self.expect(stripe.id.0 == id, || format!("stripe {id} says it is {}", stripe.id.0));
-            self.expect(stripe.id < self.counters.next_stripe, || format!("stripe {id} was never handed out"));
-            for (index, node) in stripe.nodes.iter().enumerate() {
-                let Some(node) = node else { continue };
-                self.expect(self.nodes.contains(&node.0), || format!("stripe {id} is on node {node}, not known"));
-                match record.garbage_since {
-                    Some(since) => garbage.insert(keys::garbage(*node, since, stripe.shard(index)).to_vec()),
-                    None => of_node.insert(keys::stripe_of_node(*node, stripe.id).to_vec()),
-                };
-            }
-            if record.garbage_since.is_none() && record.is_flawed() {
-                flawed.insert(keys::flawed(stripe.id).to_vec());
-            }
-        }
-        let is_trimmed =
-            |key: &Vec<u8>| self.stripes.get(&first_number(key)).is_some_and(|record| record.garbage_since.is_none());
-        let trimmed = key_set(tx, keys::TRIMMED)?.iter().all(is_trimmed);
-        self.expect(trimmed, || "a stripe that is not in use is noted as trimmed".to_owned());
-        let counts = ParityCounts::read(tx)?;
-        let mut parities = BTreeMap::new();
-        for record in self.stripes.values().filter(|record| record.garbage_since.is_none()) {
-            if record.stripe.id < counts.counted_below {
-                *parities.entry(record.stripe.shape.profile.parity).or_default() += 1;
-            }
-        }
-        self.expect(counts.stripes == parities, || format!("{counts:?} of stripes, should be {parities:?}"));
-        let count = UnhashedCount::read(tx)?;
-        let in_use = self.stripes.values().filter(|record| record.garbage_since.is_none());
-        let unhashed = in_use.filter(|record| count.includes(&record.stripe)).count() as u64;
-        self.expect(count.stripes == unhashed, || format!("{count:?} of stripes without hashes, should be {unhashed}"));
-        let of_garbage = self.stripes.values().filter(|record| record.garbage_since.is_some());
-        let (bytes, counted) = (of_garbage.map(StripeRecord::stored_bytes).sum::<u64>(), garbage_bytes(tx)?);
-        self.expect(counted == bytes, || format!("{counted} bytes of garbage are counted, should be {bytes}"));
-        let tables = [(keys::STRIPES_OF_NODE, of_node), (keys::FLAWED, flawed), (keys::GARBAGE, garbage)];
-        for (which, expected) in tables {
-            let found = key_set(tx, which)?;
-            self.expect(found == expected, || format!("table {which:#x} of stripes is not what the stripes say"));
-        }
-        let mut draining = key_set(tx, keys::DRAINING_NODES)?.into_iter();
-        let is_node = |key: Vec<u8>| self.nodes.iter().any(|&node| keys::draining_node(NodeId(node)) == key);
-        let are_nodes = draining.all(is_node);
-        self.expect(are_nodes, || "a storage node that is not known is being drained".to_owned());
-        for id in key_set(tx, keys::FORGOTTEN)?.iter().map(|key| first_number(key)) {
-            self.expect(!self.stripes.contains_key(&id), || format!("stripe {id} is forgotten and there"));
-        }
-        Ok(())
-    }
-
-    fn locks(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let mut of_clients = BTreeSet::new();
-        let (held, queued) = (key_set(tx, keys::LOCKS)?, key_set(tx, keys::LOCK_QUEUES)?);
-        let locked: BTreeSet<u64> = held.iter().chain(&queued).map(|key| first_number(key)).collect();
-        for ino in locked {
-            let is_file = self.inodes.get(&ino).map(|inode| inode.kind() == FileKind::File);
-            self.expect(is_file, || format!("inode {ino} has locks and is no file"));
-            let clients = lock::clients(&lock::read(tx, InodeId(ino))?);
-            of_clients.extend(clients.into_iter().map(|client| keys::client_lock(client, InodeId(ino)).to_vec()));
-        }
-        let found = key_set(tx, keys::CLIENT_LOCKS)?;
-        self.expect(found == of_clients, || "the locks of clients are not what the files say".to_owned());
-        Ok(())
-    }
-
-    fn access(&mut self, tx: &Tx<'_>) -> TxResult<()> {
-        let is_shared = tx.get::<AuthorityPem>(&keys::authority())?.is_some();
-        let is_needed = !is_shared || security::rules(tx)?.allows_plain == Some(true);
-        self.expect(is_needed, || "the authority is in the state, and plain connections have ended".to_owned());
-        Ok(())
-    }
-
-    fn totals(&mut self) {
-        let named: Vec<_> = self.inodes.values().filter(|inode| inode.nlink > 0 && !inode.is_frozen()).collect();
-        let files = named.iter().filter(|inode| inode.kind() == FileKind::File);
-        let live = || self.stripes.values().filter(|record| record.garbage_since.is_none());
-        let expected = StateCounters {
-            inodes: named.len() as u64,
-            files: files.clone().count() as u64,
-            bytes: files.map(|inode| u128::from(inode.size)).sum(),
-            stripes: live().count() as u64,
-            stored_bytes: live().map(StripeRecord::stored_bytes).sum(),
-            bad_shards: live().map(|record| u64::from(record.bad.count_ones())).sum(),
-            ..self.counters.clone()
+        let Some(inode) = inode else { continue };
+        let found = names.len();
+        let expected = match inode.is_directory() {
+            true if ino == InodeId::ROOT.0 => 0,
+            true => usize::from(inode.nlink > 0),
+            false => inode.nlink as usize,
         };
-        if self.counters != expected {
-            self.wrong.push(format!("totals {:?}, should be {expected:?}", self.counters));
+        // Snapshots count the names of their inodes themselves.
+        let is_right = found == expected || inode.is_frozen() && inode.nlink > 0;
+        check.expect(is_right, || format!("inode {ino} has {found} names, should have {expected}"));
+        check.expect(ino < counters.next_inode, || format!("inode {ino} was never handed out"));
+    }
+    Ok(())
+}
+
+fn directories(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let mut counts = check.sums::<u64, (u64, u64)>();
+    for row in check.table(keys::ENTRIES) {
+        let (key, bytes) = row?;
+        let is_directory = decode::<EntryRecord>(&key, &bytes)?.kind == FileKind::Directory;
+        counts.add(first_number(&key), (1, is_directory.into()))?;
+    }
+    for row in check.with_inodes(counts) {
+        let (ino, (inode, counts)) = row?;
+        let (size, subdirectories) = counts.unwrap_or_default();
+        let Some(inode) = inode.filter(|inode| inode.is_directory() && inode.nlink > 0) else {
+            check.expect(size == 0, || format!("inode {ino} has {size} entries and is not a directory with a name"));
+            continue;
+        };
+        check.expect(inode.size == size, || format!("directory {ino} counts {}, has {size} entries", inode.size));
+        let nlink = u64::from(inode.nlink);
+        check.expect(nlink == 2 + subdirectories, || format!("directory {ino} has nlink {nlink}"));
+    }
+    Ok(())
+}
+
+fn orphans(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let mut expected = check.sums();
+    for row in check.inodes() {
+        let (ino, inode) = row?;
+        if inode.nlink == 0 {
+            expected.add(keys::orphan(inode.orphan_since.unwrap_or_default(), InodeId(ino)).to_vec(), ())?;
         }
     }
+    let are_queued = check.has_keys(keys::ORPHANS, expected)?;
+    check.expect(are_queued, || "the queue of inodes without a name is not what the inodes say".to_owned());
+    Ok(())
+}
+
+fn versions(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let tx = check.tx;
+    let mut listed = check.sums();
+    let mut totals = RetainedTotals::default();
+    for row in check.table(keys::VERSIONS) {
+        let (key, bytes) = row?;
+        let (owner, name) = key.split_at(9.min(key.len()));
+        let name = if name.is_empty() { None } else { Some(name_in::<Name>(&key, owner)?) };
+        let owner = VersionOwner { ino: InodeId(first_number(&key)), name };
+        let versions: Vec<VersionRecord> = decode(&key, &bytes)?;
+        let count = versions.len();
+        check.expect((1..=VERSIONS_MAX).contains(&count), || format!("{owner:?}: {count} versions"));
+        for version in versions {
+            totals.versions += 1;
+            totals.bytes += version.bytes;
+            listed.add((version.kept_until(), version.ino, owner.clone()), ())?;
+        }
+    }
+
+    let mut queued = check.sums();
+    for row in check.table(keys::ORPHANS) {
+        let (key, bytes) = row?;
+        let Some(owner) = version::decode_owner(&key, &bytes)? else { continue };
+        let ino = InodeId(keys::last_number(&key).unwrap_or_default());
+        let until = inode::find(tx, ino)?.and_then(|inode| inode.orphan_since).unwrap_or_default();
+        queued.add((until, ino, owner), ())?;
+    }
+    for row in join(listed.into_rows(), queued.into_rows()) {
+        let (version, (listed, queued)) = row?;
+        check.expect(listed.is_some(), || format!("earlier version {version:?} is in the queue and not listed"));
+        check.expect(queued.is_some(), || format!("earlier version {version:?} is listed and not in the queue"));
+    }
+
+    let found = version::totals(tx)?;
+    check.expect(found == totals, || format!("totals of earlier versions are {found:?}, should be {totals:?}"));
+    for (directory, setting) in directory_setting::directories(tx)? {
+        let is_directory = inode::find(tx, directory)?.is_some_and(|inode| inode.is_directory());
+        check.expect(is_directory, || format!("inode {directory} has a {setting} and is no directory"));
+    }
+    Ok(())
+}
+
+fn contents(check: &mut RuleChecker<'_>, counters: &StateCounters) -> TxResult<()> {
+    // For each file, its allocated bytes and the distances between the ends of its extents, which add up to the last end.
+    let mut of_files = check.sums::<u64, (u64, u64)>();
+    let mut of_stripes = check.sums();
+    let mut of_objects = check.sums();
+    let mut at_origins = check.sums();
+    let mut last = None;
+    for row in check.table(keys::EXTENTS) {
+        let (key, bytes) = row?;
+        let ino = first_number(&key);
+        let start = last.filter(|(file, _)| *file == ino).map_or(0, |(_, end)| end);
+        let mut end = start;
+        let mut allocated = 0;
+        for extent in decode::<Vec<Extent>>(&key, &bytes)? {
+            check.expect(extent.len > 0 && extent.offset >= end, || format!("inode {ino}: {extent:?} is out of order"));
+            end = extent.end();
+            let bytes = u64::from(extent.len);
+            allocated += bytes;
+            match OriginObjectId::of(extent.stripe) {
+                Some(object) => of_objects.add(object.0, bytes).and_then(|()| at_origins.add(ino, bytes))?,
+                None => of_stripes.add(extent.stripe.0, bytes)?,
+            }
+        }
+        let key_end = keys::last_number(&key).unwrap_or(0);
+        check.expect(key_end == end, || format!("inode {ino}: a chunk ends at {end}, its key says {key_end}"));
+        of_files.add(ino, (allocated, end.saturating_sub(start)))?;
+        last = Some((ino, end));
+    }
+
+    for row in check.with_inodes(of_files) {
+        let (ino, (inode, extents)) = row?;
+        let (allocated, end) = extents.unwrap_or_default();
+        let size = inode.as_ref().filter(|inode| inode.kind() == FileKind::File).map(|inode| inode.size);
+        check
+            .expect(extents.is_none() || Some(end) <= size, || format!("inode {ino}: extents to {end}, size {size:?}"));
+        let counted = inode.map_or(allocated, |inode| inode.allocated);
+        check.expect(counted == allocated, || format!("inode {ino} counts {counted} of {allocated}"));
+    }
+    live_bytes(check, of_stripes)?;
+    objects(check, of_objects, counters)?;
+    origin_bytes(check, at_origins)
+}
+
+fn live_bytes(check: &mut RuleChecker<'_>, of_stripes: SortedSums<'_, u64, u64>) -> TxResult<()> {
+    for row in join(check.numbered::<StripeRecord>(keys::STRIPES), of_stripes.into_rows()) {
+        let (id, (record, found)) = row?;
+        check.expect(record.is_some(), || format!("stripe {} is named and not there", StripeId(id)));
+        let Some(record) = record else { continue };
+        let found = found.unwrap_or(0);
+        let garbage = record.garbage_since.is_some();
+        check.expect(record.live_bytes == found, || format!("stripe {id} counts {} of {found}", record.live_bytes));
+        let is_held = found == 0 && check.tx.get_with(&TreeTable::HeldStripes.key(id), |_| Ok(()))?.is_some();
+        let is_right = garbage == (found == 0) || is_held;
+        check.expect(is_right, || format!("stripe {id}: garbage {garbage}, {found} live bytes"));
+    }
+    Ok(())
+}
+
+fn objects(check: &mut RuleChecker<'_>, named: SortedSums<'_, u64, u64>, counters: &StateCounters) -> TxResult<()> {
+    let mut origins = BTreeSet::new();
+    for row in check.numbered::<OriginRecord>(keys::ORIGINS) {
+        let (id, origin) = row?;
+        check.expect(origin.id().0 == id, || format!("origin {} has the wrong id {id:016x}", origin.url));
+        origins.insert(id);
+    }
+    for row in join(check.numbered::<ObjectRecord>(keys::OBJECTS), named.into_rows()) {
+        let (id, (record, found)) = row?;
+        check.expect(record.is_some(), || format!("object {id} is named and not there"));
+        let Some(ObjectRecord { object, live_bytes }) = record else { continue };
+        check.expect(found == Some(live_bytes), || format!("object {id} counts {live_bytes} of {found:?}"));
+        check.expect(origins.contains(&object.origin.0), || format!("object {id} has no origin"));
+        check.expect(id < counters.next_stripe.0, || format!("object {id} was never handed out"));
+    }
+    for row in check.table(TreeTable::ObjectFiles) {
+        let Some(id) = keys::last_number(&row?.0) else { continue };
+        let exists = check.tx.get::<ObjectRecord>(&keys::object(OriginObjectId(id)))?.is_some();
+        check.expect(exists, || format!("object {id} has a file and is not there"));
+    }
+    Ok(())
+}
+
+fn origin_bytes(check: &mut RuleChecker<'_>, of_files: SortedSums<'_, u64, u64>) -> TxResult<()> {
+    let mut files = 0;
+    let mut bytes = 0;
+    for row in join(check.numbered::<u64>(keys::ORIGIN_BYTES), of_files.into_rows()) {
+        let (ino, (counted, found)) = row?;
+        check.expect(counted == found, || format!("inode {ino} counts {counted:?} of {found:?} bytes at origins"));
+        if let Some(found) = found
+            && inode::find(check.tx, InodeId(ino))?.is_some_and(|inode| inode.nlink > 0)
+        {
+            files += 1;
+            bytes += u128::from(found);
+        }
+    }
+    let totals = origin::totals(check.tx)?;
+    check.expect((totals.files, totals.bytes) == (files, bytes), || {
+        format!("{totals:?}, should be {files} files and {bytes} bytes")
+    });
+    Ok(())
+}
+
+fn xattrs(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let mut name_bytes = check.sums();
+    for row in check.table(keys::XATTRS) {
+        let (key, _) = row?;
+        let name: XattrName = name_in(&key, &key[..9.min(key.len())])?;
+        name_bytes.add(first_number(&key), u64::from(list_bytes(&name)))?;
+    }
+    for row in check.with_inodes(name_bytes) {
+        let (ino, (inode, found)) = row?;
+        let found = found.unwrap_or(0);
+        let counted = inode.map(|inode| u64::from(inode.xattr_bytes));
+        check.expect(counted == Some(found), || format!("inode {ino}: names of attributes take {found}"));
+    }
+    for row in check.numbered::<u64>(keys::XATTR_TOTALS) {
+        let (ino, counted) = row?;
+        let found = sum_of_values(check.tx, InodeId(ino))?;
+        let is_right = counted == found && inode::find(check.tx, InodeId(ino))?.is_some();
+        check.expect(is_right, || format!("inode {ino} counts {counted} bytes of attribute values, has {found}"));
+    }
+    Ok(())
+}
+
+fn stripe_indexes(check: &mut RuleChecker<'_>, counters: &StateCounters) -> TxResult<()> {
+    let node_id = |(key, bytes): (Vec<u8>, Vec<u8>)| Ok(decode::<NodeRecord>(&key, &bytes)?.id);
+    let nodes: BTreeSet<NodeId> = check.table(keys::NODES).map(|row| node_id(row?)).collect::<TxResult<_>>()?;
+    let mut of_node = check.sums();
+    let mut flawed = check.sums();
+    let mut garbage = check.sums();
+    for row in check.numbered::<StripeRecord>(keys::STRIPES) {
+        let (id, record) = row?;
+        let stripe = &record.stripe;
+        check.expect(stripe.id.0 == id, || format!("stripe {id} says it is {}", stripe.id.0));
+        check.expect(stripe.id < counters.next_stripe, || format!("stripe {id} was never handed out"));
+        for (index, node) in stripe.nodes.iter().enumerate() {
+            let Some(node) = node else { continue };
+            check.expect(nodes.contains(node), || format!("stripe {id} is on node {node}, not known"));
+            match record.garbage_since {
+                Some(since) => garbage.add(keys::garbage(*node, since, stripe.shard(index)).to_vec(), ())?,
+                None => of_node.add(keys::stripe_of_node(*node, stripe.id).to_vec(), ())?,
+            }
+        }
+        if record.garbage_since.is_none() && record.is_flawed() {
+            flawed.add(keys::flawed(stripe.id).to_vec(), ())?;
+        }
+    }
+    for (which, expected) in [(keys::STRIPES_OF_NODE, of_node), (keys::FLAWED, flawed), (keys::GARBAGE, garbage)] {
+        let is_right = check.has_keys(which, expected)?;
+        check.expect(is_right, || format!("table {which:#x} of stripes is not what the stripes say"));
+    }
+
+    for row in check.table(keys::TRIMMED) {
+        let id = StripeId(first_number(&row?.0));
+        let is_in_use = stripe::find(check.tx, id)?.is_some_and(|record| record.garbage_since.is_none());
+        check.expect(is_in_use, || format!("stripe {id} is not in use and is noted as trimmed"));
+    }
+    for row in check.table(keys::DRAINING_NODES) {
+        let (key, _) = row?;
+        let is_node = nodes.iter().any(|node| keys::draining_node(*node) == key);
+        check.expect(is_node, || "a storage node that is not known is being drained".to_owned());
+    }
+    for row in check.table(keys::FORGOTTEN) {
+        let id = first_number(&row?.0);
+        let is_gone = stripe::find(check.tx, StripeId(id))?.is_none();
+        check.expect(is_gone, || format!("stripe {id} is forgotten and there"));
+    }
+    Ok(())
+}
+
+fn stripe_counts(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let counts = ParityCounts::read(check.tx)?;
+    let count = UnhashedCount::read(check.tx)?;
+    let mut parities = BTreeMap::new();
+    let mut unhashed = 0;
+    let mut bytes = 0;
+    for row in check.numbered::<StripeRecord>(keys::STRIPES) {
+        let (_, record) = row?;
+        if record.garbage_since.is_some() {
+            bytes += record.stored_bytes();
+            continue;
+        }
+        if record.stripe.id < counts.counted_below {
+            *parities.entry(record.stripe.shape.profile.parity).or_default() += 1;
+        }
+        unhashed += u64::from(count.includes(&record.stripe));
+    }
+    check.expect(counts.stripes == parities, || format!("{counts:?} of stripes, should be {parities:?}"));
+    check.expect(count.stripes == unhashed, || format!("{count:?} of stripes without hashes, should be {unhashed}"));
+    let counted = stripe::garbage_bytes(check.tx)?;
+    check.expect(counted == bytes, || format!("{counted} bytes of garbage are counted, should be {bytes}"));
+    Ok(())
+}
+
+fn locks(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let mut locked = check.sums();
+    for row in check.table(keys::LOCKS).chain(check.table(keys::LOCK_QUEUES)) {
+        locked.add(InodeId(first_number(&row?.0)), ())?;
+    }
+    let mut of_clients = check.sums();
+    for row in locked.into_rows() {
+        let (ino, ()) = row?;
+        let is_file = inode::find(check.tx, ino)?.is_some_and(|inode| inode.kind() == FileKind::File);
+        check.expect(is_file, || format!("inode {ino} has locks and is no file"));
+        for client in lock::clients(&lock::read(check.tx, ino)?) {
+            of_clients.add(keys::client_lock(client, ino).to_vec(), ())?;
+        }
+    }
+    let is_right = check.has_keys(keys::CLIENT_LOCKS, of_clients)?;
+    check.expect(is_right, || "the locks of clients are not what the files say".to_owned());
+    Ok(())
+}
+
+fn access(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let is_shared = check.tx.get::<AuthorityPem>(&keys::authority())?.is_some();
+    let is_needed = !is_shared || security::rules(check.tx)?.allows_plain == Some(true);
+    check.expect(is_needed, || "the authority is in the state, and plain connections have ended".to_owned());
+    Ok(())
+}
+
+fn totals(check: &mut RuleChecker<'_>, counters: &StateCounters) -> TxResult<()> {
+    let mut expected =
+        StateCounters { inodes: 0, files: 0, bytes: 0, stripes: 0, stored_bytes: 0, bad_shards: 0, ..counters.clone() };
+    for row in check.inodes() {
+        let (_, inode) = row?;
+        if inode.nlink == 0 || inode.is_frozen() {
+            continue;
+        }
+        expected.inodes += 1;
+        if inode.kind() == FileKind::File {
+            expected.files += 1;
+            expected.bytes += u128::from(inode.size);
+        }
+    }
+    for row in check.numbered::<StripeRecord>(keys::STRIPES) {
+        let (_, record) = row?;
+        if record.garbage_since.is_none() {
+            expected.stripes += 1;
+            expected.stored_bytes += record.stored_bytes();
+            expected.bad_shards += u64::from(record.bad.count_ones());
+        }
+    }
+    check.expect(*counters == expected, || format!("totals {counters:?}, should be {expected:?}"));
+    Ok(())
 }

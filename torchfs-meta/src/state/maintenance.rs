@@ -2,6 +2,7 @@
 
 use super::keys::{self, TreeTable};
 use super::record::InodeBody;
+use super::rule_checker::RuleChecker;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
 use super::{
@@ -193,18 +194,17 @@ fn content_profile(tx: &Tx<'_>, mut at: InodeId) -> TxResult<Profile> {
     }
 }
 
-/// The violated rules, for [`fsck`](super::fsck()).
-pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
-    let numbers = |table: TreeTable| {
-        tx.read_range(&table.start(), &table.end(), usize::MAX, |key, _| Ok(keys::last_number(key).unwrap_or_default()))
-    };
-    let mut faults = forwarding::faults(tx)?;
-    for id in numbers(TreeTable::StripeCopies)? {
-        faults.extend(in_use(tx, StripeId(id))?.is_none().then(|| format!("stripe {id} has copies and is not in use")));
+/// The rules of this module, for [`fsck`](super::fsck()).
+pub(super) fn check_rules(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    for row in check.table(TreeTable::StripeCopies) {
+        let id = keys::last_number(&row?.0).unwrap_or_default();
+        let is_in_use = in_use(check.tx, StripeId(id))?.is_some();
+        check.expect(is_in_use, || format!("stripe {id} has copies and is not in use"));
     }
-    for ino in numbers(TreeTable::VersionAuthors)? {
-        let is_deleted = inode::find(tx, InodeId(ino))?.is_some_and(|found| found.orphan_since.is_some());
-        faults.extend((!is_deleted).then(|| format!("inode {ino} has an author and is no earlier version")));
+    for row in check.table(TreeTable::VersionAuthors) {
+        let ino = InodeId(keys::last_number(&row?.0).unwrap_or_default());
+        let is_deleted = inode::find(check.tx, ino)?.is_some_and(|found| found.orphan_since.is_some());
+        check.expect(is_deleted, || format!("inode {ino} has an author and is no earlier version"));
     }
-    Ok(faults)
+    forwarding::check_rules(check)
 }

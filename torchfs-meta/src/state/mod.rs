@@ -75,6 +75,7 @@ mod repair_survey;
 mod resolve;
 mod restore;
 mod retention;
+mod rule_checker;
 mod scope;
 mod scope_cache;
 mod scope_rules;
@@ -85,6 +86,8 @@ mod sequence;
 #[cfg(test)]
 mod share_test;
 mod snapshot;
+mod sorted_sums;
+mod spool;
 mod standalone;
 #[cfg(test)]
 mod state_test;
@@ -121,6 +124,7 @@ pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations
 pub use format::format_level;
 pub(crate) use forwarding::has_expired_forwards;
 pub use fsck::fsck;
+pub(crate) use fsck::fsck_on_disk;
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub(crate) use health::{nodes_missed_by_new, root_profile};
 pub use lock::lock_holders;

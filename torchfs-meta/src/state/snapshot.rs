@@ -17,13 +17,12 @@ mod reader;
 #[cfg(test)]
 mod snapshot_test;
 mod source;
-mod spool;
 mod turns;
 mod work;
 
 pub(super) use account::usage;
 pub(super) use cancel::{cancel_builds_of, cancel_restored_builds};
-pub(super) use check::faults;
+pub(super) use check::check_rules;
 pub(crate) use jobs::snapshots_being_removed;
 pub(super) use query::{answer, source_of};
 pub(crate) use turns::run_snapshot_work;

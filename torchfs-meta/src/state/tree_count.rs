@@ -2,13 +2,15 @@
 
 use super::keys::TreeTable;
 use super::record::{EntryRecord, InodeRecord, NamesRecord};
+use super::rule_checker::{RuleChecker, first_number};
+use super::sorted_sums::{SortedSums, join};
 use super::tree_cache::{CountProgress, TreeRecord};
 use super::tree_totals::{self, OnExcess};
 use super::tx::{Tx, TxResult, decode, successor};
 use super::{charges, inode, keys};
 use crate::kv::KvRead;
-use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::meta::{FileKind, Quota, TreeTotals};
+use std::collections::BTreeSet;
+use torchfs_protocol::meta::{Quota, TreeTotals};
 use torchfs_protocol::{InodeId, Result};
 
 /// Maximum number of entries that one operation counts.
@@ -44,84 +46,91 @@ pub(super) fn count_entries(tx: &mut Tx<'_>, limit: u32) -> TxResult<()> {
     )
 }
 
-/// The violated rules of totals and quotas, for [`fsck`](super::fsck()). `inodes` are all inodes by their numbers.
-pub(super) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResult<Vec<String>> {
-    let table = |table: u8| tx.entries(&[table], &[table + 1], 4096).collect::<TxResult<Vec<_>>>();
-    let (progress, mut faults) = (tree_totals::progress(tx)?, Vec::new());
-    // Snapshots have rules of their own.
-    let is_frozen = |ino: InodeId| inodes.get(&ino.0).is_some_and(InodeRecord::is_frozen);
-    let mut directories_of: BTreeMap<InodeId, Vec<InodeId>> = BTreeMap::new();
-    for (key, bytes) in table(keys::ENTRIES)? {
-        let ino = decode::<EntryRecord>(&key, &bytes)?.ino;
-        if progress.is_some_and(|progress| progress.includes(&key)) && !is_frozen(ino) {
-            directories_of.entry(ino).or_default().push(keys::numbered(&key)?);
-        }
-    }
-    let mut own: BTreeMap<InodeId, TreeTotals> = BTreeMap::new();
-    let mut shared: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
-    for (&ino, directories) in &directories_of {
-        // Another rule reports an entry without an inode.
-        let (Some(inode), Some(&charged)) = (inodes.get(&ino.0), directories.first()) else { continue };
-        *own.entry(charged).or_default() += charges::weight(tx, ino, inode)?;
-        for &directory in directories.iter().filter(|_| directories.len() > 1) {
-            *own.entry(directory).or_default() += TreeTotals::of_shared_names(1);
-            *shared.entry(keys::names_in(ino, directory).to_vec()).or_default() += 1;
-        }
-        let expected = NamesRecord { count: directories.len() as u32, charged };
-        if inode.kind() != FileKind::Directory && charges::names(tx, ino, inode)? != Some(expected) {
-            faults.push(format!("inode {ino} lacks the record of its names, {expected:?}"));
-        }
-    }
-    for (key, bytes) in table(keys::NAMES)? {
-        let ino = keys::numbered(&key)?;
-        let is_right = match key == keys::names(ino) {
-            true => directories_of.contains_key(&ino),
-            false => shared.remove(&key) == Some(decode(&key, &bytes)?),
+/// The rules of totals and quotas, for [`fsck`](super::fsck()). Snapshots have rules of their own.
+pub(super) fn check_rules(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let own = check_names(check)?;
+    let expected = with_all_below(check, own)?;
+    let mut limited = BTreeSet::new();
+    for row in join(check.numbered::<TreeRecord>(TreeTable::Totals), expected.into_rows()) {
+        let (directory, (record, expected)) = row?;
+        let inode = inode::find(check.tx, InodeId(directory))?;
+        let is_directory = inode.as_ref().is_some_and(InodeRecord::is_directory);
+        check.expect(record.is_none() || is_directory, || format!("inode {directory} has totals and is no directory"));
+        let Some(TreeRecord { totals, quota }) = record.filter(|_| !inode.is_some_and(|inode| inode.is_frozen()))
+        else {
+            check.expect(expected.is_none(), || format!("directory {directory} has no totals"));
+            continue;
         };
-        faults.extend((!is_right).then(|| format!("inode {ino} has a record of names that it does not have")));
-    }
-    faults.extend(shared.keys().map(|key| format!("the record of names {key:02x?} is missing")));
-
-    let mut expected = with_all_below(&own, inodes);
-    let (mut limited, mut listed) = (BTreeSet::new(), BTreeSet::new());
-    for entry in tx.entries(&TreeTable::Totals.start(), &TreeTable::Quotas.end(), 4096) {
-        let (key, bytes) = entry?;
-        let directory = InodeId(keys::last_number(&key).unwrap_or_default());
-        if !inodes.get(&directory.0).is_some_and(InodeRecord::is_directory) {
-            faults.push(format!("inode {directory} has totals or a quota and is no directory"));
-        }
-        if key == keys::quota(directory) {
-            listed.insert(directory);
-            continue;
-        }
-        if is_frozen(directory) {
-            continue;
-        }
-        let (TreeRecord { totals, quota }, expected) =
-            (decode(&key, &bytes)?, expected.remove(&directory).unwrap_or_default());
-        faults.extend((totals != expected).then(|| format!("directory {directory} has {totals:?}, not {expected:?}")));
+        let expected = expected.unwrap_or_default();
+        check.expect(totals == expected, || format!("directory {directory} has {totals:?}, not {expected:?}"));
         limited.extend((quota != Quota::default()).then_some(directory));
     }
-    faults.extend(expected.keys().map(|directory| format!("directory {directory} has no totals")));
-    for entry in tx.entries(&TreeTable::SnapshotLimits.start(), &TreeTable::SnapshotLimits.end(), 4096) {
-        limited.extend(keys::last_number(&entry?.0).map(InodeId));
+    for row in check.table(TreeTable::SnapshotLimits) {
+        limited.extend(keys::last_number(&row?.0));
     }
-    faults.extend((limited != listed).then(|| "the list of quotas is not what the directories say".to_owned()));
-    Ok(faults)
+
+    let mut listed = BTreeSet::new();
+    for row in check.table(TreeTable::Quotas) {
+        let directory = keys::last_number(&row?.0).unwrap_or_default();
+        let is_directory = inode::find(check.tx, InodeId(directory))?.is_some_and(|inode| inode.is_directory());
+        check.expect(is_directory, || format!("inode {directory} has a quota and is no directory"));
+        listed.insert(directory);
+    }
+    check.expect(limited == listed, || "the list of quotas is not what the directories say".to_owned());
+    Ok(())
+}
+
+/// Checks the records of names. Returns what the entries of each directory add to its totals.
+fn check_names<'a>(check: &mut RuleChecker<'a>) -> TxResult<SortedSums<'a, u64, TreeTotals>> {
+    let tx = check.tx;
+    let progress = tree_totals::progress(tx)?;
+    let counted = check.names(|key| Ok(progress.is_some_and(|progress| progress.includes(key))))?;
+    let mut own = check.sums();
+    // The keys that may exist, each with the names that it must count.
+    let mut expected = check.sums::<Vec<u8>, u64>();
+    for row in check.with_inodes(counted) {
+        // Another rule reports an entry without an inode.
+        let (number, (Some(inode), Some(names))) = row? else { continue };
+        let ino = InodeId(number);
+        let Some(&(charged, _)) = names.first().filter(|_| !inode.is_frozen()) else { continue };
+        own.add(charged.0, charges::weight(tx, ino, &inode)?)?;
+        expected.add(keys::names(ino).to_vec(), 0)?;
+        for &(directory, _) in names.iter().filter(|_| names.len() > 1) {
+            own.add(directory.0, TreeTotals::of_shared_names(1))?;
+            expected.add(keys::names_in(ino, directory).to_vec(), 1)?;
+        }
+        let record = NamesRecord { count: names.len() as u32, charged };
+        let is_recorded = inode.is_directory() || charges::names(tx, ino, &inode)? == Some(record);
+        check.expect(is_recorded, || format!("inode {ino} lacks the record of its names, {record:?}"));
+    }
+    for row in join(check.table(keys::NAMES), expected.into_rows()) {
+        let (key, (stored, expected)) = row?;
+        let is_right = match (stored, expected) {
+            (_, Some(0)) => true,
+            (Some(bytes), Some(count)) => u64::from(decode::<u32>(&key, &bytes)?) == count,
+            _ => false,
+        };
+        check.expect(is_right, || format!("the records of the names of inode {} are wrong", first_number(&key)));
+    }
+    Ok(own)
 }
 
 /// Adds the totals of each directory to all above it.
-fn with_all_below(
-    own: &BTreeMap<InodeId, TreeTotals>,
-    inodes: &BTreeMap<u64, InodeRecord>,
-) -> BTreeMap<InodeId, TreeTotals> {
-    let parent = |ino: &InodeId| inode::parent_of(*ino, inodes.get(&ino.0).filter(|_| *ino != InodeId::ROOT)?).ok();
-    let mut all: BTreeMap<InodeId, TreeTotals> = BTreeMap::new();
-    for (&directory, &totals) in own {
-        // Damaged records may form a circle.
-        for above in std::iter::successors(Some(directory), parent).take(inodes.len()) {
-            *all.entry(above).or_default() += totals;
+fn with_all_below<'a>(
+    check: &mut RuleChecker<'a>,
+    own: SortedSums<'a, u64, TreeTotals>,
+) -> TxResult<SortedSums<'a, u64, TreeTotals>> {
+    let mut all = check.sums();
+    for row in own.into_rows() {
+        let (directory, totals) = row?;
+        let mut path = BTreeSet::new();
+        let mut next = Some(InodeId(directory));
+        while let Some(above) = next.filter(|above| path.insert(*above)) {
+            all.add(above.0, totals)?;
+            let inode = inode::find(check.tx, above)?.filter(|_| above != InodeId::ROOT);
+            next = inode.and_then(|inode| inode::parent_of(above, &inode).ok());
         }
+        check.expect(next.is_none(), || format!("the directories above {directory} form a circle"));
     }
-    all
+    Ok(all)
 }

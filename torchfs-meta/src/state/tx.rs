@@ -293,10 +293,16 @@ impl<'a> Tx<'a> {
     }
 
     /// All entries with `from <= key < to`, of which it reads `page` at a time. It ends after an error.
-    pub(super) fn entries(&self, from: &[u8], to: &[u8], page: usize) -> impl Iterator<Item = TxResult<KeyValue>> {
+    pub(super) fn entries<'t>(
+        &'t self,
+        from: &[u8],
+        to: &[u8],
+        page: usize,
+    ) -> impl Iterator<Item = TxResult<KeyValue>> + use<'t, 'a> {
+        let to = Key::of(&[to]);
         let mut next = Some(from.to_vec());
         let pages = std::iter::from_fn(move || {
-            let found = self.scan(&next.take()?, to, page);
+            let found = self.scan(&next.take()?, &to, page);
             let full = found.as_ref().ok().filter(|found| found.len() == page);
             next = full.and_then(|found| Some(successor(&found.last()?.0)));
             Some(found)

@@ -8,10 +8,11 @@ use crate::kv::KvRead;
 use crate::state::frozen::{self, SnapshotPhase};
 use crate::state::key::Key;
 use crate::state::keys::{self, TreeTable};
-use crate::state::record::InodeRecord;
+use crate::state::record::EntryRecord;
+use crate::state::rule_checker::RuleChecker;
 use crate::state::scope_cache::Right;
 use crate::state::tx::{Tx, TxResult, broken, decode, fail};
-use crate::state::{inode, list, quota, scope};
+use crate::state::{inode, quota, scope};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -224,45 +225,54 @@ impl LimitCheck {
     }
 }
 
-/// The violated rules of accounts, for [`fsck`](crate::state::fsck()). `inodes` are all inodes by their numbers,
-/// and `index_bytes` the sizes of the indexes of each snapshot.
-pub(super) fn faults(
-    tx: &Tx<'_>,
-    inodes: &BTreeMap<u64, InodeRecord>,
-    index_bytes: &BTreeMap<u64, u128>,
-) -> TxResult<Vec<String>> {
+/// The rules of accounts, for [`fsck`](crate::state::fsck()). `index_bytes` has the sizes of the indexes of each snapshot.
+pub(super) fn check_rules(check: &mut RuleChecker<'_>, index_bytes: &BTreeMap<u64, u128>) -> TxResult<()> {
+    let tx = check.tx;
     let ids: BTreeMap<u64, AccountId> = records(tx, &TreeTable::AccountIds.start())?.into_iter().collect();
-    let (mut names, mut accounts) = (BTreeMap::<Vec<u8>, u64>::new(), BTreeMap::<Vec<u8>, (u64, u128)>::new());
+    let mut accounts = BTreeMap::<Vec<u8>, (u64, u128)>::new();
+    let mut names = check.sums::<(InodeId, AccountId), u64>();
     let mut with_tree = BTreeSet::new();
-    for (&ino, _) in inodes.iter().filter(|(_, inode)| inode.is_frozen() && inode.is_directory()) {
+    for row in check.inodes() {
+        let (ino, inode) = row?;
+        if !inode.is_frozen() || !inode.is_directory() {
+            continue;
+        }
         let Some(number) = frozen::find(tx, InodeId(ino))?.map(|record| record.snapshot) else { continue };
         let Some(id) = ids.get(&number) else { continue };
-        let (snapshots, bytes) = accounts.entry(id.key().to_vec()).or_default();
         if with_tree.insert(number) {
-            (*snapshots, *bytes) = (*snapshots + 1, *bytes + index_bytes.get(&number).unwrap_or(&0));
+            let (snapshots, bytes) = accounts.entry(id.key().to_vec()).or_default();
+            *snapshots += 1;
+            *bytes += index_bytes.get(&number).unwrap_or(&0);
         }
-        for (_, entry) in list::entries(tx, InodeId(ino), None, usize::MAX)? {
-            let allocated = inodes.get(&entry.ino.0).map_or(0, |inode| inode.allocated);
-            if entry.kind == FileKind::File && allocated > 0 {
-                let count = names.entry(id.names_key(entry.ino).to_vec()).or_default();
-                *bytes += if *count == 0 { allocated.into() } else { 0 };
-                *count += 1;
+        let prefix = keys::entries(InodeId(ino));
+        for row in tx.entries(&prefix, &keys::end_of(&prefix), PAGE) {
+            let entry: EntryRecord = row.and_then(|(key, bytes)| decode(&key, &bytes))?;
+            if entry.kind == FileKind::File {
+                names.add((entry.ino, *id), 1)?;
             }
         }
     }
-    let table = |table: TreeTable| tx.scan(&table.start(), &table.end(), usize::MAX);
-    let (mut stored_names, mut stored_accounts) = (BTreeMap::new(), BTreeMap::new());
-    for (key, bytes) in table(TreeTable::AccountNames)? {
-        stored_names.insert(key.clone(), decode::<u64>(&key, &bytes)?);
+    check.expect(with_tree.len() == ids.len(), || "a snapshot without a tree has an account".to_owned());
+
+    let mut files = 0;
+    for row in names.into_rows() {
+        let ((ino, id), count) = row?;
+        let Some(allocated @ 1..) = inode::find(tx, ino)?.map(|inode| inode.allocated) else { continue };
+        let stored = tx.get(&id.names_key(ino))?;
+        check.expect(stored == Some(count), || format!("{id:?} counts {stored:?} of {count} names of inode {ino}"));
+        let (_, bytes) = accounts.entry(id.key().to_vec()).or_default();
+        *bytes += u128::from(allocated);
+        files += 1;
     }
-    for (key, bytes) in table(TreeTable::Accounts)? {
+    let has_no_others = check.count(TreeTable::AccountNames)? == files;
+    check.expect(has_no_others, || "the accounts of snapshots count other names than their trees have".to_owned());
+
+    let mut stored = BTreeMap::new();
+    for row in check.table(TreeTable::Accounts) {
+        let (key, bytes) = row?;
         let account: Account = decode(&key, &bytes)?;
-        stored_accounts.insert(key, (account.snapshots, account.bytes));
+        stored.insert(key, (account.snapshots, account.bytes));
     }
-    let rules = [
-        (with_tree.len() == ids.len(), "a snapshot without a tree has an account"),
-        (stored_names == names, "the accounts of snapshots count other names than their trees have"),
-        (stored_accounts == accounts, "the accounts of snapshots are not the sums of their files"),
-    ];
-    Ok(rules.into_iter().filter(|(holds, _)| !holds).map(|(_, fault)| fault.to_owned()).collect())
+    check.expect(stored == accounts, || "the accounts of snapshots are not the sums of their files".to_owned());
+    Ok(())
 }

@@ -1,217 +1,266 @@
-//! The rules of snapshots, for [`fsck`](crate::state::fsck()).
+//! The rules of snapshots, for [`fsck`](crate::state::fsck()). Only tables with a record for each snapshot are kept in memory.
 
 use super::copy::weight;
 use super::details::DetailsRecord;
 use super::jobs::SnapshotJobs;
 use super::{hold, index};
 use crate::state::frozen::{self, FrozenRecord, SnapshotPhase, SnapshotRecord};
-use crate::state::key::Key;
 use crate::state::keys::{self, TreeTable};
 use crate::state::record::{EntryRecord, InodeRecord, StripeHold};
+use crate::state::rule_checker::{PAGE, RuleChecker};
+use crate::state::sorted_sums::{Rows, SortedSums, join};
 use crate::state::tx::{Tx, TxResult, decode};
-use crate::state::{extent, list, stripe, tree_totals};
-use serde::de::DeserializeOwned;
+use crate::state::{extent, inode, stripe, tree_totals};
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::meta::{FileKind, TreeTotals};
 use torchfs_protocol::{InodeId, StripeId};
 
-/// `inodes` are all inodes by their numbers.
-pub(in crate::state) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResult<Vec<String>> {
-    let mut check =
-        SnapshotChecker { tx, inodes, names: BTreeMap::new(), reached: BTreeSet::new(), faults: Vec::new() };
-    check.snapshots()?;
-    let (indexes, index_bytes) = check.indexes()?;
-    check.frozen_inodes(&indexes)?;
-    check.stripes()?;
-    check.faults.extend(super::account::faults(tx, inodes, &index_bytes)?);
-    Ok(check.faults)
+type Snapshots = BTreeMap<u64, SnapshotRecord>;
+
+/// The inodes in the trees of all snapshots: how often each was entered as a directory, and the directory of each other name.
+type ReachedInodes<'a> = SortedSums<'a, u64, (u64, Vec<InodeId>)>;
+
+/// A directory on the path of a walk.
+struct OpenDirectory<'a> {
+    ino: InodeId,
+    entries: Rows<'a, Vec<u8>, Vec<u8>>,
+    totals: TreeTotals,
 }
 
-struct SnapshotChecker<'a> {
-    tx: &'a Tx<'a>,
-    inodes: &'a BTreeMap<u64, InodeRecord>,
-    /// The number of names of each frozen inode that is no directory, in each directory.
-    names: BTreeMap<(InodeId, InodeId), u32>,
-    /// The inodes in the trees of all snapshots.
-    reached: BTreeSet<InodeId>,
-    faults: Vec<String>,
-}
+pub(in crate::state) fn check_rules(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let all: Snapshots = check.numbered(TreeTable::Snapshots).collect::<TxResult<_>>()?;
+    jobs(check, &all)?;
+    details(check, &all)?;
+    roots(check, &all)?;
 
-impl SnapshotChecker<'_> {
-    fn expect(&mut self, holds: bool, otherwise: impl FnOnce() -> String) {
-        self.faults.extend((!holds).then(otherwise));
-    }
-
-    /// The records of a table whose keys have one number.
-    fn table<T: DeserializeOwned>(&self, table: TreeTable) -> TxResult<BTreeMap<u64, T>> {
-        let records = self.tx.scan(&table.start(), &table.end(), usize::MAX)?.into_iter();
-        let numbered = records.filter(|(key, _)| key.len() == table.key(0).len());
-        numbered.map(|(key, bytes)| Ok((keys::last_number(&key).unwrap_or_default(), decode(&key, &bytes)?))).collect()
-    }
-
-    fn snapshots(&mut self) -> TxResult<()> {
-        let (all, jobs) = (self.table::<SnapshotRecord>(TreeTable::Snapshots)?, SnapshotJobs::read(self.tx)?);
-        let summary = frozen::summary(self.tx)?;
-        self.expect(summary.totals.snapshots == all.len() as u64, || {
-            format!("{summary:?}, with {} snapshots", all.len())
-        });
-        let unready = all.iter().filter(|(_, record)| record.phase != SnapshotPhase::Ready).map(|(number, _)| number);
-        let has_jobs = unready.eq(jobs.builds.iter().chain(&jobs.removals).collect::<BTreeSet<_>>());
-        self.expect(has_jobs, || "the jobs are not those of the snapshots that are not ready".to_owned());
-        let building: Vec<_> =
-            all.iter().filter(|(_, it)| it.phase == SnapshotPhase::Building).map(|it| it.0).collect();
-        let running = hold::running(self.tx)?;
-        let fits = match summary.hold {
-            StripeHold::Off | StripeHold::Releasing(_) => building.is_empty() && running.is_empty(),
-            StripeHold::On => building.len() == 1 && running.is_empty(),
-            StripeHold::Shared { .. } => !building.is_empty() && running.keys().eq(building),
+    let mut reached = check.sums();
+    for (&number, record) in &all {
+        let tops = match &record.phase {
+            SnapshotPhase::Clearing { trail, .. } => trail.iter().map(|(directory, _)| *directory).collect(),
+            _ => Vec::from_iter(record.root),
         };
-        self.expect(fits, || format!("{summary:?} does not fit the builds"));
-        self.details(&all)?;
-        let mut named_roots = BTreeSet::new();
-        for (&number, record) in &all {
-            if let SnapshotPhase::Clearing { trail, .. } = &record.phase {
-                trail.iter().try_for_each(|(directory, _)| self.walk(number, *directory).map(drop))?;
-                continue;
-            }
-            let Some(root) = record.root else { continue };
-            for (directory, expected) in self.walk(number, root)? {
-                let totals = tree_totals::record(self.tx, directory)?.totals;
-                self.expect(totals == expected, || format!("directory {directory} has {totals:?}, not {expected:?}"));
-            }
-            if record.phase == SnapshotPhase::Ready {
-                named_roots.insert((keys::entry(record.parent, &record.name), root));
+        tops.into_iter().try_for_each(|top| walk(check, (number, record), top, &mut reached))?;
+    }
+    let (indexes, index_bytes) = indexes(check)?;
+    frozen_inodes(check, reached, &indexes)?;
+    stripes(check)?;
+    super::account::check_rules(check, &index_bytes)
+}
+
+fn jobs(check: &mut RuleChecker<'_>, all: &Snapshots) -> TxResult<()> {
+    let jobs = SnapshotJobs::read(check.tx)?;
+    let summary = frozen::summary(check.tx)?;
+    check.expect(summary.totals.snapshots == all.len() as u64, || format!("{summary:?}, with {} snapshots", all.len()));
+    let unready = all.iter().filter(|(_, record)| record.phase != SnapshotPhase::Ready).map(|(number, _)| number);
+    let has_jobs = unready.eq(jobs.builds.iter().chain(&jobs.removals).collect::<BTreeSet<_>>());
+    check.expect(has_jobs, || "the jobs are not those of the snapshots that are not ready".to_owned());
+    let building: Vec<_> = all.iter().filter(|(_, it)| it.phase == SnapshotPhase::Building).map(|it| it.0).collect();
+    let running = hold::running(check.tx)?;
+    let fits = match summary.hold {
+        StripeHold::Off | StripeHold::Releasing(_) => building.is_empty() && running.is_empty(),
+        StripeHold::On => building.len() == 1 && running.is_empty(),
+        StripeHold::Shared { .. } => !building.is_empty() && running.keys().eq(building),
+    };
+    check.expect(fits, || format!("{summary:?} does not fit the builds"));
+    Ok(())
+}
+
+fn details(check: &mut RuleChecker<'_>, all: &Snapshots) -> TxResult<()> {
+    let mut counts = BTreeMap::<u64, u64>::new();
+    for row in check.numbered::<DetailsRecord>(TreeTable::SnapshotDetails) {
+        let (number, record) = row?;
+        check.expect(all.contains_key(&number), || format!("snapshot {number} has only its details"));
+        record.details.token.into_iter().for_each(|token| *counts.entry(token.0.into()).or_default() += 1);
+    }
+    let stored: BTreeMap<u64, u64> = check.numbered(TreeTable::SnapshotCounts).collect::<TxResult<_>>()?;
+    check.expect(stored == counts, || format!("tokens count {stored:?} snapshots, and have {counts:?}"));
+    for row in check.table(TreeTable::BuildCopies) {
+        let (key, _) = row?;
+        let number = keys::last_number(&key[..key.len().saturating_sub(size_of::<u64>())]).unwrap_or_default();
+        let has_tree = all.get(&number).is_some_and(|record| record.root.is_some());
+        check.expect(has_tree, || format!("snapshot {number} has copies and no tree"));
+    }
+    Ok(())
+}
+
+/// The frozen inodes in live directories are the roots of the snapshots that are ready.
+fn roots(check: &mut RuleChecker<'_>, all: &Snapshots) -> TxResult<()> {
+    let tx = check.tx;
+    let mut expected = BTreeSet::new();
+    for (number, record) in all.iter().filter(|(_, record)| record.phase == SnapshotPhase::Ready) {
+        let Some(root) = record.root else { continue };
+        let entry: Option<EntryRecord> = tx.get(&keys::entry(record.parent, &record.name))?;
+        let is_named = entry.is_some_and(|entry| entry.ino == root);
+        check.expect(is_named, || format!("the name of snapshot {number} does not lead to it"));
+        expected.insert((root.0, record.parent));
+    }
+
+    let mut last = None;
+    let live_names = check.names(|key| {
+        let directory: InodeId = keys::numbered(key)?;
+        let is_live = match last {
+            Some((same, is_live)) if same == directory => is_live,
+            _ => !is_frozen(tx, directory)?,
+        };
+        last = Some((directory, is_live));
+        Ok(is_live)
+    })?;
+    for row in check.with_inodes(live_names) {
+        let (ino, (inode, names)) = row?;
+        let names = names.filter(|_| inode.as_ref().is_some_and(InodeRecord::is_frozen));
+        for (directory, _) in names.unwrap_or_default() {
+            let is_root = expected.remove(&(ino, directory));
+            check.expect(is_root, || {
+                format!("frozen inode {ino} is in the live directory {directory}, and no snapshot")
+            });
+        }
+    }
+    check.expect(expected.is_empty(), || "a snapshot is no frozen inode in a live directory".to_owned());
+    Ok(())
+}
+
+fn is_frozen(tx: &Tx<'_>, ino: InodeId) -> TxResult<bool> {
+    Ok(inode::find(tx, ino)?.is_some_and(|inode| inode.is_frozen()))
+}
+
+/// Notes the names in a tree, depth first. Checks the totals of its directories, unless it is being cleared.
+fn walk(
+    check: &mut RuleChecker<'_>,
+    (number, record): (u64, &SnapshotRecord),
+    top: InodeId,
+    reached: &mut ReachedInodes<'_>,
+) -> TxResult<()> {
+    let tx = check.tx;
+    let mut path: Vec<OpenDirectory<'_>> = Vec::new();
+    let mut next = Some(top);
+    loop {
+        if let Some(ino) = next.take() {
+            reached.add(ino.0, (1, Vec::new()))?;
+            let is_own = frozen::find(tx, ino)?.is_some_and(|found| found.snapshot == number);
+            check.expect(is_own, || format!("directory {ino} is in snapshot {number}, and does not belong to it"));
+            // Damaged records may form a circle.
+            if is_own && path.iter().all(|above| above.ino != ino) {
+                let prefix = keys::entries(ino);
+                let entries = Box::new(tx.entries(&prefix, &keys::end_of(&prefix), PAGE));
+                path.push(OpenDirectory { ino, entries, totals: TreeTotals::default() });
             }
         }
-        let mut entered = BTreeSet::new();
-        for entry in self.tx.entries(&[keys::ENTRIES], &[keys::ENTRIES + 1], 4096) {
-            let (key, bytes) = entry?;
-            let ino = decode::<EntryRecord>(&key, &bytes)?.ino;
-            if self.is_frozen(ino) && !self.is_frozen(keys::numbered(&key)?) {
-                entered.insert((Key::of(&[&key]), ino));
+        let Some(open) = path.last_mut() else { return Ok(()) };
+
+        if let Some((key, bytes)) = open.entries.next().transpose()? {
+            let entry: EntryRecord = decode(&key, &bytes)?;
+            if let Some(inode) = inode::find(tx, entry.ino)? {
+                open.totals += weight(&inode.attr(entry.ino));
             }
+            match entry.kind {
+                FileKind::Directory => next = Some(entry.ino),
+                _ => reached.add(entry.ino.0, (0, vec![open.ino]))?,
+            }
+            continue;
         }
-        self.expect(entered == named_roots, || {
-            "the frozen inodes in live directories are not the snapshots".to_owned()
+
+        let OpenDirectory { ino, totals: expected, .. } = *open;
+        let totals = tree_totals::record(tx, ino)?.totals;
+        let is_right = totals == expected || matches!(record.phase, SnapshotPhase::Clearing { .. });
+        check.expect(is_right, || format!("directory {ino} has {totals:?}, not {expected:?}"));
+        path.pop();
+        if let Some(parent) = path.last_mut() {
+            parent.totals += expected;
+        }
+    }
+}
+
+/// Returns the inodes of all indexes, and their bytes for each snapshot.
+fn indexes(check: &mut RuleChecker<'_>) -> TxResult<(BTreeSet<u64>, BTreeMap<u64, u128>)> {
+    let mut inodes = BTreeSet::new();
+    let mut bytes = BTreeMap::<u64, u128>::new();
+    for (number, indexes) in index::all(check.tx)? {
+        let is_ready = frozen::snapshot(check.tx, number)?.is_some_and(|it| it.phase == SnapshotPhase::Ready);
+        for ino in indexes.iter().map(|index| index.ino) {
+            let file = inode::find(check.tx, ino)?.filter(|file| file.is_frozen() && file.nlink == 1);
+            *bytes.entry(number).or_default() += file.as_ref().map_or(0, |file| u128::from(file.allocated));
+            let is_sound = is_ready && file.is_some() && inodes.insert(ino.0);
+            check.expect(is_sound, || format!("inode {ino} cannot be an index of snapshot {number}"));
+        }
+    }
+    Ok((inodes, bytes))
+}
+
+fn frozen_inodes(check: &mut RuleChecker<'_>, reached: ReachedInodes<'_>, indexes: &BTreeSet<u64>) -> TxResult<()> {
+    let mut known_records = 0;
+    for row in join(check.with_inodes(reached), check.numbered::<FrozenRecord>(TreeTable::Frozen)) {
+        let (ino, (found, record)) = row?;
+        let (inode, reached) = found.unwrap_or_default();
+        let is_named = inode.is_some_and(|inode| inode.is_frozen() && inode.nlink > 0) && !indexes.contains(&ino);
+        let (has_record, is_reached) = (record.is_some(), reached.is_some());
+        check.expect(is_named == has_record && is_named == is_reached, || {
+            format!("inode {ino}: frozen with a name {is_named}, recorded {has_record}, in a snapshot {is_reached}")
         });
-        Ok(())
-    }
+        known_records += u64::from(has_record);
 
-    fn details(&mut self, all: &BTreeMap<u64, SnapshotRecord>) -> TxResult<()> {
-        let mut counts = BTreeMap::<u64, u64>::new();
-        for (number, record) in self.table::<DetailsRecord>(TreeTable::SnapshotDetails)? {
-            self.expect(all.contains_key(&number), || format!("snapshot {number} has only its details"));
-            record.details.token.into_iter().for_each(|token| *counts.entry(token.0.into()).or_default() += 1);
-        }
-        let stored = self.table::<u64>(TreeTable::SnapshotCounts)?;
-        self.expect(stored == counts, || format!("tokens count {stored:?} snapshots, and have {counts:?}"));
-        for (key, _) in self.tx.scan(&TreeTable::BuildCopies.start(), &TreeTable::BuildCopies.end(), usize::MAX)? {
-            let number = keys::last_number(&key[..key.len().saturating_sub(size_of::<u64>())]).unwrap_or_default();
-            let has_tree = all.get(&number).is_some_and(|record| record.root.is_some());
-            self.expect(has_tree, || format!("snapshot {number} has copies and no tree"));
-        }
-        Ok(())
-    }
-
-    fn is_frozen(&self, ino: InodeId) -> bool {
-        self.inodes.get(&ino.0).is_some_and(InodeRecord::is_frozen)
-    }
-
-    /// Notes the names in a tree, and returns the totals of its directories.
-    fn walk(&mut self, number: u64, top: InodeId) -> TxResult<BTreeMap<InodeId, TreeTotals>> {
-        let (mut totals, mut order, mut todo) = (BTreeMap::new(), Vec::new(), vec![(top, None)]);
-        while let Some((directory, parent)) = todo.pop() {
-            let is_own = frozen::find(self.tx, directory)?.is_some_and(|record| record.snapshot == number);
-            if !self.reached.insert(directory) || !is_own {
-                self.faults.push(format!("directory {directory} is in snapshot {number}, and not only there"));
-                continue;
-            }
-            order.push((directory, parent));
-            let own: &mut TreeTotals = totals.entry(directory).or_default();
-            for (_, entry) in list::entries(self.tx, directory, None, usize::MAX)? {
-                self.inodes.get(&entry.ino.0).into_iter().for_each(|inode| *own += weight(&inode.attr(entry.ino)));
-                if entry.kind == FileKind::Directory {
-                    todo.push((entry.ino, Some(directory)));
-                } else {
-                    self.reached.insert(entry.ino);
-                    *self.names.entry((entry.ino, directory)).or_default() += 1;
-                }
-            }
-        }
-        for (directory, parent) in order.into_iter().rev() {
-            let below = totals.get(&directory).copied().unwrap_or_default();
-            parent.into_iter().for_each(|parent| *totals.entry(parent).or_default() += below);
-        }
-        Ok(totals)
-    }
-
-    /// Returns the inodes of all indexes, and their bytes for each snapshot.
-    fn indexes(&mut self) -> TxResult<(BTreeSet<u64>, BTreeMap<u64, u128>)> {
-        let (mut inodes, mut bytes) = (BTreeSet::new(), BTreeMap::<u64, u128>::new());
-        for (number, indexes) in index::all(self.tx)? {
-            let is_ready = frozen::snapshot(self.tx, number)?.is_some_and(|it| it.phase == SnapshotPhase::Ready);
-            for ino in indexes.iter().map(|index| index.ino.0) {
-                let file = self.inodes.get(&ino).filter(|file| file.is_frozen() && file.nlink == 1);
-                *bytes.entry(number).or_default() += file.map_or(0, |file| u128::from(file.allocated));
-                let is_sound = is_ready && file.is_some() && inodes.insert(ino);
-                self.expect(is_sound, || format!("inode {ino} cannot be an index of snapshot {number}"));
-            }
-        }
-        Ok((inodes, bytes))
-    }
-
-    fn frozen_inodes(&mut self, indexes: &BTreeSet<u64>) -> TxResult<()> {
-        let records = self.table::<FrozenRecord>(TreeTable::Frozen)?;
-        let named = self.inodes.iter().filter(|(_, inode)| inode.is_frozen() && inode.nlink > 0).map(|(ino, _)| ino);
-        let named = named.filter(|ino| !indexes.contains(ino));
-        let are_reached = named.eq(records.keys()) && self.reached.iter().map(|ino| &ino.0).eq(records.keys());
-        self.expect(are_reached, || "the frozen inodes with a name are not those of the snapshots".to_owned());
-        let (names, mut counts) = (std::mem::take(&mut self.names), BTreeMap::<u64, u64>::new());
-        for (&(ino, directory), &count) in &names {
-            let stored = self.tx.get(&keys::frozen_names_in(ino, directory))?;
-            self.expect(stored == Some(count), || {
+        let (visits, mut directories) = reached.unwrap_or_default();
+        check.expect(visits <= 1, || format!("directory {ino} is in snapshots {visits} times"));
+        directories.sort_unstable();
+        for same in directories.chunk_by(PartialEq::eq) {
+            let (directory, count) = (same[0], same.len() as u32);
+            let stored = check.tx.get(&keys::frozen_names_in(InodeId(ino), directory))?;
+            check.expect(stored == Some(count), || {
                 format!("inode {ino} counts {stored:?} of {count} names in {directory}")
             });
-            *counts.entry(ino.0).or_default() += u64::from(count);
+            known_records += 1;
         }
-        let stored = self.tx.scan(&TreeTable::Frozen.start(), &TreeTable::Frozen.end(), usize::MAX)?.len();
-        self.expect(stored == records.len() + names.len(), || "frozen inodes have records of other names".to_owned());
-        for (ino, count) in counts {
-            let stored = records.get(&ino).map(|record| record.names);
-            self.expect(stored == Some(count), || format!("inode {ino} counts {stored:?} of {count} names"));
-        }
-        for (source, copy) in self.table::<InodeId>(TreeTable::LatestCopies)? {
-            let is_copy = records.get(&copy.0).is_some_and(|record| record.source.0 == source);
-            self.expect(is_copy, || format!("inode {copy} is no frozen copy of {source}"));
-        }
-        Ok(())
+        let count = directories.len() as u64;
+        let stored = record.map(|record| record.names);
+        check.expect(count == 0 || stored == Some(count), || format!("inode {ino} counts {stored:?} of {count} names"));
     }
+    let records = check.count(TreeTable::Frozen)?;
+    check.expect(records == known_records, || "frozen inodes have records of other names".to_owned());
 
-    fn stripes(&mut self) -> TxResult<()> {
-        let (summary, mut expected, mut kept_bytes) = (frozen::summary(self.tx)?, BTreeMap::new(), 0);
-        for (&ino, _) in self.inodes.iter().filter(|(_, inode)| inode.is_frozen()) {
-            extent::live(self.tx, InodeId(ino))?
-                .into_iter()
-                .for_each(|(id, bytes)| *expected.entry(id).or_default() += bytes);
+    for row in check.numbered::<InodeId>(TreeTable::LatestCopies) {
+        let (source, copy) = row?;
+        let is_copy = frozen::find(check.tx, copy)?.is_some_and(|record| record.source.0 == source);
+        check.expect(is_copy, || format!("inode {copy} is no frozen copy of {source}"));
+    }
+    Ok(())
+}
+
+fn stripes(check: &mut RuleChecker<'_>) -> TxResult<()> {
+    let tx = check.tx;
+    let mut expected = check.sums();
+    for row in check.inodes() {
+        let (ino, inode) = row?;
+        if inode.is_frozen() {
+            extent::live(tx, InodeId(ino))?.into_iter().try_for_each(|(id, bytes)| expected.add(id.0, bytes))?;
         }
-        for (&id, &bytes) in &expected {
-            let kept = stripe::find(self.tx, id)?.filter(|record| record.live_bytes == bytes);
-            kept_bytes += kept.map_or(0, |record| frozen::disk_bytes(record.stripe.shape));
+    }
+    let mut kept_bytes = 0;
+    for row in join(check.numbered::<u64>(TreeTable::FrozenBytes), expected.into_rows()) {
+        let (id, (counted, bytes)) = row?;
+        check.expect(counted == bytes, || format!("stripe {id} counts {counted:?} of {bytes:?} frozen bytes"));
+        let kept = stripe::find(tx, StripeId(id))?.filter(|record| Some(record.live_bytes) == bytes);
+        kept_bytes += kept.map_or(0, |record| frozen::disk_bytes(record.stripe.shape));
+    }
+    let summary = frozen::summary(tx)?;
+    check.expect(summary.totals.kept_bytes == kept_bytes, || {
+        format!("{summary:?}, and snapshots keep {kept_bytes} bytes")
+    });
+
+    let will_be_released = first_unneeded(tx)?.is_none_or(|first| {
+        summary.hold == StripeHold::On || summary.hold.releasing().is_some_and(|from| from <= first)
+    });
+    check.expect(will_be_released, || "a stripe is held for no snapshot".to_owned());
+    Ok(())
+}
+
+/// The first held stripe that no running build needs.
+fn first_unneeded(tx: &Tx<'_>) -> TxResult<Option<StripeId>> {
+    let mut from = StripeId(0);
+    loop {
+        let page = hold::held(tx, from, PAGE)?;
+        let unneeded = page.iter().find(|(_, is_needed)| !is_needed).map(|(id, _)| *id);
+        match page.get(PAGE - 1) {
+            Some((last, _)) if unneeded.is_none() => from = *last,
+            _ => return Ok(unneeded),
         }
-        let are_counted = self
-            .table::<u64>(TreeTable::FrozenBytes)?
-            .into_iter()
-            .eq(expected.iter().map(|(id, bytes)| (id.0, *bytes)));
-        self.expect(are_counted, || "the frozen bytes of stripes are not what the extents say".to_owned());
-        self.expect(summary.totals.kept_bytes == kept_bytes, || {
-            format!("{summary:?}, and snapshots keep {kept_bytes} bytes")
-        });
-        let first_unneeded =
-            hold::held(self.tx, StripeId(0), usize::MAX)?.into_iter().find(|(_, is_needed)| !is_needed);
-        let will_be_released = first_unneeded.is_none_or(|(first, _)| {
-            summary.hold == StripeHold::On || summary.hold.releasing().is_some_and(|from| from <= first)
-        });
-        self.expect(will_be_released, || "a stripe is held for no snapshot".to_owned());
-        Ok(())
     }
 }

@@ -6,10 +6,10 @@
 use super::copy::{frozen_inode, read_latest_copies};
 use super::hold;
 use super::source::{BYTES_PER_WORK, ENTRY_WORK, STEP_WORK, SnapshotSourceEntry, SnapshotSourceWalk, SourceInode};
-use super::spool::Spool;
 use crate::kv::KvRead;
 use crate::state::extent::CHUNK_EXTENTS;
 use crate::state::record::InodeRecord;
+use crate::state::spool::Spool;
 use crate::state::tx::{Tx, TxResult, decode, encode};
 use crate::state::{frozen, inode, xattr};
 use std::collections::{BTreeSet, VecDeque};

@@ -1,6 +1,7 @@
 //! Snapshots beside other changes, with `fsck` after each step.
 
 mod cost_test;
+mod fsck_test;
 mod teams_test;
 
 use super::{SnapshotHost, run_snapshot_work};
