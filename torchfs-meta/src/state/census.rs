@@ -1,7 +1,7 @@
 //! [`StripeCensus`]: how many stripes have which redundancy. Each metadata node keeps it in memory.
 //!
-//! It reads all stripes once after the start, and those of a storage node when that fails or returns. Otherwise it follows
-//! the records that change. So no question about the health reads stripes.
+//! It reads all stripes once after the start, and those of a storage node when that fails. Otherwise it follows the records
+//! that change, also in the tally from before a failure. So neither the node's return nor a question reads stripes.
 
 use super::keys;
 use super::record::StripeRecord;
@@ -17,6 +17,9 @@ use torchfs_protocol::meta::maintenance::wasted_bytes;
 use torchfs_protocol::meta::tolerance::FailureCounts;
 use torchfs_protocol::meta::{NodeState, Redundancy, StorageHealth, StripeCondition};
 use torchfs_protocol::{NodeId, Result};
+
+/// The number of tallies from before failures that are kept. Each costs as much for a changed stripe as the present one.
+const EARLIER_MAX: usize = 4;
 
 /// The encoded record of a stripe before and after a change.
 #[derive(Debug)]
@@ -155,6 +158,20 @@ impl StripeTally {
         self.classes.iter().filter(|(class, _)| is_counted(class)).map(|(_, (amount, _))| amount.count).sum()
     }
 
+    /// The shards that a recount from one topology to another would read.
+    fn shards_between(&self, before: &Topology, after: &Topology) -> u64 {
+        after.changes_since(before).into_iter().map(|node| self.shards_on(node)).sum()
+    }
+
+    /// Whether a node with shards is down in one topology, and was not in the other.
+    fn has_failure(&self, before: &Topology, after: &Topology) -> bool {
+        after.nodes_in(NodeState::Down).into_iter().any(|node| !before.is_down(node) && self.shards_on(node) > 0)
+    }
+
+    fn shards_on(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(0, |shards| shards.all.count)
+    }
+
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.classes.values().map(|(amount, _)| amount.bytes).sum()
     }
@@ -187,6 +204,15 @@ pub(crate) struct StripeCensus {
     pub tally: StripeTally,
     topology: Topology,
     recount: Option<Recount>,
+    /// Those from before the failures that last.
+    earlier: Vec<EarlierTally>,
+}
+
+/// All present stripes, counted for the topology before a failure.
+#[derive(Clone, Debug)]
+struct EarlierTally {
+    tally: StripeTally,
+    topology: Topology,
 }
 
 /// The stripes that are not counted for the present topology yet.
@@ -201,7 +227,7 @@ struct Recount {
 impl StripeCensus {
     pub(crate) fn new(topology: Topology) -> Self {
         let recount = Some(Recount { stripes: StripeSet::All, next: 0, before: None });
-        StripeCensus { tally: StripeTally::default(), topology, recount }
+        StripeCensus { tally: StripeTally::default(), topology, recount, earlier: Vec::new() }
     }
 
     pub(crate) fn is_counting(&self) -> bool {
@@ -217,6 +243,9 @@ impl StripeCensus {
         let waiting = self.recount.as_ref().filter(|recount| record.stripe.id.0 >= recount.next);
         if let Some(topology) = waiting.map_or(Some(&self.topology), |recount| recount.before.as_ref()) {
             self.tally.add(sign, record, topology);
+        }
+        for EarlierTally { tally, topology } in &mut self.earlier {
+            tally.add(sign, record, topology);
         }
     }
 
@@ -234,31 +263,57 @@ impl StripeCensus {
             }
         }
         loop {
-            // A count ends before the next one begins, so nodes that come and go cannot undo it.
-            if let Some(Recount { stripes, next, before }) = &mut self.recount {
-                let stop = stripes.visit(&Tx::new(view), *next..u64::MAX, |record| {
-                    self.tally.add(1, &record, &self.topology);
-                    before.iter().for_each(|before| self.tally.add(-1, &record, before));
-                    reads = reads.saturating_sub(1);
-                    reads > 0
-                })?;
-                if let Some(stop) = stop {
-                    *next = stop;
-                    return Ok(());
-                }
-            }
-            let changed = present.changes_since(&self.topology);
-            let before = Some(std::mem::replace(&mut self.topology, present.clone()));
-            self.recount =
-                (!changed.is_empty()).then_some(Recount { stripes: StripeSet::On(changed), next: 0, before });
+            self.return_to_earlier(present);
             if self.recount.is_none() {
+                self.begin_recount(present);
+            }
+            let Some(Recount { stripes, next, before }) = &mut self.recount else { return Ok(()) };
+            let stop = stripes.visit(&Tx::new(view), *next..u64::MAX, |record| {
+                self.tally.add(1, &record, &self.topology);
+                before.iter().for_each(|before| self.tally.add(-1, &record, before));
+                reads = reads.saturating_sub(1);
+                reads > 0
+            })?;
+            if let Some(stop) = stop {
+                *next = stop;
                 return Ok(());
             }
+            self.recount = None;
+        }
+    }
+
+    /// Continues with an earlier tally if fewer stripes must be counted for that.
+    fn return_to_earlier(&mut self, present: &Topology) {
+        // A count is given up only while fewer and fewer nodes are down, so nodes that come and go cannot undo it for ever.
+        if self.is_counting() && self.tally.has_failure(&self.topology, present) {
+            return;
+        }
+        let work = |topology: &Topology| self.tally.shards_between(topology, present);
+        let nearest = self.earlier.iter().enumerate().min_by_key(|(_, earlier)| work(&earlier.topology));
+        if let Some((at, _)) = nearest.filter(|(_, earlier)| work(&earlier.topology) < work(&self.topology)) {
+            let EarlierTally { tally, topology } = self.earlier.remove(at);
+            (self.tally, self.topology, self.recount) = (tally, topology, None);
+        }
+    }
+
+    /// Takes on the present topology, and keeps the complete tally if that has a new failure.
+    fn begin_recount(&mut self, present: &Topology) {
+        let before = std::mem::replace(&mut self.topology, present.clone());
+        let changed = present.changes_since(&before);
+        self.earlier.retain(|EarlierTally { tally, topology }| {
+            tally.has_failure(topology, present) && !tally.has_failure(present, topology)
+        });
+        if self.tally.has_failure(&before, present) && self.earlier.len() < EARLIER_MAX {
+            self.earlier.push(EarlierTally { tally: self.tally.clone(), topology: before.clone() });
+        }
+        if !changed.is_empty() {
+            self.recount = Some(Recount { stripes: StripeSet::On(changed), next: 0, before: Some(before) });
         }
     }
 
     /// Leaves out the stripes that only deleted files use, and returns the totals. It reads the extents of these files.
     pub(crate) fn leave_out_deleted(&mut self, view: &dyn KvRead) -> Result<Totals> {
+        self.earlier.clear();
         Ok(totals::of_named_files(&Tx::new(view), |record| self.add(-1, record))?)
     }
 

@@ -6,7 +6,7 @@ use crate::repair_targets::RepairTargets;
 use crate::topology::Topology;
 use crate::topology::tests::{candidates, records};
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::NodeState;
+use torchfs_protocol::meta::{NodeState, StripeCondition};
 use torchfs_protocol::placement::{LeastLoaded, stable_hash};
 use torchfs_protocol::{NodeId, NodeUuid, ShardId, StripeId};
 
@@ -89,13 +89,49 @@ fn the_census_follows_changes_in_the_middle_of_its_counts() {
             assert_eq!(survey, repair_survey(&state.kv, &lost(&topology), 99, 0), "step {step}");
             let [followed, fresh] = [census.clone(), counted(&state, &topology)].map(|mut census| {
                 census.tally.dependent.retain(|_, stripes| stripes.count > 0);
-                census.tally.dependent
+                census.tally.nodes.retain(|_, shards| shards.all.count > 0);
+                let classes = census.tally.classes.into_iter().map(|(class, (amount, _))| (class, amount));
+                (census.tally.dependent, classes.collect::<Vec<_>>(), census.tally.nodes, census.tally.flawed)
             });
             assert_eq!(followed, fresh, "step {step}");
             exact += 1;
         }
     }
     assert!((100..380).contains(&exact), "{exact} steps were outside of a count");
+}
+
+/// Each update may read one stripe, so a census that is not counting has needed no more.
+#[test]
+fn a_machine_that_returns_needs_no_recount_and_one_that_stays_down_does() {
+    use crate::kv::memory::MemoryKv;
+    // The disk of machine `f` is dead all the time.
+    let topology = |layout: &str| Topology::new(&records(&format!("{layout}eF")));
+    for steps_while_down in [1, 20, 500] {
+        let mut state = with_stripes((0..100).map(|key| drawn(key, 9)));
+        let mut census = counted(&state, &topology("aaabbcd"));
+        let reboots = [["Aaabbcd", "AAAbbcd", "aAAbbcd"], ["aaaBBcd", "aaaBBcd", "aaaBbcd"], ["aaabbCd"; 3]];
+        for (id, layouts) in (101..).zip(reboots) {
+            for layout in layouts {
+                for _ in 0..steps_while_down {
+                    census.update(&state.kv, Vec::new(), &topology(layout), 1).expect("counts");
+                }
+            }
+            state.run(file(id, drawn(id, 9))).expect("creates");
+            let key = keys::stripe(StripeId(id)).to_vec();
+            let batch = WriteBatch { changes: vec![(key.clone(), state.kv.get(&key).expect("reads"))] };
+            let changes = stripe_changes(&MemoryKv::new(), &batch).expect("reads");
+
+            census.update(&state.kv, changes, &topology("aaabbcd"), 1).expect("follows");
+            assert!(!census.is_counting(), "after {layouts:?}, {steps_while_down} steps each");
+            let [followed, fresh] = [census.clone(), counted(&state, &topology("aaabbcd"))].map(|mut census| {
+                census.tally.dependent.retain(|_, stripes| stripes.count > 0);
+                (census.tally.stripes(|class| class.condition == StripeCondition::Degraded), census.tally.dependent)
+            });
+            assert_eq!(followed, fresh);
+        }
+        census.update(&state.kv, Vec::new(), &topology("aAabbcd"), 1).expect("counts");
+        assert!(census.is_counting(), "a disk has not returned");
+    }
 }
 
 #[test]
