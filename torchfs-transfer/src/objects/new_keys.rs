@@ -11,19 +11,13 @@ use std::path::{Path, PathBuf};
 use torchfs_core::{Error, ErrorKind, Result};
 use torchfs_objects::ObjectSource;
 
-/// The size of the bucket is not known here, and an empty table takes no space.
-const EXPECTED_OBJECTS_MIN: u64 = 1 << 24;
-
+#[derive(Debug, Default)]
 pub struct NewKeys {
     keys: ScratchList<String>,
     has_risky_key: bool,
 }
 
 impl NewKeys {
-    pub fn new() -> Result<Self> {
-        Ok(NewKeys { keys: ScratchList::new()?, has_risky_key: false })
-    }
-
     pub fn push(&mut self, key: &str) -> Result<()> {
         self.has_risky_key |= may_be_rewritten(key);
         self.keys.push(&key.to_owned())
@@ -39,7 +33,7 @@ impl NewKeys {
         if !self.has_risky_key && (extra.is_empty() || self.keys.count() == 0) {
             return Ok(true);
         }
-        let listed = ScratchTable::<str, ()>::new(self.keys.count().max(EXPECTED_OBJECTS_MIN))?;
+        let listed = ScratchTable::<str, ()>::default();
         let mut listing = source.list();
         while let Some(object) = listing.try_next().await? {
             listed.insert(&object.key, &())?;
@@ -48,7 +42,7 @@ impl NewKeys {
         let unwritten: HashSet<_> = failed.iter().map(|(path, _)| path.clone()).collect();
         let extra: HashSet<_> = extra.iter().map(String::as_str).collect();
         let earlier_failures = failed.len();
-        for key in self.keys.read()? {
+        for key in self.keys.read() {
             let key = key?;
             // MinIO does not list `a/b` while it has `a`.
             let is_hidden = directories_of(&key).any(|directory| extra.contains(directory));

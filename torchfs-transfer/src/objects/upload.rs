@@ -65,7 +65,7 @@ pub fn upload_tree<'a>(
             group: Vec::new(),
             group_bytes: 0,
             failures: FailureStreak::default(),
-            new_keys: NewKeys::new()?,
+            new_keys: NewKeys::default(),
             report: ObjectReport::default(),
         };
         upload.run(comparison).await

@@ -16,14 +16,13 @@ pub struct BaseSnapshot {
 impl BaseSnapshot {
     /// Without a snapshot, the tables are empty.
     pub async fn load(client: &Client, snapshot: Option<&SnapshotInfo>, hashes: WalkHashes) -> Result<Self> {
-        let count = snapshot.map_or(0, |snapshot| snapshot.files);
-        let base = BaseSnapshot { files: ScratchTable::new(count)?, entries: ScratchTable::new(count)? };
+        let base = BaseSnapshot { files: ScratchTable::default(), entries: ScratchTable::default() };
         let Some(snapshot) = snapshot else { return Ok(base) };
 
         let root = client.stat(snapshot.path.as_slice()).await?;
-        let mut walk = ManifestWalk::new(client, &root, hashes, count)?;
+        let mut walk = ManifestWalk::new(client, &root, hashes)?;
         while let Some(walked) = walk.next().await? {
-            // Many equal files would make one long chain.
+            // The first of equal files serves, and the others need no space.
             if let Some(hash) = walked.entry.hash
                 && walked.entry.size > 0
                 && !base.files.contains(&(hash, walked.entry.size))?

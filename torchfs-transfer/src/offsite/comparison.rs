@@ -77,7 +77,7 @@ impl<'a> ManifestComparison<'a> {
     /// `root` is `None` for a directory that does not exist. The equal files of a snapshot get their hashes stored.
     pub fn run(
         client: &'a Client,
-        manifest: &'a mut Manifest,
+        manifest: &'a Manifest,
         root: Option<Attr>,
         base: &'a BaseSnapshot,
         verified: &'a ScratchTable<LayoutKey, ()>,
@@ -86,9 +86,9 @@ impl<'a> ManifestComparison<'a> {
         Box::pin(async move {
             let count = manifest.entries.count();
             let mut plan = ReceivePlan {
-                kept: ScratchList::new()?,
-                removals: ScratchList::new()?,
-                updates: ScratchList::new()?,
+                kept: ScratchList::default(),
+                removals: ScratchList::default(),
+                updates: ScratchList::default(),
                 extra_names: 0,
                 first_difference: None,
                 first_unsaved: None,
@@ -103,18 +103,18 @@ impl<'a> ManifestComparison<'a> {
                 verified,
                 has_owners: matches!(OwnerPolicy::of(client), OwnerPolicy::Kept),
                 stage,
-                linked: ScratchTable::new(count)?,
-                removed_directories: ScratchTable::new(count)?,
+                linked: ScratchTable::default(),
+                removed_directories: ScratchTable::default(),
                 plan,
             };
             let hashes = if root.is_frozen() { WalkHashes::Stored } else { WalkHashes::Omitted };
-            comparison.merge(manifest, ManifestWalk::new(client, &root, hashes, count)?).await?;
+            comparison.merge(manifest, ManifestWalk::new(client, &root, hashes)?).await?;
             Ok(comparison.plan)
         })
     }
 
-    async fn merge(&mut self, manifest: &mut Manifest, mut walk: ManifestWalk) -> Result<()> {
-        let mut entries = manifest.entries.read()?;
+    async fn merge(&mut self, manifest: &Manifest, mut walk: ManifestWalk) -> Result<()> {
+        let mut entries = manifest.entries.read();
         let mut wanted = entries.next().transpose()?;
         let mut present = walk.next().await?;
         let mut batch = Vec::new();

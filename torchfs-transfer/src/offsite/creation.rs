@@ -32,8 +32,8 @@ use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 
 pub struct ManifestCreation<'a> {
     pub client: &'a Client,
-    pub manifest: &'a mut Manifest,
-    pub plan: &'a mut ReceivePlan,
+    pub manifest: &'a Manifest,
+    pub plan: &'a ReceivePlan,
     pub base: &'a BaseSnapshot,
     pub progress: &'a Arc<Progress>,
 }
@@ -43,7 +43,7 @@ impl ManifestCreation<'_> {
     pub async fn count(&mut self, mut on_change: impl FnMut(PlannedAction, &[u8])) -> Result<SnapshotSyncReport> {
         let mut report = SnapshotSyncReport::default();
         report.sync.deleted = self.plan.extra_names;
-        for (entry, kept) in self.manifest.entries.read()?.zip(self.plan.kept.read()?).skip(1) {
+        for (entry, kept) in self.manifest.entries.read().zip(self.plan.kept.read()).skip(1) {
             let entry = entry?;
             match kept? {
                 Some(_) if entry.is_directory() => {}
@@ -116,12 +116,12 @@ impl ManifestCreation<'_> {
         mut feed: UploadFeed,
     ) -> Result<()> {
         let owner = OwnerPolicy::of(self.client);
-        let slots = ScratchTable::<[u8], InodeSlot>::new(self.manifest.entries.count())?;
+        let slots = ScratchTable::<[u8], InodeSlot>::default();
         let mut last_slot = TARGET_PARENT;
         let mut tasks = TaskWindow::new();
         let mut group = Vec::new();
         let mut group_bytes = 0;
-        for (entry, kept) in self.manifest.entries.read()?.zip(self.plan.kept.read()?) {
+        for (entry, kept) in self.manifest.entries.read().zip(self.plan.kept.read()) {
             let entry = entry?;
             let listed = match &mut sender_walk {
                 Some(walk) => walk.next().await?.map(|walked| walked.listed),

@@ -80,8 +80,8 @@ fn export<'a>(
         if !options.exclusions.is_empty() {
             return Err(Error::new(ErrorKind::InvalidInput, "a snapshot is exported whole, without exclusions"));
         }
-        let SentSnapshot { root, info, header } = SentSnapshot::open(client, path).await?;
-        let inventory = Arc::new(PrefixInventory::load(target.source(), info.files).await?);
+        let SentSnapshot { root, header } = SentSnapshot::open(client, path).await?;
+        let inventory = Arc::new(PrefixInventory::load(target.source()).await?);
         if inventory.listing.get(EXPORT_MARKER_KEY)?.is_none() && !options.is_dry_run {
             Box::pin(target.put(EXPORT_MARKER_KEY, Bytes::new(), "")).await?;
         }
@@ -93,18 +93,18 @@ fn export<'a>(
             inventory,
             tasks: TaskWindow::new(),
             new_hashes: Vec::new(),
-            files: ScratchList::new()?,
-            settled_keys: ScratchTable::new(info.files)?,
+            files: ScratchList::default(),
+            settled_keys: ScratchTable::default(),
             displaced_files: 0,
             report: SyncReport::default(),
         };
         let mut manifest = ManifestWriter::new(header)?;
-        export.write_files(ManifestWalk::new(client, &root, WalkHashes::Stored, info.files)?, &mut manifest).await?;
+        export.write_files(ManifestWalk::new(client, &root, WalkHashes::Stored)?, &mut manifest).await?;
 
         // If nothing was written, the first listing has shown the result.
         let mut result = None;
         if !options.is_dry_run && export.report.copied.files > 0 && export.report.copied.failed.is_empty() {
-            let listing = result.insert(PrefixListing::load(target.source(), info.files).await?);
+            let listing = result.insert(PrefixListing::load(target.source()).await?);
             export.check_result(listing).await?;
         }
 
@@ -290,8 +290,8 @@ impl SnapshotExport<'_> {
 
     /// Fails each file that the bucket does not list as the new manifest has it.
     async fn check_result(&mut self, listing: &PrefixListing) -> Result<()> {
-        let mut files = std::mem::replace(&mut self.files, ScratchList::new()?);
-        for file in files.read()? {
+        let files = take(&mut self.files);
+        for file in files.read() {
             let file = file?;
             tokio::task::consume_budget().await;
             let problem = match listing.get(&file.key)? {
@@ -309,7 +309,7 @@ impl SnapshotExport<'_> {
     async fn delete_extra(&mut self, listing: &PrefixListing) -> Result<()> {
         let is_complete = self.report.copied.failed.is_empty();
         let mut deletions = TaskWindow::new();
-        for key in listing.take_keys()?.read()? {
+        for key in listing.take_keys().read() {
             let key = key?;
             if key == MANIFEST_KEY || key == EXPORT_MARKER_KEY || self.settled_keys.contains(&key)? {
                 continue;

@@ -20,9 +20,6 @@ const VERSION: u32 = 1;
 /// It has room for the escaped attributes of any inode.
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
-/// For an estimate of the number of entries.
-const TYPICAL_LINE_BYTES: u64 = 256;
-
 /// Generations of copies whose ids a manifest has.
 pub const IDS_MAX: usize = 16;
 const ID_BYTES_MAX: usize = 64;
@@ -38,15 +35,15 @@ pub struct Manifest {
 
 impl Manifest {
     /// Blocks. Fails with `Corrupt` for a damaged manifest, and with `Unsupported` for another version.
-    pub fn parse(text: impl Read, text_bytes: u64) -> Result<Manifest> {
+    pub fn parse(text: impl Read) -> Result<Manifest> {
         let mut parser = ManifestParser {
             text: BufReader::new(text),
             line: Vec::new(),
             line_number: 0,
             checksum: Hasher::new(),
             previous_path: None,
-            directories: ScratchTable::new(text_bytes / TYPICAL_LINE_BYTES)?,
-            first_names: ScratchTable::new(text_bytes / TYPICAL_LINE_BYTES)?,
+            directories: ScratchTable::default(),
+            first_names: ScratchTable::default(),
         };
         parser.parse().map_err(|error| match error.kind() {
             ErrorKind::Corrupt => error.context(format!("the manifest is damaged in line {}", parser.line_number)),
@@ -69,7 +66,7 @@ struct ManifestParser<R> {
 impl<R: Read> ManifestParser<R> {
     fn parse(&mut self) -> Result<Manifest> {
         let header = self.parse_header()?;
-        let mut entries = ScratchList::new()?;
+        let mut entries = ScratchList::default();
         let mut records = Hasher::new();
         loop {
             match self.next_line()? {

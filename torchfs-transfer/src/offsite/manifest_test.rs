@@ -17,13 +17,13 @@ fn fixture_text() -> Vec<u8> {
 }
 
 fn parse(text: &[u8]) -> Result<Manifest> {
-    Manifest::parse(text, text.len() as u64)
+    Manifest::parse(text)
 }
 
 /// The fixture with a change of its last entry, a regular file. Its checksum and digest are valid.
 fn rewritten(change: impl Fn(&mut ManifestEntry)) -> Vec<u8> {
-    let mut manifest = parse(&fixture_text()).unwrap();
-    let mut entries: Vec<_> = manifest.entries.read().unwrap().map(Result::unwrap).collect();
+    let manifest = parse(&fixture_text()).unwrap();
+    let mut entries: Vec<_> = manifest.entries.read().map(Result::unwrap).collect();
     change(entries.last_mut().unwrap());
     let mut writer = ManifestWriter::new(manifest.header).unwrap();
     entries.iter().for_each(|entry| writer.push(entry).unwrap());
@@ -78,8 +78,8 @@ fn paths_and_links_that_leave_the_tree_are_refused_by_name() {
 #[test]
 fn no_bytes_make_another_manifest() {
     Corpus::of("export_manifest", [fixture_text()]).fuzz_checksummed(|text| {
-        let mut manifest = parse(text).ok()?;
-        let entries: Vec<_> = manifest.entries.read().unwrap().map(Result::unwrap).collect();
+        let manifest = parse(text).ok()?;
+        let entries: Vec<_> = manifest.entries.read().map(Result::unwrap).collect();
         Some((manifest.header, entries))
     });
 }

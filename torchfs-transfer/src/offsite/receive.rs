@@ -90,13 +90,13 @@ fn receive<'a>(
         let target = ReceiveTarget::locate(client, target).await?;
         let root = target.root().await?;
         target.refuse_own_source(sender).boxed().await?;
-        let (mut manifest, sender_walk) = sender.open().boxed().await?;
-        check_names(&mut manifest).await?;
+        let (manifest, sender_walk) = sender.open().boxed().await?;
+        check_names(&manifest).await?;
 
         let directory = target.directory.clone();
         let is_locked = client.lstat(directory.join(LOCK_NAME.as_bytes()).bytes()).await.if_found()?.is_some();
         let existing = target.existing().boxed().await?;
-        let verified = ScratchTable::new(manifest.entries.count())?;
+        let verified = ScratchTable::default();
         let mut receiver = SnapshotReceiver { client, sender, sender_walk, target, options, manifest, verified };
         if let Some(snapshot) = existing.filter(|_| !is_locked) {
             return receiver.confirm(snapshot).boxed().await;
@@ -116,8 +116,8 @@ fn receive<'a>(
 }
 
 /// Snapshots of early releases can have names that a new snapshot leaves out.
-async fn check_names(manifest: &mut Manifest) -> Result<()> {
-    for entry in manifest.entries.read()? {
+async fn check_names(manifest: &Manifest) -> Result<()> {
+    for entry in manifest.entries.read() {
         let path = entry?.path;
         let (_, name) = split_path(&path);
         if is_staging_name(name) {
@@ -147,18 +147,17 @@ impl SnapshotReceiver<'_> {
         if let Some(snapshot) = self.target.existing().await? {
             return self.confirm(snapshot).boxed().await;
         }
-        let (base, mut plan) = self.plan().boxed().await?;
+        let (base, plan) = self.plan().boxed().await?;
         if self.options.is_dry_run {
-            return self.list_changes(&base, &mut plan).await;
+            return self.list_changes(&base, &plan).await;
         }
 
         let root = client.stat(self.target.directory.bytes()).await?.ino;
         self.target.set_marker(root, Some(Vec::new())).await?;
         // Removals come first, so a quota needs room for only one version.
-        remove_entries(client, &mut plan).boxed().await?;
+        remove_entries(client, &plan).boxed().await?;
         let progress = &self.options.progress;
-        let creation =
-            ManifestCreation { client, manifest: &mut self.manifest, plan: &mut plan, base: &base, progress };
+        let creation = ManifestCreation { client, manifest: &self.manifest, plan: &plan, base: &base, progress };
         let report = creation.run(self.sender, self.sender_walk.take(), root, &self.verified).boxed().await?;
         if !report.sync.copied.failed.is_empty() {
             return Ok(report);
@@ -200,19 +199,19 @@ impl SnapshotReceiver<'_> {
     }
 
     async fn compare(&mut self, root: Option<Attr>, base: &BaseSnapshot, stage: ReceiveStage) -> Result<ReceivePlan> {
-        ManifestComparison::run(self.client, &mut self.manifest, root, base, &self.verified, stage).await
+        ManifestComparison::run(self.client, &self.manifest, root, base, &self.verified, stage).await
     }
 
-    async fn list_changes(&mut self, base: &BaseSnapshot, plan: &mut ReceivePlan) -> Result<SnapshotSyncReport> {
+    async fn list_changes(&mut self, base: &BaseSnapshot, plan: &ReceivePlan) -> Result<SnapshotSyncReport> {
         let mut planned = Vec::new();
-        for removal in plan.removals.read()? {
+        for removal in plan.removals.read() {
             let removal = removal?;
             if !removal.is_replaced {
                 planned.push((PlannedAction::Delete, report_path(&removal.path)));
             }
         }
         let progress = &self.options.progress;
-        let mut creation = ManifestCreation { client: self.client, manifest: &mut self.manifest, plan, base, progress };
+        let mut creation = ManifestCreation { client: self.client, manifest: &self.manifest, plan, base, progress };
         let mut report = creation.count(|action, path| planned.push((action, report_path(path)))).await?;
         report.sync.planned = planned;
         Ok(report)
@@ -221,11 +220,11 @@ impl SnapshotReceiver<'_> {
     /// Verifies the directory, and makes its snapshot. No lock excludes other writers, so the snapshot is verified too.
     async fn freeze(&mut self, root: InodeId, base: &BaseSnapshot) -> Result<SnapshotInfo> {
         let client = self.client;
-        let mut plan = self.compare(Some(client.namespace().attr(root).await?), base, ReceiveStage::Filled).await?;
+        let plan = self.compare(Some(client.namespace().attr(root).await?), base, ReceiveStage::Filled).await?;
         if let Some(path) = &plan.first_difference {
             return Err(self.conflict(path));
         }
-        update_attributes(client, &mut plan).await?;
+        update_attributes(client, &plan).await?;
 
         self.target.set_marker(root, Some(self.lineage())).await?;
         let mut options = SnapshotOptions::default();
@@ -234,8 +233,8 @@ impl SnapshotReceiver<'_> {
         let snapshot = client.wait_for_snapshot(number, |_| {}).await.context(|| &self.target.path)?;
 
         let frozen = client.stat(snapshot.path.as_slice()).await?;
-        let mut plan = self.compare(Some(frozen.clone()), base, ReceiveStage::Filled).await?;
-        let first_update = plan.updates.read()?.next().transpose()?.map(|(path, _)| path);
+        let plan = self.compare(Some(frozen.clone()), base, ReceiveStage::Filled).await?;
+        let first_update = plan.updates.read().next().transpose()?.map(|(path, _)| path);
         if let Some(path) = plan.first_difference.or(first_update) {
             client.remove_snapshot(snapshot.path.as_slice()).await?;
             self.target.set_marker(root, Some(Vec::new())).await?;

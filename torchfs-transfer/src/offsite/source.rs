@@ -88,15 +88,15 @@ impl SnapshotSender {
             SnapshotSender::LocalExport(directory) => {
                 let path = directory.join(MANIFEST_KEY);
                 let parse = move || {
-                    let (file, size) = open_regular(&path)?;
-                    Manifest::parse(file, size).context(|| path.display())
+                    let (file, _) = open_regular(&path)?;
+                    Manifest::parse(file).context(|| path.display())
                 };
                 Ok((blocking(parse).await??, None))
             }
             SnapshotSender::Cluster(client, path) => {
-                let SentSnapshot { root, info, header } = SentSnapshot::open(client, path.bytes()).await?;
-                let mut walk = ManifestWalk::new(client, &root, WalkHashes::All, info.files)?;
-                let mut entries = ScratchList::new()?;
+                let SentSnapshot { root, header } = SentSnapshot::open(client, path.bytes()).await?;
+                let mut walk = ManifestWalk::new(client, &root, WalkHashes::All)?;
+                let mut entries = ScratchList::default();
                 let mut records = Box::new(blake3::Hasher::new());
                 while let Some(walked) = walk.next().await.context(|| path)? {
                     records.update(&walked.entry.digest_record());
@@ -104,7 +104,7 @@ impl SnapshotSender {
                 }
                 let digest = records.finalize();
                 client.store_hashes(SnapshotOp::SetDigest { root: root.ino, digest: digest.into() }).await?;
-                let walk = ManifestWalk::new(client, &root, WalkHashes::Omitted, info.files)?;
+                let walk = ManifestWalk::new(client, &root, WalkHashes::Omitted)?;
                 Ok((Manifest { header, entries, digest }, Some(walk)))
             }
         }
@@ -222,7 +222,7 @@ pub(super) async fn download_manifest(objects: &ObjectSource, object: &ObjectInf
 
     let mut file = file.into_std().await;
     file.rewind().map_err(scratch_error)?;
-    blocking(move || Manifest::parse(file, size)).await?.context(|| objects.url().join(MANIFEST_KEY))
+    blocking(move || Manifest::parse(file)).await?.context(|| objects.url().join(MANIFEST_KEY))
 }
 
 async fn read_object(objects: &ObjectSource, entry: &ManifestEntry, copy: ExportCopy) -> Result<Bytes> {

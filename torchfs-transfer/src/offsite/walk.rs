@@ -14,7 +14,7 @@ use std::sync::Arc;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::client::{SortedEntry, SortedWalk};
 use torchfs_core::content::{FileContent, ListedStripes};
-use torchfs_core::meta::{Attr, ContentHash, DirEntry, FileKind, Name, SnapshotInfo};
+use torchfs_core::meta::{Attr, ContentHash, DirEntry, FileKind, Name};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
 /// Which files get their hashes, besides the empty ones.
@@ -62,7 +62,7 @@ pub struct ManifestWalk {
 }
 
 impl ManifestWalk {
-    pub fn new(client: &Client, root: &Attr, hashes: WalkHashes, expected_entries: u64) -> Result<Self> {
+    pub fn new(client: &Client, root: &Attr, hashes: WalkHashes) -> Result<Self> {
         let listed = DirEntry { name: Name::new("root")?, attr: root.clone(), target: None, extents: Vec::new() };
         let content = FileContent::of_entry(&listed, &ListedStripes::new(Vec::new()));
         Ok(ManifestWalk {
@@ -71,7 +71,7 @@ impl ManifestWalk {
             root: Some(SortedEntry { parent: root.ino, path: Vec::new(), target: None, content }),
             walk: SortedWalk::of_snapshot(client.namespace(), root.into()),
             ready: VecDeque::new(),
-            first_names: ScratchTable::new(expected_entries)?,
+            first_names: ScratchTable::default(),
         })
     }
 
@@ -168,7 +168,6 @@ fn has_content(listed: &SortedEntry) -> bool {
 /// A whole snapshot that is sent.
 pub struct SentSnapshot {
     pub root: Attr,
-    pub info: SnapshotInfo,
     pub header: ManifestHeader,
 }
 
@@ -184,6 +183,6 @@ impl SentSnapshot {
         ids.truncate(IDS_MAX);
         let is_indexed = client.meta().snapshot_index(root.ino).await?.is_indexed;
         let header = ManifestHeader { ids, message: info.message.clone(), is_indexed };
-        Ok(SentSnapshot { root, info, header })
+        Ok(SentSnapshot { root, header })
     }
 }

@@ -31,9 +31,9 @@ pub struct PrefixInventory {
 }
 
 impl PrefixInventory {
-    pub async fn load(source: &ObjectSource, expected_objects: u64) -> Result<Self> {
-        let listing = PrefixListing::load(source, expected_objects).boxed();
-        let (listing, records) = join(listing, load_records(source, expected_objects).boxed()).await;
+    pub async fn load(source: &ObjectSource) -> Result<Self> {
+        let listing = PrefixListing::load(source).boxed();
+        let (listing, records) = join(listing, load_records(source).boxed()).await;
         let listing = listing?;
         let records = match records {
             Err(_) if listing.get(MANIFEST_KEY)?.is_none() => Ok(None),
@@ -80,14 +80,11 @@ impl PrefixInventory {
     }
 }
 
-async fn load_records(
-    source: &ObjectSource,
-    expected_objects: u64,
-) -> Result<Option<ScratchTable<str, ManifestRecord>>> {
-    let records = ScratchTable::<str, _>::new(expected_objects)?;
+async fn load_records(source: &ObjectSource) -> Result<Option<ScratchTable<str, ManifestRecord>>> {
+    let records = ScratchTable::<str, _>::default();
     let Some(manifest) = source.head(MANIFEST_KEY).await.if_found()? else { return Ok(None) };
-    let mut manifest = download_manifest(source, &manifest).await?;
-    for entry in manifest.entries.read()? {
+    let manifest = download_manifest(source, &manifest).await?;
+    for entry in manifest.entries.read() {
         let entry = entry?;
         if let Some(hash) = entry.hash {
             let key = entry.key();

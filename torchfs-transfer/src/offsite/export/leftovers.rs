@@ -17,13 +17,13 @@ pub fn delete_leftovers<'a>(
     target: &'a ObjectTarget,
 ) -> BoxFuture<'a, Result<u64>> {
     Box::pin(async move {
-        let SentSnapshot { root, info, .. } = SentSnapshot::open(client, path).await?;
-        let inventory = PrefixInventory::load(target.source(), info.files).await?;
+        let SentSnapshot { root, .. } = SentSnapshot::open(client, path).await?;
+        let inventory = PrefixInventory::load(target.source()).await?;
         if !inventory.has_manifest() {
             return Ok(0);
         }
-        let wanted = ScratchTable::<str, ()>::new(info.files)?;
-        let mut walk = ManifestWalk::new(client, &root, WalkHashes::Omitted, info.files)?;
+        let wanted = ScratchTable::<str, ()>::default();
+        let mut walk = ManifestWalk::new(client, &root, WalkHashes::Omitted);
         while let Some(walked) = walk.next().await? {
             wanted.insert(&walked.entry.key(), &())?;
             wanted.insert(&walked.entry.hashed_key(), &())?;
@@ -31,7 +31,7 @@ pub fn delete_leftovers<'a>(
 
         let mut deleted = 0;
         let mut deletions = TaskWindow::new();
-        for key in inventory.listing.take_keys()?.read()? {
+        for key in inventory.listing.take_keys().read() {
             let key = key?;
             let is_reserved = key == MANIFEST_KEY || key == EXPORT_MARKER_KEY || key.starts_with(PREVIOUS_PREFIX);
             if is_reserved || inventory.is_in_manifest(&key)? || wanted.contains(&key)? {

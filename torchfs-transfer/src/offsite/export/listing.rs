@@ -23,10 +23,10 @@ pub struct PrefixListing {
 }
 
 impl PrefixListing {
-    pub async fn load(source: &ObjectSource, expected_objects: u64) -> Result<Self> {
-        let mut keys = ScratchList::new()?;
-        let objects = ScratchTable::<str, _>::new(expected_objects)?;
-        let directories = ScratchTable::<str, _>::new(expected_objects)?;
+    pub async fn load(source: &ObjectSource) -> Result<Self> {
+        let mut keys = ScratchList::default();
+        let objects = ScratchTable::<str, _>::default();
+        let directories = ScratchTable::<str, _>::default();
         let mut previous = String::new();
         let mut listing = source.list();
         while let Some(ObjectInfo { key, size, etag, .. }) = listing.try_next().await? {
@@ -43,8 +43,8 @@ impl PrefixListing {
     }
 
     /// All keys, in the order of the listing. A second call gets none.
-    pub fn take_keys(&self) -> Result<ScratchList<String>> {
-        Ok(std::mem::replace(&mut *self.keys.lock(), ScratchList::new()?))
+    pub fn take_keys(&self) -> ScratchList<String> {
+        std::mem::take(&mut *self.keys.lock())
     }
 
     pub fn get(&self, key: &str) -> Result<Option<ListedObject>> {

@@ -12,10 +12,10 @@ use torchfs_core::{Client, Context, Result};
 /// Each may have an attribute of 64 KiB.
 const UPDATES_AT_A_TIME: usize = 128;
 
-pub async fn remove_entries(client: &Client, plan: &mut ReceivePlan) -> Result<()> {
+pub async fn remove_entries(client: &Client, plan: &ReceivePlan) -> Result<()> {
     let exclusions = Exclusions::default();
     let mut removal = ClusterRemoval::new(client, &exclusions, false);
-    let mut planned = plan.removals.read()?;
+    let mut planned = plan.removals.read();
     loop {
         let batch: Vec<PlannedRemoval> = planned.by_ref().take(BATCH_OPS_MAX).collect::<Result<_>>()?;
         if batch.is_empty() {
@@ -42,8 +42,8 @@ pub async fn remove_entries(client: &Client, plan: &mut ReceivePlan) -> Result<(
     }
 }
 
-pub async fn update_attributes(client: &Client, plan: &mut ReceivePlan) -> Result<()> {
-    let mut planned = plan.updates.read()?;
+pub async fn update_attributes(client: &Client, plan: &ReceivePlan) -> Result<()> {
+    let mut planned = plan.updates.read();
     loop {
         let (paths, ops): (Vec<Vec<u8>>, Vec<MetaOp>) =
             planned.by_ref().take(UPDATES_AT_A_TIME).collect::<Result<_>>()?;
