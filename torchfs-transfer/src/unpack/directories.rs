@@ -3,7 +3,9 @@
 
 use super::member::{Member, split};
 use crate::op_queue::is_of_the_cluster;
+use crate::scratch::{ScratchList, ScratchTable, TableMark};
 use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind, SetTime};
 use torchfs_core::text::printable;
@@ -12,15 +14,20 @@ use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 /// Concurrent requests to metadata. The client batches those that change something.
 pub const REQUESTS_AT_ONCE: usize = 128;
 
+/// Directories whose attributes are in memory at a time.
+const ATTRIBUTES_AT_ONCE: usize = if cfg!(test) { 4 } else { 4096 };
+
 const SETGID_BIT: u32 = 0o2000;
 
 /// A directory at or below the target, as it was first found.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct FoundDirectory {
     /// `None` in a dry run, if it does not exist.
     pub ino: Option<InodeId>,
     /// Whether it has entries that are not from this run.
     pub has_entries: bool,
+    /// No member that was unpacked before this moment is in it.
+    pub found_at: TableMark,
     setgid_bit: u32,
     has_replaced: bool,
 }
@@ -28,7 +35,7 @@ pub struct FoundDirectory {
 impl From<&Attr> for FoundDirectory {
     fn from(attr: &Attr) -> Self {
         let setgid_bit = attr.mode & SETGID_BIT;
-        FoundDirectory { ino: Some(attr.ino), has_entries: attr.size > 0, setgid_bit, has_replaced: false }
+        FoundDirectory { ino: Some(attr.ino), has_entries: attr.size > 0, setgid_bit, ..FoundDirectory::default() }
     }
 }
 
@@ -38,11 +45,11 @@ pub struct DirectoryTable<'a> {
     client: &'a Client,
     target: &'a [u8],
     is_dry_run: bool,
-    found: HashMap<Vec<u8>, FoundDirectory>,
+    found: ScratchTable<[u8], FoundDirectory>,
     /// The directories of the latest members that could not be created.
     failed: HashMap<Vec<u8>, Error>,
     /// The attributes that directories get when everything is in them.
-    attributes: HashMap<InodeId, AttrChange>,
+    attributes: ScratchList<(Vec<u8>, InodeId, AttrChange)>,
 }
 
 impl<'a> DirectoryTable<'a> {
@@ -56,24 +63,28 @@ impl<'a> DirectoryTable<'a> {
     /// # Errors
     /// Errors of metadata.
     pub async fn create_target(&mut self) -> Result<()> {
-        if self.found.is_empty() {
+        if !self.contains(b"")? {
             let found = match self.is_dry_run {
                 true => if_exists(self.client.stat(self.target).await)?,
                 false => Some(self.client.mkdir_all(self.target).await?),
             };
-            self.found.insert(Vec::new(), found.as_ref().map(FoundDirectory::from).unwrap_or_default());
+            self.found.insert(b"", &found.as_ref().map(FoundDirectory::from).unwrap_or_default())?;
         }
         Ok(())
     }
 
     /// Creates the directories that members need, level by level. Returns the paths of the entries that they have replaced.
+    /// `now` is from the table of unpacked members.
     ///
     /// # Errors
     /// Errors of the cluster. [`DirectoryTable::get`] returns those of single directories.
-    pub async fn create_for(&mut self, members: &[Member]) -> Result<Vec<Vec<u8>>> {
+    pub async fn create_for(&mut self, members: &[Member], now: TableMark) -> Result<Vec<Vec<u8>>> {
         let mut levels: BTreeMap<usize, BTreeMap<&[u8], Option<&NewInode>>> = BTreeMap::new();
         for member in members {
-            for path in member.directories().take_while(|path| !self.found.contains_key(*path)) {
+            for path in member.directories() {
+                if self.contains(path)? {
+                    break;
+                }
                 let level = levels.entry(path.iter().filter(|&&byte| byte == b'/').count()).or_default();
                 let inode = level.entry(path).or_default();
                 *inode = (path == member.path).then_some(&member.inode).or(*inode);
@@ -88,7 +99,7 @@ impl<'a> DirectoryTable<'a> {
                 match result {
                     Ok(directory) => {
                         replaced.extend(directory.has_replaced.then(|| path.to_vec()));
-                        self.found.insert(path.to_vec(), directory);
+                        self.found.insert(path, &FoundDirectory { found_at: now, ..directory })?;
                     }
                     Err(error) if is_of_the_cluster(error.kind()) => return Err(error),
                     Err(error) => drop(self.failed.insert(path.to_vec(), error)),
@@ -134,18 +145,16 @@ impl<'a> DirectoryTable<'a> {
     /// The reason why it was not created.
     pub fn get(&self, path: &[u8]) -> Result<FoundDirectory> {
         let unknown = || Error::new(ErrorKind::NotFound, format!("there is no directory '{}'", printable(path)));
-        self.found.get(path).copied().ok_or_else(|| self.failed.get(path).cloned().unwrap_or_else(unknown))
+        self.found.get(path)?.ok_or_else(|| self.failed.get(path).cloned().unwrap_or_else(unknown))
     }
 
-    pub fn contains(&self, path: &[u8]) -> bool {
-        self.found.contains_key(path)
+    pub fn contains(&self, path: &[u8]) -> Result<bool> {
+        self.found.contains(path)
     }
 
     /// Forgets an empty directory that a member has replaced.
-    pub fn remove(&mut self, path: &[u8]) {
-        if let Some(ino) = self.found.remove(path).and_then(|directory| directory.ino) {
-            self.attributes.remove(&ino);
-        }
+    pub fn remove(&mut self, path: &[u8]) -> Result<()> {
+        self.found.remove(path).map(drop)
     }
 
     /// Remembers the attributes of a member that is a directory.
@@ -159,7 +168,7 @@ impl<'a> DirectoryTable<'a> {
             let is_root = self.client.owner().0 == 0;
             let (uid, gid) = (is_root.then_some(*uid), is_root.then_some(*gid));
             let (mode, mtime) = (Some(mode | directory.setgid_bit), mtime.map(SetTime::At));
-            self.attributes.insert(ino, AttrChange { mode, uid, gid, atime: None, mtime });
+            self.attributes.push(&(member.path.clone(), ino, AttrChange { mode, uid, gid, atime: None, mtime }))?;
         }
         Ok(())
     }
@@ -171,8 +180,19 @@ impl<'a> DirectoryTable<'a> {
     pub async fn set_attributes(&mut self) -> Result<()> {
         let namespace = self.client.namespace();
         let set = |(ino, change)| async move { if_exists(namespace.set_attr(ino, change).await).map(drop) };
-        let changes: Vec<_> = self.attributes.drain().map(set).collect();
-        stream::iter(changes).buffer_unordered(REQUESTS_AT_ONCE).try_collect().await
+        let mut attributes = std::mem::take(&mut self.attributes);
+        while attributes.count() > 0 {
+            // Of several members for one directory, the last one counts.
+            let mut changes = HashMap::new();
+            for (path, ino, change) in attributes.take_front(ATTRIBUTES_AT_ONCE)? {
+                if self.found.get(&path)?.is_some_and(|directory| directory.ino == Some(ino)) {
+                    changes.insert(ino, change);
+                }
+            }
+            let changes: Vec<_> = changes.into_iter().map(set).collect();
+            stream::iter(changes).buffer_unordered(REQUESTS_AT_ONCE).try_collect::<()>().await?;
+        }
+        Ok(())
     }
 }
 

@@ -9,10 +9,11 @@ use super::options::UnpackOptions;
 use super::report::{NameCollision, UnpackProblem, UnpackReport};
 use super::steps::ExtractionStep;
 use crate::op_queue::is_of_the_cluster;
+use crate::scratch::ScratchTable;
 use futures::{FutureExt, StreamExt, stream};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
-use std::hash::BuildHasher;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,16 +34,16 @@ pub struct Extraction<'a> {
     options: &'a UnpackOptions,
     writer: ContentWriter<'a>,
     /// The codes of the directories that have got files.
-    profiles: HashMap<InodeId, Profile>,
+    profiles: ScratchTable<InodeId, Profile>,
     directories: DirectoryTable<'a>,
-    /// The files and links so far, by the hash of their path. Paths would take several times the memory.
-    unpacked: HashMap<u64, UnpackedMember>,
+    /// The files and links so far, by their path.
+    unpacked: ScratchTable<[u8], UnpackedMember>,
     archive: usize,
     report: UnpackReport,
 }
 
 /// What the report has counted for a name. It is taken back if a later member replaces it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct UnpackedMember {
     archive: usize,
     files: u8,
@@ -115,8 +116,8 @@ impl<'a> Extraction<'a> {
         while !waiting.is_empty() {
             let ExtractionStep { members, repeated } = ExtractionStep::take(&mut waiting);
             self.report.repeated += repeated;
-            for path in self.directories.create_for(&members).await? {
-                self.count_replaced(&path);
+            for path in self.directories.create_for(&members, self.unpacked.mark()).await? {
+                self.count_replaced(&path)?;
             }
             let (directories, others): (Vec<_>, Vec<_>) = members.into_iter().partition(Member::is_directory);
             for directory in directories {
@@ -149,9 +150,8 @@ impl<'a> Extraction<'a> {
                 // The error of the member or of the archive follows.
             } else if place.is_equal_link || place.similar_file.as_ref().is_some_and(|file| stored.are_those_of(file)) {
                 self.report.unchanged += 1;
-                let earlier = self.unpacked.get(&self.hash(&member.path)).copied();
-                let counted = earlier.unwrap_or(UnpackedMember { archive: 0, files: 0, links: 0, bytes: 0 });
-                self.note_done(&member, UnpackedMember { archive: self.archive, ..counted });
+                let counted = self.unpacked.get(&member.path)?.unwrap_or_default();
+                self.note_done(&member, UnpackedMember { archive: self.archive, ..counted })?;
             } else if let Some(parent) = place.parent.filter(|_| !self.options.is_dry_run) {
                 if member.is_file() {
                     files.push((parent, Name::new(split(&member.path).1)?, member.size.saturating_sub(written_bytes)));
@@ -160,14 +160,14 @@ impl<'a> Extraction<'a> {
                 created.push((member, written_bytes));
             } else {
                 self.report.planned.push(path_buf(&member.path));
-                self.count_created(&member, written_bytes, occupant(&place));
+                self.count_created(&member, written_bytes, occupant(&place))?;
             }
         }
         let results = create_all(self.client, entries).await?;
         let mut ended = Ok(());
         for ((member, written_bytes), result) in created.into_iter().zip(results) {
             match result {
-                Ok(occupant) => self.count_created(&member, written_bytes, occupant),
+                Ok(occupant) => self.count_created(&member, written_bytes, occupant)?,
                 Err(error) if error.kind() == ErrorKind::Stale && written_bytes == 0 => ended = Err(changed()),
                 Err(error) => self.fail(&member.path, error)?,
             }
@@ -178,17 +178,26 @@ impl<'a> Extraction<'a> {
     /// Members are stored with the code of the target. Those in a directory with another one move to that. Each
     /// comes with its bytes that do not count as written yet.
     async fn recode(&mut self, files: Vec<(InodeId, Name, u64)>) -> Result<()> {
-        let unknown: HashSet<InodeId> =
-            files.iter().map(|(parent, ..)| *parent).filter(|it| !self.profiles.contains_key(it)).collect();
+        let mut profiles = HashMap::new();
+        let mut unknown = Vec::new();
+        for parent in files.iter().map(|(parent, ..)| *parent).collect::<HashSet<InodeId>>() {
+            match self.profiles.get(&parent)? {
+                Some(profile) => profiles.extend([(parent, profile)]),
+                None => unknown.push(parent),
+            }
+        }
         let namespace = self.client.namespace();
         let asked: Vec<_> =
             unknown.into_iter().map(|ino| namespace.profile(ino).map(move |found| (ino, found)).boxed()).collect();
         for (ino, found) in stream::iter(asked).buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await {
-            self.profiles.extend(if_exists(found)?.map(|(profile, _)| (ino, profile)));
+            if let Some((profile, _)) = if_exists(found)? {
+                self.profiles.insert(&ino, &profile)?;
+                profiles.insert(ino, profile);
+            }
         }
         let mut others = HashMap::<Profile, Vec<_>>::new();
         for (parent, name, bytes) in files {
-            if let Some(profile) = self.profiles.get(&parent).filter(|profile| **profile != self.writer.profile) {
+            if let Some(profile) = profiles.get(&parent).filter(|profile| **profile != self.writer.profile) {
                 others.entry(*profile).or_default().push((parent, name));
                 self.report.written_bytes += bytes;
             }
@@ -241,8 +250,9 @@ impl<'a> Extraction<'a> {
     async fn find_place(&self, member: &Member) -> Result<MemberPlace> {
         let (path, directory) = (&member.path[..], self.directories.get(split(&member.path).0)?);
         let mut place = MemberPlace { parent: directory.ino, ..MemberPlace::default() };
-        let may_exist =
-            directory.has_entries || self.unpacked.contains_key(&self.hash(path)) || self.directories.contains(path);
+        let may_exist = directory.has_entries
+            || self.unpacked.get_since(path, directory.found_at)?.is_some()
+            || self.directories.contains(path)?;
         if may_exist || member.link_to.is_some() {
             Box::pin(self.examine(member, &mut place)).await?;
         }
@@ -253,7 +263,7 @@ impl<'a> Extraction<'a> {
     async fn examine(&self, member: &Member, place: &mut MemberPlace) -> Result<()> {
         if let Some(target) = &member.link_to {
             // An older file of that name may have any content.
-            let is_unpacked = self.unpacked.contains_key(&self.hash(target));
+            let is_unpacked = self.unpacked.contains(target)?;
             let found = if is_unpacked { self.lookup(target).await? } else { None };
             if found.is_none() && !(is_unpacked && self.options.is_dry_run) {
                 let message = format!("is a hard link to '{}', which was not unpacked", printable(target));
@@ -288,42 +298,38 @@ impl<'a> Extraction<'a> {
         if_exists(self.client.namespace().lookup(parent, Name::new(name)?).await)
     }
 
-    fn hash(&self, path: &[u8]) -> u64 {
-        self.unpacked.hasher().hash_one(path)
-    }
-
-    fn count_created(&mut self, member: &Member, written_bytes: u64, occupant: NameOccupant) {
+    fn count_created(&mut self, member: &Member, written_bytes: u64, occupant: NameOccupant) -> Result<()> {
         // In a dry run, an earlier member has not occupied the name.
-        if occupant != NameOccupant::Nothing || self.unpacked.contains_key(&self.hash(&member.path)) {
-            self.count_replaced(&member.path);
+        if occupant != NameOccupant::Nothing || (self.options.is_dry_run && self.unpacked.contains(&member.path)?) {
+            self.count_replaced(&member.path)?;
         }
         if occupant == NameOccupant::EmptyDirectory {
-            self.directories.remove(&member.path);
+            self.directories.remove(&member.path)?;
         }
         let (files, links) = (u8::from(member.is_file()), u8::from(!member.is_file()));
         self.report.files += u64::from(files);
         self.report.links += u64::from(links);
         self.report.bytes = self.report.bytes.saturating_add(member.size);
         self.report.written_bytes += written_bytes;
-        self.note_done(member, UnpackedMember { archive: self.archive, files, links, bytes: member.size });
+        self.note_done(member, UnpackedMember { archive: self.archive, files, links, bytes: member.size })
     }
 
-    fn note_done(&mut self, member: &Member, counted: UnpackedMember) {
-        self.unpacked.insert(self.hash(&member.path), counted);
+    fn note_done(&mut self, member: &Member, counted: UnpackedMember) -> Result<()> {
         self.options.progress.files.fetch_add(member.is_file().into(), Relaxed);
+        self.unpacked.insert(&member.path, &counted)
     }
 
-    fn count_replaced(&mut self, path: &[u8]) {
-        let Some(earlier) = self.unpacked.remove(&self.hash(path)) else {
+    fn count_replaced(&mut self, path: &[u8]) -> Result<()> {
+        let Some(earlier) = self.unpacked.remove(path)? else {
             self.report.replaced += 1;
-            return;
+            return Ok(());
         };
         self.report.files -= u64::from(earlier.files);
         self.report.links -= u64::from(earlier.links);
         self.report.bytes = self.report.bytes.saturating_sub(earlier.bytes);
         if earlier.archive == self.archive {
             self.report.repeated += 1;
-            return;
+            return Ok(());
         }
         self.report.collisions += 1;
         let (earlier_archive, later_archive) = (earlier.archive, self.archive);
@@ -332,6 +338,7 @@ impl<'a> Extraction<'a> {
             earlier_archive,
             later_archive,
         });
+        Ok(())
     }
 
     /// Records the failure of a member. Returns an error that concerns the whole cluster.

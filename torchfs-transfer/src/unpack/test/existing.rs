@@ -62,6 +62,32 @@ async fn equal_names_in_two_archives_are_reported_or_kept_apart() {
 }
 
 #[tokio::test]
+async fn members_and_directories_are_remembered_when_their_tables_are_on_the_disk() {
+    let rig = UnpackRig::new().await;
+    rig.python(
+        "
+import random
+random.seed(1)
+names = [f'{number % 50}/{number}' for number in range(200)]
+directories = [(str(number), '', DIRTYPE) for number in range(50)]
+def shuffled(members):
+    return random.sample(members, len(members))
+tar('a.tar', *directories, *shuffled([(name, 'a') for name in names]), *directories)
+tar('b.tar', *shuffled(
+    [(name, 'a') for name in names[:30]] + [(name, 'bb') for name in names[30:50]]
+    + [(name + '.link', name, LNKTYPE) for name in names[50:60]] + [(name + '.new', 'ccc') for name in names[:40]]
+), *directories)",
+    );
+    rig.shell("mkdir expected; tar xf a.tar -C expected; tar xf b.tar -C expected");
+    let report = rig.unpack(&[rig.local("a.tar"), rig.local("b.tar")], "/t").await;
+    assert_eq!((report.files, report.bytes, report.links), (240, 180 + 2 * 20 + 3 * 40, 10));
+    assert_eq!((report.unchanged, report.collisions, report.replaced), (30, 20, 0));
+    rig.rig.get("/t", &rig.path("copy")).await;
+    rig.shell("touch -r expected copy");
+    crate::rig_test::assert_same(&rig.path("expected"), &rig.path("copy"));
+}
+
+#[tokio::test]
 async fn two_runs_at_once_leave_all_files_and_no_others() {
     let rig = UnpackRig::new().await;
     rig.write_files([10; 300]);
