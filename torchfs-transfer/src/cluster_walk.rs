@@ -5,11 +5,11 @@
 use crate::cluster_page::{PageWithXattrs, list_one, listed};
 use crate::exclusions::Exclusions;
 use crate::op_queue::is_of_the_cluster;
+use crate::scratch::ScratchTable;
 use crate::sharing::shared_file;
 use crate::sync::plan::ListedEntry;
 use crate::walk::{EntryContent, InodeSlot, OwnerPolicy, SharedContent, SourceEntry, TARGET_PARENT, WalkEvent};
 use crate::xattr::Xattrs;
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub struct ClusterWalker<'a> {
     found: Sender<WalkEvent>,
     slots: InodeSlot,
     /// The first name of each file that has several.
-    linked: HashMap<InodeId, InodeSlot>,
+    linked: ScratchTable<InodeId, InodeSlot>,
     /// Directories that were reported and not ended, the current one last.
     directories: Vec<(RemotePath, InodeSlot)>,
     /// Subdirectories of the current directory, in the order of their names.
@@ -46,7 +46,7 @@ impl<'a> ClusterWalker<'a> {
             exclusions,
             found,
             slots: TARGET_PARENT,
-            linked: HashMap::new(),
+            linked: ScratchTable::default(),
             directories: vec![(root.clone(), TARGET_PARENT)],
             below: Vec::new(),
         }
@@ -153,12 +153,14 @@ impl<'a> ClusterWalker<'a> {
             self.slots += 1;
             found.slot = Some(self.slots);
             self.below.push((path, self.slots));
-        } else if let Some(&first) = self.linked.get(&ino).filter(|_| linked.is_some()) {
+        } else if linked.is_some()
+            && let Some(first) = self.linked.get(&ino)?
+        {
             (found.what, found.xattrs) = (EntryContent::LinkTo(first), Vec::new());
         } else if linked.is_some() {
             self.slots += 1;
             found.slot = Some(self.slots);
-            self.linked.insert(ino, self.slots);
+            self.linked.insert(&ino, &self.slots)?;
         }
         Ok(found)
     }

@@ -2,7 +2,7 @@
 //! is fetched once for all its files. It does no I/O.
 
 use crate::local_file::LocalFile;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use torchfs_core::StripeId;
 use torchfs_core::content::FileRange;
@@ -14,13 +14,16 @@ const WAITING_BYTES_MAX: u64 = 64 << 20;
 /// Wanted pieces that may wait in the same way.
 const WAITING_PIECES_MAX: usize = 64 * 1024;
 
+/// The memory of a piece and its file, without the content.
+const PIECE_BYTES: u64 = 1024;
+
 /// The wanted pieces of one stripe.
 #[derive(Debug)]
 pub struct WantedStripe {
     /// Each piece with its file.
     pub wants: Vec<(Arc<LocalFile>, FileRange)>,
     /// Number of wanted bytes.
-    pub bytes: u64,
+    bytes: u64,
     stripe_bytes: u64,
 }
 
@@ -87,6 +90,10 @@ impl FetchPlan {
         let group = group?;
         self.bytes -= group.bytes;
         self.pieces -= group.wants.len();
+        if self.order.len() > 2 * self.groups.len() {
+            let mut seen = HashSet::new();
+            self.order.retain(|id| self.groups.contains_key(id) && seen.insert(*id));
+        }
         Some(group)
     }
 }
@@ -96,6 +103,11 @@ fn next(order: &mut VecDeque<GroupId>, groups: &mut HashMap<GroupId, WantedStrip
 }
 
 impl WantedStripe {
+    /// What it counts while it is fetched and written. Tiny files take more memory than their content.
+    pub fn memory_bytes(&self) -> u64 {
+        self.bytes.max(self.wants.len() as u64 * PIECE_BYTES)
+    }
+
     /// Whether nearly everything of the stripe is wanted. The rest is padding or belongs to files that are not copied.
     fn is_complete(&self) -> bool {
         self.bytes >= (self.stripe_bytes / 16 * 15).max(1)
@@ -156,6 +168,26 @@ mod tests {
         assert!(plan.is_empty());
         plan.add(&file, piece(1, 1000, 400..1000));
         assert_eq!(any(&mut plan), Some(1), "more of it was listed later");
+    }
+
+    #[test]
+    fn stripes_that_were_taken_are_forgotten_while_an_older_one_waits() {
+        let (mut plan, file) = (FetchPlan::default(), file());
+        plan.add(&file, piece(0, 1000, 0..400));
+        for number in 1..100 {
+            plan.add(&file, piece(number, 1000, 0..1000));
+            assert_eq!(complete(&mut plan), Some(number));
+        }
+        assert!(plan.order.len() <= 2);
+        assert_eq!(any(&mut plan), Some(0));
+    }
+
+    #[test]
+    fn tiny_files_count_with_more_than_their_content() {
+        let (mut plan, file) = (FetchPlan::default(), file());
+        (0..10).for_each(|at| plan.add(&file, piece(1, 10, at..at + 1)));
+        plan.add(&file, piece(2, 50_000, 0..50_000));
+        assert_eq!([(); 2].map(|()| plan.take_any().unwrap().memory_bytes()), [10 * PIECE_BYTES, 50_000]);
     }
 
     #[test]

@@ -124,12 +124,14 @@ async fn list(
     directory: &mut PendingDirectory,
     reader: Option<LocalReader>,
 ) -> Result<ComparedPage> {
+    let pages = directory.pages.clone();
     let listing = directory.pages.next_page().await?.expect("a pending directory has another page");
-    let page = PageWithXattrs::complete(namespace, listing).await?;
-    let local = match reader {
-        Some(reader) => reader.read(&directory.path, &mut directory.names, &page).await?,
-        None => Vec::new(),
-    };
+    let mut page = PageWithXattrs::complete(namespace, listing).await?;
+    let Some(reader) = reader else { return Ok((page, Vec::new())) };
+    let (local, early_end) = reader.read(&directory.path, &mut directory.names, &mut page).await?;
+    if early_end.is_some() {
+        directory.pages = pages.after(early_end);
+    }
     Ok((page, local))
 }
 
@@ -202,7 +204,7 @@ impl Drop for CancelOnDrop {
 /// The result of fetching one group.
 #[derive(Debug)]
 struct FetchResult {
-    wanted_bytes: u64,
+    memory_bytes: u64,
     finished: Vec<FinishedFile>,
     /// The error of the cluster, if there was one.
     failure: Option<Error>,
@@ -282,7 +284,7 @@ impl<'a> TreeDownload<'a> {
             let can_wait = listing && !self.fetches.is_empty();
             let group = if can_wait { self.plan.take_complete() } else { self.plan.take_any() };
             let Some(group) = group else { break };
-            self.bytes_in_flight += group.bytes;
+            self.bytes_in_flight += group.memory_bytes();
             if let Some((_, piece)) = group.wants.first() {
                 self.client.content().count_nodes(piece);
             }
@@ -479,7 +481,7 @@ impl<'a> TreeDownload<'a> {
     }
 
     fn finish_fetch(&mut self, fetched: FetchResult) -> Result<()> {
-        self.bytes_in_flight -= fetched.wanted_bytes;
+        self.bytes_in_flight -= fetched.memory_bytes;
         fetched.finished.into_iter().try_for_each(|finished| self.record_finished(finished))?;
         match fetched.failure {
             None => self.failures = 0,
@@ -519,7 +521,7 @@ impl<'a> TreeDownload<'a> {
 
 /// Fetches a group and writes its pieces.
 async fn fetch(client: Client, group: WantedStripe, progress: Arc<Progress>) -> Result<FetchResult> {
-    let wanted_bytes = group.bytes;
+    let memory_bytes = group.memory_bytes();
     let place = |(file, piece): (Arc<LocalFile>, FileRange)| ((file, piece.offsets().start), piece);
     let (places, pieces): (Vec<_>, Vec<_>) = group.wants.into_iter().map(place).unzip();
     let answers = client.content().for_stream().read_many(pieces).await;
@@ -527,5 +529,5 @@ async fn fetch(client: Client, group: WantedStripe, progress: Arc<Progress>) -> 
     let failure = answers.iter().find_map(transient);
     let fetched = places.into_iter().zip(answers).map(|((file, offset), data)| FetchedPiece { file, offset, data });
     let finished = blocking(move || write_pieces(fetched.collect(), &progress)).await?;
-    Ok(FetchResult { wanted_bytes, finished, failure })
+    Ok(FetchResult { memory_bytes, finished, failure })
 }

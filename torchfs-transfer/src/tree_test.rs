@@ -586,3 +586,12 @@ proptest! {
         });
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tiny_files_do_not_wait_in_memory_until_they_fill_a_stripe() {
+    let rig = TransferRig::new().await;
+    let source = tempfile::tempdir().unwrap();
+    (0..4100).for_each(|number| write(source.path().join(number.to_string()), "x"));
+    assert_eq!(rig.put(source.path(), "/tiny").await.files, 4100);
+    assert_eq!(rig.client.status().await.unwrap().stripes, 2);
+}

@@ -14,7 +14,7 @@ mod task;
 use crate::op_queue::{OpKind, OpQueue, PendingOp};
 use crate::options::{ExistingPermissions, TreeOptions};
 use crate::report::{CopyOutcome, TreeReport};
-use crate::scratch::ScratchTable;
+use crate::scratch::{ScratchList, ScratchTable};
 use crate::sharing::LayoutKey;
 use crate::source::{FileItem, StripeSplitter};
 use crate::source_walk::Destination;
@@ -24,7 +24,8 @@ use codes::TreeCodes;
 use commits::BatchReply;
 use room::TreeRoom;
 use std::collections::{HashMap, VecDeque};
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use task::{MemoryFile, UploadResult, UploadTask};
@@ -38,6 +39,13 @@ use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 
 /// Queued metadata operations; a few megabytes.
 const OPS_MAX: usize = 16 * 1024;
+
+/// Files of one packed stripe. Each takes 1 KiB of memory until it is committed, so a full stripe of tiny files would
+/// take gigabytes.
+const STRIPE_FILES_MAX: usize = if cfg!(test) { 4096 } else { 16 * 1024 };
+
+/// Small files that wait for their stripes, however many stripes the storage nodes could take at a time.
+const UNSTORED_FILES_MAX: usize = 6 * STRIPE_FILES_MAX;
 
 /// A large file that is being uploaded.
 #[derive(Debug)]
@@ -67,6 +75,9 @@ pub struct TreeUpload<'a> {
     existing_target: Option<InodeId>,
     existing_permissions: ExistingPermissions,
     packer: StripePacker<FileItem>,
+    packer_files: usize,
+    /// The files in `packer` and in its stripes that are under way.
+    unstored_files: usize,
     memory_packer: StripePacker<MemoryFile>,
     /// Copies that need the present extents of their source in the cluster, and the bytes of the lazy ones.
     unlocated: Vec<(InodeId, PendingOp)>,
@@ -78,7 +89,8 @@ pub struct TreeUpload<'a> {
     work: JoinSet<Result<UploadResult>>,
     ops: OpQueue,
     commits: JoinSet<BatchReply>,
-    directories: Vec<(PathBuf, InodeSlot, AttrChange)>,
+    /// The attributes that directories get at the end, with their paths.
+    directories: ScratchList<(Vec<u8>, InodeSlot, AttrChange)>,
     committed: Option<&'a ScratchTable<LayoutKey, ()>>,
 }
 
@@ -105,6 +117,8 @@ impl<'a> TreeUpload<'a> {
             existing_target: destination.existing_target,
             existing_permissions,
             packer: StripePacker::new(profile),
+            packer_files: 0,
+            unstored_files: 0,
             memory_packer: StripePacker::new(profile),
             unlocated: Vec::new(),
             unlocated_bytes: 0,
@@ -115,7 +129,7 @@ impl<'a> TreeUpload<'a> {
             work: JoinSet::new(),
             ops: OpQueue::new(destination.parent),
             commits: JoinSet::new(),
-            directories: Vec::new(),
+            directories: ScratchList::default(),
             committed: None,
         }
     }
@@ -162,21 +176,21 @@ impl<'a> TreeUpload<'a> {
             self.start_work();
             self.start_commits();
             let accepts = walking && self.has_capacity();
-            if !accepts && self.is_idle() && !self.start_remaining_work() {
+            if !accepts && self.is_idle() && !self.start_remaining_work()? {
                 break;
             }
             tokio::select! {
-                           Some(done) = self.work.join_next() => self.finish_task(joined(done)??),
-                           Some(done) = self.commits.join_next() => self.process_replies(joined(done)?)?,
-                           count = found.recv_many(&mut entries, 64), if accepts => {
-                               walking = count > 0;
-                               for found in entries.drain(..) {
-                                   self.choose_code(&found).await?;
-            self.admit(&found).await?;
-                                   self.add_found(found);
-                               }
-                           }
-                       }
+                Some(done) = self.work.join_next() => self.finish_task(joined(done)??),
+                Some(done) = self.commits.join_next() => self.process_replies(joined(done)?)?,
+                count = found.recv_many(&mut entries, 64), if accepts => {
+                    walking = count > 0;
+                    for found in entries.drain(..) {
+                        self.choose_code(&found).await?;
+                        self.admit(&found).await?;
+                        self.add_found(found)?;
+                    }
+                }
+            }
         }
         assert!(!walking && self.ops.is_empty() && self.large.is_empty(), "everything found is settled");
         self.recode_weaker().await
@@ -201,6 +215,7 @@ impl<'a> TreeUpload<'a> {
             && self.tasks.is_empty()
             && self.cutting.is_empty()
             && self.ops.len() < OPS_MAX
+            && self.unstored_files < UNSTORED_FILES_MAX
     }
 
     fn is_idle(&self) -> bool {
@@ -209,19 +224,23 @@ impl<'a> TreeUpload<'a> {
 
     /// Starts the remaining work when nothing is running and no more entries are accepted: first the partly filled
     /// stripe, which other operations may wait for, then the modification times of directories.
-    fn start_remaining_work(&mut self) -> bool {
+    fn start_remaining_work(&mut self) -> Result<bool> {
         self.flush_packers();
         if !self.tasks.is_empty() {
-            return self.start_work();
+            return Ok(self.start_work());
         }
-        for (path, of, change) in std::mem::take(&mut self.directories) {
+        while self.ops.len() < OPS_MAX
+            && let Some((path, of, change)) = self.directories.pop_front()?
+        {
+            let path = OsString::from_vec(path).into();
             // A failure of the directory itself is already reported.
             drop(self.ops.submit(PendingOp::new(path, OpKind::SetAttr { of, change }, None)));
         }
-        self.start_commits()
+        Ok(self.start_commits())
     }
 
     fn flush_packers(&mut self) {
+        self.packer_files = 0;
         self.tasks.extend(self.packer.finish().map(UploadTask::Pack));
         self.tasks.extend(self.memory_packer.finish().map(UploadTask::PackMemory));
         self.flush_unlocated();

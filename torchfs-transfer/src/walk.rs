@@ -6,11 +6,11 @@
 use crate::exclusions::{Exclusions, is_unfinished};
 use crate::links::SourceLinks;
 use crate::local_tree::{FileId, LocalTree, inode_on_mount, into_itself, open_directory, open_source, path_of_open};
+use crate::scratch::{ScratchSorter, ScratchTable, SortedItems};
 use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
 use bytes::Bytes;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, SeekFrom, Stat};
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::ops::Range;
@@ -230,7 +230,7 @@ impl TargetDirectory {
 pub struct Walker {
     source: Arc<SourceTree>,
     slots: InodeSlot,
-    linked: HashMap<FileId, InodeSlot>,
+    linked: ScratchTable<FileId, InodeSlot>,
     found: Sender<WalkEvent>,
     target: Option<TargetDirectory>,
     /// Set for a sync.
@@ -256,7 +256,7 @@ impl Walker {
     /// Creates a walker that sends entries to `found`.
     pub fn new(source: Arc<SourceTree>, found: Sender<WalkEvent>) -> Self {
         let (target, exclusions, links) = (None, None, SourceLinks::default());
-        Walker { source, slots: TARGET_PARENT, linked: HashMap::new(), found, target, exclusions, links }
+        Walker { source, slots: TARGET_PARENT, linked: ScratchTable::default(), found, target, exclusions, links }
     }
 
     /// Follows symbolic links, or takes note of them.
@@ -301,15 +301,25 @@ impl Walker {
                     continue;
                 }
             };
-            self.skip_new_target(&directory, &path, &below, &mut names)?;
+            let new_target = self.report_new_target(&directory, &path, &below)?;
             let first = directories.len();
-            for name in names {
+            let mut is_listed = true;
+            while let Some(name) = names.pop().transpose() {
+                let name = match name {
+                    Ok(name) if new_target.as_ref() == Some(&name) => continue,
+                    Ok(name) => name,
+                    Err(error) => {
+                        self.send(WalkEvent::Failed(path, error))?;
+                        is_listed = false;
+                        break;
+                    }
+                };
                 let here = OsStr::from_bytes(name.as_bytes()).to_owned();
                 let at = WalkPosition { path: path.join(&here), below: below.join(&here), followed: followed.clone() };
                 self.visit((&directory, &here), at, slot, name, &mut directories)?;
             }
             directories[first..].reverse();
-            self.end_directory(slot, true)?;
+            self.end_directory(slot, is_listed)?;
         }
         Ok(())
     }
@@ -318,21 +328,21 @@ impl Walker {
         if self.exclusions.is_some() { self.send(WalkEvent::DirectoryEnd { slot, is_listed }) } else { Ok(()) }
     }
 
-    /// Reports the target if the copy creates it in this directory, whether or not it is among the `names` yet.
-    fn skip_new_target(
+    /// Reports the target if the copy creates it in this directory, whether or not it exists yet. Returns its name then.
+    fn report_new_target(
         &self,
         directory: &OwnedFd,
         path: &Path,
         below: &Path,
-        names: &mut Vec<Name>,
-    ) -> Result<(), ReceiverClosed> {
-        let Some(target) = self.target.as_ref().filter(|target| target.is_created_in(directory)) else { return Ok(()) };
-        names.retain(|name| *name != target.name);
+    ) -> Result<Option<Name>, ReceiverClosed> {
+        let Some(target) = self.target.as_ref().filter(|target| target.is_created_in(directory)) else {
+            return Ok(None);
+        };
         let name = OsStr::from_bytes(target.name.as_bytes());
-        if self.is_excluded(&below.join(name), FileType::Directory) {
-            return Ok(());
+        if !self.is_excluded(&below.join(name), FileType::Directory) {
+            self.send(WalkEvent::Failed(path.join(name), into_itself()))?;
         }
-        self.send(WalkEvent::Failed(path.join(name), into_itself()))
+        Ok(Some(target.name.clone()))
     }
 
     fn is_excluded(&self, below: &Path, kind: FileType) -> bool {
@@ -410,11 +420,11 @@ impl Walker {
         } else if found.st_nlink > 1 {
             let file = FileId::from(found);
             entry.linked = Some(file);
-            match self.linked.get(&file) {
-                Some(&first) => (entry.what, entry.xattrs) = (EntryContent::LinkTo(first), Vec::new()),
+            match self.linked.get(&file)? {
+                Some(first) => (entry.what, entry.xattrs) = (EntryContent::LinkTo(first), Vec::new()),
                 None => {
                     let slot = self.next_slot();
-                    self.linked.insert(file, slot);
+                    self.linked.insert(&file, &slot)?;
                     entry.slot = Some(slot);
                 }
             }
@@ -436,19 +446,18 @@ impl Walker {
 ///
 /// # Errors
 /// Errors of the operating system.
-pub fn sorted_names(directory: &OwnedFd, path: &Path) -> Result<Vec<Name>> {
+pub fn sorted_names(directory: &OwnedFd, path: &Path) -> Result<SortedItems<Name>> {
     let what = || format!("list {}", path.display());
     let readable = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let opened = rustix::fs::openat(directory, ".", readable, Mode::empty()).and_then(Dir::new);
-    let mut names = Vec::new();
+    let mut names = ScratchSorter::new();
     for entry in opened.io(what)? {
         let name = entry.io(what)?.file_name().to_bytes().to_vec();
         if name != b"." && name != b".." {
-            names.push(Name::new(name)?);
+            names.push(Name::new(name)?)?;
         }
     }
-    names.sort_unstable();
-    Ok(names)
+    names.sorted()
 }
 
 /// An existing entry of a local directory that a sync updates.

@@ -12,6 +12,7 @@ use super::report::{EXPORT_MARKER_KEY, MANIFEST_KEY, ObjectReport, SkipReason};
 use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
 use crate::cluster_page::list_one;
 use crate::options::{Progress, TreeOptions};
+use crate::scratch::ScratchList;
 use crate::source_walk::Destination;
 use crate::sync::cluster_removal::ClusterRemoval;
 use crate::sync::options::SyncOptions;
@@ -20,6 +21,9 @@ use crate::tree_upload::TreeUpload;
 use crate::walk::{EntryContent, InodeSlot, SourceEntry, TARGET_PARENT, WalkEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -36,6 +40,9 @@ pub const FETCHED_MAX: usize = 32;
 
 /// Files of one packed stripe. A full stripe of tiny files takes so many requests that an interruption would lose much.
 pub const PACKED_FILES_MAX: u64 = 4096;
+
+/// Entries that are in memory while they are deleted.
+const REMOVALS_AT_ONCE: usize = if cfg!(test) { 2 } else { 4096 };
 
 /// The step that gives a new file its content.
 pub trait FileMaker: Send + Sync + 'static {
@@ -348,7 +355,8 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
         let may_be_failed = |there: &ClusterEntry| failed.is_some_and(|failed| failed.may_have_copy_in(there));
         let (mut open, mut slots) = (vec![TARGET_PARENT], TARGET_PARENT);
         // What is deleted after the listing, and the files that replace directories then.
-        let (mut extra, mut postponed) = (Vec::new(), Vec::new());
+        let mut extra = ScratchList::<ExtraEntry>::default();
+        let mut postponed = Vec::new();
         loop {
             let compared = match comparison.next().await {
                 Ok(Some(compared)) => compared,
@@ -381,7 +389,7 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
                 ComparedName::Object { name, object, there: Some(there) } if there.is_directory() => {
                     let may_go = (self.options.is_delete && !is_protected(&there)) || there.is_empty_directory();
                     if obstacles == ObstaclePolicy::Remove && may_go {
-                        extra.push(there.into());
+                        extra.push(&there.into())?;
                         postponed.push(ObjectFile { parent, name, object, there: None });
                     } else {
                         self.report.sync.copied.failed.push((there.path, in_the_way()));
@@ -392,7 +400,7 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
                 }
                 ComparedName::OnlyInCluster(there) if is_protected(&there) || there.entry.attr.is_frozen() => {}
                 ComparedName::OnlyInCluster(there) if self.options.is_delete && !may_be_failed(&there) => {
-                    extra.push(there.into())
+                    extra.push(&there.into())?
                 }
                 ComparedName::OnlyInCluster(_) => self.report.sync.only_in_target += 1,
                 ComparedName::Marker(object) => {
@@ -404,7 +412,9 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
             }
         }
         self.finish_tasks().await?;
-        self.remove(extra).await?;
+        while extra.count() > 0 {
+            self.remove(extra.take_front(REMOVALS_AT_ONCE)?).await?;
+        }
         for file in postponed {
             self.start(file).await?;
         }
@@ -484,7 +494,7 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
         let SyncOptions { exclusions, is_dry_run, .. } = self.options;
         let mut removal = ClusterRemoval::new(&self.step.client, exclusions, *is_dry_run);
         for entries in extra.chunk_by(|one, other| one.parent == other.parent) {
-            let (parent, directory) = (entries[0].parent, entries[0].path.parent().unwrap_or(Path::new("")));
+            let (parent, directory) = (entries[0].parent, entries[0].path().parent().unwrap_or(Path::new("")));
             if !is_dry_run {
                 removal.remove(parent, directory, entries.iter().map(|extra| extra.entry.clone()).collect()).await?;
                 continue;
@@ -492,7 +502,7 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
             for extra in entries {
                 let before = removal.removed;
                 removal.remove(parent, directory, vec![extra.entry.clone()]).await?;
-                let planned = (removal.removed > before).then(|| (PlannedAction::Delete, extra.path.clone()));
+                let planned = (removal.removed > before).then(|| (PlannedAction::Delete, extra.path().to_owned()));
                 self.report.sync.planned.extend(planned);
             }
         }
@@ -503,15 +513,22 @@ impl<M: FileMaker> ObjectStarter<'_, M> {
 }
 
 /// An entry to delete, without the locations of its content.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 struct ExtraEntry {
     parent: InodeId,
-    path: PathBuf,
+    path: Vec<u8>,
     entry: DirEntry,
+}
+
+impl ExtraEntry {
+    fn path(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.path))
+    }
 }
 
 impl From<ClusterEntry> for ExtraEntry {
     fn from(there: ClusterEntry) -> Self {
-        ExtraEntry { parent: there.parent, path: there.path, entry: DirEntry { extents: Vec::new(), ..there.entry } }
+        let path = there.path.into_os_string().into_vec();
+        ExtraEntry { parent: there.parent, path, entry: DirEntry { extents: Vec::new(), ..there.entry } }
     }
 }

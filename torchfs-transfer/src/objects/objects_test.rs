@@ -97,6 +97,17 @@ async fn a_second_run_copies_only_what_has_changed_on_either_side() {
 }
 
 #[tokio::test]
+async fn entries_that_no_key_names_are_deleted_in_several_steps() {
+    let files: Files = ["a/3", "b/3"].map(|key| (key.to_owned(), vec![1])).into();
+    let (rig, hub) = (TransferRig::new().await, hub_with(&files).await);
+    for path in ["a/1", "a/2", "a/4", "b/1", "b/2/x", "b/4", "c"] {
+        rig.write_file(&format!("/x/{path}"), b"old").await;
+    }
+    assert_eq!(counts(sync_from_objects(&rig.client, &source_of(&hub), "/x", deleting()).await), (2, 0, 8));
+    assert!(rig.files_below("/x").await == files);
+}
+
+#[tokio::test]
 async fn a_dry_run_deletes_no_directory_of_excluded_files() {
     let files: Files = ["d/e/a.png", "k"].map(|key| (key.to_owned(), vec![1])).into();
     let (rig, hub) = (TransferRig::new().await, hub_with(&files).await);

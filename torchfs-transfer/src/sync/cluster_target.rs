@@ -14,7 +14,9 @@ use crate::cluster_page::listed;
 use crate::exclusions::is_unfinished;
 use crate::op_queue::is_of_the_cluster;
 use crate::report::CopyOutcome;
+use crate::scratch::ScratchList;
 use crate::walk::{EntryContent, SharedContent, SourceEntry, TARGET_PARENT, WalkEvent};
+use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -28,8 +30,14 @@ use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 /// Entries of the source that are compared at a time.
 const ENTRIES_AT_ONCE: usize = 1024;
 
+/// Entries of the target that are compared at a time. Tests have less, so that their small directories need several steps.
+const TARGET_ENTRIES_MAX: usize = if cfg!(test) { 64 } else { 4096 };
+
 /// Directories of the target that are listed at a time. This overlaps round trips without delaying other clients.
 const LISTINGS_MAX: usize = 8;
+
+/// Subdirectories of one directory that are in memory.
+const SUBDIRECTORIES_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 
 /// What one walk through the source does with the target.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,6 +66,18 @@ struct ComparedDirectory {
     is_changed: bool,
     /// Entries of the source that could not be examined, or are snapshots. Those of the target stay.
     unreadable: HashSet<Vec<u8>>,
+    /// The siblings that follow it, if they are not in memory.
+    later: Option<ScratchList<WaitingDirectory>>,
+}
+
+/// The stored form of a [`ComparedDirectory`].
+#[derive(Debug, Serialize, Deserialize)]
+struct WaitingDirectory {
+    slot: usize,
+    path: Vec<u8>,
+    ino: Option<InodeId>,
+    attributes: AttrChange,
+    is_changed: bool,
 }
 
 impl ComparedDirectory {
@@ -79,7 +99,7 @@ pub struct ClusterTarget<'a> {
     /// In the order of the walk, the next one last.
     directories: Vec<ComparedDirectory>,
     /// Subdirectories of the current directory, in the order of their names.
-    below: Vec<ComparedDirectory>,
+    below: ScratchList<WaitingDirectory>,
     report: SyncReport,
 }
 
@@ -102,9 +122,10 @@ impl<'a> ClusterTarget<'a> {
             attributes: AttrChange::default(),
             is_changed: false,
             unreadable: HashSet::new(),
+            later: None,
         };
         let planner = SyncPlanner::new(options.compared_attributes(client));
-        let (directories, below, report) = (vec![parent], Vec::new(), SyncReport::default());
+        let (directories, below, report) = (vec![parent], ScratchList::default(), SyncReport::default());
         ClusterTarget { client, options, pass, planner, source, changes, directories, below, report }
     }
 
@@ -154,13 +175,26 @@ impl<'a> ClusterTarget<'a> {
     }
 
     /// Compares entries of the current directory, in the order of their names. `is_last` says that the directory has no others.
-    async fn compare(&mut self, entries: Vec<SourceEntry>, is_last: bool) -> Result<()> {
-        let Some(directory) = self.directories.last_mut() else { return Ok(()) };
+    async fn compare(&mut self, mut entries: Vec<SourceEntry>, is_last: bool) -> Result<()> {
         let last = entries.last().map(|last| last.name.clone()).filter(|_| !is_last);
         if last.is_none() && !is_last {
             return Ok(());
         }
-        let mut there = directory.target.take_through(last.as_ref()).await.context(|| shown(&directory.path))?;
+        while let Some(directory) = self.directories.last_mut() {
+            let there = directory.target.take_through(last.as_ref(), TARGET_ENTRIES_MAX).await;
+            let there = there.context(|| shown(&directory.path))?;
+            let Some((end, _)) = there.get(TARGET_ENTRIES_MAX - 1) else {
+                return self.compare_range(entries, there).await;
+            };
+            let later = entries.split_off(entries.partition_point(|entry| entry.name <= end.name));
+            self.compare_range(std::mem::replace(&mut entries, later), there).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares all entries of the source and of the target in a range of names.
+    async fn compare_range(&mut self, entries: Vec<SourceEntry>, mut there: Vec<EntryWithXattrs>) -> Result<()> {
+        let Some(directory) = self.directories.last() else { return Ok(()) };
         there.retain(|(entry, _)| {
             let is_directory = entry.attr.kind == FileKind::Directory;
             // A snapshot may have a staging name, and then its copy is compared.
@@ -176,7 +210,7 @@ impl<'a> ClusterTarget<'a> {
         if self.pass.is_restore || (self.options.is_checksum && !self.pass.is_removal) {
             compare_content(self.client, self.pass, &entries, &source, &there, &mut target).await;
         }
-        let plan = self.planner.plan(&source, &target);
+        let plan = self.planner.plan(&source, &target)?;
         let (mut changes, mut outdated) = (Vec::new(), Vec::new());
         for (at, (entry, (change, same_name))) in entries.into_iter().zip(plan.changes).enumerate() {
             let same_name = same_name.map(|there_at| (&there[there_at].0, &target[there_at]));
@@ -217,7 +251,7 @@ impl<'a> ClusterTarget<'a> {
         let path = directory.below(&entry.name);
         directory.is_changed |= matches!(change, EntryChange::Copy(_) | EntryChange::Link(_));
         if let (NewKind::Directory, Some(slot)) = (&source.inode.kind, entry.slot) {
-            self.enter(slot, path.clone(), source, change, target);
+            self.enter(slot, &path, source, change, target)?;
         }
         match (change, target) {
             (EntryChange::Copy(_) | EntryChange::Link(_), _) => {
@@ -274,24 +308,44 @@ impl<'a> ClusterTarget<'a> {
     fn enter(
         &mut self,
         slot: usize,
-        path: PathBuf,
+        path: &Path,
         source: &ListedEntry,
         change: EntryChange,
         target: Option<(&DirEntry, &ListedEntry)>,
-    ) {
+    ) -> Result<()> {
         let kept = target.filter(|_| matches!(change, EntryChange::Keep | EntryChange::SetAttributes));
+        self.below.push(&WaitingDirectory {
+            slot,
+            path: path.as_os_str().as_bytes().to_vec(),
+            ino: kept.map(|(there, _)| there.attr.ino),
+            attributes: kept.map(|(there, _)| self.attribute_change(source, there)).unwrap_or_default(),
+            is_changed: change == EntryChange::SetAttributes,
+        })
+    }
+
+    /// Makes the subdirectories of one directory the next ones to compare.
+    fn compare_next(&mut self, mut siblings: ScratchList<WaitingDirectory>) -> Result<()> {
         let namespace = self.client.namespace();
-        let (ino, target, attributes) = match kept {
-            Some((there, _)) => {
-                let (ino, pages) = (there.attr.ino, namespace.list(there.attr.ino));
-                let pages = if self.options.is_checksum { pages.with_extents() } else { pages };
-                (Some(ino), DirectoryReader::new(namespace, pages), self.attribute_change(source, there))
-            }
-            None => (None, DirectoryReader::of(None), AttrChange::default()),
-        };
-        let is_changed = change == EntryChange::SetAttributes;
-        let unreadable = HashSet::new();
-        self.below.push(ComparedDirectory { slot, path, ino, target, attributes, is_changed, unreadable });
+        let first = siblings.take_front(SUBDIRECTORIES_MAX)?;
+        let mut later = Some(siblings);
+        for WaitingDirectory { slot, path, ino, attributes, is_changed } in first.into_iter().rev() {
+            let target = match ino.map(|ino| namespace.list(ino)) {
+                Some(pages) if self.options.is_checksum => DirectoryReader::new(namespace, pages.with_extents()),
+                Some(pages) => DirectoryReader::new(namespace, pages),
+                None => DirectoryReader::of(None),
+            };
+            self.directories.push(ComparedDirectory {
+                slot,
+                path: OsStr::from_bytes(&path).into(),
+                ino,
+                target,
+                attributes,
+                is_changed,
+                unreadable: HashSet::new(),
+                later: later.take(),
+            });
+        }
+        Ok(())
     }
 
     /// The attributes that an entry of the target gets from its source. Mode bits that are not copied stay.
@@ -327,14 +381,16 @@ impl<'a> ClusterTarget<'a> {
     async fn end_directory(&mut self, slot: usize, is_listed: bool) -> Result<()> {
         let directory = self.directories.pop();
         let directory = directory.filter(|directory| directory.slot == slot);
-        let Some(ComparedDirectory { path, ino, attributes, is_changed, .. }) = directory else {
+        let Some(ComparedDirectory { path, ino, attributes, is_changed, later, .. }) = directory else {
             unreachable!("the walk enters directories in the order in which it finds them");
         };
         // The root of the cluster belongs to all its users.
         if is_changed && is_listed && !self.options.is_dry_run && ino.is_some_and(|ino| ino != InodeId::ROOT) {
             self.pass_on(WalkEvent::Attributes(self.source.join(path), slot, attributes)).await?;
         }
-        self.directories.extend(self.below.drain(..).rev());
+        self.compare_next(later.unwrap_or_default())?;
+        let below = std::mem::take(&mut self.below);
+        self.compare_next(below)?;
         self.directories.iter_mut().rev().take(LISTINGS_MAX).for_each(|directory| directory.target.start());
         Ok(())
     }

@@ -45,15 +45,15 @@ impl DirectoryReader {
         }
     }
 
-    /// Returns the next entries up to the one with this name, or all.
+    /// Returns the next entries up to the one with this name, or all, but at most `count_max`.
     ///
     /// # Errors
     /// Errors of metadata.
-    pub async fn take_through(&mut self, last: Option<&Name>) -> Result<Vec<EntryWithXattrs>> {
+    pub async fn take_through(&mut self, last: Option<&Name>, count_max: usize) -> Result<Vec<EntryWithXattrs>> {
         let mut taken = Vec::new();
         loop {
             while let Some((entry, _)) = self.entries.front() {
-                if last.is_some_and(|last| entry.name > *last) {
+                if taken.len() == count_max || last.is_some_and(|last| entry.name > *last) {
                     return Ok(taken);
                 }
                 taken.extend(self.entries.pop_front());

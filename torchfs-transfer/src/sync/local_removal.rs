@@ -2,6 +2,7 @@
 
 use crate::exclusions::Exclusions;
 use crate::local_tree::{LocalTree, make_writable, open_directory};
+use crate::scratch::SortedItems;
 use crate::walk::sorted_names;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
@@ -10,6 +11,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use torchfs_core::meta::Name;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result};
 
 /// Removes entries below the target of a sync.
@@ -37,8 +39,22 @@ impl LocalRemoval {
             false => Err(Error::new(ErrorKind::NotPermitted, "another file system is mounted there: exclude it")),
         };
         check_mount(self.tree.locate(path)?.0.as_fd()).context(|| format!("remove {}", path.display()))?;
-        let (mut found, mut directories, mut removed) = (vec![path.to_owned()], Vec::new(), 0);
-        while let Some(path) = found.pop() {
+        let mut top = Some(path.to_owned());
+        let mut entered: Vec<(PathBuf, SortedItems<Name>)> = Vec::new();
+        let mut removed = 0;
+        loop {
+            let path = match (top.take(), entered.last_mut()) {
+                (Some(top), _) => top,
+                (None, None) => return Ok(removed),
+                (None, Some((directory, names))) => {
+                    let Some(name) = names.pop()? else {
+                        removed += self.remove_directory(directory)?;
+                        entered.pop();
+                        continue;
+                    };
+                    directory.join(OsStr::from_bytes(name.as_bytes()))
+                }
+            };
             self.tree.check_not_given_up()?;
             let what = || format!("remove {}", path.display());
             let (above, name) = self.tree.locate(&path)?;
@@ -57,8 +73,7 @@ impl LocalRemoval {
                     make_writable(&directory);
                 }
                 let names = sorted_names(&directory, &path)?;
-                found.extend(names.iter().map(|name| path.join(OsStr::from_bytes(name.as_bytes()))));
-                directories.push(path);
+                entered.push((path, names));
                 continue;
             }
             if !self.is_dry_run {
@@ -66,8 +81,6 @@ impl LocalRemoval {
             }
             removed += 1;
         }
-        // Directories were found before those below them.
-        directories.iter().rev().try_fold(removed, |removed, path| Ok(removed + self.remove_directory(path)?))
     }
 
     fn remove_directory(&self, path: &Path) -> Result<u64> {

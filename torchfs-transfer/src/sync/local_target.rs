@@ -12,6 +12,7 @@ use crate::cluster_page::{PageWithXattrs, listed};
 use crate::local_file::{FileMetadata, LocalFile, NewDirectory, update_file};
 use crate::local_tree::{FileId, LocalTree, make_writable};
 use crate::options::ExistingPermissions;
+use crate::scratch::SortedItems;
 use crate::tasks::blocking;
 use crate::walk::{LocalEntry, describe_entries, sorted_names};
 use std::collections::HashSet;
@@ -23,6 +24,9 @@ use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Name, NewKind};
 use torchfs_core::{Client, Error, InodeId, Result};
 
+/// Local entries that are compared with one page. Tests have less, so that their small directories need several.
+const LOCAL_ENTRIES_MAX: usize = if cfg!(test) { 64 } else { 8192 };
+
 /// The names of a local directory that were not compared yet.
 #[derive(Debug)]
 pub enum LocalNames {
@@ -30,8 +34,8 @@ pub enum LocalNames {
     Nothing,
     /// It was not read yet.
     Unread,
-    /// The names after those of the last page, sorted.
-    Rest(Vec<Name>),
+    /// The names after those of the last page.
+    Rest(Box<SortedItems<Name>>),
 }
 
 /// Reads the local entries that belong to a page of the cluster.
@@ -43,30 +47,43 @@ pub struct LocalReader {
 }
 
 impl LocalReader {
-    /// Describes the entries up to the last one of the page, and leaves the others in `names`.
+    /// Describes the entries up to the last one of the page, and leaves the others in `names`. If they are too
+    /// many, it shortens the page, and also returns the name after which the next page must begin.
     ///
     /// # Errors
     /// Errors of the operating system.
-    pub async fn read(&self, path: &Path, names: &mut LocalNames, page: &PageWithXattrs) -> Result<Vec<LocalEntry>> {
+    pub async fn read(
+        &self,
+        path: &Path,
+        names: &mut LocalNames,
+        page: &mut PageWithXattrs,
+    ) -> Result<(Vec<LocalEntry>, Option<Name>)> {
         let last = page.listing.entries.last().filter(|_| page.listing.more).map(|last| last.name.clone());
         let (tree, directory) = (Arc::clone(&self.tree), path.to_owned());
         let unread = std::mem::replace(names, LocalNames::Nothing);
         let read = blocking(move || {
-            let mut names = match unread {
-                LocalNames::Nothing => return Ok((Vec::new(), LocalNames::Nothing)),
-                LocalNames::Unread => sorted_names(&tree.open_directory(&directory)?, &directory)?,
+            let mut rest = match unread {
+                LocalNames::Nothing => return Ok((Vec::new(), None, LocalNames::Nothing)),
+                LocalNames::Unread => Box::new(sorted_names(&tree.open_directory(&directory)?, &directory)?),
                 LocalNames::Rest(names) => names,
             };
-            let end = last.map_or(names.len(), |last| names.partition_point(|name| *name <= last));
-            let rest = names.split_off(end);
-            Ok::<_, Error>((describe_entries(&tree, &directory, names)?, LocalNames::Rest(rest)))
+            let is_on_page = |name: &Name| last.as_ref().is_none_or(|last| name <= last);
+            let mut names = Vec::new();
+            while names.len() < LOCAL_ENTRIES_MAX && rest.peek().is_some_and(is_on_page) {
+                names.extend(rest.pop()?);
+            }
+            let early_end = names.last().filter(|_| rest.peek().is_some_and(is_on_page)).cloned();
+            Ok::<_, Error>((describe_entries(&tree, &directory, names)?, early_end, LocalNames::Rest(rest)))
         });
-        let (mut entries, rest) = read.await??;
+        let (mut entries, early_end, rest) = read.await??;
         *names = rest;
+        if let Some(end) = &early_end {
+            page.listing.entries.retain(|entry| entry.name <= *end);
+        }
         if let Some(client) = &self.content {
             read_content(client, path, page, &mut entries).await;
         }
-        Ok(entries)
+        Ok((entries, early_end))
     }
 }
 
@@ -259,7 +276,7 @@ impl LocalTarget {
         let listings = source.iter().map(|entry| self.listed(entry, page));
         let listings = listings.collect::<Result<Vec<ListedEntry>>>()?;
         let there: Vec<ListedEntry> = local.iter().map(|entry| entry.listed.clone()).collect();
-        let plan = self.planner.plan(&listings, &there);
+        let plan = self.planner.plan(&listings, &there)?;
         for ((entry, listed), (change, at)) in source.into_iter().zip(&listings).zip(plan.changes) {
             let (path, there) = (below(directory, &entry.name), at.map(|at| &local[at]));
             if self.apply(path, &entry, listed, change, there, &mut changes) {

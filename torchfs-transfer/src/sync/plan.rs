@@ -1,9 +1,10 @@
-//! [`SyncPlanner`]: decides what a sync changes in a directory, from the listings of its source and its target. It does
-//! no I/O, and works in both directions.
+//! [`SyncPlanner`]: decides what a sync changes in a directory, from the listings of its source and its target. It reads
+//! neither of them itself, and works in both directions.
 
 use crate::local_tree::FileId;
+use crate::scratch::ScratchTable;
 use crate::xattr::Xattrs;
-use std::collections::{HashMap, HashSet};
+use torchfs_core::Result;
 use torchfs_core::meta::{Name, NewInode, NewKind};
 
 /// An entry of a directory, reduced to what a sync compares.
@@ -100,19 +101,19 @@ pub struct ComparedAttributes {
 pub struct SyncPlanner {
     compared: ComparedAttributes,
     /// Files of the source with several names. Each has the inode that stays in the target, if that has several names.
-    sources: HashMap<FileId, Option<FileId>>,
+    sources: ScratchTable<FileId, Option<FileId>>,
     /// Inodes of the target with several names that belong to a file of the source.
-    taken: HashSet<FileId>,
+    taken: ScratchTable<FileId, ()>,
 }
 
 impl SyncPlanner {
     pub fn new(compared: ComparedAttributes) -> Self {
-        SyncPlanner { compared, sources: HashMap::new(), taken: HashSet::new() }
+        SyncPlanner { compared, sources: ScratchTable::default(), taken: ScratchTable::default() }
     }
 
     /// Plans the changes for two listings of the same directory, or of the same range of its names. Both are sorted by
     /// name.
-    pub fn plan(&mut self, source: &[ListedEntry], target: &[ListedEntry]) -> DirectoryPlan {
+    pub fn plan(&mut self, source: &[ListedEntry], target: &[ListedEntry]) -> Result<DirectoryPlan> {
         let mut plan = DirectoryPlan::default();
         let mut next = 0;
         for entry in source {
@@ -122,19 +123,22 @@ impl SyncPlanner {
             }
             let same_name = target.get(next).filter(|there| there.name == entry.name).map(|_| next);
             next += usize::from(same_name.is_some());
-            plan.changes.push((self.change(entry, same_name.map(|at| &target[at])), same_name));
+            plan.changes.push((self.change(entry, same_name.map(|at| &target[at]))?, same_name));
         }
         plan.extra.extend(next..target.len());
-        plan
+        Ok(plan)
     }
 
-    fn change(&mut self, source: &ListedEntry, target: Option<&ListedEntry>) -> EntryChange {
+    fn change(&mut self, source: &ListedEntry, target: Option<&ListedEntry>) -> Result<EntryChange> {
         let replaced = ReplacedEntry::of(source, target);
-        if let Some(first) = source.linked.and_then(|file| self.sources.get(&file)) {
-            let is_linked = first.is_some() && target.is_some_and(|target| target.linked == *first);
-            return if is_linked { EntryChange::Keep } else { EntryChange::Link(replaced) };
+        if let Some(file) = &source.linked
+            && let Some(first) = self.sources.get(file)?
+        {
+            let is_linked = first.is_some() && target.is_some_and(|target| target.linked == first);
+            return Ok(if is_linked { EntryChange::Keep } else { EntryChange::Link(replaced) });
         }
-        let change = match target.filter(|target| self.has_content(source, target)) {
+        let is_taken = target.and_then(|target| target.linked).map_or(Ok(false), |file| self.taken.contains(&file))?;
+        let change = match target.filter(|target| !is_taken && Self::has_content(source, target)) {
             None => EntryChange::Copy(replaced),
             Some(target) if self.has_attributes(source, target) => EntryChange::Keep,
             // Other names of the inode may be outside this tree.
@@ -143,20 +147,21 @@ impl SyncPlanner {
             Some(_) => EntryChange::Copy(replaced),
         };
         let kept = target.filter(|_| change == EntryChange::Keep).and_then(|target| target.linked);
-        self.taken.extend(kept);
-        if let Some(file) = source.linked {
-            self.sources.insert(file, kept);
+        if let Some(file) = &kept {
+            self.taken.insert(file, &())?;
         }
-        change
+        if let Some(file) = source.linked {
+            self.sources.insert(&file, &kept)?;
+        }
+        Ok(change)
     }
 
-    fn has_content(&self, source: &ListedEntry, target: &ListedEntry) -> bool {
-        let is_taken = target.linked.is_some_and(|file| self.taken.contains(&file));
+    fn has_content(source: &ListedEntry, target: &ListedEntry) -> bool {
         let is_same = match target.has_source_content {
             Some(is_same) => is_same,
             None => source.inode.mtime == target.inode.mtime && source.size.is_some() && source.size == target.size,
         };
-        source.inode.kind == target.inode.kind && !is_taken && (source.inode.kind != NewKind::File || is_same)
+        source.inode.kind == target.inode.kind && (source.inode.kind != NewKind::File || is_same)
     }
 
     fn has_attributes(&self, source: &ListedEntry, target: &ListedEntry) -> bool {

@@ -144,7 +144,7 @@ proptest! {
     #[ignore = "long tier"]
     fn a_plan_makes_the_target_equal_to_the_source(source in directory(), target in directory(), deletes: bool) {
         let mut changed = target.clone();
-        let plan = SyncPlanner::new(COMPARED).plan(&source.listing(), &target.listing());
+        let plan = SyncPlanner::new(COMPARED).plan(&source.listing(), &target.listing()).unwrap();
         changed.apply(&source, &plan, deletes);
         let kept: Vec<&String> = target.names.keys().filter(|name| !source.names.contains_key(*name)).collect();
         if deletes {
@@ -156,7 +156,7 @@ proptest! {
         for (name, ino) in &source.names {
             prop_assert_eq!(&changed.inodes[&changed.names[name]], &source.inodes[ino]);
         }
-        let again = SyncPlanner::new(COMPARED).plan(&source.listing(), &changed.listing());
+        let again = SyncPlanner::new(COMPARED).plan(&source.listing(), &changed.listing()).unwrap();
         prop_assert_eq!(changed.apply(&source, &again, deletes), 0, "the second run changes nothing");
     }
 }
@@ -172,7 +172,7 @@ fn read_content_counts_more_than_the_time() {
     let plan = |target_mtime, has_source_content| {
         let mut target = listing(target_mtime);
         target[0].has_source_content = has_source_content;
-        SyncPlanner::new(COMPARED).plan(&listing(1), &target).changes[0].0
+        SyncPlanner::new(COMPARED).plan(&listing(1), &target).unwrap().changes[0].0
     };
     assert_eq!(plan(1, None), EntryChange::Keep);
     assert_eq!(plan(2, None), EntryChange::Copy(ReplacedEntry::Content));

@@ -158,6 +158,50 @@ async fn an_interrupted_sync_is_continued() {
 }
 
 #[tokio::test]
+async fn directories_of_any_size_are_compared_in_bounded_steps() {
+    let fixture = SyncFixture::new().await;
+    let source = fixture.path("source");
+    let mut random = StdRng::seed_from_u64(1);
+    let mut present = std::collections::BTreeSet::new();
+    // The target has many names before, between and behind those of the source, and then nothing else.
+    for (numbers, percent) in [(0..400, 90), (130..260, 5), (0..400, 60), (0..0, 0)] {
+        let wanted = numbers.filter(|_| random.random_ratio(percent, 100)).collect();
+        let mut expected = [0; 5];
+        for number in present.symmetric_difference(&wanted) {
+            let path = source.join(format!("{number:03}"));
+            match (wanted.contains(number), number % 20 == 0) {
+                (true, true) => fs::create_dir_all(path.join("below")).expect("makes directories"),
+                (true, false) => write(path, ""),
+                (false, true) => fs::remove_dir_all(path).expect("removes"),
+                (false, false) => fs::remove_file(path).expect("removes"),
+            }
+            let is_directory = number % 20 == 0;
+            expected[if wanted.contains(number) { usize::from(is_directory) } else { 4 }] +=
+                1 + u64::from(is_directory);
+        }
+        for report in [fixture.up(&exact_sync()).await, fixture.down(&exact_sync()).await] {
+            let [files, directories, others, _, deleted] = changes(&report);
+            assert_eq!([files, directories, others, 0, deleted], expected, "{report:?}");
+        }
+        fixture.check(&exact_sync()).await;
+        present = wanted;
+    }
+}
+
+#[tokio::test]
+async fn hard_links_are_found_when_their_tables_are_on_the_disk() {
+    let fixture = SyncFixture::new().await;
+    let source = fixture.path("source");
+    for number in 0..70 {
+        write(source.join(format!("a{number}")), bytes(number, 10));
+        fs::hard_link(source.join(format!("a{number}")), source.join(format!("b{number}"))).expect("links");
+    }
+    fixture.check(&exact_sync()).await;
+    let copy = sync_within_cluster(&fixture.rig.client, "/a/tree", "/copy", exact_sync()).await.expect("syncs");
+    assert_eq!((copy.copied.files, copy.copied.others), (70, 70));
+}
+
+#[tokio::test]
 async fn without_delete_the_target_keeps_its_other_files() {
     let fixture = SyncFixture::new().await;
     let source = fixture.path("source");

@@ -2,8 +2,9 @@
 
 use super::TreeUpload;
 use crate::compact::recode_entries;
+use crate::scratch::ScratchTable;
 use crate::walk::{EntryContent, InodeSlot, SourceEntry, WalkEvent};
-use std::collections::HashMap;
+use serde::{Deserialize, Serialize};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FileKind, Name, NewKind};
 use torchfs_core::stripe::StripePacker;
@@ -14,12 +15,12 @@ const WEAKER_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct TreeCodes {
-    directories: HashMap<InodeSlot, DirectoryCode>,
+    directories: ScratchTable<InodeSlot, DirectoryCode>,
     /// Files that are made of stripes with less parity than the present code.
     weaker: Vec<(InodeSlot, Name)>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct DirectoryCode {
     profile: Profile,
     /// The directory, if it had subdirectories before the copy.
@@ -32,8 +33,7 @@ impl TreeUpload<'_> {
         let WalkEvent::Entry(entry) = found else { return Ok(()) };
         if let (NewKind::Directory, Some(slot)) = (&entry.inode.kind, entry.slot) {
             let code = Box::pin(self.code_of_directory(entry)).await?;
-            self.codes.directories.insert(slot, code);
-            return Ok(());
+            return self.codes.directories.insert(&slot, &code);
         }
         let stripes = match &entry.what {
             EntryContent::Plain | EntryContent::LinkTo(_) | EntryContent::Lazy(_) => return Ok(()),
@@ -76,13 +76,14 @@ impl TreeUpload<'_> {
     }
 
     async fn code_in(&mut self, directory: InodeSlot) -> Result<DirectoryCode> {
-        let code = match (self.codes.directories.get(&directory), self.ops.known(directory)) {
-            (Some(code), _) => return Ok(*code),
+        let code = match (self.codes.directories.get(&directory)?, self.ops.known(directory)) {
+            (Some(code), _) => return Ok(code),
             (None, Some(ino)) => Box::pin(self.ask_for_code(ino)).await?,
             // It has failed, which its entries will report.
             (None, None) => DirectoryCode { profile: self.profile, to_search: None },
         };
-        Ok(*self.codes.directories.entry(directory).or_insert(code))
+        self.codes.directories.insert(&directory, &code)?;
+        Ok(code)
     }
 
     /// A directory that was removed meanwhile fails its entries later.

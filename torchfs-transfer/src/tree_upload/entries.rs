@@ -6,18 +6,19 @@ use crate::op_queue::{CopySource, OpKind, PendingOp, only_mtime};
 use crate::options::ExistingPermissions;
 use crate::source::FileItem;
 use crate::walk::{EntryContent, InodeSlot, SharedContent, SourceEntry, WalkEvent};
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
-use torchfs_core::meta::{ContentChange, IfExists, NewKind, OriginObject};
-use torchfs_core::{Error, InodeId};
+use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OriginObject};
+use torchfs_core::{Error, InodeId, Result};
 
 /// Sources in the cluster that one task locates, and their bytes. Small lazy files among them fill stripes together.
 const LOCATED_FILES_MAX: usize = 1024;
 const LOCATED_BYTES_MAX: u64 = 64 << 20;
 
 impl TreeUpload<'_> {
-    pub(super) fn add_found(&mut self, found: WalkEvent) {
+    pub(super) fn add_found(&mut self, found: WalkEvent) -> Result<()> {
         match found {
             WalkEvent::Failed(path, error) => self.report.failed.push((path, error)),
             WalkEvent::DirectoryEnd { .. } | WalkEvent::Omitted(_) => {}
@@ -26,7 +27,7 @@ impl TreeUpload<'_> {
                 let failed = self.ops.resolve_slot(slot, ino);
                 self.report_failed(failed);
             }
-            WalkEvent::Attributes(path, slot, change) => self.directories.push((path, slot, change)),
+            WalkEvent::Attributes(path, slot, change) => self.set_at_end(&path, slot, change)?,
             WalkEvent::Skipped(entry, error) => self.skip(*entry, error),
             WalkEvent::Entry(entry) => match FileItem::new(entry, 0) {
                 Ok(item) => {
@@ -39,22 +40,27 @@ impl TreeUpload<'_> {
                         self.options.progress.files_total.fetch_add(1, Relaxed);
                         self.tasks.push_back(UploadTask::Stream(entry, file));
                     }
-                    _ => self.add_plain(*entry),
+                    _ => self.add_plain(*entry)?,
                 },
             },
         }
+        Ok(())
     }
 
-    fn add_plain(&mut self, mut entry: SourceEntry) {
+    fn set_at_end(&mut self, path: &Path, directory: InodeSlot, change: AttrChange) -> Result<()> {
+        self.directories.push(&(path.as_os_str().as_bytes().to_vec(), directory, change))
+    }
+
+    fn add_plain(&mut self, mut entry: SourceEntry) -> Result<()> {
         if let (NewKind::Directory, Some(slot)) = (&entry.inode.kind, entry.slot) {
             if self.existing_target != Some(InodeId::ROOT) && entry.inode.mtime.is_some() {
-                self.directories.push((entry.path.clone(), slot, only_mtime(&entry.inode)));
+                self.set_at_end(&entry.path, slot, only_mtime(&entry.inode))?;
             }
             if let Some(ino) = self.existing_target.take() {
                 self.report.directories += 1;
                 let waited = self.ops.resolve_slot(slot, ino);
                 assert!(waited.is_empty(), "nothing waits for the first directory");
-                return;
+                return Ok(());
             }
         }
         match std::mem::replace(&mut entry.what, EntryContent::Plain) {
@@ -76,6 +82,7 @@ impl TreeUpload<'_> {
             EntryContent::Shared(content) => self.create_shared(entry, *content),
             _ => self.create(entry, None),
         }
+        Ok(())
     }
 
     pub(super) fn create_file(&mut self, item: FileItem, written: WrittenContent) {

@@ -1,7 +1,7 @@
 //! Cuts and packs files into stripes, starts their tasks, and creates each file when its stripes are stored.
 
 use super::task::{UploadResult, UploadTask, work};
-use super::{LargeUpload, TreeUpload};
+use super::{LargeUpload, STRIPE_FILES_MAX, TreeUpload};
 use crate::source::{FileItem, PackedData, StripeSplitter};
 use crate::tasks::stripes_in_flight;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ impl TreeUpload<'_> {
         if bytes == 0 {
             self.create_file(item, WrittenContent::default());
         } else if bytes <= PACK_BYTES_MAX && item.content.data.len() <= PACKED_PIECES_MAX {
-            self.tasks.extend(self.packer.push(item, bytes as u32).map(UploadTask::Pack));
+            self.pack(item, bytes as u32);
         } else {
             self.large_seen += 1;
             let cutter = StripeSplitter::new(item.content.data.clone(), content_bytes_per_stripe(self.profile));
@@ -28,6 +28,18 @@ impl TreeUpload<'_> {
             let large = LargeUpload { item, all_cut: false, in_flight: 0, written, bad: None };
             self.large.insert(self.large_seen, large);
             self.cutting.push_back((self.large_seen, cutter));
+        }
+    }
+
+    fn pack(&mut self, item: FileItem, bytes: u32) {
+        if let Some(full) = self.packer.push(item, bytes) {
+            self.tasks.push_back(UploadTask::Pack(full));
+            self.packer_files = 0;
+        }
+        self.packer_files += 1;
+        self.unstored_files += 1;
+        if self.packer_files == STRIPE_FILES_MAX {
+            self.flush_packers();
         }
     }
 
@@ -121,6 +133,7 @@ impl TreeUpload<'_> {
     }
 
     fn finish_pack(&mut self, read: PackedData, stripe: Option<Stripe>) {
+        self.unstored_files -= read.whole.len() + read.bad.len();
         for (item, at) in read.whole {
             let Some(stripe) = &stripe else { unreachable!("a stripe with whole files in it was written") };
             self.count_sent(item.content.data_bytes());
