@@ -9,7 +9,7 @@ use std::ops::AddAssign;
 #[non_exhaustive]
 pub struct TrafficStats {
     /// Bytes that connections to storage nodes delivered: with Merkle proofs and messages, and with answers that came
-    /// too late. The headers of TCP, IP and TLS are not included.
+    /// too late. The headers of TCP, IP and TLS are not included. Without a cluster, the bytes from the bucket.
     pub received_bytes: u64,
     /// Bytes of files that readers got, from the network or from a cache.
     pub used_bytes: u64,

@@ -86,7 +86,7 @@ pub const UNMOUNT_PATIENCE: Duration = Duration::from_secs(60);
 /// Options of a mount.
 #[derive(Clone, Debug)]
 pub struct MountOptions {
-    /// Source in /proc/mounts, usually the cluster.
+    /// Source in /proc/mounts, usually the cluster. With a URL, the kernel reads less ahead.
     pub source: String,
     /// Read-only for as long as the mount lasts. The kernel then caches names, attributes and pages until another
     /// client changes them.
@@ -213,6 +213,9 @@ fn start(
         has_local_locks: options.local_locks,
         kept,
     }));
+    if torchfs_core::config::mount_table::is_bucket_source(&options.source) {
+        volume.kernel.readahead.limit_for_bucket();
+    }
     let start_control = |dir| ControlMount::start(dir, volume.clone(), tasks.clone(), &options, devices.as_deref_mut());
     let control = volume.control_dir.as_deref().map(start_control).transpose()?;
     let mode = if options.read_only { AdapterMode::FilesWithoutOpen } else { AdapterMode::Files };

@@ -17,7 +17,7 @@ use crate::config::addrs::metadata_addrs;
 use crate::config::cache_dir::{directory_name, temporary_root};
 use crate::config::job::{GROUP_SIZE_VARIABLE, JobSettings};
 use crate::config::units::MemorySize;
-use crate::content::{Access, FillPolicy, OriginParts, RangeReader};
+use crate::content::{Access, FillPolicy, OriginParts, OriginSettings, RangeReader};
 use crate::erasure::{ChosenCodes, ErasureCode};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::group::GroupLink;
@@ -74,7 +74,8 @@ pub struct ClientBuilder {
     kind: Option<PeerKind>,
     is_unlisted: bool,
     is_without_metadata_cache: bool,
-    origin_access: Access,
+    origins: OriginSettings,
+    is_without_filling: bool,
 }
 
 impl ClientBuilder {
@@ -324,8 +325,24 @@ impl ClientBuilder {
     #[cfg(feature = "client")]
     #[must_use]
     pub fn origin_access(mut self, access: Access) -> Self {
-        self.origin_access = access;
+        self.origins.access = access;
         self
+    }
+
+    /// Keeps reads from storing lazily imported files in the cluster. The client then fetches only the bytes that it
+    /// reads, and keeps them only in its cache. Copies and [`Client::fill_tree`] still store files.
+    #[must_use]
+    pub fn without_filling(mut self) -> Self {
+        self.is_without_filling = true;
+        self
+    }
+
+    /// The files are the listing of one URL, and there are no storage nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_bucket_listing(mut self) -> Self {
+        self.origins.is_bucket_listing = true;
+        self.without_filling()
     }
 
     /// Connects. The client prefetches with tasks on the present runtime, so that must run as long as it is used.
@@ -436,8 +453,11 @@ impl ClientBuilder {
             let read_buffer_bytes = chosen.unwrap_or(memory.share_bytes(MemoryUse::ReadBuffers));
             let stripes = StripeIo::within(memory, self.codes, namespace.session().clone(), stores);
             let catalogs = Arc::<Catalogs>::default();
-            let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
-            let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy, memory);
+            let fill_policy = match connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy) {
+                FillPolicy::Store if self.is_without_filling => FillPolicy::OnRequest,
+                permitted => permitted,
+            };
+            let (origins, fetched) = OriginParts::new(namespace.clone(), self.origins, fill_policy, memory);
             let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
             let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let (cache, recovery, pins) = match self.cache {

@@ -78,7 +78,9 @@ impl Client {
     /// What this client has received from storage nodes, and what its readers have got.
     #[must_use]
     pub fn traffic(&self) -> TrafficStats {
-        self.inner.stripes.traffic()
+        let mut traffic = self.inner.stripes.traffic();
+        traffic.received_bytes += self.content().origins().bucket_bytes();
+        traffic
     }
 
     /// What this client has fetched from the origins of lazy imports, and stored of it.

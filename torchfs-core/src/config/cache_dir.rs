@@ -29,6 +29,17 @@ pub fn cache_dir(mountpoint: &Path) -> Result<PathBuf> {
     Ok(chosen_root().map_or_else(cache_root, Ok)?.join(directory_name(mountpoint)))
 }
 
+/// Where the mount of a bucket has its names and its cache. Mounts that share a cache directory share none of that.
+#[doc(hidden)]
+#[must_use]
+pub fn bucket_dir(cache_dir: &Path, mountpoint: &Path) -> PathBuf {
+    let name = directory_name(mountpoint);
+    // A default cache directory has that name already.
+    let suffix = if cache_dir.ends_with(&name) { "" } else { &name };
+    // Earlier releases would refuse a new name in the cache directory itself.
+    cache_dir.join("mounts").join(format!("bucket{suffix}"))
+}
+
 /// The caches below [`temporary_root`] and `$TORCHFS_CACHE_DIR`. Other programs may use that directory too.
 pub(super) fn chosen_cache_dirs() -> Result<Vec<PathBuf>> {
     let mut dirs = chosen_root().map_or(Ok(Vec::new()), |root| private_dir::list(&root))?;

@@ -2,7 +2,7 @@
 
 use super::addrs::metadata_addrs;
 use super::local_path::path_without_links;
-use super::mount_table::{MountedDirectory, mount_of};
+use super::mount_table::{MountedDirectory, mount_of, require_cluster};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
 use crate::messages::hinted;
 use crate::remote_path::RemotePath;
@@ -44,7 +44,7 @@ pub fn url_path(given: &OsStr) -> Option<RemotePath> {
 /// - A path that begins with `//` or is a [URL](url_path) is always a path in TorchFS.
 ///
 /// # Errors
-/// `InvalidInput` if the path is in no TorchFS; errors of the mount.
+/// `InvalidInput` if the path is in no cluster, as on a mounted bucket; errors of the mount.
 pub fn locate(given: &OsStr) -> Result<LocatedPath> {
     if let Some(path) = url_path(given) {
         return Ok(LocatedPath { path, mount: None });
@@ -58,6 +58,7 @@ pub fn locate(given: &OsStr) -> Result<LocatedPath> {
         return Err(invalid("a path is empty".to_owned()));
     }
     let real = path_without_links(local).io(|| "find it").context(|| &shown)?;
+    require_cluster(&real)?;
     match mount_of(&real)? {
         Some(mount) => {
             let path = RemotePath::from_bytes(mount.path_in_cluster(&real)).with_trailing_slash(bytes.ends_with(b"/"));

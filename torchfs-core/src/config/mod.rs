@@ -34,6 +34,8 @@ mod unsaved_writes;
 
 pub use crate::security::Keyring;
 pub use addrs::{metadata_addrs, named_addrs};
+#[doc(hidden)]
+pub use cache_dir::bucket_dir;
 pub use cache_dir::{cache_dir, cache_root};
 pub use clusters::{answers, known_cluster, make_default};
 pub use located_path::{LocatedPath, locate, url_path};

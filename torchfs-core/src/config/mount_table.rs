@@ -1,6 +1,8 @@
 //! The mounts of this machine, from proc_pid_mountinfo(5).
 
-use crate::error::{IoContext, Result};
+use crate::error::{Error, ErrorKind, IoContext, Result};
+use crate::messages::hinted;
+use crate::text::printable;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -46,6 +48,10 @@ impl MountInfo {
         self.kind == TYPE || (self.kind.as_str(), self.source.as_slice()) == OLD_TYPE_AND_SOURCE
     }
 
+    fn bucket_url(&self) -> Option<String> {
+        Some(printable(&self.source)).filter(|source| self.is_torchfs() && is_bucket_source(source))
+    }
+
     /// Whether both are mounts of one file system. Device numbers alone are used again after an unmount.
     pub fn is_same_file_system(&self, other: &MountInfo) -> bool {
         (&self.device, &self.kind, &self.source) == (&other.device, &other.kind, &other.source)
@@ -62,7 +68,7 @@ impl MountInfo {
 pub struct MountedDirectory {
     /// The mountpoint.
     pub point: PathBuf,
-    /// The metadata nodes that the mount was started with. Empty if unknown.
+    /// The metadata nodes that the mount was started with. Empty if unknown, and for the mount of a bucket.
     pub metadata_addrs: Vec<String>,
     /// The mounted directory, from the root of TorchFS.
     pub directory: Vec<u8>,
@@ -73,6 +79,9 @@ impl MountedDirectory {
     fn of(mount: MountInfo) -> Option<Self> {
         if !mount.is_torchfs() {
             return None;
+        }
+        if mount.bucket_url().is_some() {
+            return Some(MountedDirectory { point: mount.point, metadata_addrs: Vec::new(), directory: mount.root });
         }
         // The source is as in fstab(5): HOST:PORT,...:/PATH
         let end = mount.source.windows(2).position(|bytes| bytes == b":/").unwrap_or(mount.source.len());
@@ -134,6 +143,33 @@ pub fn mounted_directories() -> Result<Vec<MountedDirectory>> {
 /// If /proc/self/mountinfo cannot be read.
 pub fn mount_of(path: &Path) -> Result<Option<MountedDirectory>> {
     Ok(serving(mounts()?, path).and_then(MountedDirectory::of))
+}
+
+/// Whether the source of a mount is a URL. Metadata nodes have a port before their `:/`.
+#[must_use]
+pub fn is_bucket_source(source: &str) -> bool {
+    source.split_once("://").is_some_and(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+}
+
+/// The URL of the mounted bucket that serves an absolute path without links. The path itself is not accessed.
+///
+/// # Errors
+/// If /proc/self/mountinfo cannot be read.
+pub fn bucket_url_of(path: &Path) -> Result<Option<String>> {
+    Ok(serving(mounts()?, path).and_then(|mount| mount.bucket_url()))
+}
+
+/// Refuses a path on a mounted bucket, which must not be taken for a path in the default cluster.
+///
+/// # Errors
+/// `InvalidInput` if it is on one.
+pub fn require_cluster(path: &Path) -> Result<()> {
+    let Some(url) = bucket_url_of(path)? else { return Ok(()) };
+    let message =
+        format!("{} is on a mount of {url}, and this needs a cluster", printable(path.as_os_str().as_bytes()));
+    let hint =
+        "use ordinary programs and the patterns of the shell there; `torchfs import` brings objects into a cluster";
+    Err(hinted(Error::new(ErrorKind::InvalidInput, message), hint))
 }
 
 /// The innermost mount above a path. A later mount on the same directory hides an earlier one.
@@ -212,6 +248,8 @@ mod tests {
         assert_eq!(path_in("/", "a:1:/c", "/mnt").0, "/c");
         assert_eq!(path_in("/bound", "a:1:/c", "/mnt/x").0, "/c/bound/x", "a bind mount");
         assert_eq!(path_in("/", "torchfs", "/mnt/x"), ("/x".to_owned(), Vec::new()));
+        assert_eq!(path_in("/", "http://h:80/a", "/mnt/x"), ("/x".to_owned(), Vec::new()));
+        assert_eq!(path_in("/", "a:1://c", "/mnt").1, addrs(&["a:1"]), "is no URL");
     }
 
     #[test]

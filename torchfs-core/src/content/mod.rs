@@ -34,9 +34,9 @@ pub use location::FileRange;
 #[doc(hidden)]
 pub use location::ORIGIN_PART_BYTES;
 pub(crate) use location::{Location, OriginPart};
-pub(crate) use origin_objects::Access;
 #[cfg(feature = "client")]
 pub use origin_objects::origin_record;
+pub(crate) use origin_objects::{Access, OriginSettings};
 pub use origin_parts::OriginStats;
 pub(crate) use origin_parts::{CopiedPart, FetchedParts, FillMessage, FillPolicy, OriginParts, UnstoredPart};
 pub use reader::RangeReader;

@@ -38,11 +38,19 @@ fn with_place_of(mut own: Access, origin: Access) -> Access {
     own
 }
 
+/// How a client reaches origins.
+#[derive(Debug, Default)]
+pub(crate) struct OriginSettings {
+    pub access: Access,
+    /// The files are the listing of one URL, without a cluster. So errors suggest no import.
+    pub is_bucket_listing: bool,
+}
+
 /// The objects at all origins of a cluster.
 #[derive(Debug)]
 pub(super) struct OriginObjects {
     session: MetaSession,
-    access: Access,
+    settings: OriginSettings,
     records: Batcher<OriginObjectId, Option<OriginObject>>,
     /// All reads from one origin share its connections and its limit of requests.
     sources: Mutex<HashMap<OriginId, Arc<OnceCell<OriginSource>>>>,
@@ -54,10 +62,11 @@ struct OriginSource {
     objects: LazySource,
     /// The options of its import. If that was anonymous, no reader sends credentials.
     place: Arc<Access>,
+    is_bucket_listing: bool,
 }
 
 impl OriginObjects {
-    pub fn new(session: MetaSession, access: Access) -> Self {
+    pub fn new(session: MetaSession, settings: OriginSettings) -> Self {
         let asking = session.clone();
         // The queries have the deadline of the session.
         let records = Batcher::new(Duration::MAX, move |ids: Vec<OriginObjectId>| {
@@ -68,7 +77,11 @@ impl OriginObjects {
                 ids.iter().map(record).collect()
             }
         });
-        OriginObjects { session, access, records, sources: Mutex::default() }
+        OriginObjects { session, settings, records, sources: Mutex::default() }
+    }
+
+    pub fn is_bucket_listing(&self) -> bool {
+        self.settings.is_bucket_listing
     }
 
     /// The record of an object. `None` if no file needs the object any more.
@@ -103,11 +116,12 @@ impl OriginObjects {
             let record = self.session.origin(id).await?;
             let unknown = |error| Error::caused(ErrorKind::Protocol, format!("the options of {}", record.url), error);
             let place: Access = serde_json::from_str(&record.options).map_err(unknown)?;
-            let access = with_place_of(self.access.clone(), place.clone());
+            let access = with_place_of(self.settings.access.clone(), place.clone());
             let objects = ObjectSource::open(&ObjectUrl::parse(&record.url)?, &access);
             objects.map(|objects| OriginSource {
                 objects: LazySource::new(&objects, ORIGIN_PART_BYTES),
                 place: Arc::new(place),
+                is_bucket_listing: self.settings.is_bucket_listing,
             })
         };
         source.get_or_try_init(open).await.cloned()
@@ -129,6 +143,13 @@ impl OriginSource {
         let repeat = |flag| format!("repeat the import, such as `{command}{flag} DIR` if DIR has all of that URL");
         let reverts = "that also reverts files that were changed in TorchFS, which --dry-run lists";
         let (kind, remedy) = match error.kind() {
+            ErrorKind::Stale | ErrorKind::NotFound if self.is_bucket_listing => {
+                (ErrorKind::DataLoss, "mount or open its URL again, which lists the present objects".to_owned())
+            }
+            ErrorKind::PermissionDenied if self.is_bucket_listing => {
+                let remedy = "renew the file with the credentials, or mount or open its URL again with valid ones";
+                (ErrorKind::PermissionDenied, remedy.to_owned())
+            }
             ErrorKind::Stale | ErrorKind::NotFound => {
                 let repeat = repeat(if self.place.anonymous { " --anonymous" } else { "" });
                 (ErrorKind::DataLoss, format!("{repeat}, and with --delete for deleted objects; {reverts}"))

@@ -5,7 +5,7 @@
 
 use super::file_content::FileContent;
 use super::location::{FileRange, OriginPart};
-use super::origin_objects::{Access, OriginObjects};
+use super::origin_objects::{OriginObjects, OriginSettings};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -63,6 +63,8 @@ pub struct OriginStats {
 pub(crate) enum FillPolicy {
     /// It fetches whole parts, and stores them.
     Store,
+    /// It fetches only what is read, and stores only what a caller asks it to fill.
+    OnRequest,
     /// It fetches only what is read.
     ReadOnly,
 }
@@ -204,12 +206,12 @@ impl PartTable {
 impl OriginParts {
     pub fn new(
         namespace: Namespace,
-        access: Access,
+        settings: OriginSettings,
         policy: FillPolicy,
         budget: MemoryBudget,
     ) -> (Arc<Self>, FetchedParts) {
         let (queue, fetched) = mpsc::unbounded_channel();
-        let objects = OriginObjects::new(namespace.session().clone(), access);
+        let objects = OriginObjects::new(namespace.session().clone(), settings);
         let shared = Arc::new(PartFetcher { namespace, objects, queue, table: Arc::default() });
         let bytes = budget.share_bytes(MemoryUse::OriginParts);
         let (memory, window_bytes) = (Arc::new(Semaphore::new(bytes as usize)), bytes / WINDOW_PART);
@@ -226,10 +228,20 @@ impl OriginParts {
         self.shared.table.lock().stats
     }
 
+    /// The fetched bytes, if the origin takes the place of storage nodes.
+    pub fn bucket_bytes(&self) -> u64 {
+        if self.shared.objects.is_bucket_listing() { self.stats().fetched_bytes } else { 0 }
+    }
+
     /// The bytes that readers should keep requested. Zero while no origin is read.
     pub fn window_bytes(&self) -> u64 {
         let fetched_at = self.shared.table.lock().fetched_at;
         if fetched_at.is_some_and(|at| at.elapsed() < WINDOW_LIFETIME) { self.window_bytes } else { 0 }
+    }
+
+    /// The record of an object. `None` if no file needs the object any more.
+    pub async fn object(&self, id: OriginObjectId) -> Result<Option<OriginObject>> {
+        self.shared.objects.find(id).await
     }
 
     pub(super) async fn url(&self, id: OriginObjectId) -> Result<Option<String>> {

@@ -44,11 +44,14 @@ impl Adapter {
         let offers_resend = config.capabilities().contains(InitFlags::FUSE_HAS_RESEND);
         self.volume.can_resend.get_or_init(|| offers_resend && !KernelRelease::is_assumed_not_to_resend());
         self.record_agreement(config, agreed);
+        // The limit of writes also applies to reads.
+        let read_bytes_max = self.volume.kernel.readahead.bytes_max();
+        let write_bytes_max = if self.skips_open() { WRITE_BYTES_MAX.min(read_bytes_max) } else { WRITE_BYTES_MAX };
         // If a value is out of range, the setter returns the nearest valid one.
-        if let Err(nearest) = config.set_max_write(WRITE_BYTES_MAX) {
+        if let Err(nearest) = config.set_max_write(write_bytes_max) {
             let _ = config.set_max_write(nearest);
         }
-        if let Err(nearest) = config.set_max_readahead(READAHEAD_BYTES) {
+        if let Err(nearest) = config.set_max_readahead(read_bytes_max) {
             let _ = config.set_max_readahead(nearest);
         }
         let _ = config.set_max_background(64);

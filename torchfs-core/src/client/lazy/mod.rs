@@ -7,7 +7,7 @@ use crate::AsPath;
 use crate::content::{FileContent, FileRange, ListedStripes, OriginPart};
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId};
-use crate::meta::{ContentChange, FileKind, MetaOp};
+use crate::meta::{ContentChange, FileKind, MetaOp, OriginObject, OriginObjectId};
 use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
@@ -159,6 +159,15 @@ impl Client {
     pub async fn finish_filling(&self, deadline: Duration) -> bool {
         let call = async { timeout(deadline, self.content().origins().settle()).await.is_ok() };
         self.home().finish(call).await
+    }
+
+    /// The record of an object at an origin, unless no file needs it any more. Concurrent calls share queries.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    #[doc(hidden)]
+    pub async fn origin_object(&self, id: OriginObjectId) -> Result<Option<OriginObject>> {
+        self.home().run(self.content().origins().object(id)).await
     }
 
     /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.

@@ -12,6 +12,10 @@ use torchfs_core::InodeId;
 /// The raised readahead for one file.
 pub const READAHEAD_BYTES: u32 = 1024 * 1024;
 
+/// The same on the mount of a bucket, where each unused byte costs more. The kernel reads up to this much for one
+/// `MADV_WILLNEED`, and Arrow gives that advice for each record batch when it opens a file.
+const BUCKET_READAHEAD_BYTES: u32 = 256 * 1024;
+
 /// The kernel's default.
 const DEFAULT_BYTES: u32 = 128 * 1024;
 
@@ -41,6 +45,7 @@ struct KernelReadaheadState {
     /// The value in it.
     bytes: u32,
     is_raised: bool,
+    is_for_bucket: bool,
     /// Whether a large file may have been opened since the last sequential reader was seen.
     has_unread_file: bool,
     /// The end and the length of the latest adjacent reads, by inode and handle.
@@ -50,6 +55,16 @@ struct KernelReadaheadState {
 }
 
 impl KernelReadahead {
+    /// Call this before FUSE_INIT.
+    pub fn limit_for_bucket(&self) {
+        self.0.lock().is_for_bucket = true;
+    }
+
+    /// The raised readahead, which is also the size of the largest read.
+    pub fn bytes_max(&self) -> u32 {
+        self.0.lock().bytes_max()
+    }
+
     /// Raises the readahead in this file of /sys, if that is permitted. The reply to FUSE_INIT can only lower it.
     pub fn start(&self, setting: PathBuf) {
         let mut state = self.0.lock();
@@ -103,16 +118,20 @@ impl KernelReadahead {
             state.jumps.remove(&file.0);
             state.has_unread_file = false;
             state.set(true);
-        } else if !continues && len == READAHEAD_BYTES {
+        } else if !continues && len == state.bytes_max() {
             state.set(false);
         }
     }
 }
 
 impl KernelReadaheadState {
+    fn bytes_max(&self) -> u32 {
+        if self.is_for_bucket { BUCKET_READAHEAD_BYTES } else { READAHEAD_BYTES }
+    }
+
     fn set(&mut self, is_raised: bool) {
         self.is_raised = is_raised;
-        self.write(if is_raised { READAHEAD_BYTES } else { DEFAULT_BYTES });
+        self.write(if is_raised { self.bytes_max() } else { DEFAULT_BYTES });
     }
 
     fn write(&mut self, bytes: u32) {
