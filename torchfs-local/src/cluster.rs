@@ -94,6 +94,10 @@ impl LocalCluster {
             // All at once: a metadata node may be ready only when it reaches the others.
             let metas = (1..).zip(bound.metas).map(|(number, listener)| cluster.run_meta(number, listener));
             try_join_all(metas).await?;
+            // Storage nodes wait for that when they register.
+            if bound.stores.is_empty() {
+                cluster.wait_until_founded().await?;
+            }
             cluster.save_credentials()?;
             // One after the other: each node registers and gets the next node number, which then matches its directory.
             for (number, listener) in (1..).zip(bound.stores) {
@@ -103,13 +107,25 @@ impl LocalCluster {
         })
     }
 
+    /// A new cluster gets its root directory from its first leader.
+    async fn wait_until_founded(&self) -> Result<()> {
+        let first = self.metas.lock().iter().flatten().next().map(MetaNode::cluster);
+        let Some(mut cluster) = first else { return Ok(()) };
+        let ended = |_| Error::new(ErrorKind::Unavailable, "it has ended");
+        in_time(cluster.wait_for(Option::is_some).map_ok(drop).map_err(ended)).await.context(|| "start meta-1")
+    }
+
     /// Saves administrator's credentials, unless the cluster has no certificates yet.
     fn save_credentials(&self) -> Result<()> {
         // Each start renews them.
-        if let Some(authority) = torchfs_meta::authority::load(&self.data.join("meta-1"))? {
+        if let Some(authority) = self.authority()? {
             self.keyring.save(&KnownCluster::administered(&authority, self.meta_addrs())?)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn authority(&self) -> Result<Option<CertificateAuthority>> {
+        torchfs_meta::authority::load(&self.data.join("meta-1"))
     }
 
     /// The credentials of an administrator, for [`ClientBuilder::keyring`].

@@ -1,6 +1,7 @@
 //! A whole TorchFS cluster inside one process: real TCP, real Raft, real disks, nodes that can be stopped and started.
 //!
-//! For experiments, tests, benches and examples. It runs on one machine only.
+//! For experiments, tests, benches and examples. It runs on one machine only. [`LocalBucket`] reads a bucket without a
+//! cluster.
 //!
 //! ```no_run
 //! # async fn run() -> torchfs_core::Result<()> {
@@ -15,9 +16,11 @@
 //! # }
 //! ```
 
+mod bucket;
 mod builder;
 mod cluster;
 mod layout;
 
+pub use bucket::{BucketOptions, LocalBucket};
 pub use builder::Builder;
 pub use cluster::LocalCluster;

@@ -1,7 +1,12 @@
 //! [`import_lazy`]: makes a file for each object, whose bytes stay at the origin until they are read.
 
+mod listing;
+
+pub use listing::import_listing;
+
 use crate::import_check::ImportCheck;
 use crate::objects::download::{FileMaker, ObstaclePolicy, download_object, download_tree};
+use crate::objects::etag::has_size_and_time_of;
 use crate::objects::fetch::ObjectFetcher;
 use crate::objects::report::ObjectReport;
 use crate::options::{Progress, TreeOptions};
@@ -14,8 +19,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use torchfs_core::content::{ORIGIN_PART_BYTES, origin_record};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{DirEntry, OriginId, OriginObject, OriginObjectId, OriginRecord};
-use torchfs_core::namespace::Namespace;
-use torchfs_core::{Client, ErrorKind, IfFound, Result};
+use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
 use torchfs_objects::{Delivery, LazySource, ObjectInfo, ObjectSource, ObjectUrl};
 
 /// Large objects that are copied at a time, because their server has no ranges.
@@ -77,8 +81,9 @@ pub async fn import_object_lazy(
 
 #[derive(Debug)]
 struct LazyFileMaker {
-    namespace: Namespace,
+    client: Client,
     record: OriginRecord,
+    record_id: OriginId,
     /// All origins that would contain the objects, the nearest first.
     enclosing: Vec<EnclosingOrigin>,
     /// The origin is created when there are objects, so a dry run and a mistyped URL leave none.
@@ -88,6 +93,8 @@ struct LazyFileMaker {
     copying: Semaphore,
     copies: Arc<AtomicU64>,
     progress: Arc<Progress>,
+    /// Set for [`import_listing`], which counts all objects there and copies none.
+    listed: Option<Arc<Progress>>,
 }
 
 /// An origin whose URL is that of the import, or a prefix above it.
@@ -102,8 +109,9 @@ impl LazyFileMaker {
     async fn new(client: &Client, objects: &LazySource, options: &TreeOptions) -> Result<Self> {
         let record = origin_record(objects.source()).await?;
         Ok(LazyFileMaker {
-            namespace: client.namespace().clone(),
+            client: client.clone(),
             enclosing: enclosing_origins(&record)?,
+            record_id: record.id(),
             record,
             origin: OnceCell::new(),
             check: ImportCheck::new(objects.clone()),
@@ -111,6 +119,7 @@ impl LazyFileMaker {
             copying: Semaphore::new(COPIES_MAX),
             copies: Arc::default(),
             progress: Arc::clone(&options.progress),
+            listed: None,
         })
     }
 
@@ -118,14 +127,29 @@ impl LazyFileMaker {
         self.origin.get_or_init(|| Box::pin(self.find_origin())).await.clone()
     }
 
+    /// Whether a record names this object at the origin of this import, and the object can still be read from there.
+    async fn is_record_of(&self, record: &OriginObject, object: &ObjectInfo) -> bool {
+        let has_object = |origin: &EnclosingOrigin| {
+            origin.id == record.origin && record.key.strip_prefix(&origin.prefix) == Some(&object.key)
+        };
+        let is_same = record.origin == self.record_id && record.key == object.key;
+        (is_same || self.enclosing.iter().any(has_object)) && Box::pin(self.check.admits_again(object)).await
+    }
+
+    fn count_listed(&self) {
+        if let Some(listed) = &self.listed {
+            listed.files.fetch_add(1, Relaxed);
+        }
+    }
+
     /// Creates the origin. A client that may not do so uses one that an administrator has created.
     async fn find_origin(&self) -> Result<EnclosingOrigin> {
-        let denied = match self.namespace.create_origin(self.record.clone()).await {
+        let denied = match self.client.namespace().create_origin(self.record.clone()).await {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => error,
             created => return Ok(EnclosingOrigin { id: created?, prefix: String::new() }),
         };
         for origin in &self.enclosing {
-            if self.namespace.origin(origin.id).await.if_found()?.is_some() {
+            if self.client.namespace().origin(origin.id).await.if_found()?.is_some() {
                 return Ok(origin.clone());
             }
         }
@@ -160,17 +184,25 @@ impl FileMaker for LazyFileMaker {
         self.origin().await.map(drop)
     }
 
+    /// A file that is all at its origin has its ETag in the record of its object, and one query returns many of those.
+    async fn is_unchanged(&self, there: &DirEntry, object: &ObjectInfo) -> Result<bool> {
+        self.count_listed();
+        let [extent] = there.extents.as_slice() else { return Ok(false) };
+        let is_whole = extent.stripe_offset == 0 && u64::from(extent.len) == object.size;
+        let may_be_copy = is_whole && has_size_and_time_of(&there.attr, object) && !object.etag.is_empty();
+        let Some(id) = OriginObjectId::of(extent.stripe).filter(|_| may_be_copy) else { return Ok(false) };
+        let Some(record) = self.client.origin_object(id).await? else { return Ok(false) };
+        let has_version = record.size == object.size && record.etag.as_ref() == Some(&object.etag);
+        Ok(has_version && self.is_record_of(&record, object).await)
+    }
+
     /// A file that still needs another origin is replaced, so a second import corrects the URL or the endpoint.
     async fn accepts(&self, there: &DirEntry, object: &ObjectInfo) -> Result<bool> {
         let Some(id) = there.extents.iter().find_map(|extent| OriginObjectId::of(extent.stripe)) else {
             return Ok(true);
         };
-        let Some(needed) = self.namespace.origin_objects(&[id].into()).await?.remove(&id) else { return Ok(true) };
-        let has_object = |origin: &EnclosingOrigin| {
-            origin.id == needed.origin && needed.key.strip_prefix(&origin.prefix) == Some(&object.key)
-        };
-        let is_same = needed.origin == self.record.id() && needed.key == object.key;
-        Ok((is_same || self.enclosing.iter().any(has_object)) && self.check.admits_again(object).await)
+        let Some(needed) = self.client.origin_object(id).await? else { return Ok(true) };
+        Ok(self.is_record_of(&needed, object).await)
     }
 
     fn memory_bytes(&self, _: &ObjectInfo) -> u64 {
@@ -183,9 +215,16 @@ impl FileMaker for LazyFileMaker {
         there: Option<&DirEntry>,
         profile: Profile,
     ) -> Result<Result<EntryContent>> {
+        if there.is_none() {
+            self.count_listed();
+        }
         let origin = self.origin().await?;
         match Box::pin(self.check.admit(object, there)).await {
             Ok(Delivery::ByParts) => {}
+            Ok(Delivery::OnlyWhole) if self.listed.is_some() => {
+                let message = "it is large and its server ignores requests for ranges, so only a cluster can hold it";
+                return Ok(Err(Error::new(ErrorKind::Unsupported, message)));
+            }
             // Each part would transfer all bytes before it.
             Ok(Delivery::OnlyWhole) => {
                 let _turn = self.copying.acquire().await;

@@ -51,6 +51,11 @@ pub trait FileMaker: Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
+    /// Whether an existing file stays, as far as that is known without a query for its ETag. The entry has its extents.
+    fn is_unchanged(&self, _there: &DirEntry, _object: &ObjectInfo) -> impl Future<Output = Result<bool>> + Send {
+        std::future::ready(Ok(false))
+    }
+
     /// Whether an existing file may stay if it has the size, time and ETag of its object. The entry has its extents.
     fn accepts(&self, there: &DirEntry, object: &ObjectInfo) -> impl Future<Output = Result<bool>> + Send;
 
@@ -275,6 +280,9 @@ impl<M: FileMaker> FileStep<M> {
     async fn run(self: Arc<Self>, file: ObjectFile) -> Result<FileOutcome> {
         let ObjectFile { parent, name, mut object, there } = file;
         if let Some(there) = &there {
+            if self.maker.is_unchanged(there, &object).await? {
+                return Ok(FileOutcome::Unchanged);
+            }
             let _turn = self.queries.acquire().await;
             let is_copy =
                 is_copy_of(self.client.namespace(), &there.attr, &object).await.context(|| object.key.clone())?;

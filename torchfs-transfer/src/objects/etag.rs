@@ -28,15 +28,18 @@ pub fn etag_xattr(object: &ObjectInfo, mtime: Timestamp) -> Result<(XattrName, V
     Ok((XattrName::new(ETAG_XATTR)?, format!("{} {}", time_label(mtime), object.etag).into_bytes()))
 }
 
-/// Whether a file is an unchanged copy of this version of an object. Size and time count too, because some servers
-/// give different content the same ETag.
+/// Size and time count beside the ETag, because some servers give different content the same one.
+pub fn has_size_and_time_of(file: &Attr, object: &ObjectInfo) -> bool {
+    let has_time = object.modified.is_none() || mtime_of(object) == file.mtime;
+    has_time && file.kind == FileKind::File && file.size == object.size
+}
+
+/// Whether a file is an unchanged copy of this version of an object.
 ///
 /// # Errors
 /// Errors of metadata.
 pub async fn is_copy_of(namespace: &Namespace, file: &Attr, object: &ObjectInfo) -> Result<bool> {
-    let has_time = object.modified.is_none() || mtime_of(object) == file.mtime;
-    let has_size = file.kind == FileKind::File && file.size == object.size;
-    if !has_size || !has_time || file.xattr_bytes == 0 || object.etag.is_empty() {
+    if !has_size_and_time_of(file, object) || file.xattr_bytes == 0 || object.etag.is_empty() {
         return Ok(false);
     }
     let (name, expected) = etag_xattr(object, file.mtime)?;

@@ -1,0 +1,244 @@
+//! [`LocalBucket`]: the objects at a URL as read-only files, without a cluster.
+//!
+//! It is a lazy import into a private metadata node, with no storage nodes. Clients get only a complete listing.
+
+use crate::LocalCluster;
+use futures::future::BoxFuture;
+use std::fs::File;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use torchfs_core::blocking::blocking;
+use torchfs_core::cache::{Cache, CacheBuilder};
+use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
+use torchfs_core::security::{ClientAccess, Keyring, KnownCluster, Role, Subject, TlsCredentials, TokenId};
+use torchfs_core::{
+    Client, ClientBuilder, Context, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir,
+};
+use torchfs_objects::{Access, ObjectSource, ObjectUrl};
+use torchfs_transfer::import_listing;
+
+/// The entries of the directory of a bucket.
+const CACHE: &str = "cache";
+const NAMES: &str = "names";
+
+/// The entries of [`NAMES`]: the data directory of the node, the keyring of clients, and the mark of a complete listing.
+const NODE: &str = "node";
+const READER: &str = "reader";
+const LISTED: &str = "listed";
+
+/// The locks of the node and its databases are at most this far below [`NAMES`].
+const LOCK_DEPTH_MAX: usize = 4;
+
+/// The options of [`LocalBucket::open`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct BucketOptions {
+    /// The server and the credentials, for the listing and for all reads.
+    pub access: Access,
+    /// Its `files` count the objects that are listed so far.
+    pub progress: Arc<Progress>,
+}
+
+/// The objects at a URL as read-only files, as they were listed. It owns a metadata node in this process, so keep it as
+/// long as its clients.
+///
+/// ```no_run
+/// use torchfs_local::{BucketOptions, LocalBucket};
+///
+/// # async fn run() -> torchfs_core::Result<()> {
+/// let bucket = LocalBucket::open("s3://datasets/train", "/nvme/train", BucketOptions::default()).await?;
+/// let client = bucket.client().await?;
+/// let labels = client.read_file("/labels.csv").await?;
+/// # bucket.shutdown().await
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct LocalBucket {
+    node: LocalCluster,
+    directory: PathBuf,
+    access: Access,
+    refused: Vec<(String, Error)>,
+    /// Released after the node has stopped.
+    _lock: File,
+}
+
+impl LocalBucket {
+    /// Lists the objects at any URL that a [lazy import](torchfs_transfer::import_lazy) takes. `directory` gets their
+    /// names and the cache. The next call with it lists again, and keeps the cached bytes of unchanged objects.
+    ///
+    /// Objects that cannot be read in parts, or not at all, are left out: see [`LocalBucket::refused`].
+    ///
+    /// # Errors
+    /// - `NotFound` if there are no objects, and other errors of the listing
+    /// - the error of an object if all are refused
+    /// - `Exists` if another handle uses the directory, and `InvalidInput` if it has other files
+    pub async fn open(url: &str, directory: impl AsRef<Path>, options: BucketOptions) -> Result<LocalBucket> {
+        Self::open_boxed(ObjectUrl::parse(url)?, directory.as_ref().to_owned(), options).await
+    }
+
+    fn open_boxed(url: ObjectUrl, directory: PathBuf, options: BucketOptions) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let (source, object) = ObjectSource::locate(&url, &options.access).await?;
+            let mut bucket = Self::start(directory, options.access).await?;
+            let mark = bucket.directory.join(NAMES).join(LISTED);
+            private_dir::remove_file(&mark)?;
+
+            let importer = bucket.node.client().await?;
+            // An earlier version would only take space.
+            importer.set_retention("/", Some(Duration::ZERO)).await?;
+            let report = import_listing(&importer, &source, object, options.progress).await?;
+            File::create(&mark).io(|| format!("create {}", mark.display()))?;
+
+            let named = |(key, error): (PathBuf, _)| (source.url().join(&key.to_string_lossy()).to_string(), error);
+            bucket.refused = report.sync.copied.failed.into_iter().map(named).collect();
+            Ok(bucket)
+        })
+    }
+
+    /// Continues with the listing in a directory, and sends no request to the bucket.
+    ///
+    /// # Errors
+    /// `NotFound` unless it has a complete listing.
+    #[doc(hidden)]
+    pub async fn reopen(directory: &Path, access: Access) -> Result<LocalBucket> {
+        if !directory.join(NAMES).join(LISTED).exists() {
+            return Err(Error::new(ErrorKind::NotFound, format!("{} has no complete listing", directory.display())));
+        }
+        Self::start(directory.to_owned(), access).await
+    }
+
+    /// [Reopens](Self::reopen) the directory of a killed mount. That process keeps its locks as long as one of its
+    /// threads waits in the kernel, for a request that only its successor can answer.
+    ///
+    /// # Errors
+    /// As [`LocalBucket::reopen`].
+    #[doc(hidden)]
+    pub async fn take_over(directory: &Path, access: Access) -> Result<LocalBucket> {
+        match Self::reopen(directory, access.clone()).await {
+            Err(error) if error.kind() == ErrorKind::Exists => replace_locks(&directory.join(NAMES), LOCK_DEPTH_MAX)?,
+            reopened => return reopened,
+        }
+        Self::reopen(directory, access).await
+    }
+
+    fn start(directory: PathBuf, access: Access) -> BoxFuture<'static, Result<LocalBucket>> {
+        Box::pin(async move {
+            let directory = std::path::absolute(&directory).io(|| directory.display().to_string())?;
+            let locked = directory.clone();
+            let _lock = blocking(move || lock_names(&locked)).await?;
+            let names = directory.join(NAMES);
+            let what = || format!("open {} (if it is damaged, remove it and list again)", names.display());
+            let node = start_node(&names).await.context(what)?;
+            Ok(LocalBucket { node, directory, access, refused: Vec::new(), _lock })
+        })
+    }
+
+    /// The URL of each listed object that is not shown, and the reason.
+    #[must_use]
+    pub fn refused(&self) -> &[(String, Error)] {
+        &self.refused
+    }
+
+    /// A new client with a cache of the default size. Changes fail with `PermissionDenied`.
+    ///
+    /// # Errors
+    /// See [`ClientBuilder::connect`].
+    pub async fn client(&self) -> Result<Client> {
+        self.client_builder().cache(self.cache()).connect().await
+    }
+
+    /// A builder for clients, without a cache so far.
+    #[must_use]
+    pub fn client_builder(&self) -> ClientBuilder {
+        self.connecting(Client::builder())
+    }
+
+    /// The cache in the directory of the bucket, for [`ClientBuilder::cache`].
+    #[must_use]
+    pub fn cache(&self) -> CacheBuilder {
+        Cache::builder(Self::cache_dir(&self.directory))
+    }
+
+    /// Where the [cache](Self::cache) is, before the bucket is open.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cache_dir(directory: &Path) -> PathBuf {
+        directory.join(CACHE)
+    }
+
+    /// Makes a builder without addresses one of this bucket.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connecting(&self, builder: ClientBuilder) -> ClientBuilder {
+        let keyring = Keyring::at(self.directory.join(NAMES).join(READER));
+        let builder = builder.metadata_addrs(self.node.meta_addrs()).keyring(keyring);
+        builder.origin_access(self.access.clone()).for_bucket_listing()
+    }
+
+    /// Waits until the metadata node fails, as when its disk does.
+    #[doc(hidden)]
+    pub async fn wait_for_failure(&self) -> Error {
+        self.node.wait_for_failure().await.context(format!("the names in {}", self.directory.display()))
+    }
+
+    /// Stops the metadata node, and releases the directory. Dropping the handle loses nothing either.
+    ///
+    /// # Errors
+    /// None at present.
+    pub async fn shutdown(self) -> Result<()> {
+        self.node.shutdown().await
+    }
+}
+
+/// Creates and locks [`NAMES`], and removes what an interrupted first start has left there. Blocks the thread.
+fn lock_names(directory: &Path) -> Result<File> {
+    let names = directory.join(NAMES);
+    for (path, known) in [(directory, &[CACHE, NAMES][..]), (&names, &[NODE, READER, LISTED, LOCK_FILE])] {
+        private_dir::make_private(path)?;
+        if let Some(other) = private_dir::foreign_entry(path, |name| known.iter().any(|known| name == *known))? {
+            let message = format!("{} has other files, such as {other}: use an empty or new directory", path.display());
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        private_dir::restrict(path)?;
+    }
+    let lock = lock_directory(&names)?;
+    if !names.join(READER).exists() {
+        private_dir::remove_file(&names.join(LISTED))?;
+        std::fs::remove_dir_all(names.join(NODE)).io(|| format!("clear {}", names.display())).if_found()?;
+    }
+    Ok(lock)
+}
+
+/// Starts the node, and saves new read-only credentials for it.
+async fn start_node(names: &Path) -> Result<LocalCluster> {
+    let builder = LocalCluster::builder().data_dir(names.join(NODE)).metas(1).stores(0);
+    let node = match builder.clone().start().await {
+        // Another program has taken its port since the last start.
+        Err(error) if error.os_error() == Some(rustix::io::Errno::ADDRINUSE.raw_os_error()) => {
+            let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
+            builder.listen(free.io(|| "find a free port")?).start().await?
+        }
+        started => started?,
+    };
+    let missing = || Error::new(ErrorKind::NotFound, "the metadata node has no certificate authority");
+    let authority = node.authority()?.ok_or_else(missing)?;
+    let role = Role::Client(ClientAccess::ReadOnly);
+    let subject = Subject { cluster: authority.cluster(), role, token: TokenId::NONE };
+    let credentials = TlsCredentials::issued_by(&authority, &subject)?;
+    Keyring::at(names.join(READER)).save(&KnownCluster { credentials, metadata_addrs: node.meta_addrs() })?;
+    Ok(node)
+}
+
+/// Puts an unlocked file in the place of each lock below a directory.
+fn replace_locks(directory: &Path, depth: usize) -> Result<()> {
+    for path in private_dir::list(directory)? {
+        if path.ends_with(LOCK_FILE) {
+            private_dir::replace_file(&path, &path.with_extension("new"), b"")?;
+        } else if depth > 1 && path.is_dir() {
+            replace_locks(&path, depth - 1)?;
+        }
+    }
+    Ok(())
+}
