@@ -158,7 +158,7 @@ pub enum CliCommand {
     Meta(MetaArgs),
     /// Run a storage node
     Store(StoreArgs),
-    /// Mount the file system
+    /// Mount the file system, or a bucket without a cluster
     Mount(MountArgs),
     /// Hold the descriptors of a mount for `torchfs mount --keeper` in another container
     #[command(hide = true, after_help = "Examples:\n  torchfs mount-keeper /run/shared/keeper")]
@@ -385,8 +385,11 @@ pub struct StoreArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    override_usage = "torchfs mount [OPTIONS] <MOUNTPOINT>\n       torchfs mount [OPTIONS] <URL> <MOUNTPOINT>",
+    after_help = "\
 Examples:
+  torchfs mount s3://bucket/train /mnt/train  needs no cluster
   torchfs mount /mnt/torchfs                  runs until Ctrl-C or umount
   torchfs mount --background /mnt/torchfs     returns when the mount is usable
   torchfs mount --cache-dir /nvme/cache --cache-size 200G /mnt/torchfs
@@ -398,6 +401,9 @@ Examples:
   torchfs mount --cache-group job7 /mnt/torchfs
                                               on many machines: storage sends
                                               each file once for all of them
+
+The mount of a URL is read-only, and shows the objects as they were listed when it started. Mount it again to see new \
+ones; the cache keeps those that are unchanged (docs/mount/bucket-mounts.md).
 
 Eviction policies, by the file that is evicted first:
   fifo        the oldest in the cache
@@ -433,6 +439,10 @@ Mount options for -o, as in fstab(5):
   hide_snapshots           hide snapshots from directory listings
   instance_credentials     read lazily imported files with the role of this
                            cloud machine
+  endpoint=URL, region=NAME, aws_profile=NAME, azure_account=NAME, anonymous
+                           like the flags of these names
+  nofill                   do not store lazily imported files in the cluster
+                           when they are read; also with TORCHFS_FILL=0
   hard                     wait while the cluster does not respond (default)
   soft                     return errors after timeo instead
   timeo=SECONDS            time limit of soft (default 60)
@@ -449,10 +459,16 @@ remain readable. Ctrl-C and kill end a waiting program. The cluster may also be 
 
 Through mount(8) and fstab(5), if /sbin/mount.fuse.torchfs links to torchfs:
   mount -t fuse.torchfs -o ro,cache_size=200G a:7100,b:7100,c:7100 /mnt/torchfs
-  mount -t fuse.torchfs a:7100,b:7100,c:7100:/images /mnt/images")]
+  mount -t fuse.torchfs a:7100,b:7100,c:7100:/images /mnt/images
+  mount -t fuse.torchfs -o region=eu-west-1 s3://datasets/train /mnt/train"
+)]
 pub struct MountArgs {
-    /// An existing directory
-    pub mountpoint: PathBuf,
+    /// An existing directory; or before that, the objects to mount without a cluster: s3://, gs://, az://, hf://,
+    /// https:// or urls://FILE
+    #[arg(value_name = "MOUNTPOINT")]
+    pub first: OsString,
+    #[arg(value_name = "MOUNTPOINT", hide = true, conflicts_with_all = ["subdir", "upgrade"])]
+    pub second: Option<OsString>,
     /// Mount this directory of the file system instead of its root
     #[arg(long, value_name = "PATH", value_parser = values::remote_path())]
     pub subdir: Option<RemotePath>,
@@ -485,7 +501,7 @@ pub struct MountArgs {
     #[arg(short, value_name = "OPT,...", value_delimiter = ',')]
     pub options: Vec<MountOption>,
     /// Run in the background. The command returns when the mount is usable, or after 5 s if the cluster does not
-    /// respond
+    /// respond. A bucket is listed first
     #[arg(long)]
     pub background: bool,
     /// Replace the program that serves an existing mount by this one, under running jobs. Its options stay
@@ -501,6 +517,8 @@ pub struct MountArgs {
     /// This process serves a background mount and reports the result to its parent on stdout.
     #[arg(long, hide = true, conflicts_with = "background")]
     pub serve_background: bool,
+    #[command(flatten)]
+    pub bucket: BucketArgs,
 }
 
 #[derive(Debug, Args)]

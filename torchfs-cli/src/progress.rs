@@ -42,10 +42,20 @@ impl ProgressDisplay {
 
     /// Shows `progress` with a label and another word for the items than "files". Must be called inside a runtime.
     pub fn of(things: &'static str, word: &str, progress: Arc<Progress>, global: &GlobalArgs) -> Self {
+        ProgressDisplay::with_style(style(things, word.to_owned(), progress.clone()), progress, global)
+    }
+
+    /// Shows how many objects a listing has found. Their total is unknown. Must be called inside a runtime.
+    pub fn of_listing(progress: Arc<Progress>, global: &GlobalArgs) -> Self {
+        let style = ProgressStyle::with_template("listing: {human_pos} objects in {elapsed}");
+        ProgressDisplay::with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()), progress, global)
+    }
+
+    fn with_style(style: ProgressStyle, progress: Arc<Progress>, global: &GlobalArgs) -> Self {
         if global.quiet || !stderr().is_terminal() {
             return ProgressDisplay { bar: ProgressBar::hidden(), _redraw: None };
         }
-        let bar = ProgressBar::no_length().with_style(style(things, word.to_owned(), progress.clone()));
+        let bar = ProgressBar::no_length().with_style(style);
         let redraw = tokio::spawn(redraw(bar.clone(), progress));
         ProgressDisplay { bar, _redraw: Some(AbortOnDropHandle::new(redraw)) }
     }

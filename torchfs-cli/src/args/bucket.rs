@@ -50,14 +50,19 @@ impl BucketArgs {
 
     /// The flags that decide which bucket is reached and how, for a suggested command. Each ends with a space.
     pub fn flags_text(&self) -> String {
+        self.words().iter().map(|word| shell_quoted(word.as_bytes()) + " ").collect()
+    }
+
+    /// The same flags as words of a command line.
+    pub fn words(&self) -> Vec<&str> {
         let values = [
             ("--endpoint", &self.endpoint),
             ("--region", &self.region),
             ("--aws-profile", &self.aws_profile),
             ("--azure-account", &self.azure_account),
         ];
-        let values = values.map(|(flag, value)| Some(format!("{flag} {} ", shell_quoted(value.as_ref()?.as_bytes()))));
-        let switches = [("--anonymous ", self.anonymous), ("--instance-credentials ", self.instance_credentials)];
-        values.into_iter().chain(switches.map(|(flag, is_given)| is_given.then(|| flag.to_owned()))).flatten().collect()
+        let values = values.into_iter().filter_map(|(flag, value)| Some([flag, value.as_deref()?]));
+        let switches = [("--anonymous", self.anonymous), ("--instance-credentials", self.instance_credentials)];
+        values.flatten().chain(switches.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag))).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Mount options in the syntax of fstab(5) and `mount -o`, and the translation of the command line of mount(8) helpers.
 
 use super::group::{GroupArgs, group_name, listen_address};
-use super::{ByteSize, CacheSize, MemorySize, MountArgs, address, units};
+use super::{BucketArgs, ByteSize, CacheSize, MemorySize, MountArgs, address, units};
 use std::ffi::{OsStr, OsString};
 use std::ops::{Deref, RangeInclusive};
 use std::os::unix::ffi::OsStrExt;
@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 use torchfs_core::Error;
+use torchfs_core::config::mount_table::is_bucket_source;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
 use torchfs_fuse::UNMOUNT_PATIENCE;
+use torchfs_objects::Access;
 
 /// The default of `timeo`.
 const SOFT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,6 +61,18 @@ pub enum MountOption {
     NoExec(bool),
     /// `instance_credentials`
     InstanceCredentials,
+    /// `endpoint=URL`
+    Endpoint(String),
+    /// `region=NAME`
+    Region(String),
+    /// `aws_profile=NAME`
+    AwsProfile(String),
+    /// `azure_account=NAME`
+    AzureAccount(String),
+    /// `anonymous`
+    Anonymous,
+    /// `nofill`
+    NoFill,
     /// `remount`
     Remount,
     /// `hard`, `soft`
@@ -131,6 +145,12 @@ impl FromStr for MountOption {
             ("exec", None) => Ok(MountOption::NoExec(false)),
             ("noexec", None) => Ok(MountOption::NoExec(true)),
             ("instance_credentials", None) => Ok(MountOption::InstanceCredentials),
+            ("endpoint", Some(url)) => Ok(MountOption::Endpoint(url.to_owned())),
+            ("region", Some(name)) => Ok(MountOption::Region(name.to_owned())),
+            ("aws_profile", Some(name)) => Ok(MountOption::AwsProfile(name.to_owned())),
+            ("azure_account", Some(name)) => Ok(MountOption::AzureAccount(name.to_owned())),
+            ("anonymous", None) => Ok(MountOption::Anonymous),
+            ("nofill", None) => Ok(MountOption::NoFill),
             ("hide_snapshots", None) => Ok(MountOption::HideSnapshots),
             ("remount", None) => Ok(MountOption::Remount),
             ("commit", Some(seconds)) => seconds_in(seconds, 0..=u32::MAX.into()).map(MountOption::Commit),
@@ -172,7 +192,7 @@ impl FromStr for MountOption {
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
                             hard, soft, timeo=SECONDS, umount_timeo=SECONDS, memory=SIZE, read_buffers=SIZE, \
                             hide_snapshots, instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR, \
-                            restarts=N";
+                            restarts=N, nofill, endpoint=URL, region=NAME, aws_profile=NAME, azure_account=NAME, anonymous";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -193,6 +213,39 @@ macro_rules! last {
 }
 
 impl MountArgs {
+    pub fn mountpoint(&self) -> &Path {
+        self.second.as_ref().unwrap_or(&self.first).as_ref()
+    }
+
+    /// The URL of the objects, if they are mounted without a cluster.
+    pub fn url(&self) -> Option<&OsStr> {
+        self.second.as_ref().map(|_| self.first.as_os_str())
+    }
+
+    /// How the objects of [`MountArgs::url`] are reached. The option `instance_credentials` is not in it.
+    pub fn bucket(&self) -> BucketArgs {
+        BucketArgs {
+            endpoint: last!(self, Endpoint).or(self.bucket.endpoint.as_ref()).cloned(),
+            region: last!(self, Region).or(self.bucket.region.as_ref()).cloned(),
+            aws_profile: last!(self, AwsProfile).or(self.bucket.aws_profile.as_ref()).cloned(),
+            azure_account: last!(self, AzureAccount).or(self.bucket.azure_account.as_ref()).cloned(),
+            anonymous: self.bucket.anonymous || self.options.contains(&MountOption::Anonymous),
+            ..self.bucket
+        }
+    }
+
+    /// The credentials for the bucket, or for the origins of lazy files.
+    pub fn origin_access(&self) -> Access {
+        let mut access = self.bucket().access();
+        access.instance_credentials |= self.has_instance_credentials();
+        access
+    }
+
+    /// Whether the option `nofill` is given.
+    pub fn is_without_filling(&self) -> bool {
+        self.options.contains(&MountOption::NoFill)
+    }
+
     /// The cache directory, if given. Here and below, the last option wins, and options override flags.
     pub fn cache_dir(&self) -> Option<&Path> {
         last!(self, CacheDir).or(self.cache_dir.as_ref()).map(Deref::deref)
@@ -294,8 +347,8 @@ impl MountArgs {
     }
 }
 
-/// Translates the command line of a mount(8) helper, `mount.fuse.torchfs METAS[:/PATH] MOUNTPOINT [-sfnv] [-o OPTIONS]
-/// [-t TYPE]`, into one of `torchfs mount`. Without such a helper, mount(8) calls that of libfuse, which calls `torchfs`
+/// Translates the command line of a mount(8) helper, `mount.fuse.torchfs METAS[:/PATH]|URL MOUNTPOINT [-sfnv]
+/// [-o OPTIONS] [-t TYPE]`, into one of `torchfs mount`. Without such a helper, mount(8) calls that of libfuse, which calls `torchfs`
 /// with the same words. Returns `None` if the program was called in another way.
 pub fn translate_mount_helper(words: &[OsString]) -> Option<Vec<OsString>> {
     let name = Path::new(words.first()?).file_name()?.to_str()?;
@@ -314,8 +367,8 @@ pub fn translate_mount_helper(words: &[OsString]) -> Option<Vec<OsString>> {
             _ => places.push(word),
         }
     }
-    let mut places = places.into_iter();
-    if let Some(source) = places.next() {
+    let mut places = places.into_iter().peekable();
+    if let Some(source) = places.next_if(|source| !is_url(source)) {
         let (metas, subdir) = split_mount_source(source);
         line.extend([OsString::from("--meta"), metas.to_owned()]);
         if let Some(subdir) = subdir {
@@ -334,10 +387,15 @@ fn split_mount_source(source: &OsStr) -> (&OsStr, Option<&OsStr>) {
     (OsStr::from_bytes(metas), subdir.get(1..).map(OsStr::from_bytes))
 }
 
-/// Whether a word lists metadata nodes, as no command does.
+fn is_url(source: &OsStr) -> bool {
+    is_bucket_source(&source.to_string_lossy())
+}
+
+/// Whether a word is a URL or lists metadata nodes, as no command does.
 fn is_mount_source(word: &OsStr) -> bool {
     let metas = split_mount_source(word).0.to_str();
-    metas.is_some_and(|metas| !metas.starts_with('-') && metas.split(',').all(|addr| address(addr).is_ok()))
+    is_url(word)
+        || metas.is_some_and(|metas| !metas.starts_with('-') && metas.split(',').all(|addr| address(addr).is_ok()))
 }
 
 #[cfg(test)]
@@ -411,7 +469,7 @@ mod tests {
         let line = ["/sbin/mount.fuse.torchfs", "a:1,b:1", "/m", "-n", "-o", "rw,noallow_other", "-t", "fuse.torchfs"];
         let (global, given) = mount(&line).expect("parses");
         assert_eq!(global.meta, ["a:1", "b:1"]);
-        assert!(global.quiet && given.background && given.mountpoint == Path::new("/m"));
+        assert!(global.quiet && given.background && given.mountpoint() == Path::new("/m"));
         assert_eq!(given.allow_other(), Some(false));
         let remount = ["mount.fuse.torchfs", "[::1]:1,b:1:/a b/c", "/m", "-o", "ro,remount,user_id=0,group_id=0"];
         let (global, given) = mount(&remount).expect("parses");
@@ -419,6 +477,16 @@ mod tests {
         assert!(given.is_remount() && given.subdir.expect("is given").bytes() == b"/a b/c");
         assert!(!given.fake && mount(&["mount.fuse.torchfs", "a:1", "/m", "-f"]).expect("parses").1.fake);
         assert!(mount(&["mount.fuse.torchfs", "a:1"]).is_err(), "no mountpoint");
+    }
+
+    #[test]
+    fn a_url_is_a_source_of_both_helpers() {
+        for helper in ["mount.fuse.torchfs", "torchfs"] {
+            let (global, given) = mount(&[helper, "s3://b/p", "/m", "-o", "rw,region=r,anonymous"]).expect("parses");
+            assert_eq!((given.url(), given.mountpoint()), (Some("s3://b/p".as_ref()), Path::new("/m")));
+            assert!(global.meta.is_empty() && given.subdir.is_none() && given.background);
+            assert_eq!((given.bucket().region.as_deref(), given.bucket().anonymous), (Some("r"), true));
+        }
     }
 
     #[test]

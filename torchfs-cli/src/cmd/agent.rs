@@ -371,7 +371,7 @@ async fn serve(
         let job = options.job();
         let beside_socket = || Ok(AgentDirectory::of_user()?.path().to_owned());
         let dir = job.make_cache_dir(&format!("{CACHE_DIR_PREFIX}{cluster}"), beside_socket)?;
-        let client = Client::builder()
+        let client = super::filling_as_chosen(Client::builder())?
             .metadata_addrs(metas(global)?)
             .encryption(global.encryption)
             .origin_access(global.origin_access.clone())

@@ -81,7 +81,7 @@ use torchfs_core::cache::disk_bytes;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::{Endpoint, PeerKind};
 use torchfs_core::security::{JoinSecret, Keyring};
-use torchfs_core::{CacheGroupOptions, Client, Error, ErrorKind, IoContext};
+use torchfs_core::{CacheGroupOptions, Client, ClientBuilder, Error, ErrorKind, IoContext};
 use tracing_subscriber::EnvFilter;
 
 /// Deadline for deleting uncommitted data at the end, so that Ctrl-C stays quick.
@@ -289,13 +289,22 @@ async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
         options.serves = false;
         client = client.cache_group(options);
     }
-    let client = client.origin_access(global.origin_access.clone()).connect().await;
+    let client = filling_as_chosen(client)?.origin_access(global.origin_access.clone()).connect().await;
     let client = client.map_err(|error| cannot_connect(global, error))?;
     if let Some(group) = client.cache_group_stats().filter(|group| group.nodes == 0) {
         remark!(global, "torchfs: warning: the cache group {} has no nodes, so this reads from storage", group.name);
     }
     *global.connected.lock() = Some(client.clone());
     Ok(client)
+}
+
+/// With `TORCHFS_FILL=0`, reads store no lazy files in the cluster.
+fn filling_as_chosen(client: ClientBuilder) -> CommandResult<ClientBuilder> {
+    match std::env::var_os("TORCHFS_FILL").unwrap_or_default().as_encoded_bytes() {
+        b"" | b"1" => Ok(client),
+        b"0" => Ok(client.without_filling()),
+        _ => Err(CommandError::usage("TORCHFS_FILL must be 0 or 1")),
+    }
 }
 
 /// The settings of connections to nodes of the cluster.

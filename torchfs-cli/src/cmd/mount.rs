@@ -3,6 +3,7 @@
 //! The process is a *keeper*, and starts itself again as the *server* of the mount (docs/mount/restarts.md).
 
 mod background;
+mod bucket;
 pub mod holder;
 mod keeper;
 mod keeper_link;
@@ -21,6 +22,7 @@ use crate::args::{GlobalArgs, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
 use crate::signal::StopSignals;
+use bucket::BucketSlot;
 use keeper_link::{KeeperLink, abandon, is_server};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -37,15 +39,16 @@ const WAITING: &str = "the cluster does not respond yet: programs that use the m
 
 pub async fn run(global: &GlobalArgs, args: MountArgs, stop: &mut StopSignals) -> CommandResult {
     if args.upgrade {
-        return stop.or_interrupted(upgrade::run(global, args.mountpoint)).await;
+        return stop.or_interrupted(upgrade::run(global, args.mountpoint().to_owned())).await;
     }
     args.group().check()?;
+    bucket::check_args(global, &args)?;
     if args.fake {
         return Ok(());
     }
     if args.is_remount() {
         let change = RemountOptions { read_only: args.read_only(), no_exec: args.no_exec() };
-        return blocking(move || Ok(remount(&args.mountpoint, change)?)).await;
+        return blocking(move || Ok(remount(args.mountpoint(), change)?)).await;
     }
     make_files_private();
     if args.serve_background && !is_server() {
@@ -80,7 +83,10 @@ async fn serve(
     keeper: Option<&KeeperLink>,
     stop: &mut StopSignals,
 ) -> CommandResult {
-    if !args.serve_background {
+    if args.url().is_some() {
+        // mount(8) passes `rw` by default.
+        args.options.push(MountOption::ReadOnly(true));
+    } else if !args.serve_background {
         let Some(is_reader) = stop.before(has_read_only_access(global)).await else { return Ok(()) };
         if is_reader && !is_for_binds() && args.read_only() != Some(true) {
             // Otherwise writes would fail only after write(2), which many programs do not notice.
@@ -99,7 +105,7 @@ async fn serve(
     if keeper.is_none() {
         service_manager::notify_ready();
     }
-    let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
+    let (shown, quoted) = (args.mountpoint().display(), shell_quoted(args.mountpoint().as_os_str().as_bytes()));
     remark!(global, "mounted on {shown}; Ctrl-C or `torchfs umount {quoted}` stops it");
     if served.mounted.client().is_none() {
         remark!(global, "{WAITING}");
@@ -108,12 +114,24 @@ async fn serve(
 }
 
 async fn serve_kept(served: &RunningMount, keeper: Option<&KeeperLink>, stop: &mut StopSignals) -> CommandResult {
-    let Some(keeper) = keeper else { return Box::pin(served.until_stopped(stop)).await };
-    tokio::select! {
+    let upgrades = async {
+        let Some(keeper) = keeper else { return std::future::pending().await };
+        keeper.serve(&served.mounted).await
+    };
+    let bucket_failure = async {
+        served.mounted.serves().await;
+        served.bucket.wait_for_failure().await
+    };
+    let ended = tokio::select! {
         biased;
-        never = Box::pin(keeper.serve(&served.mounted)) => match never {},
+        never = Box::pin(upgrades) => match never {},
         ended = Box::pin(served.until_stopped(stop)) => ended,
-    }
+        error = Box::pin(bucket_failure) => match keeper {
+            Some(_) => abandon(&error, false),
+            None => Err(error.into()),
+        },
+    };
+    ended.and(stop.before(Box::pin(served.bucket.shutdown())).await.unwrap_or(Ok(())))
 }
 
 /// The CSI driver binds a mount read-only itself. `-o ro` would put `.torchfs` out of the reach of its pods.
@@ -134,6 +152,7 @@ pub struct RunningMount {
     pub mounted: MountSession,
     pub cache_dir: PathBuf,
     pub read_only: bool,
+    pub bucket: BucketSlot,
 }
 
 impl RunningMount {
@@ -173,18 +192,18 @@ impl RunningMount {
 
 /// The mountpoint, cleaned up after a killed mount.
 async fn mountpoint(global: &GlobalArgs, args: &MountArgs) -> CommandResult<PathBuf> {
-    let shown = printable(args.mountpoint.as_os_str().as_bytes());
-    let path = args.mountpoint.clone();
+    let shown = printable(args.mountpoint().as_os_str().as_bytes());
+    let path = args.mountpoint().to_owned();
     let cleaned = tokio::task::spawn_blocking(move || clear_mountpoint(&path)).await.unwrap_or(Ok(false));
     let cleaned = cleaned.map_err(|error| no_mountpoint(args, error))?;
     if cleaned && !global.quiet {
         note!("cleaned up {shown} after a mount that was killed");
     }
-    args.mountpoint.canonicalize().io(|| shown).map_err(|error| no_mountpoint(args, error))
+    args.mountpoint().canonicalize().io(|| shown).map_err(|error| no_mountpoint(args, error))
 }
 
 fn no_mountpoint(args: &MountArgs, error: torchfs_core::Error) -> CommandError {
-    let path = args.mountpoint.as_os_str().as_bytes();
+    let path = args.mountpoint().as_os_str().as_bytes();
     match error.kind() {
         ErrorKind::NotFound => CommandError::new(Exit::NotFound, format!("no directory {}", printable(path)))
             .hint(format!("create it first: mkdir -p {}", shell_quoted(path))),

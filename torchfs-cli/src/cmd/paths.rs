@@ -17,6 +17,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 use torchfs_core::config::local_path::{path_without_links, real_path};
+use torchfs_core::config::mount_table::bucket_url_of;
 use torchfs_core::config::{self, LocatedPath, mount_of};
 use torchfs_core::meta::FileKind;
 use torchfs_core::namespace::has_source_syntax;
@@ -159,7 +160,8 @@ pub async fn mark_mounted(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Gl
     Ok((found.global, OsString::from_vec(marked)))
 }
 
-/// The argument for [`RemotePaths::find`], if a path begins with `//` or is below a mountpoint. Others may be local.
+/// The argument for [`RemotePaths::find`], if a path begins with `//` or is on the mount of a cluster. Others may be
+/// local.
 ///
 /// # Errors
 /// If a mount fails or does not answer.
@@ -174,13 +176,17 @@ pub async fn marked_or_mounted(arg: &OsStr) -> CommandResult<Option<OsString>> {
         // A link to the directory is followed, unless its name may be a path in TorchFS.
         if path.is_symlink() && (path.is_relative() || mount_of(path)?.is_some()) {
             let real = real_path(path).map_err(find_error)?;
-            if mount_of(&real)?.is_some() {
+            if is_in_cluster(&real)? {
                 return Ok(Some(real.into_os_string()));
             }
         }
-        Ok(mount_of(&path_without_links(path).map_err(find_error)?)?.map(|_| given))
+        Ok(is_in_cluster(&path_without_links(path).map_err(find_error)?)?.then_some(given))
     });
     within_deadline(finding).await
+}
+
+fn is_in_cluster(path: &Path) -> CommandResult<bool> {
+    Ok(mount_of(path)?.is_some() && bucket_url_of(path)?.is_none())
 }
 
 async fn within_deadline<T>(finding: impl Future<Output = CommandResult<T>>) -> CommandResult<T> {
@@ -190,9 +196,10 @@ async fn within_deadline<T>(finding: impl Future<Output = CommandResult<T>>) -> 
 
 /// [`config::locate`], with hints for errors of the mount.
 fn locate(arg: &OsStr) -> CommandResult<LocatedPath> {
+    let is_on_bucket = || bucket_url_of(arg.as_ref()).is_ok_and(|url| url.is_some());
     config::locate(arg).map_err(|error| match error.kind() {
         // The message has the path as its subject.
-        ErrorKind::InvalidInput if Path::new(arg).is_relative() => error.into(),
+        ErrorKind::InvalidInput if Path::new(arg).is_relative() || is_on_bucket() => error.into(),
         _ => explain_mount_error(Path::new(arg), error).context(printable(arg.as_bytes())),
     })
 }

@@ -77,7 +77,8 @@ async fn connect(global: &GlobalArgs, args: &S3Args) -> CommandResult<Client> {
     if client.stat(path.bytes()).await?.kind != FileKind::Directory {
         return Err(CommandError::new(Exit::WrongType, format!("{path} is not a directory")));
     }
-    let mut builder = Client::builder().metadata_addrs(metas(&global)?).encryption(global.encryption).umask(umask());
+    let builder = super::filling_as_chosen(Client::builder())?;
+    let mut builder = builder.metadata_addrs(metas(&global)?).encryption(global.encryption).umask(umask());
     make_files_private();
     if let Some(dir) = &args.cache_dir {
         make_private(dir).context(|| "cache directory")?;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::{CacheDiskStats, CacheStats};
+use torchfs_core::config::mount_table::bucket_url_of;
 use torchfs_core::config::{mounted_directories, url_path};
 use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
@@ -206,7 +207,7 @@ fn write_text(
         write_group(out, group)?;
     }
     if let Some(traffic) = traffic {
-        write_traffic(out, &traffic)?;
+        write_traffic(out, owner, &traffic)?;
     }
     writeln!(out)?;
     let asked = &stats.requests;
@@ -261,16 +262,19 @@ fn write_group(out: &mut impl Write, group: &CacheGroupStats) -> io::Result<()> 
     Ok(())
 }
 
-fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()> {
+fn write_traffic(out: &mut impl Write, owner: &CacheOwner, traffic: &TrafficStats) -> io::Result<()> {
     let (received, used) = (traffic.received_bytes, traffic.used_bytes);
-    write!(
-        out,
-        "network: {} received from storage nodes for {} used by readers",
-        size_text(received),
-        size_text(used)
-    )?;
+    let url = match owner {
+        CacheOwner::Mount(mountpoint) => mountpoint.canonicalize().ok().and_then(|real| bucket_url_of(&real).ok()?),
+        CacheOwner::Agent(_) => None,
+    };
+    let source = url.as_deref().unwrap_or("storage nodes");
+    write!(out, "network: {} received from {source} for {} used by readers", size_text(received), size_text(used))?;
     if used > 0 {
         write!(out, " ({:.2} bytes per byte)", received as f64 / used as f64)?;
+    }
+    if url.is_some() {
+        return writeln!(out);
     }
     let hedged = counted(traffic.spare_requests, "hedged read", "hedged reads");
     writeln!(out, "\n{hedged} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))

@@ -143,7 +143,7 @@ async fn get_ready(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster) -
     let options = MountOptions { source: cluster.meta_addrs().join(","), ..MountOptions::default() };
     let mounted = mount(client.patience(Duration::MAX).connect().await?, mountpoint, options)?;
     say(global, cluster, Some(mountpoint), &join_lines);
-    Ok(Some(RunningMount { mounted, cache_dir, read_only: false }))
+    Ok(Some(RunningMount { mounted, cache_dir, read_only: false, bucket: Default::default() }))
 }
 
 /// The lines with which other machines join. They contain secrets, so only a terminal shows them in full.

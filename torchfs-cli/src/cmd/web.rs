@@ -26,6 +26,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
+use torchfs_core::config::mount_table::require_cluster;
 use torchfs_core::config::{mount_of, url_path};
 use torchfs_core::meta::Timestamp;
 use torchfs_core::{IoContext, admin};
@@ -88,6 +89,7 @@ async fn serve(mut global: GlobalArgs, args: WebArgs) -> CommandResult {
 /// Finds the mount of a path, and makes its cluster that of the page.
 async fn find_mount(global: &mut GlobalArgs, path: PathBuf) -> CommandResult<PlottedCache> {
     let mountpoint = MountPath::find(&path).await?.mountpoint;
+    require_cluster(&mountpoint)?;
     let addrs = mount_of(&mountpoint)?.map(|mount| mount.metadata_addrs).unwrap_or_default();
     if given_metas(global).is_empty() {
         global.meta = addrs;

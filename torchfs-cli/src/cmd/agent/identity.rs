@@ -10,7 +10,7 @@ use torchfs_core::security::Keyring;
 
 /// Variables with these beginnings choose keys or servers of providers, also for programs such as `aws`. The Python
 /// package has the same list in `_client/program.py`.
-const ACCESS_PREFIXES: [&str; 11] = [
+const ACCESS_PREFIXES: [&str; 12] = [
     "AWS_",
     "AZURE_",
     "CLOUDSDK_",
@@ -21,6 +21,7 @@ const ACCESS_PREFIXES: [&str; 11] = [
     "HUGGING_FACE_HUB_TOKEN",
     "STORAGE_EMULATOR_HOST",
     "TORCHFS_INSTANCE_CREDENTIALS",
+    "TORCHFS_FILL",
     "TORCHFS_SKIP_IMPORT_CHECKSUMS",
 ];
 

@@ -1,7 +1,7 @@
 //! A background mount: this program starts itself again in a new session. The new process reports on its stdout that
 //! the mount is usable, that it waits for the cluster, or why it failed.
 
-use super::{LogFile, RunningMount, WAITING, cache_dir};
+use super::{LogFile, RunningMount, WAITING, bucket, cache_dir};
 use crate::args::{GlobalArgs, MountArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
 use rustix::fs::OFlags;
@@ -18,6 +18,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use torchfs_core::IoContext;
 use torchfs_core::cache::check_entries;
+use torchfs_core::config::bucket_dir;
 use torchfs_core::private_dir::make_private;
 use torchfs_core::settings::META_DEADLINE;
 
@@ -33,13 +34,17 @@ const START_DEADLINE: Duration = META_DEADLINE.saturating_add(Duration::from_sec
 /// Starts the serving process and returns when the mount is usable.
 pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     // Errors of the command line are reported by this process.
-    let metas = crate::cmd::metas(global)?.join(",");
+    let metas = args.url().is_none().then(|| crate::cmd::metas(global)).transpose()?;
     let mountpoint = super::mountpoint(global, args).await?;
     let dir = cache_dir(args, &mountpoint)?;
+    if args.url().is_some() {
+        // Here the listing has the terminal, and Ctrl-C ends it.
+        Box::pin(bucket::list(global, args, &bucket_dir(&dir, &mountpoint))).await?.shutdown().await?;
+    }
     let log = LogFile::path(&dir);
     let opened = open_log(&log).inspect_err(|error| note!("torchfs: warning: the mount runs without a log: {error}"));
     let logged = if opened.is_ok() { format!("; errors are logged to {}", log.display()) } else { String::new() };
-    let mut child = spawn(global, args, &metas, &dir, opened.map_or_else(|_| Stdio::null(), Stdio::from))?;
+    let mut child = spawn(global, args, metas, &dir, opened.map_or_else(|_| Stdio::null(), Stdio::from))?;
     let said = match tokio::time::timeout(START_DEADLINE, first_words(&mut child)).await {
         Ok(said) => said.io(|| "read from the mount in the background")?,
         Err(_) => {
@@ -61,12 +66,23 @@ pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     }))
 }
 
-fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, log: Stdio) -> CommandResult<Child> {
+fn spawn(
+    global: &GlobalArgs,
+    args: &MountArgs,
+    metas: Option<Vec<String>>,
+    cache_dir: &Path,
+    log: Stdio,
+) -> CommandResult<Child> {
     let program = std::env::current_exe().io(|| "find this program")?;
     let mut command = Command::new(program);
     command.arg("mount").arg("--serve-background").arg("--cache-size").arg(args.cache_size().to_string());
     command.arg("--eviction").arg(args.eviction().name()).arg("--prefetch").arg(args.prefetch().name());
-    command.arg("--cache-dir").arg(cache_dir).arg("--meta").arg(metas);
+    command.arg("--cache-dir").arg(cache_dir);
+    command.args(metas.map(|metas| format!("--meta={}", metas.join(","))));
+    command.args(args.bucket().words()).args(args.bucket.requests.map(|count| format!("--requests={count}")));
+    if args.is_without_filling() {
+        command.arg("-onofill");
+    }
     if let Some(addr) = args.metrics() {
         command.arg("--metrics").arg(addr);
     }
@@ -106,7 +122,7 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
     if let Some(filter) = &global.log {
         command.arg("--log").arg(filter);
     }
-    command.arg("--").arg(&args.mountpoint);
+    command.arg("--").args(args.url()).arg(args.mountpoint());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
     Ok(command.spawn().io(|| "start the mount in the background")?)
 }

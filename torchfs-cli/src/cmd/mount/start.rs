@@ -3,12 +3,13 @@
 //! This process never opens or reads a path on its own mount. SIGKILL does not end a thread whose request to the mount
 //! was received, and that request keeps `/dev/fuse` open: the process would wait for its own reply.
 
+use super::bucket::{self, BucketSlot};
 use super::keeper_link::{Inheritance, KeeperLink, abandon};
 use super::link::NamedDescriptors;
 use super::{RunningMount, WAITING, cache_dir, is_for_binds, mountpoint};
 use crate::args::{GlobalArgs, MemorySize, MountArgs};
 use crate::cmd::listen::listen;
-use crate::cmd::{cannot_connect, disk_bytes, metas, metrics, unless_disk_fails};
+use crate::cmd::{cannot_connect, disk_bytes, filling_as_chosen, metas, metrics, unless_disk_fails};
 use crate::exit::{CommandError, CommandResult, Exit};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt};
@@ -22,10 +23,12 @@ use tokio::sync::watch;
 use torchfs_core::blocking::blocking;
 use torchfs_core::cache::{Cache, CacheLock};
 use torchfs_core::client::Takeover;
+use torchfs_core::config::bucket_dir;
 use torchfs_core::metrics::MOUNT_RESTARTS;
 use torchfs_core::rpc::PeerKind;
 use torchfs_core::{Client, ClientBuilder, IoContext, Result};
 use torchfs_fuse::{KeptDevices, KeptMount, MountJournal, MountOptions, MountSession, mount, mount_ahead, mount_kept};
+use torchfs_local::LocalBucket;
 
 /// After this time without an answer of the cluster, the file system is mounted without it.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
@@ -47,6 +50,8 @@ struct MountSetup {
     device_numbers: [Option<String>; 2],
     /// The size of the cache's disk, which may have failed since. Release 0.4 does not note it.
     disk_bytes: Option<u64>,
+    /// The directory of a mounted bucket. Its metadata node may get another port, so `metas` is empty.
+    bucket_dir: Option<OsString>,
 }
 
 /// A client that is connecting, and the client itself if it has connected.
@@ -54,12 +59,20 @@ type Connecting = (BoxFuture<'static, Result<Client>>, Option<Client>);
 
 /// Mounts also if the cluster does not answer.
 pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&KeeperLink>) -> CommandResult<RunningMount> {
-    let (mountpoint, metas) = (mountpoint(global, args).await?, metas(global)?);
+    let mountpoint = mountpoint(global, args).await?;
+    let metas = if args.url().is_some() { Vec::new() } else { metas(global)? };
     let mut descriptors = NamedDescriptors::new();
     if let Some(addr) = args.metrics() {
         serve_metrics(listen("--metrics", addr).await?, &mut descriptors)?;
     }
     let cache_dir = cache_dir(args, &mountpoint)?;
+    let bucket_dir = args.url().map(|_| bucket_dir(&cache_dir, &mountpoint));
+    let bucket = match &bucket_dir {
+        Some(dir) if args.serve_background => Some(LocalBucket::reopen(dir, args.origin_access()).await?),
+        Some(dir) => Some(Box::pin(bucket::list(global, args, dir)).await?),
+        None => None,
+    };
+    let cache_dir = bucket_dir.as_deref().map_or(cache_dir, LocalBucket::cache_dir);
     let mut setup = MountSetup {
         mountpoint: mountpoint.clone().into(),
         metas,
@@ -68,6 +81,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         disk_bytes: Some(disk_bytes(&cache_dir)?),
         read_only: args.read_only().unwrap_or(false),
         device_numbers: Default::default(),
+        bucket_dir: bucket_dir.map(Into::into),
     };
     let warn = |error: &_| tracing::warn!("the mount will not survive a crash of its server: {error}");
     let kept = keeper.and_then(|keeper| Some((keeper, MountJournal::create().inspect_err(warn).ok()?)));
@@ -76,6 +90,10 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         blocking(move || if is_kept { unless_disk_fails(&cache_dir, CacheLock::take(&cache_dir)) } else { Ok(None) });
     let lock = lock.await?.map(|lock| note_lock(lock, &mut setup, &mut descriptors)).transpose()?;
     let mut client = client(global, args, &setup, lock)?;
+    let slot = BucketSlot::default();
+    if let Some(bucket) = bucket {
+        client = slot.fill(bucket, client);
+    }
     if let Some((_, journal)) = kept {
         client = client.identity(journal.identity()).mark_mirror(journal);
     }
@@ -106,7 +124,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
     if is_connected {
         metrics::set_waiting_for(None);
     }
-    Ok(running(mounted, args, setup))
+    Ok(running(mounted, args, setup, slot))
 }
 
 /// Takes the requests of the kernel at once, so that signals reach programs that wait for the cluster.
@@ -150,10 +168,20 @@ pub fn resume(
     if let Some(root) = journal.root() {
         client = client.root(root);
     }
-    let connecting = client.connect().inspect_ok(|_| metrics::set_waiting_for(None)).boxed();
+    let slot = BucketSlot::default();
+    let connecting = match setup.bucket_dir.clone() {
+        Some(dir) => {
+            let access = args.origin_access();
+            let slot = slot.clone();
+            async move { slot.fill(LocalBucket::take_over(dir.as_ref(), access).await?, client).connect().await }
+                .boxed()
+        }
+        None => client.connect().boxed(),
+    };
+    let connecting = connecting.inspect_ok(|_| metrics::set_waiting_for(None)).boxed();
     let options = mount_options(args, &setup);
     let mounted = mount_and_hold((connecting, None), options, (keeper, kept), &mut setup, descriptors)?;
-    Ok(running(mounted, args, setup))
+    Ok(running(mounted, args, setup, slot))
 }
 
 fn serve_metrics(listener: TcpListener, descriptors: &mut NamedDescriptors) -> CommandResult {
@@ -229,9 +257,10 @@ fn client(
         client = client.read_buffer_bytes(bytes);
     }
     client = client.patience(args.patience()).encryption(global.encryption);
-    let mut access = global.origin_access.clone();
-    access.instance_credentials |= args.has_instance_credentials();
-    client = client.origin_access(access);
+    client = filling_as_chosen(client)?.origin_access(args.origin_access());
+    if args.is_without_filling() {
+        client = client.without_filling();
+    }
     if let Some(subdir) = &args.subdir {
         client = client.directory(subdir.bytes());
     }
@@ -242,9 +271,10 @@ fn mount_options(args: &MountArgs, setup: &MountSetup) -> MountOptions {
     let (default, metas) = (MountOptions::default(), setup.metas.join(","));
     MountOptions {
         // The same source as in fstab(5), so that `mount -a` recognizes the mount.
-        source: match &args.subdir {
-            Some(subdir) => format!("{metas}:{}", String::from_utf8_lossy(subdir.bytes())),
-            None => metas,
+        source: match (args.url(), &args.subdir) {
+            (Some(url), _) => url.to_string_lossy().into_owned(),
+            (None, Some(subdir)) => format!("{metas}:{}", String::from_utf8_lossy(subdir.bytes())),
+            (None, None) => metas,
         },
         read_only: setup.read_only,
         no_exec: args.no_exec().unwrap_or(default.no_exec),
@@ -256,9 +286,9 @@ fn mount_options(args: &MountArgs, setup: &MountSetup) -> MountOptions {
     }
 }
 
-fn running(mounted: MountSession, args: &MountArgs, setup: MountSetup) -> RunningMount {
+fn running(mounted: MountSession, args: &MountArgs, setup: MountSetup, bucket: BucketSlot) -> RunningMount {
     if args.hides_snapshots() {
         mounted.hide_snapshots();
     }
-    RunningMount { mounted, cache_dir: setup.cache_dir.into(), read_only: setup.read_only }
+    RunningMount { mounted, cache_dir: setup.cache_dir.into(), read_only: setup.read_only, bucket }
 }

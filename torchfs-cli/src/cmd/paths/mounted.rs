@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_core::Error;
 use torchfs_core::config::local_path::real_path;
+use torchfs_core::config::mount_table::bucket_url_of;
 use torchfs_core::config::{MountedDirectory, mount_of, mounted_directories};
 use torchfs_core::namespace::may_be_pattern;
 use torchfs_core::text::shell_quoted;
@@ -189,7 +190,9 @@ fn killed_mount_error(path: &Path) -> CommandError {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mount = mount_of(&absolute).ok().flatten();
     let mountpoint = mount.map_or("MOUNTPOINT".to_owned(), |mount| shell_quoted(mount.point));
-    let hint = format!("`torchfs mount {mountpoint}` mounts it again; `torchfs umount {mountpoint}` only cleans up");
+    let url = bucket_url_of(&absolute).ok().flatten().map(|url| shell_quoted(url) + " ").unwrap_or_default();
+    let hint =
+        format!("`torchfs mount {url}{mountpoint}` mounts it again; `torchfs umount {mountpoint}` only cleans up");
     CommandError::new(Exit::Unavailable, "the process of the mount was killed").hint(hint)
 }
 

@@ -16,6 +16,8 @@ class MountedDirectory(NamedTuple):
     # From the root of the cluster. None for a mount of another file system.
     directory: str | None
     device: int
+    # The URL of a mounted bucket, which has no cluster.
+    url: str | None = None
 
 
 class MountTable:
@@ -33,16 +35,21 @@ class MountTable:
         return frozenset(mount.device for mount in self._mounts if mount.directory is not None)
 
     def locate(self, path: str) -> tuple[str | None, str] | None:
-        """The metadata nodes and the path in the cluster for a local path. None unless it is on a mount of TorchFS."""
+        """The metadata nodes and the path in the cluster for a local path. None unless it is on the mount of a cluster."""
+        mount = self.mount_of(path)
+        if mount is None or mount.url is not None:
+            return None
+        return mount.meta, path_of(f"{mount.directory}/{os.path.join(os.path.realpath(path), '')[len(mount.point) :]}")
+
+    def mount_of(self, path: str) -> MountedDirectory | None:
+        """The mount of TorchFS that serves a local path."""
         if all(mount.directory is None for mount in self._mounts):
             return None
         real = os.path.join(os.path.realpath(path), "")
         # A later mount on the same directory hides an earlier one.
         above = (mount for mount in reversed(self._mounts) if real.startswith(os.path.join(mount.point, "")))
         mount = max(above, key=lambda each: len(each.point), default=None)
-        if mount is None or mount.directory is None:
-            return None
-        return mount.meta, path_of(f"{mount.directory}/{real[len(mount.point) :]}")
+        return None if mount is None or mount.directory is None else mount
 
 
 def _parsed(words: list[bytes]) -> MountedDirectory:
@@ -53,6 +60,8 @@ def _parsed(words: list[bytes]) -> MountedDirectory:
     if kind != "fuse.torchfs" and (kind, source) != ("fuse", "torchfs"):
         return MountedDirectory(point, None, None, device)
     addresses, _, directory = source.partition(":/")
+    if ":" not in addresses and directory.startswith("/"):
+        return MountedDirectory(point, None, root, device, source)
     return MountedDirectory(point, addresses if ":" in addresses else None, f"/{directory}{root}", device)
 
 

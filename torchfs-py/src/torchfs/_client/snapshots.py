@@ -231,8 +231,11 @@ def _locate(place: PathLike, meta: str | None) -> tuple[Agent, str]:
     """The agent and the path in the cluster for a URL, or for a path on a mount."""
     if is_url(place):
         return agent_for(meta), path_of(place)
-    found = MountTable().locate(os.fsdecode(place))
+    mounts = MountTable()
+    found = mounts.locate(os.fsdecode(place))
     if found is None:
+        if mount := mounts.mount_of(os.fsdecode(place)):
+            raise ValueError(f"{os.fsdecode(place)} is on a mount of {mount.url}, and snapshots need a cluster")
         raise ValueError(f"{os.fsdecode(place)} is not on a TorchFS mount: a path in the cluster begins with torchfs://")
     return agent_for(meta or found[0]), found[1]
 

@@ -28,7 +28,7 @@ def check_writable(directory: Any, *, meta: str | None = None) -> None:
 def path_on_mount(location: Any) -> str | None:
     """The local path for a path or a `file://` URL, if it is on a mount of TorchFS."""
     path = os.path.expanduser(os.fspath(location).removeprefix("file://"))
-    return path if "://" not in path and MountTable().locate(path) else None
+    return path if "://" not in path and MountTable().mount_of(path) else None
 
 
 def _try_url(url: str, meta: str | None) -> None:

@@ -1,0 +1,89 @@
+//! The source of `torchfs mount URL MOUNTPOINT`: a [`LocalBucket`] in the server of the mount.
+//!
+//! Only the command that the user has started lists the objects. All later processes of the mount reopen that listing.
+
+use crate::args::{GlobalArgs, MountArgs};
+use crate::cmd::objects::{check_flags, copy_failure, parse_url};
+use crate::exit::{CommandError, CommandResult};
+use crate::output::{counted, printable};
+use crate::progress::ProgressDisplay;
+use parking_lot::Mutex;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::messages::split_hint;
+use torchfs_core::{ClientBuilder, Error};
+use torchfs_local::{BucketOptions, LocalBucket};
+
+/// Refuses the arguments that do not fit the kind of the mount.
+pub fn check_args(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
+    match (parse_url(&args.first)?, args.url()) {
+        (None, None) => return check_flags(false, &args.bucket(), &[]),
+        (Some(_), Some(_)) => {}
+        (Some(_), None) => return Err(CommandError::usage("a mountpoint is needed after the URL")),
+        (None, Some(first)) => {
+            let failure = CommandError::usage(format!("'{}' is no URL", printable(first.as_bytes())));
+            return Err(
+                failure.hint("a URL looks like s3://bucket/prefix; the mount of a cluster takes only a mountpoint")
+            );
+        }
+    }
+    if !global.meta.is_empty() {
+        let failure = CommandError::usage("the mount of a URL uses no cluster, so it takes no --meta");
+        return Err(failure.hint("`torchfs import --lazy URL DIR` shows the objects in a cluster"));
+    }
+    if args.group().name().is_some() {
+        let failure = CommandError::usage("a cache group needs a cluster, and the mount of a URL has none");
+        return Err(failure.hint("leave out --cache-group, and unset TORCHFS_CACHE_GROUP"));
+    }
+    Ok(())
+}
+
+/// Lists the objects into `directory`, and names those that are left out.
+pub async fn list(global: &GlobalArgs, args: &MountArgs, directory: &Path) -> CommandResult<LocalBucket> {
+    let mut options = BucketOptions::default();
+    options.access = args.origin_access();
+    let progress = options.progress.clone();
+    let display = ProgressDisplay::of_listing(progress.clone(), global);
+    let bucket = LocalBucket::open(&args.first.to_string_lossy(), directory, options).await.map_err(copy_failure)?;
+    drop(display);
+
+    for (url, error) in bucket.refused() {
+        note!("torchfs: warning: {}: refused: {}", printable(url.as_bytes()), split_hint(error).0);
+    }
+    if let refused @ 1.. = bucket.refused().len() {
+        note!("torchfs: warning: the mount leaves out {}", counted(refused as u64, "object", "objects"));
+    }
+    let listed = counted(progress.files.load(Relaxed), "object", "objects");
+    remark!(global, "listed {listed}; the names and the cache are in {}", directory.display());
+    Ok(bucket)
+}
+
+/// Owns the bucket of a mount. It is empty for the mount of a cluster, and while a restarted server reopens the bucket.
+#[derive(Clone, Debug, Default)]
+pub struct BucketSlot(Arc<Mutex<Option<Arc<LocalBucket>>>>);
+
+impl BucketSlot {
+    /// Keeps the bucket, and makes `client` one of its clients.
+    pub fn fill(&self, bucket: LocalBucket, client: ClientBuilder) -> ClientBuilder {
+        let client = bucket.connecting(client);
+        *self.0.lock() = Some(Arc::new(bucket));
+        client
+    }
+
+    /// Waits forever if the slot is empty.
+    pub async fn wait_for_failure(&self) -> Error {
+        let bucket = self.0.lock().clone();
+        match bucket {
+            Some(bucket) => bucket.wait_for_failure().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    pub async fn shutdown(&self) -> CommandResult {
+        let bucket = self.0.lock().take().and_then(Arc::into_inner);
+        let Some(bucket) = bucket else { return Ok(()) };
+        Ok(bucket.shutdown().await?)
+    }
+}
