@@ -1,6 +1,6 @@
 //! A `torchfs mount` process.
 
-use crate::cluster::{Cluster, freeze_process, run};
+use crate::cluster::{Cluster, command, freeze_process, run};
 use crate::waiting::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
@@ -87,7 +87,6 @@ impl Mount {
     }
 
     fn start_on(cluster: &Cluster, point: PathBuf, name: &str, wrapper: &[&str], args: &[&str]) -> Self {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(cluster.dir().join(format!("{name}.log")));
         let cache = cluster.dir().join(format!("{name}-cache"));
         let mut command = cluster.command(["mount"]);
         command.arg(&point).arg("--cache-dir").arg(cache).args(args);
@@ -101,6 +100,35 @@ impl Mount {
                 };
             }
         }
+        Mount::spawn(command, point, &cluster.dir().join(format!("{name}.log")))
+    }
+
+    /// The command that mounts a URL on `point`, with the cache directory `POINT.cache`. It has no credentials for clusters.
+    ///
+    /// # Panics
+    /// If the mountpoint cannot be created.
+    #[must_use]
+    pub fn url_command(url: &str, point: &Path, variables: &[(String, String)]) -> Command {
+        std::fs::create_dir_all(point).expect("a mountpoint");
+        let mut command = command();
+        command.args(["mount", url]).arg(point).arg("--cache-dir").arg(point.with_extension("cache"));
+        command.env(crate::CREDENTIALS, point.with_extension("credentials")).envs(variables.iter().cloned());
+        command
+    }
+
+    /// Runs [`Mount::url_command`] with further arguments. Its messages are in `POINT.log`.
+    ///
+    /// # Panics
+    /// If the mount is not usable in time.
+    #[must_use]
+    pub fn start_url(url: &str, point: &Path, variables: &[(String, String)], args: &[&str]) -> Self {
+        let mut command = Mount::url_command(url, point, variables);
+        command.args(args);
+        Mount::spawn(command, point.to_owned(), &point.with_extension("log"))
+    }
+
+    fn spawn(mut command: Command, point: PathBuf, log: &Path) -> Self {
+        let log = std::fs::OpenOptions::new().create(true).append(true).open(log);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.expect("a log file"));
         let before = mounts_on(&point);
         let process = Some(command.spawn().expect("torchfs mount starts"));
@@ -143,11 +171,14 @@ impl Mount {
 
     /// The server: the only child of the keeper, if the mount has one.
     fn server(&self) -> Pid {
-        let started = self.process.as_ref().expect("it runs").id();
+        self.children().next().unwrap_or_else(|| Pid::from_child(self.process.as_ref().expect("it runs")))
+    }
+
+    fn children(&self) -> impl Iterator<Item = Pid> {
+        let started = self.process.as_ref().expect("it runs").id().to_string();
         let processes = std::fs::read_dir("/proc").expect("lists").flatten();
-        let mut ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let child = ids.find(|&id| stat_fields(id).get(1) == Some(&started.to_string()));
-        Pid::from_raw(child.unwrap_or(started) as i32).expect("a process")
+        let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        ids.filter(move |&id| stat_fields(id).get(1) == Some(&started)).filter_map(|id| Pid::from_raw(id as i32))
     }
 
     /// Kills the keeper with SIGKILL, which ends its server, and leaves the dead mountpoint.
@@ -161,6 +192,16 @@ impl Mount {
         // The last thread closes the files.
         let has_ended = |fields: Vec<String>| fields.is_empty() || (fields[0] == "Z" && fields[17] == "1");
         wait_until("the server has ended", || has_ended(stat_fields(server)));
+    }
+
+    /// Kills only the server with SIGKILL, and waits until the keeper has started the next one.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn kill_server(&self) {
+        let server = self.server();
+        kill_process(server, Signal::KILL).expect("it can be killed");
+        wait_until("the next server has started", || self.children().any(|child| child != server));
     }
 
     /// Like [`Mount::crash`], and cleans the mountpoint.

@@ -16,6 +16,8 @@ pub enum Frontend {
     Rust,
     Python,
     Mount,
+    /// `torchfs mount URL`. Its bucket has the content of all files.
+    BucketMount,
     S3,
     Command,
 }

@@ -55,7 +55,7 @@ impl CaseRun<'_> {
         let reader = match self.case.reader.frontend {
             Frontend::Rust => "File::read_at",
             Frontend::Python => "fsspec open",
-            Frontend::Mount => "read",
+            Frontend::Mount | Frontend::BucketMount => "read",
             Frontend::S3 => "ranged GET",
             Frontend::Command => return Ok(()),
         };
@@ -107,7 +107,11 @@ impl CaseRun<'_> {
             _ => PACKED,
         };
         let locate = |read: &ModelRead| {
-            let directory = if read.file.layout == Layout::Lazy { &self.lazy_root } else { root };
+            let directory = match (reader.frontend, read.file.layout) {
+                (Frontend::BucketMount, _) => "",
+                (_, Layout::Lazy) => &self.lazy_root,
+                _ => root,
+            };
             let path = format!("{directory}/{}", read.file.name);
             PathRange { path, offset: read.range.start, length: read.range.end - read.range.start, sample: read.sample }
         };

@@ -15,6 +15,8 @@ use torchfs_tests::{GatewayProcess, Noise, run, run_with_input, write_file};
 pub const LIVE: &str = "/bucket/data";
 pub const SNAPSHOT: &str = "/bucket/data@v1";
 pub const ORIGIN: &str = "s3://bucket/lazy";
+/// All files, for a mount without a cluster.
+pub const MOUNTED_URL: &str = "s3://bucket/mounted";
 /// Names below [`LIVE`].
 pub const PACKED: &str = "packed";
 pub const ARCHIVE: &str = "archive.tar";
@@ -82,6 +84,10 @@ pub fn write_all(site: &Site, sizes: &Sizes, random: &mut StdRng) -> Vec<ModelFi
     files.extend([writer.cloned(&overwritten), overwritten]);
     writer.client.shutdown().expect("shuts down");
     site.torchfs(&["snapshot", LIVE, "v1", "--index"]);
+    for file in &files {
+        let key = format!("mounted/{}", file.name);
+        site.runtime.block_on(site.origin.put_raw("bucket", &key, file.content.clone().into()));
+    }
     files
 }
 

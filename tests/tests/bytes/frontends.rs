@@ -1,6 +1,7 @@
 //! [`RunningFrontend`]: a new client, agent, mount or gateway with the settings of a case.
 
 use crate::case::{CacheState, Condition, Frontend, ReaderState};
+use crate::files::MOUNTED_URL;
 use crate::library;
 use crate::request::{PathRange, ReadRequest, ReadResults};
 use crate::site::{GROUP, Site};
@@ -48,7 +49,7 @@ impl<'a> RunningFrontend<'a> {
             CacheState::Cold | CacheState::Full => 256 << 20,
         };
         let has_cache = cache_bytes > 0;
-        let uses_group = state.has(Condition::CacheGroup);
+        let uses_group = state.has(Condition::CacheGroup) && frontend != Frontend::BucketMount;
         let mut flags = Vec::new();
         if has_cache || frontend != Frontend::S3 {
             flags.push(format!("--cache-size={cache_bytes}"));
@@ -82,6 +83,11 @@ impl<'a> RunningFrontend<'a> {
                 let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
                 let point = directory.path().join("mount").display().to_string();
                 FrontendServer::Mount(Mount::start_under(&site.cluster, &point, &wrapper, &flags))
+            }
+            Frontend::BucketMount => {
+                let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+                let point = directory.path().join("mount");
+                FrontendServer::Mount(Mount::start_url(MOUNTED_URL, &point, &site.origin_variables(), &flags))
             }
             Frontend::S3 => {
                 flags.extend(has_cache.then(|| format!("--cache-dir={}", cache_dir.display())));

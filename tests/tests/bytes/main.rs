@@ -45,6 +45,8 @@ const READERS: &[(Frontend, &str, ReadUnit)] = &[
     (Frontend::S3, "whole GET", ReadUnit::File),
     (Frontend::Mount, "read", ReadUnit::Range),
     (Frontend::Mount, "mmap", ReadUnit::Range),
+    (Frontend::BucketMount, "read", ReadUnit::Range),
+    (Frontend::BucketMount, "mmap", ReadUnit::Range),
     (Frontend::Command, "cat", ReadUnit::File),
     (Frontend::Command, "get", ReadUnit::File),
     (Frontend::Command, "get -r", ReadUnit::Sample(Layout::Packed)),

@@ -89,6 +89,34 @@ fn contents(count: usize, len: usize) -> Vec<Bytes> {
 }
 
 #[test]
+fn a_client_that_may_write_can_choose_to_store_nothing() {
+    if !fuse_or_skip() {
+        return;
+    }
+    let files = contents(3, 3000);
+    let host = BucketHost::with_import(&files);
+    let with_fill =
+        |value: &str, args: &[&str]| run(host.cluster.command(args).envs(host.variables()).env("TORCHFS_FILL", value));
+    let mount = host.mount("mnt", &["-o", "nofill"]);
+    assert!(fs::read(mount.join("train/0")).expect("reads") == files[0]);
+    fs::write(mount.join("written"), "x").expect("writes");
+    mount.unmount();
+    assert!(with_fill("0", &["cat", "/train/1"]).stdout == files[1]);
+    host.python(
+        "import os; os.environ['TORCHFS_FILL'] = '0'\nimport subprocess, torchfs\n\
+                 torchfs.file_dataset('torchfs:///train')[2]\n\
+                 subprocess.run([os.environ['TORCHFS_BIN'], 'agent', 'stop'], check=True)",
+    );
+    assert_eq!(host.origin_files(), 3);
+
+    assert!(with_fill("no", &["cat", "/train/1"]).failed_with(2).contains("TORCHFS_FILL"));
+    with_fill("1", &["cat", "/train/1"]).ok();
+    assert_eq!(host.origin_files(), 2);
+    with_fill("0", &["import", "--fill", "/train"]).ok();
+    assert_eq!(host.origin_files(), 0);
+}
+
+#[test]
 fn a_repository_is_imported_lazily_read_counted_and_filled() {
     let (cluster, runtime) = (Cluster::start_small(), Runtime::new().expect("a runtime"));
     let hub = runtime.block_on(MockHub::start());

@@ -2,6 +2,7 @@
 
 mod agent;
 mod bad_input;
+mod bucket_mount;
 mod cache_disk;
 mod cache_groups;
 mod chaos;

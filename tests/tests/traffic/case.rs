@@ -45,6 +45,8 @@ pub enum Way {
     Url,
     Mount,
     ReadOnlyMount,
+    /// `torchfs mount URL`, without the cluster.
+    BucketMount,
     RustWithFiles,
     RustWithPages,
 }
@@ -108,7 +110,11 @@ pub struct TrafficCase {
 
 impl Way {
     pub fn is_mount(self) -> bool {
-        matches!(self, Way::Mount | Way::ReadOnlyMount)
+        self == Way::Mount || self.is_read_only_mount()
+    }
+
+    pub fn is_read_only_mount(self) -> bool {
+        matches!(self, Way::ReadOnlyMount | Way::BucketMount)
     }
 }
 
@@ -194,17 +200,17 @@ pub fn draw_all(datasets: &Datasets, sizes: &Sizes, random: &mut StdRng) -> Vec<
         ArrowRows,
         Windows,
     ];
-    let mut rounds: [Vec<TrafficCase>; 5] = Default::default();
+    let mut rounds: [Vec<TrafficCase>; 6] = Default::default();
     for kind in kinds {
-        let mut mounts = [Way::Mount, Way::ReadOnlyMount];
+        let mut mounts = [Way::Mount, Way::ReadOnlyMount, Way::BucketMount];
         let mut others = [Way::Url, Way::RustWithFiles, Way::RustWithPages];
         let mut percents = CACHE_PERCENTS;
         mounts.shuffle(random);
         others.shuffle(random);
         percents.shuffle(random);
-        let ways = [mounts[0], others[0], mounts[1], others[1], others[2]];
+        let ways = [mounts[0], others[0], mounts[1], others[1], mounts[2], others[2]];
         for ((round, way), percent) in
-            rounds.iter_mut().zip(ways).zip([FIRST_CACHE_PERCENT].into_iter().chain(percents))
+            rounds.iter_mut().zip(ways).zip([FIRST_CACHE_PERCENT].into_iter().chain(percents).cycle())
         {
             if way.is_mount() || !kind.is_arrow() {
                 round.push(draw_case(kind, way, percent, datasets, sizes, random));
@@ -224,7 +230,7 @@ fn draw_case(
 ) -> TrafficCase {
     let access = match way {
         _ if kind.is_arrow() => Access::Mapped,
-        Way::Mount | Way::ReadOnlyMount => *[
+        Way::Mount | Way::ReadOnlyMount | Way::BucketMount => *[
             Access::Exact,
             Access::FooterFirst,
             Access::Exact,
@@ -251,6 +257,7 @@ fn draw_case(
         let is_possible = match event {
             Event::SecondJob => !events.contains(&Event::Validation),
             Event::Restart => kind != JobKind::KeptInMemory,
+            Event::NodesDown => way != Way::BucketMount,
             Event::AmpleMemory => way.is_mount(),
             // Each loader has a first credit of its own, and warns when that is used up.
             Event::NewLoaders => kind == JobKind::ShortEpochs && (way.is_mount() || way == Way::Url),

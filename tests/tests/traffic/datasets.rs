@@ -1,5 +1,6 @@
 //! [`Datasets`]: the files of one seed. Each case makes its samples of them.
 
+use crate::bucket::URL;
 use crate::python::PythonServer;
 use crate::site::Site;
 use crate::sizes::Sizes;
@@ -9,7 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use torchfs_tests::{Noise, write_file};
+use torchfs_tests::{Noise, run, write_file};
 
 pub const KIB: u64 = 1 << 10;
 pub const MIB: u64 = 1 << 20;
@@ -77,6 +78,7 @@ impl Datasets {
         let whole = PathRange { path: "/data/table".to_owned(), offset: 0, length: rows * value_bytes };
 
         site.cluster.torchfs(["put", "-r", root.to_str().expect("is UTF-8"), "/"]).ok();
+        run(site.cluster.command(["sync", "/data", &format!("{URL}/data")]).envs(site.bucket.variables())).ok();
         Datasets { files, shards, table: ArrowTable { whole, rows }, second, model }
     }
 }

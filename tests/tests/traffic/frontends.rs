@@ -1,5 +1,6 @@
 //! [`RunningFrontend`]: the client, agent or mount of a case, and [`Program`]: the job that reads through it.
 
+use crate::bucket::URL;
 use crate::case::{Event, JobKind, TrafficCase, Way};
 use crate::job::Prefetching;
 use crate::library::RustProgram;
@@ -51,6 +52,10 @@ impl<'a> RunningFrontend<'a> {
                 let point = directory.join("mount").display().to_string();
                 FrontendServer::Mount(Mount::start_with(&site.cluster, &point, &[&flags[0], &flags[1], mode]))
             }
+            Way::BucketMount => {
+                let (point, variables) = (directory.join("mount"), site.bucket.variables());
+                FrontendServer::Mount(Mount::start_url(URL, &point, &variables, &[&flags[0], &flags[1]]))
+            }
             Way::RustWithFiles | Way::RustWithPages => {
                 let mut builder =
                     site.cluster.client_builder().memory(MemoryBudget::new(MEMORY_BYTES).expect("is enough"));
@@ -67,7 +72,11 @@ impl<'a> RunningFrontend<'a> {
     /// Records the earlier program of a job on a mount, with another cache. Other jobs need no table.
     pub fn record_reads(site: &Site, python: &mut PythonServer, case: &TrafficCase, directory: &Path) {
         if case.training.kind == JobKind::ChangedProgram && case.way.is_mount() {
-            let mount = Mount::start(&site.cluster, &directory.join("recording").display().to_string());
+            let point = directory.join("recording");
+            let mount = match case.way {
+                Way::BucketMount => Mount::start_url(URL, &point, &site.bucket.variables(), &[]),
+                _ => Mount::start(&site.cluster, &point.display().to_string()),
+            };
             let table = directory.join("reads");
             python.call(&json!({ "call": "record", "root": mount.path(), "split": case.training, "table": table }));
             mount.unmount();

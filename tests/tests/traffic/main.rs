@@ -1,9 +1,11 @@
 //! An announced job never receives much more than the same job unannounced, and `stats` tells the truth about both.
 //!
 //! A seed writes datasets to a new cluster, and draws a case for each kind of job and each way to read. A case runs twice, and
-//! the storage nodes count what they send. `rules.rs` judges these bytes, and never a time. `TORCHFS_TRAFFIC_SEEDS` is COUNT
-//! or FIRST-LAST, and `TORCHFS_TRAFFIC_CASE` selects the cases that have this text in their name, without changing them.
+//! the storage nodes or the bucket count what they send. `rules.rs` judges these bytes, and never a time.
+//! `TORCHFS_TRAFFIC_SEEDS` is COUNT or FIRST-LAST, and `TORCHFS_TRAFFIC_CASE` selects the cases that have this text in their
+//! name, without changing them.
 
+mod bucket;
 mod case;
 mod datasets;
 mod frontends;

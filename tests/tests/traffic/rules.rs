@@ -1,6 +1,6 @@
 //! What a job may receive, and what its statistics must say.
 
-use crate::case::{Access, Event, JobKind, TrafficCase, Way};
+use crate::case::{Access, Event, JobKind, TrafficCase};
 use crate::datasets::{KIB, MIB};
 use crate::job::JobTraffic;
 
@@ -53,7 +53,7 @@ fn allowance_bytes(case: &TrafficCase) -> u64 {
     let file_bytes = case.training.named[0][0].length;
     let waits_in_cache = case.training.names_files && file_bytes > MIB / 2;
     let ahead_bytes = if waits_in_cache { DEPTH_BYTES.max(case.cache_bytes() / 4) } else { DEPTH_BYTES };
-    let unjudged_bytes = if waits_in_cache && case.way == Way::ReadOnlyMount { UNJUDGED_FILES * file_bytes } else { 0 };
+    let unjudged_bytes = if waits_in_cache && case.way.is_read_only_mount() { UNJUDGED_FILES * file_bytes } else { 0 };
     CREDIT_BYTES + ahead_bytes + DEPTH_BYTES.max(unjudged_bytes)
 }
 

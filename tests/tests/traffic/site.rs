@@ -1,5 +1,6 @@
-//! [`Site`]: the cluster of one seed. Its storage nodes count what they send.
+//! [`Site`]: the cluster and the bucket of one seed. They count what they send.
 
+use crate::bucket::CountingBucket;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use torchfs_tests::{Cluster, ClusterOptions, MetricsPage};
@@ -10,6 +11,7 @@ const STORAGE_NODES: usize = 6;
 
 pub struct Site {
     pub cluster: Cluster,
+    pub bucket: CountingBucket,
     nodes_up: Vec<usize>,
 }
 
@@ -22,7 +24,11 @@ impl Site {
             has_store_metrics: true,
             ..ClusterOptions::default()
         };
-        Site { cluster: Cluster::start_with(options), nodes_up: (0..STORAGE_NODES).collect() }
+        Site {
+            cluster: Cluster::start_with(options),
+            bucket: CountingBucket::start(),
+            nodes_up: (0..STORAGE_NODES).collect(),
+        }
     }
 
     /// Kills as many nodes as the code survives.
@@ -35,6 +41,6 @@ impl Site {
 
     pub fn sent_bytes(&self) -> u64 {
         let pages = self.nodes_up.iter().map(|&node| MetricsPage::fetch(&self.cluster.store_metrics_addr(node)));
-        pages.map(|page| page.value("torchfs_server_read_bytes_total") as u64).sum()
+        pages.map(|page| page.value("torchfs_server_read_bytes_total") as u64).sum::<u64>() + self.bucket.sent_bytes()
     }
 }
