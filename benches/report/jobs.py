@@ -11,6 +11,7 @@ import json
 import multiprocessing
 import os
 import signal
+import statistics
 import sys
 import tempfile
 import time
@@ -158,6 +159,23 @@ def announced_files(root: str, samples: Samples) -> Any:
     import torchfs
 
     return torchfs.announce(shuffled_files(root, samples))
+
+
+def busy_epoch(loader: Any, expected_sum_of_marks: int, step_seconds: float) -> Figures:
+    """An epoch with a step after each batch. Busy is the share of the time in steps, after the first batch."""
+    waits = []
+    sum_of_marks = 0
+    requested = time.monotonic()
+    for batch in loader:
+        waits.append(time.monotonic() - requested)
+        sum_of_marks += sum(batch)
+        time.sleep(step_seconds)
+        requested = time.monotonic()
+    expect(sum_of_marks == expected_sum_of_marks, "the epoch did not have each sample exactly once")
+
+    first, *later = waits
+    busy = step_seconds / (step_seconds + statistics.mean(later))
+    return {"busy_percent": 100 * busy, "first_batch_seconds": first, "longest_wait_seconds": max(later)}
 
 
 def two_epochs(loader: Any, samples: Samples, front_end: FrontEnd, counters: Callable[[], Figures]) -> list[Figures]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import statistics
 import tempfile
-import time
 from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version as library_version
@@ -16,7 +15,6 @@ from torch.utils.data import DataLoader  # isort: skip
 import jobs
 import litdata.raw.indexer
 from distant_bucket import BUCKET, Conditions, DistantBucket
-from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import BATCH, LOADER_OPTIONS, FrontEnd, Samples, Version, in_job, mark
 from minio_server import ENDPOINT, use_local_endpoint
 from options import SAMPLES_MIN, parse_flags
@@ -56,19 +54,7 @@ def litdata_loader(cache: str, samples: Samples, options: dict[str, float]) -> A
 
 
 def first_epoch(loader: Any, samples: Samples) -> Figures:
-    waits = []
-    sum_of_marks = 0
-    requested = time.monotonic()
-    for batch in loader:
-        waits.append(time.monotonic() - requested)
-        sum_of_marks += sum(batch)
-        time.sleep(STEP_SECONDS)
-        requested = time.monotonic()
-    expect(sum_of_marks == samples.sum_of_marks, "the epoch did not have each sample exactly once")
-
-    first, *later = waits
-    busy = STEP_SECONDS / (STEP_SECONDS + statistics.mean(later))
-    return {"busy_percent": 100 * busy, "first_batch_seconds": first, "longest_wait_seconds": max(later)}
+    return jobs.busy_epoch(loader, samples.sum_of_marks, STEP_SECONDS)
 
 
 def run_torchfs(version: Version, samples: Samples) -> Figures:

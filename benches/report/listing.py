@@ -14,7 +14,7 @@ from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from minio_server import use_local_endpoint
 from options import parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
-from work import MEMORY, print_head, print_row, scaled, start_cluster
+from work import print_head, print_row, scaled, start_cluster
 
 KEYS = scaled(1_000_000)
 CONDITIONS = Conditions(latency_seconds=0.1)
@@ -59,7 +59,7 @@ def main() -> None:
     for count in flags.files or [KEYS]:
         for shape, make_keys in (("numbered", numbered_keys), ("like ImageNet's", class_keys)):
             title = f"{count:,}, {shape}"
-            bucket = DistantBucket(make_keys(count), object_bytes=110_000, directory=MEMORY)
+            bucket = DistantBucket(make_keys(count), object_bytes=110_000, directory=None)
             results = alternate(flags, title, {name: partial(run, cluster, bucket) for name, cluster in clusters.items()})
             for name, runs in results.items():
                 baseline = results.get("baseline", runs)

@@ -50,6 +50,7 @@ JOB_SECTIONS = {
     "stalls": Section("how long a checkpoint holds up Trainer and dcp.async_save on a limited link", 1800),
     "ceilings": Section("the throughput of one agent or mount on 96 emulated cores", 3600),
     "lazy_imports": Section("an epoch from a slow bucket against LitData's StreamingRawDataset", 3600),
+    "bucket_mounts": Section("`torchfs mount` of a slow bucket against `rclone mount`: epochs, and the time to start", 3600),
     "text": Section("lines against streaming `datasets`, columns of Parquet, and the start of a mix", 1800),
     "corpora": Section("rows of Parquet against streaming `datasets`, large footers and groups, and decompression", 1800),
     "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
@@ -104,7 +105,8 @@ def arguments() -> argparse.Namespace:
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
         f"`loaders`, `checkpoints`, `lazy_imports`, `text` and `corpora` install peers below {CACHE},\n"
-        "and MinIO with tests/servers/install. `gateway` installs only MinIO, and `dlio` packages of Debian.\n"
+        "and MinIO with tests/servers/install. `gateway` and `bucket_mounts` install only those servers,\n"
+        "and `dlio` packages of Debian.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl, zstd, a C compiler and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -176,6 +178,10 @@ def weed_program() -> str:
     return str(installed) if installed.exists() else ""
 
 
+def installed_servers() -> str:
+    return subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
+
+
 def torch_python() -> str:
     return subprocess.check_output([REPOSITORY / "torchfs-py/environment"], text=True).strip()
 
@@ -213,13 +219,13 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         return ["env", f"PYTHON={torch_python()}", str(HERE.parent / "python/run.sh"), *tiny]
     program = [str(HERE / f"{name}.py"), *sys.argv[1:]]
     if name == "gateway":
-        servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
-        return ["env", f"SERVERS={servers}", sys.executable, *program]
+        return ["env", f"SERVERS={installed_servers()}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
+        if name == "bucket_mounts":
+            variables.append(f"SERVERS={installed_servers()}")
         if name in ("loaders", "checkpoints", "lazy_imports", "text", "corpora"):
-            servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
-            variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
+            variables += [f"SERVERS={installed_servers()}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
             if name == "loaders" and RUST_CACHES.keys() & (parse_flags().systems or DEFAULT_SYSTEMS):
                 variables.append(f"RUST_LOADER={rust_loader()}")
         if name == "index":

@@ -82,7 +82,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("dlio").add_argument
     add("--shapes", type=lambda text: text.split(","), metavar="NAME,...", help="some of resnet50, cosmoflow, retinanet")
     add("--no-compute", action="store_true", help="leave out the runs with an emulated accelerator")
-    add = parser.add_argument_group("scale, metadata, index, restarts and listing").add_argument
+    add = parser.add_argument_group("scale, metadata, index, restarts, listing and bucket_mounts").add_argument
     default = "100000,1000000; `index` 10000,1000000; `listing` 1000000"
     add("--files", type=numbers, metavar="N,...", help=f"sizes of the dataset (default {default})")
 
