@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
@@ -107,6 +108,15 @@ def test_an_announced_job_resumes_on_another_mount_of_the_same_objects(mounted, 
         after, _ = job(root, state, None)
     assert len(before) == 20 and sorted(before + after) == sorted(expected)
     assert not table or (table.read_bytes() == recorded and not Path(f"{table}.variants").exists())
+
+
+def test_the_quick_start_of_the_readme_runs(mounted, tmp_path):
+    code = (Path(__file__).parents[2] / "README.md").read_text().split("```python\n")[2].split("```")[0]
+    with mounted("mount") as root:
+        (tmp_path / "train").symlink_to(root / "files")
+        environment = {**os.environ, "PYTHONPATH": str(Path(torchfs.__file__).parents[1])}
+        command = [sys.executable, "-W", "error:torchfs", "-c", code]
+        assert subprocess.check_output(command, cwd=tmp_path, env=environment, text=True) == "32 files\n16 files\n"
 
 
 def test_snapshots_say_that_they_need_a_cluster(mounted):

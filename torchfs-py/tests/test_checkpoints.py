@@ -233,7 +233,7 @@ def test_a_truncated_checkpoint_is_an_error(fs, url):
 
 
 def test_the_quick_start_runs(fs, url, tmp_path):
-    introduction, quick_start = page_code("../README.md", "")
+    introduction, _, quick_start = page_code("../README.md", "")
     code = (quick_start + introduction).replace("torchfs://", url)
     assert run_ranks(lambda: run_code(code, tmp_path)["batch"]) == [[b"content"] * 4] and fs.isfile(f"{url}/run/model.pt")
 
