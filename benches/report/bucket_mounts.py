@@ -25,7 +25,8 @@ import numpy
 from distant_bucket import BUCKET, Conditions, DistantBucket
 from harness import expect, run, wait_until  # type: ignore[import-not-found,unused-ignore]
 from jobs import DEADLINE_SECONDS, WORKERS, FrontEnd, busy_epoch, in_job, mark
-from listing import CONDITIONS as SLOW_PAGES, class_keys
+from listing import CONDITIONS as SLOW_PAGES
+from listing import class_keys
 from minio_server import ENDPOINT, use_local_endpoint
 from options import parse_flags
 from runs import Figures, alternate, column, with_spread
@@ -213,7 +214,9 @@ def main() -> None:
     print_head("objects", "mount", "has all names after, s", "the next time, s", "disk, MB")
     for count in flags.files or [scaled(RCLONE_OBJECTS_MAX), scaled(1_000_000)]:
         bucket = DistantBucket(class_keys(count), SAMPLE_BYTES, directory=None)
-        mounts: dict[str, Mounter] = {"TorchFS": torchfs_mount, **({"rclone": rclone_mount} if count <= RCLONE_OBJECTS_MAX else {})}
+        mounts: dict[str, Mounter] = {"TorchFS": torchfs_mount}
+        if count <= RCLONE_OBJECTS_MAX:
+            mounts["rclone"] = rclone_mount
         results = alternate(flags, f"{count:,}", {name: partial(measure_starts, bucket, mount) for name, mount in mounts.items()})
         for name, runs in results.items():
             print_row(f"{count:,}", name, *(with_spread(column(runs, figure)) for figure in ("first", "next", "disk_mb")))

@@ -201,7 +201,7 @@ fn credentials_expire(server: impl Future<Output = TestServer>) {
     assert!(fs::read(mount.join("a")).expect("reads") == bucket.objects["a"]);
     issue("expired");
     // The credentials of the mount expire.
-    std::thread::sleep(Duration::from_secs(3));
+    bucket.runtime.block_on(async { tokio::time::sleep(Duration::from_secs(3)).await });
     fs::read(mount.join("b")).expect_err("is denied");
     wait_until("the log names the object", || bucket.log().contains(&format!("{URL}/b")));
     assert!(fs::read(mount.join("a")).expect("is cached") == bucket.objects["a"]);

@@ -1,41 +1,42 @@
-//! [`CountingBucket`]: MinIO behind a relay that counts the bytes of objects.
+//! [`CountingBucket`]: a local directory as an S3 bucket that counts the bytes of objects. MinIO would read a MiB for each range.
 
-use std::net::SocketAddr;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use torchfs_objects::testing::TestServer;
-
-pub const URL: &str = "s3://bucket";
+use torchfs_objects::testing::{MockRequest, MockResponse, MockServer};
+use torchfs_tests::Mount;
 
 pub struct CountingBucket {
-    server: TestServer,
-    address: SocketAddr,
+    server: MockServer,
     sent_bytes: Arc<AtomicU64>,
-    /// It owns the tasks of the relay.
     _runtime: Runtime,
+    directory: TempDir,
 }
 
 impl CountingBucket {
     pub fn start() -> Self {
         let runtime = Runtime::new().expect("a runtime");
-        let server = runtime.block_on(TestServer::minio());
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("listens");
-        let address = listener.local_addr().expect("has an address");
+        let directory = tempfile::tempdir().expect("a directory");
         let sent_bytes = Arc::<AtomicU64>::default();
-        let (upstream, counter) = (server.address(), sent_bytes.clone());
-        runtime.spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(relay(client, upstream, counter.clone()));
-            }
-        });
-        CountingBucket { server, address, sent_bytes, _runtime: runtime }
+        let (root, counter) = (directory.path().to_owned(), sent_bytes.clone());
+        let server = runtime.block_on(async { MockServer::start(move |request| respond(request, &root, &counter)) });
+        CountingBucket { server, sent_bytes, _runtime: runtime, directory }
     }
 
-    pub fn variables(&self) -> Vec<(String, String)> {
-        self.server.variables(self.address)
+    /// Its files are the objects.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub fn mount(&self, point: &Path, flags: &[String]) -> Mount {
+        let endpoint = format!("http://{}", self.server.address());
+        let variables = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"].map(|name| (name.to_owned(), endpoint.clone()));
+        let flags: Vec<&str> = flags.iter().map(String::as_str).chain(["--region=local", "--anonymous"]).collect();
+        Mount::start_url("s3://bucket", point, &variables, &flags)
     }
 
     pub fn sent_bytes(&self) -> u64 {
@@ -43,30 +44,46 @@ impl CountingBucket {
     }
 }
 
-/// Counts neither listings, whose requests have a query, nor the heads of responses.
-async fn relay(mut client: TcpStream, upstream: SocketAddr, sent_bytes: Arc<AtomicU64>) -> std::io::Result<()> {
-    let mut server = TcpStream::connect(upstream).await?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let mut request = vec![0; 64 << 10];
-    let mut response = vec![0; 256 << 10];
-    let mut is_object = false;
-    loop {
-        tokio::select! {
-            length = client.read(&mut request) => {
-                let piece @ [_, ..] = &request[..length?] else { return Ok(()) };
-                is_object = piece.starts_with(b"GET ") && !piece.contains(&b'?');
-                server.write_all(piece).await?;
-            }
-            length = server.read(&mut response) => {
-                let piece @ [_, ..] = &response[..length?] else { return Ok(()) };
-                let head_end = || piece.windows(4).position(|bytes| bytes == b"\r\n\r\n").map_or(piece.len(), |at| at + 4);
-                let head_bytes = if piece.starts_with(b"HTTP/1.1 ") { head_end() } else { 0 };
-                if is_object {
-                    sent_bytes.fetch_add((piece.len() - head_bytes) as u64, Relaxed);
-                }
-                client.write_all(piece).await?;
-            }
-        }
+fn respond(request: &MockRequest, root: &Path, sent_bytes: &AtomicU64) -> MockResponse {
+    if request.target.contains("list-type") {
+        let entries = listed_entries(root, "");
+        return MockResponse::new(
+            200,
+            format!("<ListBucketResult>{entries}<IsTruncated>false</IsTruncated></ListBucketResult>"),
+        );
     }
+    let Some(key) = request.target.strip_prefix("/bucket/").filter(|key| !key.contains('?')) else {
+        return MockResponse::new(501, "");
+    };
+    let file = File::open(root.join(key)).expect("was listed");
+    let size = file.metadata().expect("has a size").len();
+    let range = request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+    let (first, last) = range
+        .map_or((0, size - 1), |(first, last)| (first.parse().expect("a number"), last.parse().expect("a number")));
+
+    let mut content = vec![0; (last + 1 - first) as usize];
+    if request.method == "GET" {
+        file.read_exact_at(&mut content, first).expect("reads");
+        sent_bytes.fetch_add(content.len() as u64, Relaxed);
+    }
+    let response = match range {
+        Some(_) => MockResponse::new(206, content).header("content-range", format!("bytes {first}-{last}/{size}")),
+        None => MockResponse::new(200, content),
+    };
+    response.header("etag", "e").header("accept-ranges", "bytes")
+}
+
+fn listed_entries(directory: &Path, prefix: &str) -> String {
+    let mut entries: Vec<_> = fs::read_dir(directory).expect("lists").flatten().collect();
+    entries.sort_by_key(fs::DirEntry::file_name);
+    let listed = |entry: fs::DirEntry| {
+        let key = format!("{prefix}{}", entry.file_name().display());
+        let found = entry.metadata().expect("exists");
+        if found.is_dir() {
+            return listed_entries(&entry.path(), &format!("{key}/"));
+        }
+        let version = "<ETag>e</ETag><LastModified>2026-01-01T00:00:00Z</LastModified>";
+        format!("<Contents><Key>{key}</Key><Size>{}</Size>{version}</Contents>", found.len())
+    };
+    entries.into_iter().map(listed).collect()
 }

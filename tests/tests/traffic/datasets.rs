@@ -1,6 +1,5 @@
 //! [`Datasets`]: the files of one seed. Each case makes its samples of them.
 
-use crate::bucket::URL;
 use crate::python::PythonServer;
 use crate::site::Site;
 use crate::sizes::Sizes;
@@ -10,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use torchfs_tests::{Noise, run, write_file};
+use torchfs_tests::{Noise, write_file};
 
 pub const KIB: u64 = 1 << 10;
 pub const MIB: u64 = 1 << 20;
@@ -52,8 +51,7 @@ pub struct Datasets {
 
 impl Datasets {
     pub fn write(site: &Site, python: &mut PythonServer, sizes: &Sizes, random: &mut StdRng) -> Self {
-        let local = tempfile::tempdir().expect("a directory");
-        let root = local.path().join("data");
+        let root = site.bucket.directory().join("data");
         let mut similar = |name, lengths: RangeInclusive<u64>, total_bytes: u64| {
             let length = sizes.length(random, lengths);
             let count = (total_bytes / length).min(SAMPLES_MAX);
@@ -78,7 +76,6 @@ impl Datasets {
         let whole = PathRange { path: "/data/table".to_owned(), offset: 0, length: rows * value_bytes };
 
         site.cluster.torchfs(["put", "-r", root.to_str().expect("is UTF-8"), "/"]).ok();
-        run(site.cluster.command(["sync", "/data", &format!("{URL}/data")]).envs(site.bucket.variables())).ok();
         Datasets { files, shards, table: ArrowTable { whole, rows }, second, model }
     }
 }

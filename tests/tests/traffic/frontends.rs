@@ -1,6 +1,5 @@
 //! [`RunningFrontend`]: the client, agent or mount of a case, and [`Program`]: the job that reads through it.
 
-use crate::bucket::URL;
 use crate::case::{Event, JobKind, TrafficCase, Way};
 use crate::job::Prefetching;
 use crate::library::RustProgram;
@@ -52,10 +51,7 @@ impl<'a> RunningFrontend<'a> {
                 let point = directory.join("mount").display().to_string();
                 FrontendServer::Mount(Mount::start_with(&site.cluster, &point, &[&flags[0], &flags[1], mode]))
             }
-            Way::BucketMount => {
-                let (point, variables) = (directory.join("mount"), site.bucket.variables());
-                FrontendServer::Mount(Mount::start_url(URL, &point, &variables, &[&flags[0], &flags[1]]))
-            }
+            Way::BucketMount => FrontendServer::Mount(site.bucket.mount(&directory.join("mount"), &flags)),
             Way::RustWithFiles | Way::RustWithPages => {
                 let mut builder =
                     site.cluster.client_builder().memory(MemoryBudget::new(MEMORY_BYTES).expect("is enough"));
@@ -74,7 +70,7 @@ impl<'a> RunningFrontend<'a> {
         if case.training.kind == JobKind::ChangedProgram && case.way.is_mount() {
             let point = directory.join("recording");
             let mount = match case.way {
-                Way::BucketMount => Mount::start_url(URL, &point, &site.bucket.variables(), &[]),
+                Way::BucketMount => site.bucket.mount(&point, &[]),
                 _ => Mount::start(&site.cluster, &point.display().to_string()),
             };
             let table = directory.join("reads");

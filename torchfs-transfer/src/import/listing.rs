@@ -8,6 +8,7 @@ use crate::sync::options::SyncOptions;
 use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::content::ORIGIN_PART_BYTES;
 use torchfs_core::meta::{DirEntry, FileKind, Name};
 use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
@@ -39,7 +40,10 @@ pub fn import_listing<'a>(
         if let Some(temporary) = failed.iter().find(|(_, error)| error.kind().is_transient()) {
             return Err(named(temporary));
         }
-        if let (Some(first), 0) = (failed.first(), report.sync.copied.files + report.sync.unchanged) {
+        let shown = report.sync.copied.files + report.sync.unchanged;
+        // A second pass counts objects again.
+        import.listed.files.store(shown + failed.len() as u64, Relaxed);
+        if let (Some(first), 0) = (failed.first(), shown) {
             return Err(named(first).context("all objects are refused"));
         }
         for (key, _) in failed {

@@ -289,7 +289,8 @@ fn reader_verdict(row: &EpochRow) -> String {
 fn storage_advice(row: &EpochRow) -> &'static str {
     let epoch = &row.stats;
     if epoch.stall_us / epoch.stalls.max(1) >= LONG_US {
-        "single waits were so long that a node or the network must have been down: see `torchfs status`"
+        "single waits were so long that a node, a bucket or the network must have been down: see the log, and for a \
+         cluster `torchfs status`"
     } else if epoch.epoch.is_none() {
         "no announced order contains these files, so prefetching has to guess"
     } else if row.backed_off {
