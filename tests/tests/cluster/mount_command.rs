@@ -133,7 +133,18 @@ fn a_mount_of_an_ordinary_user_has_the_same_type_and_source() {
         as sh -c 'echo f > mnt/.torchfs/schedule'
         as grep -c '"entries": 1' mnt/.torchfs/schedule
         as ../torchfs umount mnt
+        as ../torchfs --quiet mount --background "$URL" mnt
+        findmnt -n -t fuse.torchfs -o SOURCE,FSTYPE mnt
+        as cat mnt/f
+        as ../torchfs umount mnt
     "#;
-    let expected = format!("{}:/data fuse.torchfs\ncontent\n1\n", cluster.meta_addrs());
-    assert_eq!(sh(&cluster, script), expected);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let hub = runtime.block_on(torchfs_objects::testing::MockHub::start());
+    hub.put("a,b c/f", "object\n");
+    let url = hub.url().join("a,b c/");
+    let variables: Vec<_> =
+        hub.variables(hub.address()).iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let script = format!("export {} URL='{url}'{script}", variables.join(" "));
+    let expected = format!("{}:/data fuse.torchfs\ncontent\n1\n{url} fuse.torchfs\nobject\n", cluster.meta_addrs());
+    assert_eq!(sh(&cluster, &script), expected);
 }
