@@ -1,6 +1,7 @@
 """`record_reads` on real mounts and by URL. The expected ranges come from the generated inputs, or from HDF5's own index."""
 
 import errno
+import mmap
 import multiprocessing
 import os
 import pickle
@@ -166,6 +167,14 @@ def test_mapped_files_are_recorded_in_whole_pages(file, table, kind, monkeypatch
         offset, length = span(index)
         start = offset // PAGE * PAGE
         assert row == [(file, start, min(-(-(offset + length) // PAGE) * PAGE, SIZE) - start)]
+
+
+def test_a_new_mapping_has_no_readahead_at_its_first_slice(file, table):
+    def load(index):
+        with open(file, "rb") as opened, mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ) as mapping:
+            return mapping[5 * index * PAGE]
+
+    assert rows(record_reads(Samples(8, load), table)) == [[(file, 5 * index * PAGE, PAGE)] for index in range(8)]
 
 
 def test_reads_by_url_are_recorded_and_their_agent_survives(cluster, root, name):

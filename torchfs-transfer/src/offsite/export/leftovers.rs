@@ -23,7 +23,7 @@ pub fn delete_leftovers<'a>(
             return Ok(0);
         }
         let wanted = ScratchTable::<str, ()>::default();
-        let mut walk = ManifestWalk::new(client, &root, WalkHashes::Omitted);
+        let mut walk = ManifestWalk::new(client, &root, WalkHashes::Omitted)?;
         while let Some(walked) = walk.next().await? {
             wanted.insert(&walked.entry.key(), &())?;
             wanted.insert(&walked.entry.hashed_key(), &())?;
