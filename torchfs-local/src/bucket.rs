@@ -13,11 +13,9 @@ use torchfs_core::blocking::blocking;
 use torchfs_core::cache::{Cache, CacheBuilder};
 use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
 use torchfs_core::security::{ClientAccess, Keyring, KnownCluster, Role, Subject, TlsCredentials, TokenId};
-use torchfs_core::{
-    Client, ClientBuilder, Context, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir,
-};
+use torchfs_core::{Client, ClientBuilder, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
-use torchfs_transfer::import_listing;
+use torchfs_transfer::{import_listing, listed_name};
 
 /// The entries of the directory of a bucket.
 const CACHE: &str = "cache";
@@ -91,7 +89,7 @@ impl LocalBucket {
             let report = import_listing(&importer, &source, object, options.progress).await?;
             File::create(&mark).io(|| format!("create {}", mark.display()))?;
 
-            let named = |(key, error): (PathBuf, _)| (source.url().join(&key.to_string_lossy()).to_string(), error);
+            let named = |(key, error): (PathBuf, _)| (listed_name(&source, &key), error);
             bucket.refused = report.sync.copied.failed.into_iter().map(named).collect();
             Ok(bucket)
         })
@@ -129,13 +127,15 @@ impl LocalBucket {
             let locked = directory.clone();
             let _lock = blocking(move || lock_names(&locked)).await?;
             let names = directory.join(NAMES);
-            let what = || format!("open {} (if it is damaged, remove it and list again)", names.display());
-            let node = start_node(&names).await.context(what)?;
+            let node = start_node(&names).await.map_err(|error| match error.kind() {
+                ErrorKind::NoSpace => error.context(format!("open {}", names.display())),
+                _ => error.context(format!("open {} (if it is damaged, remove it and list again)", names.display())),
+            })?;
             Ok(LocalBucket { node, directory, access, refused: Vec::new(), _lock })
         })
     }
 
-    /// The URL of each listed object that is not shown, and the reason.
+    /// The URL of each listed object that is not shown, and the reason. For a list of URLs, it has their keys.
     #[must_use]
     pub fn refused(&self) -> &[(String, Error)] {
         &self.refused

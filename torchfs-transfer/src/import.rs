@@ -2,7 +2,7 @@
 
 mod listing;
 
-pub use listing::import_listing;
+pub use listing::{import_listing, listed_name};
 
 use crate::import_check::ImportCheck;
 use crate::objects::download::{FileMaker, ObstaclePolicy, download_object, download_tree};
@@ -217,6 +217,10 @@ impl FileMaker for LazyFileMaker {
     ) -> Result<Result<EntryContent>> {
         if there.is_none() {
             self.count_listed();
+        }
+        if self.listed.is_some() && object.key.split('/').next() == Some(listing::CONTROL_DIRECTORY) {
+            let message = format!("a mount needs the name {} for itself", listing::CONTROL_DIRECTORY);
+            return Ok(Err(Error::new(ErrorKind::InvalidInput, message)));
         }
         let origin = self.origin().await?;
         match Box::pin(self.check.admit(object, there)).await {

@@ -347,13 +347,25 @@ fn a_path_on_a_mounted_bucket_never_means_a_file_of_the_default_cluster() {
     let (cluster, runtime) = (Cluster::start_small(), Runtime::new().expect("a runtime"));
     let hub = runtime.block_on(MockHub::start());
     hub.put("d/a", "object");
+    hub.put(".torchfs/version", "would hide the control files");
     let (url, variables) = (hub.url().to_string(), hub.variables(hub.address()));
     let mount = Mount::start_url(&url, &cluster.dir().join("hub"), &variables, &[]);
-    let [directory, file] = ["d", "d/a"].map(|path| mount.join(path).display().to_string());
+    let [point, directory, file] = ["", "d", "d/a"].map(|path| mount.join(path).display().to_string());
 
+    let log = fs::read_to_string(cluster.dir().join("hub.log")).expect("has a log");
+    assert!(log.contains(".torchfs/version: refused") && mount.join(".torchfs/stats").exists(), "{log}");
     cluster.torchfs(["sync", &directory, "//d"]).ok();
-    let refused: [&[&str]; 4] =
-        [&["rm", &file], &["snapshot", &directory, "v1"], &["ls", &directory], &["web", &directory]];
+    cluster.torchfs(["mount", "-o", "remount,rw,noexec", &url, &point]).ok();
+    let refused: [&[&str]; 8] = [
+        &["rm", &file],
+        &["snapshot", &directory, "v1"],
+        &["ls", &directory],
+        &["web", &directory],
+        &["sync", "src", &directory],
+        &["sync", &directory, "copy"],
+        &["import", &url, &directory],
+        &["mount", "-oremount,rw", &point],
+    ];
     for args in refused {
         let message = cluster.torchfs(args).failed_with(2);
         assert!(message.contains("needs a cluster") && message.contains(&url), "{args:?}: {message}");
@@ -398,7 +410,7 @@ fn a_rust_program_reads_without_a_cluster_and_objects_that_need_a_copy_are_refus
         wait_until("the port is free", || taken.insert(std::net::TcpListener::bind(address)).is_ok());
 
         let bucket = LocalBucket::open(&list_url, &names, BucketOptions::default()).await.expect("opens");
-        assert!(matches!(bucket.refused(), [(url, _)] if url.ends_with("/large")), "{:?}", bucket.refused());
+        assert!(matches!(bucket.refused(), [(url, _)] if url == "large"), "{:?}", bucket.refused());
         assert_eq!(fs::metadata(&names).expect("exists").permissions().mode() & 0o077, 0);
         let client = bucket.client().await.expect("connects");
         assert_eq!(client.list("/").await.expect("lists").len(), 1);

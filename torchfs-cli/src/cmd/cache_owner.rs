@@ -9,6 +9,7 @@ use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_agent::AgentConnection;
+use torchfs_core::config::mount_table::bucket_url_of;
 use torchfs_core::config::{mounted_directories, url_path};
 use torchfs_core::namespace::may_be_pattern;
 
@@ -49,6 +50,12 @@ impl CacheOwner {
             return Err(failure.hint(format!("select it with {}", agent.group_setting())));
         }
         Ok(CacheOwner::Agent(agent.files.socket().to_owned()))
+    }
+
+    /// The URL, if it is the mount of a bucket.
+    pub fn bucket_url(&self) -> Option<String> {
+        let CacheOwner::Mount(mountpoint) = self else { return None };
+        bucket_url_of(&mountpoint.canonicalize().ok()?).ok()?
     }
 
     /// A path as programs use it.

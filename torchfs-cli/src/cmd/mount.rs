@@ -29,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 use torchfs_core::cache::check_entries;
+use torchfs_core::config::mount_table::require_cluster;
 use torchfs_core::private_dir::make_private;
 use torchfs_core::security::{ClientAccess, Role};
 use torchfs_core::{Context, ErrorKind, IoContext, config};
@@ -37,7 +38,7 @@ use torchfs_fuse::{MountSession, RemountOptions, clear_mountpoint, remount};
 /// The message for a mount without a cluster.
 const WAITING: &str = "the cluster does not respond yet: programs that use the mount wait for it";
 
-pub async fn run(global: &GlobalArgs, args: MountArgs, stop: &mut StopSignals) -> CommandResult {
+pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignals) -> CommandResult {
     if args.upgrade {
         return stop.or_interrupted(upgrade::run(global, args.mountpoint().to_owned())).await;
     }
@@ -46,7 +47,14 @@ pub async fn run(global: &GlobalArgs, args: MountArgs, stop: &mut StopSignals) -
     if args.fake {
         return Ok(());
     }
+    if args.url().is_some() {
+        // mount(8) passes `rw` by default.
+        args.options.push(MountOption::ReadOnly(true));
+    }
     if args.is_remount() {
+        if args.read_only() == Some(false) {
+            require_cluster(&std::path::absolute(args.mountpoint())?)?;
+        }
         let change = RemountOptions { read_only: args.read_only(), no_exec: args.no_exec() };
         return blocking(move || Ok(remount(args.mountpoint(), change)?)).await;
     }
@@ -83,10 +91,7 @@ async fn serve(
     keeper: Option<&KeeperLink>,
     stop: &mut StopSignals,
 ) -> CommandResult {
-    if args.url().is_some() {
-        // mount(8) passes `rw` by default.
-        args.options.push(MountOption::ReadOnly(true));
-    } else if !args.serve_background {
+    if args.url().is_none() && !args.serve_background {
         let Some(is_reader) = stop.before(has_read_only_access(global)).await else { return Ok(()) };
         if is_reader && !is_for_binds() && args.read_only() != Some(true) {
             // Otherwise writes would fail only after write(2), which many programs do not notice.

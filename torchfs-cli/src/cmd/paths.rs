@@ -17,7 +17,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 use torchfs_core::config::local_path::{path_without_links, real_path};
-use torchfs_core::config::mount_table::bucket_url_of;
+use torchfs_core::config::mount_table::{bucket_url_of, require_cluster};
 use torchfs_core::config::{self, LocatedPath, mount_of};
 use torchfs_core::meta::FileKind;
 use torchfs_core::namespace::has_source_syntax;
@@ -183,6 +183,20 @@ pub async fn marked_or_mounted(arg: &OsStr) -> CommandResult<Option<OsString>> {
         Ok(is_in_cluster(&path_without_links(path).map_err(find_error)?)?.then_some(given))
     });
     within_deadline(finding).await
+}
+
+/// Refuses an argument that would be taken for a path in TorchFS, although it is on a mounted bucket.
+///
+/// # Errors
+/// `Usage` if it is.
+pub async fn refuse_mounted_bucket(arg: &OsStr) -> CommandResult {
+    if arg.as_bytes().starts_with(b"//") {
+        return Ok(());
+    }
+    let given = arg.to_owned();
+    // A path in TorchFS need not be accessible on this machine.
+    let real = move || path_without_links(given.as_ref()).unwrap_or_else(|_| given.into());
+    within_deadline(blocking(move || Ok(require_cluster(&real())?))).await
 }
 
 fn is_in_cluster(path: &Path) -> CommandResult<bool> {

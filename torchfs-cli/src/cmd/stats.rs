@@ -16,7 +16,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::{CacheDiskStats, CacheStats};
-use torchfs_core::config::mount_table::bucket_url_of;
 use torchfs_core::config::{mounted_directories, url_path};
 use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
@@ -264,10 +263,7 @@ fn write_group(out: &mut impl Write, group: &CacheGroupStats) -> io::Result<()> 
 
 fn write_traffic(out: &mut impl Write, owner: &CacheOwner, traffic: &TrafficStats) -> io::Result<()> {
     let (received, used) = (traffic.received_bytes, traffic.used_bytes);
-    let url = match owner {
-        CacheOwner::Mount(mountpoint) => mountpoint.canonicalize().ok().and_then(|real| bucket_url_of(&real).ok()?),
-        CacheOwner::Agent(_) => None,
-    };
+    let url = owner.bucket_url();
     let source = url.as_deref().unwrap_or("storage nodes");
     write!(out, "network: {} received from {source} for {} used by readers", size_text(received), size_text(used))?;
     if used > 0 {

@@ -6,7 +6,7 @@ use super::get::{below, note_left_out};
 use super::objects::{
     abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url,
 };
-use super::paths::{RemotePaths, mark_mounted, marked_or_mounted};
+use super::paths::{RemotePaths, mark_mounted, marked_or_mounted, refuse_mounted_bucket};
 use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{Summary, warn_of_dangling};
 use super::{CLEANUP_DEADLINE, connect};
@@ -143,7 +143,9 @@ async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(Glob
             let (global, source) = mark_mounted(global, &source).await?;
             let (global, target) = mark_mounted(&global, &target).await?;
             let paths = SyncPaths::parse(&source, &target);
-            Ok((global, paths.map_err(|(message, hint)| CommandError::usage(message).hint(hint))?))
+            let paths = paths.map_err(|(message, hint)| CommandError::usage(message).hint(hint))?;
+            refuse_mounted_bucket(if paths.remote_target().is_some() { &target } else { &source }).await?;
+            Ok((global, paths))
         }
     }
 }
@@ -159,6 +161,7 @@ fn marked_url(argument: &OsStr) -> OsString {
 /// The path in TorchFS that an argument beside a URL means.
 pub async fn beside_url(global: &GlobalArgs, argument: &OsStr) -> CommandResult<(GlobalArgs, RemotePath)> {
     let (global, path) = mark_mounted(global, argument).await?;
+    refuse_mounted_bucket(&path).await?;
     if !path.as_bytes().starts_with(b"/") {
         return Err(not_in_torchfs("a path in TorchFS begins with '/', or is below a mountpoint"));
     }

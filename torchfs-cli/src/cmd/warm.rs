@@ -184,7 +184,10 @@ fn coverage_result(path: &str, owner: &CacheOwner, warmth: &CacheCoverage, used_
     if warmth.failed_files > 0 {
         let why = warmth.first_failure.as_deref().unwrap_or("they were changed or evicted in the meantime");
         let message = format!("{} could not be fetched: {why}", counted(warmth.failed_files, "file", "files"));
-        let hint = "`torchfs status` shows which nodes are down; run the command again to fetch the rest";
+        let hint = match owner.bucket_url() {
+            Some(_) => "if objects have changed, mount the bucket again; then run the command again to fetch the rest",
+            None => "`torchfs status` shows which nodes are down; run the command again to fetch the rest",
+        };
         return Err(CommandError::new(Exit::Unavailable, message).hint(hint).context(path));
     }
     if warmth.left_out_files > 0 {

@@ -6,13 +6,16 @@ use crate::objects::report::ObjectReport;
 use crate::options::{Progress, TreeOptions};
 use crate::sync::options::SyncOptions;
 use futures::future::BoxFuture;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::content::ORIGIN_PART_BYTES;
 use torchfs_core::meta::{DirEntry, FileKind, Name};
 use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
 use torchfs_objects::{LazySource, ObjectInfo, ObjectSource};
+
+/// An entry with this name in the root would hide the control files of a mount.
+pub const CONTROL_DIRECTORY: &str = ".torchfs";
 
 /// Imports the objects of `source` lazily into the root, or only `object`. It removes all other files, also the earlier
 /// versions of objects that are refused now. `listed.files` counts the objects.
@@ -32,7 +35,7 @@ pub fn import_listing<'a>(
             Some(object) => import.one(object).await?,
             None => import.all().await?,
         };
-        let named = |(key, error): &(PathBuf, Error)| error.clone().context(source.url().join(&key.to_string_lossy()));
+        let named = |(key, error): &(PathBuf, Error)| error.clone().context(listed_name(source, key));
         if let Some((path, error)) = report.sync.not_deleted.pop() {
             return Err(error.context(format!("remove {}", path.display())));
         }
@@ -49,8 +52,17 @@ pub fn import_listing<'a>(
         for (key, _) in failed {
             import.remove_refused(&key.to_string_lossy()).await?;
         }
+        client.remove_all(format!("/{CONTROL_DIRECTORY}")).await.if_found()?;
         Ok(report)
     })
+}
+
+/// The URL of an object, for messages. The keys of a list are not below its URL.
+#[doc(hidden)]
+#[must_use]
+pub fn listed_name(source: &ObjectSource, key: &Path) -> String {
+    let key = key.to_string_lossy();
+    if source.url().list_path().is_some() { key.into_owned() } else { source.url().join(&key).to_string() }
 }
 
 struct ListingImport<'a> {

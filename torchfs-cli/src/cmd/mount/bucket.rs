@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::messages::split_hint;
-use torchfs_core::{ClientBuilder, Error};
+use torchfs_core::{ClientBuilder, Error, ErrorKind};
 use torchfs_local::{BucketOptions, LocalBucket};
 
 /// Refuses the arguments that do not fit the kind of the mount.
@@ -46,7 +46,7 @@ pub async fn list(global: &GlobalArgs, args: &MountArgs, directory: &Path) -> Co
     options.access = args.origin_access();
     let progress = options.progress.clone();
     let display = ProgressDisplay::of_listing(progress.clone(), global);
-    let bucket = LocalBucket::open(&args.first.to_string_lossy(), directory, options).await.map_err(copy_failure)?;
+    let bucket = LocalBucket::open(&args.first.to_string_lossy(), directory, options).await.map_err(open_failure)?;
     drop(display);
 
     for (url, error) in bucket.refused() {
@@ -58,6 +58,17 @@ pub async fn list(global: &GlobalArgs, args: &MountArgs, directory: &Path) -> Co
     let listed = counted(progress.files.load(Relaxed), "object", "objects");
     remark!(global, "listed {listed}; the names and the cache are in {}", directory.display());
     Ok(bucket)
+}
+
+fn open_failure(error: Error) -> CommandError {
+    let is_in_use = error.kind() == ErrorKind::Exists;
+    let failure = copy_failure(error);
+    if !is_in_use {
+        return failure;
+    }
+    failure.hint(
+        "after `umount --lazy`, a mount serves its open files until they are closed: wait, or use another --cache-dir",
+    )
 }
 
 /// Owns the bucket of a mount. It is empty for the mount of a cluster, and while a restarted server reopens the bucket.
