@@ -29,6 +29,8 @@ const NEXT_SECOND: Duration = Duration::from_millis(1100);
 #[derive(Debug)]
 pub struct ImportCheck {
     objects: LazySource,
+    /// What to do about an object that only a copy can hold.
+    pub remedy: &'static str,
     count: AtomicU64,
     groups: Mutex<HashMap<SimilarityKey, Arc<SimilarObjects>>>,
     /// Set once a second has passed since the listing.
@@ -50,7 +52,13 @@ struct SimilarObjects {
 
 impl ImportCheck {
     pub fn new(objects: LazySource) -> Self {
-        ImportCheck { objects, count: AtomicU64::new(0), groups: Mutex::default(), next_second: OnceCell::new() }
+        ImportCheck {
+            objects,
+            remedy: "import it without --lazy",
+            count: AtomicU64::new(0),
+            groups: Mutex::default(),
+            next_second: OnceCell::new(),
+        }
     }
 
     /// Says how the object is delivered, and may add its version id. `there` is the entry that it would replace.
@@ -58,12 +66,13 @@ impl ImportCheck {
     /// # Errors
     /// Why it cannot be a lazy file.
     pub async fn admit(&self, object: &mut ObjectInfo, there: Option<&DirEntry>) -> Result<Delivery> {
+        let remedy = self.remedy;
         if object.size == 0 {
             return Ok(Delivery::ByParts);
         }
         if object.etag.is_empty() {
-            let message = "its server sends neither an ETag nor a time, so changes would go unnoticed: \
-                           import it without --lazy";
+            let message =
+                format!("its server sends neither an ETag nor a time, so changes would go unnoticed: {remedy}");
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         if self.objects.is_gated(object) {
@@ -77,7 +86,7 @@ impl ImportCheck {
                     ErrorKind::InvalidInput,
                     format!(
                         "its server names no lasting version, as with generated files and mirrors that have their own \
-                         ETags: import it without --lazy ({error})"
+                         ETags: {remedy} ({error})"
                     ),
                 ),
                 _ => error,

@@ -347,6 +347,7 @@ fn a_path_on_a_mounted_bucket_never_means_a_file_of_the_default_cluster() {
     let (cluster, runtime) = (Cluster::start_small(), Runtime::new().expect("a runtime"));
     let hub = runtime.block_on(MockHub::start());
     hub.put("d/a", "object");
+    hub.put("only-on-the-hub", "x");
     hub.put(".torchfs/version", "would hide the control files");
     let (url, variables) = (hub.url().to_string(), hub.variables(hub.address()));
     let mount = Mount::start_url(&url, &cluster.dir().join("hub"), &variables, &[]);
@@ -371,6 +372,7 @@ fn a_path_on_a_mounted_bucket_never_means_a_file_of_the_default_cluster() {
         assert!(message.contains("needs a cluster") && message.contains(&url), "{args:?}: {message}");
     }
     assert_eq!(cluster.torchfs(["cat", "/d/a"]).ok(), "object");
+    assert_ne!(cluster.torchfs(["pin", "/only-on-the-hub"]).code, Some(0), "this is a path in the cluster");
     mount.unmount();
 
     for (flag, cause) in [("--cache-group=g", "needs a cluster"), ("--meta=a:1", "--meta"), ("--subdir=/d", "--subdir")]

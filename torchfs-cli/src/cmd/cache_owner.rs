@@ -1,16 +1,16 @@
 //! [`CacheOwner`]: the mount or agent whose cache `stats`, `warm` and `pin` mean.
 //!
-//! A `torchfs://` URL means the agent. So does a path in TorchFS on a machine that has an agent and no mount.
+//! A `torchfs://` URL means the agent. So does a path in TorchFS on a machine that has an agent and no mount of a cluster.
 
 use super::agent::RunningAgent;
-use super::paths::{MountPath, RemotePaths, only_mount};
+use super::paths::{MountPath, RemotePaths, cluster_mounts, only_mount, refuse_mounted_bucket};
 use crate::args::{GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_agent::AgentConnection;
 use torchfs_core::config::mount_table::bucket_url_of;
-use torchfs_core::config::{mounted_directories, url_path};
+use torchfs_core::config::{MountedDirectory, mounted_directories, url_path};
 use torchfs_core::namespace::may_be_pattern;
 
 /// A process on this machine that has a cache.
@@ -33,7 +33,7 @@ pub struct CachePath {
 impl CacheOwner {
     /// The only mount, or the running agent if there is no mount.
     pub async fn only(global: &GlobalArgs) -> CommandResult<CacheOwner> {
-        match agent_without_mount(global).await? {
+        match agent_without_mount(global, &mounted_directories()?).await? {
             Some(agent) => Ok(agent),
             None => Ok(CacheOwner::Mount(only_mount()?.point)),
         }
@@ -89,8 +89,8 @@ pub async fn connect_agent(socket: &Path) -> CommandResult<AgentConnection> {
     AgentConnection::open(socket).await?.ok_or_else(|| CommandError::new(Exit::Unavailable, "the agent has ended"))
 }
 
-async fn agent_without_mount(global: &GlobalArgs) -> CommandResult<Option<CacheOwner>> {
-    if !mounted_directories()?.is_empty() {
+async fn agent_without_mount(global: &GlobalArgs, mounts: &[MountedDirectory]) -> CommandResult<Option<CacheOwner>> {
+    if !mounts.is_empty() {
         return Ok(None);
     }
     // The caller's error about mounts fits a user without an agent or a cluster.
@@ -111,7 +111,13 @@ impl CachePath {
                 let agent = Box::pin(RunningAgent::ensure(global)).await?;
                 (Some(CacheOwner::Agent(agent.files.socket().to_owned())), path)
             }
-            (None, Ok(path)) => (agent_without_mount(global).await?, path),
+            (None, Ok(path)) => {
+                let mounts = cluster_mounts()?;
+                if mounts.is_empty() && refuse_mounted_bucket(arg.as_os_str()).await.is_err() {
+                    return Ok(None);
+                }
+                (agent_without_mount(global, &mounts).await?, path)
+            }
             (None, Err(_)) => return Ok(None),
         };
         owner.map(|owner| CachePath::new(owner, &path)).transpose()

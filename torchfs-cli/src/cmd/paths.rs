@@ -2,7 +2,7 @@
 
 mod mounted;
 
-pub use mounted::{MountPath, mount_error, only_mount};
+pub use mounted::{MountPath, cluster_mounts, mount_error, only_mount};
 pub use torchfs_core::client::PatternScope;
 
 use super::clusters::{given_metas, metas, note_cluster, program};

@@ -73,7 +73,8 @@ struct ListingImport<'a> {
 
 impl ListingImport<'_> {
     async fn maker(&self) -> Result<LazyFileMaker> {
-        let maker = LazyFileMaker::new(self.client, &self.objects, &TreeOptions::default()).await?;
+        let mut maker = LazyFileMaker::new(self.client, &self.objects, &TreeOptions::default()).await?;
+        maker.check.remedy = "only a cluster can hold a copy of it";
         Ok(LazyFileMaker { listed: Some(self.listed.clone()), ..maker })
     }
 

@@ -87,7 +87,7 @@ impl MountPath {
 fn on_machine(pattern: &Path, matching: &RemotePath) -> CommandResult<PathBuf> {
     let mount = match mount_of(&std::path::absolute(pattern).unwrap_or_else(|_| pattern.to_owned()))? {
         Some(mount) => mount,
-        None => only_mount()?,
+        None => only_of(cluster_mounts()?)?,
     };
     mount.path_on_machine(matching.bytes()).ok_or_else(|| not_shown(&mount, matching))
 }
@@ -102,7 +102,20 @@ fn not_shown(mount: &MountedDirectory, path: &RemotePath) -> CommandError {
 /// # Errors
 /// `NotFound` if there is no mount, `Usage` if there are several.
 pub fn only_mount() -> CommandResult<MountedDirectory> {
+    only_of(mounted_directories()?)
+}
+
+/// The mounts that can show a path in TorchFS. Those of buckets cannot.
+///
+/// # Errors
+/// If the table of mounts cannot be read.
+pub fn cluster_mounts() -> CommandResult<Vec<MountedDirectory>> {
     let mut mounts = mounted_directories()?;
+    mounts.retain(|mount| !matches!(bucket_url_of(&mount.point), Ok(Some(_))));
+    Ok(mounts)
+}
+
+fn only_of(mut mounts: Vec<MountedDirectory>) -> CommandResult<MountedDirectory> {
     match (mounts.pop(), mounts.as_slice()) {
         (Some(only), []) => Ok(only),
         (None, _) => Err(CommandError::new(Exit::NotFound, "there is no TorchFS mount on this machine")
@@ -138,7 +151,7 @@ fn find_in_only_mount(given: &Path, existence: Existence) -> CommandResult<Mount
     if std::path::absolute(given).is_ok_and(|path| mount_of(&path).is_ok_and(|mount| mount.is_some())) {
         return Err(missing);
     }
-    let mounts = mounted_directories()?;
+    let mounts = cluster_mounts()?;
     let remote = RemotePath::parse(given.as_os_str()).ok();
     let local = mounts.first().zip(remote).and_then(|(mount, remote)| mount.path_on_machine(remote.bytes()));
     if let ([only], Some(local)) = (mounts.as_slice(), &local) {
@@ -150,7 +163,7 @@ fn find_in_only_mount(given: &Path, existence: Existence) -> CommandResult<Mount
         }
     }
     let is_here = given.exists();
-    let hint = match (mounts.first(), local) {
+    let hint = match (mounted_directories()?.first(), local) {
         (None, _) => "there is no mount on this machine; `torchfs mount MOUNTPOINT` creates one, and torchfs:///PATH \
                       means the cache of the agent"
             .to_owned(),

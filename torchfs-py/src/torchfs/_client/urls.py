@@ -23,7 +23,8 @@ def refuse_other_url(path: Any) -> None:
     text = os.fsdecode(path)
     if re.match(r"(?!file:)[a-z][a-z0-9]+://", text) and not is_url(text) and not os.path.exists(text):
         commands = f"`torchfs sync {shlex.quote(text)} /DIR`, or `torchfs import --lazy`"
-        raise FileNotFoundError(errno.ENOENT, f"bring it into TorchFS with {commands}, and read torchfs:///DIR", text)
+        mounting = f"without a cluster, run `torchfs mount {shlex.quote(text)} DIR` and read DIR"
+        raise FileNotFoundError(errno.ENOENT, f"bring it into TorchFS with {commands}, and read torchfs:///DIR; {mounting}", text)
 
 
 def path_of(url: Any) -> str:
