@@ -123,7 +123,8 @@ async fn each_kind_of_checksum_is_verified_without_another_request() {
         let rig = ChecksumRig::new(url, &server, CONTENT.len(), etag).await;
         rig.assert_verified(CONTENT.as_bytes(), name).await;
         assert_eq!(rig.source.read(&rig.object, 1..9).await.unwrap(), CONTENT[1..]);
-        assert_eq!(rig.proxy.requests().len(), 5, "{name}");
+        // The first range of a large file resolves it, which this mirror answers without a redirect.
+        assert_eq!(rig.proxy.requests().len(), 5 + usize::from(name == "lfs"), "{name}");
 
         // The damage is in the continuation of a cut response.
         rig.proxy.inject("GET", 1, ProxyFault::Cut { body_bytes: 4 });
