@@ -135,7 +135,10 @@ impl Split {
             return 0;
         }
         let all = self.reads.iter().flatten();
-        let bytes = if way.is_mount() { page_bytes(all) } else { all.map(|read| read.length).sum() };
+        // The last page of a file ends with the file.
+        let reads_whole_files = self.names_files && self.kind != JobKind::Crops;
+        let bytes =
+            if way.is_mount() && !reads_whole_files { page_bytes(all) } else { all.map(|read| read.length).sum() };
         let samples = (self.epoch_batches * self.batch_samples).min(self.reads.len());
         bytes * samples as u64 / self.reads.len() as u64
     }
