@@ -210,6 +210,8 @@ def test_the_loading_process_advises_each_batch(ranged, monkeypatch, workers, ki
             return indices
 
     monkeypatch.setattr(os, "posix_fadvise", note)
+    # These samples read nothing, and the kernel may reclaim the written pages at any time.
+    monkeypatch.setattr("torchfs._orders.advice_trial.has_page", lambda *_: True)
     write_files(ranged.point, 40)
     dataset = Checked(ranged.point, 40)
     options = {"num_workers": workers, "persistent_workers": True, "multiprocessing_context": "fork"} if workers else {}
