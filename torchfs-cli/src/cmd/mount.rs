@@ -110,7 +110,8 @@ async fn serve(
     if keeper.is_none() {
         service_manager::notify_ready();
     }
-    let (shown, quoted) = (args.mountpoint().display(), shell_quoted(args.mountpoint().as_os_str().as_bytes()));
+    let shown = args.mountpoint().display();
+    let quoted = shell_quoted(args.mountpoint().as_os_str().as_bytes());
     remark!(global, "mounted on {shown}; Ctrl-C or `torchfs umount {quoted}` stops it");
     if served.mounted.client().is_none() {
         remark!(global, "{WAITING}");

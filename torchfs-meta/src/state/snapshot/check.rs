@@ -21,7 +21,7 @@ type Snapshots = BTreeMap<u64, SnapshotRecord>;
 type ReachedInodes<'a> = SortedSums<'a, u64, (u64, Vec<InodeId>)>;
 
 /// A directory on the path of a walk.
-struct OpenDirectory<'a> {
+struct CheckedDirectory<'a> {
     ino: InodeId,
     entries: Rows<'a, Vec<u8>, Vec<u8>>,
     totals: TreeTotals,
@@ -131,7 +131,7 @@ fn walk(
     reached: &mut ReachedInodes<'_>,
 ) -> TxResult<()> {
     let tx = check.tx;
-    let mut path: Vec<OpenDirectory<'_>> = Vec::new();
+    let mut path: Vec<CheckedDirectory<'_>> = Vec::new();
     let mut next = Some(top);
     loop {
         if let Some(ino) = next.take() {
@@ -142,7 +142,7 @@ fn walk(
             if is_own && path.iter().all(|above| above.ino != ino) {
                 let prefix = keys::entries(ino);
                 let entries = Box::new(tx.entries(&prefix, &keys::end_of(&prefix), PAGE));
-                path.push(OpenDirectory { ino, entries, totals: TreeTotals::default() });
+                path.push(CheckedDirectory { ino, entries, totals: TreeTotals::default() });
             }
         }
         let Some(open) = path.last_mut() else { return Ok(()) };
@@ -159,7 +159,7 @@ fn walk(
             continue;
         }
 
-        let OpenDirectory { ino, totals: expected, .. } = *open;
+        let CheckedDirectory { ino, totals: expected, .. } = *open;
         let totals = tree_totals::record(tx, ino)?.totals;
         let is_right = totals == expected || matches!(record.phase, SnapshotPhase::Clearing { .. });
         check.expect(is_right, || format!("directory {ino} has {totals:?}, not {expected:?}"));
@@ -192,7 +192,8 @@ fn frozen_inodes(check: &mut RuleChecker<'_>, reached: ReachedInodes<'_>, indexe
         let (ino, (found, record)) = row?;
         let (inode, reached) = found.unwrap_or_default();
         let is_named = inode.is_some_and(|inode| inode.is_frozen() && inode.nlink > 0) && !indexes.contains(&ino);
-        let (has_record, is_reached) = (record.is_some(), reached.is_some());
+        let has_record = record.is_some();
+        let is_reached = reached.is_some();
         check.expect(is_named == has_record && is_named == is_reached, || {
             format!("inode {ino}: frozen with a name {is_named}, recorded {has_record}, in a snapshot {is_reached}")
         });
