@@ -28,7 +28,7 @@ const PART_BYTES: usize = 1 << 20;
 /// A snapshot is deleted after this time without a request.
 const EXPIRY: Duration = Duration::from_secs(600);
 
-/// The same while it has a view, which keeps the store from freeing memory and disk space.
+/// The same while it has a view, which keeps the store from freeing disk space.
 const VIEW_EXPIRY: Duration = Duration::from_secs(120);
 
 /// At most one snapshot. A new backup replaces it, unless it is a stream that is being read.

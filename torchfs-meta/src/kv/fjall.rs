@@ -5,11 +5,13 @@
 
 #[cfg(test)]
 mod fjall_test;
+mod merger;
+mod view;
 
 use super::{ClosedSignal, Durability, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch, fjall_journal};
-use fjall::compaction::Leveled;
-use fjall::config::PinningPolicy;
-use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+use fjall::config::{CompressionPolicy, PinningPolicy};
+use fjall::{AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use merger::{MergerState, TableMerger};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::fmt;
@@ -18,18 +20,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
-use torchfs_protocol::{Error, ErrorKind, Result, descriptors};
+use torchfs_protocol::{Error, ErrorKind, IoContext, Result, descriptors};
+use view::FjallView;
 
 /// Maximum size of journals that wait for tables to be written. fjall rotates its journal every 64 MB.
 const JOURNAL_BYTES_MAX: u64 = 256 << 20;
 
 /// Number of open table files per store: an eighth of the process's descriptors, within these bounds. fjall needs 10.
 const TABLE_FILES_MIN: usize = 10;
-const TABLE_FILES_MAX: usize = 256;
-
-/// The size of a table, in memtables. The first level holds four tables, and every fourth flush rewrites all of it. With
-/// smaller tables, compaction would fall behind: fjall compacts only once after each flush.
-const TABLE_MEMTABLES: u64 = 2;
+const TABLE_FILES_MAX: usize = 1024;
 
 /// How synchronous writes reach the disk. `fdatasync` writes everything needed to read the journal back, but not the
 /// modification time, which saves a commit of the file system.
@@ -67,6 +66,8 @@ struct StoreInner {
 
 /// The open database and its key spaces by name.
 struct OpenDatabase {
+    // Declared first, so that it ends before the database.
+    merger: TableMerger,
     spaces: HashMap<String, Keyspace>,
     database: Database,
 }
@@ -87,15 +88,16 @@ impl FjallStore {
     /// Calls `work` with the open database, which stays open during the call.
     fn with<T>(&self, work: impl FnOnce(&OpenDatabase) -> Result<T>) -> Result<T> {
         match &*self.0.files.try_read().unwrap_or_else(|| leave_runtime(|| self.0.files.read())) {
-            Some(files) => self.beside_worker(&files.database, || work(files)),
+            Some(files) => self.beside_workers(&files.database, &files.merger.state, || work(files)),
             None => Err(Error::new(ErrorKind::Io, format!("the key-value store {} is closed", self.0.path.display()))),
         }
     }
 
-    /// Runs work that may wait for fjall's worker. The worker locks out all reads while it synchronises tables and frees
-    /// memtables, which can take seconds. Short reads run on the threads of the runtime, and so do Raft's heartbeats.
-    fn beside_worker<T>(&self, database: &Database, work: impl FnOnce() -> T) -> T {
-        let is_busy = database.write_buffer_size() > self.0.options.memtable_bytes || database.active_compactions() > 0;
+    /// Runs work that may wait for a flush or a merge. They lock out all reads while they synchronise tables and free
+    /// memtables. Short reads run on the threads of the runtime, and so do Raft's heartbeats.
+    fn beside_workers<T>(&self, database: &Database, merger: &MergerState, work: impl FnOnce() -> T) -> T {
+        let is_flushing = database.write_buffer_size() > self.0.options.memtable_bytes;
+        let is_busy = is_flushing || merger.merging.is_locked() || database.active_compactions() > 0;
         if is_busy { leave_runtime(work) } else { work() }
     }
 }
@@ -126,7 +128,7 @@ impl KvStore for FjallStore {
     fn space(&self, name: &str) -> Result<Arc<dyn Kv>> {
         let kv = FjallKv { store: self.clone(), name: name.into() };
         let mut files = self.0.files.write();
-        if let Some(OpenDatabase { spaces, database }) = &mut *files
+        if let Some(OpenDatabase { spaces, database, .. }) = &mut *files
             && !spaces.contains_key(name)
         {
             let options = || space_options(self.0.options.memtable_bytes);
@@ -152,7 +154,7 @@ impl KvStore for FjallStore {
 
     fn remove(&self, name: &str) -> Result<()> {
         let mut files = self.0.files.write();
-        let Some(OpenDatabase { spaces, database }) = &mut *files else { return Ok(()) };
+        let Some(OpenDatabase { spaces, database, .. }) = &mut *files else { return Ok(()) };
         let Some(space) = spaces.remove(name) else { return Ok(()) };
         database.delete_keyspace(space).map_err(|error| failed("remove a key space of", &self.0.path, error))
     }
@@ -191,7 +193,9 @@ impl KvStore for FjallStore {
 fn space_options(memtable_bytes: u64) -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(memtable_bytes)
-        .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_MEMTABLES * memtable_bytes)))
+        .compaction_strategy(Arc::new(merger::last_resort(memtable_bytes)))
+        // Most tables leave the first level without another merge.
+        .data_block_compression_policy(CompressionPolicy::new([CompressionType::None, CompressionType::Lz4]))
         .filter_block_pinning_policy(PinningPolicy::all(true))
         .index_block_pinning_policy(PinningPolicy::all(true))
 }
@@ -215,24 +219,35 @@ fn open_files(path: &Path, options: &StoreOptions) -> Result<OpenDatabase> {
         let database = builder.open()?;
         let names = database.list_keyspace_names();
         let space = |name: &str| Ok((name.to_owned(), database.keyspace(name, KeyspaceCreateOptions::default)?));
-        let spaces = names.iter().map(|name| space(name)).collect::<fjall::Result<_>>()?;
-        Ok(OpenDatabase { spaces, database })
+        let spaces: HashMap<_, _> = names.iter().map(|name| space(name)).collect::<fjall::Result<_>>()?;
+        Ok((spaces, database))
     };
     // fjall panics on some damaged files.
-    catch_unwind(AssertUnwindSafe(open)).map_or_else(
+    let (spaces, database) = catch_unwind(AssertUnwindSafe(open)).map_or_else(
         |_| {
             let message = format!("open the key-value store {}: its files contradict each other", path.display());
             Err(Error::new(ErrorKind::Corrupt, message))
         },
         |opened| opened.map_err(|error| unreadable("open", path, error)),
-    )
+    )?;
+    let store = path.to_owned();
+    let explain = move |error| {
+        let cause = failed("merge the tables of", &store, error);
+        tracing::error!("{cause}");
+        failed("write", &store, fjall::Error::Poisoned)
+    };
+    let merger = TableMerger::start(database.clone(), options.memtable_bytes, explain)
+        .io(|| format!("start a thread for the key-value store {}", path.display()))?;
+    spaces.values().for_each(|space| merger.request(space));
+    Ok(OpenDatabase { merger, spaces, database })
 }
 
-/// fjall leaves this to its worker, and sends it a message for each write to a full memtable. During a long compaction they
+/// fjall leaves this to its worker, and sends it a message for each write to a full memtable. During a long flush they
 /// would fill the worker's queue, and the worker would wait for ever to add its own next message.
-fn seal_if_full(space: &Keyspace, memtable_bytes: u64) -> fjall::Result<()> {
+fn seal_if_full(space: &Keyspace, memtable_bytes: u64, merger: &TableMerger) -> fjall::Result<()> {
     if space.tree.active_memtable().size() > memtable_bytes {
         space.rotate_memtable()?;
+        merger.request(space);
     }
     Ok(())
 }
@@ -305,7 +320,11 @@ impl Kv for FjallKv {
         if batch.changes.is_empty() {
             return if durability == Durability::Disk { self.store.sync() } else { Ok(()) };
         }
-        self.with(|files, space| {
+        let bytes = batch.changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum();
+        let pause = self.with(|files, space| {
+            if let Some(error) = files.merger.state.failure.get() {
+                return Err(error.clone());
+            }
             let mut writes = files.database.batch().durability(Some(mode));
             for (key, value) in last_of_each(batch.changes) {
                 match value {
@@ -313,49 +332,23 @@ impl Kv for FjallKv {
                     None => writes.remove(space, key),
                 }
             }
-            let written = writes.commit().and_then(|()| seal_if_full(space, self.store.0.options.memtable_bytes));
-            written.map_err(|error| failed("write", &self.store.0.path, error))
-        })
+            let memtable_bytes = self.store.0.options.memtable_bytes;
+            let written = writes.commit().and_then(|()| seal_if_full(space, memtable_bytes, &files.merger));
+            written.map_err(|error| failed("write", &self.store.0.path, error))?;
+            Ok(merger::pause_after(bytes, space.tree.l0_run_count()))
+        })?;
+        if !pause.is_zero() {
+            #[expect(clippy::disallowed_methods, reason = "it waits for a real thread")]
+            leave_runtime(|| std::thread::sleep(pause));
+        }
+        Ok(())
     }
 
     fn view(&self) -> Result<Box<dyn KvRead>> {
         self.with(|files, space| {
-            let (database, space, kv) = (files.database.clone(), space.clone(), self.clone());
-            let view =
-                FjallView { snapshot: database.snapshot(), space, database, kv, _open: self.store.0.views.clone() };
+            let view = FjallView::new(self, &files.database, space, files.merger.state.clone());
             Ok(Box::new(view) as Box<dyn KvRead>)
         })
-    }
-}
-
-/// A key space at one point in time.
-struct FjallView {
-    snapshot: Snapshot,
-    space: Keyspace,
-    database: Database,
-    kv: FjallKv,
-    // Declared after the fields that keep files open.
-    _open: Arc<()>,
-}
-
-impl fmt::Debug for FjallView {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("FjallView").field(&self.kv).finish()
-    }
-}
-
-impl KvRead for FjallView {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.kv.store.beside_worker(&self.database, || self.snapshot.get(&self.space, key));
-        Ok(value.map_err(|error| self.kv.unreadable(error))?.map(|value| value.to_vec()))
-    }
-
-    fn visit(&self, from: &[u8], to: &[u8], limit: usize, found: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
-        if from >= to {
-            return Ok(());
-        }
-        let read = || visit(self.snapshot.range(&self.space, from..to), limit, found);
-        self.kv.store.beside_worker(&self.database, read).map_err(|error| self.kv.unreadable(error))
     }
 }
 

@@ -42,6 +42,10 @@ pub trait KvRead: Debug + Send + Sync {
         self.visit(from, to, limit, &mut |key, value| found.push((key.to_vec(), value.to_vec())))?;
         Ok(found)
     }
+
+    /// Prepares a view for staying open while much is written. It then keeps nothing of those writes in memory.
+    #[doc(hidden)]
+    fn prolong(&mut self) {}
 }
 
 /// Changes that become visible and durable together.

@@ -296,7 +296,9 @@ impl StateStore {
 
     /// The present state as a snapshot.
     fn take_snapshot(&self) -> Result<SnapshotOf> {
-        let view: Arc<dyn KvRead> = self.view()?.into();
+        let mut view = self.view()?;
+        view.prolong();
+        let view: Arc<dyn KvRead> = view.into();
         let record = read_record(&*view)?;
         let meta = SnapshotMeta { last_log_id: record.applied, last_membership: record.membership };
         // A start removes leftovers with this extension.

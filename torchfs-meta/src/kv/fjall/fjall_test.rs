@@ -1,7 +1,10 @@
 //! What [`FjallStore`] keeps, what it costs, and how it gets along with the worker of fjall.
 
 use super::*;
-use crate::kv::{DamagePolicy, conformance};
+use crate::kv::{DamagePolicy, END, conformance};
+use fjall::compaction::Leveled;
+use rand::{Rng, SeedableRng};
+use std::collections::BTreeMap;
 
 const OPTIONS: StoreOptions = StoreOptions {
     cache_bytes: 1 << 20,
@@ -39,9 +42,9 @@ fn the_bytes_written_for_a_name_grow_slowly_with_the_number_of_names() {
         let names = || round * NAMES..(round + 1) * NAMES;
         let changes = (0..7).flat_map(|table| names().map(move |name| record(table, name))).collect();
         kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
-        // This is what fjall's worker does.
+        // This is what the threads of the store do.
         flush(&space).expect("flushes");
-        space.tree.compact(space.config.compaction_strategy.clone(), 0).expect("compacts");
+        space.tree.compact(Arc::new(merger::strategy(128 << 10)), 0).expect("compacts");
         bytes_per_name.push((thread_bytes("wchar: ") - start) / u64::from((round + 1) * NAMES));
     }
     let (few, many) = (bytes_per_name[5], bytes_per_name[59]);
@@ -148,6 +151,82 @@ fn memtables_are_written_after_many_writes_during_a_long_flush() {
     while database.write_buffer_size() > OPTIONS.memtable_bytes {
         assert!(std::time::Instant::now() < end, "the worker has stopped");
         write();
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "it waits for real threads")]
+fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    let end = std::time::Instant::now() + DEADLINE;
+    while !is_done() {
+        assert!(std::time::Instant::now() < end, "{what}");
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+}
+
+/// Regression: one thread wrote memtables and merged tables, so all writes halted during a long merge.
+#[test]
+fn memtables_are_written_during_a_long_merge_and_their_tables_are_merged_after_it() {
+    let directory = tempfile::tempdir().expect("directory");
+    let store = store(&directory);
+    let kv = store.space("state").expect("space");
+    let space = store.with(|files| Ok(files.spaces["state"].clone())).expect("is open");
+    let merger = store.with(|files| Ok(files.merger.state.clone())).expect("is open");
+    let merging = merger.merging.lock();
+    for tables in 1..=12 {
+        let value = Some(vec![tables as u8; OPTIONS.memtable_bytes as usize]);
+        // The key ranges overlap, so each table is a run of its own.
+        let changes = vec![(vec![0], Some(vec![1])), (vec![tables as u8], value), (vec![255], Some(vec![1]))];
+        kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
+        wait_until("a flush waits for the merge", || space.tree.sealed_memtable_count() == 0);
+        // fjall may move the first table to the last level.
+        assert!(space.tree.l0_run_count() + 1 >= tables, "the thread that flushes has merged tables");
+    }
+    drop(merging);
+    wait_until("the tables are not merged", || space.tree.l0_run_count() < 4);
+    assert_eq!(kv.scan(&[], &END, 100).expect("reads").len(), 14);
+}
+
+#[test]
+fn writes_slow_down_gradually_before_fjall_would_halt_them() {
+    let pauses: Vec<_> = (0..30).map(|tables| merger::pause_after(100_000, tables).as_millis()).collect();
+    assert!(pauses.is_sorted() && pauses[8] == 0 && (50..200).contains(&pauses[27]), "{pauses:?}");
+}
+
+/// Regression: a backup kept each memtable that was filled while it ran.
+#[test]
+fn a_prolonged_view_reads_its_own_time_and_keeps_no_later_memtable() {
+    let directory = tempfile::tempdir().expect("directory");
+    let store = FjallStore::open(directory.path(), &StoreOptions { memtable_bytes: 32 << 10, ..OPTIONS });
+    let store = store.expect("opens");
+    let kv = store.space("state").expect("space");
+    let space = store.with(|files| Ok(files.spaces["state"].clone())).expect("is open");
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    let key = |number: u16| number.to_be_bytes().to_vec();
+    let (mut model, mut views, mut memtables) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for round in 0..200 {
+        let mut change = || (key(random.random_range(0..500)), random.random_bool(0.7).then(|| vec![round; 200]));
+        let changes: Vec<_> = (0..50).map(|_| change()).collect();
+        for (key, value) in changes.clone() {
+            match value {
+                Some(value) => model.insert(key, value),
+                None => model.remove(&key),
+            };
+        }
+        kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
+        if round % 10 == 5 && round < 50 {
+            views.push((kv.view().expect("view"), model.clone()));
+        }
+        // A view may be prolonged after later writes.
+        if round % 10 == 9 {
+            views.iter_mut().for_each(|(view, _)| view.prolong());
+        }
+        memtables.extend((60..100).contains(&round).then(|| Arc::downgrade(&space.tree.active_memtable())));
+    }
+    assert!(memtables.iter().all(|memtable| memtable.strong_count() == 0), "a later memtable is kept");
+    for (view, model) in views {
+        assert!((0..500).all(|number| view.get(&key(number)).expect("reads").as_ref() == model.get(&key(number))));
+        let expected: Vec<_> = model.range(key(100)..key(400)).take(150).map(|(k, v)| (k.clone(), v.clone())).collect();
+        assert_eq!(view.scan(&key(100), &key(400), 150).expect("reads"), expected);
     }
 }
 

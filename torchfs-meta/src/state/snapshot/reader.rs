@@ -1,6 +1,6 @@
 //! [`SourceReader`]: cuts a directory tree in one view of the state into the steps of a build.
 //!
-//! An open view keeps the store from freeing memory and disk space. So the walk runs far ahead of the steps, into a
+//! An open view keeps the store from freeing the tables that it reads. So the walk runs far ahead of the steps, into a
 //! temporary file, and closes the view at its end.
 
 use super::copy::{frozen_inode, read_latest_copies};

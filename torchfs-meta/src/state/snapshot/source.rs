@@ -85,7 +85,8 @@ pub(super) struct SnapshotSourceWalk {
 }
 
 impl SnapshotSourceWalk {
-    pub(super) fn new(view: Box<dyn KvRead>, source: InodeId) -> Result<Self> {
+    pub(super) fn new(mut view: Box<dyn KvRead>, source: InodeId) -> Result<Self> {
+        view.prolong();
         check_source(&Tx::new(&*view), source)?;
         let (directories, records, large) = Default::default();
         Ok(SnapshotSourceWalk { view, directories, page: [(None, source)].into(), records, large })
