@@ -30,6 +30,10 @@ const QUEUE_DEADLINE: Duration = Duration::from_secs(3600);
 /// How long a build may make no progress. A new leader first removes what its predecessor has built.
 const BUILD_DEADLINE: Duration = Duration::from_secs(600);
 
+/// How long the wait for a build outlasts metadata that does not answer, and the pause after each failed request.
+const OUTAGE_DEADLINE: Duration = Duration::from_secs(300);
+const OUTAGE_PAUSE: Duration = Duration::from_secs(5);
+
 /// What [`Client::begin_snapshot`] stores with a snapshot. Other values than the default need format level 10.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -136,7 +140,7 @@ impl Client {
     }
 
     /// Waits until the snapshot of [`Client::begin_snapshot`] can be read. It reports the state of the build several
-    /// times a second. Only the result has the message, the token and the protection.
+    /// times a second, and outlasts five minutes without metadata. Only the result has the message, the token and the protection.
     ///
     /// # Errors
     /// As [`Client::create_snapshot`].
@@ -147,14 +151,21 @@ impl Client {
     ) -> Result<SnapshotInfo> {
         let call = async {
             let (mut latest, mut progressed, mut pauses) = (None, Instant::now(), PAUSES);
+            let mut answered = Instant::now();
             loop {
                 let found = match self.find_snapshot(SnapshotQuery::Progress(number)).await {
                     // `Conflict` is the outcome of a build that has ended.
                     Err(error) if error.kind().is_transient() && error.kind() != ErrorKind::Conflict => {
-                        return Err(hinted(error, "the build may continue: `torchfs snapshot ls` shows it"));
+                        if answered.elapsed() >= OUTAGE_DEADLINE {
+                            return Err(hinted(error, "the build may continue: `torchfs snapshot ls` shows it"));
+                        }
+                        tracing::warn!("still waiting for the snapshot: {error}");
+                        sleep(OUTAGE_PAUSE).await;
+                        continue;
                     }
                     found => found?,
                 };
+                answered = Instant::now();
                 let info = found.filter(|info| info.state != SnapshotState::Removing).ok_or_else(snapshot_removed)?;
                 progress(&info);
                 let (deadline, problem) = match info.state {
