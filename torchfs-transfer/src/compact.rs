@@ -113,17 +113,25 @@ pub async fn compact_tree(
     if root.kind != FileKind::Directory {
         return Err(Error::new(ErrorKind::NotDirectory, format!("{path} is not a directory")));
     }
-    compact_directory(client, &root, path, options, progress).await
+    Ok(compact_directory(client, (&root, path), None, options, progress).await?.report)
 }
 
-/// [`compact_tree`] for a directory that is found already. `path` only names it in the report.
+/// A report, and what the compaction has left to a later one.
+pub(crate) struct CompactOutcome {
+    pub report: CompactReport,
+    /// The wasted bytes of files that were too new. `None` if it has left an unknown amount.
+    pub postponed_bytes: Option<u64>,
+}
+
+/// [`compact_tree`] for a directory that is found already. `path` only names it in the report. With `only`, it enters
+/// no other directories.
 pub(crate) async fn compact_directory(
     client: &Client,
-    root: &Attr,
-    path: RemotePath,
+    (root, path): (&Attr, RemotePath),
+    only: Option<&HashSet<InodeId>>,
     options: CompactOptions,
     progress: &Progress,
-) -> Result<CompactReport> {
+) -> Result<CompactOutcome> {
     if !options.is_dry_run {
         check_moves_allowed(client, root).await?;
     }
@@ -140,9 +148,12 @@ pub(crate) async fn compact_directory(
     if root.is_frozen() {
         compactor.note_snapshot(root.ino, path.clone()).await?;
     }
-    compactor.collect(root.ino, path).await;
+    compactor.collect(root.ino, path, only).await;
     compactor.finish().await;
-    Ok(compactor.report)
+    let Compactor { report, ledger, recent_bytes, is_refused, is_full, .. } = compactor;
+    let has_failed = is_refused || is_full || report.failed.iter().any(|(_, error)| error.kind().is_transient());
+    let is_unfinished = has_failed || ledger.is_full() && report.moved > 0;
+    Ok(CompactOutcome { report, postponed_bytes: (!is_unfinished).then_some(recent_bytes) })
 }
 
 /// Probes a directory with an operation that changes nothing.
@@ -187,6 +198,8 @@ struct Compactor<'a> {
     wasteful_directories: HashSet<RemotePath>,
     ledger: StripeLedger,
     report: CompactReport,
+    /// The wasted bytes of the files that stay because they have changed recently.
+    recent_bytes: u64,
     /// Whether not even a small stripe has found space.
     is_full: bool,
     /// Whether a move was refused because it would lose redundancy, or has waited for space in vain. Further ones would be, too.
@@ -210,18 +223,19 @@ impl<'a> Compactor<'a> {
             wasteful_directories,
             ledger,
             report,
+            recent_bytes: 0,
             is_full: false,
             is_refused: false,
         }
     }
 
     /// Collects the files below a directory, and moves those that fill a stripe.
-    async fn collect(&mut self, ino: InodeId, path: RemotePath) {
+    async fn collect(&mut self, ino: InodeId, path: RemotePath, only: Option<&HashSet<InodeId>>) {
         // A token with a scope cannot move the files of snapshots.
         let (is_scoped, read_only) = (self.client.is_scoped(), std::mem::take(&mut self.read_only));
-        let is_writable =
-            |_: &RemotePath, attr: &Attr| !(is_scoped && attr.is_frozen() || read_only.contains(&attr.ino));
-        self.walk(Walk::Survey, (ino, path.clone()), &is_writable).await;
+        let is_writable = |attr: &Attr| !(is_scoped && attr.is_frozen() || read_only.contains(&attr.ino));
+        let enters = |_: &RemotePath, attr: &Attr| is_writable(attr) && only.is_none_or(|it| it.contains(&attr.ino));
+        self.walk(Walk::Survey, (ino, path.clone()), &enters).await;
         self.linked.clear();
         let wasteful = std::mem::take(&mut self.wasteful_directories);
         if !wasteful.is_empty() {
@@ -319,6 +333,9 @@ impl<'a> Compactor<'a> {
         };
         let is_recent = self.options.unchanged_since.is_some_and(|since| file.attr.ctime > since);
         let is_wasteful = file.extents().iter().any(|(_, source)| source.is_wasteful());
+        if is_recent && walk == Walk::Survey {
+            self.recent_bytes += file.wasted_bytes();
+        }
         let Some(profile) = file.profile().filter(|_| !is_recent && is_wasteful) else { return };
         if file.attr.is_frozen() && upwards(directory).any(|path| self.indexed.contains(&path)) {
             self.unmovable.insert(file.attr.ino);

@@ -1,10 +1,14 @@
-//! [`compact_if_due`]: compacts all files once a day, in one client of the cluster.
+//! [`compact_if_due`]: compacts files once a day, in one client of the cluster.
 //!
 //! An attribute of the root directory has the time at which the latest compaction began. Of several clients that find it
 //! too old, only one can replace it. A client with a scope does the same in each directory that it may write.
+//!
+//! Metadata knows how much space its stripes waste, but not their files. So a walk of all files waits until the waste has
+//! grown by enough to pay for it.
 
-use crate::compact::{check_moves_allowed, compact_directory};
+use crate::compact::{CompactOutcome, check_moves_allowed, compact_directory};
 use crate::{CompactOptions, CompactReport, Progress};
+use std::collections::HashSet;
 use std::time::Duration;
 use torchfs_core::meta::{Attr, Timestamp, XattrMode, XattrName};
 use torchfs_core::waits::ReadPriority;
@@ -12,6 +16,12 @@ use torchfs_core::{Client, ErrorKind, InodeId, RemotePath, Result};
 
 /// Seconds since 1970, as text.
 const BEGIN_ATTRIBUTE: &str = "trusted.torchfs.compaction";
+
+/// A [`LatestWalk`]: its two numbers as text, with a space between them.
+const WALK_ATTRIBUTE: &str = "trusted.torchfs.compacted";
+
+/// A walk is due when the waste has grown by this much for each file, which is about what its listing transfers.
+const WASTE_BYTES_PER_FILE: u64 = 128;
 
 /// Time between the beginnings of two compactions.
 const INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -22,8 +32,8 @@ const UNCHANGED_MIN: Duration = Duration::from_secs(3600);
 /// Nine tenths of the time are left to others.
 const PAUSE_FACTOR: u32 = 9;
 
-/// Compacts all files that the client may write, if no client has begun to do so within the last day. Returns `None`
-/// otherwise. `now` is the wall time.
+/// Compacts the files that the client may write, if no client has begun to do so within the last day. Returns `None`
+/// otherwise. `now` is the wall time. If there is little to gain, it lists only the directories that lead to unfinished work.
 ///
 /// Clients do this because storage nodes know no files, and metadata nodes see no data.
 ///
@@ -32,16 +42,74 @@ const PAUSE_FACTOR: u32 = 9;
 pub async fn compact_if_due(client: &Client, now: Timestamp) -> Result<Option<CompactReport>> {
     let unchanged_since = Some(before(now, UNCHANGED_MIN));
     let options = CompactOptions { is_dry_run: false, unchanged_since, pause_factor: PAUSE_FACTOR };
-    let (mut total, progress) = (None::<CompactReport>, Progress::default());
+    let mut total = None::<CompactReport>;
     for (directory, path) in writable_directories(client).await? {
         if !begin(client, directory.ino, now).await? {
             continue;
         }
         // Programs that read through the same client go first.
-        let compaction = compact_directory(client, &directory, path, options, &progress);
+        let compaction = compact_changes(client, (&directory, path), options);
         total.get_or_insert_default().add(ReadPriority::prefetch().scope(compaction).await?);
     }
     Ok(total)
+}
+
+/// What the latest complete walk of a directory has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LatestWalk {
+    /// The waste of the whole cluster that the walk could not free, or the least that was seen since.
+    wasted_bytes: u64,
+    files: u64,
+}
+
+impl LatestWalk {
+    async fn read(client: &Client, directory: InodeId) -> Result<Option<Self>> {
+        let value = match client.namespace().xattr(directory, XattrName::new(WALK_ATTRIBUTE)?).await {
+            Err(error) if error.kind() == ErrorKind::NoAttribute => return Ok(None),
+            value => value?,
+        };
+        let parse = |(bytes, files): (&str, &str)| {
+            Some(LatestWalk { wasted_bytes: bytes.parse().ok()?, files: files.parse().ok()? })
+        };
+        Ok(String::from_utf8_lossy(&value).split_once(' ').and_then(parse))
+    }
+
+    async fn write(self, client: &Client, directory: InodeId) -> Result<()> {
+        let value = format!("{} {}", self.wasted_bytes, self.files).into_bytes();
+        client.namespace().set_xattr(directory, XattrName::new(WALK_ATTRIBUTE)?, value, XattrMode::Either).await
+    }
+
+    fn is_outdated(self, wasted_bytes: u64) -> bool {
+        wasted_bytes.saturating_sub(self.wasted_bytes) > self.files.saturating_mul(WASTE_BYTES_PER_FILE)
+    }
+}
+
+/// Walks all of a directory if that pays, and otherwise only to its unfinished work.
+async fn compact_changes(client: &Client, top: (&Attr, RemotePath), options: CompactOptions) -> Result<CompactReport> {
+    let directory = top.0.ino;
+    let walk = async |only| compact_directory(client, top, only, options, &Progress::default()).await;
+    let staged = match client.meta().staged_below(directory).await {
+        // Below format level 13, only a walk finds unfinished work.
+        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(walk(None).await?.report),
+        staged => staged?.map(HashSet::from_iter),
+    };
+    let overview = client.meta().overview().await?;
+    let wasted_bytes = overview.compactable_bytes;
+    let latest = LatestWalk::read(client, directory).await?.filter(|latest| !latest.is_outdated(wasted_bytes));
+    if let (Some(latest), Some(staged)) = (latest, &staged) {
+        // During a count, the waste seems lower than it is.
+        if wasted_bytes < latest.wasted_bytes && !overview.is_counting {
+            LatestWalk { wasted_bytes, ..latest }.write(client, directory).await?;
+        }
+        return Ok(if staged.is_empty() { CompactReport::default() } else { walk(Some(staged)).await?.report });
+    }
+    let CompactOutcome { report, postponed_bytes } = walk(None).await?;
+    if let Some(postponed_bytes) = postponed_bytes {
+        let freed_bytes = report.stored_before_bytes.saturating_sub(report.stored_bytes);
+        let wasted_bytes = wasted_bytes.saturating_sub(freed_bytes + postponed_bytes);
+        LatestWalk { wasted_bytes, files: report.examined }.write(client, directory).await?;
+    }
+    Ok(report)
 }
 
 /// The root of the client if it may write there, and otherwise the writable directories of its scope.

@@ -9,6 +9,7 @@ use super::frozen;
 use super::inode::{self, CountChange};
 use super::keys;
 use super::record::{EntryRecord, InodeBody, InodeRecord};
+use super::staging_names;
 use super::tx::{Tx, TxResult, fail};
 use crate::settings::FORMAT_LEVEL_NAMING;
 use torchfs_protocol::meta::{Attr, ContentChange, FileKind, IfExists, Name, NewInode, NewKind, VersionEnd};
@@ -232,6 +233,7 @@ pub(super) fn add_uncharged(
     parent.mtime = times.wall;
     parent.ctime = times.wall;
     inode::put(tx, location.0, &parent)?;
+    staging_names::add(tx, location)?;
     tx.put(keys::entry(location.0, location.1), &entry)
 }
 
@@ -262,5 +264,5 @@ pub(super) fn remove_uncharged(
     parent.ctime = times.wall;
     inode::put(tx, location.0, &parent)?;
     tx.delete(keys::entry(location.0, location.1));
-    Ok(())
+    staging_names::remove(tx, location)
 }

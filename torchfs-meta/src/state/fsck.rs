@@ -60,6 +60,7 @@ pub(super) fn check_all(view: &dyn KvRead, spill: Option<SpillSettings<'_>>) -> 
     check.report(super::failed_save::faults(&tx)?);
     check.report(super::file_hashes::faults(&tx)?);
     check.report(super::lost_entries::faults(&tx)?);
+    check.report(super::staging_names::faults(&tx)?);
     super::maintenance::check_rules(&mut check)?;
     tree_count::check_rules(&mut check)?;
     snapshot::check_rules(&mut check)?;

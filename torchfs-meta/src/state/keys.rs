@@ -193,6 +193,7 @@ pub(super) enum TreeTable {
     Forwards,
     ForwardExpiries,
     LostEntries,
+    StagingNames,
 }
 
 impl TreeTable {

@@ -151,6 +151,7 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
             let is_readable = scope::permits(tx, *ino, Right::Read)?;
             MaintenanceAnswer::LostEntries(lost_entries::of(tx, *ino)?.filter(|_| is_readable))
         }
+        MaintenanceQuery::StagedBelow(ino) => MaintenanceAnswer::StagedBelow(super::staging_names::below(tx, *ino)?),
         MaintenanceQuery::Authors(versions) => {
             health::check_count(versions.len())?;
             let of = |ino: &InodeId| {

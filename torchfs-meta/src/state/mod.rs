@@ -88,6 +88,7 @@ mod share_test;
 mod snapshot;
 mod sorted_sums;
 mod spool;
+mod staging_names;
 mod standalone;
 #[cfg(test)]
 mod state_test;

@@ -230,6 +230,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             MaintenanceQuery::ContentProfile(ino) => require(tx, *ino, Pass),
             // An ancestor directory seems to have lost nothing.
             MaintenanceQuery::LostEntries(ino) => require(tx, *ino, Pass),
+            MaintenanceQuery::StagedBelow(ino) => require(tx, *ino, Read),
             MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::BackupBoundary | MaintenanceQuery::NodeOrders(_) => {
                 refuse(tx, "list shards or their hashes")
             }

@@ -170,7 +170,10 @@ impl ExtendedQuery {
                 Some(FORMAT_LEVEL_0_6)
             }
             ExtendedQuery::Maintenance(
-                MaintenanceQuery::Tolerance | MaintenanceQuery::EarlyExpiry | MaintenanceQuery::LostEntries(_),
+                MaintenanceQuery::Tolerance
+                | MaintenanceQuery::EarlyExpiry
+                | MaintenanceQuery::LostEntries(_)
+                | MaintenanceQuery::StagedBelow(_),
             ) => Some(FORMAT_LEVEL_0_7),
             ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
                 Some(FORMAT_LEVEL_0_5)

@@ -153,6 +153,8 @@ pub enum MaintenanceQuery {
     EarlyExpiry,
     /// What was deleted in a directory, and cannot be restored.
     LostEntries(InodeId),
+    /// The directories that a walk must enter to find the [staging names](super::publish::is_staging_name) below one.
+    StagedBelow(InodeId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,6 +176,8 @@ pub enum MaintenanceAnswer {
     Tolerance(Option<ToleranceReport>),
     EarlyExpiry(Option<EarlyExpiry>),
     LostEntries(Option<LostEntries>),
+    /// `None` if the cluster has too many such names.
+    StagedBelow(Option<Vec<InodeId>>),
 }
 
 /// What a directory remembers of its deleted entries that are no earlier versions. The times are wall times.

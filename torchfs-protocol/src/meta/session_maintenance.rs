@@ -105,6 +105,11 @@ impl MetaSession {
         }
     }
 
+    pub async fn staged_below(&self, directory: InodeId) -> Result<Option<Vec<InodeId>>> {
+        let answer = self.inquire(MaintenanceQuery::StagedBelow(directory)).await?;
+        expect_variant!(answer, MaintenanceAnswer::StagedBelow(directories) => directories)
+    }
+
     pub async fn content_profile(&self, ino: InodeId) -> Result<Profile> {
         let answer = self.inquire(MaintenanceQuery::ContentProfile(ino)).await?;
         expect_variant!(answer, MaintenanceAnswer::ContentProfile(profile) => profile)

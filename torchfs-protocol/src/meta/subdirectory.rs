@@ -240,7 +240,10 @@ impl MetaStore for Subdirectory {
             | ExtendedQuery::Successor(_)
             | ExtendedQuery::FileHashes(_) => self.inner.query_extended(query).await,
             ExtendedQuery::Maintenance(mut query) => {
-                if let MaintenanceQuery::ContentProfile(ino) | MaintenanceQuery::LostEntries(ino) = &mut query {
+                if let MaintenanceQuery::ContentProfile(ino)
+                | MaintenanceQuery::LostEntries(ino)
+                | MaintenanceQuery::StagedBelow(ino) = &mut query
+                {
                     self.to_inner(ino);
                 }
                 self.inner.query_extended(ExtendedQuery::Maintenance(query)).await

@@ -223,6 +223,7 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             | MaintenanceQuery::ContentProfile(_)
             | MaintenanceQuery::Authors(_)
             | MaintenanceQuery::LostEntries(_)
+            | MaintenanceQuery::StagedBelow(_)
             | MaintenanceQuery::FileProfiles(_) => Permission::ReadFiles,
             MaintenanceQuery::Overview
             | MaintenanceQuery::StripeFates(_)

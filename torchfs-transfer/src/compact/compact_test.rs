@@ -132,7 +132,7 @@ async fn a_file_that_changes_after_it_was_listed_does_not_prevent_the_others() {
     }
     let progress = Progress::default();
     let mut compactor = Compactor::new(&client, CompactOptions::default(), &progress);
-    compactor.collect(InodeId::ROOT, RemotePath::new(b"/")).await;
+    compactor.collect(InodeId::ROOT, RemotePath::new(b"/"), None).await;
     let ino = client.stat("/7").await.expect("is there").ino;
     let old = client.meta().open(ino).await.expect("opens").1.stripes.remove(0);
     overwrite(&client, "/7", "new").await;

@@ -35,7 +35,7 @@ impl StripeLedger {
     /// Notes a file that may move. All of them come before the first move.
     pub fn survey(&mut self, file: &SourceFile) {
         for (extent, source) in file.extents().iter().filter(|(extent, source)| !is_alone(extent, source)) {
-            if !source.is_wasteful() || self.extents == EXTENTS_MAX {
+            if !source.is_wasteful() || self.is_full() {
                 continue;
             }
             self.extents += 1;
@@ -46,6 +46,10 @@ impl StripeLedger {
             users.ranges.insert(at, range);
             users.remaining_bytes += u64::from(extent.len);
         }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.extents == EXTENTS_MAX
     }
 
     /// Whether the stripe of an extent is wasteful, and the compaction is about to move all that it has.

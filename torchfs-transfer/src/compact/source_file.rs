@@ -51,6 +51,14 @@ impl SourceFile {
         self.extents.iter().map(|(extent, _)| u64::from(extent.len)).sum()
     }
 
+    /// Its share of what its stripes waste.
+    pub fn wasted_bytes(&self) -> u64 {
+        let share = |(extent, source): &(Extent, SourceStripe)| {
+            wasted_bytes(&source.shape, source.live_bytes) * u64::from(extent.len) / source.live_bytes.max(1)
+        };
+        self.extents.iter().map(share).sum()
+    }
+
     /// The extents in file order, each with its stripe.
     pub fn extents(&self) -> &[(Extent, SourceStripe)] {
         &self.extents

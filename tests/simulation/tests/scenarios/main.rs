@@ -23,6 +23,7 @@ mod moves;
 mod network;
 mod restore;
 mod retention;
+mod routine;
 #[path = "../search/mod.rs"]
 mod search;
 mod security;

@@ -327,6 +327,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (STAT, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(directory))),
             (READ, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(file))),
             (READ, ExtendedQuery::Maintenance(MaintenanceQuery::LostEntries(file))),
+            (READ, ExtendedQuery::Maintenance(MaintenanceQuery::StagedBelow(directory))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::BackupBoundary)),
