@@ -10,7 +10,7 @@ import os
 import random
 import re
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -42,7 +42,7 @@ class DistantBucket:
     """
 
     def __init__(self, keys: list[str], object_bytes: int | None, directory: Path | None) -> None:
-        self.keys = sorted(keys)
+        self.keys: Sequence[str] = sorted(keys)
         self.object_bytes = object_bytes
         self.directory = directory
         self.chance = random.Random(0)

@@ -75,10 +75,11 @@ SECTIONS = {
     "links": Section("limited links against plain TCP", 1200),
     "groups": Section("many machines with and without a cache group", 1200),
     "dlio": Section("DLIO's shapes of ResNet-50, CosmoFlow and RetinaNet, against the local disk", 1800),
+    "large_namespace": Section("imports, snapshots, backups and new metadata nodes with 2 and 20 million files", 8 * 3600),
     "hits": Section("simulated hit rates of the policies", 90),
 }
-# These run only if they are named, and have no table in the documents.
-FOR_MAINTAINERS = ("scale", "serial", "python")
+# These run only if they are named, and --write leaves them out.
+FOR_MAINTAINERS = ("scale", "serial", "python", "large_namespace")
 # These run the Python package of the baseline too.
 WITH_BASELINE_PACKAGE = (
     "checkpoints",
@@ -88,7 +89,7 @@ WITH_BASELINE_PACKAGE = (
 
 
 def arguments() -> argparse.Namespace:
-    sections = "".join(f"  {name:13}{section.summary}\n" for name, section in SECTIONS.items())
+    sections = "".join(f"  {name:17}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
         description="Prints the tables of benches/README.md. All take two to three hours; run nothing else meanwhile.",

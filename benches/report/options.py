@@ -28,6 +28,10 @@ SYSTEMS = {
 RUST_CACHES = {"rust": "private", "rust-shared": "shared"}
 DEFAULT_SYSTEMS = ["torchfs", *RUST_CACHES, "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
 CEILING_ROWS = ("load", "save", "shards", "load-stream", "save-stream", "shards-stream", "load-18")
+NAMESPACE_STEPS = (
+    *("unpack", "idle", "sync", "fsck", "backup", "restart", "snapshot"),
+    *("remove", "restore", "check", "replace", "put", "lazy"),
+)
 # The default window has an eighth of the samples, and a window needs 64.
 SAMPLES_MIN = 640
 
@@ -60,6 +64,12 @@ def ceiling_rows(text: str) -> list[str]:
     return text.split(",")
 
 
+def namespace_steps(text: str) -> list[str]:
+    if unknown := [name for name in text.split(",") if name not in NAMESPACE_STEPS]:
+        raise argparse.ArgumentTypeError(f"no step '{unknown[0]}': choose from {', '.join(NAMESPACE_STEPS)}")
+    return text.split(",")
+
+
 def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("sections that repeat their runs").add_argument
     add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; fewer in long sections)")
@@ -82,8 +92,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("dlio").add_argument
     add("--shapes", type=lambda text: text.split(","), metavar="NAME,...", help="some of resnet50, cosmoflow, retinanet")
     add("--no-compute", action="store_true", help="leave out the runs with an emulated accelerator")
-    add = parser.add_argument_group("scale, metadata, index, restarts, listing and bucket_mounts").add_argument
-    default = "100000,1000000; `index` 10000,1000000; `listing` 1000000"
+    add = parser.add_argument_group("large_namespace").add_argument
+    needs = "all but the last two need unpack, and restore needs backup"
+    add("--steps", type=namespace_steps, metavar="NAME,...", help=f"some of {', '.join(NAMESPACE_STEPS)}; {needs}")
+    add = parser.add_argument_group("scale, metadata, index, restarts, listing, bucket_mounts and large_namespace").add_argument
+    default = "100000,1000000; `index` 10000,1000000; `listing` 1000000; `large_namespace` 2000000,20000000"
     add("--files", type=numbers, metavar="N,...", help=f"sizes of the dataset (default {default})")
 
 
