@@ -7,7 +7,7 @@ use crate::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, Stri
 use crate::progress::Progress;
 use crate::rpc::StoreClient;
 use crate::settings::LIST_ENTRIES_MAX;
-use crate::shard::ShardStore;
+use crate::shard::{ShardStat, ShardStore};
 use crate::{Client, NodeId, Result, ShardId, StripeId};
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,11 @@ use std::sync::Arc;
 
 /// A storage node may list a shard with up to this many bytes less than it has.
 const LENGTH_TOLERANCE: u32 = 2048;
+
+/// A node examines each shard that it lists. So a list has at most so many for each that the last one has confirmed, or
+/// the minimum.
+const LISTED_PER_EXPECTED: usize = 8;
+const LISTED_MIN: usize = 64;
 
 /// How thoroughly shards are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,7 +156,7 @@ impl StorageComparison {
             async move {
                 let shards: Vec<(ShardId, u32)> = shards.into_iter().collect();
                 let faults = match store {
-                    Some(store) => faults_in_list(store, &shards).await.ok(),
+                    Some(store) => faults_in_list(|after, limit| store.list(after, limit), &shards).await.ok(),
                     None => None,
                 };
                 (node, shards, faults)
@@ -212,12 +217,17 @@ fn redundancy(stripe: &Stripe, faulty: &[FaultyShard]) -> Redundancy {
 }
 
 /// Finds the shards that a node lacks, or has with another length. `expected` has shards and their lengths, in
-/// ascending order.
-async fn faults_in_list(store: &StoreClient, expected: &[(ShardId, u32)]) -> Result<Vec<(ShardId, ShardFault)>> {
-    let (mut rest, mut faults) = (expected, Vec::new());
+/// ascending order. `list` is [`ShardStore::list`].
+async fn faults_in_list<F: Future<Output = Result<Vec<ShardStat>>>>(
+    list: impl Fn(Option<ShardId>, u32) -> F,
+    expected: &[(ShardId, u32)],
+) -> Result<Vec<(ShardId, ShardFault)>> {
+    let mut rest = expected;
+    let mut faults = Vec::new();
+    let mut limit = LISTED_MIN;
     while let Some((first, _)) = rest.first() {
         // The shards of files that were written one after the other are neighbours in the list.
-        let page = store.list(predecessor(*first), rest.len() as u32).await?;
+        let page = list(predecessor(*first), limit.min(rest.len()) as u32).await?;
         let listed: BTreeMap<ShardId, u32> = page.iter().map(|stat| (stat.shard, stat.bytes)).collect();
         let covered = match listed.last_key_value() {
             Some((last, _)) => rest.partition_point(|(shard, _)| shard <= last),
@@ -230,6 +240,7 @@ async fn faults_in_list(store: &StoreClient, expected: &[(ShardId, u32)]) -> Res
             Some(_) => None,
         }));
         rest = later;
+        limit = (covered * LISTED_PER_EXPECTED).max(LISTED_MIN);
     }
     Ok(faults)
 }
@@ -239,5 +250,33 @@ fn predecessor(shard: ShardId) -> Option<ShardId> {
     match shard.index.checked_sub(1) {
         Some(index) => Some(ShardId { index, ..shard }),
         None => Some(ShardId { stripe: StripeId(shard.stripe.0.checked_sub(1)?), index: u8::MAX }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::RefCell;
+
+    /// Checks 1,000 shards at this distance, on a node that has lost each seventh. Returns the length of each list.
+    async fn lists_for(distance: u64) -> Vec<usize> {
+        let shard = |id| ShardId { stripe: StripeId(id), index: 0 };
+        let lengths = RefCell::new(Vec::new());
+        let list = |after: Option<ShardId>, limit: u32| {
+            let stored = (after.map_or(0, |after| after.stripe.0 + 1)..).filter(|id| id % 7 != 0);
+            lengths.borrow_mut().push(limit as usize);
+            let stats = stored.take(limit as usize).map(|id| ShardStat { shard: shard(id), bytes: 9, age_seconds: 0 });
+            std::future::ready(Ok(stats.collect()))
+        };
+        let expected = Vec::from_iter((1..=1000).map(|number| (shard(number * distance), 9)));
+        let lost = (7..=1000).step_by(7).map(|number| (shard(number * distance), ShardFault::Missing));
+        assert_eq!(faults_in_list(list, &expected).await.expect("lists"), Vec::from_iter(lost));
+        lengths.into_inner()
+    }
+
+    #[tokio::test]
+    async fn neighbours_need_few_lists_and_scattered_shards_short_ones() {
+        assert_eq!(lists_for(1).await.len(), 3);
+        assert_eq!(lists_for(1000).await.into_iter().max(), Some(LISTED_MIN));
     }
 }

@@ -14,97 +14,125 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Some files with the numbers of their stripes, and these stripes.
+/// A batch ends after the page of a directory with which it has so many stripes.
+const BATCH_STRIPES: usize = if cfg!(test) { 8 } else { 1024 };
+
+/// The same for its files, of which each counts once more for each of its stripes. They take a few megabytes.
+const BATCH_ITEMS: usize = if cfg!(test) { 40 } else { 32 * 1024 };
+
+/// A file, or the index of the snapshot with this path.
 #[derive(Debug)]
-pub(super) struct StoredPage {
-    /// Whether the one file is the index of the snapshot with its path.
+pub(super) struct StoredFile {
+    pub path: RemotePath,
     pub is_index: bool,
-    pub files: Vec<(RemotePath, BTreeSet<StripeId>)>,
-    pub stripes: Vec<Stripe>,
-    /// For each file, the bytes that exist only at an origin.
-    pub origin_bytes: Vec<u64>,
-    /// For each file, the object that has these bytes.
-    pub origin_objects: Vec<Option<OriginObjectId>>,
+    pub stripes: BTreeSet<StripeId>,
+    /// The bytes that exist only at an origin, and the object that has them.
+    pub origin_bytes: u64,
+    pub origin_object: Option<OriginObjectId>,
 }
 
-/// A file, or all files below a directory.
+impl StoredFile {
+    fn new(path: RemotePath, extents: &[Extent]) -> Self {
+        StoredFile {
+            path,
+            is_index: false,
+            stripes: extents.iter().map(|extent| extent.stripe).collect(),
+            origin_bytes: origin_bytes(extents),
+            origin_object: extents.iter().find_map(|extent| OriginObjectId::of(extent.stripe)),
+        }
+    }
+}
+
+/// Files of any number of directories, and each of their stripes once.
 #[derive(Debug)]
-pub(super) enum StoredFiles {
-    File(Option<StoredPage>),
-    /// With the snapshots that were met, and whose indexes come next.
-    Directory(TreePages, Client, Vec<(RemotePath, InodeId)>),
+pub(super) struct StoredBatch {
+    pub files: Vec<StoredFile>,
+    pub stripes: Vec<Stripe>,
+}
+
+/// A file, or all files below a directory. Small directories share a batch, and so the requests for its stripes.
+#[derive(Debug)]
+pub(super) struct StoredFiles {
+    client: Client,
+    /// `None` for a single file.
+    pages: Option<TreePages>,
+    /// The snapshots that were met, and whose indexes come next.
+    snapshots: Vec<(RemotePath, InodeId)>,
+    /// The next batch so far.
+    files: Vec<StoredFile>,
+    stripes: BTreeMap<StripeId, Stripe>,
+    items: usize,
 }
 
 impl StoredFiles {
     pub async fn below(client: &Client, path: &[u8]) -> Result<Self> {
         let path = RemotePath::new(path);
         let attr = client.stat(&path).await?;
+        let mut all = StoredFiles {
+            client: client.clone(),
+            pages: None,
+            snapshots: Vec::new(),
+            files: Vec::new(),
+            stripes: BTreeMap::new(),
+            items: 0,
+        };
         match attr.kind {
             FileKind::Directory => {
-                let snapshots = Vec::from_iter(is_snapshot(&path, &attr).then(|| (path.clone(), attr.ino)));
-                let pages = TreePages::with_extents(client.namespace(), TreeRoot::whole(attr.ino), path);
-                Ok(StoredFiles::Directory(pages, client.clone(), snapshots))
+                all.snapshots.extend(is_snapshot(&path, &attr).then(|| (path.clone(), attr.ino)));
+                all.pages = Some(TreePages::with_extents(client.namespace(), TreeRoot::whole(attr.ino), path));
             }
             FileKind::File => {
                 let (_, content) = client.namespace().open(attr.ino).await?;
-                let files = vec![(path, stripes_of(&content.extents))];
-                let origin_bytes = vec![origin_bytes(&content.extents)];
-                let origin_objects = vec![object_of(&content.extents)];
-                Ok(StoredFiles::File(Some(StoredPage {
-                    files,
-                    stripes: content.stripes,
-                    origin_bytes,
-                    origin_objects,
-                    is_index: false,
-                })))
+                all.add(vec![StoredFile::new(path, &content.extents)], content.stripes);
             }
-            _ => Err(Error::new(ErrorKind::InvalidInput, format!("{path}: is neither a file nor a directory"))),
+            _ => return Err(Error::new(ErrorKind::InvalidInput, format!("{path}: is neither a file nor a directory"))),
         }
+        Ok(all)
     }
 
-    pub async fn next_page(&mut self) -> Result<Option<StoredPage>> {
-        let (pages, client, snapshots) = match self {
-            StoredFiles::File(page) => return Ok(page.take()),
-            StoredFiles::Directory(pages, client, snapshots) => (pages, client, snapshots),
-        };
-        while let Some((path, ino)) = snapshots.pop() {
-            if let Some((_, content)) = client.meta().snapshot_index(ino).await.if_found()?.and_then(|index| index.file)
-            {
-                let (files, stripes) = (vec![(path, stripes_of(&content.extents))], content.stripes);
-                return Ok(Some(StoredPage {
-                    is_index: true,
-                    files,
-                    stripes,
-                    origin_bytes: vec![0],
-                    origin_objects: vec![None],
-                }));
+    pub async fn next_batch(&mut self) -> Result<Option<StoredBatch>> {
+        while self.items < BATCH_ITEMS && self.stripes.len() < BATCH_STRIPES {
+            if let Some((path, ino)) = self.snapshots.pop() {
+                let index = self.client.meta().snapshot_index(ino).await.if_found()?;
+                if let Some((_, content)) = index.and_then(|index| index.file) {
+                    let file = StoredFile { is_index: true, ..StoredFile::new(path, &content.extents) };
+                    self.add(vec![file], content.stripes);
+                }
+                continue;
+            }
+            let Some(pages) = &mut self.pages else { break };
+            let Some(page) = pages.next_page().await? else { break };
+            self.add_page(page);
+        }
+
+        self.items = 0;
+        let files = std::mem::take(&mut self.files);
+        let stripes = std::mem::take(&mut self.stripes).into_values().collect();
+        Ok((!files.is_empty()).then_some(StoredBatch { files, stripes }))
+    }
+
+    fn add_page(&mut self, TreePage { directory, listing, .. }: TreePage) {
+        let mut files = Vec::new();
+        for entry in listing.entries {
+            let path = directory.join(entry.name.as_bytes());
+            match entry.attr.kind {
+                FileKind::File => files.push(StoredFile::new(path, &entry.extents)),
+                FileKind::Directory if is_snapshot(&path, &entry.attr) => self.snapshots.push((path, entry.attr.ino)),
+                _ => {}
             }
         }
-        Ok(pages.next_page().await?.map(|TreePage { directory, listing, .. }| {
-            for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
-                let path = directory.join(entry.name.as_bytes());
-                snapshots.extend(is_snapshot(&path, &entry.attr).then_some((path, entry.attr.ino)));
-            }
-            let files = listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File);
-            let origin_bytes = files.clone().map(|entry| origin_bytes(&entry.extents)).collect();
-            let origin_objects = files.clone().map(|entry| object_of(&entry.extents)).collect();
-            let files =
-                files.map(|entry| (directory.join(entry.name.as_bytes()), stripes_of(&entry.extents))).collect();
-            StoredPage { files, stripes: listing.stripes, origin_bytes, origin_objects, is_index: false }
-        }))
+        self.add(files, listing.stripes);
+    }
+
+    fn add(&mut self, files: Vec<StoredFile>, stripes: Vec<Stripe>) {
+        self.items += files.iter().map(|file| 1 + file.stripes.len()).sum::<usize>();
+        self.files.extend(files);
+        self.stripes.extend(stripes.into_iter().map(|stripe| (stripe.id, stripe)));
     }
 }
 
 fn is_snapshot(path: &RemotePath, directory: &Attr) -> bool {
     directory.is_frozen() && path.bytes().iter().rev().take_while(|byte| **byte != b'/').any(|byte| *byte == b'@')
-}
-
-fn object_of(extents: &[Extent]) -> Option<OriginObjectId> {
-    extents.iter().find_map(|extent| OriginObjectId::of(extent.stripe))
-}
-
-fn stripes_of(extents: &[Extent]) -> BTreeSet<StripeId> {
-    extents.iter().map(|extent| extent.stripe).collect()
 }
 
 /// Whether a stripe has lost redundancy or content. Stripes that were deleted meanwhile no longer belong to a file.
@@ -126,11 +154,11 @@ pub struct AffectedFile {
 pub fn affected_files(client: &Client) -> BoxStream<'static, Result<AffectedFile>> {
     let client = client.clone();
     let files = async move {
-        let pages = StoredFiles::below(&client, b"/").await?;
-        let found = stream::try_unfold((client, pages, BTreeMap::new()), async |(client, mut pages, mut confirmed)| {
-            let Some(page) = pages.next_page().await? else { return Ok::<_, Error>(None) };
-            let affected = affected_in(&client, page, &mut confirmed).await?;
-            Ok(Some((stream::iter(affected).map(Ok), (client, pages, confirmed))))
+        let files = StoredFiles::below(&client, b"/").await?;
+        let found = stream::try_unfold((client, files, BTreeMap::new()), async |(client, mut files, mut confirmed)| {
+            let Some(batch) = files.next_batch().await? else { return Ok::<_, Error>(None) };
+            let affected = affected_in(&client, batch, &mut confirmed).await?;
+            Ok(Some((stream::iter(affected).map(Ok), (client, files, confirmed))))
         });
         Ok(found.try_flatten())
     };
@@ -140,22 +168,60 @@ pub fn affected_files(client: &Client) -> BoxStream<'static, Result<AffectedFile
 /// `confirmed` has the stripes that were read: small files of many directories may share one.
 async fn affected_in(
     client: &Client,
-    page: StoredPage,
+    batch: StoredBatch,
     confirmed: &mut BTreeMap<StripeId, StripeCondition>,
 ) -> Result<Vec<AffectedFile>> {
-    let (stripes, mut conditions) = (Vec::from_iter(page.stripes.iter().map(|stripe| stripe.id)), BTreeMap::new());
+    let stripes = Vec::from_iter(batch.stripes.iter().map(|stripe| stripe.id));
+    let mut conditions = BTreeMap::new();
     for (&stripe, mut condition) in stripes.iter().zip(client.meta().stripe_conditions(&stripes).await?) {
         if condition == StripeCondition::Lost {
             condition = match confirmed.get(&stripe) {
                 Some(known) => *known,
-                None => confirm_loss(client, stripe, &page.stripes).await?,
+                None => confirm_loss(client, stripe, &batch.stripes).await?,
             };
             confirmed.insert(stripe, condition);
         }
         conditions.extend(is_affected(condition).then_some((stripe, condition)));
     }
-    let affected = page.files.into_iter().filter_map(|(path, stripes)| {
+    let affected = batch.files.into_iter().filter_map(|StoredFile { path, stripes, .. }| {
         Some(AffectedFile { path, condition: *stripes.iter().filter_map(|stripe| conditions.get(stripe)).max()? })
     });
     Ok(affected.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The number of files in each batch of 50 directories with one file. Checks that each comes once, with its stripes.
+    async fn batch_sizes(client: &Client, top: &str) -> Vec<usize> {
+        let mut files = StoredFiles::below(client, top.as_bytes()).await.expect("exists");
+        let mut paths = Vec::new();
+        let mut sizes = Vec::new();
+        while let Some(batch) = files.next_batch().await.expect("lists") {
+            let needed: BTreeSet<StripeId> = batch.files.iter().flat_map(|file| file.stripes.clone()).collect();
+            assert!(batch.stripes.iter().map(|stripe| stripe.id).eq(needed));
+            sizes.push(batch.files.len());
+            paths.extend(batch.files.iter().map(|file| file.path.to_string()));
+        }
+        assert_eq!(paths, Vec::from_iter((10..60).map(|number| format!("{top}/{number}/file"))));
+        sizes
+    }
+
+    #[tokio::test]
+    async fn small_directories_share_batches_of_bounded_size() {
+        let client = Client::in_memory().await.expect("builds");
+        client.write_file("/shared", "content").await.expect("writes");
+        for number in 10..60 {
+            for top in ["/own", "/linked", "/empty"] {
+                client.mkdir_all(format!("{top}/{number}/no_files")).await.expect("creates");
+            }
+            client.write_file(format!("/own/{number}/file"), "content").await.expect("writes");
+            client.link("/shared", format!("/linked/{number}/file")).await.expect("links");
+            client.write_file(format!("/empty/{number}/file"), "").await.expect("writes");
+        }
+        assert_eq!(batch_sizes(&client, "/own").await, [8, 8, 8, 8, 8, 8, 2]);
+        assert_eq!(batch_sizes(&client, "/linked").await, [20, 20, 10]);
+        assert_eq!(batch_sizes(&client, "/empty").await, [40, 10]);
+    }
 }

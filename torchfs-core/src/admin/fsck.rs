@@ -4,7 +4,7 @@
 use super::assessment::Verdict;
 use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededShards};
 use super::faults::{ShardFault, WRONG_PARITY_REMEDY};
-use super::files::StoredFiles;
+use super::files::{StoredBatch, StoredFile, StoredFiles};
 use super::repair_status::{self, of_node};
 use crate::AsPath;
 use crate::client::Client;
@@ -39,7 +39,7 @@ pub async fn fsck<F>(
     Ok(FileSystemCheck {
         comparison: StorageComparison::connect(client, progress.clone(), depth).await?,
         repair: repair_status::find(client).await.unwrap_or_default(),
-        pages: StoredFiles::below(client, path.path_bytes()).await?,
+        files: StoredFiles::below(client, path.path_bytes()).await?,
         has_all_files: RemotePath::new(path.path_bytes()).bytes() == b"/" && !client.is_scoped(),
         origins: (depth == CheckDepth::Data).then(|| client.clone()),
         progress,
@@ -53,7 +53,7 @@ pub async fn fsck<F>(
 pub struct FileSystemCheck {
     comparison: StorageComparison,
     repair: RepairStatus,
-    pages: StoredFiles,
+    files: StoredFiles,
     has_all_files: bool,
     /// The client that asks origins, if they are checked.
     origins: Option<Client>,
@@ -108,18 +108,19 @@ impl FileSystemCheck {
     /// If metadata does not answer.
     pub async fn next_finding(&mut self) -> Result<Option<FileFinding>> {
         while self.found.is_empty()
-            && let Some(page) = self.pages.next_page().await?
+            && let Some(StoredBatch { files, stripes }) = self.files.next_batch().await?
         {
-            let files = page.files.len() as u64 - u64::from(page.is_index);
-            self.progress.files_total.fetch_add(files, Relaxed);
+            let count = files.iter().filter(|file| !file.is_index).count() as u64;
+            self.progress.files_total.fetch_add(count, Relaxed);
             let home = self.comparison.client.home().clone();
-            let findings = home.run(self.comparison.check(&page.stripes)).await?;
-            let origin_errors = home.run(self.check_objects(&page.origin_objects)).await?;
-            self.progress.files.fetch_add(files, Relaxed);
-            self.report.checked_files += files;
-            self.report.origin_files += page.origin_bytes.iter().filter(|bytes| **bytes > 0).count() as u64;
-            self.report.origin_bytes += page.origin_bytes.iter().sum::<u64>();
-            for ((path, stripes), origin_error) in page.files.into_iter().zip(origin_errors) {
+            let findings = home.run(self.comparison.check(&stripes)).await?;
+            let origin_errors = home.run(self.check_objects(&files)).await?;
+            self.progress.files.fetch_add(count, Relaxed);
+            self.report.checked_files += count;
+            for (file, origin_error) in files.into_iter().zip(origin_errors) {
+                let StoredFile { path, is_index, stripes, origin_bytes, .. } = file;
+                self.report.origin_files += u64::from(origin_bytes > 0);
+                self.report.origin_bytes += origin_bytes;
                 let stripes: Vec<_> = stripes.iter().filter_map(|stripe| findings.get(stripe)).collect();
                 let of_stripes = FileFinding::of(&path, &stripes, &self.repair);
                 let finding = match origin_error {
@@ -127,7 +128,7 @@ impl FileSystemCheck {
                     None => of_stripes,
                 };
                 let Some(mut finding) = finding else { continue };
-                if page.is_index && finding.condition == StripeCondition::Lost {
+                if is_index && finding.condition == StripeCondition::Lost {
                     let path = shell_quoted_bytes(finding.path.bytes());
                     finding.remedy = format!(
                         "only its index is lost: `torchfs snapshot index --remove {path}`, then build it again"
@@ -146,8 +147,8 @@ impl FileSystemCheck {
     }
 
     /// For each file, the error that a read of its object has.
-    async fn check_objects(&self, objects: &[Option<OriginObjectId>]) -> Result<Vec<Option<Error>>> {
-        let Some(client) = &self.origins else { return Ok(vec![None; objects.len()]) };
+    async fn check_objects(&self, files: &[StoredFile]) -> Result<Vec<Option<Error>>> {
+        let Some(client) = &self.origins else { return Ok(vec![None; files.len()]) };
         let check = |object: Option<OriginObjectId>| {
             async move {
                 let Some(object) = object else { return Ok(None) };
@@ -155,7 +156,7 @@ impl FileSystemCheck {
             }
             .boxed()
         };
-        let checks: Vec<_> = objects.iter().copied().map(check).collect();
+        let checks: Vec<_> = files.iter().map(|file| check(file.origin_object)).collect();
         stream::iter(checks).buffered(OBJECTS_MAX).try_collect().await
     }
 

@@ -1,7 +1,7 @@
 //! [`FileRepair`]: reads the shards of files, reports bad ones so that the leader restores them, and waits for that.
 
 use super::faults::{ExaminedPart, FaultyShard, ShardFault, WRONG_PARITY_REMEDY, confirm_loss, read_shards};
-use super::files::{StoredFiles, is_affected};
+use super::files::{StoredFile, StoredFiles, is_affected};
 use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
 use crate::AsPath;
 use crate::client::Client;
@@ -93,10 +93,10 @@ impl FileRepair {
     /// # Errors
     /// `NotFound`; `InvalidInput` for a special file.
     pub async fn check<F>(&mut self, path: impl AsPath<F>) -> Result<()> {
-        let mut pages = StoredFiles::below(&self.client, path.path_bytes()).await?;
-        while let Some(page) = pages.next_page().await? {
-            self.progress.files_total.fetch_add(page.files.len() as u64, Relaxed);
-            let mut new: Vec<StripeId> = page.stripes.iter().map(|stripe| stripe.id).collect();
+        let mut files = StoredFiles::below(&self.client, path.path_bytes()).await?;
+        while let Some(batch) = files.next_batch().await? {
+            self.progress.files_total.fetch_add(batch.files.len() as u64, Relaxed);
+            let mut new: Vec<StripeId> = batch.stripes.iter().map(|stripe| stripe.id).collect();
             new.retain(|stripe| self.seen.insert(*stripe));
             let conditions = self.client.home().clone().run(self.verify(&new)).await?;
             let affected = new
@@ -105,8 +105,8 @@ impl FileRepair {
                 .filter(|(stripe, condition)| is_affected(*condition) || self.with_wrong_parity.contains(stripe));
             self.degraded.extend(affected.map(|(stripe, _)| (stripe, Vec::new())));
             self.report.affected_stripes = self.degraded.len() as u64;
-            self.progress.files.fetch_add(page.files.len() as u64, Relaxed);
-            for (path, stripes) in page.files {
+            self.progress.files.fetch_add(batch.files.len() as u64, Relaxed);
+            for StoredFile { path, stripes, .. } in batch.files {
                 for stripe in stripes {
                     self.degraded.entry(stripe).and_modify(|files| files.push(path.clone()));
                 }
