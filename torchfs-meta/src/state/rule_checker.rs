@@ -5,7 +5,7 @@
 use super::keys::{self, TreeTable};
 use super::record::{EntryRecord, InodeRecord};
 use super::sorted_sums::{Rows, SortedSums, SpillSettings, SumKey, Summand, are_equal, join};
-use super::tx::{Tx, TxResult, decode};
+use super::tx::{Tx, TxResult, broken, decode};
 use serde::de::DeserializeOwned;
 use torchfs_protocol::InodeId;
 use torchfs_protocol::meta::FileKind;
@@ -92,13 +92,19 @@ impl<'a> RuleChecker<'a> {
         self.table(table).try_fold(0, |count, row| row.map(|_| count + 1))
     }
 
-    /// The records of a table whose keys have one number and nothing else.
+    /// The records of a table whose keys have one number and nothing else. Another key is an error.
     pub(super) fn numbered<T: DeserializeOwned + 'a>(&self, table: impl Into<StateTable>) -> Rows<'a, u64, T> {
         let table = table.into();
         let key_bytes = table.prefix().len() + size_of::<u64>();
-        let rows = self.table(table).filter(move |row| !matches!(row, Ok((key, _)) if key.len() != key_bytes));
-        Box::new(rows.map(|row| {
+        // That table also counts names, under longer keys.
+        let is_shared = matches!(table, StateTable::Tree(TreeTable::Frozen));
+        let is_other = move |key: &[u8]| is_shared && key.len() > key_bytes;
+        let rows = self.table(table).filter(move |row| !matches!(row, Ok((key, _)) if is_other(key)));
+        Box::new(rows.map(move |row| {
             let (key, bytes) = row?;
+            if key.len() != key_bytes {
+                return broken(format!("the key of metadata record {key:02x?} should have {key_bytes} bytes"));
+            }
             Ok((keys::last_number(&key).unwrap_or_default(), decode(&key, &bytes)?))
         }))
     }

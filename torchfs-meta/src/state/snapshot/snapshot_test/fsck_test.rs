@@ -69,3 +69,18 @@ fn the_memory_of_fsck_does_not_grow_with_the_files() {
     });
     assert!(large < small * 3 / 2, "{small} and {large} bytes");
 }
+
+#[test]
+fn a_record_whose_key_has_another_length_is_found() {
+    let mut leader = frozen_twice(1);
+    let kv = &leader.machine().kv;
+    for prefix in [vec![keys::INODES], vec![keys::STRIPES], TreeTable::Totals.start().to_vec()] {
+        let (key, value) = kv.scan(&prefix, &keys::end_of(&prefix), 1).expect("reads").remove(0);
+        for wrong in [key[..key.len() - 1].to_vec(), [&key[..], &[0]].concat()] {
+            let set = |value| kv.write(WriteBatch { changes: vec![(wrong.clone(), value)] }, Durability::Process);
+            set(Some(value.clone())).expect("writes");
+            assert_eq!(check_all(kv, None).expect_err("is damaged").kind(), ErrorKind::Corrupt);
+            set(None).expect("deletes");
+        }
+    }
+}
