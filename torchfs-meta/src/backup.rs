@@ -164,11 +164,17 @@ async fn read_first_part_of_file(cluster: &dyn MetaStore, transfer: u64) -> Resu
 /// Repeats the request through an outage, or while another backup runs.
 async fn read_part(cluster: &dyn MetaStore, transfer: u64, offset: u64) -> Result<BackupPart> {
     let deadline = Instant::now() + STALL_MAX;
+    let minutes = STALL_MAX.as_secs() / 60;
+    let mut has_warned = false;
     loop {
         match request_part(cluster, transfer, offset).await {
-            Err(error) if error.kind().is_transient() && Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            Err(error) if error.kind().is_transient() && Instant::now() < deadline => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    warn!("{error}; this backup waits for up to {minutes} minutes");
+                }
+                sleep(RETRY_PAUSE).await;
+            }
             Err(error) if error.kind().is_transient() => {
-                let minutes = STALL_MAX.as_secs() / 60;
                 return Err(error.context(format!("the backup made no progress for {minutes} minutes")));
             }
             part => return part,

@@ -111,7 +111,10 @@ fn is_new(open: Option<&BackupTransfer>, id: u64) -> Result<bool> {
     match open {
         Some(open) if open.id == id => Ok(false),
         Some(open) if open.source.is_unconfirmed() && open.last_read.elapsed() < META_DEADLINE => {
-            Err(Error::new(ErrorKind::Conflict, "another backup of the metadata is running"))
+            let seconds = META_DEADLINE.as_secs();
+            let message =
+                format!("another backup of the metadata is running, or was interrupted less than {seconds} s ago");
+            Err(Error::new(ErrorKind::Conflict, message))
         }
         _ => Ok(true),
     }

@@ -4,6 +4,7 @@ use crate::cluster::{TestCluster, directory, mkdir, name, names};
 use crate::seeded::scenario;
 use async_trait::async_trait;
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,6 +16,7 @@ use torchfs_protocol::meta::{
     MetaQuery, MetaResponse, MetaSession, MetaStore, NewInode, NewKind, QueryReply, Watch, WatchAnswer,
 };
 use torchfs_protocol::{Error, ErrorKind, InodeId, MetaId, Result};
+use tracing::instrument::WithSubscriber;
 
 /// What goes wrong between a client and its cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -117,7 +119,12 @@ fn a_slow_backup_shows_progress_and_has_the_state_of_its_start() {
             mkdir(&session, "later").await;
             let same = backup::save(&**session.store(), &file).await.expect_err("would replace the unfinished file");
             assert_eq!(same.kind(), ErrorKind::Exists);
-            backup::save(&**session.store(), &file.with_extension("second")).await.expect("waits for the first");
+            let log = file.with_extension("log");
+            let logger = tracing_subscriber::fmt().with_writer(Arc::new(File::create(&log).expect("creates"))).finish();
+            let second = file.with_extension("second");
+            backup::save(&**session.store(), &second).with_subscriber(logger).await.expect("waits for the first");
+            let warnings = std::fs::read_to_string(log).expect("reads");
+            assert_eq!(warnings.matches("another backup of the metadata is running").count(), 1, "{warnings}");
         };
         tokio::join!(backup::save_with_progress(&link, &file, &written), meanwhile).0.expect("saves");
         assert_eq!(restored_names(cluster, &file).await, before);
