@@ -31,7 +31,7 @@ PART = sorted(f"{number // 1000:02}/{number * 2654435761 % 2**32:08x}_{number}.j
 CONTENT = b"x" * 100
 MTIME = 1_600_000_000
 DEADLINE_SECONDS = 3 * 3600
-IDLE_SECONDS = 30
+IDLE_SECONDS = max(1, scaled(30))
 CHECKPOINT = random.Random(0).randbytes(4 << 20)
 
 
@@ -151,7 +151,7 @@ class Run:
         return ", ".join([f"{disk.stdout.split()[0]} MiB of disk", *peaks])
 
     def expect_all_files(self, directory: str) -> None:
-        files = json.loads(self.cluster.torchfs("du", "-s", "--json", directory))["files"]
+        files = json.loads(self.cluster.torchfs("du", "-s", "--json", directory))[0]["files"]
         expect(files == len(self.names), f"{directory} has {files} of {len(self.names)} files")
 
     def wait_until_whole(self) -> None:
@@ -172,7 +172,7 @@ class Run:
 
     def sync(self) -> None:
         with self.measured("`sync` of an equal tree"):
-            self.command("sync", self.tree, "/data")
+            self.command("sync", self.tree, "torchfs:///data")
 
     def fsck(self) -> None:
         with self.measured("`fsck`"):
