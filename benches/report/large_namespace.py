@@ -32,6 +32,7 @@ CONTENT = b"x" * 100
 MTIME = 1_600_000_000
 DEADLINE_SECONDS = 3 * 3600
 IDLE_SECONDS = max(1, scaled(30))
+REMOVAL_SECONDS = 180
 CHECKPOINT = random.Random(0).randbytes(4 << 20)
 
 
@@ -192,9 +193,10 @@ class Run:
         with self.measured("`snapshot`, with its index"):
             self.command("snapshot", "/data", "v1", "--index")
         self.expect_all_files("/data@v1")
-        with self.measured("its removal"):
+        end = time.monotonic() + REMOVAL_SECONDS
+        with self.measured(f"its removal, for at most {REMOVAL_SECONDS} s"):
             self.command("snapshot", "rm", "/data@v1")
-            while json.loads(self.cluster.torchfs("snapshot", "ls", "--json"))["snapshots"]:
+            while json.loads(self.cluster.torchfs("snapshot", "ls", "--json"))["snapshots"] and time.monotonic() < end:
                 time.sleep(1)
 
     def remove(self) -> None:
