@@ -190,16 +190,11 @@ fn say(global: &GlobalArgs, cluster: &LocalCluster, mountpoint: Option<&Path>, j
         announce!("mounted on      {}", mountpoint.display());
     }
     announce!("");
-    announce!("In another terminal:");
+    announce!("The cluster is ready. To store a dataset, run this in another terminal:");
     if std::env::var_os("TORCHFS_META").is_some_and(|addrs| !addrs.is_empty()) {
         announce!("  unset TORCHFS_META");
     }
-    announce!("  torchfs put -r DIRECTORY /data");
-    announce!("  torchfs ls -l /data");
-    announce!("  torchfs status");
-    if mountpoint.is_none() {
-        announce!("  torchfs mount MOUNTPOINT");
-    }
+    announce!("  torchfs sync DIRECTORY torchfs:///data");
     announce!("{join_lines}");
     if let Some(other) = other_default() {
         announce!("Commands use this cluster while it runs, and then again that at {other}.");
