@@ -605,7 +605,7 @@ Examples:
   torchfs stats                         the only mount on this machine
   torchfs stats /mnt/torchfs --watch    current activity, a line per second
   torchfs stats /mnt/torchfs --json | jq .cache
-  torchfs stats --epochs                cache hits and waiting time per epoch
+  torchfs stats --epochs                the bottleneck, and cache hits per epoch
   torchfs stats torchfs://              the agent that Python uses
 
 Programs can read the same JSON from MOUNTPOINT/.torchfs/stats. Counters start at zero when the file system is \
@@ -616,11 +616,12 @@ A read is a hit if it did not wait for storage. Reads that the kernel serves fro
 Some columns of --epochs:
   epoch       number of the announced order (docs/mount/schedule.md); in
               brackets: no order was announced, and files were read again
-  late        files that were still being fetched when opened
+  reads       files and announced byte ranges that were read
+  late        reads whose bytes were still being fetched
   unnamed     reads that the job did not announce; not prefetched
   wasted      files that were prefetched, but evicted before being opened
   received    bytes from storage nodes on the network, with protocol overhead
-  took        time from the first open to the last read
+  took        time from the first read to the last
   from group  bytes from a cache group (docs/operations/cache-groups.md)")]
 pub struct StatsArgs {
     /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]

@@ -1,4 +1,4 @@
-//! `torchfs stats --epochs`: cache hits of each epoch, and what the readers waited for.
+//! `torchfs stats --epochs`: the bottleneck, then the cache hits of each epoch and what the readers waited for.
 
 use super::waste::{self, RECORD_HINT};
 use crate::output::{self, count_text, micros_text, printable, size_text, table, wrapped};
@@ -33,7 +33,7 @@ const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched befor
 /// A training loop that waits for less than this part (1/20) of its time needs no advice.
 const LOOP_WAIT_PART: u64 = 20;
 
-/// Writes the reads and the times of each epoch, and a conclusion about the last complete one of each order.
+/// Writes a verdict on the last complete epoch of each order, and then the reads and the times of all epochs.
 pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     write_with(out, rows, TrafficWaste::of_epochs(rows).map(waste::verdict))
 }
@@ -44,17 +44,26 @@ pub fn write_with(out: &mut impl Write, rows: &[EpochRow], waste: Option<String>
         return writeln!(out, "no file was opened for reading yet");
     }
     let orders = by_order(rows);
+    for line in verdicts(&orders).into_iter().chain(waste) {
+        writeln!(out, "{}", wrapped(&line, "  "))?;
+    }
+    writeln!(out)?;
     for (name, rows) in &orders {
         if let Some(heading) = name.as_deref().or((orders.len() > 1).then_some("other reads")) {
             writeln!(out, "{}", wrapped(heading, ""))?;
         }
         write_rows(out, rows)?;
     }
+    write_remarks(out, rows)
+}
+
+/// The verdict on the last complete epoch of each of the latest orders, and the hint to announce where that would help.
+fn verdicts(orders: &[(Option<String>, Vec<EpochRow>)]) -> Vec<String> {
     let latest = orders.iter().rev().take(VERDICTS_MAX).rev();
     let last: Vec<_> = latest.filter_map(|(name, rows)| Some((name, last_whole(rows)?))).collect();
     let opens_max = last.iter().map(|(_, row)| row.stats.opens).max().unwrap_or(0);
     // The time of unnamed reads counts for the order of their job.
-    let has_unnamed = rows.iter().any(|row| row.unnamed > 0);
+    let has_unnamed = orders.iter().flat_map(|(_, rows)| rows).any(|row| row.unnamed > 0);
     let mut lines = Vec::new();
     for (name, row) in last.into_iter().filter(|(_, row)| row.stats.opens + row.unnamed >= opens_max / NEGLIGIBLE_PART)
     {
@@ -63,22 +72,25 @@ pub fn write_with(out: &mut impl Write, rows: &[EpochRow], waste: Option<String>
             lines.extend(would_gain_from_order(row).then(|| ANNOUNCE_HINT.to_owned()));
         }
     }
-    lines.extend(waste);
+    lines
+}
+
+/// Explains the columns that these rows need.
+fn write_remarks(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     let has = |is_such: fn(&EpochRow) -> bool| rows.iter().any(is_such);
     let remarks = [
-        (true, ""),
         (true, "Times are sums over all readers, which work ahead of training (docs/mount/stats.md)."),
         (true, "File access is the time to open and read files that are on this machine."),
         (has(|row| row.group_bytes > 0), "From group includes what the group first had to fetch from storage."),
-        (has_unnamed, "Unnamed reads are reads that the job did not announce. They are not prefetched."),
+        (has(|row| row.unnamed > 0), "Unnamed reads are reads that the job did not announce. They are not prefetched."),
         (has(|row| row.stats.epoch.is_none()), "An epoch in brackets has no announced order."),
         (
             has(|row| is_from_memory(&row.stats)),
             "Missed files need no bytes from storage while they are still in memory.",
         ),
     ];
-    let remarks = remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark));
-    lines.iter().map(String::as_str).chain(remarks).try_for_each(|line| writeln!(out, "{}", wrapped(line, "  ")))
+    let mut remarks = remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark));
+    remarks.try_for_each(|line| writeln!(out, "{}", wrapped(line, "  ")))
 }
 
 /// Groups the epochs by the printable names of their orders. The order that began an epoch last is the last. Each worker of a
@@ -144,7 +156,7 @@ fn write_rows(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     };
     let reads: &[Column] = &[
         ("epoch", |row| number_text(&row.stats)),
-        ("opens", |row| count_text(row.stats.opens)),
+        ("reads", |row| count_text(row.stats.opens)),
         ("hits", |row| hits_text(&row.stats)),
         ("late", |row| count_text(row.stats.late)),
         ("missed", |row| count_text(row.stats.misses)),
@@ -245,40 +257,43 @@ fn reader_verdict(row: &EpochRow) -> String {
     };
     // Times are sums over all readers, several of which may wait or compute at once.
     let (waited, total) = (micros_text(time.waited_us()), micros_text(time.total_us() + row.processor_us));
-    let all = format!("in {name}, all readers together waited {waited} of {total}");
+    let all = format!("All readers together waited {waited} of {total}");
     let has_many_unnamed = row.unnamed > epoch.misses + epoch.late && row.unnamed >= epoch.opens / NEGLIGIBLE_PART;
     match bottleneck {
-        _ if is_too_short(row) => format!("{all}: too short to identify a bottleneck"),
+        _ if is_too_short(row) => format!("{name} is too short to identify a bottleneck. {all}"),
         _ if row.lacks_processors() => format!(
-            "in {name}, the loader is CPU-bound: all readers together waited {} of {total} for a CPU. Give the job \
-             more CPUs, or do less work per sample; extra workers would not help",
+            "in {name}, the loader is CPU-bound. Give the job more CPUs, or do less work per sample; extra workers \
+             would not help. All readers together waited {} of {total} for a CPU",
             micros_text(row.processor_us)
         ),
         _ if has_many_unnamed
             && (matches!(bottleneck, Bottleneck::Storage | Bottleneck::Metadata) || epoch.opens == 0) =>
         {
             format!(
-                "{all}: {} of the loader's reads were not announced; announce all files of each sample, in Python \
-                 with paths=",
+                "in {name}, {} of the loader's reads were not announced; announce all files of each sample, in Python \
+                 with paths=. {all}",
                 count_text(row.unnamed)
             )
         }
         Bottleneck::Compute if (time.waited_us() as f64) < time.total_us() as f64 * IDLE_PART => {
-            format!("{all}: compute-bound, faster storage would not help")
+            format!("{name} is compute-bound, faster storage would not help. {all}")
         }
-        Bottleneck::Compute => format!("{all}: mostly compute-bound, faster storage can save at most this time"),
-        Bottleneck::Storage => format!("{all}: storage-bound; {}", storage_advice(row)),
+        Bottleneck::Compute => {
+            format!("{name} is mostly compute-bound. {all}, and faster storage can save at most this time")
+        }
+        Bottleneck::Storage => format!("{name} is storage-bound; {}. {all}", storage_advice(row)),
         Bottleneck::Metadata => format!(
-            "{all}: metadata-bound; requests for names and attributes took {}: check `torchfs status` for metadata \
-             nodes that are down",
+            "{name} is metadata-bound; requests for names and attributes took {}: check `torchfs status` for metadata \
+             nodes that are down. {all}",
             micros_text(time.metadata_us)
         ),
-        Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens && !is_from_memory(epoch) => {
-            format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(row))
-        }
-        Bottleneck::Mount if time.compute_us > time.waited_us() + row.processor_us => {
-            format!("{all}: mostly compute-bound; the files were on this machine, so faster storage would not help")
-        }
+        Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens && !is_from_memory(epoch) => format!(
+            "in {name}, readers waited mostly for file access, and few files were cached; {}. {all}",
+            storage_advice(row)
+        ),
+        Bottleneck::Mount if time.compute_us > time.waited_us() + row.processor_us => format!(
+            "{name} is mostly compute-bound; the files were on this machine, so faster storage would not help. {all}"
+        ),
         Bottleneck::Mount => format!(
             "in {name}, readers waited mostly for file access: the files were on this machine, so faster storage \
              would not help. If training waits for its loader, use larger files, or more workers while CPUs are idle"
@@ -296,9 +311,9 @@ fn storage_advice(row: &EpochRow) -> &'static str {
     } else if row.backed_off {
         "a part of the order was not prefetched"
     } else if epoch.late >= epoch.misses {
-        "files are opened faster than they arrive: use a larger cache, more storage nodes or a faster network"
+        "samples are read faster than they arrive: use a larger cache, more storage nodes or a faster network"
     } else {
-        "most of these files were not prefetched: check that files are opened in the announced order, and that its \
+        "most samples were not prefetched: check that they are read in the announced order, and that its \
          workers and batch_size match the data loader"
     }
 }
@@ -353,8 +368,8 @@ mod tests {
         let (train, next) = (Some("train\x1b"), EpochStats { epoch: Some(4), ..EPOCH });
         let text = shown_rows(&[row(train, EPOCH), row(Some("valid"), EPOCH), row(train, next)]);
         assert!(shown_rows(&[row(Some(&"x".repeat(120)), EPOCH)]).starts_with(&"x".repeat(100)));
-        assert!(text.starts_with("valid\nepoch ") && text.contains("\ntrain\\u{1b}\nepoch "), "{text}");
-        assert!(text.contains("\nvalid: in epoch 3, ") && text.contains("}: in epoch 4, "), "{text}");
+        assert!(text.contains("\n\nvalid\nepoch ") && text.contains("\ntrain\\u{1b}\nepoch "), "{text}");
+        assert!(text.starts_with("valid: epoch 3 is ") && text.contains("}: epoch 4 is "), "{text}");
     }
 
     #[test]
@@ -380,7 +395,8 @@ mod tests {
         let reader_time = ReaderTime { compute_us: 1_000, storage_us: 15_000, ..COMPUTING };
         for epoch in [Some(0), None] {
             let text = shown(&[EpochStats { epoch, reader_time, duration_ms: 16, ..EPOCH }]);
-            assert!(text.replace("\n ", "").contains("waited 15.0 ms of 16.0 ms: too short to identify"), "{text}");
+            let expected = "too short to identify a bottleneck. All readers together waited 15.0 ms of 16.0 ms";
+            assert!(text.replace("\n ", "").contains(expected), "{text}");
             assert!(!text.contains("larger cache") && !text.contains(&ANNOUNCE_HINT[..60]), "{text}");
         }
     }
@@ -395,18 +411,18 @@ mod tests {
     }
 
     #[test]
-    fn each_epoch_has_a_line_and_the_last_a_verdict() {
+    fn the_verdict_comes_first_and_each_epoch_has_a_line() {
         let text = shown(&[EpochStats { epoch: None, unannounced: Some(1), opens: 0, ..EPOCH }, EPOCH]);
-        let lines: Vec<&str> = text.lines().collect();
+        let (verdict, tables) = text.split_once("\n\n").expect("has paragraphs");
+        let lines: Vec<&str> = tables.lines().collect();
+        assert!(lines[0].starts_with("epoch  reads "), "{text}");
         assert!(lines[1].trim_start().starts_with("(1) ") && lines[2].trim_start().starts_with("3 "), "{text}");
         assert!(
             lines[2].contains("99.50 %") && lines[2].contains("96.0 MiB") && lines[6].contains("50.0 ms"),
             "{text}"
         );
-        assert!(
-            lines[8].starts_with("in epoch 3, all readers together waited 50.0 ms of 10.0 s: compute-bound"),
-            "{text}"
-        );
+        assert!(verdict.starts_with("epoch 3 is compute-bound"), "{text}");
+        assert!(verdict.replace("\n ", "").ends_with("waited 50.0 ms of 10.0 s"), "{text}");
         assert!(shown(&[]).starts_with("no file was opened"));
     }
 
@@ -418,9 +434,9 @@ mod tests {
         for (epoch, what) in [
             (of(ReaderTime { storage_us: 500_000, ..COMPUTING }), "mostly compute-bound"),
             (of(ReaderTime { mount_us: 2_000_000, ..COMPUTING }), "mostly compute-bound; the files were"),
-            (slow, ": storage-bound; files are opened faster"),
+            (slow, "epoch 3 is storage-bound; samples are read faster"),
             (EpochStats { stalls: 2, ..slow }, "must have been down"),
-            (EpochStats { misses: 500, ..slow }, "opened in the announced order"),
+            (EpochStats { misses: 500, ..slow }, "read in the announced order"),
             (EpochStats { epoch: None, ..slow }, "no announced order contains these files"),
             (of(waiting), "the files were on this machine, so faster storage would not help"),
             (
@@ -465,7 +481,7 @@ mod tests {
         let large = EpochStats { opens: 4_000_000, misses: 4_000_000, late: 4_000_000, ..EPOCH };
         let names = ["text worker 0 (pid 7)", "text worker 0 #2 (pid 7)", "text worker 1 (pid 8)"];
         let text = shown_rows(&names.map(|name| row(Some(name), large)));
-        assert!(text.starts_with("text, all workers\n") && text.matches("\n    3  12,000,000 ").count() == 1, "{text}");
+        assert!(text.contains("\ntext, all workers\n") && text.matches("\n    3  12,000,000 ").count() == 1, "{text}");
     }
 
     #[test]
