@@ -69,6 +69,11 @@ fn commands_set_limits_and_stop_at_them() {
     let space = json_of(&cluster, &["df", "/team/large"]);
     assert!(space["quota_bytes"] == 10 * MIB && space["quota_files"] == 5 && space["quota_free_files"] == 0, "{space}");
     assert!(cluster.torchfs(["df", "/team"]).ok().contains("0 of 5 files are free"));
+    cluster.torchfs(["mkdir", "/huge"]).ok();
+    cluster.torchfs(["quota", "set", "/huge", "--bytes", "900T"]).ok();
+    let text = cluster.torchfs(["df", "/huge"]).ok();
+    assert!(text.contains("900 TiB of 900 TiB are free, but the cluster has space for only "), "{text}");
+    cluster.torchfs(["rm", "-r", "/huge"]).ok();
     assert!(json_of(&cluster, &["df"])["quota_bytes"].is_null());
     let notices = |path| {
         let warning = cluster.torchfs(["policy", "set", path, "--write-back"]).stderr;

@@ -182,7 +182,7 @@ merged. With -r, symbolic links are copied as links. Copies keep modification ti
 the umask.
 
 All paths are in one cluster. `torchfs put` and `torchfs get` copy from and to this machine and buckets. \
-`torchfs sync //SRC //DST` copies only what has changed.")]
+`torchfs sync torchfs:///SRC torchfs:///DST` copies only what has changed.")]
 pub struct CpArgs {
     /// Copy directories with all their content
     #[arg(short, long, short_alias = 'R')]

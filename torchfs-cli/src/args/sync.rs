@@ -13,8 +13,8 @@ use torchfs_objects::ObjectUrl;
 Examples:
   torchfs sync images /data/images               into TorchFS
   torchfs sync /data/images images               out of TorchFS
-  torchfs sync /srv/images //data/images         // marks the path in TorchFS
-  torchfs sync //data/images //backup/images     inside TorchFS: moves no data
+  torchfs sync /srv/images torchfs:///images     from an absolute local path
+  torchfs sync torchfs:///data torchfs:///copy   inside TorchFS: moves no data
   torchfs sync --delete --dry-run images /data/images
   torchfs sync --exclude '*.tmp' --exclude /build . /projects/a
   torchfs sync s3://datasets/train /train        from a bucket
@@ -34,7 +34,7 @@ URLs:
 The content of SRC is copied into DST, with or without a / at the end. DST is created if it does not exist.
 
 At least one of the two directories is in TorchFS. A relative path is on this machine. If both paths begin with /, \
-write each that is in TorchFS with // or torchfs:///. A path below a mountpoint is in TorchFS. Inside TorchFS, copies \
+write each that is in TorchFS as torchfs:///PATH. A path below a mountpoint is in TorchFS. Inside TorchFS, copies \
 share the stored data, as with cp.
 
 Files with the same size and modification time are skipped, as with rsync. Use --checksum where other content may have both, as in archives with fixed times. \
@@ -139,8 +139,8 @@ impl SyncPaths {
             (true, true) => Err((
                 "it is unclear which of the two directories is in TorchFS".to_owned(),
                 format!(
-                    "mark it with a second '/': `torchfs sync {from} /{to}` copies into TorchFS, `torchfs sync /{from} {to}` \
-                     out of it, `torchfs sync /{from} /{to}` inside it"
+                    "write it as a URL: `torchfs sync {from} torchfs://{to}` copies into TorchFS, \
+                     `torchfs sync torchfs://{from} {to}` out of it, `torchfs sync torchfs://{from} torchfs://{to}` inside it"
                 ),
             )),
         }
@@ -169,6 +169,6 @@ mod tests {
             parse(source, target).expect_err("ambiguous");
         }
         let (_, hint) = parse("/a", "/b").expect_err("ambiguous");
-        assert!(hint.contains("`torchfs sync /a //b`") && hint.contains("`torchfs sync //a /b`"), "{hint}");
+        assert!(hint.contains("`torchfs sync /a torchfs:///b`") && hint.contains("sync torchfs:///a /b`"), "{hint}");
     }
 }

@@ -24,7 +24,7 @@ A directory, or a prefix in a bucket or on the Hub, is copied into DIR. Its .gz,
 decompressed in parallel.
 
 A relative ARCHIVE is on this machine, unless it is in a mount. One that begins with / is in TorchFS or on this machine, \
-wherever it exists. If both have it, write //PATH or use --local. Quote patterns for archives in TorchFS.
+wherever it exists. If both have it, write torchfs:///PATH or use --local. Quote patterns for archives in TorchFS.
 
 Of members with the same name the last one stays, as with tar; the summary says so. Existing files are replaced \
 unless they are equal, so after an interruption the same command resumes. No member is written outside of DIR."

@@ -21,12 +21,11 @@ pub fn svg_file() -> impl TypedValueParser<Value = PathBuf> {
 /// The explanation of paths in `torchfs --help`. `config::locate` and `Client::glob` implement it.
 pub const PATH_RULES: &str = "\
 Paths:
+  torchfs:///runs/a  always a path in TorchFS, as in Python; also //runs/a
   /runs/a            a path in TorchFS, also if /runs/a exists on this machine.
-                     Only sync takes it as local, if its other path has //
+                     Only sync takes it as local, beside a torchfs:/// path
   /mnt/torchfs/runs  below a mountpoint: the file that programs find there
   runs/a             relative to the current directory, if that is in a mount
-  //mnt/torchfs/a    always a path in TorchFS
-  torchfs:///runs/a  the same as //runs/a, as in Python
   '/runs/*.ckpt'     all paths that match, with * ? and [a-z] as in a shell. The
                      quotes keep the shell from matching local files. If a file
                      has this very name, only that one is meant

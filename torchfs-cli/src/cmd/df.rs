@@ -98,8 +98,11 @@ fn write_snapshots(out: &mut impl Write, quotas: &[QuotaUsage]) -> std::io::Resu
 
 fn write_room(out: &mut impl Write, space: &json::SpaceJson, room: QuotaRoom) -> std::io::Result<()> {
     if let Some(bytes) = room.bytes {
-        let (free, limit) = (size_text(bytes.free.min(space.content_bytes)), size_text(bytes.limit));
-        writeln!(out, "quota: {free} of {limit} are free")?;
+        write!(out, "quota: {} of {} are free", size_text(bytes.free), size_text(bytes.limit))?;
+        if space.content_bytes < bytes.free {
+            write!(out, ", but the cluster has space for only {}", size_text(space.content_bytes))?;
+        }
+        writeln!(out)?;
     }
     if let Some(files) = room.files {
         let (free, limit) = (output::count_text(files.free), output::count_text(files.limit));

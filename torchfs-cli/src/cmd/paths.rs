@@ -233,7 +233,7 @@ fn cluster_of(global: &GlobalArgs, located: &[LocatedPath]) -> CommandResult<Vec
         } else if !addrs.iter().any(|addr| chosen.contains(addr)) {
             let (addrs, others) = (addrs.join(","), chosen.join(","));
             let message = format!("is in the cluster of {addrs}, but the command uses that of {others}");
-            let hint = format!("choose the cluster with --meta {addrs}; //PATH is always a path in TorchFS");
+            let hint = format!("choose the cluster with --meta {addrs}; torchfs:///PATH is always a path in TorchFS");
             return Err(CommandError::usage(message).hint(hint).context(path));
         }
     }
@@ -250,7 +250,9 @@ async fn check_meaning(client: &Client, arg: &OsStr, located: &LocatedPath) -> C
         return Ok(());
     }
     let message = format!("may mean two files, because {mountpoint} is a mountpoint here and also a path in TorchFS");
-    let hint = format!("write /{path} for the file that programs find there, or /{other} for the path in TorchFS");
+    let hint = format!(
+        "write torchfs://{path} for the file that programs find there, or torchfs://{other} for the path in TorchFS"
+    );
     Err(CommandError::usage(message).hint(hint).context(other))
 }
 

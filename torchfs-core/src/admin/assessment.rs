@@ -290,7 +290,8 @@ fn node_reason(kind: &str, mut nodes: Vec<String>, state: &str) -> Option<String
 fn disk_warning(findings: &HealthFindings) -> Option<String> {
     let is_full =
         |meta: &&MetaHealth| findings.disk_used_percent(meta.id).is_some_and(|percent| percent >= DISK_FULL_PERCENT);
-    let full: Vec<&MetaHealth> = findings.health.as_ref()?.metas.iter().filter(is_full).collect();
+    let mut full: Vec<&MetaHealth> = findings.health.as_ref()?.metas.iter().filter(is_full).collect();
+    full.sort_by_key(|meta| meta.id);
     let fullest = full.iter().min_by_key(|meta| meta.disk_available_bytes)?;
     let (percent, left) = (findings.disk_used_percent(fullest.id)?, size_text(fullest.disk_available_bytes));
     let ids: Vec<String> = full.iter().map(|meta| meta.id.to_string()).collect();
@@ -298,7 +299,7 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
         [id] => format!("the disk of metadata node {id} is"),
         _ => format!("the disks of metadata nodes {} are up to", ids.join(", ")),
     };
-    Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
+    Some(format!("{disks} {percent} % full, {left} are left: add or free space"))
 }
 
 /// Replaces the promise of a repair before it begins. From then on, metadata counts the shards that have no place.
@@ -355,7 +356,7 @@ pub(super) fn too_few_nodes<'a>(
     // A node that is down needs a start, and no other erasure code.
     let is_any_down = all.any(|node| node.state == NodeState::Down);
     let hint = if is_any_down { String::new() } else { format!("; {}", more_nodes_hint(nodes)) };
-    Some(format!("{profile} wants {wanted} storage nodes and {nodes} are there: {until}{hint}"))
+    Some(format!("{profile} needs {wanted} running storage nodes, but has {nodes}: {until}{hint}"))
 }
 
 #[cfg(test)]
@@ -487,7 +488,7 @@ mod tests {
 
         let few = assess(&cluster(&[Up; 3], &three));
         assert_eq!(few.verdict, Verdict::AtRisk);
-        assert!(few.reasons[0].contains("4+2 wants 6 storage nodes and 3 are there"), "{few:?}");
+        assert!(few.reasons[0].contains("4+2 needs 6 running storage nodes, but has 3"), "{few:?}");
         assert!(few.reasons[0].contains("`torchfs policy set / --ec 2+1`"), "{few:?}");
         let none = assess(&cluster(&[], &three));
         assert!(none.reasons[0].contains("torchfs store"), "{none:?}");

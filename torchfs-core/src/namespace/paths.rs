@@ -96,7 +96,7 @@ fn resolve_names<'a>(
             }
             let directory = way.last().map_or(&root, |(_, attr)| attr);
             if !reader.may_search(directory) {
-                return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
+                return Err(Error::new(ErrorKind::PermissionDenied, "no permission to search a parent directory"));
             }
             if component == b".." {
                 way.pop();
@@ -108,13 +108,16 @@ fn resolve_names<'a>(
                 Err(_) if rest.iter().all(|component| is_idle(component)) => {
                     return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });
                 }
-                Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
+                Err(_) => {
+                    let parent: String = way.iter().map(|(name, _)| format!("/{name}")).collect();
+                    return Err(Error::new(ErrorKind::NotFound, format!("no such directory: {parent}/{name}")));
+                }
                 Ok(found) => found,
             };
             if found.kind == FileKind::Symlink && (last_link == TrailingLink::Follow || !rest.is_empty()) {
                 links += 1;
                 if links > LINKS_FOLLOWED_MAX {
-                    let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");
+                    let message = format!("more than {LINKS_FOLLOWED_MAX} levels of symbolic links");
                     return Err(Error::new(ErrorKind::SymlinkLoop, message));
                 }
                 let target = session.read_link(found.ino).await?;

@@ -75,7 +75,7 @@ impl PathWalk {
             if is_last {
                 return Ok(Some(Resolved { parent: self.at, name: Some(name), attr: None }));
             }
-            return fail(ErrorKind::NotFound, format!("there is no '{name}' on the way"));
+            return fail(ErrorKind::NotFound, format!("no such directory: {}", self.path_of(&name)));
         };
         let inode = inode::get_named(tx, entry.ino)?;
         match &inode.body {
@@ -88,15 +88,25 @@ impl PathWalk {
                 self.follow(target)?;
                 Ok(None)
             }
-            _ if !is_last || self.wants_directory => fail(ErrorKind::NotDirectory, format!("'{name}' is not a folder")),
+            _ if !is_last || self.wants_directory => {
+                fail(ErrorKind::NotDirectory, format!("'{name}' is not a directory"))
+            }
             _ => Ok(Some(Resolved { parent: self.at, name: Some(name), attr: Some(inode.attr(entry.ino)) })),
         }
+    }
+
+    /// The path of a name in the current directory. It is absolute if the trail begins at the root.
+    fn path_of(&self, name: &Name) -> String {
+        let start = self.trail.first().map_or(self.at, |(parent, _)| *parent);
+        let root = if start == InodeId::ROOT { "/" } else { "" };
+        let parents: String = self.trail.iter().map(|(_, name)| format!("{name}/")).collect();
+        format!("{root}{parents}{name}")
     }
 
     fn follow(&mut self, target: &[u8]) -> TxResult<()> {
         self.links += 1;
         if self.links > LINKS_FOLLOWED_MAX {
-            return fail(ErrorKind::SymlinkLoop, format!("more than {LINKS_FOLLOWED_MAX} symbolic links on the way"));
+            return fail(ErrorKind::SymlinkLoop, format!("more than {LINKS_FOLLOWED_MAX} levels of symbolic links"));
         }
         if target.first() == Some(&b'/') {
             self.at = InodeId::ROOT;

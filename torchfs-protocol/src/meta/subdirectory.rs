@@ -130,12 +130,15 @@ impl Subdirectory {
             let is_last = |rest: &[u8]| rest.split(|&byte| byte == b'/').all(|part| part.is_empty() || part == b".");
             match (found.attr.as_ref().map(|attr| (attr.ino, attr.kind)), rest) {
                 (None, rest) if rest.as_deref().is_none_or(is_last) => return Ok(found),
-                (None, _) => return Err(Error::new(ErrorKind::NotFound, "a directory on the way does not exist")),
+                (None, _) => {
+                    let name = found.name.as_ref().map(Name::to_string).unwrap_or_default();
+                    return Err(Error::new(ErrorKind::NotFound, format!("no such directory: {name}")));
+                }
                 (Some((ino, FileKind::Directory)), rest) => (at, path) = (ino, rest.unwrap_or_default()),
                 (Some((ino, FileKind::Symlink)), rest) if rest.is_some() || follow => {
                     links += 1;
                     if links > LINKS_FOLLOWED_MAX {
-                        return Err(Error::new(ErrorKind::SymlinkLoop, "too many symbolic links on the way"));
+                        return Err(Error::new(ErrorKind::SymlinkLoop, "too many levels of symbolic links"));
                     }
                     let QueryReply::Bytes(target) = self.ask(MetaQuery::ReadLink(ino)).await? else { return wrong() };
                     at = if target.starts_with(b"/") { InodeId::ROOT } else { at };

@@ -81,7 +81,7 @@ fn a_policy_is_inherited_until_it_is_set() {
     assert_eq!(json(&fixture.ok(["stat", "--json", "/a/b/f"]))[0]["stripes"][0]["profile"], "1+2");
     let warned = fixture.run(["policy", "set", "/a", "--ec", "4+2"]);
     assert_eq!(warned.code, Some(0));
-    assert!(warned.stderr.contains("wants 6 storage nodes and 3 are there"), "{}", warned.stderr);
+    assert!(warned.stderr.contains("needs 6 running storage nodes, but has 3"), "{}", warned.stderr);
 }
 
 #[test]
@@ -306,6 +306,29 @@ pub fn ports() -> String {
 }
 
 #[test]
+fn up_prints_no_log_and_a_command_that_works() {
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let (data, images) = (directory.path().join("data"), directory.path().join("images"));
+    std::fs::create_dir(&images).expect("creates");
+    std::fs::write(images.join("a"), "content").expect("writes");
+    let port = ports();
+    for start in ["first", "second"] {
+        let mut up = UpProcess::start(&data, &["--port", &port]);
+        let next = up.said.lines().find_map(|line| line.strip_prefix("  torchfs ")).expect("names a command");
+        let words = next.split(' ').map(|word| if word == "DIRECTORY" { images.as_os_str() } else { word.as_ref() });
+        run(torchfs(words).args(["--meta", up.metas()])).ok();
+        assert_eq!(run(&mut torchfs(["cat", "/data/a", "--meta", up.metas()])).ok(), "content");
+        let missing = failed(run(&mut torchfs(["cat", "/data/none/a", "--meta", up.metas()])), 3);
+        assert!(missing.ends_with("no such directory: /data/none\n"), "{missing}");
+
+        let stderr = up.child.stderr.take().expect("piped");
+        assert_eq!(up.stop(), Some(0));
+        let log = std::io::read_to_string(stderr).expect("reads");
+        assert!(!log.contains(" INFO "), "at the {start} start: {log}");
+    }
+}
+
+#[test]
 #[ignore = "long tier"]
 fn up_restarts_with_all_files() {
     let directory = tempfile::tempdir().expect("temporary directory");
@@ -353,7 +376,7 @@ fn up_warns_of_too_few_nodes_for_the_policy() {
     kill_process(Pid::from_child(&child), Signal::TERM).expect("is running");
     let code = ended(&mut child);
     assert_eq!(code, Some(0));
-    assert!(warned.is_some_and(|line| line.contains("2+1 wants 3 storage nodes and 2 are there")));
+    assert!(warned.is_some_and(|line| line.contains("2+1 needs 3 running storage nodes, but has 2")));
 }
 
 #[test]

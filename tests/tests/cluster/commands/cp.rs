@@ -105,7 +105,7 @@ fn refusals_name_their_cause() {
         (exit::WRONG_KIND, &["cp", "/f", "/d", "/d/f"], "/d/f is not a directory"),
         (exit::WRONG_KIND, &["cp", "-r", "/d", "/f"], "not a directory"),
         (exit::USAGE, &["sync", "--delete", "//d/below", "//d"], "one contains the other"),
-        (exit::USAGE, &["sync", "/d", "/into"], "`torchfs sync //d //into` inside it"),
+        (exit::USAGE, &["sync", "/d", "/into"], "`torchfs sync torchfs:///d torchfs:///into` inside it"),
     ];
     for (code, words, cause) in lines {
         let error = fixture.fails(code, words);

@@ -163,8 +163,10 @@ fn paths_in_a_mount_mean_the_files_that_programs_find_there() {
     // A path in TorchFS that equals the mountpoint.
     cluster.torchfs(["mkdir", "-p", &format!("/{}", at("x"))]).ok();
     let unclear = cluster.torchfs(["ls", &at("runs")]).failed_with(exit::USAGE);
-    assert!(unclear.contains("may mean two files") && unclear.contains("write //runs for"), "{unclear}");
-    assert_eq!(cluster.torchfs(["ls", "//runs"]).ok(), "a\nb\n");
+    assert!(unclear.contains("may mean two files") && unclear.contains("write torchfs:///runs for"), "{unclear}");
+    for marked in ["//runs", "torchfs:///runs"] {
+        assert_eq!(cluster.torchfs(["ls", marked]).ok(), "a\nb\n");
+    }
     assert_eq!(cluster.torchfs(["ls", &format!("/{point}")]).ok(), "x\n");
     assert_eq!(run_in(&cluster, &mount.join("runs"), &["ls", "b"]), "hostname\n", "this is clear");
 }

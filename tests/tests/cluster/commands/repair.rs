@@ -109,7 +109,7 @@ fn a_drained_node_can_be_stopped_and_removed() {
 fn a_node_keeps_its_shards_if_draining_is_cancelled_or_impossible() {
     let fixture = start(3, NEVER);
     let warned = fixture.run(["node", "drain", "1"]);
-    assert!(warned.stderr.contains("2+1 wants 3 storage nodes and 2 are there"), "{warned:?}");
+    assert!(warned.stderr.contains("2+1 needs 3 running storage nodes, but has 2"), "{warned:?}");
     let blocked = fixture.fails(6, ["node", "drain", "1", "--wait"]);
     assert!(blocked.contains("1 shard has no eligible node: start another storage node"), "{blocked}");
     fixture.ok(["node", "drain", "1", "--cancel"]);

@@ -174,6 +174,6 @@ async fn only_local(client: &Client, name: &OsStr, path: &RemotePath) -> Command
     if stat_if_exists(client, path).await?.is_none() {
         return Ok(ArchiveSource::Local(name.into()));
     }
-    let hint = format!("write /{path} for the one in TorchFS, or add --local");
+    let hint = format!("write torchfs://{path} for the one in TorchFS, or add --local");
     Err(CommandError::usage("exists in TorchFS and on this machine").hint(hint).context(path))
 }

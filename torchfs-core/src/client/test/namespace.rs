@@ -117,6 +117,8 @@ async fn paths_resolve_from_memory_as_metadata_resolves_them() {
         assert_eq!(resolve(&client).await, resolve(&writer).await, "{path}");
     }
     assert!(client.namespace().remembered() > paths.len() as u64);
+    let missing = client.namespace().resolve(b"/d/up/no/f").await.expect_err("is missing");
+    assert_eq!(missing.to_string(), "no such directory: /d/no");
 }
 
 #[tokio::test(start_paused = true)]

@@ -51,13 +51,13 @@ impl NamespaceModel {
             if is_last {
                 return Ok(Resolved { parent: at, name: Some(name), attr: None });
             }
-            return fail(ErrorKind::NotFound, format!("there is no '{name}' on the way"));
+            return fail(ErrorKind::NotFound, format!("no such directory: {name}"));
         };
         match (&self.inode(ino)?.kind, rest) {
             (NewKind::Directory, rest) => self.walk(client, ino, rest.unwrap_or_default(), follow, links),
             (NewKind::Symlink(target), rest) if rest.is_some() || follow => {
                 if links == LINKS_FOLLOWED_MAX {
-                    return fail(ErrorKind::SymlinkLoop, "too many symbolic links on the way");
+                    return fail(ErrorKind::SymlinkLoop, "too many levels of symbolic links");
                 }
                 let start = if target[0] == b'/' { InodeId::ROOT } else { at };
                 let path = rest.map_or_else(|| target.clone(), |rest| [target, &b"/"[..], &rest].concat());
