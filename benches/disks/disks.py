@@ -201,9 +201,9 @@ def start(options: argparse.Namespace) -> None:
         stop(node, signal.SIGTERM)
         generate_shards(disk.point, options.shards)
 
-        print_head("start", "disk", "first read, s", "count complete, s", "operations until then")
+        print_head("start", "disk", "first read, s", "operations until then", "count complete, s", "operations until then")
         print_row("without saved usage", "unlimited", *restart(cluster, disk, content, UNLIMITED))
-        for label, limits in (("unlimited", UNLIMITED), ("limited", HARD_DISK)):
+        for label, limits in (("limited", HARD_DISK), ("unlimited", UNLIMITED)):
             for name, how in (("after a clean stop", signal.SIGTERM), ("after SIGKILL", signal.SIGKILL)):
                 stop(node, how)
                 print_row(name, label, *restart(cluster, disk, content, limits))
@@ -251,15 +251,18 @@ def restart(cluster: Any, disk: LoopDisk, content: str, limits: dict[str, int]) 
         begin = time.monotonic()
         cluster.stores[0].start()
 
+    def progress() -> list[str]:
+        return [f"{time.monotonic() - begin:.1f}", f"{disk.counted('io_serviced') - before:,}"]
+
     # A client that came earlier would add its backoff.
     wait_until("the node listens", partial(is_listening, (cluster.address, 7201)), DEADLINE_SECONDS)
     wait_until("the node serves the file", partial(serves, cluster, content), DEADLINE_SECONDS)
-    served = f"{time.monotonic() - begin:.1f}"
+    served = progress()
     if limits == HARD_DISK:
-        # The count would take many minutes.
-        return [served, "", ""]
+        # The count would take minutes.
+        return [*served, "", ""]
     wait_until("the shards are counted", lambda: not orphan.exists(), DEADLINE_SECONDS)
-    return [served, f"{time.monotonic() - begin:.1f}", f"{disk.counted('io_serviced') - before:,}"]
+    return served + progress()
 
 
 def is_listening(address: tuple[str, int]) -> bool:

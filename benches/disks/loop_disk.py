@@ -18,11 +18,16 @@ UNLIMITED = {"iops": 0, "bps": 0}
 
 
 class LoopDisk:
-    def __init__(self, device: str, point: Path, group: Path) -> None:
+    """`device` has the file system, and passes its requests to `backing`, which has the limits.
+
+    The kernel exempts reads of inodes and directories from a limit on `device` itself.
+    """
+
+    def __init__(self, device: str, backing: str, point: Path, group: Path) -> None:
         self.device = device
         self.point = point
         self.group = group
-        self.number = f"{os.major(os.stat(device).st_rdev)}:{os.minor(os.stat(device).st_rdev)}"
+        self.number = f"{os.major(os.stat(backing).st_rdev)}:{os.minor(os.stat(backing).st_rdev)}"
 
     def limit(self, limits: dict[str, int]) -> None:
         for direction in ("read", "write"):
@@ -44,7 +49,7 @@ class LoopDisk:
         return sum(int(line.split()[2]) for line in lines if line.startswith(f"{self.number} Total"))
 
     def device_requests(self) -> int:
-        """Reads, writes and flushes from all sources, after the kernel has merged adjacent ones."""
+        """Reads, writes and flushes from all sources, also from outside the cgroup."""
         fields = Path(f"/sys/dev/block/{self.number}/stat").read_text().split()
         return sum(int(fields[column]) for column in (0, 4, 15))
 
@@ -71,18 +76,27 @@ def store_on_loop_disk(cluster: Any, inodes: int) -> Iterator[LoopDisk]:
     point.mkdir()
     with contextlib.ExitStack() as stack:
         run("mkfs.ext4", "-q", "-b", 4096, "-N", inodes, "-E", "lazy_itable_init=0", image, "8G")
-        # Otherwise the page cache would keep the image too.
-        device = run("losetup", "--find", "--show", "--direct-io=on", image).strip()
-        stack.callback(run, "losetup", "--detach", device)
+        backing = stack.enter_context(loop_device(image))
+        device = stack.enter_context(loop_device(backing))
         run("mount", device, point)
         stack.callback(run, "umount", point)
         group = Path(tempfile.mkdtemp(prefix="bench-", dir=BLKIO))
         stack.callback(group.rmdir)
 
-        disk = LoopDisk(device, point, group)
+        disk = LoopDisk(device, backing, point, group)
         disk.limit(UNLIMITED)
         with disk.joined():
             cluster.add_store()
         stack.callback(cluster.stores[-1].end)
         stack.callback(disk.limit, UNLIMITED)
         yield disk
+
+
+@contextlib.contextmanager
+def loop_device(file: Path | str) -> Iterator[str]:
+    # Without direct I/O, the page cache would keep the file too.
+    device = run("losetup", "--find", "--show", "--direct-io=on", file).strip()
+    try:
+        yield device
+    finally:
+        run("losetup", "--detach", device)
