@@ -32,6 +32,7 @@ mod reads_test;
 mod saved_usage;
 mod scan;
 mod space;
+mod spare_time;
 #[cfg(test)]
 mod store_test;
 mod tree;
@@ -49,6 +50,7 @@ use crate::disk::journal::{Journal, JournalSettings};
 use crate::disk::meter::LoadMeter;
 use crate::disk::open_shards::OpenShards;
 use crate::disk::space::DiskSpace;
+use crate::disk::spare_time::SpareTime;
 use crate::disk::write::{DamagedFile, SentDigests};
 use crate::engine::StorageEngine;
 use async_trait::async_trait;
@@ -366,11 +368,12 @@ impl StorageEngine for DiskStore {
     }
 
     async fn check_headers(&self) -> Result<()> {
+        let mut spare_time = SpareTime::default();
         for group in self.reading(|inner| inner.data_dir.groups()).await?.entries {
             let shards = self.reading(move |inner| inner.data_dir.shards(group)).await?.entries;
             for some in shards.chunks(HEADERS_AT_ONCE) {
                 let some = some.to_vec();
-                self.reading(move |inner| scan::check_headers(inner, &some)).await?;
+                spare_time.run(self.reading(move |inner| scan::check_headers(inner, &some))).await?;
             }
         }
         Ok(())
