@@ -64,12 +64,18 @@ impl<'a> RustProgram<'a> {
         let mut order: Vec<usize> = (0..split.reads.len()).collect();
         order.shuffle(&mut StdRng::seed_from_u64(epoch));
         let batches: Vec<Vec<usize>> = order.chunks(split.batch_samples).map(<[_]>::to_vec).collect();
+        // A dataset has an entry for each file of a sample.
+        let files = split.named[0].len();
+        let entries = move |samples: &[usize]| -> Vec<usize> {
+            samples.iter().flat_map(|sample| sample * files..(sample + 1) * files).collect()
+        };
         let steps: Steps<'a> = match (dataset, self.prefetching) {
             (Some(dataset), Prefetching::Announced) => {
-                Box::new(dataset.batches(order, split.batch_samples).map(|batch| drop(batch.expect("reads"))))
+                let batches = dataset.batches(entries(&order), split.batch_samples * files);
+                Box::new(batches.map(|batch| drop(batch.expect("reads"))))
             }
             (Some(dataset), Prefetching::Unannounced) => {
-                Box::new(batches.into_iter().map(|batch| drop(dataset.get_many(&batch).expect("reads"))))
+                Box::new(batches.into_iter().map(move |batch| drop(dataset.get_many(&entries(&batch)).expect("reads"))))
             }
             (None, prefetching) => {
                 if prefetching == Prefetching::Announced {
