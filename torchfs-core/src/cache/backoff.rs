@@ -8,6 +8,7 @@
 
 mod withdrawals;
 
+use crate::ids::FileKey;
 use crate::policy::OrderName;
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -54,6 +55,13 @@ pub(crate) struct BackoffLedger {
     debts: WithdrawalDebts,
     /// All prefetched bytes that went unread.
     wasted_bytes: AtomicU64,
+}
+
+impl BackoffLedger {
+    /// Lets probes follow the fetched bytes that were not wasted. So a reader whose cache has all that it reads pays for none.
+    pub fn note_fetched(&self, total_bytes: u64) {
+        self.probes.note_traffic(total_bytes.saturating_sub(self.wasted_bytes.load(Relaxed)));
+    }
 }
 
 /// The bytes that the probes of all paused orders may take.
@@ -151,6 +159,8 @@ pub(crate) struct PrefetchBackoff {
     is_limited: AtomicBool,
     /// The length of the prefetched entries that the reader has not begun.
     ahead_bytes: AtomicU64,
+    /// They are taken before each group, so there are at most those of one prefetch depth.
+    skipped_files: Mutex<Vec<FileKey>>,
 }
 
 /// What the statistics of an epoch learn from a [`PrefetchBackoff`].
@@ -177,6 +187,7 @@ impl PrefetchBackoff {
             is_limited: false.into(),
             ledger,
             ahead_bytes: 0.into(),
+            skipped_files: Mutex::default(),
         })
     }
 
@@ -247,6 +258,7 @@ impl PrefetchBackoff {
             is_probe,
             len,
             is_whole_file,
+            evicted_if_skipped: None,
             fetched_bytes: 0.into(),
             read_bytes: 0.into(),
             is_opened: false.into(),
@@ -262,6 +274,11 @@ impl PrefetchBackoff {
         self.is_withdrawing.store(false, Relaxed);
         self.withdrawals.lock().note_withdrawn(self.withdrawn_bytes.swap(0, Relaxed), self.useful_traffic_bytes());
         result
+    }
+
+    /// The files that were fetched and never opened, as far as their tallies [name them](ReadTally::evicted_if_skipped).
+    pub fn take_skipped_files(&self) -> Vec<FileKey> {
+        std::mem::take(&mut self.skipped_files.lock())
     }
 
     pub fn take_report(&self) -> BackoffReport {
@@ -306,6 +323,8 @@ pub(crate) struct ReadTally {
     is_probe: bool,
     len: u64,
     pub is_whole_file: bool,
+    /// Its file, if that competes for the space of the cache with those that are read.
+    pub evicted_if_skipped: Option<FileKey>,
     fetched_bytes: AtomicU64,
     read_bytes: AtomicU64,
     is_opened: AtomicBool,
@@ -380,6 +399,9 @@ impl ReadTally {
         if backoff.is_withdrawing.load(Relaxed) {
             backoff.withdrawn_bytes.fetch_add(fetched - used, Relaxed);
             return;
+        }
+        if let Some(file) = self.evicted_if_skipped.filter(|_| used == 0 && !self.is_opened.load(Relaxed)) {
+            backoff.skipped_files.lock().push(file);
         }
         if self.is_probe {
             backoff.ledger.probes.refund(used);

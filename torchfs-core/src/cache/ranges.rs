@@ -2,6 +2,7 @@
 
 use super::budget::{BufferUse, MemoryPermit};
 use super::chunks::{PAGE_BYTES, widen};
+use super::epoch_detector::SLICED_BYTES_MIN;
 use super::epochs::Availability;
 use super::readahead::ReadBuffers;
 use super::{BackoffReport, Cache, CachedFile};
@@ -115,6 +116,20 @@ impl Cache {
     pub(crate) fn ranges_fetched(&self, bytes: u64) {
         self.shared.count_fetched(bytes);
         self.shared.counters.unkept_bytes.add(bytes);
+    }
+
+    /// All bytes that its client has fetched.
+    pub(crate) fn fetched_bytes(&self) -> u64 {
+        self.shared.counters.storage_bytes.get()
+    }
+
+    /// Notes reads of an open file that bypass its entry. They show whether another open begins an epoch.
+    pub(crate) fn slices_read<'a>(&self, file: DataFile, ranges: impl Iterator<Item = &'a Range<u64>>) {
+        let mut ranges = ranges.filter(|range| !range.is_empty()).peekable();
+        if file.bytes >= SLICED_BYTES_MIN && ranges.peek().is_some() {
+            let mut epochs = self.shared.epochs.lock();
+            ranges.for_each(|range| epochs.read_unannounced(file.key.ino, file.bytes, range));
+        }
     }
 
     /// Counts the time that a reader waited for ranges.

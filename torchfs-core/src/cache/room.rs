@@ -59,6 +59,25 @@ impl Cache {
         freed > 0
     }
 
+    /// Evicts files that an order has fetched and its reader has skipped, unless they have another use. The next write frees
+    /// their space on the disk.
+    pub(crate) fn evict_skipped(&self, files: &[FileKey]) {
+        if files.is_empty() {
+            return;
+        }
+        let mut index = self.shared.index();
+        let mut removed = Vec::new();
+        for &key in files {
+            let is_planned = index.residency.next_use(key) != NextUse::Unknown || index.warmings.is_selected(key);
+            if !is_planned && !index.residency.is_unevictable(key) {
+                removed.extend(index.residency.remove(key));
+            }
+        }
+        let evicted = index.evicted(removed);
+        drop(index);
+        self.shared.remove_later(evicted);
+    }
+
     /// Closes the content files. Returns whether any was open. Called when the process is out of descriptors.
     pub(crate) fn free_descriptors(&self) -> bool {
         self.shared.descriptors.close_all()
@@ -266,7 +285,7 @@ impl Index {
     }
 
     /// The open file with the least recently used part, if that was last used before a tick. It is not pinned.
-    fn oldest_open(&self, before: u64, may_leave: impl Fn(&CacheEntry) -> bool) -> Option<Arc<CacheEntry>> {
+    pub(super) fn oldest_open(&self, before: u64, may_leave: impl Fn(&CacheEntry) -> bool) -> Option<Arc<CacheEntry>> {
         let open = self.open.values().filter(|entry| before > 0 && may_leave(entry));
         let unpinned = open.filter(|entry| self.residency.get(entry.key).is_some_and(|resident| !resident.is_pinned()));
         let used = unpinned.filter_map(|entry| Some((entry.state().chunks.oldest()?.0, entry)));

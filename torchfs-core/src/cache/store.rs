@@ -67,7 +67,7 @@ pub(super) trait StoreSpace {
     fn spare_victim(&mut self);
 
     /// So many bytes of a file have found no space.
-    fn note_refused(&mut self, _file: DataFile, _bytes: u64) {}
+    fn note_refused(&mut self, _file: DataFile, _bytes: u64, _priority: AdmissionPriority) {}
 
     /// Unlocks the space.
     fn finish(self: Box<Self>) -> Box<dyn StoreWrite>;
@@ -153,7 +153,9 @@ pub(super) struct WantedPiece {
 pub(crate) enum AdmissionPriority {
     /// It is in no dataset that is being read, or in a part of one that the readers leave out.
     Foreign,
-    /// It is in such a dataset, but no order is known to name it again.
+    /// Much of its dataset goes unread: its orders have backed off, or their epochs end early.
+    Doubted,
+    /// It is in a dataset that is being read, but no order is known to name it again.
     Idle,
     /// An order names it again.
     Needed,
@@ -181,6 +183,11 @@ impl WantedGroup {
 
     pub fn file(&self, piece: &WantedPiece) -> DataFile {
         self.ranges[piece.number].file
+    }
+
+    /// Whether much of its order goes unread.
+    pub fn is_doubted(&self) -> bool {
+        self.ranges.first().is_some_and(|first| first.priority == AdmissionPriority::Doubted)
     }
 
     pub fn demand(&self) -> Option<&dyn DatasetDemand> {

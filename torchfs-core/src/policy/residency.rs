@@ -502,7 +502,7 @@ impl<C> ResidencyEngine<C> {
         self.orders.victims(&*self.eviction, wanted, bytes, &|key| self.reserved_bytes(key), &stays)
     }
 
-    fn is_unevictable(&self, key: FileKey) -> bool {
+    pub(crate) fn is_unevictable(&self, key: FileKey) -> bool {
         self.files.get(&key).is_some_and(|resident| !resident.is_evictable())
     }
 

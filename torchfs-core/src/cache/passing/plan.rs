@@ -146,7 +146,7 @@ impl GroupPlanner<'_> {
                 }
                 SpaceGrant::Full if self.evict_lesser(priority) => continue,
                 SpaceGrant::Full => {
-                    self.space.note_refused(file, pages.end - pages.start);
+                    self.space.note_refused(file, pages.end - pages.start, priority);
                     return self.plan.pass(rest);
                 }
             };

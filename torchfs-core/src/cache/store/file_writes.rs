@@ -69,7 +69,7 @@ impl FileWrites {
         self.reserved.push(Some(pages));
     }
 
-    /// `bytes` of a file have found no space. As many of its parts that the readers leave out make room for later groups.
+    /// `bytes` have found no space. As many of a file that were last used before a tick make room for later groups.
     pub fn replace_unused(&mut self, hold: &Arc<EntryHold>, bytes: u64, before: u64) {
         if before > 0 && hold.entry.state().chunks.oldest().is_some_and(|(used, _)| used < before) {
             let new = || UnusedParts { hold: hold.clone(), bytes: 0, before };

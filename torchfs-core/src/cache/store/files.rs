@@ -9,7 +9,7 @@ use crate::cache::checksums::SECTION_BYTES;
 use crate::cache::entry::{CacheEntry, EntryHold, EntryState};
 use crate::cache::entry_file::DiskRead;
 use crate::cache::machine_cache::DiskWait;
-use crate::cache::{CACHED_FILE_BYTES_MAX, Index, RoomFor, Shared};
+use crate::cache::{CACHED_FILE_BYTES_MAX, Index, RoomFor, SMALL_FILE_BYTES_MAX, Shared};
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::{DataFile, InsertCause};
@@ -40,6 +40,8 @@ struct FileSpace<'a> {
     victims: VecDeque<FileKey>,
     /// How many the next search takes. Zero if the last one has found all.
     searched_victims: usize,
+    /// The first large file of a doubted order that a search has met. It leaves in parts.
+    doubted: Option<FileKey>,
     evicted: Vec<Arc<CacheEntry>>,
     writes: FileWrites,
 }
@@ -66,6 +68,7 @@ impl ContentStore for FileStore {
             holds: FxHashMap::default(),
             victims: VecDeque::new(),
             searched_victims: VICTIMS_FIRST,
+            doubted: None,
             evicted: Vec::new(),
             writes: FileWrites::new(shared.clone()),
         };
@@ -136,6 +139,17 @@ impl FileSpace<'_> {
         let hold = Arc::new(EntryHold::new(self.shared.clone(), entry));
         self.holds.insert(hold.entry.key, hold.clone());
         hold
+    }
+
+    /// A large open file of a doubted order. The victims are all closed.
+    fn open_doubted(&self) -> Option<FileKey> {
+        let demand = self.group.demand()?;
+        let is_doubted = |entry: &CacheEntry| {
+            entry.len > SMALL_FILE_BYTES_MAX
+                && self.index.residency.next_use(entry.key) == NextUse::Unknown
+                && demand.priority(entry.key, entry.state().chunks.last_use()) == AdmissionPriority::Doubted
+        };
+        self.index.oldest_open(u64::MAX, is_doubted).map(|entry| entry.key)
     }
 
     /// Returns whether there is memory for another entry with only some pages.
@@ -222,6 +236,9 @@ impl StoreSpace for FileSpace<'_> {
     }
 
     fn next_victim(&mut self) -> Option<AdmissionPriority> {
+        if self.searched_victims == VICTIMS_FIRST {
+            self.doubted = self.open_doubted();
+        }
         let residency = &self.index.residency;
         if self.victims.is_empty() && self.searched_victims > 0 {
             self.victims = residency.next_victims(self.searched_victims).into();
@@ -232,8 +249,14 @@ impl StoreSpace for FileSpace<'_> {
         if residency.next_use(victim) != NextUse::Unknown {
             return Some(AdmissionPriority::Needed);
         }
-        let used = residency.get(victim).map_or(0, |it| it.content.state().chunks.last_use());
-        Some(self.group.demand()?.priority(victim, used))
+        let resident = residency.get(victim);
+        let used = resident.map_or(0, |it| it.content.state().chunks.last_use());
+        let priority = self.group.demand()?.priority(victim, used);
+        if priority == AdmissionPriority::Doubted && resident?.reserved_bytes() > SMALL_FILE_BYTES_MAX {
+            self.doubted.get_or_insert(victim);
+            return Some(AdmissionPriority::Needed);
+        }
+        Some(priority)
     }
 
     fn evict_victim(&mut self) {
@@ -247,8 +270,12 @@ impl StoreSpace for FileSpace<'_> {
         }
     }
 
-    fn note_refused(&mut self, file: DataFile, bytes: u64) {
-        if let Some((hold, demand)) = self.holds.get(&file.key).zip(self.group.demand()) {
+    fn note_refused(&mut self, file: DataFile, bytes: u64, priority: AdmissionPriority) {
+        let doubted = self.doubted.filter(|_| priority > AdmissionPriority::Doubted);
+        if let Some(doubted) = doubted.and_then(|key| self.index.entry(key)) {
+            let hold = self.holds.get(&doubted.key).cloned().unwrap_or_else(|| self.hold(doubted));
+            self.writes.replace_unused(&hold, bytes, u64::MAX);
+        } else if let Some((hold, demand)) = self.holds.get(&file.key).zip(self.group.demand()) {
             self.writes.replace_unused(hold, bytes, demand.used_since());
         }
     }

@@ -47,8 +47,9 @@ fn reader_of(shared: &Shared, key: FileKey) -> RegionReader {
     if is_planned { RegionReader::Order(key) } else { RegionReader::Other }
 }
 
+/// A doubted order protects no region.
 fn group_reader(shared: &Shared, group: &WantedGroup, key: FileKey) -> RegionReader {
-    if group.demand().is_some() { RegionReader::Order(key) } else { reader_of(shared, key) }
+    if group.demand().is_some() && !group.is_doubted() { RegionReader::Order(key) } else { reader_of(shared, key) }
 }
 
 impl ContentStore for PageStore {

@@ -329,6 +329,11 @@ impl FileSnapshot {
 
     fn batch_of(&self, entries: Vec<Result<LocatedEntry>>) -> BatchReader {
         let _entered = self.open.client.home().enter();
+        if let Some(cache) = &self.open.client.inner.cache {
+            let bypasses =
+                |entry: &&LocatedEntry| !matches!(entry.source, EntrySource::Cache(_) | EntrySource::Record(_));
+            cache.slices_read(self.file.file(), entries.iter().flatten().filter(bypasses).map(|entry| &entry.range));
+        }
         BatchReader::new(self.open.client.clone(), entries).with_overlapping(|_| true, |_| ())
     }
 

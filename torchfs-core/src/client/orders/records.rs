@@ -22,7 +22,8 @@ pub(super) use part::EntryList;
 
 use super::entries::OrderPlace;
 use crate::cache::{
-    Availability, BackoffLedger, BackoffReport, Cache, CachedFile, FileTrial, PrefetchBackoff, ReadBuffers, RecordRead,
+    AdmissionPriority, Availability, BackoffLedger, BackoffReport, Cache, CachedFile, FileTrial, PrefetchBackoff,
+    ReadBuffers, RecordRead,
 };
 use crate::client::batch::file::BatchFile;
 use crate::content::RangeReader;
@@ -31,7 +32,7 @@ use crate::ids::FileKey;
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
-use demand::{Footprint, OrderDemand, OrderTable};
+use demand::{EpochReach, Footprint, OrderDemand, OrderTable};
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
 use group_size::{GroupSize, PREFETCH_DEPTH_BYTES, ReadVolume};
 use open_files::{RecentEntries, UnexpectedOpens};
@@ -87,11 +88,14 @@ struct FollowedOrder {
     trial: FileTrial,
     planner: RecordPlanner<PrefetchedRecord>,
     footprint: Footprint,
+    reach: EpochReach,
     recent: RecentEntries,
     unexpected: UnexpectedOpens,
     fetches: OrderFetches,
     is_finished: bool,
-    /// Whether the back-off has paused it or limited its depth. It then says little about what will be read.
+    /// Whether the cache has room for its epoch.
+    fits: bool,
+    /// Whether it has backed off, or its epochs end early. It then says little about what will be read.
     is_doubted: bool,
 }
 
@@ -196,6 +200,8 @@ impl RecordOrders {
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
         self.change(name, |order| {
             order.planner.begin(epoch);
+            let entries = order.planner.progress().find(|it| it.epoch == epoch).map_or(0, |it| it.entries);
+            order.reach.begin(epoch, entries);
             order.recent = RecentEntries::default();
         });
         self.prefetch();
@@ -356,7 +362,7 @@ impl RecordOrders {
         let share_bytes = self.share_bytes(registry.unfinished.max(1));
         let depth_limit = order.backoff.depth_limit(share_bytes.min(PREFETCH_DEPTH_BYTES));
         let own_bytes = depth_limit.map_or(share_bytes, |limit| limit.min(share_bytes));
-        order.set_doubted(order.backoff.has_backed_off());
+        order.set_doubted(order.backoff.has_backed_off() || order.reach.is_short());
         let planner = &mut order.planner;
         planner.set_share(own_bytes);
         order.recent.trim(share_bytes, planner.parts().next().map_or(1, |part| part.turn_records));
@@ -365,7 +371,13 @@ impl RecordOrders {
             return;
         }
         order.planner.set_nodes(self.fetcher.reader.nodes_in_use());
-        self.ledger.probes.note_traffic(self.fetcher.reader.used_bytes());
+        match &self.fetcher.cache {
+            Some(cache) => {
+                self.ledger.note_fetched(cache.fetched_bytes());
+                cache.evict_skipped(&order.backoff.take_skipped_files());
+            }
+            None => self.ledger.probes.note_traffic(self.fetcher.reader.used_bytes()),
+        }
         while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
             let mut group = order.planner.next_group();
             group.retain(|(_, key)| (1..=order.planner.size().share_bytes).contains(&key.len.into()));
@@ -395,7 +407,10 @@ impl RecordOrders {
                 None if order.trial.admits(len) => table.note_fetched(number),
                 None => continue,
             }
-            let tally = order.backoff.tally(len, range.end - range.start, ranged_file.is_none());
+            let mut tally = order.backoff.tally(len, range.end - range.start, ranged_file.is_none());
+            if tally.is_whole_file && !order.fits && self.fetcher.cache.is_some() {
+                tally.evicted_if_skipped = Some(key.file);
+            }
             places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
             let hash = part.entries.hash(at).filter(|_| range == key.range());
@@ -420,10 +435,12 @@ impl FollowedOrder {
             trial: FileTrial::default(),
             planner: RecordPlanner::default(),
             footprint: Footprint::default(),
+            reach: EpochReach::default(),
             recent: RecentEntries::default(),
             unexpected: UnexpectedOpens::default(),
             fetches: OrderFetches::default(),
             is_finished: false,
+            fits: false,
             is_doubted: false,
         }
     }
@@ -437,9 +454,9 @@ impl FollowedOrder {
         first.for_each(|file| self.trial.expect(file.bytes));
         self.backoff.withdrawing(|| self.planner.announce(part))?;
         self.is_finished = false;
-        let fits = self.footprint.add(epoch, bytes, now).max(dataset_bytes) <= room;
+        self.fits = self.footprint.add(epoch, bytes, now).max(dataset_bytes) <= room;
         for table in self.tables() {
-            self.footprint.apply_to(table, fits);
+            self.footprint.apply_to(table, self.fits);
             table.set_doubted(self.is_doubted);
         }
         Ok(())
@@ -448,6 +465,7 @@ impl FollowedOrder {
     fn set_doubted(&mut self, is_doubted: bool) {
         if std::mem::replace(&mut self.is_doubted, is_doubted) != is_doubted {
             self.tables().for_each(|table| table.set_doubted(is_doubted));
+            self.fetches.priority = if is_doubted { AdmissionPriority::Doubted } else { AdmissionPriority::Idle };
         }
     }
 
@@ -462,6 +480,7 @@ impl FollowedOrder {
             self.planner.offer_again();
         }
         self.backoff.note_reached(key.len.into());
+        self.reach.note_read();
         let is_declined = self.is_doubted && record.is_none();
         Some(TakenEntry { name: name.clone(), epoch, key, record, backoff: self.backoff.take_report(), is_declined })
     }

@@ -1,6 +1,7 @@
 //! Orders of any ranges of any files, through batches and open files: their bytes, and what the cache saves.
 
 use super::*;
+use crate::cache::CacheBuilder;
 use crate::policy::OrderName;
 use crate::{BatchEntry, EpochOrder, RecordOrder, RecordRange};
 use rand::Rng;
@@ -35,6 +36,10 @@ fn name() -> OrderName {
 
 impl RangeRig {
     async fn new(sizes: &[u32], cache_bytes: u64) -> RangeRig {
+        RangeRig::with_cache(sizes, |cache| cache.max_bytes(cache_bytes)).await
+    }
+
+    async fn with_cache(sizes: &[u32], configure: impl FnOnce(CacheBuilder) -> CacheBuilder) -> RangeRig {
         let rig = ClientRig::new().await;
         let writer = rig.client().await;
         let contents: Vec<Bytes> = (0..).zip(sizes).map(|(seed, &size)| pattern(seed, size as usize)).collect();
@@ -42,7 +47,7 @@ impl RangeRig {
             writer.write_file(path_of(file), content.clone()).await.unwrap();
         }
         let dir = tempfile::tempdir().unwrap();
-        let cache = Cache::builder(dir.path()).max_bytes(cache_bytes);
+        let cache = configure(Cache::builder(dir.path()));
         let client = rig.client_with(Client::builder().cache(cache).read_buffer_bytes(4 << 20)).await;
         RangeRig { client, contents, _rig: rig, _dir: dir }
     }
@@ -231,6 +236,99 @@ async fn an_order_that_names_too_much_soon_costs_little_more_than_its_reads() {
         let used = slices.len() as u64 / 2 * u64::from(SLICE_BYTES);
         assert!(last_half <= used * 13 / 10, "{named_bytes}: {last_half} for {used}");
     }
+}
+
+#[tokio::test]
+async fn files_that_are_skipped_leave_the_cache_to_those_that_are_read() {
+    const LEN: u32 = 100_000;
+    let rig = RangeRig::new(&[LEN; 400], 102 * u64::from(LEN)).await;
+    let mut samples: Vec<u32> = (0..100).collect();
+    let mut fetched = Vec::new();
+    for epoch in 0..4 {
+        let before = rig.client.cache_stats().unwrap().storage_bytes;
+        samples.shuffle(&mut StdRng::seed_from_u64(epoch));
+        let files = samples.iter().flat_map(|sample| 4 * sample..4 * sample + 4);
+        let named: Vec<_> = files.map(|file| RecordRange::new(file, 0, LEN)).collect();
+        rig.announce(epoch, &named).await;
+        for &file in named.iter().step_by(4) {
+            rig.read(file, RangeAccess::Batch).await;
+            rig.client.inner.cache.as_ref().unwrap().settle().await;
+        }
+        fetched.push((rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN));
+    }
+    assert!(fetched[1] <= 50 && fetched[3] <= 4, "{fetched:?} files");
+}
+
+#[tokio::test]
+async fn an_order_that_has_backed_off_leaves_the_cache_to_another() {
+    const LEN: u32 = 200_000;
+    for is_shared in [false, true] {
+        let sizes = [vec![150 * LEN], vec![LEN; 20]].concat();
+        let rig = RangeRig::with_cache(&sizes, |cache| {
+            let cache = cache.max_bytes(40 * u64::from(LEN));
+            if is_shared { cache.shared() } else { cache }
+        });
+        let rig = rig.await;
+        let cache = rig.client.inner.cache.as_ref().unwrap();
+        let validation = OrderName::new("validation").unwrap();
+        let mut named: Vec<_> = (0..150).map(|at| RecordRange::new(0, (at * LEN).into(), LEN)).collect();
+        for epoch in 0..5 {
+            named.shuffle(&mut StdRng::seed_from_u64(epoch));
+            rig.announce(epoch, &named).await;
+            for &range in &named {
+                rig.read(RecordRange { len: LEN / 8, ..range }, RangeAccess::Batch).await;
+                cache.settle().await;
+            }
+
+            let before = cache.stats().storage_bytes;
+            let paths: Vec<String> = (1..=20).map(path_of).collect();
+            rig.client.announce(EpochOrder::paths(epoch, paths).with_name(validation.clone())).await.unwrap();
+            rig.client.begin_epoch(&validation, epoch);
+            for file in 1..=20 {
+                rig.read(RecordRange::new(file, 0, LEN), RangeAccess::Batch).await;
+                cache.settle().await;
+            }
+            let fetched = (cache.stats().storage_bytes - before) / u64::from(LEN);
+            assert!(epoch < 4 || fetched <= 2, "shared: {is_shared}, {fetched} files");
+            assert!(cache.stats().used_bytes >= 25 * u64::from(LEN), "shared: {is_shared}, epoch {epoch}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_order_whose_epoch_went_unread_leaves_the_cache_to_another() {
+    let rig = RangeRig::new(&[4096; 100], 20 * 4096).await;
+    let cache = rig.client.inner.cache.as_ref().unwrap();
+    let validation = OrderName::new("validation").unwrap();
+    let files: Vec<_> = (0..100).map(|file| RecordRange::new(file, 0, 4096)).collect();
+    rig.fetched_in(0, &files[..84], RangeAccess::Batch).await;
+    for epoch in 1..3 {
+        rig.announce(epoch, &files[..84]).await;
+        let paths: Vec<String> = (84..100).map(path_of).collect();
+        rig.client.announce(EpochOrder::paths(epoch, paths).with_name(validation.clone())).await.unwrap();
+        rig.client.begin_epoch(&validation, epoch);
+        for &file in &files[84..] {
+            rig.read(file, RangeAccess::Batch).await;
+        }
+        cache.settle().await;
+    }
+    let before = cache.stats().cache_bytes;
+    for &file in &files[84..] {
+        rig.read(file, RangeAccess::OpenFile).await;
+    }
+    assert_eq!((cache.stats().cache_bytes - before) / 4096, 16);
+}
+
+#[tokio::test]
+async fn one_pass_over_slices_is_one_epoch_without_cache_space() {
+    let rig = RangeRig::new(&[FILE_BYTES; 2], 0).await;
+    let mut slices: Vec<_> = (0..100).map(|at| RecordRange::new(at % 2, (at / 2 * 10_000).into(), 10_000)).collect();
+    slices.shuffle(&mut StdRng::seed_from_u64(0));
+    for RecordRange { file, offset, len } in slices {
+        let open = rig.client.open_snapshot(path_of(file)).await.unwrap();
+        open.open_batch(&[(offset.cast_signed(), len.into())]).read_to_end().await.remove(0).unwrap();
+    }
+    assert_eq!(rig.client.epochs().unwrap().iter().map(|it| it.opens).collect::<Vec<_>>(), [100]);
 }
 
 #[tokio::test]

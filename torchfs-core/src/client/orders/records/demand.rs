@@ -6,6 +6,9 @@ use crate::ids::FileKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+/// An epoch ends early if less than this part of its entries is read.
+const SHORT_EPOCH_PART: u64 = 4;
+
 /// A table as one part of an order uses it. It takes one bit for each file.
 #[derive(Debug)]
 pub(super) struct OrderTable {
@@ -61,6 +64,11 @@ impl OrderTable {
         word.load(Relaxed) & bit != 0 && !self.is_doubted.load(Relaxed)
     }
 
+    /// The priority of its files that it does not want.
+    fn member_priority(&self) -> AdmissionPriority {
+        if self.is_doubted.load(Relaxed) { AdmissionPriority::Doubted } else { AdmissionPriority::Idle }
+    }
+
     fn bit(&self, number: u32) -> (&AtomicU64, u64) {
         (&self.wanted[number as usize / 64], 1 << (number % 64))
     }
@@ -112,6 +120,32 @@ impl Footprint {
     }
 }
 
+/// Notices epochs that end early. Few of the files that such an order names are read.
+#[derive(Debug, Default)]
+pub(super) struct EpochReach {
+    epoch: Option<u64>,
+    /// The reads that this epoch lacks to count as read.
+    lacking_reads: u64,
+    was_short: bool,
+}
+
+impl EpochReach {
+    pub fn begin(&mut self, epoch: u64, entries: u64) {
+        if self.epoch.replace(epoch) != Some(epoch) {
+            self.was_short = std::mem::replace(&mut self.lacking_reads, entries / SHORT_EPOCH_PART) > 0;
+        }
+    }
+
+    pub fn note_read(&mut self) {
+        self.lacking_reads = self.lacking_reads.saturating_sub(1);
+    }
+
+    /// Whether the previous epoch has ended early, and the present one may too.
+    pub fn is_short(&self) -> bool {
+        self.was_short && self.lacking_reads > 0
+    }
+}
+
 /// The tables of all parts of all orders.
 #[derive(Debug, Default)]
 pub(super) struct OrderDemand {
@@ -133,8 +167,9 @@ impl OrderDemand {
         OrderDemand { tables, used_since }
     }
 
-    /// The priority of a whole file that is being fetched. Only orders of its directory are asked, as a mix may have hundreds.
-    pub fn priority_of_fetched(&self, files: &Arc<FileTable>, number: u32) -> AdmissionPriority {
+    /// Whether a whole file that is being fetched is named again. Only orders of its directory are asked, as a mix may have
+    /// hundreds.
+    pub fn needs_fetched(&self, files: &Arc<FileTable>, number: u32) -> bool {
         let first = self.tables.partition_point(|table| table.files.root() < files.root());
         let end = self.tables.partition_point(|table| table.files.root() <= files.root());
         let is_needed = |same: &[Arc<OrderTable>]| {
@@ -143,11 +178,7 @@ impl OrderDemand {
                 if Arc::ptr_eq(other, files) { Some(number) } else { other.list().index_of(files.file(number).key) };
             number.is_some_and(|number| same.iter().any(|table| table.wants(number)))
         };
-        if by_files(&self.tables[first..end]).any(is_needed) {
-            AdmissionPriority::Needed
-        } else {
-            AdmissionPriority::Idle
-        }
+        by_files(&self.tables[first..end]).any(is_needed)
     }
 }
 
@@ -168,7 +199,7 @@ impl DatasetDemand for OrderDemand {
                     || table.files.may_lack(file)
                     || (table.is_partial && used >= table.reading_since.load(Relaxed));
                 if is_member && used >= table.used_since.load(Relaxed) {
-                    priority = AdmissionPriority::Idle;
+                    priority = priority.max(table.member_priority());
                 }
             }
         }

@@ -46,13 +46,15 @@ pub(super) struct GroupEntry {
 pub(super) struct OrderFetches {
     /// By this a cache group knows its dataset.
     pub dataset_id: u64,
+    /// That of the entries which no order names again.
+    pub priority: AdmissionPriority,
     in_progress: Arc<Semaphore>,
 }
 
 impl Default for OrderFetches {
     fn default() -> Self {
         let in_progress = Arc::new(Semaphore::new(GROUPS_IN_PROGRESS * GROUP_PERMITS as usize));
-        OrderFetches { dataset_id: 0, in_progress }
+        OrderFetches { dataset_id: 0, priority: AdmissionPriority::Idle, in_progress }
     }
 }
 
@@ -97,10 +99,11 @@ impl RecordFetcher {
         let reader = self.reader.with_intent(ReadIntent::Order(order.dataset_id));
         let group = EntryGroup { reader, entries, contents: contents.clone() };
         let cache = self.cache.clone();
+        let own_priority = order.priority;
         let read = async move {
             let turn = turn.await;
             let Some(cache) = cache else { return group.read_uncached().await };
-            let writes = cache.read_through(group.wanted(&demand), demand, &group).await;
+            let writes = cache.read_through(group.wanted(&demand, own_priority), demand, &group).await;
             drop((turn, group));
             writes.await;
         };
@@ -127,14 +130,14 @@ impl Drop for EntryGroup {
 }
 
 impl EntryGroup {
-    fn wanted(&self, demand: &OrderDemand) -> Vec<WantedRange> {
+    fn wanted(&self, demand: &OrderDemand, own_priority: AdmissionPriority) -> Vec<WantedRange> {
         let wanted = |GroupEntry { table, number, range, hash, ranged_file }: &GroupEntry| WantedRange {
             file: table.file(*number),
             range: range.clone(),
             has_hash: hash.is_some(),
             priority: match ranged_file {
-                Some(_) => AdmissionPriority::Idle,
-                None => demand.priority_of_fetched(table, *number),
+                None if demand.needs_fetched(table, *number) => AdmissionPriority::Needed,
+                _ => own_priority,
             },
         };
         self.entries.iter().map(wanted).collect()
