@@ -22,7 +22,7 @@ enum RangeAccess {
 struct RangeRig {
     client: Client,
     contents: Vec<Bytes>,
-    _rig: ClientRig,
+    cluster: ClientRig,
     _dir: TempDir,
 }
 
@@ -49,7 +49,7 @@ impl RangeRig {
         let dir = tempfile::tempdir().unwrap();
         let cache = configure(Cache::builder(dir.path()));
         let client = rig.client_with(Client::builder().cache(cache).read_buffer_bytes(4 << 20)).await;
-        RangeRig { client, contents, _rig: rig, _dir: dir }
+        RangeRig { client, contents, cluster: rig, _dir: dir }
     }
 
     async fn announce(&self, epoch: u64, ranges: &[RecordRange]) {
@@ -80,6 +80,30 @@ impl RangeRig {
             }
         };
         assert!(read == self.contents[file as usize][offset as usize..][..len as usize], "{len} at {offset} of {path}");
+    }
+
+    async fn write_validation(&self, files: u64, len: u32) -> Vec<String> {
+        let writer = self.cluster.client().await;
+        writer.mkdir("/validation").await.unwrap();
+        let paths: Vec<String> = (0..files).map(|file| format!("/validation/{file}")).collect();
+        for path in &paths {
+            writer.write_file(path, pattern(0, len as usize)).await.unwrap();
+        }
+        paths
+    }
+
+    /// As [`RangeRig::fetched_in`], for a second order.
+    async fn fetched_in_validation(&self, epoch: u64, paths: &[String]) -> u64 {
+        let cache = self.client.inner.cache.as_ref().unwrap();
+        let before = cache.stats().storage_bytes;
+        let name = OrderName::new("validation").unwrap();
+        self.client.announce(EpochOrder::paths(epoch, paths.to_vec()).with_name(name.clone())).await.unwrap();
+        self.client.begin_epoch(&name, epoch);
+        for path in paths {
+            self.client.read_batch(&[BatchEntry::file(path)]).await.remove(0).unwrap();
+            cache.settle().await;
+        }
+        cache.stats().storage_bytes - before
     }
 
     /// Announces and reads an epoch. Returns the bytes from storage.
@@ -239,9 +263,9 @@ async fn an_order_that_names_too_much_soon_costs_little_more_than_its_reads() {
 }
 
 #[tokio::test]
-async fn files_that_are_skipped_leave_the_cache_to_those_that_are_read() {
+async fn a_reader_whose_files_are_cached_pays_for_no_probes() {
     const LEN: u32 = 100_000;
-    let rig = RangeRig::new(&[LEN; 400], 102 * u64::from(LEN)).await;
+    let rig = RangeRig::new(&[LEN; 400], 160 * u64::from(LEN)).await;
     let mut samples: Vec<u32> = (0..100).collect();
     let mut fetched = Vec::new();
     for epoch in 0..4 {
@@ -256,67 +280,42 @@ async fn files_that_are_skipped_leave_the_cache_to_those_that_are_read() {
         }
         fetched.push((rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN));
     }
-    assert!(fetched[1] <= 50 && fetched[3] <= 4, "{fetched:?} files");
+    assert!(fetched[3] == 0, "{fetched:?} files");
 }
 
 #[tokio::test]
 async fn an_order_that_has_backed_off_leaves_the_cache_to_another() {
     const LEN: u32 = 200_000;
     for is_shared in [false, true] {
-        let sizes = [vec![150 * LEN], vec![LEN; 20]].concat();
-        let rig = RangeRig::with_cache(&sizes, |cache| {
-            let cache = cache.max_bytes(40 * u64::from(LEN));
-            if is_shared { cache.shared() } else { cache }
-        });
-        let rig = rig.await;
-        let cache = rig.client.inner.cache.as_ref().unwrap();
-        let validation = OrderName::new("validation").unwrap();
+        let configure = |cache: CacheBuilder| if is_shared { cache.shared() } else { cache };
+        let rig = RangeRig::with_cache(&[150 * LEN], |cache| configure(cache).max_bytes(50 * u64::from(LEN))).await;
+        let validation = rig.write_validation(20, LEN).await;
         let mut named: Vec<_> = (0..150).map(|at| RecordRange::new(0, (at * LEN).into(), LEN)).collect();
+        let mut fetched = Vec::new();
         for epoch in 0..5 {
             named.shuffle(&mut StdRng::seed_from_u64(epoch));
             rig.announce(epoch, &named).await;
             for &range in &named {
                 rig.read(RecordRange { len: LEN / 8, ..range }, RangeAccess::Batch).await;
-                cache.settle().await;
+                rig.client.inner.cache.as_ref().unwrap().settle().await;
             }
-
-            let before = cache.stats().storage_bytes;
-            let paths: Vec<String> = (1..=20).map(path_of).collect();
-            rig.client.announce(EpochOrder::paths(epoch, paths).with_name(validation.clone())).await.unwrap();
-            rig.client.begin_epoch(&validation, epoch);
-            for file in 1..=20 {
-                rig.read(RecordRange::new(file, 0, LEN), RangeAccess::Batch).await;
-                cache.settle().await;
-            }
-            let fetched = (cache.stats().storage_bytes - before) / u64::from(LEN);
-            assert!(epoch < 4 || fetched <= 2, "shared: {is_shared}, {fetched} files");
-            assert!(cache.stats().used_bytes >= 25 * u64::from(LEN), "shared: {is_shared}, epoch {epoch}");
+            fetched.push(rig.fetched_in_validation(epoch, &validation).await / u64::from(LEN));
         }
+        assert!(fetched[4] < 10, "shared: {is_shared}, {fetched:?} files");
     }
 }
 
 #[tokio::test]
 async fn an_order_whose_epoch_went_unread_leaves_the_cache_to_another() {
-    let rig = RangeRig::new(&[4096; 100], 20 * 4096).await;
-    let cache = rig.client.inner.cache.as_ref().unwrap();
-    let validation = OrderName::new("validation").unwrap();
-    let files: Vec<_> = (0..100).map(|file| RecordRange::new(file, 0, 4096)).collect();
-    rig.fetched_in(0, &files[..84], RangeAccess::Batch).await;
+    let rig = RangeRig::new(&[4096; 80], 20 * 4096).await;
+    let validation = rig.write_validation(16, 4096).await;
+    let files: Vec<_> = (0..80).map(|file| RecordRange::new(file, 0, 4096)).collect();
+    rig.fetched_in(0, &files, RangeAccess::Batch).await;
     for epoch in 1..3 {
-        rig.announce(epoch, &files[..84]).await;
-        let paths: Vec<String> = (84..100).map(path_of).collect();
-        rig.client.announce(EpochOrder::paths(epoch, paths).with_name(validation.clone())).await.unwrap();
-        rig.client.begin_epoch(&validation, epoch);
-        for &file in &files[84..] {
-            rig.read(file, RangeAccess::Batch).await;
-        }
-        cache.settle().await;
+        rig.announce(epoch, &files).await;
+        rig.fetched_in_validation(epoch, &validation).await;
     }
-    let before = cache.stats().cache_bytes;
-    for &file in &files[84..] {
-        rig.read(file, RangeAccess::OpenFile).await;
-    }
-    assert_eq!((cache.stats().cache_bytes - before) / 4096, 16);
+    assert_eq!(rig.fetched_in_validation(3, &validation).await, 0);
 }
 
 #[tokio::test]

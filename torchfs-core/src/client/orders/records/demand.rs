@@ -189,21 +189,25 @@ fn by_files(tables: &[Arc<OrderTable>]) -> impl Iterator<Item = &[Arc<OrderTable
 impl DatasetDemand for OrderDemand {
     fn priority(&self, file: FileKey, used: u64) -> AdmissionPriority {
         let mut priority = AdmissionPriority::Foreign;
+        // A partial table takes any recent file for its own, unless another table has it.
+        let mut guessed = AdmissionPriority::Foreign;
         for same in by_files(&self.tables) {
             let number = same[0].files.list().index_of(file);
             for table in same {
                 if number.is_some_and(|number| table.wants(number)) {
                     return AdmissionPriority::Needed;
                 }
-                let is_member = number.is_some()
-                    || table.files.may_lack(file)
-                    || (table.is_partial && used >= table.reading_since.load(Relaxed));
-                if is_member && used >= table.used_since.load(Relaxed) {
+                if used < table.used_since.load(Relaxed) {
+                    continue;
+                }
+                if number.is_some() || table.files.may_lack(file) {
                     priority = priority.max(table.member_priority());
+                } else if table.is_partial && used >= table.reading_since.load(Relaxed) {
+                    guessed = guessed.max(table.member_priority());
                 }
             }
         }
-        priority
+        if priority == AdmissionPriority::Foreign { guessed } else { priority }
     }
 
     fn used_since(&self) -> u64 {
