@@ -88,12 +88,13 @@ impl LatestWalk {
 async fn compact_changes(client: &Client, top: (&Attr, RemotePath), options: CompactOptions) -> Result<CompactReport> {
     let directory = top.0.ino;
     let walk = async |only| compact_directory(client, top, only, options, &Progress::default()).await;
-    let staged = match client.meta().staged_below(directory).await {
+    let meta = client.meta();
+    let (staged, overview) = match futures::try_join!(meta.staged_below(directory), meta.overview()) {
         // Below format level 13, only a walk finds unfinished work.
         Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(walk(None).await?.report),
-        staged => staged?.map(HashSet::from_iter),
+        answers => answers?,
     };
-    let overview = client.meta().overview().await?;
+    let staged = staged.map(HashSet::from_iter);
     let wasted_bytes = overview.compactable_bytes;
     let latest = LatestWalk::read(client, directory).await?.filter(|latest| !latest.is_outdated(wasted_bytes));
     if let (Some(latest), Some(staged)) = (latest, &staged) {
