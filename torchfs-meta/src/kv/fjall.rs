@@ -3,12 +3,14 @@
 //! A [`FjallStore`] is one directory with one journal. Each [`FjallKv`] in it is a separate key space. Batches are
 //! atomic only within one key space: after a power cut, two key spaces of one store may be at different points.
 
+mod commits;
 #[cfg(test)]
 mod fjall_test;
 mod merger;
 mod view;
 
 use super::{ClosedSignal, Durability, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch, fjall_journal};
+use commits::CommitGate;
 use fjall::config::{CompressionPolicy, PinningPolicy};
 use fjall::{AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use merger::{MergerState, TableMerger};
@@ -68,6 +70,7 @@ struct StoreInner {
 struct OpenDatabase {
     // Declared first, so that it ends before the database.
     merger: TableMerger,
+    commits: CommitGate,
     spaces: HashMap<String, Keyspace>,
     database: Database,
 }
@@ -239,15 +242,14 @@ fn open_files(path: &Path, options: &StoreOptions) -> Result<OpenDatabase> {
     let merger = TableMerger::start(database.clone(), options.memtable_bytes, explain)
         .io(|| format!("start a thread for the key-value store {}", path.display()))?;
     spaces.values().for_each(|space| merger.request(space));
-    Ok(OpenDatabase { merger, spaces, database })
+    Ok(OpenDatabase { merger, commits: CommitGate::new(), spaces, database })
 }
 
 /// fjall leaves this to its worker, and sends it a message for each write to a full memtable. During a long flush they
 /// would fill the worker's queue, and the worker would wait for ever to add its own next message.
-fn seal_if_full(space: &Keyspace, memtable_bytes: u64, merger: &TableMerger) -> fjall::Result<()> {
+fn seal_if_full(space: &Keyspace, memtable_bytes: u64) -> fjall::Result<()> {
     if space.tree.active_memtable().size() > memtable_bytes {
         space.rotate_memtable()?;
-        merger.request(space);
     }
     Ok(())
 }
@@ -332,9 +334,14 @@ impl Kv for FjallKv {
                     None => writes.remove(space, key),
                 }
             }
-            let memtable_bytes = self.store.0.options.memtable_bytes;
-            let written = writes.commit().and_then(|()| seal_if_full(space, memtable_bytes, &files.merger));
+            let memtable = space.tree.active_memtable().id();
+            let committed = files.commits.commit(&files.database, writes);
+            let written = committed.and_then(|()| seal_if_full(space, self.store.0.options.memtable_bytes));
             written.map_err(|error| failed("write", &self.store.0.path, error))?;
+            // fjall's worker may have been faster to seal it.
+            if space.tree.active_memtable().id() != memtable {
+                files.merger.request(space);
+            }
             Ok(merger::pause_after(bytes, space.tree.l0_run_count()))
         })?;
         if !pause.is_zero() {
@@ -346,7 +353,7 @@ impl Kv for FjallKv {
 
     fn view(&self) -> Result<Box<dyn KvRead>> {
         self.with(|files, space| {
-            let view = FjallView::new(self, &files.database, space, files.merger.state.clone());
+            let view = FjallView::new(self, files, space);
             Ok(Box::new(view) as Box<dyn KvRead>)
         })
     }

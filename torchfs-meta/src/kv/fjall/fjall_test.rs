@@ -230,6 +230,28 @@ fn a_prolonged_view_reads_its_own_time_and_keeps_no_later_memtable() {
     }
 }
 
+/// Regression: a flush or a merge made the first part of a batch visible.
+#[test]
+fn a_view_has_all_of_a_batch_or_nothing() {
+    const KEYS: u16 = 2000;
+    let directory = tempfile::tempdir().expect("directory");
+    let store = FjallStore::open(directory.path(), &StoreOptions { memtable_bytes: 128 << 10, ..OPTIONS });
+    let kv = store.expect("opens").space("state").expect("space");
+    std::thread::scope(|threads| {
+        let writer = threads.spawn(|| {
+            for round in 0..100 {
+                let changes = (0..KEYS).map(|key| (key.to_be_bytes().to_vec(), Some(vec![round]))).collect();
+                kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
+            }
+        });
+        while !writer.is_finished() {
+            let view = kv.view().expect("view");
+            let [last, first] = [KEYS - 1, 0].map(|key| view.get(&key.to_be_bytes()).expect("reads"));
+            assert_eq!(first, last);
+        }
+    });
+}
+
 #[test]
 fn conforms() {
     conformance::run(|| {

@@ -1,6 +1,6 @@
 //! [`FjallView`]: a key space at one point in time.
 
-use super::{FjallKv, MergerState, visit};
+use super::{FjallKv, MergerState, OpenDatabase, visit};
 use crate::kv::KvRead;
 use fjall::{AbstractTree, Database, Keyspace, Readable, Snapshot};
 use lsm_tree::{InternalValue, Tree};
@@ -32,12 +32,12 @@ enum ViewSource {
 }
 
 impl FjallView {
-    pub(super) fn new(kv: &FjallKv, database: &Database, space: &Keyspace, merger: Arc<MergerState>) -> Self {
+    pub(super) fn new(kv: &FjallKv, files: &OpenDatabase, space: &Keyspace) -> Self {
         FjallView {
-            source: ViewSource::Snapshot(database.snapshot()),
+            source: ViewSource::Snapshot(files.commits.snapshot(&files.database)),
             space: space.clone(),
-            database: database.clone(),
-            merger,
+            database: files.database.clone(),
+            merger: files.merger.state.clone(),
             kv: kv.clone(),
             _open: kv.store.0.views.clone(),
         }
