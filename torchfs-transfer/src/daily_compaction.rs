@@ -17,11 +17,14 @@ use torchfs_core::{Client, ErrorKind, InodeId, RemotePath, Result};
 /// Seconds since 1970, as text.
 const BEGIN_ATTRIBUTE: &str = "trusted.torchfs.compaction";
 
-/// A [`LatestWalk`]: its two numbers as text, with a space between them.
+/// A [`LatestWalk`]: its numbers as text, with spaces between them.
 const WALK_ATTRIBUTE: &str = "trusted.torchfs.compacted";
 
 /// A walk is due when the waste has grown by this much for each file, which is about what its listing transfers.
 const WASTE_BYTES_PER_FILE: u64 = 128;
+
+/// Waste that is freed in one place hides its growth in another. So after this time, any change counts.
+const HIDDEN_GROWTH_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Time between the beginnings of two compactions.
 const INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -40,15 +43,13 @@ const PAUSE_FACTOR: u32 = 9;
 /// # Errors
 /// If metadata does not answer. Other errors are in the report.
 pub async fn compact_if_due(client: &Client, now: Timestamp) -> Result<Option<CompactReport>> {
-    let unchanged_since = Some(before(now, UNCHANGED_MIN));
-    let options = CompactOptions { is_dry_run: false, unchanged_since, pause_factor: PAUSE_FACTOR };
     let mut total = None::<CompactReport>;
     for (directory, path) in writable_directories(client).await? {
         if !begin(client, directory.ino, now).await? {
             continue;
         }
         // Programs that read through the same client go first.
-        let compaction = compact_changes(client, (&directory, path), options);
+        let compaction = compact_changes(client, (&directory, path), now);
         total.get_or_insert_default().add(ReadPriority::prefetch().scope(compaction).await?);
     }
     Ok(total)
@@ -57,9 +58,11 @@ pub async fn compact_if_due(client: &Client, now: Timestamp) -> Result<Option<Co
 /// What the latest complete walk of a directory has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LatestWalk {
-    /// The waste of the whole cluster that the walk could not free, or the least that was seen since.
+    /// The waste of the whole cluster that the walk could not free.
     wasted_bytes: u64,
     files: u64,
+    /// Its beginning, since 1970.
+    seconds: u64,
 }
 
 impl LatestWalk {
@@ -68,24 +71,28 @@ impl LatestWalk {
             Err(error) if error.kind() == ErrorKind::NoAttribute => return Ok(None),
             value => value?,
         };
-        let parse = |(bytes, files): (&str, &str)| {
-            Some(LatestWalk { wasted_bytes: bytes.parse().ok()?, files: files.parse().ok()? })
-        };
-        Ok(String::from_utf8_lossy(&value).split_once(' ').and_then(parse))
+        let numbers: Vec<u64> = String::from_utf8_lossy(&value).split(' ').map_while(|it| it.parse().ok()).collect();
+        Ok(numbers.first_chunk().map(|&[wasted_bytes, files, seconds]| LatestWalk { wasted_bytes, files, seconds }))
     }
 
     async fn write(self, client: &Client, directory: InodeId) -> Result<()> {
-        let value = format!("{} {}", self.wasted_bytes, self.files).into_bytes();
+        let value = format!("{} {} {}", self.wasted_bytes, self.files, self.seconds).into_bytes();
         client.namespace().set_xattr(directory, XattrName::new(WALK_ATTRIBUTE)?, value, XattrMode::Either).await
     }
 
-    fn is_outdated(self, wasted_bytes: u64) -> bool {
-        wasted_bytes.saturating_sub(self.wasted_bytes) > self.files.saturating_mul(WASTE_BYTES_PER_FILE)
+    /// `present` has the files of the whole cluster, which are fewer only after many were deleted.
+    fn is_outdated(self, present: LatestWalk) -> bool {
+        let is_old = present.seconds.abs_diff(self.seconds) > HIDDEN_GROWTH_TIME.as_secs();
+        let known_bytes = if is_old && present.wasted_bytes != self.wasted_bytes { 0 } else { self.wasted_bytes };
+        let cost_bytes = self.files.min(present.files).saturating_mul(WASTE_BYTES_PER_FILE);
+        present.wasted_bytes.saturating_sub(known_bytes) > cost_bytes
     }
 }
 
 /// Walks all of a directory if that pays, and otherwise only to its unfinished work.
-async fn compact_changes(client: &Client, top: (&Attr, RemotePath), options: CompactOptions) -> Result<CompactReport> {
+async fn compact_changes(client: &Client, top: (&Attr, RemotePath), now: Timestamp) -> Result<CompactReport> {
+    let unchanged_since = Some(before(now, UNCHANGED_MIN));
+    let options = CompactOptions { is_dry_run: false, unchanged_since, pause_factor: PAUSE_FACTOR };
     let directory = top.0.ino;
     let walk = async |only| compact_directory(client, top, only, options, &Progress::default()).await;
     let meta = client.meta();
@@ -95,20 +102,20 @@ async fn compact_changes(client: &Client, top: (&Attr, RemotePath), options: Com
         answers => answers?,
     };
     let staged = staged.map(HashSet::from_iter);
-    let wasted_bytes = overview.compactable_bytes;
-    let latest = LatestWalk::read(client, directory).await?.filter(|latest| !latest.is_outdated(wasted_bytes));
-    if let (Some(latest), Some(staged)) = (latest, &staged) {
-        // During a count, the waste seems lower than it is.
-        if wasted_bytes < latest.wasted_bytes && !overview.is_counting {
-            LatestWalk { wasted_bytes, ..latest }.write(client, directory).await?;
-        }
+    let present = LatestWalk {
+        wasted_bytes: overview.compactable_bytes,
+        files: client.fs_stat().await?.inodes,
+        seconds: now.seconds.unsigned_abs(),
+    };
+    let is_current = LatestWalk::read(client, directory).await?.is_some_and(|latest| !latest.is_outdated(present));
+    if let Some(staged) = staged.as_ref().filter(|_| is_current) {
         return Ok(if staged.is_empty() { CompactReport::default() } else { walk(Some(staged)).await?.report });
     }
     let CompactOutcome { report, postponed_bytes } = walk(None).await?;
     if let Some(postponed_bytes) = postponed_bytes {
         let freed_bytes = report.stored_before_bytes.saturating_sub(report.stored_bytes);
-        let wasted_bytes = wasted_bytes.saturating_sub(freed_bytes + postponed_bytes);
-        LatestWalk { wasted_bytes, files: report.examined }.write(client, directory).await?;
+        let wasted_bytes = present.wasted_bytes.saturating_sub(freed_bytes + postponed_bytes);
+        LatestWalk { wasted_bytes, files: report.examined, ..present }.write(client, directory).await?;
     }
     Ok(report)
 }
@@ -165,6 +172,24 @@ mod tests {
     use std::time::SystemTime;
     use torchfs_core::shard::memory::MemoryStores;
     use torchfs_meta::state::StandaloneMetaStore;
+
+    #[test]
+    fn a_walk_is_due_after_growth_and_a_month_after_any_change() {
+        let latest = LatestWalk { wasted_bytes: 1_000_000, files: 1000, seconds: 0 };
+        let cases = [
+            (1_000_000, 1000, 365, false),
+            (1_100_000, 1000, 1, false),
+            (1_200_000, 1000, 1, true),
+            (1_100_000, 10, 1, true),
+            (900_000, 1000, 29, false),
+            (900_000, 1000, 31, true),
+            (100_000, 1000, 31, false),
+        ];
+        for (wasted_bytes, files, days, is_due) in cases {
+            let present = LatestWalk { wasted_bytes, files, seconds: days * 24 * 3600 };
+            assert_eq!(latest.is_outdated(present), is_due, "{present:?}");
+        }
+    }
 
     #[tokio::test]
     async fn one_client_compacts_once_a_day_and_leaves_new_files_alone() {
