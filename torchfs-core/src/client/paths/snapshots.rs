@@ -131,6 +131,9 @@ impl Client {
                 // The operation touches `parent`, so it waits for the whole write-back queue.
                 match self.meta().queue_snapshot(op.clone()).await {
                     Err(error) if error.kind() == ErrorKind::Conflict && began.elapsed() < COUNT_DEADLINE => {}
+                    Err(error) if error.kind().is_transient() && error.kind() != ErrorKind::Conflict => {
+                        return Err(hinted(error, "the build may have begun: `torchfs snapshot ls` shows it"));
+                    }
                     begun => return begun,
                 }
                 sleep(pauses.next_pause()).await;
