@@ -163,6 +163,10 @@ impl StoreSpace for PageSpace<'_> {
     }
 
     fn next_victim(&mut self) -> Option<AdmissionPriority> {
+        // Its own regions look unneeded too.
+        if self.group.is_doubted() {
+            return None;
+        }
         // Until an epoch has ended, the time of a region does not show whether the job will read it.
         let demand = self.group.demand().filter(|demand| demand.used_since() == 0);
         let is_needed = |file| demand.is_some_and(|demand| demand.priority(file, 0) > AdmissionPriority::Foreign);

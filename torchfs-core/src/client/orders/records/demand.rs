@@ -131,8 +131,11 @@ pub(super) struct EpochReach {
 
 impl EpochReach {
     pub fn begin(&mut self, epoch: u64, entries: u64) {
-        if self.epoch.replace(epoch) != Some(epoch) {
-            self.was_short = std::mem::replace(&mut self.lacking_reads, entries / SHORT_EPOCH_PART) > 0;
+        match self.epoch.replace(epoch) {
+            // A program may only look at the first batch of its first epoch.
+            None => {}
+            Some(earlier) if earlier == epoch => {}
+            Some(_) => self.was_short = std::mem::replace(&mut self.lacking_reads, entries / SHORT_EPOCH_PART) > 0,
         }
     }
 
