@@ -62,7 +62,8 @@ def archive(names: Names) -> Iterator[bytes]:
         directory = b"%04d/" % part
         added = sum(directory)
         for start in range(0, len(members), 1000):
-            yield b"".join(b"%b%b%06o\0 %b" % (directory, head, total + added, tail) for head, total in members[start : start + 1000])
+            some = members[start : start + 1000]
+            yield b"".join(b"%b%b%06o\0 %b" % (directory, head, total + added, tail) for head, total in some)
     yield bytes(1024)
 
 
@@ -247,8 +248,8 @@ class Run:
                 os.fsync(file.fileno())
             (point / "checkpoint.tmp").replace(point / "checkpoint")
 
-        status = self.cluster.status()
-        lost = next(meta for meta in status["metas"] if meta["state"] == "follower" and f"meta-{meta['addr']}" in self.node_names())
+        followers = [meta for meta in self.cluster.status()["metas"] if meta["state"] == "follower"]
+        lost = next(meta for meta in followers if f"meta-{meta['addr']}" in self.node_names())
         with repeated(read, 0.01) as reads, repeated(save, 2) as saves:
             node = self.cluster.metas.pop(self.node_names().index(f"meta-{lost['addr']}"))
             node.end()
