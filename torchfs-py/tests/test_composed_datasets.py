@@ -314,7 +314,7 @@ def test_an_interrupted_job_neither_skips_nor_repeats_a_row(seed, local):
     if len(set(all_ranks)) == 1:
         shares = [islice(plain_samples(sampler_of(seed, local, ranks, rank)), len(seen) // ranks) for rank in range(ranks)]
         assert seen == list(map(repr, chain.from_iterable(zip(*shares))))
-    if len(plain._mix.sources) == 1:
+    if plain._mix is None or len(plain._mix.sources) == 1:
         expected = Counter(repr(plain.dataset[index]) for index in range(len(plain)))
         assert all(Counter(seen[start : start + len(plain)]) == expected for start in range(0, len(seen), len(plain)))
 
