@@ -169,6 +169,8 @@ async fn everything_an_earlier_release_stored_is_there() {
     wait_until("the storage nodes have certificates", || {
         (0..4).all(|store| cluster.store_dir(store).join("credentials.pem").exists())
     });
+    // A node uses its certificate only when that file is on the disk.
+    wait_until("all storage nodes answer", || cluster.torchfs(["fsck"]).code == Some(0));
     assert_whole(&mut cluster, include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache", "unsaved (").await;
 }
 
