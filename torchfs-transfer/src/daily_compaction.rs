@@ -23,7 +23,8 @@ const WALK_ATTRIBUTE: &str = "trusted.torchfs.compacted";
 /// A walk is due when the waste has grown by this much for each file, which is about what its listing transfers.
 const WASTE_BYTES_PER_FILE: u64 = 128;
 
-/// Waste that is freed in one place hides its growth in another. So after this time, any change counts.
+/// Waste that is freed in one place hides its growth in another. So after this time, all waste counts if its amount
+/// has changed.
 const HIDDEN_GROWTH_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Time between the beginnings of two compactions.

@@ -308,7 +308,8 @@ pub fn ports() -> String {
 #[test]
 fn up_prints_no_log_and_a_command_that_works() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    let (data, images) = (directory.path().join("data"), directory.path().join("images"));
+    let data = directory.path().join("data");
+    let images = directory.path().join("images");
     std::fs::create_dir(&images).expect("creates");
     std::fs::write(images.join("a"), "content").expect("writes");
     let port = ports();

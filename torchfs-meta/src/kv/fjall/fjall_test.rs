@@ -202,7 +202,9 @@ fn a_prolonged_view_reads_its_own_time_and_keeps_no_later_memtable() {
     let space = store.with(|files| Ok(files.spaces["state"].clone())).expect("is open");
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     let key = |number: u16| number.to_be_bytes().to_vec();
-    let (mut model, mut views, mut memtables) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut model = BTreeMap::new();
+    let mut views = Vec::new();
+    let mut memtables = Vec::new();
     for round in 0..200 {
         let mut change = || (key(random.random_range(0..500)), random.random_bool(0.7).then(|| vec![round; 200]));
         let changes: Vec<_> = (0..50).map(|_| change()).collect();
