@@ -8,8 +8,7 @@
 
 mod withdrawals;
 
-use crate::ids::FileKey;
-use crate::policy::OrderName;
+use crate::policy::{DataFile, OrderName};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
@@ -160,7 +159,7 @@ pub(crate) struct PrefetchBackoff {
     /// The length of the prefetched entries that the reader has not begun.
     ahead_bytes: AtomicU64,
     /// They are taken before each group, so there are at most those of one prefetch depth.
-    skipped_files: Mutex<Vec<FileKey>>,
+    skipped_files: Mutex<Vec<DataFile>>,
 }
 
 /// What the statistics of an epoch learn from a [`PrefetchBackoff`].
@@ -277,7 +276,7 @@ impl PrefetchBackoff {
     }
 
     /// The files that were fetched and never opened, as far as their tallies [name them](ReadTally::evicted_if_skipped).
-    pub fn take_skipped_files(&self) -> Vec<FileKey> {
+    pub fn take_skipped_files(&self) -> Vec<DataFile> {
         std::mem::take(&mut self.skipped_files.lock())
     }
 
@@ -324,7 +323,7 @@ pub(crate) struct ReadTally {
     len: u64,
     pub is_whole_file: bool,
     /// Its file, if that competes for the space of the cache with those that are read.
-    pub evicted_if_skipped: Option<FileKey>,
+    pub evicted_if_skipped: Option<DataFile>,
     fetched_bytes: AtomicU64,
     read_bytes: AtomicU64,
     is_opened: AtomicBool,

@@ -8,6 +8,7 @@ mod page_search;
 mod page_table;
 mod recency;
 mod resize;
+mod skipped;
 mod transaction;
 
 pub(super) use ledger::RegionReader;
@@ -29,6 +30,7 @@ use page_table::{PageSlot, PageTable};
 use parking_lot::Mutex;
 use recency::LocalRecency;
 use rustix::fs::Advice;
+use skipped::SkippedPages;
 use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
@@ -55,6 +57,7 @@ pub(super) struct MachineCache {
     /// Each process holds a shared lock on it.
     pages: Arc<File>,
     recency: Mutex<LocalRecency>,
+    skipped: Mutex<SkippedPages>,
     used_bytes: AtomicU64,
     health: Arc<DiskHealth>,
 }
@@ -122,6 +125,7 @@ impl MachineCache {
             tables,
             pages: Arc::new(pages),
             recency: Mutex::new(LocalRecency::new(found.clock())),
+            skipped: Mutex::default(),
             used_bytes: found.used_bytes().into(),
             health,
         })
@@ -149,6 +153,19 @@ impl MachineCache {
     /// Orders have changed at the tick `now`. They have no use for what was last read before the tick `used_since`.
     pub fn note_orders(&self, now: u64, used_since: u64) {
         self.recency.lock().note_orders(now, used_since);
+    }
+
+    /// A region that has mostly such files may be evicted. It does not block.
+    pub fn note_skipped(&self, files: Vec<DataFile>) {
+        self.skipped.lock().unlocated.extend(files);
+    }
+
+    /// Finds the regions of the files that were skipped since the last call.
+    pub fn locate_skipped(&self, search: &mut PageSearch<'_>) {
+        let files = std::mem::take(&mut self.skipped.lock().unlocated);
+        for file in files {
+            search.visit_stored(file, |run| self.skipped.lock().add(run));
+        }
     }
 
     /// Begins to look for pages.

@@ -7,9 +7,9 @@ use super::entry_file::Removal;
 use super::{Cache, Index, RoomFor, RoomSearch, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
-use crate::policy::EpochProgress;
 use crate::policy::eviction::NextUse;
 use crate::policy::prefetch::AHEAD_PART;
+use crate::policy::{DataFile, EpochProgress};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -61,21 +61,23 @@ impl Cache {
 
     /// Evicts files that an order has fetched and its reader has skipped, unless they have another use. The next write frees
     /// their space on the disk.
-    pub(crate) fn evict_skipped(&self, files: &[FileKey]) {
+    pub(crate) fn evict_skipped(&self, mut files: Vec<DataFile>) {
         if files.is_empty() {
             return;
         }
         let mut index = self.shared.index();
-        let mut removed = Vec::new();
-        for &key in files {
+        files.retain(|&DataFile { key, .. }| {
             let is_planned = index.residency.next_use(key) != NextUse::Unknown || index.warmings.is_selected(key);
-            if !is_planned && !index.residency.is_unevictable(key) {
-                removed.extend(index.residency.remove(key));
-            }
+            !is_planned && !index.residency.is_unevictable(key)
+        });
+        let mut removed = Vec::new();
+        for file in &files {
+            removed.extend(index.residency.remove(file.key));
         }
         let evicted = index.evicted(removed);
         drop(index);
         self.shared.remove_later(evicted);
+        self.shared.store.note_skipped(files);
     }
 
     /// Closes the content files. Returns whether any was open. Called when the process is out of descriptors.

@@ -51,6 +51,9 @@ pub(super) trait ContentStore: Debug + Send + Sync {
 
     /// Orders have changed at the tick `now`. They have no use for what was last read before the tick `used_since`.
     fn note_orders(&self, _now: u64, _used_since: u64) {}
+
+    /// The entries of these files have left the index, because their reader has skipped them. It does not block.
+    fn note_skipped(&self, _files: Vec<DataFile>) {}
 }
 
 /// The space of a store while one group has locked it.

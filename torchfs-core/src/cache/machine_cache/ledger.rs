@@ -208,6 +208,11 @@ impl Ledger {
         self.oldest(|region, ordered| region.used < self.clock && is_unneeded(region, ordered))
     }
 
+    /// Whether so many bytes are most of the region of a place, which was not evicted since.
+    pub fn is_most_of_region(&self, place: PagePlace, bytes: u64) -> bool {
+        self.has(place) && bytes > self.regions[usize::from(place.region)].filled_bytes / 2
+    }
+
     /// Evicts a region, and gives it the next pages.
     pub fn refill(&mut self, number: u8) {
         let region = &mut self.regions[usize::from(number)];

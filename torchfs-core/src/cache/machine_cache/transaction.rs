@@ -83,6 +83,13 @@ impl<'a> PageTransaction<'a> {
         self.ledger.unneeded_region(self.idle_before, is_needed)
     }
 
+    /// A region of which the readers of this process have skipped more than half.
+    pub fn skipped_region(&self) -> Option<u8> {
+        let skipped = self.cache.skipped.lock();
+        let found = skipped.regions().find(|&(start, bytes)| self.ledger.is_most_of_region(start, bytes));
+        found.map(|(start, _)| start.region)
+    }
+
     /// The next pages take its space.
     pub fn evict(&mut self, region: u8) {
         self.ledger.refill(region);

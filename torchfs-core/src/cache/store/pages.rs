@@ -71,6 +71,7 @@ impl ContentStore for PageStore {
         let mut found = FoundPieces::default();
         let mut with_abandoned_claims = FxHashSet::default();
         let mut search = machine.search(DiskWait::Blocking);
+        machine.locate_skipped(&mut search);
         for piece in &pieces {
             let file = group.file(piece);
             for run in search.find(file, &piece.range).chunk_by(PageLookup::is_continued_by) {
@@ -142,6 +143,10 @@ impl ContentStore for PageStore {
     fn note_orders(&self, now: u64, used_since: u64) {
         self.0.note_orders(now, used_since);
     }
+
+    fn note_skipped(&self, files: Vec<DataFile>) {
+        self.0.note_skipped(files);
+    }
 }
 
 impl StoreSpace for PageSpace<'_> {
@@ -163,14 +168,15 @@ impl StoreSpace for PageSpace<'_> {
     }
 
     fn next_victim(&mut self) -> Option<AdmissionPriority> {
-        // Its own regions look unneeded too.
-        if self.group.is_doubted() {
-            return None;
-        }
+        let transaction = self.transaction.as_ref()?;
         // Until an epoch has ended, the time of a region does not show whether the job will read it.
         let demand = self.group.demand().filter(|demand| demand.used_since() == 0);
         let is_needed = |file| demand.is_some_and(|demand| demand.priority(file, 0) > AdmissionPriority::Foreign);
-        self.victim = self.transaction.as_ref()?.unneeded_region(is_needed);
+        self.victim = transaction.skipped_region();
+        // The regions of a doubted order look unneeded too.
+        if self.victim.is_none() && !self.group.is_doubted() {
+            self.victim = transaction.unneeded_region(is_needed);
+        }
         self.victim.map(|_| AdmissionPriority::Foreign)
     }
 

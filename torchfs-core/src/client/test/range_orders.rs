@@ -262,25 +262,41 @@ async fn an_order_that_names_too_much_soon_costs_little_more_than_its_reads() {
     }
 }
 
-#[tokio::test]
-async fn a_reader_whose_files_are_cached_pays_for_no_probes() {
+/// The files that each epoch fetches, if 100 samples name four files each and read the last.
+async fn fetched_with_skipped_files(cached_files: u64, is_shared: bool, epochs: u64) -> Vec<u64> {
     const LEN: u32 = 100_000;
-    let rig = RangeRig::new(&[LEN; 400], 160 * u64::from(LEN)).await;
+    let configure = |cache: CacheBuilder| if is_shared { cache.shared() } else { cache };
+    let rig =
+        RangeRig::with_cache(&[LEN; 400], |cache| configure(cache).max_bytes(cached_files * u64::from(LEN))).await;
     let mut samples: Vec<u32> = (0..100).collect();
     let mut fetched = Vec::new();
-    for epoch in 0..4 {
+    for epoch in 0..epochs {
         let before = rig.client.cache_stats().unwrap().storage_bytes;
         samples.shuffle(&mut StdRng::seed_from_u64(epoch));
         let files = samples.iter().flat_map(|sample| 4 * sample..4 * sample + 4);
         let named: Vec<_> = files.map(|file| RecordRange::new(file, 0, LEN)).collect();
         rig.announce(epoch, &named).await;
-        for &file in named.iter().step_by(4) {
+        for &file in named.iter().skip(3).step_by(4) {
             rig.read(file, RangeAccess::Batch).await;
             rig.client.inner.cache.as_ref().unwrap().settle().await;
         }
         fetched.push((rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN));
     }
-    assert!(fetched[3] == 0, "{fetched:?} files");
+    fetched
+}
+
+#[tokio::test]
+async fn a_reader_whose_files_are_cached_pays_for_no_probes() {
+    let fetched = fetched_with_skipped_files(160, false, 8).await;
+    assert_eq!(fetched[3..], [0; 5], "{fetched:?} files");
+}
+
+#[tokio::test]
+async fn skipped_files_leave_the_cache_to_those_that_are_read() {
+    for is_shared in [false, true] {
+        let fetched = fetched_with_skipped_files(110, is_shared, 3).await;
+        assert!(fetched[2] <= 15, "shared: {is_shared}, {fetched:?} files");
+    }
 }
 
 #[tokio::test]
