@@ -123,13 +123,15 @@ def start_cluster(stack: ExitStack, work: Path, mountpoint: Path) -> None:
 
 
 def read_epochs(mountpoint: Path, name: str, epochs: int, files: int) -> None:
-    """Announces shuffled epochs, and reads them like a training."""
+    """Announces shuffled epochs, and reads them like a training whose dataset does not fit into the page cache."""
     paths = [f"datasets/images/{number:05}" for number in range(files)]
     for epoch in range(epochs):
         random.Random(epoch).shuffle(paths)
         (mountpoint / ".torchfs/schedule").write_text("\n".join([json.dumps({"epoch": epoch, "name": name}), *paths]))
         for path in paths:
-            (mountpoint / path).read_bytes()
+            with (mountpoint / path).open("rb") as file:
+                file.read()
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             time.sleep(0.001)
 
 
@@ -197,7 +199,7 @@ def main() -> None:
         assert "needs its key" in browse(work, url.split("?")[0], "--dump-dom")
         if args.screenshot:
             colours = f"--blink-settings=preferredColorScheme={0 if args.dark else 1}"
-            window = ["--window-size=1200,1400", "--hide-scrollbars"]
+            window = ["--window-size=1200,1860", "--hide-scrollbars"]
             browse(work, url, f"--screenshot={args.screenshot.resolve()}", colours, *window)
         check_hostile_names(stack, work, mountpoint, url)
     print("ok")
