@@ -303,8 +303,8 @@ impl Cache {
                 epochs.note_backoff((name, epoch), prefetched.take_report(name));
             }
             drop(epochs);
-            let paused_lengths = prefetched.paused_lengths(name);
-            let is_doubt_changed = residency.set_doubted_lengths(order, paused_lengths);
+            let doubted_lengths = prefetched.doubted_lengths(name);
+            let is_doubt_changed = residency.set_doubted_lengths(order, doubted_lengths);
             let changed = residency.opened_in((order, file));
             let changed = if is_doubt_changed { AffectedFiles::All } else { changed };
             index.settle_opened(earlier);

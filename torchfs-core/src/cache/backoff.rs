@@ -204,8 +204,11 @@ impl PrefetchBackoff {
         self.paused.load(Relaxed) != 0 || self.is_limited.load(Relaxed)
     }
 
-    /// The lengths of the paused accounts.
-    pub fn paused_lengths(&self) -> Vec<Range<u64>> {
+    /// The lengths of the paused accounts, or all if the depth is limited.
+    pub fn doubted_lengths(&self) -> Vec<Range<u64>> {
+        if self.is_limited.load(Relaxed) {
+            return std::iter::once(0..u64::MAX).collect();
+        }
         let paused = self.paused.load(Relaxed);
         let accounts = (0..u32::BITS - paused.leading_zeros()).filter(|account| paused & (1 << account) != 0);
         accounts.map(|account| 4_u64.pow(account)..4_u64.saturating_pow(account + 1)).collect()

@@ -77,8 +77,8 @@ impl PrefetchedFiles {
         EarlierOpens { previous, turn_ago: if is_full { order.opened.pop_front() } else { None } }
     }
 
-    pub fn paused_lengths(&self, name: Option<&OrderName>) -> Vec<Range<u64>> {
-        self.backoff(name).map(|backoff| backoff.paused_lengths()).unwrap_or_default()
+    pub fn doubted_lengths(&self, name: Option<&OrderName>) -> Vec<Range<u64>> {
+        self.backoff(name).map(|backoff| backoff.doubted_lengths()).unwrap_or_default()
     }
 
     pub fn take_report(&self, name: Option<&OrderName>) -> BackoffReport {
