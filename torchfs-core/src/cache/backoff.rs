@@ -214,6 +214,12 @@ impl PrefetchBackoff {
         accounts.map(|account| 4_u64.pow(account)..4_u64.saturating_pow(account + 1)).collect()
     }
 
+    /// A further epoch is announced at the tick `now`. Returns a tick before the epoch that its reader has read last, also
+    /// under an earlier name.
+    pub fn note_epoch(&self, now: u64) -> u64 {
+        self.withdrawals.lock().note_epoch(now)
+    }
+
     /// The reader has come to an entry of this length, prefetched or not.
     pub fn note_reached(&self, len: u64) {
         self.withdrawals.lock().note_reached(len);

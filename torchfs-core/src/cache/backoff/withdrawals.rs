@@ -60,9 +60,18 @@ pub(super) struct WithdrawalDebt {
     earlier_bytes: u64,
     /// The part of the client's traffic that has been matched with reached bytes, or that came before the last withdrawal.
     matched_bytes: u64,
+    /// The ticks at which its last three epochs were announced, the oldest first. One may be announced ahead.
+    epoch_ticks: Option<[u64; 3]>,
 }
 
 impl WithdrawalDebt {
+    /// Notes a further epoch at the tick `now`. Returns a tick before the epoch that was read last.
+    pub fn note_epoch(&mut self, now: u64) -> u64 {
+        let [_, oldest, previous] = self.epoch_ticks.unwrap_or([now; 3]);
+        self.epoch_ticks = Some([oldest, previous, now]);
+        oldest
+    }
+
     pub fn note_reached(&mut self, bytes: u64) {
         self.reached_bytes = self.reached_bytes.saturating_add(bytes);
     }

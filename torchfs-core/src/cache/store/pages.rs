@@ -171,7 +171,10 @@ impl StoreSpace for PageSpace<'_> {
         let transaction = self.transaction.as_ref()?;
         // Until an epoch has ended, the time of a region does not show whether the job will read it.
         let demand = self.group.demand().filter(|demand| demand.used_since() == 0);
-        let is_needed = |file| demand.is_some_and(|demand| demand.priority(file, 0) > AdmissionPriority::Foreign);
+        let is_needed = |file| {
+            demand.is_some_and(|demand| demand.priority(file, 0) > AdmissionPriority::Foreign)
+                || matches!(self.claims.shared.index().residency.next_use(file), NextUse::At(_))
+        };
         self.victim = transaction.skipped_region();
         // The regions of a doubted order look unneeded too.
         if self.victim.is_none() && !self.group.is_doubted() {

@@ -454,7 +454,7 @@ impl FollowedOrder {
         first.for_each(|file| self.trial.expect(file.bytes));
         self.backoff.withdrawing(|| self.planner.announce(part))?;
         self.is_finished = false;
-        self.fits = self.footprint.add(epoch, bytes, now).max(dataset_bytes) <= room;
+        self.fits = self.footprint.add(epoch, bytes, now, &self.backoff).max(dataset_bytes) <= room;
         for table in self.tables() {
             self.footprint.apply_to(table, self.fits);
             table.set_doubted(self.is_doubted);

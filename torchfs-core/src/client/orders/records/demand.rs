@@ -1,6 +1,6 @@
 //! [`OrderDemand`]: which files the orders of a client still need. It decides what the disk cache keeps.
 
-use crate::cache::{AdmissionPriority, DatasetDemand};
+use crate::cache::{AdmissionPriority, DatasetDemand, PrefetchBackoff};
 use crate::client::orders::file_table::FileTable;
 use crate::ids::FileKey;
 use std::sync::Arc;
@@ -27,6 +27,8 @@ pub(super) struct OrderTable {
     finished: AtomicU64,
     /// If its order goes unread, naming a file earns that no place in the cache.
     is_doubted: AtomicBool,
+    /// If it is doubted, it replaces no file that was used after this tick. Another reader may use that in each epoch.
+    spares_after: AtomicU64,
 }
 
 impl OrderTable {
@@ -41,6 +43,7 @@ impl OrderTable {
             previous_began: 0.into(),
             finished: u64::MAX.into(),
             is_doubted: false.into(),
+            spares_after: u64::MAX.into(),
         }
     }
 
@@ -86,14 +89,17 @@ pub(super) struct Footprint {
     bytes: u64,
     /// The tick at which the first pass of that epoch has ended.
     finished: Option<u64>,
+    /// A tick before the epoch that its reader has read last, also under an earlier name.
+    last_read: u64,
 }
 
 impl Footprint {
     /// Notes a part at the tick `now`. Returns the bytes of its epoch so far.
-    pub fn add(&mut self, epoch: u64, bytes: u64, now: u64) -> u64 {
+    pub fn add(&mut self, epoch: u64, bytes: u64, now: u64, backoff: &PrefetchBackoff) -> u64 {
         if self.epoch != Some(epoch) {
             let previous = self.epoch.is_some_and(|latest| latest < epoch).then_some(self.began);
-            *self = Footprint { epoch: Some(epoch), began: now, previous, bytes: 0, finished: None };
+            let last_read = backoff.note_epoch(now);
+            *self = Footprint { epoch: Some(epoch), began: now, previous, bytes: 0, finished: None, last_read };
         }
         self.bytes = self.bytes.saturating_add(bytes);
         self.bytes
@@ -116,6 +122,7 @@ impl Footprint {
         table.reading_since.store(reading_since, Relaxed);
         table.used_since.store(if fits || self.previous.is_some() { reading_since } else { 0 }, Relaxed);
         table.previous_began.store(self.previous.unwrap_or(0), Relaxed);
+        table.spares_after.store(self.last_read, Relaxed);
         self.apply_finish(table);
     }
 }
@@ -199,6 +206,9 @@ impl DatasetDemand for OrderDemand {
             for table in same {
                 if number.is_some_and(|number| table.wants(number)) {
                     return AdmissionPriority::Needed;
+                }
+                if table.is_doubted.load(Relaxed) && used > table.spares_after.load(Relaxed) {
+                    guessed = guessed.max(AdmissionPriority::Doubted);
                 }
                 if used < table.used_since.load(Relaxed) {
                     continue;
