@@ -13,8 +13,11 @@ const CREDIT_BYTES: u64 = 16 * MIB;
 /// A read-only mount gets no closes, so it judges a file after so many further ones.
 const UNJUDGED_FILES: u64 = 8;
 
-/// With two of six nodes down, a third of the reads needs four shards.
-const DEGRADED_FACTOR: u64 = 2;
+/// With two of six nodes down, up to half of the reads of a stripe need five ranges.
+const DEGRADED_FACTOR: u64 = 3;
+
+/// A second order has a credit of its own, and the first may hold the cache until its second epoch has ended early.
+const SECOND_ORDER_PASSES: u64 = 2;
 
 /// The Merkle proof of a range.
 const PROOF_BYTES: u64 = 2 * KIB;
@@ -42,8 +45,9 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
     let starts = if case.has(Event::Restart) { 2 } else { 1 };
     let degraded = if case.has(Event::NodesDown) { DEGRADED_FACTOR } else { 1 };
     let fetched_once = if case.cache_percent >= 100 { case.dataset_bytes() } else { 0 };
+    let second_bytes = case.second.as_ref().map_or(0, |split| split.requested_bytes(case.way, 0));
     let limit = plain.sent_bytes() * 13 / 10
-        + degraded * (starts * allowance_bytes(case) + fetched_once)
+        + degraded * (starts * allowance_bytes(case) + fetched_once + SECOND_ORDER_PASSES * second_bytes)
         + recording_bytes(case, plain);
     at_most("rule (a): the announced job has received", announced.sent_bytes(), limit)
 }

@@ -204,6 +204,11 @@ impl PrefetchBackoff {
         self.paused.load(Relaxed) != 0 || self.is_limited.load(Relaxed)
     }
 
+    /// Whether more has gone unread than its reads have paid for.
+    pub fn has_borrowed(&self) -> bool {
+        self.accounts.lock().shared_credit_bytes < FIRST_CREDIT_BYTES
+    }
+
     /// The lengths of the paused accounts, or all if the depth is limited.
     pub fn doubted_lengths(&self) -> Vec<Range<u64>> {
         if self.is_limited.load(Relaxed) {

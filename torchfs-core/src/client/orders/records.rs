@@ -481,7 +481,9 @@ impl FollowedOrder {
         }
         self.backoff.note_reached(key.len.into());
         self.reach.note_read();
-        let is_declined = self.is_doubted && record.is_none();
+        // Skipped files can fill the memory long before the back-off begins, so that the reader overtakes the fetches.
+        let is_file = || self.planner.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_none());
+        let is_declined = record.is_none() && (self.is_doubted || (is_file() && self.backoff.has_borrowed()));
         Some(TakenEntry { name: name.clone(), epoch, key, record, backoff: self.backoff.take_report(), is_declined })
     }
 }
