@@ -159,7 +159,14 @@ pub(crate) struct PrefetchBackoff {
     /// The length of the prefetched entries that the reader has not begun.
     ahead_bytes: AtomicU64,
     /// They are taken before each group, so there are at most those of one prefetch depth.
-    skipped_files: Mutex<Vec<DataFile>>,
+    skipped: Mutex<Vec<SkippedRange>>,
+}
+
+/// Bytes that an order has fetched, and that its reader has passed over.
+#[derive(Debug)]
+pub(crate) struct SkippedRange {
+    pub file: DataFile,
+    pub range: Range<u64>,
 }
 
 /// What the statistics of an epoch learn from a [`PrefetchBackoff`].
@@ -186,7 +193,7 @@ impl PrefetchBackoff {
             is_limited: false.into(),
             ledger,
             ahead_bytes: 0.into(),
-            skipped_files: Mutex::default(),
+            skipped: Mutex::default(),
         })
     }
 
@@ -289,9 +296,9 @@ impl PrefetchBackoff {
         result
     }
 
-    /// The files that were fetched and never opened, as far as their tallies [name them](ReadTally::evicted_if_skipped).
-    pub fn take_skipped_files(&self) -> Vec<DataFile> {
-        std::mem::take(&mut self.skipped_files.lock())
+    /// The entries that were fetched and never opened, as far as their tallies [name them](ReadTally::evicted_if_skipped).
+    pub fn take_skipped(&self) -> Vec<SkippedRange> {
+        std::mem::take(&mut self.skipped.lock())
     }
 
     pub fn take_report(&self) -> BackoffReport {
@@ -336,8 +343,8 @@ pub(crate) struct ReadTally {
     is_probe: bool,
     len: u64,
     pub is_whole_file: bool,
-    /// Its file, if that competes for the space of the cache with those that are read.
-    pub evicted_if_skipped: Option<DataFile>,
+    /// Its file and offset, if it competes for the space of the cache with those that are read.
+    pub evicted_if_skipped: Option<(DataFile, u64)>,
     fetched_bytes: AtomicU64,
     read_bytes: AtomicU64,
     is_opened: AtomicBool,
@@ -413,8 +420,8 @@ impl ReadTally {
             backoff.withdrawn_bytes.fetch_add(fetched - used, Relaxed);
             return;
         }
-        if let Some(file) = self.evicted_if_skipped.filter(|_| used == 0 && !self.is_opened.load(Relaxed)) {
-            backoff.skipped_files.lock().push(file);
+        if let Some((file, offset)) = self.evicted_if_skipped.filter(|_| used == 0 && !self.is_opened.load(Relaxed)) {
+            backoff.skipped.lock().push(SkippedRange { file, range: offset..offset + self.len });
         }
         if self.is_probe {
             backoff.ledger.probes.refund(used);

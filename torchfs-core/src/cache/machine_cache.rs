@@ -15,6 +15,7 @@ pub(super) use ledger::RegionReader;
 pub(super) use page_table::{CLAIM_DEADLINE, PageLookup, PagePresence};
 pub(super) use transaction::{PageClaim, PageRefusal, PageTransaction};
 
+use super::backoff::SkippedRange;
 use super::chunks::{PAGE_BYTES, widen};
 use super::disk::{self, Disk};
 use super::disk_health::DiskHealth;
@@ -155,16 +156,17 @@ impl MachineCache {
         self.recency.lock().note_orders(now, used_since);
     }
 
-    /// A region that has mostly such files may be evicted. It does not block.
-    pub fn note_skipped(&self, files: Vec<DataFile>) {
-        self.skipped.lock().unlocated.extend(files);
+    /// A region that has mostly such bytes may be evicted. It does not block.
+    pub fn note_skipped(&self, skipped: Vec<SkippedRange>) {
+        self.skipped.lock().unlocated.extend(skipped);
     }
 
-    /// Finds the regions of the files that were skipped since the last call.
+    /// Finds the regions of what was skipped since the last call.
     pub fn locate_skipped(&self, search: &mut PageSearch<'_>) {
-        let files = std::mem::take(&mut self.skipped.lock().unlocated);
-        for file in files {
-            search.visit_stored(file, |run| self.skipped.lock().add(run));
+        let unlocated = std::mem::take(&mut self.skipped.lock().unlocated);
+        for SkippedRange { file, range } in unlocated {
+            let pages = search.find(file, &range);
+            self.skipped.lock().add(pages, &range);
         }
     }
 

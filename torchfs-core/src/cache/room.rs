@@ -1,15 +1,16 @@
 //! Frees space in the cache and on its disk: evicts closed files in the order of the eviction policy, and the least
 //! recently used parts of open files.
 
+use super::backoff::SkippedRange;
 use super::disk::DiskReservation;
 use super::entry::{CacheEntry, EntryHold};
 use super::entry_file::Removal;
 use super::{Cache, Index, RoomFor, RoomSearch, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::policy::EpochProgress;
 use crate::policy::eviction::NextUse;
 use crate::policy::prefetch::AHEAD_PART;
-use crate::policy::{DataFile, EpochProgress};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -59,25 +60,26 @@ impl Cache {
         freed > 0
     }
 
-    /// Evicts files that an order has fetched and its reader has skipped, unless they have another use. The next write frees
-    /// their space on the disk.
-    pub(crate) fn evict_skipped(&self, mut files: Vec<DataFile>) {
-        if files.is_empty() {
+    /// Evicts whole files that were skipped, unless they have another use. The next write frees their space on the disk.
+    /// The store learns of ranges too.
+    pub(crate) fn evict_skipped(&self, mut skipped: Vec<SkippedRange>) {
+        if skipped.is_empty() {
             return;
         }
         let mut index = self.shared.index();
-        files.retain(|&DataFile { key, .. }| {
-            let is_planned = index.residency.next_use(key) != NextUse::Unknown || index.warmings.is_selected(key);
-            !is_planned && !index.residency.is_unevictable(key)
+        skipped.retain(|SkippedRange { file, .. }| {
+            index.residency.next_use(file.key) == NextUse::Unknown && !index.warmings.is_selected(file.key)
         });
         let mut removed = Vec::new();
-        for file in &files {
-            removed.extend(index.residency.remove(file.key));
+        for SkippedRange { file, range } in &skipped {
+            if *range == (0..file.bytes) && !index.residency.is_unevictable(file.key) {
+                removed.extend(index.residency.remove(file.key));
+            }
         }
         let evicted = index.evicted(removed);
         drop(index);
         self.shared.remove_later(evicted);
-        self.shared.store.note_skipped(files);
+        self.shared.store.note_skipped(skipped);
     }
 
     /// Closes the content files. Returns whether any was open. Called when the process is out of descriptors.

@@ -15,6 +15,7 @@ pub(super) use stored_pieces::StoredPieces;
 use super::inflight::SharedFetch;
 use super::machine_cache::DiskWait;
 use super::{RoomFor, Shared};
+use crate::cache::backoff::SkippedRange;
 use crate::ids::FileKey;
 use crate::policy::DataFile;
 use bytes::Bytes;
@@ -52,8 +53,8 @@ pub(super) trait ContentStore: Debug + Send + Sync {
     /// Orders have changed at the tick `now`. They have no use for what was last read before the tick `used_since`.
     fn note_orders(&self, _now: u64, _used_since: u64) {}
 
-    /// The entries of these files have left the index, because their reader has skipped them. It does not block.
-    fn note_skipped(&self, _files: Vec<DataFile>) {}
+    /// These bytes may leave before all others. It does not block.
+    fn note_skipped(&self, _skipped: Vec<SkippedRange>) {}
 }
 
 /// The space of a store while one group has locked it.

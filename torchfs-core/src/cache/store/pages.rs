@@ -6,6 +6,7 @@ use super::{
     AdmissionPriority, AwaitedPiece, ContentStore, FoundPieces, GroupPurpose, SpaceGrant, StoreSpace, StoreWrite,
     WantedGroup, WantedPiece,
 };
+use crate::cache::backoff::SkippedRange;
 use crate::cache::entry::EntryHold;
 use crate::cache::entry_file::Removal;
 use crate::cache::machine_cache::{
@@ -144,8 +145,8 @@ impl ContentStore for PageStore {
         self.0.note_orders(now, used_since);
     }
 
-    fn note_skipped(&self, files: Vec<DataFile>) {
-        self.0.note_skipped(files);
+    fn note_skipped(&self, skipped: Vec<SkippedRange>) {
+        self.0.note_skipped(skipped);
     }
 }
 

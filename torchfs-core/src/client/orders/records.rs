@@ -374,7 +374,7 @@ impl RecordOrders {
         match &self.fetcher.cache {
             Some(cache) => {
                 self.ledger.note_fetched(cache.fetched_bytes());
-                cache.evict_skipped(order.backoff.take_skipped_files());
+                cache.evict_skipped(order.backoff.take_skipped());
             }
             None => self.ledger.probes.note_traffic(self.fetcher.reader.used_bytes()),
         }
@@ -408,8 +408,8 @@ impl RecordOrders {
                 None => continue,
             }
             let mut tally = order.backoff.tally(len, range.end - range.start, ranged_file.is_none());
-            if tally.is_whole_file && !order.fits && self.fetcher.cache.is_some() {
-                tally.evicted_if_skipped = Some(table.files.file(number));
+            if !order.fits && self.fetcher.cache.is_some() {
+                tally.evicted_if_skipped = Some((table.files.file(number), range.start));
             }
             places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
