@@ -92,8 +92,22 @@ impl RangeRig {
         paths
     }
 
+    /// Waits until the orders have fetched what they may.
+    async fn wait_for_fetches(&self) {
+        let cache = self.client.inner.cache.as_ref().unwrap();
+        let mut idle_rounds = 0;
+        while idle_rounds < 5 {
+            let before = cache.stats().storage_bytes;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            cache.settle().await;
+            let is_idle = self.client.request_stats().in_flight == 0 && cache.stats().storage_bytes == before;
+            idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
+        }
+    }
+
     /// As [`RangeRig::fetched_in`], for a second order.
     async fn fetched_in_validation(&self, epoch: u64, paths: &[String]) -> u64 {
+        self.wait_for_fetches().await;
         let cache = self.client.inner.cache.as_ref().unwrap();
         let before = cache.stats().storage_bytes;
         let name = OrderName::new("validation").unwrap();
@@ -332,6 +346,50 @@ async fn an_order_whose_epoch_went_unread_leaves_the_cache_to_another() {
         rig.fetched_in_validation(epoch, &validation).await;
     }
     assert_eq!(rig.fetched_in_validation(3, &validation).await, 0);
+}
+
+#[tokio::test]
+async fn new_loaders_whose_epochs_end_early_spare_what_was_read_between_them() {
+    const LEN: u32 = 50_000;
+    let rig = RangeRig::new(&[LEN; 300], 24 * u64::from(LEN)).await;
+    let validation = rig.write_validation(16, LEN).await;
+    let mut files: Vec<u32> = (0..300).collect();
+    let mut fetched = Vec::new();
+    for epoch in 0..7 {
+        files.shuffle(&mut StdRng::seed_from_u64(epoch));
+        let loader = OrderName::new(&format!("training #{epoch} (pid 1)")).unwrap();
+        let paths: Vec<String> = files.iter().copied().map(path_of).collect();
+        rig.client.announce(EpochOrder::paths(epoch, paths).with_name(loader.clone())).await.unwrap();
+        rig.client.begin_epoch(&loader, epoch);
+        for &file in &files[..16] {
+            rig.read(RecordRange::new(file, 0, LEN), RangeAccess::Batch).await;
+        }
+        fetched.push(rig.fetched_in_validation(epoch, &validation).await / u64::from(LEN));
+        rig.client.forget_named(&loader);
+        rig.client.forget_named(&OrderName::new("validation").unwrap());
+    }
+    assert!(fetched[6] <= 4, "{fetched:?} files");
+}
+
+#[tokio::test]
+async fn a_timeline_whose_epochs_end_early_leaves_the_cache_to_another() {
+    const LEN: u32 = 2_000_000;
+    let rig = RangeRig::new(&[LEN; 40], 10 * u64::from(LEN)).await;
+    let validation = rig.write_validation(40, LEN / 10).await;
+    let mut files: Vec<u32> = (0..40).collect();
+    let mut fetched = Vec::new();
+    for epoch in 0..8 {
+        files.shuffle(&mut StdRng::seed_from_u64(epoch));
+        let paths: Vec<String> = files.iter().copied().map(path_of).collect();
+        rig.client.announce(EpochOrder::paths(epoch, paths).with_name(name())).await.unwrap();
+        rig.client.begin_epoch(&name(), epoch);
+        for &file in &files[..2] {
+            rig.read(RecordRange::new(file, 0, LEN), RangeAccess::OpenFile).await;
+            rig.client.inner.cache.as_ref().unwrap().settle().await;
+        }
+        fetched.push(rig.fetched_in_validation(epoch, &validation).await / u64::from(LEN / 10));
+    }
+    assert!(fetched[7] <= 10, "{fetched:?} files");
 }
 
 #[tokio::test]
