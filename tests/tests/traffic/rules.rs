@@ -16,7 +16,8 @@ const UNJUDGED_FILES: u64 = 8;
 /// With two of six nodes down, up to half of the reads of a stripe need five ranges.
 const DEGRADED_FACTOR: u64 = 3;
 
-/// A second order has a credit of its own, and the first may hold the cache until its second epoch has ended early.
+/// Unread bytes may keep a second order out of the cache until the back-off begins. If the page cache has its files, it uses
+/// up a credit of its own.
 const SECOND_ORDER_PASSES: u64 = 2;
 
 /// The Merkle proof of a range.
@@ -45,7 +46,8 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
     let starts = if case.has(Event::Restart) { 2 } else { 1 };
     let degraded = if case.has(Event::NodesDown) { DEGRADED_FACTOR } else { 1 };
     let fetched_once = if case.cache_percent >= 100 { case.dataset_bytes() } else { 0 };
-    let second_bytes = case.second.as_ref().map_or(0, |split| split.requested_bytes(case.way, 0));
+    let has_waste = !case.training.kind.reads_all_it_names() || case.has(Event::AmpleMemory);
+    let second_bytes = case.second.as_ref().filter(|_| has_waste).map_or(0, |split| split.requested_bytes(case.way, 0));
     let limit = plain.sent_bytes() * 13 / 10
         + degraded * (starts * allowance_bytes(case) + fetched_once + SECOND_ORDER_PASSES * second_bytes)
         + recording_bytes(case, plain);

@@ -298,8 +298,9 @@ impl Cache {
             let mut epochs = epochs.lock();
             epochs.opened((name, epoch), file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
             let mut earlier = EarlierOpens::default();
-            if epoch.is_some() {
-                earlier = prefetched.note_opened(name, file, timeline.announced_loader_entries());
+            if let Some(number) = epoch {
+                let entries = of(number).map_or(0, |epoch| epoch.entries);
+                earlier = prefetched.note_opened(name, file, (number, entries), timeline.announced_loader_entries());
                 epochs.note_backoff((name, epoch), prefetched.take_report(name));
             }
             drop(epochs);

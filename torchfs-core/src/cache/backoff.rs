@@ -6,7 +6,10 @@
 //!
 //! Entries that are withdrawn say nothing about the reader. They limit the prefetch depth instead: see [`withdrawals`].
 
+mod reach;
 mod withdrawals;
+
+pub(crate) use reach::EpochReach;
 
 use crate::policy::{DataFile, OrderName};
 use parking_lot::Mutex;
@@ -211,14 +214,15 @@ impl PrefetchBackoff {
         self.paused.load(Relaxed) != 0 || self.is_limited.load(Relaxed)
     }
 
-    /// Whether more has gone unread than its reads have paid for.
-    pub fn has_borrowed(&self) -> bool {
-        self.accounts.lock().shared_credit_bytes < FIRST_CREDIT_BYTES
+    /// Whether more has gone unread than the reads have paid for, and entries of this length have earned no credit since.
+    pub fn lives_on_credit(&self, len: u64) -> bool {
+        let accounts = self.accounts.lock();
+        accounts.shared_credit_bytes < FIRST_CREDIT_BYTES && accounts.each[account_of(len)].credit_bytes < DEBT_BYTES
     }
 
-    /// The lengths of the paused accounts, or all if the depth is limited.
+    /// The lengths of the paused accounts, or all if the depth is limited and the epochs end early.
     pub fn doubted_lengths(&self) -> Vec<Range<u64>> {
-        if self.is_limited.load(Relaxed) {
+        if self.is_limited.load(Relaxed) && self.withdrawals.lock().timeline_reach.is_short() {
             return std::iter::once(0..u64::MAX).collect();
         }
         let paused = self.paused.load(Relaxed);
@@ -238,8 +242,11 @@ impl PrefetchBackoff {
     }
 
     /// The same for a file that waits in the cache. Only those that are not cached need a prefetch depth.
-    pub fn note_reached_file(&self, len: u64) {
-        self.withdrawals.lock().note_reached_within(len, self.useful_traffic_bytes());
+    pub fn note_reached_file(&self, len: u64, (epoch, entries): (u64, u64)) {
+        let mut debt = self.withdrawals.lock();
+        debt.note_reached_within(len, self.useful_traffic_bytes());
+        debt.timeline_reach.begin(epoch, entries);
+        debt.timeline_reach.note_read();
     }
 
     /// The waste of one order must not pay the debt of another.

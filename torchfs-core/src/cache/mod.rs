@@ -93,7 +93,7 @@ mod writers;
 #[doc(hidden)]
 pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
-pub(crate) use backoff::{BackoffLedger, BackoffReport, FileTrial, PrefetchBackoff, ReadTally};
+pub(crate) use backoff::{BackoffLedger, BackoffReport, EpochReach, FileTrial, PrefetchBackoff, ReadTally};
 pub(crate) use builder::CACHE_BYTES_DEFAULT;
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;

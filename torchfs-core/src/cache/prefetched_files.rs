@@ -65,12 +65,18 @@ impl PrefetchedFiles {
         self.backoff(name).is_some_and(|backoff| backoff.declines(len) || backoff.exceeds_depth(len, depth_bytes))
     }
 
-    /// The reader of a name has opened an announced file.
-    pub fn note_opened(&mut self, name: Option<&OrderName>, file: DataFile, turn_files: u64) -> EarlierOpens {
+    /// The reader of a name has opened an announced file. `epoch` has the number and the entries of its epoch.
+    pub fn note_opened(
+        &mut self,
+        name: Option<&OrderName>,
+        file: DataFile,
+        epoch: (u64, u64),
+        turn_files: u64,
+    ) -> EarlierOpens {
         let Some(order) = self.orders.iter_mut().find(|order| order.name.as_ref() == name) else {
             return EarlierOpens::default();
         };
-        order.backoff.note_reached_file(file.bytes);
+        order.backoff.note_reached_file(file.bytes, epoch);
         let previous = order.opened.back().copied();
         order.opened.push_back(file);
         let is_full = order.opened.len() as u64 > turn_files.max(LATER_OPENS_MIN);

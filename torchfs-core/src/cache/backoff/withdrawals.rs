@@ -2,6 +2,7 @@
 //!
 //! Its epochs may end early, or may read nothing. Each withdrawal wastes one depth, so the depth must follow what is read.
 
+use super::EpochReach;
 use crate::policy::OrderName;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ impl WithdrawalDebts {
         let reader = reader_of(name.map_or("", OrderName::as_str));
         let (used, debt) = debts.entry(reader).or_insert_with(|| (now, Arc::default()));
         *used = now;
+        debt.lock().timeline_reach.end();
         debt.clone()
     }
 }
@@ -62,6 +64,7 @@ pub(super) struct WithdrawalDebt {
     matched_bytes: u64,
     /// The ticks at which its last three epochs were announced, the oldest first. One may be announced ahead.
     epoch_ticks: Option<[u64; 3]>,
+    pub timeline_reach: EpochReach,
 }
 
 impl WithdrawalDebt {

@@ -208,9 +208,10 @@ impl Ledger {
         self.oldest(|region, ordered| region.used < self.clock && is_unneeded(region, ordered))
     }
 
-    /// Whether so many bytes are most of the region of a place, which was not evicted since.
+    /// Whether so many bytes are most of the region of a place, which was not evicted since and is not being used.
     pub fn is_most_of_region(&self, place: PagePlace, bytes: u64) -> bool {
-        self.has(place) && bytes > self.regions[usize::from(place.region)].filled_bytes / 2
+        let region = self.regions.get(usize::from(place.region)).filter(|_| self.has(place));
+        region.is_some_and(|region| region.used < self.clock && bytes > region.filled_bytes / 2)
     }
 
     /// Evicts a region, and gives it the next pages.

@@ -22,8 +22,8 @@ pub(super) use part::EntryList;
 
 use super::entries::OrderPlace;
 use crate::cache::{
-    AdmissionPriority, Availability, BackoffLedger, BackoffReport, Cache, CachedFile, FileTrial, PrefetchBackoff,
-    ReadBuffers, RecordRead,
+    AdmissionPriority, Availability, BackoffLedger, BackoffReport, Cache, CachedFile, EpochReach, FileTrial,
+    PrefetchBackoff, ReadBuffers, RecordRead,
 };
 use crate::client::batch::file::BatchFile;
 use crate::content::RangeReader;
@@ -32,7 +32,7 @@ use crate::ids::FileKey;
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
-use demand::{EpochReach, Footprint, OrderDemand, OrderTable};
+use demand::{Footprint, OrderDemand, OrderTable};
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
 use group_size::{GroupSize, PREFETCH_DEPTH_BYTES, ReadVolume};
 use open_files::{RecentEntries, UnexpectedOpens};
@@ -483,7 +483,8 @@ impl FollowedOrder {
         self.reach.note_read();
         // Skipped files can fill the memory long before the back-off begins, so that the reader overtakes the fetches.
         let is_file = || self.planner.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_none());
-        let is_declined = record.is_none() && (self.is_doubted || (is_file() && self.backoff.has_borrowed()));
+        let is_declined =
+            record.is_none() && (self.is_doubted || (is_file() && self.backoff.lives_on_credit(key.len.into())));
         Some(TakenEntry { name: name.clone(), epoch, key, record, backoff: self.backoff.take_report(), is_declined })
     }
 }

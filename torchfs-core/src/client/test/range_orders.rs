@@ -372,6 +372,29 @@ async fn new_loaders_whose_epochs_end_early_spare_what_was_read_between_them() {
 }
 
 #[tokio::test]
+async fn a_timeline_that_reads_most_of_each_epoch_keeps_the_start_of_the_next() {
+    const LEN: u32 = 1_100_000;
+    let rig = RangeRig::new(&[LEN; 40], 20 * u64::from(LEN)).await;
+    let shuffled = |epoch| {
+        let mut files: Vec<u32> = (0..40).collect();
+        files.shuffle(&mut StdRng::seed_from_u64(epoch));
+        files
+    };
+    let order = |epoch| EpochOrder::paths(epoch, Vec::from_iter(shuffled(epoch).into_iter().map(path_of)));
+    rig.client.announce(order(0).with_name(name())).await.unwrap();
+    for epoch in 0..10 {
+        rig.client.announce(order(epoch + 1).with_name(name())).await.unwrap();
+        rig.client.begin_epoch(&name(), epoch);
+        for &file in &shuffled(epoch)[..30] {
+            rig.read(RecordRange::new(file, 0, LEN), RangeAccess::OpenFile).await;
+            rig.client.inner.cache.as_ref().unwrap().settle().await;
+        }
+    }
+    let fetched = rig.client.cache_stats().unwrap().storage_bytes / u64::from(LEN);
+    assert!(fetched < 175, "{fetched} files");
+}
+
+#[tokio::test]
 async fn a_timeline_whose_epochs_end_early_leaves_the_cache_to_another() {
     const LEN: u32 = 2_000_000;
     let rig = RangeRig::new(&[LEN; 40], 10 * u64::from(LEN)).await;

@@ -6,9 +6,6 @@ use crate::ids::FileKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// An epoch ends early if less than this part of its entries is read.
-const SHORT_EPOCH_PART: u64 = 4;
-
 /// A table as one part of an order uses it. It takes one bit for each file.
 #[derive(Debug)]
 pub(super) struct OrderTable {
@@ -124,35 +121,6 @@ impl Footprint {
         table.previous_began.store(self.previous.unwrap_or(0), Relaxed);
         table.spares_after.store(self.last_read, Relaxed);
         self.apply_finish(table);
-    }
-}
-
-/// Notices epochs that end early. Few of the files that such an order names are read.
-#[derive(Debug, Default)]
-pub(super) struct EpochReach {
-    epoch: Option<u64>,
-    /// The reads that this epoch lacks to count as read.
-    lacking_reads: u64,
-    was_short: bool,
-}
-
-impl EpochReach {
-    pub fn begin(&mut self, epoch: u64, entries: u64) {
-        match self.epoch.replace(epoch) {
-            // A program may only look at the first batch of its first epoch.
-            None => {}
-            Some(earlier) if earlier == epoch => {}
-            Some(_) => self.was_short = std::mem::replace(&mut self.lacking_reads, entries / SHORT_EPOCH_PART) > 0,
-        }
-    }
-
-    pub fn note_read(&mut self) {
-        self.lacking_reads = self.lacking_reads.saturating_sub(1);
-    }
-
-    /// Whether the previous epoch has ended early, and the present one may too.
-    pub fn is_short(&self) -> bool {
-        self.was_short && self.lacking_reads > 0
     }
 }
 
