@@ -57,10 +57,15 @@ fn never_worse(case: &TrafficCase, plain: &JobTraffic, announced: &JobTraffic) -
 /// What each start of a job may waste: the first credit, and one depth on each side of the reader when that is used up.
 fn allowance_bytes(case: &TrafficCase) -> u64 {
     let file_bytes = case.training.named[0][0].length;
-    let waits_in_cache = case.training.names_files && file_bytes > MIB / 2;
+    let waits_in_cache = waits_in_cache(case);
     let ahead_bytes = if waits_in_cache { DEPTH_BYTES.max(case.cache_bytes() / 4) } else { DEPTH_BYTES };
     let unjudged_bytes = if waits_in_cache && case.way.is_read_only_mount() { UNJUDGED_FILES * file_bytes } else { 0 };
     CREDIT_BYTES + ahead_bytes + DEPTH_BYTES.max(unjudged_bytes)
+}
+
+/// Whether the files of an order are too large to wait in memory.
+fn waits_in_cache(case: &TrafficCase) -> bool {
+    case.training.names_files && case.training.named[0][0].length > MIB / 2
 }
 
 /// Rule (b): with a share c of its pages in the cache, a later epoch fetches at most 1.15 - c of them.
@@ -72,7 +77,13 @@ fn cache_adds_hits(case: &TrafficCase, announced: &JobTraffic) -> Result<(), Str
     }
     let ranges = case.splits().filter(|split| !split.names_files).map(|split| split.reads.len() as u64).sum::<u64>();
     let limit = (case.dataset_bytes() + ranges * PROOF_BYTES) * (115 - case.cache_percent.min(100)) / 100;
-    at_most("rule (b): the last epoch has received", announced.epoch_bytes[case.epochs as usize - 1], limit)
+    // Prefetched and open files take space that would keep others.
+    let passing_bytes = if waits_in_cache(case) && case.cache_percent < 100 { DEPTH_BYTES } else { 0 };
+    at_most(
+        "rule (b): the last epoch has received",
+        announced.epoch_bytes[case.epochs as usize - 1],
+        limit + passing_bytes,
+    )
 }
 
 /// Rule (a) is easy to keep without prefetching. A job that reads what it announces must not lose that.
