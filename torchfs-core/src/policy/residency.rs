@@ -309,6 +309,18 @@ impl<C> ResidencyEngine<C> {
         self.eviction.candidates().filter(|&key| !self.is_unevictable(key)).take(count).collect()
     }
 
+    /// The files that the reader of an order has passed without an open, if the order exceeds the cache.
+    pub(crate) fn passed_over(&self, name: &OrderName) -> Vec<FileKey> {
+        let own = self.timelines().filter(|(other, _)| *other == Some(name));
+        own.flat_map(|(_, timeline)| timeline.passed_over(self.limit_bytes)).collect()
+    }
+
+    /// Removes a file if it was prefetched, and nobody has opened or pinned it.
+    pub(crate) fn remove_unread(&mut self, key: FileKey) -> Option<Resident<C>> {
+        let is_unread = self.files.get(&key).is_some_and(|file| file.is_unread() && file.is_evictable());
+        if is_unread { self.remove(key) } else { None }
+    }
+
     /// When a file is read next.
     pub(crate) fn next_use(&self, key: FileKey) -> NextUse {
         self.orders.next_use(key, self.files.get(&key).map(|resident| resident.file_bytes))

@@ -262,6 +262,15 @@ impl Timeline {
         bytes / entries.max(1)
     }
 
+    /// The unread files just behind the furthest reader, in epochs of more than `limit_bytes`.
+    pub(super) fn passed_over(&self, limit_bytes: u64) -> impl Iterator<Item = FileKey> + '_ {
+        let is_large = move |place| self.epoch_bytes(place).is_some_and(|(_, bytes)| bytes > limit_bytes);
+        let position = self.follower.position();
+        self.unread(position.saturating_sub(PASSED_MAX)..position)
+            .filter(move |&(place, _)| is_large(place))
+            .map(|(_, file)| file.key)
+    }
+
     /// The unread entries among these places.
     pub fn unread(&self, places: Range<u64>) -> impl Iterator<Item = (u64, DataFile)> + '_ {
         self.epochs().iter().flat_map(move |epoch| epoch.unread_of(places.clone()))
