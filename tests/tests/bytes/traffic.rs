@@ -19,6 +19,9 @@ const COUNTED_READERS: [&str; 7] = [
     "Source::files",
 ];
 
+/// From so many bytes on, `File::read_at` may read ahead.
+const STREAM_BYTES_MIN: u64 = 128 << 10;
+
 /// Reads of a reader that are also counted alone, because a large read would hide the cost of a small one.
 const SINGLE_READS: usize = 15;
 
@@ -62,5 +65,7 @@ pub fn draw_cases<'a>(
         cases.extend(reads.iter().take(SINGLE_READS).map(|read| case(vec![read.clone()])));
         cases.push(case(reads));
     }
+    let bytes_of = |case: &ReadCase| case.reads.iter().map(|read| read.range.end - read.range.start).sum::<u64>();
+    cases.retain(|case| case.reader.name != "File::read_at" || bytes_of(case) < STREAM_BYTES_MIN);
     cases
 }
