@@ -315,7 +315,7 @@ impl<C> ResidencyEngine<C> {
         own.flat_map(|(_, timeline)| timeline.passed_over(self.limit_bytes)).collect()
     }
 
-    /// Removes a file if it was prefetched, and nobody has opened or pinned it.
+    /// Removes a prefetched file if it is unopened and not pinned.
     pub(crate) fn remove_unread(&mut self, key: FileKey) -> Option<Resident<C>> {
         let is_unread = self.files.get(&key).is_some_and(|file| file.is_unread() && file.is_evictable());
         if is_unread { self.remove(key) } else { None }
