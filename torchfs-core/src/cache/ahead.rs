@@ -252,7 +252,7 @@ impl Cache {
 
     /// Records that the reader of a name begins an epoch. What it has left of earlier epochs is removed.
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
-        let passed_over = self.shared.index().residency.passed_over(name);
+        let mut passed_over = self.shared.index().residency.passed_over(name);
         self.shared.index().residency.begin_epoch(name, epoch);
         self.note_owner(name, epoch);
         let is_left = |earlier: &EpochProgress| earlier.epoch < epoch && earlier.read < earlier.entries;
@@ -260,6 +260,7 @@ impl Cache {
             let evicted = self.change_orders(|index| {
                 index.residency.forget_named(name, |earlier| earlier < epoch);
                 index.withdraw_prefetched(Some(name), |earlier| earlier < epoch);
+                passed_over.retain(|&key| !index.warmings.is_selected(key));
                 // They cause no further traffic, so no back-off would keep them from taking the place of useful files.
                 let removed =
                     passed_over.into_iter().filter_map(|key| index.residency.remove_unread(key)).collect::<Vec<_>>();

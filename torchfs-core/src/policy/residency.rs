@@ -309,10 +309,13 @@ impl<C> ResidencyEngine<C> {
         self.eviction.candidates().filter(|&key| !self.is_unevictable(key)).take(count).collect()
     }
 
-    /// The files that the reader of an order has passed without an open, if the order exceeds the cache.
+    /// The files that the reader of an order has passed without an open, if the order exceeds the cache. Files that
+    /// another order will read are left out.
     pub(crate) fn passed_over(&self, name: &OrderName) -> Vec<FileKey> {
-        let own = self.timelines().filter(|(other, _)| *other == Some(name));
-        own.flat_map(|(_, timeline)| timeline.passed_over(self.limit_bytes)).collect()
+        let (own, others): (Vec<_>, Vec<_>) = self.timelines().partition(|(other, _)| *other == Some(name));
+        let is_wanted = |key| others.iter().any(|(_, timeline)| matches!(timeline.next_use(key), NextUse::At(_)));
+        let passed = own.iter().flat_map(|(_, timeline)| timeline.passed_over(self.limit_bytes));
+        passed.filter(|&key| !is_wanted(key)).collect()
     }
 
     /// Removes a prefetched file if it is unopened and not pinned.

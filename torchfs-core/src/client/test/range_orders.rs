@@ -395,6 +395,36 @@ async fn a_timeline_that_reads_most_of_each_epoch_keeps_the_start_of_the_next() 
 }
 
 #[tokio::test]
+async fn files_that_a_timeline_has_skipped_leave_unless_another_job_reads_them() {
+    const LEN: u32 = 1_100_000;
+    for has_second_job in [false, true] {
+        let rig = RangeRig::new(&[LEN; 40], 30 * u64::from(LEN)).await;
+        let read = async |file| rig.read(RecordRange::new(file, 0, LEN), RangeAccess::OpenFile).await;
+        let order = |files: &[u32]| EpochOrder::paths(0, files.iter().copied().map(path_of).collect::<Vec<_>>());
+        let skipped = [1, 3, 5];
+        rig.client.announce(order(&Vec::from_iter(0..40)).with_name(name())).await.unwrap();
+        rig.client.begin_epoch(&name(), 0);
+        rig.wait_for_fetches().await;
+        for file in (0..10).filter(|file| !skipped.contains(file)) {
+            read(file).await;
+        }
+        if has_second_job {
+            rig.client.announce(order(&skipped).with_name(OrderName::new("second").unwrap())).await.unwrap();
+        }
+        rig.wait_for_fetches().await;
+
+        let before = rig.client.cache_stats().unwrap().storage_bytes;
+        rig.client.begin_epoch(&name(), 1);
+        for file in skipped {
+            read(file).await;
+        }
+        rig.wait_for_fetches().await;
+        let fetched = (rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN);
+        assert_eq!(fetched, if has_second_job { 0 } else { 3 }, "second job: {has_second_job}");
+    }
+}
+
+#[tokio::test]
 async fn a_timeline_whose_epochs_end_early_leaves_the_cache_to_another() {
     const LEN: u32 = 2_000_000;
     let rig = RangeRig::new(&[LEN; 40], 10 * u64::from(LEN)).await;
