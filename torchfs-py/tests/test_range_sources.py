@@ -258,10 +258,15 @@ def test_a_mount_fetches_only_the_ranges_that_workers_read(cluster, stored, monk
     monkeypatch.setattr(AdviceTrial, "advisable", lambda _trial, _point, spans, _batches: spans)
     with cluster.mount() as point:
         dataset = Contents(f"{point}/slices", 100)
+        # The first open of a file drops its pages, also those that another worker has just advised.
+        for path in Path(dataset.root).iterdir():
+            path.open("rb").close()
         assert flat(torchfs.announce(shuffled(dataset, num_workers=2), paths=Table(dataset))) == stored
         stats = torchfs.stats(point)
         assert stats["traffic"]["used_bytes"] == sum(map(len, stored))
-        assert not any(epoch["unnamed"] or epoch["misses"] for epoch in stats["epochs"])
+        announced = [epoch for epoch in stats["epochs"] if epoch["name"]]
+        assert sum(epoch["hits"] + epoch["late"] for epoch in announced) == 100
+        assert not any(epoch["unnamed"] or epoch["misses"] for epoch in announced)
 
 
 def test_ranges_are_prefetched_by_url(agent, stored):
