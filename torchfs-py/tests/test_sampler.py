@@ -199,6 +199,8 @@ def gathered_by_torch(rank, rendezvous, train):
     data = torchfs.file_dataset(train)
     sampler = ScheduledSampler(DistributedSampler(data, shuffle=False), data, batch_size=4, gather=gather)
     assert len(list(sampler)) == 30
+    # A thread of Gloo that outlives the interpreter aborts the process.
+    torch.distributed.destroy_process_group()
 
 
 def test_ranks_without_torchrun_gather_with_torch(mount, train, tmp_path):

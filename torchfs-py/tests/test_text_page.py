@@ -40,6 +40,7 @@ def test_a_killed_training_resumes_with_the_same_tokens(agent, nodes, tmp_path, 
     def train(ranks, last_step):
         """Returns the tokens and the loss of each rank and step. `run_ranks` ends the ranks and their workers with SIGKILL."""
         (code,) = page_code("guide/text.md", "")
+        code = code.removesuffix("dist.destroy_process_group()\n")
         code = f"seen = []\n{code}    seen.append((batch['input_ids'].flatten().tolist(), loss.item()))\n"
         code += f"    if loader.step == {last_step}:\n        break\n"
         return [tuple(zip(*seen)) for seen in run_ranks(lambda: run_code(code, tmp_path)["seen"], ranks)]
