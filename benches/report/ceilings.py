@@ -209,21 +209,20 @@ def main() -> None:
     speedup = emulator.control_speedup(flags.slowdown or WORKLOADS["load"].slowdown)
     print(f"Runs of each: {flags.runs}. The emulated pass has {PASS_BYTES * flags.longer // MIB:,} MiB.", end=" ")
     print(f"The control reaches a speedup of {speedup:.1f}, of an ideal 8.\n")
-    emulated = ["emulated: GB/s", "of the baseline", "cores", "host busy"]
-    print_head("work", "version", *emulated, "counted: CPU, s/GB", "new pages per byte")
+    compared = ["version", "emulated rate, of the baseline"] if "baseline" in VERSIONS else []
+    print_head("work", "emulated: GB/s", "cores", "host busy", "counted: CPU, s/GB", "new pages per byte", *compared)
     for row in flags.rows or WORKLOADS:
         workload = WORKLOADS[row]
         systems = {name: partial(measure, emulator, workload, version, flags) for name, version in VERSIONS.items()}
         results = alternate(flags, workload.title, systems)
         for name, runs in results.items():
-            baseline = results.get("baseline", runs)
+            comparison = [name, with_spread(ratios(runs, results["baseline"], "gb_per_second"))] if compared else []
             print_row(
                 workload.title,
-                name,
                 with_spread(column(runs, "gb_per_second")),
-                "" if runs is baseline else with_spread(ratios(runs, baseline, "gb_per_second")),
                 *(median(column(runs, figure)) for figure in ("cores", "host_busy", "cpu_seconds_per_gb")),
                 f"{statistics.median(column(runs, 'new_pages_per_byte')):.2f}",
+                *comparison,
             )
 
 

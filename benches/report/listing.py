@@ -55,16 +55,16 @@ def main() -> None:
     use_local_endpoint()
     clusters = {name: start_cluster(program, meta_count=1) for name, program in programs.items() if program}
     print(f"Runs of each: {flags.runs}.\n")
-    print_head("keys", "version", "seconds", "speedup", "requests")
+    compared = ["version", "speedup"] if "baseline" in clusters else []
+    print_head("keys", "seconds", "requests", *compared)
     for count in flags.files or [KEYS]:
         for shape, make_keys in (("numbered", numbered_keys), ("like ImageNet's", class_keys)):
             title = f"{count:,}, {shape}"
             bucket = DistantBucket(make_keys(count), object_bytes=110_000, directory=None)
             results = alternate(flags, title, {name: partial(run, cluster, bucket) for name, cluster in clusters.items()})
             for name, runs in results.items():
-                baseline = results.get("baseline", runs)
-                speedup = "" if runs is baseline else with_spread(ratios(baseline, runs, "seconds"))
-                print_row(title, name, with_spread(column(runs, "seconds")), speedup, median(column(runs, "requests")))
+                comparison = [name, with_spread(ratios(results["baseline"], runs, "seconds"))] if compared else []
+                print_row(title, with_spread(column(runs, "seconds")), median(column(runs, "requests")), *comparison)
 
 
 if __name__ == "__main__":

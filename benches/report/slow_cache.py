@@ -55,9 +55,9 @@ def main() -> None:
         caches = {"1 MiB": (None, "1MiB"), "on the slow disk": (disk, "2GiB"), "beside the nodes": (None, "2GiB")}
         results = alternate(flags, "stream", {name: partial(run, cluster, *cache) for name, cache in caches.items()})
     print(f"Runs of each: {flags.runs}.\n")
-    print_head("cache", "MB/s", "of the first row", "part of the file that is kept")
+    print_head("cache", "rate, of the first row", "part of the file that is kept")
     for name, runs in results.items():
-        print_row(name, *map(with_spread, (column(runs, "rate"), ratios(runs, results["1 MiB"], "rate"), column(runs, "kept"))))
+        print_row(name, *map(with_spread, (ratios(runs, results["1 MiB"], "rate"), column(runs, "kept"))))
 
 
 if __name__ == "__main__":
