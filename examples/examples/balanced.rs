@@ -4,7 +4,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use torchfs_core::data::{BatchOptions, SampleSet, Sampler, Source};
 use torchfs_core::{Client, Result};
 

@@ -2,7 +2,7 @@
 
 use crate::{AgentSettings, serve};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 use std::sync::Arc;

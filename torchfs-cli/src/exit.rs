@@ -279,7 +279,7 @@ impl BatchResult {
             Err(failure) if failure.exit == Exit::Ok => Err(failure),
             Err(failure) if Some(failure.exit) == self.ignored => Ok(()),
             Err(failure) => {
-                failure.report(self.command);
+                let _ = failure.report(self.command);
                 self.first.get_or_insert(failure.exit);
                 Ok(())
             }

@@ -16,7 +16,6 @@ use lease::ControllerLease;
 use provisioner::{Provisioner, REMOVAL_CONTINUES, UNFINISHED_LABEL};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -90,7 +89,7 @@ struct TaskRetry {
 }
 
 impl ClaimController<'_> {
-    async fn run_forever(&mut self) -> Infallible {
+    async fn run_forever(&mut self) -> ! {
         loop {
             if let Err(error) = self.round().await {
                 tracing::warn!("{}", error.message());

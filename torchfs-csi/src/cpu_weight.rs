@@ -3,7 +3,6 @@
 //! The kubelet derives the weight of a pod from its requests. A request would displace the pods of a full node.
 
 use crate::error::{FileContext, Result};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::Status;
@@ -26,7 +25,7 @@ pub struct CpuWeight {
 
 impl CpuWeight {
     /// A mount without its weight still works, so `report` only gets the first failure.
-    pub async fn apply_forever(&self, report: impl Fn(&str)) -> Infallible {
+    pub async fn apply_forever(&self, report: impl Fn(&str)) -> ! {
         while let (Some(shares), Some(uid)) = (self.shares, &self.pod_uid) {
             if let Err(error) = apply(shares, uid) {
                 report(&format!("busy pods can starve the mount; set driver.mount.reserveCpu: {}", error.message()));

@@ -22,20 +22,20 @@ use crate::fs::volume::{OpenReply, ReaddirEntry, SeekTarget, Volume, WritePositi
 use crate::journal::is_resent;
 use convert::{call, caller, new_inode, open_request};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
-    OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
-    TimeOrNow, WriteFlags,
+    CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, KernelConfig,
+    LockOwner, LockType, Mode, OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, SetAttr, Whence, WriteFlags, XattrFlags,
 };
 use locks::lock_range;
 use once::{changes_attributes, changes_content, changes_name};
 use reply::{GENERATION, ListingReply, NEW_INODE_TTL, Reply, SizedXattrReply};
-use rustix::fs::{OFlags, XattrFlags};
+use rustix::fs::OFlags;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::runtime;
 use tokio_util::task::TaskTracker;
 use torchfs_core::meta::{AttrChange, LockAction, NewKind, RenameMode, XattrMode};
@@ -130,22 +130,14 @@ impl Filesystem for Adapter {
         &self,
         request: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _created: Option<SystemTime>,
-        _changed: Option<SystemTime>,
-        _backup: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let (mode, atime, mtime) = (mode.map(|mode| mode & 0o7777), atime.map(convert::time), mtime.map(convert::time));
+        let SetAttr { mode, uid, gid, size, atime, mtime, .. } = changes;
+        let (mode, atime, mtime) =
+            (mode.map(|mode| mode.bits().into()), atime.map(convert::time), mtime.map(convert::time));
         let (handle, change) = (handle.map(|handle| handle.0), AttrChange { mode, uid, gid, atime, mtime });
         // truncate(2) commits before it changes other attributes.
         let commits = size.is_some() && handle.is_none();
@@ -172,13 +164,15 @@ impl Filesystem for Adapter {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        kind: FileType,
+        mode: Mode,
+        _umask: Mode,
         rdev: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let (name, kind) = (convert::name(name), convert::node_kind(mode, rdev));
+        let (name, kind) = (convert::name(name), convert::node_kind(kind, rdev));
         self.answer_once(
             (call(TracedOp::Mknod, request, parent), changes_name),
             reply,
@@ -192,9 +186,10 @@ impl Filesystem for Adapter {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        mode: Mode,
+        _umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let name = convert::name(name);
@@ -210,13 +205,16 @@ impl Filesystem for Adapter {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let (name, kind) = (convert::name(name), NewKind::Symlink(target.as_os_str().as_bytes().to_vec()));
         self.answer_once(
             (call(TracedOp::Symlink, request, parent), changes_name),
             reply,
-            |volume, parent| async move { volume.make(parent, name?, new_inode(kind, 0o777, owner)).await },
+            |volume, parent| async move {
+                volume.make(parent, name?, new_inode(kind, Mode::from_bits_retain(0o777), owner)).await
+            },
             Volume::made,
         );
     }
@@ -297,15 +295,16 @@ impl Filesystem for Adapter {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let (name, open) = (convert::name(name), open_request(request, OpenFlags(flags)));
-        let is_exclusive = flags & OFlags::EXCL.bits() as i32 != 0;
+        let (name, open) = (convert::name(name), open_request(request, flags));
+        let is_exclusive = flags.0 & OFlags::EXCL.bits() as i32 != 0;
         self.answer_once(
             (call(TracedOp::Create, request, parent), changes_name),
             reply,
@@ -321,14 +320,15 @@ impl Filesystem for Adapter {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        _umask: u32,
-        flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let open = open_request(request, OpenFlags(flags));
+        let open = open_request(request, flags);
         self.answer(call(TracedOp::Create, request, parent), reply, |volume, parent| async move {
             volume.create_unnamed(parent, new_inode(NewKind::File, mode, owner), open).await
         });
@@ -431,7 +431,7 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -448,11 +448,10 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        self.test_lock(request, handle.0, lock_range(owner, pid, start, end), kind, reply);
+        self.test_lock(request, handle.0, lock_range(owner, 0, start, end), kind, reply);
     }
 
     fn fallocate(
@@ -462,7 +461,7 @@ impl Filesystem for Adapter {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let Some(mode) = convert::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
@@ -482,9 +481,9 @@ impl Filesystem for Adapter {
         to_offset: u64,
         bytes: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
-        // The reply holds 32 bits. The program copies the rest with its next call.
+        // The reply to older kernels holds 32 bits. The program copies the rest with its next call.
         let bytes = bytes.min(u32::MAX.into());
         let (call, caller) = (call(TracedOp::CopyFileRange, request, ino), caller(request));
         let call = call.through(to).at(to_offset, bytes);
@@ -493,15 +492,19 @@ impl Filesystem for Adapter {
         });
     }
 
-    fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        const SEEK_DATA: i32 = 3;
-        const SEEK_HOLE: i32 = 4;
+    fn lseek(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        whence: Whence,
+        reply: ReplyLseek,
+    ) {
         let what = match whence {
-            SEEK_DATA => SeekTarget::Data,
-            SEEK_HOLE => SeekTarget::Hole,
-            _ => return reply.error(Errno::EINVAL),
+            Whence::Data => SeekTarget::Data,
+            Whence::Hole => SeekTarget::Hole,
         };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
         let call = call(TracedOp::Lseek, request, ino).through(handle).at(offset, 0);
         let skips_open = self.skips_open();
         self.answer(call, reply, |volume, ino| async move {
@@ -557,7 +560,7 @@ impl Filesystem for Adapter {
                     None => (Duration::ZERO, convert::bare_directory(entry.ino, &volume.kernel)),
                 };
                 let name = OsStr::from_bytes(entry.name);
-                let is_full = entries.add(|reply| reply.add(attr.ino, entry.next, name, &ttl, &attr, GENERATION));
+                let is_full = entries.add(|reply| reply.add(entry.next, name, &ttl, &attr, GENERATION));
                 if let (false, Some(attr)) = (is_full, &entry.attr) {
                     volume.listed_entry_sent(entry.dir, entry.name, attr);
                 }
@@ -600,13 +603,14 @@ impl Filesystem for Adapter {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let mode = match XattrFlags::from_bits_retain(flags as u32) {
-            XattrFlags::CREATE => XattrMode::Create,
-            XattrFlags::REPLACE => XattrMode::Replace,
+        let mode = match flags {
+            XattrFlags::XATTR_CREATE => XattrMode::Create,
+            XattrFlags::XATTR_REPLACE => XattrMode::Replace,
             _ => XattrMode::Either,
         };
         let (name, value) = (convert::xattr_name(name), value.to_vec());

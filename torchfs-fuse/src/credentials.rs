@@ -1,7 +1,6 @@
 //! Tells running mounts that their keyring has changed.
 
 use crate::fs::special::CREDENTIALS_ATTRIBUTE;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -18,7 +17,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 /// If the table of mounts cannot be read.
 #[doc(hidden)]
 pub async fn reload_credentials(metadata_addrs: &[String]) -> Result<()> {
-    let (running, mut ended) = mpsc::channel::<Infallible>(1);
+    let (running, mut ended) = mpsc::channel::<!>(1);
     let mut mounts = mounted_directories()?;
     mounts.retain(|mount| mount.metadata_addrs.iter().any(|addr| metadata_addrs.contains(addr)));
     for mount in mounts {

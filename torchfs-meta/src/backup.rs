@@ -190,7 +190,7 @@ async fn request_part(cluster: &dyn MetaStore, transfer: u64, offset: u64) -> Re
 }
 
 fn header_bytes(header: &BackupHeader) -> Result<Vec<u8>> {
-    let body = postcard::to_allocvec(header)
+    let body = postcard::to_vec(header)
         .map_err(|error| Error::caused(ErrorKind::Protocol, "encode the header of a backup", error))?;
     let numbers = [VERSION, body.len() as u32, crc32c::crc32c(&body)];
     Ok([MAGIC.to_vec(), numbers.map(u32::to_le_bytes).concat(), body].concat())

@@ -7,7 +7,7 @@ use crate::state::{NodeBalance, StripeTally};
 use crate::topology::Topology;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 use torchfs_protocol::layout::{Profile, Stripe, StripeShape};

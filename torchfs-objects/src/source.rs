@@ -90,7 +90,6 @@ impl ObjectSource {
 
     /// Lists all objects below the prefix, in no particular order. An error is the last item, and means that the listing
     /// is incomplete. A prefix without objects has an empty listing, and a missing bucket is `NotFound`.
-    #[must_use]
     pub fn list(&self) -> BoxStream<'static, Result<ObjectInfo>> {
         let url = self.url.clone();
         let listing = PagedListing::new(self.provider.clone());
@@ -134,7 +133,6 @@ impl ObjectSource {
     ///
     /// A checksum mismatch ends the stream with `Corrupt`, at the latest in place of the last piece. Earlier pieces may
     /// then be wrong, so discard them.
-    #[must_use]
     pub fn stream(&self, object: &ObjectInfo, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
         let (source, object) = (self.clone(), object.clone());
         let pieces = stream::once(Box::pin(source.start_stream(object, range))).try_flatten().boxed();

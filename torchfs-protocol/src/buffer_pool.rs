@@ -7,7 +7,6 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use std::borrow::Borrow;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::ops::{Range, RangeInclusive};
 
 /// The unit of pooled buffers. The allocator serves smaller ones without page faults.
@@ -115,7 +114,7 @@ pub fn concat(pieces: &[impl Borrow<[u8]>]) -> Bytes {
     if !FILLED_BYTES.contains(&len) {
         return pieces.concat().into();
     }
-    let Ok(joined) = fill::<Infallible>(len, |mut rest| {
+    let Ok(joined) = fill::<!>(len, |mut rest| {
         pieces.iter().for_each(|piece| rest.put_slice(piece.borrow()));
         Ok(())
     });
@@ -193,7 +192,7 @@ mod tests {
 
     #[test]
     fn joined_pieces_have_no_bytes_of_earlier_buffers() {
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         let mut random = rand::rngs::StdRng::seed_from_u64(1);
         for count in (0..8).cycle().take(200) {
             let pieces: Vec<Vec<u8>> =

@@ -423,7 +423,7 @@ mod tests {
     fn the_text_survives_the_wire_with_its_cause() {
         let error = Error::io("write /d/x", io::Error::from_raw_os_error(28)).context("put a");
         assert_eq!((error.kind(), error.os_error()), (ErrorKind::NoSpace, Some(28)));
-        let bytes = postcard::to_allocvec(&error).expect("serializes");
+        let bytes = postcard::to_vec(&error).expect("serializes");
         let back: Error = postcard::from_bytes(&bytes).expect("deserializes");
         assert_eq!((back.kind(), back.os_error()), (ErrorKind::NoSpace, None));
         assert_eq!(back.to_string(), error.to_string());

@@ -102,7 +102,6 @@ impl HomeRuntime {
     }
 
     /// Binds a stream. In a forked process, it ends with an error.
-    #[must_use]
     pub fn stream<'a, T: 'a>(&self, items: BoxStream<'a, Result<T>>) -> BoxStream<'a, Result<T>> {
         let mut items = Some(self.within(items));
         Box::pin(poll_fn(move |context| {

@@ -29,39 +29,48 @@ macro_rules! id {
 
 id!(
     /// A cluster. The id is random, created with the cluster's metadata, and checked on every connection.
-    ClusterId(u128), "{:032x}"
+    ClusterId(u128),
+    "{:032x}"
 );
 id!(
     /// A metadata node: its Raft id, set by the operator.
-    MetaId(u64), "{}"
+    MetaId(u64),
+    "{}"
 );
 id!(
     /// A storage node, numbered from 1 by the metadata cluster when the node first registers.
-    NodeId(u32), "{}"
+    NodeId(u32),
+    "{}"
 );
 id!(
     /// The id in a storage node's data directory. It identifies the node after a restart.
-    NodeUuid(u128), "{:032x}"
+    NodeUuid(u128),
+    "{:032x}"
 );
 id!(
     /// A file, directory or link. Never reused. The root directory is 1.
-    InodeId(u64), "{}"
+    InodeId(u64),
+    "{}"
 );
 id!(
     /// A stripe. Ids rise and are never reused.
-    StripeId(u64), "{:016x}"
+    StripeId(u64),
+    "{:016x}"
 );
 id!(
     /// A running client. The id is random and drawn on connection.
-    ClientId(u64), "{:016x}"
+    ClientId(u64),
+    "{:016x}"
 );
 id!(
     /// The number of commits to a file's content. The cache key of content is (inode, version).
-    Version(u64), "{}"
+    Version(u64),
+    "{}"
 );
 id!(
     /// The number of changes of the cluster map.
-    MapVersion(u64), "{}"
+    MapVersion(u64),
+    "{}"
 );
 
 impl InodeId {

@@ -1,6 +1,6 @@
 //! [`AccessKeys`]: the ids and secrets that a gateway accepts. No message shows a line of their file.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::{Alphanumeric, SampleString};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,7 +1,6 @@
 //! [`follow_files`]: keeps a setting of a running gateway equal to its files. A load that fails leaves it as it is.
 
 use crate::access_keys::FILE_BYTES_MAX;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,10 +17,10 @@ pub async fn follow_files<const N: usize, T: Send + 'static>(
     files: Option<[PathBuf; N]>,
     load: fn(&[PathBuf; N]) -> Result<T>,
     setting: watch::Sender<T>,
-) -> Infallible {
+) -> ! {
     // A pipe gives its content only once.
     let is_pipe = |path: &PathBuf| path.metadata().is_ok_and(|found| !found.is_file());
-    let Some(files) = files.filter(|files| !files.iter().any(is_pipe)) else { return std::future::pending().await };
+    let Some(files) = files.filter(|files| !files.iter().any(is_pipe)) else { std::future::pending::<!>().await };
     // Contents are compared, because Kubernetes replaces a link, and a copy may keep the time of its source.
     let read = |path: PathBuf| private_dir::read_bounded(&path, FILE_BYTES_MAX).ok().flatten();
     // The files may have changed since the setting was loaded, so the first content counts as a change.

@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -189,7 +188,7 @@ fn serve_until(
 }
 
 impl GatewayServer {
-    async fn accept(self: &Arc<Self>, listener: &TcpListener, connections: &mut JoinSet<()>, max: usize) -> Infallible {
+    async fn accept(self: &Arc<Self>, listener: &TcpListener, connections: &mut JoinSet<()>, max: usize) -> ! {
         loop {
             metrics::S3_CONNECTIONS.set(connections.len() as f64);
             let accepted = tokio::select! {
@@ -234,7 +233,7 @@ impl GatewayServer {
                 },
             },
         };
-        let service = service_fn(|request| self.gateway.answer(request).map(Ok::<_, Infallible>));
+        let service = service_fn(|request| self.gateway.answer(request).map(Ok::<_, !>));
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE_DEADLINE).max_buf_size(self.buffer_bytes);
         builder.max_headers(HEADERS_MAX);

@@ -114,7 +114,7 @@ pub fn read_items(document: &[u8], root: &str, items_max: usize) -> S3Result<Vec
     loop {
         let text = match reader.read_event().map_err(malformed)? {
             Event::Start(start) => {
-                let name = String::from_utf8_lossy(start.local_name().as_ref()).into_owned();
+                let name = start.local_name().as_ref().to_owned();
                 let has_room = items.len() < items_max;
                 depth += 1;
                 match (depth, items.last_mut()) {
@@ -131,12 +131,12 @@ pub fn read_items(document: &[u8], root: &str, items_max: usize) -> S3Result<Vec
                 depth -= 1;
                 continue;
             }
-            Event::Text(text) => text.decode().map_err(malformed)?,
-            Event::CData(text) => text.decode().map_err(malformed)?,
+            Event::Text(text) => text.into_inner(),
+            Event::CData(text) => text.into_inner(),
             Event::GeneralRef(reference) => match reference.resolve_char_ref().map_err(malformed)? {
                 Some(character) => character.to_string().into(),
                 None => {
-                    let known = resolve_predefined_entity(&reference.decode().map_err(malformed)?);
+                    let known = resolve_predefined_entity(&reference);
                     known.ok_or_else(|| malformed("an entity is unknown"))?.into()
                 }
             },
@@ -160,14 +160,14 @@ pub fn read_fields(document: &[u8], root: &str) -> S3Result<Vec<(String, String)
     let (mut fields, mut name, mut depth) = (Vec::new(), String::new(), 0);
     loop {
         match reader.read_event().map_err(malformed)? {
-            Event::Start(start) if depth > 0 || start.local_name().as_ref() == root.as_bytes() => {
-                (name, depth) = (String::from_utf8_lossy(start.local_name().as_ref()).into_owned(), depth + 1);
+            Event::Start(start) if depth > 0 || start.local_name().as_ref() == root => {
+                (name, depth) = (start.local_name().as_ref().to_owned(), depth + 1);
             }
             Event::End(_) if depth == 1 => return Ok(fields),
             Event::End(_) => depth -= 1,
             Event::Decl(_) | Event::Comment(_) => {}
             text @ (Event::Text(_) | Event::CData(_) | Event::GeneralRef(_)) if depth > 0 => {
-                fields.push((std::mem::take(&mut name), String::from_utf8_lossy(&text).into_owned()));
+                fields.push((std::mem::take(&mut name), (*text).to_owned()));
             }
             _ => return Err(malformed(format!("{root} is missing or incomplete"))),
         }

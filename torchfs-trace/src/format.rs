@@ -109,7 +109,7 @@ impl TraceEncoder {
     /// Writes the fields of an entry. The format's numbers of variable length are those of postcard.
     fn put(&mut self, fields: impl Serialize) {
         // Numbers and bytes can always be written to memory.
-        let _ = postcard::to_io(&fields, &mut self.chunk);
+        let _ = postcard::to_extend(&fields, &mut self.chunk);
     }
 
     fn seal(&mut self) {

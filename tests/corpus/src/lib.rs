@@ -6,7 +6,7 @@
 //! `TORCHFS_FUZZ_SECONDS=60` tests each decoder for a minute, with different changes each time.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -88,7 +88,7 @@ impl Corpus {
     fn fuzz_each(&self, check: impl Fn(usize, &[u8])) {
         let seconds = std::env::var("TORCHFS_FUZZ_SECONDS").ok();
         let seconds: Option<u64> = seconds.map(|text| text.parse().expect("a number of seconds"));
-        let mut rng = seconds.map_or_else(|| StdRng::seed_from_u64(1), |_| StdRng::from_os_rng());
+        let mut rng = seconds.map_or_else(|| StdRng::seed_from_u64(1), |_| rand::make_rng());
         for (file, (_, bytes)) in self.files.iter().enumerate() {
             self.run(file, bytes, &check);
         }

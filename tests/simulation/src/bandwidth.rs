@@ -5,7 +5,7 @@
 use crate::cluster::{Machines, client_ip, connect, store_ip};
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;

@@ -143,7 +143,7 @@ impl Machines {
 
     /// Takes one of the remaining operations. Returns false if none is left.
     pub fn begin_operation(&self) -> bool {
-        self.operations_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.operations_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     /// The machine of the running metadata node that leads in the latest term.

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::Path;
@@ -76,7 +76,7 @@ impl SimulatedDisk {
     }
 
     /// Loses some of the shards that were not synchronised, and what the process knew.
-    pub fn cut_power(&self, rng: &mut impl Rng) {
+    pub fn cut_power(&self, rng: &mut impl RngExt) {
         let mut content = self.content.lock();
         for shard in std::mem::take(&mut content.unsynced) {
             if rng.random() {

@@ -5,7 +5,7 @@
 use crate::cluster::{METAS, Machines, STORES, all_ips, client_ip, meta_ip, store_ip};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use imbl::OrdMap;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -63,7 +63,7 @@ impl SimulatedKvEngine {
     }
 
     /// Loses a random number of the latest writes that were not synchronised.
-    pub fn cut_power(&self, rng: &mut impl Rng) {
+    pub fn cut_power(&self, rng: &mut impl RngExt) {
         for history in self.stores.lock().iter() {
             let versions = &mut history.lock().0;
             versions.truncate(rng.random_range(1..=versions.len()));

@@ -34,12 +34,13 @@ mod write_back;
 use cluster::{CLIENTS, METAS, Machines, STORES, client_ip, connect, meta_ip, run_meta, run_store, store_ip};
 use faults::FaultSchedule;
 use network::SimulatedDialer;
-use rand_0_10::SeedableRng;
+use rand::SeedableRng;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
+use torchfs_test_features as _;
 use turmoil::Sim;
 
 /// The simulated time after which a simulation counts as hanging.
@@ -71,7 +72,7 @@ fn main() -> ExitCode {
     let has_own_work = flag("--bandwidth") || flag("--snapshots") || flag("--teams");
     let operations = if has_own_work { 0 } else { option("--operations").unwrap_or(usual_operations) };
     // Before anything uses a random number, such as the hash function of a map.
-    mad_turmoil::rand::set_rng(rand_0_10::rngs::StdRng::seed_from_u64(seed));
+    mad_turmoil::rand::set_rng(rand::rngs::StdRng::seed_from_u64(seed));
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
 

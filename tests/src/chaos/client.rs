@@ -4,7 +4,7 @@ use super::history::{ContentId, RegisterAction, RegisterOperation, RegisterResul
 use super::register_content::{decode, encode};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};

@@ -8,7 +8,7 @@ use crate::network::{ClusterNode, NodeNetwork, PacketLoss};
 use crate::numbered_files::{NumberedWriter, numbered_prefix};
 use crate::waiting::wait_until;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;

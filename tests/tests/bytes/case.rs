@@ -2,7 +2,7 @@
 
 use crate::files::{Layout, ModelFile};
 use crate::sizes::Sizes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use std::fmt;
@@ -164,7 +164,7 @@ pub fn draw_reads<'a>(
         }
         ReadUnit::File => {
             for &layout in layouts {
-                reads.extend(with_layout(layout).choose_multiple(random, 3).map(|file| ModelRead::whole(file)));
+                reads.extend(with_layout(layout).sample(random, 3).map(|file| ModelRead::whole(file)));
             }
         }
         ReadUnit::Range | ReadUnit::Record => {

@@ -2,7 +2,7 @@
 
 use crate::site::{CODES, Site};
 use crate::sizes::Sizes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::io::{Seek, SeekFrom, Write};
 use std::ops::RangeInclusive;

@@ -1,6 +1,6 @@
 //! [`Sizes`]: draws lengths and ranges around the size constants that the source code has today.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use std::ops::{Range, RangeInclusive};

@@ -59,7 +59,7 @@ pub fn draw_cases<'a>(
     let mut cases = Vec::new();
     for &(frontend, name, unit) in readers.iter().filter(|(_, name, _)| COUNTED_READERS.contains(name)) {
         let stored = [Packed, Large, Multipart, Appended, Overwritten, Sparse, Cloned, Unpacked, Recoded];
-        let layouts: Vec<Layout> = stored.choose_multiple(random, 3).copied().collect();
+        let layouts: Vec<Layout> = stored.sample(random, 3).copied().collect();
         let reads = draw_reads(unit, &layouts, files, sizes, random);
         let case = |reads| ReadCase { reader: Reader { frontend, name, unit }, state: ReaderState::default(), reads };
         cases.extend(reads.iter().take(SINGLE_READS).map(|read| case(vec![read.clone()])));

@@ -2,7 +2,7 @@
 
 use crate::datasets::{DATASET_BYTES, Datasets, KIB, MIB, PathRange, SAMPLES_MAX};
 use crate::sizes::Sizes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use crate::python::PythonServer;
 use crate::site::Site;
 use crate::sizes::Sizes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde::Serialize;
 use serde_json::json;

@@ -33,7 +33,7 @@ impl Site {
 
     /// Kills as many nodes as the code survives.
     pub fn kill_nodes(&mut self, random: &mut StdRng) {
-        for node in (0..STORAGE_NODES).choose_multiple(random, PARITY_SHARDS) {
+        for node in (0..STORAGE_NODES).sample(random, PARITY_SHARDS) {
             self.cluster.kill_store(node);
             self.nodes_up.retain(|&other| other != node);
         }

@@ -5,7 +5,6 @@ use crate::args::{CompactArgs, GlobalArgs};
 use crate::exit::{BatchResult, CommandResult};
 use crate::output::{counted, size_text};
 use crate::progress::ProgressDisplay;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use torchfs_core::text::shell_quoted_bytes;
@@ -112,7 +111,7 @@ fn recode_remarks(path: &RemotePath, report: &RecodeReport, options: CompactOpti
 
 /// Compacts all files once a day, unless another process of the cluster has done so. `client` returns `None` while there is
 /// no connection, or nothing to gain.
-pub async fn run_daily(client: impl AsyncFn() -> Option<Client>) -> Infallible {
+pub async fn run_daily(client: impl AsyncFn() -> Option<Client>) -> ! {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(client) = client().await else { continue };

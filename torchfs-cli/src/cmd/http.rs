@@ -9,7 +9,6 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -31,7 +30,7 @@ const CONNECTION_DEADLINE: Duration = Duration::from_secs(60);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Answers requests until it is dropped, which also ends its connections.
-pub async fn serve<F, A>(listener: TcpListener, answer: F) -> Infallible
+pub async fn serve<F, A>(listener: TcpListener, answer: F) -> !
 where
     F: Fn(Uri) -> A + Clone,
     A: Future<Output = Response<String>>,
@@ -83,7 +82,7 @@ where
 }
 
 /// Waits for the answer, if the method has one, and adds the headers of all answers.
-async fn respond<A: Future<Output = Response<String>>>(answering: Option<A>) -> Result<Response<String>, Infallible> {
+async fn respond<A: Future<Output = Response<String>>>(answering: Option<A>) -> Result<Response<String>, !> {
     let mut response = match answering {
         Some(answering) => answering.await,
         None => text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are served\n"),

@@ -253,7 +253,8 @@ fn default_log(cli: &Cli) -> String {
         command if command.is_server() => "warn,torchfs=info,openraft=error,tarpc=error",
         _ => "warn,openraft=error,tarpc=error",
     };
-    format!("{level},{}", torchfs_fuse::LOG_FILTER)
+    // lsm-tree warns that filters may not fit into a small cache, but ours stay in memory beside it.
+    format!("{level},lsm_tree::tree=error,{}", torchfs_fuse::LOG_FILTER)
 }
 
 /// Refuses a stdin that was closed before the program started, because reading it would create an empty file.

@@ -85,7 +85,7 @@ impl ProbeBudget {
 
     fn refund(&self, used_bytes: u64) {
         let refund = |spent: u64| Some(spent.saturating_sub(used_bytes * (PROBE_PART + 1)));
-        self.spent_bytes.fetch_update(Relaxed, Relaxed, refund).ok();
+        self.spent_bytes.try_update(Relaxed, Relaxed, refund).ok();
     }
 
     fn use_up(&self) {
@@ -447,7 +447,7 @@ impl Drop for ReadTally {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use std::collections::VecDeque;
 
     /// Entries between the prefetcher and the reader.

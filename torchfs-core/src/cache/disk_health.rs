@@ -8,7 +8,7 @@ mod watchdog;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::metrics::{CACHE_DISK_FAILURES, CACHE_DISK_SET_ASIDE, InstanceCounter};
 use parking_lot::Mutex;
-use rand::RngCore;
+use rand::Rng;
 use rustix::fs::{Advice, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};

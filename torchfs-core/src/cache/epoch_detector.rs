@@ -172,7 +172,7 @@ mod tests {
     use super::*;
     use rand::rngs::StdRng;
     use rand::seq::SliceRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     /// Returns the lengths of the epochs in a sequence of opens.
     fn lengths(files: impl IntoIterator<Item = u64>) -> Vec<usize> {

@@ -313,9 +313,9 @@ fn header(cluster: ClusterId) -> Vec<u8> {
 /// Length, CRC32C, then the record in postcard.
 fn encode(record: &IndexRecord) -> Result<Vec<u8>> {
     let body = match record.place {
-        Some(place) => postcard::to_allocvec(&(record, place)),
-        None if record.chunks.is_empty() => postcard::to_allocvec(record),
-        None => postcard::to_allocvec(&(record, SegmentPlace { segment: record.name, offset: 0 }, &record.chunks)),
+        Some(place) => postcard::to_vec(&(record, place)),
+        None if record.chunks.is_empty() => postcard::to_vec(record),
+        None => postcard::to_vec(&(record, SegmentPlace { segment: record.name, offset: 0 }, &record.chunks)),
     };
     let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode a record of the cache's index", error))?;
     let mut bytes = Vec::with_capacity(8 + body.len());

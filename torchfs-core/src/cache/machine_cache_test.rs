@@ -4,7 +4,7 @@ use super::*;
 use crate::cache::chunks::cut;
 use crate::ids::FileKey;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 const LIMIT_BYTES: u64 = 1 << 20;

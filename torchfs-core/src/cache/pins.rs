@@ -99,7 +99,7 @@ impl Cache {
 
 fn encode(pins: &[PinnedPath], cluster: ClusterId) -> Result<Vec<u8>> {
     let (paths, owners): (Vec<_>, Vec<_>) = pins.iter().map(|(path, owner)| (path, owner)).unzip();
-    let body = postcard::to_allocvec(&(paths, owners));
+    let body = postcard::to_vec(&(paths, owners));
     let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode the pins", error))?;
     if body.len() as u64 > BODY_BYTES_MAX - HEADER_BYTES as u64 {
         return Err(Error::new(

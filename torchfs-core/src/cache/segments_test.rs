@@ -232,7 +232,7 @@ async fn failed_fetches_return_their_room_and_files_of_any_size_are_kept() {
 
 #[tokio::test]
 async fn members_that_were_read_before_are_verified_again() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     for kind in 0..4 {
         let dir = tempfile::tempdir().expect("directory");

@@ -351,7 +351,7 @@ impl WarmList {
             _ => file,
         };
         let rest = self.files.files().iter().zip(&self.selections).skip(first);
-        Some((first, rest.take(FILES_PER_LOCK).map(requested).collect())).filter(|_| first < self.selections.len())
+        (first < self.selections.len()).then(|| (first, rest.take(FILES_PER_LOCK).map(requested).collect()))
     }
 
     /// Counts these files, unless another caller was faster.

@@ -212,7 +212,7 @@ impl Client {
         let Some((staged, below)) = split_staged(&path) else { return Ok(()) };
         let staging = self.stat(RemotePath::new(staged).parent()).await?;
         let name = XattrName::new(format!("{}{number}", self.own_mark_prefix()))?;
-        let value = postcard::to_allocvec(&SaveTarget { path: below.to_vec(), ..target })
+        let value = postcard::to_vec(&SaveTarget { path: below.to_vec(), ..target })
             .map_err(|error| Error::caused(ErrorKind::Io, "encode the mark", error))?;
         self.namespace().set_xattr(staging.ino, name, value, XattrMode::Either).await
     }

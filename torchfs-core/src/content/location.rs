@@ -50,7 +50,7 @@ pub(crate) struct LazyFile {
 }
 
 /// Most ranges have one part, which needs no allocation.
-pub(crate) type RangeParts = SmallVec<[(Range<u64>, Location); 1]>;
+pub(crate) type RangeParts = SmallVec<(Range<u64>, Location), 1>;
 
 /// A range of one version of a file, with all that is needed to read it.
 #[derive(Clone, Debug)]
@@ -66,7 +66,7 @@ pub struct FileRange {
 impl FileRange {
     /// A range that has one location.
     pub(crate) fn at(key: FileKey, range: Range<u64>, location: Location) -> Self {
-        FileRange { key, range: range.clone(), parts: SmallVec::from_buf([(range, location)]), hash: None }
+        FileRange { key, range: range.clone(), parts: SmallVec::from([(range, location)]), hash: None }
     }
 
     pub(crate) fn key(&self) -> FileKey {

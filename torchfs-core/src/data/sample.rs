@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub struct Sample {
     pub(super) info: SampleInfo,
     /// At least one.
-    pub(super) parts: SmallVec<[Bytes; 1]>,
+    pub(super) parts: SmallVec<Bytes, 1>,
     /// For webdataset: the name of each part.
     pub(super) fields: Vec<String>,
     pub(super) array: Option<Arc<ArrayType>>,

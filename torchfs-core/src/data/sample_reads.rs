@@ -82,7 +82,7 @@ impl SampleSet {
                 let rows = self.rows_of(index)?;
                 let info = self.info(index, &mut described)?;
                 // An error must not leave the further parts to the next sample.
-                let parts: SmallVec<[_; 1]> = contents.by_ref().take(rows.len()).collect();
+                let parts: SmallVec<_, 1> = contents.by_ref().take(rows.len()).collect();
                 let parts = parts.into_iter().collect::<Result<_>>()?;
                 let array = table.rows.arrays().map(|arrays| arrays.array(rows.start));
                 // Equal content is equal, whichever size the file had in a listing.

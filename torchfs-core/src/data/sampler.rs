@@ -271,7 +271,6 @@ impl Sampler {
     }
 
     /// The indices that this rank has left of the present epoch.
-    #[must_use]
     pub fn indices(&self) -> impl ExactSizeIterator<Item = usize> + Send + use<> {
         self.indices_in(0..usize::MAX)
     }

@@ -7,7 +7,7 @@ use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::{MetaQuery, MetaStore, QueryReply};
 use crate::remote_path::RemotePath;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 

@@ -88,14 +88,12 @@ impl DirectoryPages {
     }
 
     /// The remaining pages. The stream ends after an error.
-    #[must_use]
     pub fn pages(self) -> BoxStream<'static, Result<Listing>> {
         stream::try_unfold(self, |mut pages| async move { Ok(pages.next_page().await?.map(|page| (page, pages))) })
             .boxed()
     }
 
     /// The entries of the remaining pages. The stream ends after an error.
-    #[must_use]
     pub fn entries(self) -> BoxStream<'static, Result<DirEntry>> {
         self.pages().map_ok(|page| stream::iter(page.entries).map(Ok)).try_flatten().boxed()
     }

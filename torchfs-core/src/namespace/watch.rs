@@ -12,7 +12,6 @@ use crate::meta::{ChangedObject, LeaseRequest, MetaSession, WatchAnswer};
 use crate::settings::{LEASE, WATCH_WAIT};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::Mutex;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -38,7 +37,7 @@ const LEASE_SETTLED: Duration = LEASE.saturating_mul(2);
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
 /// Changes for a subscriber. Dropping the sender confirms them.
-type UnconfirmedChanges = (WatchAnswer, mpsc::Sender<Infallible>);
+type UnconfirmedChanges = (WatchAnswer, mpsc::Sender<!>);
 
 #[derive(Debug)]
 pub(super) struct Watcher {
@@ -77,7 +76,7 @@ struct Subscriber {
 pub struct ChangeSubscription {
     watcher: Arc<Watcher>,
     changes: mpsc::Receiver<UnconfirmedChanges>,
-    unconfirmed: Option<mpsc::Sender<Infallible>>,
+    unconfirmed: Option<mpsc::Sender<!>>,
 }
 
 impl ChangeSubscription {

@@ -6,7 +6,7 @@ use crate::error::{ErrorKind, Result};
 use bytes::Bytes;
 use futures::executor::block_on;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::future::ready;
 use std::io::Cursor;
 use std::sync::Arc;

@@ -86,9 +86,7 @@ impl IndexRow {
 }
 
 pub(super) fn append(value: &impl Serialize, out: &mut Vec<u8>) -> Result<()> {
-    *out = postcard::to_extend(value, std::mem::take(out))
-        .map_err(|error| Error::caused(ErrorKind::InvalidInput, "encode an index", error))?;
-    Ok(())
+    postcard::to_extend(value, out).map_err(|error| Error::caused(ErrorKind::InvalidInput, "encode an index", error))
 }
 
 fn common_bytes<'a>(one: impl Iterator<Item = &'a u8>, other: impl Iterator<Item = &'a u8>) -> usize {

@@ -6,7 +6,7 @@ use crate::ids::{InodeId, NodeId, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use torchfs_corpus::Corpus;

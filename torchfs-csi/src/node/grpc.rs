@@ -11,7 +11,6 @@ use crate::error::Result;
 use crate::settings::{DRIVER_NAME, MountLimits};
 use futures::FutureExt;
 use prost::Message;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -31,7 +30,7 @@ pub struct NodeService {
 impl NodeService {
     pub async fn serve(self, listener: UnixListener) -> Result<()> {
         let this = Arc::new(self);
-        let service = tower::service_fn(move |request| this.clone().route(request).map(Ok::<_, Infallible>).boxed());
+        let service = tower::service_fn(move |request| this.clone().route(request).map(Ok::<_, !>).boxed());
         let connections = futures::stream::poll_fn(|context| {
             listener.poll_accept(context).map(|accepted| Some(accepted.map(|(stream, _)| stream)))
         });

@@ -14,7 +14,6 @@ use crate::program::cluster_path;
 use parking_lot::Mutex;
 use rustix::fs::StatVfs;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -112,11 +111,11 @@ impl VolumePublisher {
     }
 
     /// Brings back mounts that were killed, and finishes what interrupted calls have begun.
-    pub async fn repair_forever(&self) -> Infallible {
+    pub async fn repair_forever(&self) -> ! {
         repeat(|| self.repair_all()).await
     }
 
-    pub async fn empty_trash_forever(&self) -> Infallible {
+    pub async fn empty_trash_forever(&self) -> ! {
         repeat(|| self.state.empty_trash()).await
     }
 
@@ -375,7 +374,7 @@ fn bind_target(directory: &MountDirectory, target: &Path, access: BindAccess) ->
     Ok(())
 }
 
-async fn repeat<F: Future<Output = Result<()>>>(step: impl Fn() -> F) -> Infallible {
+async fn repeat<F: Future<Output = Result<()>>>(step: impl Fn() -> F) -> ! {
     loop {
         if let Err(error) = step().await {
             tracing::warn!("{}", error.message());

@@ -6,8 +6,10 @@ use crate::fs::handles::AccessMode;
 use crate::fs::kernel_cache::KernelCache;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::{FallocateMode, OpenRequest, WritePosition};
-use fuser::{FileAttr, FileHandle, FileType, INodeNo, OpenAccMode, OpenFlags, Owner, Request, TimeOrNow};
-use rustix::fs::{FallocateFlags, OFlags};
+use fuser::{
+    FallocateFlags, FileAttr, FileHandle, FileType, INodeNo, Mode, OpenAccMode, OpenFlags, Owner, Request, TimeOrNow,
+};
+use rustix::fs::OFlags;
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -156,9 +158,9 @@ pub fn time(time: TimeOrNow) -> SetTime {
 }
 
 /// The supported modes of fallocate(2). Inserting and removing ranges is not supported.
-pub fn allocation(mode: i32) -> Option<FallocateMode> {
-    let flags = FallocateFlags::from_bits_retain(mode as u32);
-    let (keep, punch, zero) = (FallocateFlags::KEEP_SIZE, FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE);
+pub fn allocation(flags: FallocateFlags) -> Option<FallocateMode> {
+    let keep = FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    let (punch, zero) = (FallocateFlags::FALLOC_FL_PUNCH_HOLE, FallocateFlags::FALLOC_FL_ZERO_RANGE);
     match flags {
         _ if flags.is_empty() => Some(FallocateMode { grow: true, zero: false }),
         _ if flags == keep => Some(FallocateMode { grow: false, zero: false }),
@@ -169,21 +171,22 @@ pub fn allocation(mode: i32) -> Option<FallocateMode> {
 }
 
 /// The type of inode that mknod(2) creates.
-pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind> {
-    use rustix::fs::FileType as Mode;
-    match Mode::from_raw_mode(mode) {
-        Mode::RegularFile => Ok(NewKind::File),
-        Mode::Fifo => Ok(NewKind::Fifo),
-        Mode::Socket => Ok(NewKind::Socket),
-        Mode::CharacterDevice => Ok(NewKind::CharDevice(rdev)),
-        Mode::BlockDevice => Ok(NewKind::BlockDevice(rdev)),
-        _ => Err(Error::new(ErrorKind::InvalidInput, format!("mode {mode:o} is not a file type that can be created"))),
+pub fn node_kind(kind: FileType, rdev: u32) -> Result<NewKind> {
+    match kind {
+        FileType::RegularFile => Ok(NewKind::File),
+        FileType::NamedPipe => Ok(NewKind::Fifo),
+        FileType::Socket => Ok(NewKind::Socket),
+        FileType::CharDevice => Ok(NewKind::CharDevice(rdev)),
+        FileType::BlockDevice => Ok(NewKind::BlockDevice(rdev)),
+        FileType::Directory | FileType::Symlink => {
+            Err(Error::new(ErrorKind::InvalidInput, format!("mknod cannot create a file of the type {kind:?}")))
+        }
     }
 }
 
 /// A new inode owned by the caller.
-pub fn new_inode(kind: NewKind, mode: u32, owner: Owner) -> NewInode {
-    NewInode { kind, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid, mtime: None }
+pub fn new_inode(kind: NewKind, mode: Mode, owner: Owner) -> NewInode {
+    NewInode { kind, mode: mode.bits().into(), uid: owner.uid, gid: owner.gid, mtime: None }
 }
 
 /// Attributes of a directory of which the kernel uses only the type and the number.

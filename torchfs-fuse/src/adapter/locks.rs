@@ -8,22 +8,17 @@ use super::convert::caller;
 use super::errno::logged_errno;
 use crate::fs::signals::SignalWatch;
 use crate::fs::volume::Volume;
-use fuser::{Errno, LockOwner, ReplyEmpty, ReplyLock, Request};
+use fuser::{Errno, LockOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use std::pin::pin;
 use torchfs_core::meta::{FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner as Owner};
-use torchfs_core::{ClientId, Error, ErrorKind, Result};
-
-const F_RDLCK: i32 = 0;
-const F_WRLCK: i32 = 1;
-const F_UNLCK: i32 = 2;
+use torchfs_core::{ClientId, ErrorKind, Result};
 
 /// The lock mode for a type of fcntl(2). `None` for F_UNLCK.
-fn lock_mode(kind: i32) -> Result<Option<LockMode>> {
+fn lock_mode(kind: LockType) -> Option<LockMode> {
     match kind {
-        F_RDLCK => Ok(Some(LockMode::Shared)),
-        F_WRLCK => Ok(Some(LockMode::Exclusive)),
-        F_UNLCK => Ok(None),
-        _ => Err(Error::new(ErrorKind::InvalidInput, format!("{kind} is not a lock type"))),
+        LockType::Read => Some(LockMode::Shared),
+        LockType::Write => Some(LockMode::Exclusive),
+        LockType::Unlock => None,
     }
 }
 
@@ -50,7 +45,7 @@ impl Adapter {
         request: &Request,
         handle: u64,
         range: FileLock,
-        kind: i32,
+        kind: LockType,
         action: LockAction,
         reply: ReplyEmpty,
     ) {
@@ -61,8 +56,8 @@ impl Adapter {
                 Err(errno) => return reply.error(errno),
             };
             let is_done = match lock_mode(kind) {
-                Ok(Some(mode)) => volume.lock(handle, FileLock { mode, ..range }, action, signals).await,
-                Ok(None) => {
+                Some(mode) => volume.lock(handle, FileLock { mode, ..range }, action, signals).await,
+                None => {
                     let mut unlock = pin!(volume.unlock(handle, range));
                     let unlocked = tokio::select! {
                         biased;
@@ -75,7 +70,6 @@ impl Adapter {
                     };
                     unlocked.map(|()| true)
                 }
-                Err(error) => Err(error),
             };
             match is_done {
                 Ok(true) => reply.ok(),
@@ -88,7 +82,7 @@ impl Adapter {
     }
 
     /// Answers F_GETLK.
-    pub fn test_lock(&self, request: &Request, handle: u64, range: FileLock, kind: i32, reply: ReplyLock) {
+    pub fn test_lock(&self, request: &Request, handle: u64, range: FileLock, kind: LockType, reply: ReplyLock) {
         let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
             let range = match with_client(&volume, range, &signals).await {
@@ -96,24 +90,23 @@ impl Adapter {
                 Err(errno) => return reply.error(errno),
             };
             let found = match lock_mode(kind) {
-                Ok(Some(mode)) => tokio::select! {
+                Some(mode) => tokio::select! {
                     biased;
                     found = volume.conflicting_lock(handle, FileLock { mode, ..range }) => found,
                     () = signals.ending_signal(|| volume.outage()) => {
                         return reply.error(Errno::EINTR);
                     }
                 },
-                Ok(None) => Ok(None),
-                Err(error) => Err(error),
+                None => Ok(None),
             };
             match found {
                 Ok(Some(lock)) => {
-                    let kind = if lock.mode == LockMode::Shared { F_RDLCK } else { F_WRLCK };
+                    let kind = if lock.mode == LockMode::Shared { LockType::Read } else { LockType::Write };
                     // A process id of another machine has no meaning here.
                     let pid = if lock.owner.client == range.owner.client { lock.pid } else { 0 };
                     reply.locked(lock.start, lock.end, kind, pid);
                 }
-                Ok(None) => reply.locked(range.start, range.end, F_UNLCK, 0),
+                Ok(None) => reply.locked(range.start, range.end, LockType::Unlock, 0),
                 Err(error) => reply.error(logged_errno("lock", &error)),
             }
         };

@@ -3,8 +3,8 @@
 use super::convert;
 use crate::fs::volume::{OpenReply, Volume};
 use fuser::{
-    Errno, FileHandle, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
+    Errno, FileHandle, FopenFlags, Generation, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ macro_rules! error_replies {
 }
 
 error_replies!(ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry);
-error_replies!(ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite);
+error_replies!(ReplyCopyFileRange, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite);
 
 /// A reply to an operation with result `T`.
 pub trait Reply<T>: ErrorReply {
@@ -93,11 +93,22 @@ impl Reply<u64> for ReplyWrite {
     }
 }
 
+/// The number of bytes copied.
+impl Reply<u64> for ReplyCopyFileRange {
+    fn send(self, bytes: u64, _volume: &Volume) {
+        self.copied(bytes);
+    }
+
+    fn outcome(bytes: &u64) -> OperationOutcome {
+        counted(*bytes)
+    }
+}
+
 /// The offset that lseek(2) found, if there is one.
 impl Reply<Option<u64>> for ReplyLseek {
     fn send(self, found: Option<u64>, _volume: &Volume) {
         match found {
-            Some(offset) => self.offset(offset as i64),
+            Some(offset) => self.offset(offset),
             None => self.error(Errno::ENXIO),
         }
     }

@@ -147,7 +147,7 @@ impl FileLogs {
     /// Call this after a copy to a range of the file, before the reply.
     pub async fn record_copy(&self, file: &File, handle: u64, range: Range<u64>) {
         let copy = file.record_copy(range, FILE_BYTES_MAX).await.ok().flatten();
-        match copy.and_then(|copy| postcard::to_allocvec(&copy).ok()) {
+        match copy.and_then(|copy| postcard::to_vec(&copy).ok()) {
             Some(data) => self.record(file, handle, FileChange::Copy, &data),
             None => self.mark(file),
         }
@@ -171,7 +171,7 @@ impl FileLogs {
         let end = slot.get(END_AT) + 1;
         if !log.is_paused {
             // Without the name, `torchfs recover` shows the inode.
-            let name = postcard::to_allocvec(&file.created_as()).unwrap_or_default();
+            let name = postcard::to_vec(&file.created_as()).unwrap_or_default();
             let _ = self.file.write_all_at(&name, region(slot));
         }
         slot.set(UNLOGGED_END_AT, end);
@@ -183,13 +183,13 @@ impl FileLogs {
 
     fn append(&self, log: &mut FileLog, slot: JournalSlot, count: u64, change: (u64, FileChange), data: &[u8]) -> bool {
         let has_copy = change.1 == FileChange::Copy;
-        let Ok(head) = postcard::to_allocvec(&(change, data.len() as u64)) else { return false };
+        let Ok(head) = postcard::to_vec(&(change, data.len() as u64)) else { return false };
         let (at, len) = (slot.get(END_AT), head.len() + data.len());
         let (end, bytes) = (at + len as u64, CHANGE_BYTES_MIN.max(data.len() as u64));
         let take = |all: u64| Some(all + bytes).filter(|all| *all <= self.bytes_max.load(Relaxed));
         if log.bytes + bytes > FILE_BYTES_MAX
             || end > REGION_BYTES
-            || self.bytes.fetch_update(Relaxed, Relaxed, take).is_err()
+            || self.bytes.try_update(Relaxed, Relaxed, take).is_err()
         {
             return false;
         }

@@ -167,7 +167,7 @@ pub struct ProposalOutcome(pub Result<MetaResponse, Error>);
 pub(crate) struct ExtendedOutcome(pub Result<ExtendedResponse, Error>);
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
-    postcard::to_allocvec(value).map_err(|error| Error::caused(ErrorKind::Protocol, "encode", error))
+    postcard::to_vec(value).map_err(|error| Error::caused(ErrorKind::Protocol, "encode", error))
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &str) -> Result<T> {

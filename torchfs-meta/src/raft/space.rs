@@ -7,7 +7,7 @@ use super::consensus::{Consensus, ConsensusError};
 use super::report::NodeReport;
 use crate::disk_reserve::DiskUsage;
 use crate::state;
-use postcard::experimental::serialized_size;
+use postcard::serialized_size;
 use std::collections::BTreeMap;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::Command;

@@ -380,7 +380,7 @@ fn no_bytes_in_an_extended_query_crash_a_metadata_node() {
         ExtendedQuery::IsDelegated(FIRST),
     ];
     assert!(queries.iter().all(|query| answer(query).is_ok()), "the originals are valid");
-    let inputs = queries.iter().map(|query| postcard::to_allocvec(query).expect("encodes"));
+    let inputs = queries.iter().map(|query| postcard::to_vec(query).expect("encodes"));
     Corpus::of("extended_query", inputs).fuzz(|bytes| drop(postcard::from_bytes(bytes).map(|query| answer(&query))));
 }
 
@@ -417,7 +417,7 @@ fn no_bytes_from_a_holder_crash_a_metadata_node() {
     let commands: Vec<Command> = requests.map(|request| state.command(request)).collect();
     let outcome = |command: &Command| apply(&state.machine.kv, time(100).into(), command).expect("the node goes on").1;
     assert!(commands.iter().all(|command| outcome(command).is_ok()), "the originals are valid");
-    let inputs = commands.iter().map(|command| postcard::to_allocvec(command).expect("encodes"));
+    let inputs = commands.iter().map(|command| postcard::to_vec(command).expect("encodes"));
     Corpus::of("delegation", inputs).fuzz(|bytes| match postcard::from_bytes::<Command>(bytes) {
         Ok(command) if command.op.is_public() => drop(outcome(&command)),
         _ => {}

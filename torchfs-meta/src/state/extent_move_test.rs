@@ -3,7 +3,7 @@
 use super::state_test::{Machine, create, name, one_stripe, time};
 use super::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};

@@ -146,7 +146,7 @@ fn status_promises_no_more_failures_than_the_weakest_file_survives() {
 fn a_registration_with_a_long_failure_domain_is_refused_in_few_words() {
     let mut machine = Machine::founded();
     let domain = |level: String, value: String| -> FailureDomain {
-        let bytes = postcard::to_allocvec(&vec![(level, value)]).expect("encodes");
+        let bytes = postcard::to_vec(&vec![(level, value)]).expect("encodes");
         postcard::from_bytes(&bytes).expect("decodes")
     };
     let long = domain("/".repeat(1_000_000), "a".to_owned());

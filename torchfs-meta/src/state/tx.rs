@@ -67,8 +67,7 @@ pub(super) fn encode<T: Serialize>(record: &T) -> TxResult<Vec<u8>> {
 fn append<T: Serialize>(record: &T, bytes: &mut Vec<u8>) -> TxResult<()> {
     bytes.push(FORMAT);
     let failed = |error| TxError::Broken(Error::caused(ErrorKind::Corrupt, "encode a metadata record", error));
-    *bytes = postcard::to_extend(record, std::mem::take(bytes)).map_err(failed)?;
-    Ok(())
+    postcard::to_extend(record, bytes).map_err(failed)
 }
 
 /// Decodes what [`encode`] made.

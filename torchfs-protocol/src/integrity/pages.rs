@@ -152,7 +152,7 @@ mod tests {
     use crate::checksum::block_checksums;
     use crate::integrity::block_hashes;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     #[test]
     fn they_give_the_digests_of_blocks_and_shard_and_show_any_flipped_bit() {

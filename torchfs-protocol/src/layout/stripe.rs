@@ -130,8 +130,8 @@ mod tests {
     #[test]
     fn a_stripe_without_hashes_is_encoded_as_in_earlier_releases() {
         let stripe = stripe(Vec::new());
-        let bytes = postcard::to_allocvec(&stripe).expect("encodes");
-        assert_eq!(bytes, postcard::to_allocvec(&(stripe.id, stripe.shape, &stripe.nodes)).expect("encodes"));
+        let bytes = postcard::to_vec(&stripe).expect("encodes");
+        assert_eq!(bytes, postcard::to_vec(&(stripe.id, stripe.shape, &stripe.nodes)).expect("encodes"));
         assert_eq!(postcard::from_bytes::<Stripe>(&bytes).expect("decodes"), stripe);
     }
 
@@ -139,7 +139,7 @@ mod tests {
     fn hashes_are_read_as_they_were_written() {
         let hash = |text: &str| Some(ShardHash::of(text.as_bytes()));
         let stripe = stripe(vec![hash("one"), None, None, None, hash("two"), hash("not stored")]);
-        let bytes = postcard::to_allocvec(&stripe).expect("encodes");
+        let bytes = postcard::to_vec(&stripe).expect("encodes");
         assert_eq!(postcard::from_bytes::<Stripe>(&bytes).expect("decodes"), stripe);
     }
 }

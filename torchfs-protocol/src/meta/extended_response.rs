@@ -75,7 +75,7 @@ pub(crate) struct DetailedError(pub(crate) Error);
 
 impl Serialize for DetailedError {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let detail = self.0.detail().as_ref().map(postcard::to_allocvec).transpose().map_err(S::Error::custom)?;
+        let detail = self.0.detail().as_ref().map(postcard::to_vec).transpose().map_err(S::Error::custom)?;
         (&self.0, detail.unwrap_or_default()).serialize(serializer)
     }
 }

@@ -193,7 +193,7 @@ async fn a_change_does_not_wait_for_clients_that_come_after_it() {
     rig.change(2);
     let start = Instant::now();
     let newcomers = async {
-        for client in 100.. {
+        for client in 100..u64::MAX {
             rig.watch(ClientId(client), Some(1)).await;
             tokio::time::sleep(LENGTH / 5).await;
         }
@@ -213,7 +213,7 @@ async fn all_clients_together_delay_changes_for_a_small_part_of_the_time() {
         let rig = LeaseRig::new();
         let (start, mut waited) = (Instant::now(), Duration::ZERO);
         let hostile = async {
-            for client in 100.. {
+            for client in 100..u64::MAX {
                 let mut seen = rig.feed.last_change();
                 while !rig.watch(ClientId(client), Some(seen)).await.lease.is_zero() && confirms {
                     tokio::time::sleep(LENGTH * 3 / 5).await;

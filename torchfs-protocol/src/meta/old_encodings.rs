@@ -216,7 +216,7 @@ fn no_old_encoding<T>() -> Result<T> {
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
-    postcard::to_allocvec(value).map_err(|error| Error::new(ErrorKind::Protocol, format!("encode a query: {error}")))
+    postcard::to_vec(value).map_err(|error| Error::new(ErrorKind::Protocol, format!("encode a query: {error}")))
 }
 
 impl ExtendedResponse {

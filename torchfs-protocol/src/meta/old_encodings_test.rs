@@ -18,7 +18,7 @@ fn from_hex(text: &str) -> Vec<u8> {
 }
 
 fn is_encoded_as<T: Serialize + DeserializeOwned + PartialEq + fmt::Debug>(value: &T, encoded: &str) {
-    assert_eq!(hex(&postcard::to_allocvec(value).expect("encodes")), encoded, "{value:?}");
+    assert_eq!(hex(&postcard::to_vec(value).expect("encodes")), encoded, "{value:?}");
     assert_eq!(&postcard::from_bytes::<T>(&from_hex(encoded)).expect("decodes"), value);
 }
 
@@ -82,7 +82,7 @@ fn a_batch_in_a_batch_is_dropped_and_the_rest_is_read() {
     let read: Command = postcard::from_bytes(&from_hex(encoded)).expect("decodes");
     let nested = MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(0)));
     assert_eq!(read, command(MetaRequest::Batch(vec![unlink("a"), nested, unlink("d")])));
-    assert_eq!(hex(&postcard::to_allocvec(&read).expect("encodes")), "bcb5e2b3c5c604c801c7010a03020101610a0002010164");
+    assert_eq!(hex(&postcard::to_vec(&read).expect("encodes")), "bcb5e2b3c5c604c801c7010a03020101610a0002010164");
 }
 
 /// Regression: 2,500 levels overflowed the stack of every metadata node at every start.
@@ -136,7 +136,7 @@ fn an_outcome_is_stored_in_the_old_encoding_unless_that_loses_something() {
         (Err(Error::busy("no")), "400113026e6f0100"),
         (in_batch(Error::busy("no")), "40000001010113026e6f0100"),
     ] {
-        assert_eq!(hex(&postcard::to_allocvec(&StoredOutcome::new(outcome.clone())).expect("encodes")), encoded);
+        assert_eq!(hex(&postcard::to_vec(&StoredOutcome::new(outcome.clone())).expect("encodes")), encoded);
         let read = postcard::from_bytes::<StoredOutcome>(&from_hex(encoded)).expect("decodes").into_outcome(&request);
         assert_eq!((detail(&read), read), (detail(&outcome), outcome));
     }

@@ -51,6 +51,28 @@ impl FrameHeader {
     }
 }
 
+/// Lets postcard append slices. With `postcard::to_extend`, a `BytesMut` would take each byte singly.
+struct Appender<'a>(&'a mut BytesMut);
+
+impl postcard::ser_flavors::Flavor for Appender<'_> {
+    type Output = ();
+    type PushError = !;
+    type FinalizeError = !;
+
+    fn try_push(&mut self, byte: u8) -> Result<(), !> {
+        self.try_extend(&[byte])
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), !> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> Result<(), !> {
+        Ok(())
+    }
+}
+
 /// Appends header and message to `tail`, and returns the payloads that must follow.
 ///
 /// # Errors
@@ -58,7 +80,7 @@ impl FrameHeader {
 pub(super) fn encode(message: &impl Serialize, tail: &mut BytesMut) -> Result<Vec<Bytes>> {
     let start = tail.len();
     tail.put_bytes(0, HEADER_BYTES);
-    let (result, payloads) = payload::collecting(|| postcard::to_io(message, tail.writer()).map(drop));
+    let (result, payloads) = payload::collecting(|| postcard::serialize_with_flavor(message, Appender(tail)));
     let payload_bytes: usize = payloads.iter().map(Bytes::len).sum();
     let header = FrameHeader { message_bytes: tail.len() - start - HEADER_BYTES, payload_bytes };
     let checked = result.map_err(|error| Error::caused(ErrorKind::InvalidInput, "a message cannot be encoded", error));

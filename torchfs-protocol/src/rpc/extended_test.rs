@@ -254,7 +254,7 @@ async fn a_wrapper_with_the_methods_of_release_0_2_passes_everything_on() {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("encodes")
+    postcard::to_vec(value).expect("encodes")
 }
 
 #[test]

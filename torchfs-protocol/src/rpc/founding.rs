@@ -12,7 +12,6 @@ use crate::settings::CONNECT_DEADLINE;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -56,7 +55,7 @@ pub fn require_no_authority<'a>(addr: &'a str, node: MetaId, secret: &'a JoinSec
 
 /// Confirms that this node has no authority, until dropped. Other connections are closed, so their clients try again.
 #[doc(hidden)]
-pub async fn confirm_no_authority(listener: &impl Listener, node: MetaId, secret: &JoinSecret) -> Infallible {
+pub async fn confirm_no_authority(listener: &impl Listener, node: MetaId, secret: &JoinSecret) -> ! {
     let mut answering = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -99,7 +98,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_waiting_node_with_the_same_secret_and_id_confirms() {
-        let [own, other] = [b'a', b'b'].map(|letter| JoinSecret::parse(&[letter; 32]).expect("a secret"));
+        let [own, other] = b"ab".map(|letter| JoinSecret::parse(&[letter; 32]).expect("a secret"));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let addr = listener.local_addr().expect("bound").to_string();
         let asking = async {

@@ -354,7 +354,7 @@ async fn a_token_with_a_scope_shares_only_with_itself() {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("encodes")
+    postcard::to_vec(value).expect("encodes")
 }
 
 #[test]

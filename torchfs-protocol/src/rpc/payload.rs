@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn outside_a_frame_a_payload_is_ordinary_bytes() {
         let payload = Payload::from(vec![1, 2, 3]);
-        let bytes = postcard::to_allocvec(&payload).expect("serializes");
+        let bytes = postcard::to_vec(&payload).expect("serializes");
         assert_eq!(bytes, [3, 1, 2, 3]);
         assert_eq!(postcard::from_bytes::<Payload>(&bytes).expect("deserializes"), payload);
     }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn inside_a_frame_it_is_set_aside_and_handed_out_uncopied() {
         let pair = (Payload::from(vec![1, 2, 3]), Payload::from(vec![4, 5]));
-        let (message, payloads) = collecting(|| postcard::to_allocvec(&pair).expect("serializes"));
+        let (message, payloads) = collecting(|| postcard::to_vec(&pair).expect("serializes"));
         assert_eq!(message, [0, 3, 1, 2]);
         assert_eq!(payloads[0].as_ptr(), pair.0.as_ptr());
         let area = Bytes::from(payloads.concat());

@@ -207,11 +207,11 @@ fn requests_have_the_bytes_in_the_description_of_the_wire_format() {
     let keyed = KeyedRead { read: read.clone(), key: ReadKey::of(id, &ShardHash::of(b"bytes")) };
     let message = StoreMessage::New(ExtendedStoreRequest::GetWithKeys(vec![keyed]));
     let key = blake3::keyed_hash(blake3::hash(b"bytes").as_bytes(), b"torchfs read key\x09\0\0\0\0\0\0\0\x02");
-    let bytes = postcard::to_allocvec(&message).expect("encodes");
+    let bytes = postcard::to_vec(&message).expect("encodes");
     assert_eq!(bytes, [&[64, 0, 1, 9, 194, 3, 5][..], &key.as_bytes()[..]].concat());
     assert!((0..bytes.len()).all(|len| postcard::from_bytes::<StoreMessage>(&bytes[..len]).is_err()));
 
     let plain = StoreRpcRequest::Get { read };
-    let released = postcard::to_allocvec(&plain).expect("encodes");
-    assert_eq!(postcard::to_allocvec(&StoreMessage::Base(plain)).expect("encodes"), released);
+    let released = postcard::to_vec(&plain).expect("encodes");
+    assert_eq!(postcard::to_vec(&StoreMessage::Base(plain)).expect("encodes"), released);
 }

@@ -237,7 +237,7 @@ impl Server {
         };
         let Some(accepted) = accepted else { return };
         let is_of_node = is_node(accepted.peer, accepted.welcomed.service);
-        let turns = Some(tasks.client_turns.clone()).filter(|_| self.meta.is_some() && !is_of_node);
+        let turns = (self.meta.is_some() && !is_of_node).then(|| tasks.client_turns.clone());
         if let (Some(cluster), Some(client)) = (accepted.welcomed.missed, client) {
             self.expected.note(ClusterRequest { cluster, client });
         }

@@ -13,7 +13,6 @@ use crate::names::{BucketName, ObjectKey};
 use crate::request::{PATH_ENCODED, S3Request, percent_decoded};
 use futures::TryStreamExt;
 use percent_encoding::utf8_percent_encode;
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 use torchfs_core::keys::ATTEMPTS_MAX;
 use torchfs_core::keys::digests::StoredDigests;
@@ -299,7 +298,7 @@ async fn remove_if_empty(client: &Client, bucket: &BucketName) -> Result<()> {
 }
 
 impl Gateway {
-    pub async fn expire_uploads_forever(&self) -> Infallible {
+    pub async fn expire_uploads_forever(&self) -> ! {
         loop {
             if let Err(error) = Box::pin(self.expire_uploads(SystemTime::now().into())).await {
                 tracing::warn!("cannot remove expired uploads: {error}");

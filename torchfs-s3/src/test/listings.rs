@@ -4,7 +4,7 @@ use super::*;
 use crate::names::BucketName;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use torchfs_core::UploadOptions;
 use torchfs_core::keys::walk::{KeyQuery, list_keys};

@@ -4,7 +4,7 @@ use super::*;
 use crate::checksum::{ChecksumAlgorithm, ObjectChecksum};
 use crate::signature::hex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 use torchfs_core::settings::SHARD_BYTES_MAX;
 

@@ -6,7 +6,7 @@ use super::store_test::{file_of, open_with, put, shard};
 use super::*;
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs;
 use tempfile::TempDir;
 use torchfs_core::private_dir;

@@ -56,8 +56,8 @@ impl ShardHeader {
         out[40..44].copy_from_slice(&u32::from(self.shard.index).to_le_bytes());
         out[44..48].copy_from_slice(&self.bytes.to_le_bytes());
         let checksums = self.checksums.iter().chain(&self.hashes_checksum);
-        for (slot, checksum) in out[BLOCKS_AT..].chunks_exact_mut(4).zip(checksums) {
-            slot.copy_from_slice(&checksum.to_le_bytes());
+        for (slot, checksum) in out[BLOCKS_AT..].as_chunks_mut().0.iter_mut().zip(checksums) {
+            *slot = checksum.to_le_bytes();
         }
         let checksum = header_checksum(&out);
         out[CHECKSUM_AT..CHECKSUM_AT + 4].copy_from_slice(&checksum.to_le_bytes());
@@ -93,7 +93,7 @@ impl ShardHeader {
         if block_bytes as usize != BLOCK_BYTES || !is_shard_length(length as usize) {
             return Err(message());
         }
-        let mut checksums = bytes[BLOCKS_AT..].chunks_exact(4).map(|chunk| u32_at(chunk, 0));
+        let mut checksums = bytes[BLOCKS_AT..].as_chunks().0.iter().copied().map(u32::from_le_bytes);
         Ok(ShardHeader {
             cluster: ClusterId(u128::from_le_bytes(array_at(bytes, 16))),
             shard: ShardId { stripe: StripeId(u64::from_le_bytes(array_at(bytes, 32))), index },

@@ -7,7 +7,7 @@ use super::store_test::{file_of, new_store, open_with, put, reopen, shard};
 use super::*;
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;

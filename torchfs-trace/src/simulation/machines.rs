@@ -6,7 +6,7 @@
 use super::shard_layout::ShardLayout;
 use super::{AnnouncementPolicy, Simulation, SimulationSettings, Workload};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use std::time::Duration;
 use torchfs_core::messages::size_text;

@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use torchfs_core::policy::interleave;
 
 const FILES: usize = 2000;

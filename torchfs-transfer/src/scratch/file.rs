@@ -22,7 +22,7 @@ pub fn scratch_error(error: io::Error) -> Error {
 }
 
 pub fn encode(item: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
-    postcard::to_stdvec(item).map_err(|error| scratch_error(io::Error::other(error)))
+    postcard::to_vec(item).map_err(|error| scratch_error(io::Error::other(error)))
 }
 
 /// If the file cannot be written, further bytes stay in memory, and the process warns once.

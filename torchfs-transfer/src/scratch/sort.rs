@@ -77,7 +77,7 @@ impl<T: Ord + DeserializeOwned> SortedItems<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     #[test]
     fn items_come_sorted_and_only_one_run_is_in_memory() {

@@ -157,7 +157,7 @@ impl Drop for TableLevels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
     use std::collections::HashMap;
 
     #[test]

@@ -6,7 +6,7 @@ use crate::tree_test::{create_mixed_tree, set_mode, set_mtime, set_xattr};
 use crate::walk::WalkEvent;
 use crate::{Exclusions, PlannedAction, TreeReport};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use crate::faults::{FaultSchedule, LastingFault};
 use crate::lost_disks;
 use model::SourceModel;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -2,7 +2,7 @@
 
 use super::{CountedEvent, ScenarioState, connect_client};
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::sleep;

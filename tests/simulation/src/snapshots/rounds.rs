@@ -11,7 +11,7 @@ use super::model::{ChangeSequence, ContentTree, LINKED_PATHS, PART_FILES, PARTS,
 use super::{CountedEvent, CrashPoint, STORES, ScenarioState, connect_client, quota, writers};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -3,7 +3,7 @@
 use super::model::{ChangeSequence, PARTS, SEQUENCES, SOURCE, SourceChange, sequence_directory};
 use super::{CountedEvent, ScenarioState, connect_client};
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use std::ops::Range;

@@ -16,7 +16,7 @@ use crate::cluster::{METAS, Machines, client_ip, connect_as, meta_ip, store_ip};
 use crate::faults::{FaultSchedule, LastingFault};
 use crate::write_back::STORES;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use space::SpaceCheck;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -4,7 +4,6 @@ use super::work::{DIRECTORIES, TeamWork};
 use super::{MIB, NeighbourEvent, POLL_INTERVAL, Phase, ScenarioState, TIGHT_QUOTA_BYTES, WIDE_QUOTA_BYTES};
 use bytes::Bytes;
 use futures::future::{join_all, join5};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::layout::StripeShape;
@@ -40,7 +39,7 @@ async fn note<T>(state: &ScenarioState, event: NeighbourEvent, outcome: Result<T
     sleep(REFUSAL_PAUSE).await;
 }
 
-async fn work(state: &ScenarioState, mut work: TeamWork) -> Infallible {
+async fn work(state: &ScenarioState, mut work: TeamWork) -> ! {
     loop {
         // Its machine should have a queue whenever it fails.
         if work.fill_queue().await.is_ok() {
@@ -53,7 +52,7 @@ async fn work(state: &ScenarioState, mut work: TeamWork) -> Infallible {
 }
 
 /// Replaces a file, for ever, with one that is a quarter of the quota, or more than that has left.
-async fn overfill(state: &ScenarioState, client: &Client) -> Infallible {
+async fn overfill(state: &ScenarioState, client: &Client) -> ! {
     loop {
         for bytes in [TIGHT_QUOTA_BYTES / 4, TIGHT_QUOTA_BYTES] {
             let path = format!("/teams/a/{}/large", DIRECTORIES[2]);
@@ -64,7 +63,7 @@ async fn overfill(state: &ScenarioState, client: &Client) -> Infallible {
 }
 
 /// Sends stripes and never commits them, as a client does that does not check its room.
-async fn hoard(state: &ScenarioState, client: &Client) -> Infallible {
+async fn hoard(state: &ScenarioState, client: &Client) -> ! {
     let (data, _retention) = (Bytes::from(vec![2; 4 * MIB as usize]), client.retain_uncommitted());
     loop {
         let send = async {
@@ -75,7 +74,7 @@ async fn hoard(state: &ScenarioState, client: &Client) -> Infallible {
     }
 }
 
-async fn flood(state: &ScenarioState, client: &Client) -> Infallible {
+async fn flood(state: &ScenarioState, client: &Client) -> ! {
     let source = format!("/teams/a/{}", DIRECTORIES[1]);
     let snapshot = async |_| {
         let made = client.create_snapshot(&source, &format!("{:x}", rand::random::<u64>())).await;

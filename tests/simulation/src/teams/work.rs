@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, Error, ErrorKind, OpenOptions, Result};
 

@@ -4,7 +4,7 @@ use super::ledger::SharedLedger;
 use crate::cluster::{METAS, client_ip, meta_ip};
 use crate::faults::{FaultSchedule, LastingFault};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 use std::time::Duration;
 use turmoil::Sim;

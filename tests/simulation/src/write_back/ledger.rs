@@ -249,7 +249,7 @@ impl Ledger {
         let mut answer = state::query(view, &list);
         for holder in &self.processes {
             if answer.is_err() {
-                let path = postcard::to_allocvec(&(holder, &list)).expect("a query has an encoding");
+                let path = postcard::to_vec(&(holder, &list)).expect("a query has an encoding");
                 answer = state::query(view, &MetaQuery::Resolve { from: WRITE_BACK_INODE, path, follow: false });
             }
         }

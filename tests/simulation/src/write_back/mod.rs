@@ -13,7 +13,6 @@ use faults::FaultPlan;
 use futures::future::join_all;
 use ledger::{Ledger, MARKED, SharedLedger, UNMARKED};
 use parking_lot::Mutex;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -103,7 +102,7 @@ impl WriteBackScenario {
     }
 }
 
-async fn observe_continually(ledger: &SharedLedger, machines: &Machines) -> Infallible {
+async fn observe_continually(ledger: &SharedLedger, machines: &Machines) -> ! {
     let mut observed = None;
     loop {
         sleep(OBSERVATION_INTERVAL).await;

@@ -6,7 +6,7 @@ use super::ledger::{Ledger, MARKED, SharedLedger, UNMARKED, name_prefix};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

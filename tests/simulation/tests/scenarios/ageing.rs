@@ -11,7 +11,7 @@ use crate::fleet::{Fleet, FleetDisk, rack_of};
 use crate::seeded::{scenario, seed};
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -7,7 +7,7 @@
 
 use libc::{c_int, c_uint, clockid_t, timespec};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::runtime::Handle;

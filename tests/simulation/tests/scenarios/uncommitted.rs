@@ -5,7 +5,7 @@ use crate::cluster::{TestCluster, content, directory, name, until};
 use crate::seeded::{scenario, seed};
 use async_trait::async_trait;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use crate::cluster::{TestCluster, until};
 use crate::seeded::{scenario, seed};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::meta::FORMAT_LEVEL;

@@ -617,7 +617,7 @@ struct Answer {
 
 impl Answer {
     fn of(answer: impl Serialize) -> Self {
-        Answer { bytes: postcard::to_allocvec(&answer).expect("encodes"), is_empty: false }
+        Answer { bytes: postcard::to_vec(&answer).expect("encodes"), is_empty: false }
     }
 
     fn of_query(reply: QueryReply) -> Self {

@@ -5,7 +5,6 @@ use crate::args::GlobalArgs;
 use crate::cmd::metas;
 use crate::exit::CommandResult;
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
@@ -87,7 +86,7 @@ impl EpochSaver {
         }
     }
 
-    pub async fn run(&mut self, client: &Client) -> Infallible {
+    pub async fn run(&mut self, client: &Client) -> ! {
         loop {
             sleep(SAVE_INTERVAL).await;
             self.write(client).await;

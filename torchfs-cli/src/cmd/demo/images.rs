@@ -2,7 +2,7 @@
 
 use crate::exit::{CommandError, CommandResult, Exit};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::Path;
 use std::{fs, io};
 use tokio_util::sync::CancellationToken;

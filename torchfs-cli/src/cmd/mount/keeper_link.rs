@@ -10,7 +10,6 @@ use crate::signal::StopSignals;
 use futures::future::join;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Signal, getpid, kill_process, set_parent_process_death_signal};
-use std::convert::Infallible;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::parent_id;
 use std::sync::Arc;
@@ -99,7 +98,7 @@ impl KeeperLink {
     }
 
     /// Reports that the mount answers, and prepares upgrades.
-    pub async fn serve(&self, mounted: &MountSession) -> Infallible {
+    pub async fn serve(&self, mounted: &MountSession) -> ! {
         mounted.serves().await;
         self.link.send(&Message::Serving);
         let mut messages = self.messages.lock().await;

@@ -109,7 +109,7 @@ impl WithdrawalDebt {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const DEPTH_BYTES: u64 = 64 << 20;
 

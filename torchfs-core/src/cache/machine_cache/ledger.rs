@@ -269,9 +269,9 @@ impl Ledger {
     }
 
     fn encode(&self) -> Result<Vec<u8>> {
-        let body = postcard::to_allocvec(&(self, &self.extension)).and_then(|body| {
+        let body = postcard::to_vec(&(self, &self.extension)).and_then(|body| {
             // Only a clock of petabytes makes it so long.
-            if body.len() + HEADER.len() + 8 <= LEDGER_BYTES_MAX { Ok(body) } else { postcard::to_allocvec(self) }
+            if body.len() + HEADER.len() + 8 <= LEDGER_BYTES_MAX { Ok(body) } else { postcard::to_vec(self) }
         });
         let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode the ledger of the cache", error))?;
         Ok([&HEADER[..], &(body.len() as u32).to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat())

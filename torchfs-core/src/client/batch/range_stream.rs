@@ -20,7 +20,6 @@ pub struct RangeStreamOptions {
 impl FileSnapshot {
     /// Returns the bytes of `range`, which is cut at the end of the file. The stream keeps a removed file in the cluster.
     #[doc(hidden)]
-    #[must_use]
     pub fn stream_range(self, range: Range<u64>, options: RangeStreamOptions) -> BoxStream<'static, Result<Bytes>> {
         let mut reader = if options.is_exact {
             self.open_ranges(&[range])

@@ -225,7 +225,7 @@ impl BatchReader {
     /// Returns the bytes of each entry.
     pub async fn read_to_end(mut self) -> Vec<Result<Bytes>> {
         // Most entries have one part.
-        let mut entries: Vec<Result<SmallVec<[Bytes; 1]>>> =
+        let mut entries: Vec<Result<SmallVec<Bytes, 1>>> =
             std::mem::take(&mut self.lengths).into_iter().map(|len| len.map(|_| SmallVec::new())).collect();
         while let Some(parts) = self.next_parts().await {
             for part in parts {
@@ -236,9 +236,8 @@ impl BatchReader {
                 }
             }
         }
-        let join = |pieces: SmallVec<[Bytes; 1]>| {
-            pieces.into_inner().map_or_else(|it| buffer_pool::concat(&it), |[only]| only)
-        };
+        let join =
+            |pieces: SmallVec<Bytes, 1>| pieces.into_inner().map_or_else(|it| buffer_pool::concat(&it), |[only]| only);
         entries.into_iter().map(|pieces| pieces.map(join)).collect()
     }
 

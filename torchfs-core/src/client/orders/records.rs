@@ -343,7 +343,7 @@ impl RecordOrders {
             };
             RecordRead { name, epoch: *epoch, found, is_prefetched: record.is_some(), backoff: *backoff }
         };
-        let counted: SmallVec<[RecordRead<'_>; 1]> = reads.into_iter().map(counted).collect();
+        let counted: SmallVec<RecordRead<'_>, 1> = reads.into_iter().map(counted).collect();
         if !counted.is_empty() {
             cache.records_read(&counted);
         }

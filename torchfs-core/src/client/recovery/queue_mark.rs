@@ -14,7 +14,6 @@ use crate::private_dir;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::fs::{File, TryLockError};
 use std::io::Read;
@@ -207,7 +206,7 @@ impl QueueMark {
     }
 
     /// Removes a key when its last hold ends, and makes the marker survive a power failure. No change waits for the latter.
-    pub async fn maintain(self: &Arc<Self>) -> Infallible {
+    pub async fn maintain(self: &Arc<Self>) -> ! {
         let clear = async {
             loop {
                 self.released.notified().await;

@@ -8,7 +8,7 @@ pub(super) const FORMAT_VERSION: u32 = 1;
 pub(super) const HEADER_BYTES: usize = 8 + 4 + 4 + 4;
 
 pub(in crate::client) fn encode(magic: &[u8; 8], record: &impl Serialize) -> Result<Vec<u8>> {
-    let body = postcard::to_allocvec(record);
+    let body = postcard::to_vec(record);
     let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode a recovery record", error))?;
     let numbers = [FORMAT_VERSION, body.len() as u32, crc32c::crc32c(&body)];
     Ok([magic.to_vec(), numbers.map(u32::to_le_bytes).concat(), body].concat())

@@ -4,7 +4,7 @@ use super::datasets::read;
 use super::snapshots::start;
 use crate::data::{Source, TokenLayout};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn npy(descr: &str, fortran_order: &str, shape: &str, content: &[u8]) -> Vec<u8> {
     let header = format!("{{'descr': {descr}, 'fortran_order': {fortran_order}, 'shape': {shape}, }}  \n");

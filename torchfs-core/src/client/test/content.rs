@@ -4,7 +4,7 @@ use super::{ClientRig, open_or_create, pattern, write_packed};
 use crate::content::{FileContent, FileRange, ListedStripes};
 use crate::{ErrorKind, InodeId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 #[tokio::test]
 async fn every_range_is_answered_with_its_bytes_and_no_piece_crosses_a_shard() {

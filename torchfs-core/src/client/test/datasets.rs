@@ -211,7 +211,7 @@ async fn unchanged_data_resumes_in_a_later_snapshot_and_live() {
     let samplers: [fn(&SampleSet) -> Sampler; 2] =
         [|data| Sampler::shuffled(data, 1), |data| Sampler::shuffled(data, 1).weights([1]).unwrap()];
     for sampler_of in samplers {
-        let saved = postcard::to_stdvec(&read(&first, &sampler_of(&first), 50).await[0].state()).unwrap();
+        let saved = postcard::to_vec(&read(&first, &sampler_of(&first), 50).await[0].state()).unwrap();
         let state = || postcard::from_bytes(&saved).unwrap();
         for path in ["/d@v2", "/d"] {
             let later = client.dataset(Source::files(path)).await.unwrap();
@@ -255,7 +255,7 @@ async fn any_snapshot_resumes_only_the_same_samples_however_they_are_combined() 
             (data, if weights.is_empty() { sampler } else { sampler.weights(weights.iter().copied()).unwrap() })
         };
         let (data, first) = open("/d@v1").await;
-        let saved = postcard::to_stdvec(&read(&data, &first, 50).await[0].state()).unwrap();
+        let saved = postcard::to_vec(&read(&data, &first, 50).await[0].state()).unwrap();
         for (path, is_same) in [("/d@v1", true), ("/d@v2", true), ("/d@changed", false), ("/d", false)] {
             let (_, mut sampler) = open(path).await;
             let resumed = sampler.resume_any_snapshot(postcard::from_bytes(&saved).unwrap());

@@ -20,8 +20,8 @@ const MIB: u64 = 1024 * 1024;
 /// Each word of the file contains its own index, so the first word identifies a data shard.
 fn words(first: u64, count: usize) -> Bytes {
     let mut bytes = vec![0; 8 * count];
-    for (word, number) in bytes.chunks_exact_mut(8).zip(first..) {
-        word.copy_from_slice(&number.to_le_bytes());
+    for (word, number) in bytes.as_chunks_mut().0.iter_mut().zip(first..) {
+        *word = number.to_le_bytes();
     }
     bytes.into()
 }

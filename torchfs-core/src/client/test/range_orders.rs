@@ -4,7 +4,7 @@ use super::*;
 use crate::cache::CacheBuilder;
 use crate::policy::OrderName;
 use crate::{BatchEntry, EpochOrder, RecordOrder, RecordRange};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use tempfile::TempDir;
 

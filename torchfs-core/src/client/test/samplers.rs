@@ -8,7 +8,7 @@ use crate::data::{Batch, BatchOptions, Remainder, Sample, SampleSet, Sampler, Sa
 use crate::{Client, ErrorKind, RecordRange};
 use futures::{StreamExt, TryStreamExt};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 fn indices(batch: &Batch) -> Vec<usize> {
@@ -17,7 +17,7 @@ fn indices(batch: &Batch) -> Vec<usize> {
 
 fn saved_and_loaded(state: &SamplerState) -> SamplerState {
     let state: SamplerState = serde_json::from_str(&serde_json::to_string(state).unwrap()).unwrap();
-    postcard::from_bytes(&postcard::to_stdvec(&state).unwrap()).unwrap()
+    postcard::from_bytes(&postcard::to_vec(&state).unwrap()).unwrap()
 }
 
 async fn first_state(data: &SampleSet, sampler: &Sampler, size: usize) -> SamplerState {

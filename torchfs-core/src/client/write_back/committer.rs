@@ -13,7 +13,6 @@ use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
@@ -25,7 +24,7 @@ enum SequencePart {
 }
 
 impl ChangeQueue {
-    pub(super) async fn commit_continually(&self) -> Infallible {
+    pub(super) async fn commit_continually(&self) -> ! {
         loop {
             let due = self.state.lock().sequences.front().map(|oldest| oldest.due());
             match due {

@@ -7,7 +7,6 @@ use crate::ids::InodeId;
 use crate::meta::{AddedOp, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, ExtendedOp, ExtendedResponse, RESERVED_INODES};
 use crate::settings::META_ATTEMPT_DEADLINE;
 use futures::future::BoxFuture;
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -36,7 +35,7 @@ impl ChangeQueue {
         })
     }
 
-    pub(super) async fn grant_continually(&self, mut requests: mpsc::Receiver<PendingGrant>) -> Infallible {
+    pub(super) async fn grant_continually(&self, mut requests: mpsc::Receiver<PendingGrant>) -> ! {
         loop {
             let due = {
                 let state = self.state.lock();

@@ -18,7 +18,6 @@ use crate::ids::InodeId;
 use crate::text::shell_quoted;
 use rustc_hash::FxHashSet;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -337,8 +336,8 @@ impl ChangeQueue {
     }
 
     /// Keeps the dirty marker and the list of refused or lost queues up to date.
-    pub(super) async fn watch_cache_dir(&self) -> Infallible {
-        let Some(recovery) = &self.recovery else { return std::future::pending().await };
+    pub(super) async fn watch_cache_dir(&self) -> ! {
+        let Some(recovery) = &self.recovery else { std::future::pending::<!>().await };
         let refusals = async {
             let mut checks = 0;
             loop {

@@ -36,7 +36,7 @@ pub(super) async fn save(
     let (why, (at, pid)) = (why.to_string(), crate::client::recovery::record::time_and_pid());
     blocking(move || {
         let name = Some((root, Name::new(counted_changes(changes.len()))?));
-        let bytes = postcard::to_allocvec(&(SavedQueue::First { root, changes }, programs));
+        let bytes = postcard::to_vec(&(SavedQueue::First { root, changes }, programs));
         let bytes = bytes.map_err(|error| Error::caused(ErrorKind::Io, "encode queued changes", error))?;
         let (cluster, ino, size, parts) = (recovery.cluster, WRITE_BACK_INODE, bytes.len() as u64, Vec::new());
         let record =
@@ -109,8 +109,7 @@ mod tests {
             let (attr, content, name) = (attr.clone(), "content".into(), Some((parent, name.clone())));
             QueuedChange { op, time, attr, is_shown: true, content, replaced: None, name }
         });
-        let bytes =
-            postcard::to_allocvec(&SavedQueue::First { root: parent, changes: changes.into() }).expect("encodes");
+        let bytes = postcard::to_vec(&SavedQueue::First { root: parent, changes: changes.into() }).expect("encodes");
         assert!(postcard::from_bytes::<SavedQueue>(&bytes).is_ok());
         Corpus::of("saved_queue", [bytes]).fuzz(|bytes| drop(postcard::from_bytes::<SavedQueue>(bytes)));
     }

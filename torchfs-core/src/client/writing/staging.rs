@@ -188,7 +188,7 @@ impl Staging {
         };
         let room = bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed));
         let one_more = |used| Some(used + SHARD_BYTES_MAX as u64).filter(|used| *used <= room);
-        self.shard_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        self.shard_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
         let buffer = PooledBuffer(buffer_pool::take(SHARD_BYTES_MAX));
         let place = BlockStorage::Shard(Mutex::new(ShardMemory::Filling(buffer)));
         Some(Arc::new(Block { staging: self.clone(), len: len as u32, place }))

@@ -4,7 +4,7 @@ use super::{CacheEvent, EvictionPolicy, NextUse};
 use crate::ids::FileKey;
 use crate::ids::{InodeId, Version};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 /// Checks the contract over many short histories.

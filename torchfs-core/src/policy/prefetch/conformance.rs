@@ -5,7 +5,7 @@ use crate::ids::FileKey;
 use crate::policy::timeline::{DataFile, Dataset, Schedule, Timeline};
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 const FILES: u32 = 60;

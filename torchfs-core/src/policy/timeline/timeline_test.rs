@@ -6,7 +6,7 @@ use crate::ids::{InodeId, Version};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn key(file: u32) -> FileKey {
     FileKey { ino: InodeId(u64::from(file) + 1), version: Version(1) }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::kv::{DamagePolicy, END, conformance};
 use fjall::compaction::Leveled;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const OPTIONS: StoreOptions = StoreOptions {

@@ -140,7 +140,7 @@ impl ComparedStores {
 
     /// Sends a query for names as a client that may hold a delegation.
     pub fn ask_as(&mut self, client: ClientId, query: MetaQuery) {
-        let path = postcard::to_allocvec(&(client, &query)).expect("encodes");
+        let path = postcard::to_vec(&(client, &query)).expect("encodes");
         let answer = self.ask(MetaQuery::Resolve { from: WRITE_BACK_INODE, path, follow: false });
         self.outcomes.count(&variant(&query), &answer);
     }

@@ -34,7 +34,6 @@ use answers::AnswerCache;
 use demand::CacheDemand;
 use directory_readahead::DirectoryReadahead;
 use futures::future::BoxFuture;
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -482,7 +481,7 @@ impl MetaCache {
 
     /// Records that the leader is silent when a watch gets no answer for long, and no catch-up gets one either. An
     /// overloaded leader answers catch-ups sooner than watches.
-    async fn note_silence(&self) -> Infallible {
+    async fn note_silence(&self) -> ! {
         let (mut began, mut answers, mut steps) = (Instant::now(), self.state().catch_up_answers, 0);
         while steps < SILENCE_STEPS {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;

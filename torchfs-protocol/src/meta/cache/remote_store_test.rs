@@ -35,7 +35,7 @@ impl RemoteStore {
             x ^= x >> 7;
             x ^ (x << 17)
         };
-        let before = self.random.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |x| Some(next(x)));
+        let before = self.random.try_update(Ordering::Relaxed, Ordering::Relaxed, |x| Some(next(x)));
         next(before.expect("always"))
     }
 

@@ -3,7 +3,7 @@
 use super::UnpackRig;
 use crate::{ArchiveSource, UnpackOptions, unpack};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use torchfs_core::ErrorKind;
 use torchfs_core::layout::Profile;
 use torchfs_core::shard::fault::Fault;
@@ -155,7 +155,7 @@ async fn no_bytes_of_an_archive_cause_a_panic_or_a_file_elsewhere() {
             bytes[at] = b"\0\xff\x8079/.\nSLx1"[random.random_range(..12_usize)];
         }
         // Otherwise no damaged header would be decoded.
-        for block in bytes.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+        for block in bytes.as_chunks_mut::<512>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar")) {
             let mut header = tar::Header::from_byte_slice(block).clone();
             header.set_cksum();
             block.copy_from_slice(header.as_bytes());

@@ -8,7 +8,7 @@ use crate::fleet::Fleet;
 use crate::seeded::{scenario, seed};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -56,7 +56,7 @@ fn draw_steps(random: &mut StdRng) -> Vec<OperatorStep> {
     steps.extend([RecodeWithoutDisk, Rebalance, Drain, ReplaceDisk, Publish(random.random_range(0..20))]);
     let disks = [1..4, 4..7].map(|counts| EarlierOutage::Disks(random.random_range(counts)));
     steps.extend(disks.into_iter().chain([EarlierOutage::None, EarlierOutage::MetadataNode]).map(Reboot));
-    let repeated: Vec<_> = steps.choose_multiple(random, 4).copied().collect();
+    let repeated: Vec<_> = steps.sample(random, 4).copied().collect();
     steps.extend(repeated);
     steps.push(Publish(TRANSACTION_OPS_MAX));
     steps.shuffle(random);
@@ -111,7 +111,7 @@ impl CheckedFleet {
         match step {
             OperatorStep::Overwrite => {
                 let live = self.files.keys().filter(|path| path.starts_with("/data/")).cloned();
-                for path in live.choose_multiple(&mut self.random, 2) {
+                for path in live.sample(&mut self.random, 2) {
                     let written = self.write(&path, self.files[&path].len()).await;
                     assert!(written.err().is_none_or(|error| error.kind() == ErrorKind::NoSpace));
                 }

@@ -19,7 +19,7 @@ pub enum EarlierOutage {
 
 impl CheckedFleet {
     pub fn some_disks(&mut self, count: usize) -> Vec<NodeId> {
-        self.fleet.disks.choose_multiple(&mut self.random, count).map(|disk| disk.id).collect()
+        self.fleet.disks.sample(&mut self.random, count).map(|disk| disk.id).collect()
     }
 
     /// Stops each machine in turn, if the check permits it. Metadata node 1 runs on machine 1.

@@ -6,7 +6,7 @@ use crate::fleet::Fleet;
 use crate::seeded::{scenario, seed};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::ErrorKind;

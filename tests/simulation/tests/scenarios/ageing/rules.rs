@@ -4,7 +4,7 @@ use super::restored::RestoredCopy;
 use crate::cluster::content;
 use crate::fleet::Fleet;
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

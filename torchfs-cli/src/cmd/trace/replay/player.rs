@@ -5,7 +5,7 @@ use crate::exit::CommandResult;
 use crate::output::json;
 use parking_lot::{Condvar, Mutex};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fs::{self, File};

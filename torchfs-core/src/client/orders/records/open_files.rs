@@ -122,7 +122,7 @@ impl RecordOrders {
     pub fn take_file(&self, file: DataFile) -> Option<ExpectedOpen> {
         let key = RecordKey::new(file.key, &(0..file.bytes));
         let registry = self.registry.read();
-        let mut expecting = SmallVec::<[_; 8]>::new();
+        let mut expecting = SmallVec::<_, 8>::new();
         for (name, order) in &registry.orders {
             let planner = &order.lock().planner;
             if let Some((place, distance)) = planner.find(key) {

@@ -236,7 +236,7 @@ impl<T: Clone> RecordPlanner<T> {
         let mut group = Vec::with_capacity(end.saturating_sub(first) as usize);
         for place in first..end {
             let slot = self.follower.index.slot(place);
-            let unoffered = Some(slot.key).filter(|_| slot.state == SlotState::Unoffered);
+            let unoffered = (slot.state == SlotState::Unoffered).then_some(slot.key);
             let len = unoffered.map_or(0, |key| key.len.into());
             let is_full = group.len() as u64 == self.size.records || (!group.is_empty() && len > room);
             if place > first && (is_full || self.distance_bytes(place) >= depth_bytes) {

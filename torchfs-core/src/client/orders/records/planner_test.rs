@@ -13,7 +13,7 @@ use crate::policy::follower::UNBEGUN_PLACES;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 
 const FILE: FileKey = FileKey::new(7, 1);

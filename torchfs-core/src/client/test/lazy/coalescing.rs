@@ -4,7 +4,7 @@ use super::{LazyRig, MIB, contents};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 
 /// Reads ranges of the files by their index, all together. Returns the GETs and their bytes.

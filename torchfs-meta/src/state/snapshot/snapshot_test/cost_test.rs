@@ -73,7 +73,7 @@ fn a_created_and_a_listed_name_take_few_allocations() {
         per_name(&|| {
             let answer = query(&machine.kv, &MetaQuery::List { ino, after: None, limit: 4096, extents });
             assert!(matches!(&answer, Ok(QueryReply::Listing(page)) if page.entries.len() as u64 == FILES));
-            postcard::to_allocvec(&answer.expect("lists")).expect("encodes");
+            postcard::to_vec(&answer.expect("lists")).expect("encodes");
         })
     });
     assert!(created < 26.0, "{created} allocations for a created name");
