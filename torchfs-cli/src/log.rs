@@ -1,9 +1,13 @@
 //! Output that no command depends on: the log, notes on stderr, and announcements on stdout. What cannot be written is
 //! dropped, and stops nothing.
 
+use std::fmt::Debug;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
 
 /// A server waits this long for a pipe or terminal that takes nothing. Then it drops its lines until one takes them again.
 const STALL_MS: libc::c_int = 1000;
@@ -67,4 +71,19 @@ fn is_writable(out: BorrowedFd<'_>, wait_ms: libc::c_int) -> bool {
     // SAFETY: the pointer is to one `pollfd`, which lives until the call returns.
     let ready = unsafe { libc::poll(&raw mut asked, 1, wait_ms) };
     ready > 0
+}
+
+/// Drops the advice of lsm-tree to enlarge a cache for its filters. Metadata nodes keep those in memory beside the cache.
+pub struct WithoutCacheAdvice;
+
+impl<S: Subscriber> Layer<S> for WithoutCacheAdvice {
+    fn event_enabled(&self, event: &Event<'_>, _context: Context<'_, S>) -> bool {
+        let mut is_advice = false;
+        if *event.metadata().level() == Level::WARN {
+            event.record(&mut |field: &Field, value: &dyn Debug| {
+                is_advice |= field.name() == "message" && format!("{value:?}").starts_with("Cache shard capacity");
+            });
+        }
+        !is_advice
+    }
 }

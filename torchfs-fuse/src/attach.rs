@@ -53,7 +53,7 @@ pub fn attach(
     Ok((session?, number))
 }
 
-/// Mounts a new connection to the kernel. fuser itself would mount it with type `fuse`.
+/// Mounts a new connection to the kernel. Unlike a mount of fuser, it stays when the session ends.
 fn mount_device(mountpoint: &Path, options: &MountOptions, subtype: &str) -> io::Result<OwnedFd> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
     let mode = std::fs::metadata(mountpoint)?.mode();

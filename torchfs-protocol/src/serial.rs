@@ -80,6 +80,14 @@ impl<T> SerialMutex<T> {
     }
 }
 
+impl<T> SerialGuard<'_, T> {
+    /// Hands the lock to a waiting thread, if there is one, and takes it back. Long work calls this between its steps:
+    /// a thread that unlocks and locks again gets ahead of all that wait.
+    pub fn give_way(&mut self) {
+        MutexGuard::bump(&mut self.guard);
+    }
+}
+
 impl<T> Deref for SerialGuard<'_, T> {
     type Target = T;
 
@@ -99,5 +107,25 @@ impl<T> Drop for SerialGuard<'_, T> {
         if let Some(began) = self.began {
             record(std::any::type_name::<T>(), began);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Instant;
+
+    #[test]
+    fn long_work_gives_way_to_a_waiting_thread() {
+        let was_served = SerialMutex::new(false);
+        let deadline = Instant::now() + Duration::from_secs(20);
+        std::thread::scope(|scope| {
+            let mut guard = was_served.lock();
+            scope.spawn(|| *was_served.lock() = true);
+            while !*guard {
+                assert!(Instant::now() < deadline, "the other thread did not get the lock");
+                guard.give_way();
+            }
+        });
     }
 }

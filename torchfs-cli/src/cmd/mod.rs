@@ -66,6 +66,7 @@ mod web;
 
 use crate::args::{Cli, CliCommand, GlobalArgs, RemotePath};
 use crate::exit::{CommandError, CommandResult, Exit};
+use crate::log::WithoutCacheAdvice;
 use crate::log::{self, StderrLog};
 use crate::signal::StopSignals;
 use clusters::{metas, program, unreachable_hint};
@@ -83,6 +84,7 @@ use torchfs_core::rpc::{Endpoint, PeerKind};
 use torchfs_core::security::{JoinSecret, Keyring};
 use torchfs_core::{CacheGroupOptions, Client, ClientBuilder, Error, ErrorKind, IoContext};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
 
 /// Deadline for deleting uncommitted data at the end, so that Ctrl-C stays quick.
 const CLEANUP_DEADLINE: Duration = Duration::from_secs(2);
@@ -232,8 +234,10 @@ fn start_logging(cli: &Cli) -> CommandResult {
         _ => None,
     };
     match file {
-        Some(file) => log.with_writer(Mutex::new(file.start().io(|| "start the log")?)).init(),
-        None => log.with_writer(|| StderrLog).init(),
+        Some(file) => {
+            log.with_writer(Mutex::new(file.start().io(|| "start the log")?)).finish().with(WithoutCacheAdvice).init()
+        }
+        None => log.with_writer(|| StderrLog).finish().with(WithoutCacheAdvice).init(),
     }
     Ok(())
 }
@@ -253,8 +257,7 @@ fn default_log(cli: &Cli) -> String {
         command if command.is_server() => "warn,torchfs=info,openraft=error,tarpc=error",
         _ => "warn,openraft=error,tarpc=error",
     };
-    // lsm-tree warns that filters may not fit into a small cache, but ours stay in memory beside it.
-    format!("{level},lsm_tree::tree=error,{}", torchfs_fuse::LOG_FILTER)
+    format!("{level},{}", torchfs_fuse::LOG_FILTER)
 }
 
 /// Refuses a stdin that was closed before the program started, because reading it would create an empty file.

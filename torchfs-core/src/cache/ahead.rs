@@ -273,7 +273,9 @@ impl Cache {
     /// Learns files of a directory in the order of their names. `first` files of the directory come before them.
     pub fn listed(&self, first: u64, files: &[DataFile]) {
         for (part, files) in files.chunks(FILES_PER_LOCK).enumerate() {
-            self.shared.index().residency.listed(first + (part * FILES_PER_LOCK) as u64, files);
+            let mut index = self.shared.index();
+            index.residency.listed(first + (part * FILES_PER_LOCK) as u64, files);
+            index.give_way();
         }
     }
 
@@ -446,7 +448,12 @@ impl Shared {
             AffectedFiles::All => self.index().residency.keys().collect(),
         };
         for keys in keys.chunks(FILES_PER_LOCK) {
-            self.index().residency.replan(keys.iter().copied());
+            let mut index = self.index();
+            index.residency.replan(keys.iter().copied());
+            // An open changes few files, and should not wait for the lock twice.
+            if keys.len() == FILES_PER_LOCK {
+                index.give_way();
+            }
         }
     }
 

@@ -85,6 +85,7 @@ impl Cache {
         for keys in keys.chunks(FILES_PER_LOCK) {
             let mut index = shared.index();
             keys.iter().for_each(|&key| index.residency.update_pin(key));
+            index.give_way();
         }
         let evicted = shared.index().make_room(0);
         shared.remove(&evicted);

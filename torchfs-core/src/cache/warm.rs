@@ -268,7 +268,7 @@ impl Shared {
         for part in order.chunks(FILES_PER_LOCK) {
             let listed: Vec<DataFile> = part.iter().map(|&at| files.files()[at as usize]).collect();
             let stored = self.store.stored_bytes(self, &listed);
-            let index = self.index();
+            let mut index = self.index();
             for (&at, stored_bytes) in part.iter().zip(stored) {
                 if list.selections[at as usize] != WarmChoice::NotRequested {
                     continue;
@@ -282,6 +282,7 @@ impl Shared {
                 list.add(at, file, Lookup { is_cached, fits });
                 cached.extend(is_cached.then_some(at));
             }
+            index.give_way();
         }
         list.select_part(&order, room, |file| self.store.stored_bytes(self, &[file])[0]);
         list.pending.reverse();

@@ -325,7 +325,7 @@ fn up_prints_no_log_and_a_command_that_works() {
         let stderr = up.child.stderr.take().expect("piped");
         assert_eq!(up.stop(), Some(0));
         let log = std::io::read_to_string(stderr).expect("reads");
-        assert!(!log.contains(" INFO "), "at the {start} start: {log}");
+        assert!(!log.contains(" INFO ") && !log.contains("lsm_tree"), "at the {start} start: {log}");
     }
 }
 

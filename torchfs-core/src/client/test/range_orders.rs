@@ -3,7 +3,7 @@
 use super::*;
 use crate::cache::CacheBuilder;
 use crate::policy::OrderName;
-use crate::{BatchEntry, EpochOrder, RecordOrder, RecordRange};
+use crate::{BatchEntry, EpochOrder, RecordOrder, RecordRange, WarmOrder};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use tempfile::TempDir;
@@ -397,7 +397,7 @@ async fn a_timeline_that_reads_most_of_each_epoch_keeps_the_start_of_the_next() 
 #[tokio::test]
 async fn files_that_a_timeline_has_skipped_leave_unless_another_job_reads_them() {
     const LEN: u32 = 1_100_000;
-    for has_second_job in [false, true] {
+    for (has_second_job, has_warming) in [(false, false), (true, false), (false, true)] {
         let rig = RangeRig::new(&[LEN; 40], 30 * u64::from(LEN)).await;
         let read = async |file| rig.read(RecordRange::new(file, 0, LEN), RangeAccess::OpenFile).await;
         let order = |files: &[u32]| EpochOrder::paths(0, files.iter().copied().map(path_of).collect::<Vec<_>>());
@@ -411,6 +411,8 @@ async fn files_that_a_timeline_has_skipped_leave_unless_another_job_reads_them()
         if has_second_job {
             rig.client.announce(order(&skipped).with_name(OrderName::new("second").unwrap())).await.unwrap();
         }
+        let warm_order = WarmOrder::below("/").in_order_of(order(&skipped));
+        let _warming = if has_warming { Some(rig.client.warm(warm_order).await.unwrap()) } else { None };
         rig.wait_for_fetches().await;
 
         let before = rig.client.cache_stats().unwrap().storage_bytes;
@@ -420,7 +422,8 @@ async fn files_that_a_timeline_has_skipped_leave_unless_another_job_reads_them()
         }
         rig.wait_for_fetches().await;
         let fetched = (rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN);
-        assert_eq!(fetched, if has_second_job { 0 } else { 3 }, "second job: {has_second_job}");
+        let expected = if has_second_job || has_warming { 0 } else { 3 };
+        assert_eq!(fetched, expected, "second job: {has_second_job}, warming: {has_warming}");
     }
 }
 
