@@ -29,8 +29,11 @@ FOREIGN_SECTION = re.compile(r'<h2 id="(?:deref-methods|(?:trait|synthetic|blank
 def items(directory: Path, prefix: str = "") -> Iterator[str]:
     """The lines for a module. It follows links, because a directory may have pages of an earlier build."""
     index = (directory / "index.html").read_text(encoding="utf-8")
-    yield from (f"{prefix}{name} use" for name in REEXPORT.findall(index))
-    for kind, first, name in CHILD.findall(index):
+    children = CHILD.findall(index)
+    # rustdoc also lists some items as re-exports that have their page in this module.
+    with_page = {name for _, _, name in children}
+    yield from (f"{prefix}{name} use" for name in REEXPORT.findall(index) if name not in with_page)
+    for kind, first, name in children:
         yield f"{prefix}{name or first} {kind}"
         if not name:
             yield from items(directory / first, f"{prefix}{first}::")
