@@ -11,7 +11,6 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -31,11 +30,8 @@ def key() -> str:
 
 
 def library_files() -> list[str]:
-    """Each file of a unit has the hash of that unit in its name. Only the fingerprint also names its package."""
-    units = (path.name.rpartition("-") for path in (BUILD / ".fingerprint").iterdir())
-    hashes = {unit for package, _, unit in units if not package.startswith("torchfs-")}
-    paths = (path for directory in (".fingerprint", "build", "deps") for path in (BUILD / directory).iterdir())
-    return [str(path.relative_to(BUILD)) for path in paths if hashes.intersection(re.findall(r"[0-9a-f]{16}", path.name))]
+    """Cargo keeps all units of a package in one directory."""
+    return [f"build/{name}" for name in os.listdir(BUILD / "build") if not name.startswith("torchfs-")]
 
 
 def copy(source: Path, names: list[str], target: Path) -> None:

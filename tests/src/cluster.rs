@@ -54,8 +54,7 @@ pub fn binary() -> &'static Path {
     BINARY.get_or_init(|| {
         // Every test that sends signals asks for the binary first.
         crate::signals::stop_passing_on_ignored();
-        let tests = std::env::current_exe().expect("a test knows its own path");
-        let dir = tests.parent().and_then(Path::parent).expect("target/<profile>/deps/<test>").to_owned();
+        let dir = profile_directory();
         let (binary, workspace) = (dir.join("torchfs"), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
         // Not every source file is a part of the binary. The mark spares all further test processes a run of cargo.
         let mark = dir.join("torchfs.checked");
@@ -72,6 +71,13 @@ pub fn binary() -> &'static Path {
         }
         binary
     })
+}
+
+/// The directory `target/<profile>` of this test.
+pub fn profile_directory() -> PathBuf {
+    let test = std::env::current_exe().expect("a test knows its own path");
+    let build = test.ancestors().find(|path| path.ends_with("build"));
+    build.and_then(Path::parent).expect("cargo puts tests below target/<profile>/build").to_owned()
 }
 
 /// Returns a `torchfs` command that knows no cluster, and uses credentials of the tests instead of the developer's own.

@@ -17,7 +17,9 @@ mod small_disk;
 mod waiting;
 
 pub use addresses::{random_loopback_address, reserve_ports};
-pub use cluster::{CREDENTIALS, Cluster, ClusterOptions, CommandOutput, binary, command, exit, run, run_with_input};
+pub use cluster::{
+    CREDENTIALS, Cluster, ClusterOptions, CommandOutput, binary, command, exit, profile_directory, run, run_with_input,
+};
 pub use content::{Noise, assert_same_tree, write_file, write_small_files};
 pub use gateway::GatewayProcess;
 pub use metrics_page::MetricsPage;

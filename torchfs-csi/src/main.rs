@@ -21,6 +21,8 @@ mod uninstall;
 use clap::Parser;
 use std::io::IsTerminal;
 use std::process::ExitCode;
+#[cfg(test)]
+use torchfs_test_features as _;
 use tracing_subscriber::EnvFilter;
 
 /// TorchFS volumes for Kubernetes. The Helm chart starts these commands.

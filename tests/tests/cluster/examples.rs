@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use torchfs_core::meta::LockMode;
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
-use torchfs_tests::{run, wait_until_ok};
+use torchfs_tests::{profile_directory, run, wait_until_ok};
 
 /// The binary of an example, from the same build as the tests.
 fn example(name: &str) -> PathBuf {
-    let tests = std::env::current_exe().expect("a test knows its own path");
-    let dir = tests.parent().and_then(Path::parent).expect("target/<profile>/deps/<test>");
+    let dir = profile_directory();
     let release = dir.ends_with("release").then_some("--release");
     let mut cargo = Command::new(env!("CARGO"));
     // With all examples, cargo finds the build of the tests. With one, it would compile some libraries again.
