@@ -96,6 +96,9 @@ def test_only_the_first_shard_of_each_worker_is_a_miss(cluster, local, tmp_path,
         run_ranks(lambda: train(sharded([f"{point}/shards/{kind}/{path.name}" for path in files]), tmp_path), ranks)
         rows = torchfs.stats(point)["epochs"]
     print([(row["name"], row["epoch"], row["opens"], row["hits"], row["late"], row["misses"]) for row in rows])
+    # From datasets 5.3 on, load_dataset reads the schema of the first Parquet file, before there is an order.
+    assert sum(row["opens"] for row in rows if row["epoch"] is None) <= (1 if kind == "parquet" else 0), rows
+    rows = [row for row in rows if row["epoch"] is not None]
     assert Counter(row["epoch"] for row in rows) == dict.fromkeys(range(EPOCHS), WORKERS), rows
     for row in rows:
         assert row["opens"] == row["entries"] == SHARDS // WORKERS, row
