@@ -34,9 +34,6 @@ use tokio::time::{Instant, sleep_until};
 /// A prefetched file arrives in parts of at most this length: a stripe of four full shards.
 pub(super) const PART_BYTES: u64 = 16 * CHUNK_BYTES;
 
-/// Files that are handled under one lock, so that readers do not wait long for it.
-const FILES_PER_LOCK: usize = 512;
-
 /// How much one batch contains.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchLimits {
@@ -271,12 +268,11 @@ impl Cache {
     }
 
     /// Learns files of a directory in the order of their names. `first` files of the directory come before them.
-    pub fn listed(&self, first: u64, files: &[DataFile]) {
-        for (part, files) in files.chunks(FILES_PER_LOCK).enumerate() {
-            let mut index = self.shared.index();
-            index.residency.listed(first + (part * FILES_PER_LOCK) as u64, files);
-            index.give_way();
-        }
+    pub fn listed(&self, mut first: u64, files: &[DataFile]) {
+        self.shared.in_steps(files, |index, files| {
+            index.residency.listed(first, files);
+            first += files.len() as u64;
+        });
     }
 
     /// Records that a file is about to be read, counts it for its epoch, and may start further prefetches. If the file
@@ -447,14 +443,7 @@ impl Shared {
             AffectedFiles::Keys(keys) => keys,
             AffectedFiles::All => self.index().residency.keys().collect(),
         };
-        for keys in keys.chunks(FILES_PER_LOCK) {
-            let mut index = self.index();
-            index.residency.replan(keys.iter().copied());
-            // An open changes few files, and should not wait for the lock twice.
-            if keys.len() == FILES_PER_LOCK {
-                index.give_way();
-            }
-        }
+        self.in_steps(&keys, |index, keys| index.residency.replan(keys.iter().copied()));
     }
 
     /// Starts a batch. Readers wait for its files from now on, so it does not touch the disk.

@@ -178,6 +178,9 @@ const READAHEAD_BYTES_DEFAULT: u64 = 32 << 20;
 /// Most chunks that readers have received and that are not written to the disk yet.
 pub(crate) const UNWRITTEN_UNITS_MAX: usize = 32;
 
+/// Files that are handled under one lock of the index, so that readers do not wait long for it.
+const FILES_PER_LOCK: usize = 512;
+
 const READER_SHARDS: usize = 32;
 
 /// At most this part of the limit is on the disk in addition to it: files that left the cache and wait to be reused.
@@ -550,6 +553,17 @@ impl Cache {
 impl Shared {
     fn index(&self) -> SerialGuard<'_, Index> {
         self.index.lock()
+    }
+
+    /// Does work for many files on the index. After each full step, a waiting reader gets the lock.
+    fn in_steps<F>(&self, files: &[F], mut step: impl FnMut(&mut Index, &[F])) {
+        for files in files.chunks(FILES_PER_LOCK) {
+            let mut index = self.index();
+            step(&mut index, files);
+            if files.len() == FILES_PER_LOCK {
+                index.give_way();
+            }
+        }
     }
 
     /// Waits until so many further bytes may be on their way to the disk. `None` if that hangs.

@@ -20,9 +20,6 @@ const HEADER_BYTES: usize = 8 + 4 + 16 + 4 + 4;
 /// The longest file: the maximum number of pins, with paths of 4 KiB.
 const BODY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// Files that are pinned or unpinned under one lock.
-const FILES_PER_LOCK: usize = 512;
-
 /// A pinned path, and the credentials of the process that pinned it.
 pub(crate) type PinnedPath = (Vec<u8>, UserCredentials);
 
@@ -82,11 +79,7 @@ impl Cache {
             index.residency.set_pins(pins);
             index.residency.keys().collect()
         };
-        for keys in keys.chunks(FILES_PER_LOCK) {
-            let mut index = shared.index();
-            keys.iter().for_each(|&key| index.residency.update_pin(key));
-            index.give_way();
-        }
+        shared.in_steps(&keys, |index, keys| keys.iter().for_each(|&key| index.residency.update_pin(key)));
         let evicted = shared.index().make_room(0);
         shared.remove(&evicted);
         shared.remove_misplaced();

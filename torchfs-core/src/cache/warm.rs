@@ -8,7 +8,7 @@
 use super::ahead::{PART_BYTES, ReservedFetch};
 use super::chunks::{PAGE_BYTES, cut};
 use super::entry::CacheEntry;
-use super::{CACHED_FILE_BYTES_MAX, CHUNK_BYTES, Cache, DataFile, Index, SMALL_FILE_BYTES_MAX, Shared};
+use super::{CACHED_FILE_BYTES_MAX, CHUNK_BYTES, Cache, DataFile, FILES_PER_LOCK, Index, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::Error;
 use crate::ids::FileKey;
 use crate::policy::{Dataset, InsertCause, ResidencyEngine};
@@ -17,9 +17,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Files that are examined under one lock.
-const FILES_PER_LOCK: usize = 512;
 
 /// Files that can be in flight before their state is checked. More than all batches have.
 const IN_FLIGHT_MAX: usize = 2048;
@@ -267,22 +264,22 @@ impl Shared {
         let mut cached = Vec::new();
         for part in order.chunks(FILES_PER_LOCK) {
             let listed: Vec<DataFile> = part.iter().map(|&at| files.files()[at as usize]).collect();
-            let stored = self.store.stored_bytes(self, &listed);
-            let mut index = self.index();
-            for (&at, stored_bytes) in part.iter().zip(stored) {
-                if list.selections[at as usize] != WarmChoice::NotRequested {
-                    continue;
+            let stored = Vec::from_iter(part.iter().copied().zip(self.store.stored_bytes(self, &listed)));
+            self.in_steps(&stored, |index, stored| {
+                for &(at, stored_bytes) in stored {
+                    if list.selections[at as usize] != WarmChoice::NotRequested {
+                        continue;
+                    }
+                    let file = files.files()[at as usize];
+                    let is_cached = index.has_whole(&file, stored_bytes);
+                    let stays = index.residency.is_pinned(file.key.ino);
+                    let fits = stays || file.bytes <= room;
+                    room -= if fits && !stays { file.bytes } else { 0 };
+                    list.warmth.room_bytes += if stays { file.bytes } else { 0 };
+                    list.add(at, file, Lookup { is_cached, fits });
+                    cached.extend(is_cached.then_some(at));
                 }
-                let file = files.files()[at as usize];
-                let is_cached = index.has_whole(&file, stored_bytes);
-                let stays = index.residency.is_pinned(file.key.ino);
-                let fits = stays || file.bytes <= room;
-                room -= if fits && !stays { file.bytes } else { 0 };
-                list.warmth.room_bytes += if stays { file.bytes } else { 0 };
-                list.add(at, file, Lookup { is_cached, fits });
-                cached.extend(is_cached.then_some(at));
-            }
-            index.give_way();
+            });
         }
         list.select_part(&order, room, |file| self.store.stored_bytes(self, &[file])[0]);
         list.pending.reverse();

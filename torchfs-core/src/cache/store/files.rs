@@ -93,9 +93,7 @@ impl ContentStore for FileStore {
     }
 
     fn touch(&self, shared: &Shared, files: &[DataFile]) {
-        let mut index = shared.index();
-        files.iter().for_each(|file| index.residency.touch(file.key));
-        index.give_way();
+        shared.in_steps(files, |index, files| files.iter().for_each(|file| index.residency.touch(file.key)));
     }
 
     fn read(&self, shared: &Arc<Shared>, file: DataFile, range: &Range<u64>, wait: DiskWait) -> Option<Bytes> {
