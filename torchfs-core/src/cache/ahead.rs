@@ -9,7 +9,7 @@ mod streaming;
 use super::backoff::ReadTally;
 use super::budget::MemoryPermit;
 use super::chunks::cut;
-use super::entry::{CacheEntry, EntryHold};
+use super::entry::{CacheEntry, EntryHold, ExpectedPart};
 use super::fetched_part::{FetchedPart, PartWrite};
 use super::inflight::FetchedRange;
 use super::prefetched_files::EarlierOpens;
@@ -446,7 +446,7 @@ impl Shared {
         self.in_steps(&keys, |index, keys| index.residency.replan(keys.iter().copied()));
     }
 
-    /// Starts a batch. Readers wait for its files from now on, so it does not touch the disk.
+    /// Starts a batch. Readers wait for its files, so it does not touch the disk.
     fn begin_batch(
         self: &Arc<Self>,
         first: ReservedFetch,
@@ -457,11 +457,10 @@ impl Shared {
         let mut next = Some(first);
         while let Some(begun) = next {
             bytes += begun.entry.len;
-            coming.push(PendingFetch::expected(self, &begun.entry, begun.runs, cause));
+            coming.push(PendingFetch::expected(self, &begun.entry, begun.parts, cause));
             evicted.extend(begun.evicted);
             let is_full = coming.len() >= limits.files || bytes >= limits.bytes;
             let mut index = self.index();
-            index.warmings.fetch_started(begun.entry.key);
             next = match cause {
                 _ if is_full => None,
                 FetchCause::Order => index.next_prefetch(self, limits.ahead_bytes),
@@ -477,11 +476,11 @@ impl Shared {
 }
 
 impl PendingFetch {
-    /// Makes readers wait for some parts of an entry. The parts have their space, and the entry is held once for this.
+    /// The parts have their space, and the entry is held once for this.
     fn expected(
         shared: &Arc<Shared>,
         entry: &Arc<CacheEntry>,
-        runs: Vec<Range<u64>>,
+        expected: Vec<ExpectedPart>,
         cause: FetchCause,
     ) -> PendingFetch {
         let hold = EntryHold::new(shared.clone(), entry.clone());
@@ -489,14 +488,14 @@ impl PendingFetch {
         entry.state().is_written_later |=
             cause == FetchCause::Order && (!shared.peers.are_present() || shared.disk.health.is_set_aside());
         let mut parts = VecDeque::new();
-        for (hold, run) in std::iter::repeat_n(hold, runs.len()).zip(runs) {
+        for (hold, part) in std::iter::repeat_n(hold, expected.len()).zip(expected) {
             let (sender, receiver) = oneshot::channel();
-            let priority = ReadPriority::prefetch();
+            let range = part.range.clone();
             // The batch has found memory for the first part of each file.
             let is_admitted = cause == FetchCause::Order && parts.is_empty() && entry.len > SMALL_FILE_BYTES_MAX;
-            let memory = is_admitted.then(|| shared.delayed_writes.expect(run.end - run.start));
-            hold.expect(run.clone(), priority.clone(), receiver);
-            parts.push_back(PendingPart { range: run, sender, priority, memory });
+            let memory = is_admitted.then(|| shared.delayed_writes.expect(range.end - range.start));
+            parts.push_back(PendingPart { range, sender, priority: part.priority.clone(), memory });
+            hold.receive(part, receiver);
         }
         let tally = entry.tally.get().cloned().unwrap_or_default();
         PendingFetch { shared: shared.clone(), key: entry.key, len: entry.len, parts, cause, tally }
@@ -505,9 +504,17 @@ impl PendingFetch {
 
 /// Parts of a file to fetch, with reserved space. The entry is held once. `evicted` was removed for it.
 pub(super) struct ReservedFetch {
-    pub entry: Arc<CacheEntry>,
-    pub runs: Vec<Range<u64>>,
-    pub evicted: Vec<Arc<CacheEntry>>,
+    entry: Arc<CacheEntry>,
+    parts: Vec<ExpectedPart>,
+    evicted: Vec<Arc<CacheEntry>>,
+}
+
+impl ReservedFetch {
+    /// Readers wait for these runs from now on.
+    pub fn new(entry: Arc<CacheEntry>, runs: Vec<Range<u64>>, evicted: Vec<Arc<CacheEntry>>) -> ReservedFetch {
+        let parts = runs.into_iter().map(|run| entry.expect(run)).collect();
+        ReservedFetch { entry, parts, evicted }
+    }
 }
 
 impl Index {
@@ -550,7 +557,7 @@ impl Index {
             self.prefetched.add(name, epoch, &entry);
         }
         let runs = cut(0..file.bytes, PART_BYTES).collect();
-        Some(ReservedFetch { entry, runs, evicted })
+        Some(ReservedFetch::new(entry, runs, evicted))
     }
 
     /// A part of a prefetch failed. Frees its space.

@@ -8,6 +8,7 @@ use crate::ids::{ClusterId, InodeId, Version};
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{Dataset, Schedule};
 use async_trait::async_trait;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -242,6 +243,60 @@ async fn readers_fetch_undelivered_files_and_their_room_is_freed() {
     assert_eq!(epoch.storage_bytes, 3 * FILE_BYTES);
     assert!(epoch.stalls >= 3, "{epoch:?}");
     assert!(rig.cache.start_prefetches(LIMITS).await.is_empty(), "a failed fetch is not repeated");
+}
+
+/// The only thread for blocking work is busy, so the batch has reserved its first file and gets no further.
+#[test]
+fn a_file_that_is_opened_while_its_batch_begins_is_fetched_once() {
+    for is_warmed in [false, true] {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
+        runtime.expect("a runtime").block_on(async {
+            let rig = PrefetchRig::new(1, FILE_BYTES, 10 * FILE_BYTES);
+            let _warming = is_warmed.then(|| rig.cache.warm(&rig.dataset, None));
+            rig.announce(0, &[0]);
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv_timeout(DEADLINE));
+            let mut starting = match is_warmed {
+                true => rig.cache.start_warm_fetches(LIMITS).boxed(),
+                false => rig.cache.start_prefetches(LIMITS).boxed(),
+            };
+            assert!((&mut starting).now_or_never().is_none());
+            assert_eq!(rig.cache.stats().used_bytes, FILE_BYTES);
+
+            let file = rig.open(rig.dataset.files()[0]);
+            let storage: Arc<dyn ByteSource> =
+                Arc::new(Storage { key: key(0), fetched: rig.fetched_by_readers.clone() });
+            let mut reading = file.read(&storage, 0..FILE_BYTES).boxed();
+            assert!((&mut reading).now_or_never().is_none());
+            drop(release);
+            starting.await[0].deliver(content(key(0), 0..FILE_BYTES)).await.expect("delivered");
+            assert!(reading.await.expect("read") == content(key(0), 0..FILE_BYTES));
+            rig.cache.settle().await;
+            assert_eq!(rig.fetched_by_readers.load(Ordering::Relaxed), 0, "warmed: {is_warmed}");
+        });
+    }
+}
+
+/// A runtime that ends waits for its blocking work, and drops each task that this work starts.
+#[test]
+fn a_batch_that_begins_while_the_runtime_ends_does_not_hang() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let handle = runtime.handle().clone();
+    let rig = runtime.block_on(async { PrefetchRig::new(4, FILE_BYTES, 100 * FILE_BYTES) });
+    rig.announce(0, &[0, 1, 2, 3]);
+    let shared = rig.cache.shared.clone();
+    let first = shared.index().next_prefetch(&shared, LIMITS.ahead_bytes).expect("a file");
+    drop(runtime);
+
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let _context = handle.enter();
+        let files = shared.begin_batch(first, LIMITS, FetchCause::Order).len();
+        sender.send((files, shared.index().open.len(), rig))
+    });
+    let (files, held_files, _rig) = receiver.recv_timeout(DEADLINE / 6).expect("the batch has begun");
+    assert!(files > 0);
+    assert_eq!(held_files, 0);
 }
 
 #[tokio::test]

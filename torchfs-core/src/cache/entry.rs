@@ -137,6 +137,26 @@ impl CacheEntry {
     pub fn is_being_fetched(&self) -> bool {
         !self.state().fetches.is_empty()
     }
+
+    /// Makes readers wait for whole pages. Call it under the lock of the index that reserves their space, or a reader
+    /// fetches them a second time, and evicts another file for them.
+    pub fn expect(self: &Arc<Self>, range: Range<u64>) -> ExpectedPart {
+        let priority = ReadPriority::prefetch();
+        let (_, number, sender) = self.state().fetches.add(range.clone(), priority.clone());
+        ExpectedPart { range, priority, sender, guard: FetchGuard { entry: self.clone(), number } }
+    }
+
+    /// Runs a task that locks this entry when it is dropped. A runtime that has ended drops a task at once, so this one
+    /// is handed over after the lock.
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        let (sender, receiver) = oneshot::channel::<BoxFuture<'static, ()>>();
+        self.state().fetches.spawn(async move {
+            if let Ok(task) = receiver.await {
+                task.await;
+            }
+        });
+        drop(sender.send(task));
+    }
 }
 
 impl EntryState {
@@ -224,6 +244,17 @@ impl Drop for FetchGuard {
     }
 }
 
+/// Whole pages that readers wait for. If it is dropped, they fetch them.
+#[derive(Debug)]
+pub(super) struct ExpectedPart {
+    pub range: Range<u64>,
+    /// Its readers raise it.
+    pub priority: ReadPriority,
+    /// It is dropped before the sender, so that a reader that tries again starts a new fetch.
+    guard: FetchGuard,
+    sender: FetchSender,
+}
+
 /// Fetched bytes that have their space and are not written yet. Readers get them from memory until this is dropped.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
@@ -274,17 +305,12 @@ impl PendingWrite {
     pub fn start_in_turn(self, shared: &Arc<Shared>, memory: impl Send + 'static) {
         let turn = shared.queue_for_disk(self.bytes());
         let shared = shared.clone();
-        // Dropping the write locks the entry, and a runtime that has ended drops a task at once. So the write is sent later.
         let entry = self.guard.entry.clone();
-        let (sender, receiver) = oneshot::channel::<PendingWrite>();
-        entry.state().fetches.spawn(async move {
+        entry.spawn(Box::pin(async move {
             let permit = turn.await;
             drop(memory);
-            if let Ok(write) = receiver.await {
-                write.start(&shared, permit);
-            }
-        });
-        drop(sender.send(self));
+            self.start(&shared, permit);
+        }));
     }
 
     /// Drops the bytes, and frees their space.
@@ -345,16 +371,15 @@ impl EntryHold {
         fetch
     }
 
-    /// Makes readers wait for whole pages, which have their space, until they are delivered. They raise `priority`.
-    pub fn expect(self, range: Range<u64>, priority: ReadPriority, delivery: oneshot::Receiver<Result<FetchedPart>>) {
+    /// Passes a part on to its readers and to the disk when it is delivered. It has its space.
+    pub fn receive(self, part: ExpectedPart, delivery: oneshot::Receiver<Result<FetchedPart>>) {
         let shared = self.shared.clone();
         let entry = self.entry.clone();
         let incoming = self.incoming_bytes();
-        let mut state = entry.state();
-        let (_, number, sender) = state.fetches.add(range.clone(), priority);
-        state.fetches.spawn(async move {
-            let guard = FetchGuard { entry: self.entry.clone(), number };
-            match part_result(delivery.await) {
+        entry.spawn(Box::pin(async move {
+            let delivered = part_result(delivery.await);
+            let ExpectedPart { range, guard, sender, .. } = part;
+            match delivered {
                 Ok(FetchedPart { fetched, write: PartWrite::Now(permit) }) => {
                     drop(sender.send(Ok(fetched.clone())));
                     let is_stream = self.entry.len > SMALL_FILE_BYTES_MAX;
@@ -373,7 +398,7 @@ impl EntryHold {
                     guard.failed(sender, error);
                 }
             }
-        });
+        }));
     }
 
     /// Holds an entry again, if it is still in the cache.

@@ -196,8 +196,6 @@ struct PendingFile {
 enum FetchStep {
     /// It will be examined again.
     Queued,
-    /// Its space is reserved, and readers do not wait for it yet.
-    Starting,
     /// It is being fetched, for this request or for another one.
     InFlight,
 }
@@ -462,15 +460,6 @@ impl Warmings {
             }
         }
     }
-
-    /// Records that readers wait for a file from now on.
-    pub fn fetch_started(&mut self, key: FileKey) {
-        for list in self.lists.values_mut() {
-            if let Some(in_flight) = list.selected_index(key).and_then(|at| list.in_flight.get_mut(&at)) {
-                in_flight.step = FetchStep::InFlight;
-            }
-        }
-    }
 }
 
 fn stored_bytes(residency: &ResidencyEngine<Arc<CacheEntry>>, file: &DataFile) -> u64 {
@@ -557,14 +546,13 @@ impl Index {
         if runs.is_empty() {
             return None;
         }
-        list.in_flight.entry(at).and_modify(|in_flight| in_flight.step = FetchStep::Starting);
         if is_new {
             self.residency.insert(file, InsertCause::Warmed, entry.clone());
         }
         self.hold(&entry);
         self.residency.add_bytes(file.key, bytes);
         let evicted = self.evicted(evicted);
-        Some(ReservedFetch { entry, runs, evicted })
+        Some(ReservedFetch::new(entry, runs, evicted))
     }
 }
 
