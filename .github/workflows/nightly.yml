@@ -10,7 +10,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 350
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # The gate installs what these searches need. CONTRIBUTING.md has the needs of the others.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run
       - run: >-
