@@ -257,7 +257,7 @@ impl Cache {
             let evicted = self.change_orders(|index| {
                 index.residency.forget_named(name, |earlier| earlier < epoch);
                 index.withdraw_prefetched(Some(name), |earlier| earlier < epoch);
-                passed_over.retain(|&key| !index.warmings.is_selected(key));
+                passed_over.retain(|&key| !index.warmings.is_selected(key) && !index.is_demanded(key));
                 // They cause no further traffic, so no back-off would keep them from taking the place of useful files.
                 let removed =
                     passed_over.into_iter().filter_map(|key| index.residency.remove_unread(key)).collect::<Vec<_>>();

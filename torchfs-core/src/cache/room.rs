@@ -279,7 +279,7 @@ impl Index {
         self.residency.is_pinned(key.ino) || self.residency.get(key).is_some_and(|resident| resident.is_pinned())
     }
 
-    fn is_demanded(&self, key: FileKey) -> bool {
+    pub(super) fn is_demanded(&self, key: FileKey) -> bool {
         self.demand.as_ref().is_some_and(|demand| demand.needs(key))
     }
 

@@ -6,6 +6,7 @@ use crate::policy::OrderName;
 use crate::{BatchEntry, EpochOrder, RecordOrder, RecordRange, WarmOrder};
 use rand::RngExt;
 use rand::seq::SliceRandom;
+use std::time::Instant;
 use tempfile::TempDir;
 
 const FILE_BYTES: u32 = 500_000;
@@ -396,34 +397,50 @@ async fn a_timeline_that_reads_most_of_each_epoch_keeps_the_start_of_the_next() 
 
 #[tokio::test]
 async fn files_that_a_timeline_has_skipped_leave_unless_another_job_reads_them() {
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum OtherJob {
+        None,
+        Files,
+        LaterRanges,
+        Warming,
+    }
     const LEN: u32 = 1_100_000;
-    for (has_second_job, has_warming) in [(false, false), (true, false), (false, true)] {
+    for other_job in [OtherJob::None, OtherJob::Files, OtherJob::LaterRanges, OtherJob::Warming] {
         let rig = RangeRig::new(&[LEN; 40], 30 * u64::from(LEN)).await;
-        let read = async |file| rig.read(RecordRange::new(file, 0, LEN), RangeAccess::OpenFile).await;
         let order = |files: &[u32]| EpochOrder::paths(0, files.iter().copied().map(path_of).collect::<Vec<_>>());
         let skipped = [1, 3, 5];
+        let read = Vec::from_iter((0..10).filter(|file| !skipped.contains(file)));
+        let warm_order = || WarmOrder::below("/").in_order_of(order(&skipped));
+        let cached_files = async || rig.client.warmth(warm_order()).await.unwrap().cached_files;
         rig.client.announce(order(&Vec::from_iter(0..40)).with_name(name())).await.unwrap();
         rig.client.begin_epoch(&name(), 0);
-        rig.wait_for_fetches().await;
-        for file in (0..10).filter(|file| !skipped.contains(file)) {
-            read(file).await;
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while cached_files().await < 3 {
+            assert!(Instant::now() < deadline, "the first files are not prefetched");
+            rig.wait_for_fetches().await;
         }
-        if has_second_job {
-            rig.client.announce(order(&skipped).with_name(OrderName::new("second").unwrap())).await.unwrap();
+        for &file in &read {
+            rig.read(RecordRange::new(file, 0, LEN), RangeAccess::OpenFile).await;
         }
-        let warm_order = WarmOrder::below("/").in_order_of(order(&skipped));
-        let _warming = if has_warming { Some(rig.client.warm(warm_order).await.unwrap()) } else { None };
+
+        let second = OrderName::new("second").unwrap();
+        let mut _warming = None;
+        match other_job {
+            OtherJob::None => {}
+            OtherJob::Files => _ = rig.client.announce(order(&skipped).with_name(second)).await.unwrap(),
+            OtherJob::LaterRanges => {
+                let tenths =
+                    |&file| (0..10).map(move |tenth| RecordRange::new(file, (tenth * LEN / 10).into(), LEN / 10));
+                let ranges = Vec::from_iter(read.iter().chain(&skipped).flat_map(tenths));
+                let paths = Vec::from_iter((0..10).map(path_of));
+                rig.client.announce_records(RecordOrder::new(second, 0, paths, ranges)).await.unwrap();
+            }
+            OtherJob::Warming => _warming = Some(rig.client.warm(warm_order()).await.unwrap()),
+        }
         rig.wait_for_fetches().await;
 
-        let before = rig.client.cache_stats().unwrap().storage_bytes;
         rig.client.begin_epoch(&name(), 1);
-        for file in skipped {
-            read(file).await;
-        }
-        rig.wait_for_fetches().await;
-        let fetched = (rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN);
-        let expected = if has_second_job || has_warming { 0 } else { 3 };
-        assert_eq!(fetched, expected, "second job: {has_second_job}, warming: {has_warming}");
+        assert_eq!(cached_files().await, if other_job == OtherJob::None { 0 } else { 3 }, "{other_job:?}");
     }
 }
 
