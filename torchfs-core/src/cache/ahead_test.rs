@@ -299,6 +299,16 @@ fn a_batch_that_begins_while_the_runtime_ends_does_not_hang() {
     assert_eq!(held_files, 0);
 }
 
+#[test]
+fn a_fetch_that_has_ended_with_its_runtime_is_started_again() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let rig = PrefetchRig::new(1, FILE_BYTES, 10 * FILE_BYTES);
+    let storage: Arc<dyn ByteSource> = Arc::new(Storage { key: key(0), fetched: Arc::default() });
+    let read = async || rig.open(rig.dataset.files()[0]).read(&storage, 0..FILE_BYTES).await;
+    runtime().block_on(async { assert!(read().now_or_never().is_none()) });
+    assert!(runtime().block_on(read()).expect("read") == content(key(0), 0..FILE_BYTES));
+}
+
 #[tokio::test]
 async fn when_storage_fails_each_reader_gets_the_error() {
     #[derive(Debug)]

@@ -27,6 +27,9 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
 
+/// It locks its entry when it is dropped.
+pub(super) type EntryTask = BoxFuture<'static, ()>;
+
 /// A file in the cache.
 #[derive(Debug)]
 pub(super) struct CacheEntry {
@@ -146,10 +149,9 @@ impl CacheEntry {
         ExpectedPart { range, priority, sender, guard: FetchGuard { entry: self.clone(), number } }
     }
 
-    /// Runs a task that locks this entry when it is dropped. A runtime that has ended drops a task at once, so this one
-    /// is handed over after the lock.
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        let (sender, receiver) = oneshot::channel::<BoxFuture<'static, ()>>();
+    /// Runs a task. A runtime that has ended drops a task at once, so it is handed over after the lock.
+    pub fn spawn(&self, task: EntryTask) {
+        let (sender, receiver) = oneshot::channel::<EntryTask>();
         self.state().fetches.spawn(async move {
             if let Ok(task) = receiver.await {
                 task.await;
@@ -331,21 +333,22 @@ impl EntryHold {
         EntryHold { shared, entry }
     }
 
-    /// Starts a task that fetches whole pages for a reader, and stores them if there is space.
-    pub fn start_fetch(
+    /// Adds a fetch of whole pages for a reader. Its task stores them if there is space. Pass that to [`CacheEntry::spawn`]
+    /// after unlocking `state`.
+    pub fn add_fetch(
         &self,
         state: &mut EntryState,
         source: &Arc<dyn ByteSource>,
         range: Range<u64>,
         FetchRequest { priority, cancel, since }: FetchRequest,
-    ) -> SharedFetch {
+    ) -> (SharedFetch, EntryTask) {
         let (fetch, number, sender) = state.fetches.add(range.clone(), priority.clone());
         // The entry is locked here, and the index must be locked before an entry. So the task itself takes a new hold
         // when it stores the bytes. Nothing is stored for an entry that was removed by then.
         let (shared, entry, source) = (self.shared.clone(), self.entry.clone(), source.clone());
         let is_stream = entry.len > SMALL_FILE_BYTES_MAX && source.readahead_bytes().is_some();
-        state.fetches.spawn(async move {
-            let guard = FetchGuard { entry: entry.clone(), number };
+        let guard = FetchGuard { entry: entry.clone(), number };
+        let task = Box::pin(async move {
             let fetching = priority.scope(fetch_range(&shared, &entry, &*source, range));
             let fetched = match &cancel {
                 Some(cancel) => cancel.run_until_cancelled(fetching).await,
@@ -368,7 +371,7 @@ impl EntryHold {
             let (incoming, is_oversize) = (hold.incoming_bytes(), entry.len > shared.limit_bytes);
             hold.store(fetched, RoomFor::Reader { since, is_oversize }, is_stream, (incoming, guard, unwritten));
         });
-        fetch
+        (fetch, task)
     }
 
     /// Passes a part on to its readers and to the disk when it is delivered. It has its space.

@@ -205,10 +205,10 @@ impl Fetcher for Reading<'_> {
     }
 
     fn start(&self, range: Range<u64>, request: FetchRequest) -> SharedFetch {
-        match self.hold {
-            Some(hold) => hold.start_fetch(&mut hold.entry.state(), self.source, range, request),
-            None => self.start_uncached(range, request),
-        }
+        let Some(hold) = self.hold else { return self.start_uncached(range, request) };
+        let (fetch, task) = hold.add_fetch(&mut hold.entry.state(), self.source, range, request);
+        hold.entry.spawn(task);
+        fetch
     }
 
     fn locate(&self, mut range: Range<u64>, since: u64, pieces: &mut Vec<ReadPiece>) {
@@ -216,12 +216,12 @@ impl Fetcher for Reading<'_> {
             let source = PieceOrigin::Own(self.start_uncached(range.clone(), FetchRequest::needed(since)));
             return pieces.push(ReadPiece { range, source });
         };
-        let state = &mut *hold.entry.state();
+        let mut state = hold.entry.state();
         state.chunks.touch(&range, hold.shared.buffers.tick());
         let runs =
             state.missing(widen(&range, PAGE_BYTES, self.len)).into_iter().flat_map(|gap| cut(gap, RUN_BYTES_MAX));
-        let own: Vec<SharedFetch> =
-            runs.map(|run| hold.start_fetch(state, self.source, run, FetchRequest::needed(since))).collect();
+        let (own, tasks): (Vec<_>, Vec<_>) =
+            runs.map(|run| hold.add_fetch(&mut state, self.source, run, FetchRequest::needed(since))).unzip();
         while !range.is_empty() {
             let (is_stored, run_end) = state.chunks.first_run(&range);
             let own = own.iter().find(|fetch| fetch.range.contains(&range.start));
@@ -233,5 +233,7 @@ impl Fetcher for Reading<'_> {
             pieces.push(ReadPiece { range: range.start..end.min(range.end), source });
             range.start = end;
         }
+        drop(state);
+        tasks.into_iter().for_each(|task| hold.entry.spawn(task));
     }
 }
