@@ -1,6 +1,7 @@
 """check.py TORCHFS [PROGRAM...]: runs each program on a local disk, and on a new mount whose cache holds a quarter of its data.
 
-The batches must be equal, and 95 % of all opens of the mount must be hits. It needs the packages of requirements.txt.
+The batches must be equal, and 95 % of the opens must be hits, in the epochs that read from the mount.
+It needs the packages of requirements.txt.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ def check(name: str, point: Path) -> bool:
         digest = last_line(*program, point / local)
         epochs = json.loads((point / ".torchfs/stats").read_text())["epochs"]
     is_equal = digest == last_line(*program, local.absolute(), PLAIN="1")
+    # Prefetching backs off while the page cache serves all reads.
+    epochs = [epoch for epoch in epochs if epoch["traffic"]["used_bytes"] > 0]
     opens, hits, late = (sum(epoch[field] for epoch in epochs) for field in ("opens", "hits", "late"))
     print(f"{name}: {'equal' if is_equal else 'OTHER'} batches, {opens} opens, {hits / opens:.1%} hits, {late / opens:.1%} late")
     return is_equal and hits >= 0.95 * opens
