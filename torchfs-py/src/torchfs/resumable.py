@@ -36,9 +36,6 @@ from torchfs.notices import warn
 
 __all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
 
-# The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
-_resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
-
 # By sampler: the iterator of the StatefulDataLoader whose workers read the present pass.
 _stateful_iterators: IdentityMap[weakref.ref[Any] | None] = IdentityMap()
 # By sampler: the loader of Accelerate that reads the present pass.
@@ -614,35 +611,12 @@ def is_resumable(loader: Any) -> bool:
 
 
 def resume_lightning(trainer: Any) -> None:
-    """Makes a resumed Lightning Trainer read exactly the rest of the epoch. Call it in `on_train_start`.
+    """Raises TypeError unless the training loader of a Lightning Trainer is a StatefulDataLoader with a ResumableSampler.
 
-    `AnnounceCallback` calls it by itself. Further calls change nothing.
-    Lightning restores its count of batches, which ends the epoch too early or too late with another number of ranks.
-    Raises TypeError unless the training loader is a StatefulDataLoader with a ResumableSampler.
+    A resumed Trainer reads exactly the rest of the epoch with or without this call.
     """
-    loader, loop = trainer.train_dataloader, trainer.fit_loop
-    if not is_resumable(loader):
+    if not is_resumable(trainer.train_dataloader):
         raise TypeError("the training loader must be a single StatefulDataLoader with sampler=ResumableSampler(...)")
-    sampler = loader.sampler
-    if trainer.ckpt_path is None or loop._data_fetcher in _resumed_fetchers:
-        return
-    _resumed_fetchers.add(loop._data_fetcher)
-    batches, partial = divmod(len(sampler._places()), loader.batch_size or 1)
-    done = len(loader) - batches - (partial > 0 and not loader.drop_last)
-    epoch, limit = loop.epoch_progress.current.processed, trainer.num_training_batches
-    if limit < len(loader):
-        # Lightning notices `limit_train_batches` only when a batch reaches it exactly.
-        done = min(done, limit - 1 if sampler.epoch == epoch else limit)
-    progress = loop.epoch_loop.batch_progress.current
-    # A checkpoint is saved before its batch counts as completed.
-    incomplete = progress.processed - progress.completed
-    progress.ready = progress.started = progress.processed = done
-    progress.completed = done - incomplete
-    if sampler.epoch != epoch:
-        # The checkpoint is from the end of an epoch, and Lightning has started the loader before it sets the next one.
-        sampler._resumes = sampler.epoch == sampler._extended_epoch
-        sampler.set_epoch(epoch)
-        iter(loop._data_fetcher)
 
 
 def _plain(value: Any) -> Any:

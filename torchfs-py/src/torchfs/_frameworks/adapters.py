@@ -81,6 +81,19 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
     module._atomic_save = save_or_raise  # type: ignore[attr-defined]
 
 
+def _adapt_lightning_loop(module: ModuleType) -> None:
+    start = module._FitLoop.on_run_start
+
+    @wraps(start)
+    def start_at_position(loop: Any) -> None:
+        from torchfs._frameworks.lightning_positions import resume
+
+        start(loop)
+        resume(loop)
+
+    module._FitLoop.on_run_start = start_at_position
+
+
 def _adapt_datasets(module: ModuleType) -> None:
     """`load_dataset` knows a download by its URL alone, and would give the old rows of a file that was replaced."""
     download = module.DownloadManager.download
@@ -138,6 +151,8 @@ _ADAPTERS = {
     "lightning_fabric.plugins.io.torch_io": _adapt_lightning_saves,
     "lightning.pytorch.callbacks.model_checkpoint": _adapt_lightning,
     "pytorch_lightning.callbacks.model_checkpoint": _adapt_lightning,
+    "lightning.pytorch.loops.fit_loop": _adapt_lightning_loop,
+    "pytorch_lightning.loops.fit_loop": _adapt_lightning_loop,
     "safetensors.torch": checkpoint_paths.adapt_safetensors,
     "torch.distributed.checkpoint._fsspec_filesystem": checkpoint_paths.adapt_fsspec_storage,
     "torch.distributed.checkpoint.filesystem": checkpoint_paths.adapt_local_storage,

@@ -13,7 +13,6 @@ from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import check_writable
 from torchfs._orders.loaders import Role, Training, torch_loader
 from torchfs._orders.packing import PackedLoader
-from torchfs.resumable import is_resumable, resume_lightning
 
 
 class LightningHooks:
@@ -49,9 +48,6 @@ class LightningHooks:
             raise refusal or OSError(f"torchfs: checkpoints cannot be saved: another rank cannot write to {directories}")
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        # Among several loaders, this raises an error: one count of batches cannot be corrected for all of them.
-        if trainer.ckpt_path is not None and any(map(is_resumable, trainer.fit_loop._combined_loader.flattened)):
-            resume_lightning(trainer)
         for loader in _packed_loaders(trainer).values():
             loader._is_gathered = True
 
