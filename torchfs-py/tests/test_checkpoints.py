@@ -3,6 +3,8 @@
 import io
 import os
 import threading
+from contextlib import nullcontext
+from datetime import timedelta
 from functools import partial
 from importlib import import_module
 
@@ -198,7 +200,7 @@ def filled(value):
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_failed_save_leaves_the_old_checkpoint_and_a_good_one_replaces_it(fs, url):
+def test_a_failed_save_leaves_the_old_checkpoint_and_a_good_one_replaces_it(fs, url, monkeypatch):
     thread_failed = threading.Event()
 
     class FailsForOneFile(dcp.DefaultSavePlanner):
@@ -221,7 +223,37 @@ def test_a_failed_save_leaves_the_old_checkpoint_and_a_good_one_replaces_it(fs, 
             dcp.save(filled(2.0), storage_writer=CheckpointWriter(url, **options), planner=planner)
         assert loaded(url) == {1.0}
     dcp.async_save(filled(3.0), storage_writer=CheckpointWriter(url)).result(600)
-    assert loaded(url) == {3.0} and len(fs.ls(url)) == 2
+    assert loaded(url) == {3.0}
+    monkeypatch.setattr("torchfs.checkpoint._EXPIRY", timedelta(0))
+    dcp.save(filled(4.0), storage_writer=CheckpointWriter(url))
+    assert loaded(url) == {4.0} and len(fs.ls(url)) == 2
+
+
+@pytest.mark.parametrize("moment", ["before its finish", "before its rename", "after its rename", "after it has expired"])
+def test_a_save_during_another_leaves_one_whole_checkpoint(moment, fs, url, monkeypatch):
+    def save_at(*moments):
+        if moment in moments:
+            dcp.save(filled(3.0), storage_writer=CheckpointWriter(url))
+
+    def finish(**arguments):
+        save_at("before its finish", "after it has expired")
+        CheckpointWriter.finish(writer, **arguments)
+
+    def rename(*paths):
+        save_at("before its rename")
+        fs.rename(*paths)
+        save_at("after its rename")
+
+    dcp.save(filled(1.0), storage_writer=CheckpointWriter(url))
+    first = set(fs.glob(f"{url}/*.distcp"))
+    writer = CheckpointWriter(url)
+    writer.finish, writer.fs.rename = finish, rename
+    if has_expired := moment == "after it has expired":
+        monkeypatch.setattr("torchfs.checkpoint._EXPIRY", timedelta(0))
+    with pytest.raises(dcp.CheckpointException, match="removed during this save") if has_expired else nullcontext():
+        dcp.save(filled(2.0), storage_writer=writer)
+    assert loaded(url) == {2.0 if moment.startswith("before") else 3.0}
+    assert first.isdisjoint(fs.glob(f"{url}/*.distcp"))
 
 
 def test_a_truncated_checkpoint_is_an_error(fs, url):

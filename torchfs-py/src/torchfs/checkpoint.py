@@ -13,7 +13,8 @@ import re
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import timedelta
 from functools import partial
 from typing import IO, Any
 
@@ -24,11 +25,17 @@ from torch.futures import Future
 
 from torchfs._client.handles import Span
 from torchfs._client.urls import as_url
+from torchfs._frameworks.write_checks import path_on_mount
 from torchfs._url_files.file_objects import ReadableFile
 from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
 from torchfs.filesystem import TorchFileSystem
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
+
+_METADATA = ".metadata"
+_NEW_METADATA = ".metadata.tmp"
+# A save removes the files of unfinished saves that are so much older than its own.
+_EXPIRY = timedelta(hours=1)
 
 # A stored tensor is a ZIP archive. Its two ends describe it, and its middle has the elements.
 _END_BYTES = 8 << 10
@@ -44,7 +51,8 @@ class CheckpointWriter(FsspecWriter):
     Use it as in `dcp.save(state, storage_writer=CheckpointWriter("torchfs:///run/step-100"))`.
 
     A checkpoint at the same URL stays whole until the new one is complete: data files get new names, and one rename
-    replaces the metadata. The options are those of `FileSystemWriter`, and of the file system.
+    replaces the metadata. Of overlapping saves, the last to finish stays. The options are those of `FileSystemWriter`,
+    and of the file system.
     """
 
     def __init__(self, path: str | os.PathLike[str], **options: Any) -> None:
@@ -62,16 +70,46 @@ class CheckpointWriter(FsspecWriter):
         return future
 
     def finish(self, metadata: Any, results: Any) -> None:
+        own = {result.storage_data.relative_path for of_rank in results for result in of_rank}
+        self._check_present(own)
+        # Without collectives, each rank has metadata of its own.
+        is_alone = not getattr(self, "use_collectives", True)
+        ranks = str(self.rank) if is_alone else r"\d+"
+        data_file = re.compile(rf"__{ranks}_[0-9a-f_]+\.distcp")
+        replaced = self._names_in(_METADATA, data_file)
+        if is_alone:
+            replaced |= self._names_in(f"__{self.rank}{_METADATA}", data_file)
+
         with self._durable():
             super().finish(metadata, results)
-        # Without collectives, each rank has metadata of its own.
-        ranks = r"\d+" if getattr(self, "use_collectives", True) else str(self.rank)
-        data_file = re.compile(rf"__{ranks}_[0-9a-f_]+\.distcp")
-        used = {stored.relative_path for stored in metadata.storage_data.values()}
-        for path in self.fs.ls(self.path):
-            name = posixpath.basename(path)
-            if data_file.fullmatch(name) and name not in used:
-                self.fs.fs.rm_file(path)
+
+        for name in self._names() - own:
+            path = posixpath.join(self.path, name)
+            is_of_a_save = data_file.fullmatch(name) or name.endswith(_NEW_METADATA)
+            # Another save may remove it first. Not all file systems have times.
+            with suppress(FileNotFoundError, NotImplementedError):
+                if name in replaced or (is_of_a_save and own and self._has_expired(path, min(own))):
+                    self.fs.fs.rm_file(path)
+
+    def _names(self) -> set[str]:
+        return {posixpath.basename(path) for path in self.fs.ls(self.path)}
+
+    def _names_in(self, metadata_name: str, data_file: re.Pattern[str]) -> set[str]:
+        """The data files that stored metadata names. Unpickling it would run its code, and fail if it is damaged."""
+        try:
+            return set(data_file.findall(self.fs.fs.cat_file(posixpath.join(self.path, metadata_name)).decode("latin-1")))
+        except FileNotFoundError:
+            return set()
+
+    def _has_expired(self, path: str, own_name: str) -> bool:
+        """A recent file may belong to a save that still runs. The clock is that of the file system."""
+        return self.fs.fs.modified(posixpath.join(self.path, own_name)) - self.fs.fs.modified(path) > _EXPIRY
+
+    def _check_present(self, own: set[str]) -> None:
+        """On a local disk, each machine may have only the files of its ranks."""
+        is_shared = isinstance(self.fs.fs, TorchFileSystem) or path_on_mount(self.path)
+        if is_shared and (missing := own - self._names()):
+            raise OSError(f"{self.path}: the checkpoint is unchanged, because {min(missing)} was removed during this save")
 
     def _durable(self) -> AbstractContextManager[None]:
         """Waits for the queue of a directory with write-back, as fsync(2) would."""
@@ -215,6 +253,10 @@ class _AtomicFiles(FileSystem):
         if (url := as_url(path)) and not isinstance(self.fs, TorchFileSystem):
             self.fs = TorchFileSystem()
         return url or path
+
+    def concat_path(self, path: Any, suffix: str) -> Any:
+        """Overlapping saves must not share the temporary name of their metadata."""
+        return super().concat_path(path, f".{uuid.uuid4().hex[:12]}{suffix}" if suffix.endswith(_NEW_METADATA) else suffix)
 
     def rm_file(self, path: str) -> None:
         """PyTorch removes a file after a failed write, and before it renames another one to it. Neither is needed."""
