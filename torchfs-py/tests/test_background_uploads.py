@@ -14,7 +14,7 @@ from agents import private_agent
 from programs import run_ranks
 from test_trainer_urls import names, trainer_for
 from transformers import TrainerCallback
-from urls import new_directory
+from urls import new_directory, run_python
 
 import torchfs
 from torchfs.filesystem import TorchFileSystem
@@ -269,6 +269,16 @@ def test_an_upload_outlasts_a_crash_of_the_loop(fs, url, tmp_path):
     assert run_ranks(program) == [1]
     assert "ends after the upload of checkpoint-2" in (tmp_path / "warning").read_text()
     assert names(fs, url) == os.listdir(tmp_path / "run") == ["checkpoint-2"]
+
+
+def test_an_upload_that_fails_after_the_last_step_fails_the_program(agent, tmp_path):
+    program = """if True:
+        import fsspec, pathlib, sys
+        from torchfs._frameworks.background_upload import BackgroundUpload
+        BackgroundUpload(fsspec.filesystem("torchfs"), pathlib.Path(sys.argv[1]), None, 0).start(["missing"], None)
+    """
+    done = run_python(program, tmp_path / "checkpoint-2")
+    assert done.returncode == 1 and "upload of checkpoint-2 has failed" in done.stderr
 
 
 @pytest.mark.parametrize("is_new", [False, True])

@@ -161,8 +161,8 @@ def test_commit_stores_during_an_exception(fs, path):
 
 
 @pytest.mark.parametrize("code", [None, 0, 3])
-def test_an_exit_inside_with_warns_and_is_no_success(code, fs, path):
-    with pytest.warns(RuntimeWarning, match="SystemExit"), pytest.raises(SystemExit) as plain, fs.open(path, "w") as file:
+def test_an_exit_inside_with_is_no_success(code, fs, path):
+    with pytest.raises(SystemExit) as plain, fs.open(path, "w") as file:
         write(file)
         sys.exit(code)
     with pytest.raises(SystemExit) as in_transaction, fs.transaction:
@@ -173,11 +173,57 @@ def test_an_exit_inside_with_warns_and_is_no_success(code, fs, path):
 
 
 @pytest.mark.parametrize("opener", OPENERS)
-def test_a_collected_file(opener, fs, path):
-    with pytest.warns(RuntimeWarning, match="never closed"):
-        write(OPENERS[opener](fs, path))
-        gc.collect(0)
-    assert is_untouched(fs, path)
+def test_a_collected_file(opener, fs, path, monkeypatch):
+    errors = []
+    monkeypatch.setattr("torchfs._url_files.file_objects.WritableFile._fail_job", errors.append)
+    write(OPENERS[opener](fs, path))
+    gc.collect(0)
+    assert len(errors) == 1 and "never closed" in errors[0] and is_untouched(fs, path)
+
+
+WRITERS = """
+import fsspec, multiprocessing, sys, threading
+fs, path = fsspec.filesystem("torchfs"), sys.argv[1]
+
+def unclosed():
+    fs.open(path, "wb").write(b"new")
+
+def exits():
+    with fs.open(path, "wb"):
+        sys.exit()
+
+def generator():
+    with fs.open(path, "wb"):
+        yield
+
+def handles():
+    try:
+        with fs.open(path, "wb"):
+            raise KeyError
+    except KeyError:
+        fs.open(path, "wb").discard()
+
+def run(task):
+    task.start()
+    task.join()
+"""
+# What a program does, and the error with which it ends.
+ENDINGS = {
+    "unclosed()": "never closed",
+    "file = fs.open(path, 'w')": "never closed",
+    "sys.kept = fs.open(path, 'w')": "never closed",
+    "run(multiprocessing.get_context('fork').Process(target=unclosed))": "a worker has written",
+    "run(threading.Thread(target=exits))": "its thread has exited",
+    "next(generator())": "its generator was closed",
+    "handles()": "",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_write_that_is_lost_without_an_exception_fails_the_program(ending, fs, path):
+    done = run_python(f"{WRITERS}\n{ending}\nprint('continues')", path)
+    assert (done.returncode, done.stdout) == (1 if ENDINGS[ending] else 0, "continues\n"), done.stderr
+    assert ENDINGS[ending] in done.stderr and is_untouched(fs, path)
 
 
 def test_an_interrupted_write_that_the_program_ignores(fs, path, monkeypatch):
@@ -191,7 +237,7 @@ def test_an_interrupted_write_that_the_program_ignores(fs, path, monkeypatch):
     assert is_untouched(fs, path)
 
 
-@pytest.mark.parametrize("end, code", [("os.kill(os.getpid(), 9)", -9), ("os.kill(os.getpid(), 2); time.sleep(60)", -2), ("", 0)])
+@pytest.mark.parametrize("end, code", [("os.kill(os.getpid(), 9)", -9), ("os.kill(os.getpid(), 2); time.sleep(60)", -2)])
 def test_a_process_that_ends(end, code, fs, path):
     start = "import fsspec, os, signal, sys, time; signal.signal(2, signal.default_int_handler)"
     done = run_python(f"{start}; f = fsspec.open(sys.argv[1], 'w').open(); f.write('x' * 3_000_000); {end}", f"torchfs://{path}")

@@ -177,8 +177,10 @@ def test_fsspec_reads_by_braces_and_removes_nothing_by_them(url, tmp_path):
     with pytest.raises(FileNotFoundError, match="07.tar"):
         fs.cat(url + "/shards/{07..09}.tar")
     assert list(fs.get_mapper(url).getitems(["gpt2.bin", "key{1,2}"], on_error="omit")) == ["gpt2.bin"]
-    with pytest.warns(RuntimeWarning, match="to exclude"):
-        fs.glob(url + "/shards/[^0]*")
+    for call in fs.glob, fs.rm:
+        with pytest.raises(ValueError, match="to exclude"):
+            call(url + "/shards/[^0]*")
+    assert fs.glob(url + "/shards/[0^]8.tar") and not fs.glob(url + "/shards/[[^]*[^]")
 
 
 def test_commands_read_at_any_depth_and_remove_at_one(agent, nodes):

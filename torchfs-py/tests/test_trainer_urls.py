@@ -176,8 +176,9 @@ def test_other_settings_that_would_be_local_paths_are_refused(tmp_path):
     assert os.listdir(tmp_path) == []
 
 
-def test_files_below_a_local_directory_named_like_a_url_are_reported(tmp_path):
+def test_files_below_a_local_directory_named_like_a_url_fail_the_program(tmp_path):
     start = "import os, sys, torchfs; os.chdir(sys.argv[1]); os.makedirs('torchfs:///final', exist_ok=True)"
     assert run_python(start, tmp_path).stderr == ""
     saved = run_python(f"{start}; open('torchfs:///final/model.pt', 'w').close()", tmp_path)
-    assert "'torchfs:/final/model.pt' is on the local disk" in saved.stderr
+    assert saved.returncode == 1 and "'torchfs:/final/model.pt' is on the local disk" in saved.stderr
+    assert run_python(start, tmp_path).returncode == 0

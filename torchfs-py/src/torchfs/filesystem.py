@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import re
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -41,7 +42,6 @@ from torchfs._url_files.file_objects import (
     raise_first,
 )
 from torchfs._url_files.target_links import refuse_losses, remote_names
-from torchfs.notices import warn
 
 __all__ = ["TorchFileSystem"]
 
@@ -49,6 +49,7 @@ Details = dict[str, Any]
 
 # The errors that mean "there is no such file". A cluster that does not answer is not among them.
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
+_CHARACTER_SET = re.compile(r"\[(!?[^/][^\]/]*)\]")
 _OFFSET_MAX = (1 << 63) - 1
 
 
@@ -200,8 +201,11 @@ class TorchFileSystem(AbstractFileSystem):
 
     def _glob(self, pattern: str, maxdepth: int | None, options: dict[str, Any]) -> dict[str, Details]:
         """By the rules of fsspec, which has no braces."""
-        if "[^" in pattern:
-            warn(f"for fsspec, the ^ in {pattern} is a character of the set: write [!...] to exclude characters")
+        if any(members.startswith("^") and members != "^" for members in _CHARACTER_SET.findall(pattern)):
+            raise ValueError(
+                f"torchfs: [^...] in {pattern} excludes characters in a shell, but matches them in fsspec: "
+                "write [!...] to exclude them, or put the ^ last to match it"
+            )
         return super().glob(pattern, maxdepth, **{**options, "detail": True})
 
     def _alternatives(self, pattern: str) -> list[str]:

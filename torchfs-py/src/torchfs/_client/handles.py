@@ -6,7 +6,6 @@ import errno
 import os
 import sys
 import threading
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from torchfs._client import striped_reads, url_reads
 from torchfs._client.agent import Agent, contents, errors_of, header_parts, range_columns
 from torchfs._client.connection import Header
 from torchfs._client.urls import url_of
+from torchfs.notices import warn
 
 _ENTRIES_MAX = 65536
 # A full shard. The agent stores a write that is exactly one without a copy.
@@ -239,7 +239,7 @@ class _AppendingThread:
             try:
                 agent.request({"op": "commit", "handles": []}, repeatable=True)
             except OSError as error:
-                warnings.warn(f"torchfs: {error.strerror}", RuntimeWarning, stacklevel=1)
+                warn(f"buffered appends are not committed yet, and the next sync or the exit fails unless they are: {error}")
 
 
 _thread = threading.local()

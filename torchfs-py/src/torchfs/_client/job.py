@@ -11,12 +11,15 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 _REGISTRY_PREFIX = "torchfs-registry-"
 _ANCESTORS_MAX = 64
+# The entry of a worker that has lost a write.
+WORKER_FAILURE = {"kind": "failure"}
 
 # In the flags of /proc/PID/stat: the process was forked, and has not called exec.
 _FORKED_FLAG = 0x40
@@ -39,12 +42,18 @@ class QueueRegistry:
 
     def add(self, entry: dict[str, Any]) -> bool:
         """Returns whether the registry has the entry now."""
-        # The first line break ends what a full disk has left of another entry.
-        line = f"\n{json.dumps(entry)}\n".encode()
+        line = _line_of(entry)
         with suppress(OSError):
             if self.is_open():
                 with open(self._path, "rb") as known, open(self._path, "ab", buffering=0) as file:
                     return line in known.read() or file.write(line) == len(line)
+        return False
+
+    def has(self, entry: dict[str, Any]) -> bool:
+        with suppress(OSError):
+            if self._status():
+                with open(self._path, "rb") as known:
+                    return _line_of(entry) in known.read()
         return False
 
     def new_entries(self) -> Iterator[dict[str, Any]]:
@@ -123,23 +132,40 @@ class Process:
         return self._inherited
 
 
-def fail_exit(message: str) -> None:
-    """Prints an error, and makes the exit code 1. A handler of `atexit` can do that neither by raising nor by `sys.exit`."""
-    with suppress(OSError):
-        os.write(2, f"torchfs: error: {message}\n".encode(errors="backslashreplace"))
+def _prepare_exit_code() -> Callable[[], int]:
+    """Returns a function that makes exit(3) end with code 1, after Python has flushed its files. That returns 0 on success."""
     try:
         import ctypes
 
-        # exit(3) calls it after Python has run its other handlers and flushed its files.
         library = ctypes.CDLL(None)
-        if library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(1), None) == 0:
-            return
-    except (ImportError, OSError, AttributeError):
+        return partial(library["__cxa_atexit"], library["_exit"], ctypes.c_void_p(1), None)
+    except (ImportError, OSError, AttributeError, TypeError):
+        return lambda: -1
+
+
+_set_exit_code = _prepare_exit_code()
+
+
+def fail_exit(message: str, write: Any = os.write, set_exit_code: Any = _set_exit_code) -> None:
+    """Prints an error, and makes the exit code 1. Finalizers and handlers of `atexit` cannot do that by raising.
+
+    It also works after Python has cleared the globals of this module.
+    """
+    try:  # noqa: SIM105
+        write(2, f"torchfs: error: {message}\n".encode(errors="backslashreplace"))
+    except OSError:
         pass
+    if set_exit_code() == 0:
+        return
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
     os._exit(1)
+
+
+def _line_of(entry: dict[str, Any]) -> bytes:
+    # The first line break ends what a full disk has left of another entry.
+    return f"\n{json.dumps(entry)}\n".encode()
 
 
 def _identity(found: os.stat_result) -> tuple[int, int]:
@@ -180,6 +206,14 @@ def _registry_of(pid: int) -> QueueRegistry | None:
 
 
 process = Process()
+
+
+def fail_job(message: str, fail: Any = fail_exit, process: Process = process) -> None:
+    """Like `fail_exit`, also for the program of a worker. Forked workers end without exit(3), and pools ignore exit codes."""
+    fail(message)
+    if process.is_worker and (registry := process.registry()):
+        registry.add(WORKER_FAILURE)
+
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=process.become_worker)

@@ -14,7 +14,7 @@ from itertools import count
 from typing import Any
 
 from torchfs._client.connection import AgentLostError, Connection, timeout_seconds
-from torchfs._client.job import fail_exit, process
+from torchfs._client.job import WORKER_FAILURE, fail_exit, process
 
 # Windows lacks it, and uses this package only for local files.
 with suppress(ImportError):
@@ -24,7 +24,7 @@ _POLL_SECONDS = 0.05
 
 _LOSS = "the agent ended before a sync, and the last changes that it had queued (write-back) may be lost"
 
-# The kinds of entries in a registry. All but one say who has queued changes.
+# The kinds of entries about queues in a registry. All but one say who has queued changes.
 _READ_BY_WORKERS = "program", "worker", "acknowledged"
 _READ_BY_PROGRAMS = "worker", "subprocess"
 
@@ -218,7 +218,7 @@ def _all() -> list[AgentQueue]:
     registry = process.registry()
     for entry in registry.new_entries() if registry else ():
         kind = entry["kind"]
-        if entry["instance"] not in _forgotten and kind in (_READ_BY_WORKERS if process.is_worker else _READ_BY_PROGRAMS):
+        if kind in (_READ_BY_WORKERS if process.is_worker else _READ_BY_PROGRAMS) and entry["instance"] not in _forgotten:
             queue = _queue(entry["cluster"], entry["socket"], entry["instance"])
             if kind == "acknowledged":
                 queue.is_told = queue.is_acknowledged = True
@@ -268,3 +268,5 @@ def _sync_at_exit() -> None:
             _check_at_exit(queue)
         except BaseException as error:
             fail_exit(f"files that this job has closed may not be stored: {getattr(error, 'strerror', None) or repr(error)}")
+    if not process.is_worker and (registry := process.registry()) and registry.has(WORKER_FAILURE):
+        fail_exit("a file that a worker has written is not stored: its error above names the file")

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from fsspec.callbacks import Callback
 
+from torchfs._client.job import fail_job
 from torchfs._client.staged import StagedDirectory
 from torchfs.filesystem import TorchFileSystem
 from torchfs.notices import warn
@@ -119,12 +120,12 @@ class BackgroundUpload:
         else:
             self.failure = OSError(errno.EIO, f"torchfs: {message}: {type(error).__name__}: {error}")
         self.failure.__cause__ = error
-        atexit.register(self._warn_of_failure)
+        atexit.register(self._fail_job)
 
-    def _warn_of_failure(self) -> None:
+    def _fail_job(self) -> None:
         """No step is left that could raise it. One that has raised it has cancelled the upload."""
         if self.failure and not self._cancelled.is_set():
-            warn(str(self.failure.strerror).removeprefix("torchfs: "))
+            fail_job(str(self.failure.strerror).removeprefix("torchfs: "))
 
 
 class _BlockCallback(Callback):

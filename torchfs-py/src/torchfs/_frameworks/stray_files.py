@@ -1,21 +1,21 @@
-"""Libraries without fsspec take a URL for a relative path, and write below `./torchfs:/`. This refuses or reports that."""
+"""Libraries without fsspec take a URL for a relative path, and write below `./torchfs:/`. This refuses that, or fails the job."""
 
 from __future__ import annotations
 
 import atexit
 import os
 import time
-import warnings
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from torchfs._client.job import fail_job
 from torchfs._client.urls import PREFIX, url_of
 
 _NAME = "torchfs:"
 
-# The clock of a file system may lag a little.
-_began = time.time() - 1
+# The times of files lag by a tick of the kernel.
+_began = time.time() - 0.02
 _first_directory = os.curdir
 with suppress(OSError):
     _first_directory = os.getcwd()
@@ -64,10 +64,8 @@ def _new_file(top: str) -> str | None:
 def _report() -> None:
     """Calls such as `tokenizer.save_pretrained(url)` reach no adapter, so only their result shows them."""
     if path := _new_file(os.path.join(_first_directory, _NAME)) or _new_file(_NAME):
-        warnings.warn(
-            f"torchfs: {path!r} is on the local disk, NOT in the cluster: a library took a URL for a local path. "
+        fail_job(
+            f"{path!r} is on the local disk, NOT in the cluster: a library took a URL for a local path. "
             "Store the files with `torchfs.upload` or `torchfs put -r`, "
-            "and give that library a local directory or one on a mount",
-            RuntimeWarning,
-            stacklevel=1,
+            "and give that library a local directory or one on a mount"
         )

@@ -6,7 +6,6 @@ import errno
 import io
 import os
 import sys
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from fsspec.transaction import Transaction
 from torchfs._client import handles, url_reads
 from torchfs._client.connection import Header
 from torchfs._client.handles import OpenFile, Upload
+from torchfs._client.job import fail_job
 from torchfs._client.urls import url_of
 from torchfs._url_files.unwinding import fail_clean_exit, handled_exceptions, is_unwinding
 
@@ -119,6 +119,10 @@ class ReadableFile(AbstractBufferedFile):
 class WritableFile(io.BufferedIOBase):
     """New content of a file. `close` stores it, unless it is called because of an exception or by the garbage collector."""
 
+    # Python may have cleared the globals of this module when it collects the file.
+    _getpid = staticmethod(os.getpid)
+    _fail_job = staticmethod(fail_job)
+
     def __init__(self, fs: Any, upload: Upload, mode: str, *, position: int, autocommit: bool) -> None:
         self.fs, self.path, self.mode, self.autocommit = fs, upload.path, mode, autocommit
         self.blocksize = _WRITE_BLOCK_BYTES
@@ -128,6 +132,7 @@ class WritableFile(io.BufferedIOBase):
         self._buffer = bytearray()
         self._start = self._position = position
         self._failed = self._abandoned = False
+        self._url = url_of(self.path)
         self._process = os.getpid()
         self._earlier_exceptions = handled_exceptions()
 
@@ -177,10 +182,7 @@ class WritableFile(io.BufferedIOBase):
             self.discard()
         elif is_unwinding(self._earlier_exceptions):
             self.discard()
-            # These two end without a message.
-            if isinstance(cause := sys.exc_info()[1], (GeneratorExit, SystemExit)):
-                self._fail_clean_exit(cause)
-                self._warn(f"was closed by {type(cause).__name__}")
+            self._fail_clean_exit(sys.exc_info()[1])
         elif self.autocommit:
             self._commit(gather=self.mode == "ab")
         else:
@@ -235,11 +237,9 @@ class WritableFile(io.BufferedIOBase):
         if not self.closed and not self._abandoned:
             self._abandoned = True
             self.upload.abort()
-            self._warn("was never closed")
-
-    def _warn(self, reason: str) -> None:
-        if self._process == os.getpid() and not self._failed:
-            warnings.warn(f"torchfs: {url_of(self.path)} {reason}, so it is unchanged", RuntimeWarning, stacklevel=3)
+            # A failed write has raised already, and the file of a forked child belongs to its parent.
+            if self._process == self._getpid() and not self._failed:
+                self._fail_job(f"{self._url} is not stored, because it was never closed: write it in a `with` block")
 
 
 class CompressingFile(io.BufferedIOBase):

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import dis
 import sys
+import threading
 import traceback
 from types import FrameType
+
+from torchfs._client.job import fail_job
 
 _RAISES = {"RERAISE", "RAISE_VARARGS"}
 _ALWAYS_JUMPS = {"JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT", "JUMP_FORWARD"}
@@ -38,8 +41,12 @@ def is_unwinding(earlier: list[BaseException]) -> bool:
 
 
 def fail_clean_exit(cause: object, url: str) -> None:
-    """If `cause` would end the program with code 0, makes it print an error and end with 1."""
-    if isinstance(cause, SystemExit) and cause.code in (None, 0):
+    """If `cause` has discarded a file and would end without an error, makes the program print one and end with code 1."""
+    if isinstance(cause, GeneratorExit):
+        fail_job(f"{url} is not stored, because its generator was closed inside its `with`: catch GeneratorExit there")
+    elif isinstance(cause, SystemExit) and threading.current_thread() is not threading.main_thread():
+        fail_job(f"{url} is not stored, because its thread has exited inside its `with`: exit after that")
+    elif isinstance(cause, SystemExit) and cause.code in (None, 0):
         cause.code = f"torchfs: error: {url} is not stored, because the program has exited inside its `with`: exit after that"
 
 
