@@ -1,18 +1,22 @@
 """Random datasets in random training loops, with stops, workers and other numbers of ranks.
 
-The oracle is one uninterrupted, unannounced pass over a local copy. TORCHFS_COMPOSED_SEEDS=500 tries more seeds.
+The oracle is one uninterrupted, unannounced pass over a local copy. Jobs of real processes also draw their launcher and their
+mistakes: they read each sample equally often, or raise on all ranks. TORCHFS_COMPOSED_SEEDS=500 tries more seeds.
 """
 
 import os
 import pickle
 import random
 import shutil
+import warnings
 from collections import Counter
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, product
 
 import pytest
-from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, Subset
+import torch.distributed as dist
+from programs import run_ranks
+from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, DistributedSampler, IterableDataset, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 # isort: split
@@ -164,13 +168,19 @@ def composed(choose, root, depth, has_rows=False):
 
 def sampler_of(seed, root, ranks=1, rank=0):
     """A new dataset and its sampler, as a new process makes them."""
+    dataset, options = dataset_of(seed, root)
+    return ResumableSampler(dataset, ranks, rank, seed=seed, **options)
+
+
+def dataset_of(seed, root):
+    """With the options for its sampler."""
     choose = random.Random(f"dataset {seed}")
     dataset = composed(choose, root, choose.randint(0, 3), has_rows=seed in ROW_SEEDS)
     options = {"shuffle": choose.random() < 0.9}
     if choose.random() < 0.35:
         dataset = torchfs.concat_dataset([dataset, composed(choose, root, choose.randint(0, 2))])
         options.update(weights=[choose.randint(1, 5), 2], epoch_samples=choose.choice([None, 4 * STEP]))
-    return ResumableSampler(dataset, ranks, rank, seed=seed, **options)
+    return dataset, options
 
 
 # A loop yields each batch with a function for the state, and None with that function after each epoch.
@@ -278,6 +288,76 @@ def test_an_interrupted_job_gets_the_samples_of_a_plain_one(seed, local):
             root = choose.choice([f"{URL}@v2", URL, local])
             state = without_snapshot(state)
     assert seen == expected
+
+
+# The variables with the rank and the number of ranks.
+LAUNCHERS = {
+    "torchrun": ("RANK", "WORLD_SIZE"),
+    "srun": ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
+    "mpirun": ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    "fork": (),
+}
+
+
+@pytest.mark.parametrize("seed", [*SEEDS, *ROW_SEEDS[::2]])
+def test_a_launched_job_reads_each_sample_equally_often_or_raises(seed, local):
+    choose = random.Random(f"job {seed}")
+    ranks = choose.randint(2, 3)
+    launcher = choose.choice(list(LAUNCHERS))
+    # Forked processes without a group are no job.
+    group = choose.choice(["first", "first", "last", "last", "first" if launcher == "fork" else "never"])
+    sets_epoch = choose.random() < 0.5
+    # This rank lists the files after they have changed.
+    late_rank = choose.choice([None, None, choose.randrange(ranks)])
+    plain, options = dataset_of(seed, local)
+    is_mix = "weights" in options
+    is_ours = is_mix or group != "first" or choose.random() < 0.5
+    # An unshuffled mix has the same samples in each pass, as a validation needs it.
+    options["shuffle"] |= is_mix
+
+    def program():
+        warnings.simplefilter("ignore")
+        rank = int(os.environ.pop("RANK"))
+        del os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"], os.environ["LOCAL_WORLD_SIZE"]
+        os.environ.update(zip(LAUNCHERS[launcher], (str(rank), str(ranks))))
+        join = partial(dist.init_process_group, "gloo", rank=rank, world_size=ranks)
+        if group == "first":
+            join()
+        seen = []
+        try:
+            dataset, _ = dataset_of(seed, f"{URL}@v3" if rank == late_rank else f"{URL}@v1")
+            sampler = (ResumableSampler if is_ours else DistributedSampler)(dataset, seed=seed, **options)
+            loader = torchfs.announce(DataLoader(dataset, 2, sampler=sampler, collate_fn=list))
+            if group == "last":
+                join()
+            for epoch in range(EPOCHS):
+                if sets_epoch:
+                    sampler.set_epoch(epoch)
+                seen += map(repr, chain.from_iterable(loader))
+        except ValueError as error:
+            return seen, str(error)
+        return seen, None
+
+    shares, errors = zip(*run_ranks(program, ranks))
+    if group == "never" or late_rank is not None:
+        cause = "no process group" if group == "never" else "divide one dataset, but have other samples"
+        assert all(cause in (error or "") for error in errors), errors
+        assert not any(shares)
+        return
+
+    assert not any(errors), errors
+    seen = Counter(chain.from_iterable(shares))
+    assert seen.total() == EPOCHS * (options.get("epoch_samples") or len(plain))
+    sources = [Counter(repr(source[index]) for index in range(len(source))) for source in (plain.datasets if is_mix else [plain])]
+    # Sources may share samples. Some number of whole passes over each source must leave at most one pass of each.
+    assert any(
+        times(sources, passes) <= seen <= times(sources, [each + is_mix for each in passes])
+        for passes in product(range(seen.total() // STEP + 1), repeat=len(sources))
+    )
+
+
+def times(sources, passes):
+    return Counter(chain.from_iterable([*source.elements()] * count for source, count in zip(sources, passes)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -272,15 +272,34 @@ def test_64_ranks_decode_at_most_twice_as_much_as_with_small_windows(groups, sma
     (lambda _, choose: decimal.Decimal(choose.randrange(-99, 99)), False),
     (lambda _, choose: numpy.float16(choose.gauss(0, 1)), False),
 ])
-def test_a_sorted_column_that_the_window_cannot_mix_gets_a_warning(column, is_sorted, small_bound, tmp_path):
+def test_a_sorted_column_that_the_window_cannot_mix_is_refused(column, is_sorted, small_bound, tmp_path):
     choose = random.Random(0)
     columns = {"text": [choose.randbytes(1000) for _ in range(10_000)], "key": [column(row, choose) for row in range(10_000)]}
     path = write_columns(tmp_path / "0.parquet", columns, 200)
-    with pytest.warns(RuntimeWarning, match="sorted by 'key'.*window_groups=") if is_sorted else nullcontext():
-        ResumableSampler(rows_of(path, columns="text"))
+    for rank in range(2):
+        with pytest.raises(ValueError, match="sorted by 'key'.*window_groups=") if is_sorted else nullcontext():
+            ResumableSampler(rows_of(path, columns="text"), 2, rank)
     ResumableSampler(rows_of(path, columns="key"))
     ResumableSampler(rows_of(path), shuffle=False)
     ResumableSampler(rows_of(path, window_groups=4))
+
+
+def test_a_run_on_sorted_rows_resumes_with_the_window_that_the_error_names(small_bound, monkeypatch, tmp_path):
+    choose = random.Random(0)
+    columns = {"text": [choose.randbytes(1000) for _ in range(10_000)], "key": [row // 2000 for row in range(10_000)]}
+    path = write_columns(tmp_path / "0.parquet", columns, 200)
+    with pytest.raises(ValueError, match="accepts this order") as refusal:
+        ResumableSampler(rows_of(path))
+    window_groups = int(str(refusal.value).split()[-4])
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("torchfs.resumable.refuse_sorted_rows", lambda *_: None)
+        sampler = ResumableSampler(rows_of(path))
+    samples = iter(sampler)
+    next(samples)
+
+    resumed = ResumableSampler(rows_of(path, window_groups=window_groups))
+    resumed.load_state_dict(sampler.state_dict())
+    assert list(resumed) == list(samples)
 
 
 def test_rows_that_are_larger_than_the_footers_show_get_a_warning(monkeypatch, tmp_path):

@@ -183,8 +183,24 @@ def test_a_loop_that_begins_before_the_loaded_epoch_is_reported():
     with pytest.raises(ValueError, match="begin the loop at `sampler.epoch`"):
         iter(loader)
     resumed.load_state_dict(sampler.state_dict())
-    with pytest.warns(RuntimeWarning, match="discards the loaded position"):
+    with pytest.raises(ValueError, match="begin the loop at `sampler.epoch`"):
         resumed.set_epoch(0)
+
+
+@pytest.mark.parametrize("consumed", [0, 4, 10])
+def test_a_loaded_position_stays_until_its_epoch_is_read(consumed):
+    sampler = ResumableSampler(range(10))
+    sampler.set_epoch(2)
+    whole = list(sampler)
+    sampler.load_state_dict({**sampler.state_dict(), "consumed": consumed})
+    # A look at the first sample, as for its shape.
+    assert list(islice(sampler, consumed < 10)) == whole[consumed:][:1]
+    with pytest.raises(ValueError, match="in epoch 2, so set_epoch.1. would repeat"):
+        sampler.set_epoch(1)
+    sampler.set_epoch(2)
+    assert list(sampler) == whole[consumed:]
+    assert list(sampler) == whole
+    sampler.set_epoch(0)
 
 
 @pytest.mark.filterwarnings("ignore:torchfs.*not announced, but")
@@ -375,9 +391,12 @@ def test_bad_input_is_explained(monkeypatch):
         ResumableSampler(range(10), shuffle=False).load_state_dict({**sampler.state_dict(), "shuffle": 4})
     with pytest.raises(ValueError, match="from this sampler"):
         next(sampler.track(DataLoader(range(10))))
+    # A batch script of Slurm has this variable, also if it runs one process.
+    monkeypatch.setenv("SLURM_NTASKS", "2")
+    assert len(list(ResumableSampler(range(10)))) == 10
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(ValueError, match="no process group"):
-        ResumableSampler(range(10))
+        list(ResumableSampler(range(10)))
 
 
 class SamplerStream(torch.utils.data.IterableDataset):

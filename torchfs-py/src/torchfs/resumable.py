@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from multiprocessing.context import get_spawning_popen
 from numbers import Integral
 from typing import Any
 
-import torch.distributed as dist
 from torch.utils.data import get_worker_info
 from torch.utils.data.distributed import DistributedSampler
 
@@ -23,12 +22,21 @@ from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.snapshot_ids import find_state_ids, replace_ids, snapshot_ids
 from torchfs._datasets.tree import Concatenation, Node
 from torchfs._samplers import worker_copies
-from torchfs._samplers.calling_loader import called_for_workers, loads_finished_pass, prepared_loader, stateful_iterator
+from torchfs._samplers.agreement import DatasetClaim, DatasetIdentity
+from torchfs._samplers.calling_loader import (
+    accelerate_samplers,
+    called_for_workers,
+    loads_finished_pass,
+    prepared_loader,
+    stateful_iterator,
+)
 from torchfs._samplers.group_order import GroupOrder, row_indexes
+from torchfs._samplers.job_ranks import group_ranks, refuse_several_processes, while_alone
 from torchfs._samplers.lookahead import DRAWING, Deferred
-from torchfs._samplers.mix import PLACES, Mix, identify_sources, listed_weights, sources_of
+from torchfs._samplers.mix import PLACES, Mix, MixSource, identify_sources, listed_weights, sources_of
 from torchfs._samplers.permutation import KeyedPermutation, stored_samples
-from torchfs._samplers.row_windows import keep_windows, row_orders, warn_of_sorted_rows
+from torchfs._samplers.ranks import refuse_divided_twice
+from torchfs._samplers.row_windows import keep_windows, refuse_sorted_rows, row_orders
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import SHUFFLE_COMPUTED, SHUFFLE_STORED, loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
@@ -78,7 +86,10 @@ class ResumableSampler(DistributedSampler):
     Rows of Parquet have another order: their row groups are shuffled fully, and the rows within windows of some groups. Each
     rank reads a contiguous part of that, also with `shuffle=False`. A loaded state replaces the default size of those windows.
 
-    The arguments are those of DistributedSampler. Without a process group, there is one rank.
+    The first pass raises ValueError if the ranks have different datasets or seeds.
+
+    The arguments are those of DistributedSampler. The default ranks are those of the process group when a pass begins.
+    Without one, there is one rank, or ValueError if a launcher has started several processes.
     pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
         surplus instead. With neither, each sample is seen exactly once, and some ranks get one sample less.
     window: bytes, or a string such as "256MiB". The sampler then has another order, which is cheaper to read and mixes less.
@@ -87,8 +98,9 @@ class ResumableSampler(DistributedSampler):
         With `weights`, each rank has a window of this size for each source, except for rows of Parquet, which have their own.
     sample_bytes: the mean size of a sample, for `window`. By default, it is found from the files or records of the dataset.
     weights: one for each dataset of a `concat_dataset` or ConcatDataset. Each stretch of the order then has these proportions,
-        and a source repeats no sample before it has given all. Each epoch continues the previous one. A state can be loaded
-        with other weights, and with more or fewer sources: each resumes at its saved position.
+        and a source repeats no sample before it has given all. Each epoch continues the previous one, and a shuffled mix
+        needs no `set_epoch`. A state can be loaded with other weights, and with more or fewer sources: each resumes at its
+        saved position.
     epoch_samples: what all ranks take of such a mix in an epoch. By default, the length of the dataset.
         A larger number at a resume extends the saved epoch, even a finished one.
     any_snapshot: accepts the state of another snapshot, for data that is unchanged. Fingerprints are still compared.
@@ -104,12 +116,20 @@ class ResumableSampler(DistributedSampler):
     _received = Deferred()
     _drawn_for_workers = Deferred(lambda _, was_drawn: was_drawn or called_for_workers())
     _requested_epoch = Deferred()
+    # The epoch of the loaded state, until the program has left that position.
+    _loaded_epoch = Deferred()
     # The finished epoch that a larger `epoch_samples` has extended.
     _extended_epoch: int | None = None
 
     # Whether a PackedLoader trains on a copy of it.
     _is_packed = False
     _any_snapshot = False
+    # Whether the program gave no ranks, and there has been no process group.
+    _awaits_group = False
+    # While it waits: `window` and `sample_bytes`, and the loaded state. Windows depend on the number of ranks.
+    _window_arguments: tuple[int | str | None, int | str | None] = (None, None)
+    _loaded_state: Mapping[str, Any] | None = None
+    _claim: DatasetClaim | None = None
     _has_epoch_samples = False
     # The tree to which the fingerprint and the windows refer. A sampler from an earlier release's pickle has this value.
     _inspection = Inspection.DECLARED
@@ -143,9 +163,8 @@ class ResumableSampler(DistributedSampler):
         epoch_samples: int | None = None,
         any_snapshot: bool = False,
     ) -> None:
-        if num_replicas is None and rank is None and not (dist.is_available() and dist.is_initialized()):
-            if int(os.environ.get("WORLD_SIZE", "1")) > 1:
-                raise ValueError("there are several ranks, but no process group yet: pass num_replicas= and rank=")
+        if num_replicas is None and rank is None and group_ranks() is None:
+            self._awaits_group = True
             num_replicas, rank = 1, 0
         super().__init__(dataset, num_replicas, rank, shuffle, seed, drop_last)
         self.seed: int = _plain(seed)
@@ -154,6 +173,7 @@ class ResumableSampler(DistributedSampler):
         self._loads = 0
         self._any_snapshot = any_snapshot
         self._has_epoch_samples = epoch_samples is not None
+        self._window_arguments = window, sample_bytes
         self._inspection = Inspection.FULL
         tree = inspect_dataset(dataset)
         if window is not None and not shuffle:
@@ -167,21 +187,19 @@ class ResumableSampler(DistributedSampler):
             # A wrapper around a concatenation may be one source.
             is_single = len(weights) == 1 and not isinstance(inspect_dataset(dataset, Inspection.DECLARED), Concatenation)
             sources = sources_of(tree, len(dataset), is_single=is_single)
-            self._use_mix(Mix.of(sources, weights, epoch_samples and int(epoch_samples)), sources, window, sample_bytes)
+            self._use_mix(Mix.of(sources, weights, epoch_samples and int(epoch_samples)), sources, self.num_replicas)
         elif epoch_samples is not None:
             raise ValueError("epoch_samples= has no effect without weights=")
         elif row_indexes(tree) and len(dataset):
             sources = [(tree, len(dataset))]
-            self._use_mix(Mix.of(sources, [1], None), sources, window, sample_bytes)
+            self._use_mix(Mix.of(sources, [1], None), sources, self.num_replicas)
         elif window is not None:
             self._window_sizes = _window_sizes(dataset, tree, window, sample_bytes)
         self._identify(tree)
         self._snapshot_roots = snapshot_roots(tree)
         bind_loaders(dataset, self._snapshot_roots)
         self._snapshot = self._mix.snapshots if self._mix else snapshot_ids(find_state_ids(tree))
-        if not pad and not drop_last:
-            self.total_size = self._length()
-            self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
+        self._count_samples()
         # The samples that all ranks had consumed before this pass, and whether the next pass starts there.
         self._start = 0
         self._resumes = False
@@ -193,32 +211,84 @@ class ResumableSampler(DistributedSampler):
         self._drawn_for_workers = False
         # The argument of `set_epoch` since the last pass began.
         self._requested_epoch = None
+        self._loaded_epoch = None
         worker_copies.watch(self, {})
 
-    def _use_mix(
-        self, mix: Mix, sources: list[tuple[Node, int]], window: int | str | None, sample_bytes: int | str | None
-    ) -> None:
+        # A mix has only probed its sources.
+        number = fingerprint(tree, probed=needs_probes(tree)) if self._mix else self._identity["fingerprint"]
+        self._claim = DatasetClaim.made_here(DatasetIdentity(len(dataset), number, self.seed if shuffle else None))
+        self._claim.publish(int(self.rank), int(self.num_replicas))
+
+    def _use_mix(self, mix: Mix, sources: list[tuple[Node, int]], ranks: int) -> None:
+        window, sample_bytes = self._window_arguments
         if window is not None and all(row_indexes(tree) for tree, _ in sources):
             raise ValueError("window= has no effect on rows of Parquet: pass window_groups= to parquet_records")
         trees = [tree for tree, _ in sources]
-        of_rows = row_orders(trees, int(self.num_replicas), shuffle=self.shuffle)
+        of_rows = row_orders(trees, int(ranks), shuffle=self.shuffle)
+        if self.shuffle and self._loaded_state is None:
+            for tree, order in zip(trees, of_rows):
+                refuse_sorted_rows(tree, order)
         self._use_orders(trees, [order or _run_order(tree, window, sample_bytes) for tree, order in zip(trees, of_rows)])
-        self._mix = mix.with_windows(self._group_orders, int(self.num_replicas))
-        self.num_samples = (self._length() + (0 if self.drop_last else self.num_replicas - 1)) // self.num_replicas
-        self.total_size = self.num_samples * self.num_replicas
+        self._mix = mix.with_windows(self._group_orders, int(ranks))
 
     def _use_orders(self, trees: list[Node], orders: list[GroupOrder | None]) -> None:
         keep_windows(trees, orders)
-        for tree, order in zip(trees, orders):
-            if self.shuffle and self.rank == 0 and order not in self._group_orders:
-                warn_of_sorted_rows(tree, order)
         self._group_orders = orders
 
-    def _source_trees(self) -> list[Node]:
-        sources = sources_of(inspect_dataset(self.dataset), len(self.dataset), is_single=len(self._mix.sources) == 1)
-        return [tree for tree, _ in sources]
+    def _count_samples(self) -> None:
+        if self.pad or self.drop_last:
+            self.num_samples = (self._length() + (0 if self.drop_last else self.num_replicas - 1)) // self.num_replicas
+            self.total_size = self.num_samples * self.num_replicas
+        else:
+            self.total_size = self._length()
+            self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
+
+    def _take_ranks(self) -> None:
+        """Becomes the sampler that the program would have made after its process group."""
+        if not self._awaits_group:
+            return
+        # The program may have assigned ranks of its own.
+        ranks = group_ranks() if self.num_replicas == 1 else (self.rank, self.num_replicas)
+        if ranks is None:
+            return
+        if self.num_replicas != ranks[1]:
+            self._divide_among(*ranks)
+        self._awaits_group = False
+        self._loaded_state = None
+
+    def _divide_among(self, rank: int, ranks: int) -> None:
+        epoch = self.epoch
+        start = self._next_start()
+        if any(self._group_orders):
+            self._replace_windows(ranks)
+        if self._loaded_state is None:
+            self._start_ranks = ranks
+        self.rank = rank
+        self.num_replicas = ranks
+        self._move(epoch, start)
+        self._count_samples()
+
+    def _replace_windows(self, ranks: int) -> None:
+        new_sources = (MixSource(each.id, each.samples, key, each.share) for key, each in enumerate(self._mix.sources))
+        self._use_mix(replace(self._mix, sources=tuple(new_sources), since=(0, 0), absent=()), self._sources(), ranks)
+        if self._loaded_state is not None:
+            self._load_mix(self._loaded_state)
+
+    def _join_job(self) -> None:
+        """Takes the ranks, and compares the dataset with that of the others. Raises ValueError if the samples would be wrong."""
+        self._take_ranks()
+        if self._awaits_group:
+            refuse_several_processes()
+        if self._claim:
+            self._claim.verify(int(self.rank), int(self.num_replicas))
+
+    def _sources(self) -> list[tuple[Node, int]]:
+        return sources_of(inspect_dataset(self.dataset), len(self.dataset), is_single=len(self._mix.sources) == 1)
 
     def __getstate__(self) -> dict[str, Any]:
+        # A worker that is spawned has no process group.
+        if get_spawning_popen() is not None and group_ranks() is not None:
+            self._join_job()
         return worker_copies.pickled_attributes(self)
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
@@ -227,14 +297,26 @@ class ResumableSampler(DistributedSampler):
         if self._identity.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
             self._identity, self._fixed_deal_epoch = {**self._identity, "shuffle": _SHUFFLE_IN_WINDOWS}, self.epoch
 
+    def __len__(self) -> int:
+        self._take_ranks()
+        return self.num_samples
+
     def __iter__(self) -> Iterator[int]:
+        if self._requested_epoch is None and self._continues_by_itself() and self._is_finished():
+            self._move(self.epoch + 1, 0)
+        self._take_ranks()
         return _SamplerPass(self)
 
+    def _continues_by_itself(self) -> bool:
+        """Whether to repeat an epoch would repeat a part of the samples, and not only their order."""
+        mix = self._mix
+        return bool(mix and self.shuffle and (len(mix.sources) > 1 or mix.epoch_samples != mix.sources[0].samples))
+
     def set_epoch(self, epoch: int) -> None:
-        """Selects the epoch. A loaded position stays if it is in this epoch."""
+        """Selects the epoch. A loaded position stays if it is in this epoch. Raises ValueError if it is in a later one."""
         epoch = _plain(epoch)
-        if self._resumes and epoch < self.epoch:
-            warn(f"set_epoch({epoch}) discards the loaded position in epoch {self.epoch}: to resume, begin at `sampler.epoch`")
+        if self._loaded_epoch is not None and epoch < self._loaded_epoch and not self._is_finished():
+            raise _repeating(self._loaded_epoch, epoch)
         if self._resumes and epoch > self.epoch == self._extended_epoch:
             # The program does not read the extension, so the next epoch gets its samples.
             self._mix = replace(self._mix, since=(self.epoch, self._length()))
@@ -265,7 +347,7 @@ class ResumableSampler(DistributedSampler):
         Raises RuntimeError if that is unknown, because a DataLoader with workers is used without `track`.
         """
         if self._is_packed:
-            warn("a PackedLoader reads a copy of this sampler, so this state restarts the data: save the state of the loader")
+            raise RuntimeError("a PackedLoader reads a copy of this sampler, so it has no position: save the loader's state")
         if not self._drawn and worker_copies.is_left_behind(self):
             raise RuntimeError(
                 "the workers of the DataLoader read copies of this sampler: "
@@ -287,7 +369,7 @@ class ResumableSampler(DistributedSampler):
         if not yielded or loader is None or loader.end_of_dataloader or stateful_iterator() is not None:
             return yielded
         # Accelerate holds the last batch back.
-        step = loader.batch_sampler.batch_size
+        step = loader.total_batch_size
         return (yielded - 1) // step * step
 
     def _yielded_samples(self) -> int | None:
@@ -315,9 +397,16 @@ class ResumableSampler(DistributedSampler):
         for key in ("seed", "epoch", "consumed"):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
+        self._take_ranks()
         if self._mix or state.get("shuffle") in _SHUFFLE_OF_MIX.values():
             self._load_mix(state)
-            return
+        else:
+            self._load_plain(state)
+        self._loads += 1
+        self._loaded_epoch = self.epoch
+        self._loaded_state = state if self._awaits_group else None
+
+    def _load_plain(self, state: Mapping[str, Any]) -> None:
         self._check_snapshot(state)
         inspection = next(self._fitting_inspections(state), None)
         self._check_identity(_comparable(state, has_fitting_fingerprint=inspection is not None))
@@ -336,11 +425,10 @@ class ResumableSampler(DistributedSampler):
             self._fixed_deal_epoch = state["epoch"] if state["shuffle"] == _SHUFFLE_WITH_FIXED_DEAL else None
         self._loaded_shuffle = state.get("shuffle", SHUFFLE_STORED)
         self.seed = state["seed"]
-        self._loads += 1
         self._move(state["epoch"], state["consumed"])
 
     def _load_mix(self, state: Mapping[str, Any]) -> None:
-        trees = cache(self._source_trees)
+        trees = cache(lambda: [tree for tree, _ in self._sources()])
         try:
             if not self._mix or state.get("shuffle") not in _SHUFFLE_OF_MIX.values():
                 raise ValueError(f"it was saved {'without' if self._mix else 'with'} weights or rows of Parquet")
@@ -358,7 +446,6 @@ class ResumableSampler(DistributedSampler):
         if orders != list(self._group_orders):
             self._use_orders(trees(), orders)
         self.seed = state["seed"]
-        self._loads += 1
 
         epoch = state["epoch"]
         has_ended = state["consumed"] == saved.epoch_samples
@@ -494,6 +581,14 @@ class ResumableSampler(DistributedSampler):
         self._drawn, self._received, self._drawn_for_workers = 0, None, False
         worker_copies.note_move(self)
 
+    def _is_finished(self) -> bool:
+        """Whether a pass has drawn all its samples."""
+        return not self._resumes and bool(self._start or self._drawn) and self._drawn >= len(self._places())
+
+    def _next_start(self) -> int:
+        """A loaded position stays until a pass has finished its epoch, so a look at one batch does not lose it."""
+        return 0 if self._is_finished() else self._start
+
     def _state(self, own_samples: int) -> dict[str, Any]:
         consumed = min(self._start + own_samples * self.num_replicas, self._length())
         if not self._is_identified():
@@ -522,7 +617,12 @@ class ResumableSampler(DistributedSampler):
         bind_loaders(self.dataset, self._snapshot_roots)
         # For `_check_loads`, which runs first when the sample is handed out.
         self._loads = self._loads
-        self._move(self.epoch, self._start if self._resumes else 0)
+        self._join_job()
+        for caller in accelerate_samplers():
+            refuse_divided_twice(caller)
+        if self._is_finished() or self.epoch != self._loaded_epoch:
+            self._loaded_epoch = None
+        self._move(self.epoch, self._next_start())
         self._resumes, self._requested_epoch = False, None
         self._drawn_for_workers = called_for_workers()
         iterator = stateful_iterator()
@@ -532,6 +632,9 @@ class ResumableSampler(DistributedSampler):
         _stateful_iterators[self] = weakref.ref(iterator) if has_workers else None
         prepared = prepared_loader(self)
         _prepared_loaders[self] = None if prepared is None else weakref.ref(prepared)
+        return while_alone(self._samples()) if self._awaits_group else self._samples()
+
+    def _samples(self) -> Iterator[int]:
         if self._window_order:
             if not self._is_identified():
                 self._identify()
@@ -585,7 +688,9 @@ class _SamplerPass:
     def state_dict(self) -> dict[str, Any]:
         sampler = self._sampler
         state = sampler._state(sampler._drawn)
-        return state if self._samples is not None or sampler._resumes else sampler._loadable({**state, "consumed": 0})
+        if self._samples is not None or sampler._resumes:
+            return state
+        return sampler._state(0) if sampler._next_start() else sampler._loadable({**state, "consumed": 0})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         sampler = self._sampler
@@ -595,10 +700,7 @@ class _SamplerPass:
         if requested is not None and requested > sampler.epoch:
             sampler.set_epoch(requested)
         elif requested is not None and requested < sampler.epoch:
-            raise ValueError(
-                f"the state of the loader is in epoch {sampler.epoch}, so set_epoch({requested}) would repeat samples: "
-                "after load_state_dict, begin the loop at `sampler.epoch`"
-            )
+            raise _repeating(sampler.epoch, requested)
         self._samples = sampler._begin()
         if loads_finished_pass() and sampler.epoch in (requested, sampler._extended_epoch):
             # Otherwise the next iterator would repeat the epoch.
@@ -617,6 +719,13 @@ def resume_lightning(trainer: Any) -> None:
     """
     if not is_resumable(trainer.train_dataloader):
         raise TypeError("the training loader must be a single StatefulDataLoader with sampler=ResumableSampler(...)")
+
+
+def _repeating(loaded_epoch: int, requested_epoch: int) -> ValueError:
+    return ValueError(
+        f"the loaded state is in epoch {loaded_epoch}, so set_epoch({requested_epoch}) would repeat samples: "
+        "after load_state_dict, begin the loop at `sampler.epoch`"
+    )
 
 
 def _plain(value: Any) -> Any:

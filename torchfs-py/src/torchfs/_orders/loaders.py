@@ -24,6 +24,7 @@ from torchfs._datasets.sample_paths import Paths
 from torchfs._orders.advice_trial import AdviceTrial
 from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.batch_advice import advised, begin_advice
+from torchfs._orders.divided_datasets import publish_dataset, verify_dataset
 from torchfs._orders.loop_timer import LoopTimer, TimedEpoch
 from torchfs._orders.named_plan import with_rank
 from torchfs._orders.recorded_files import recorded_files
@@ -71,7 +72,7 @@ def announce(
 
     Raises TypeError or ValueError for invalid arguments, and for a loader that is divided among ranks twice. If an order cannot
     be announced, there is a warning, and training continues.
-    Iteration raises RuntimeError if announcing would change the samples.
+    Iteration raises RuntimeError if announcing would change the samples, and ValueError if ranks divide different datasets.
     """
     epoch = whole("epoch", epoch, 0)
     if name is not None and not (isinstance(name, str) and name):
@@ -117,6 +118,7 @@ def announce(
     if inner is None:
         register(dataset, request)
         return loader
+    publish_dataset(dataset, sampler)
     # Pickled with the loader, it registers again in a spawned process.
     inner._torchfs = _Registration(inner.dataset, request)
     _announcers[_owner(inner)] = Announcer(request.label, epoch)
@@ -301,6 +303,7 @@ class _IndexSampler(StandIn):
         found = None
         if loader is not None and not isinstance(loader.dataset, IterableDataset):
             refuse_divided_twice(self._stands_for)
+            verify_dataset(loader.dataset, self._stands_for)
             found = None if _follow_repeats(loader, self._stands_for) else quietly(_prepare, loader, self._stands_for)
             # Below a sampler that repeats another, the inner one announces.
             known = found[1] if found else _request_of(loader)

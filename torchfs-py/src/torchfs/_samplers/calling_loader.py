@@ -21,13 +21,18 @@ def stateful_iterator() -> Any:
 
 
 def prepared_loader(sampler: Any) -> Any:
-    """The loader of Accelerate that is calling, if it takes batches of one size directly from `sampler`. Otherwise None."""
+    """The loader of Accelerate that is calling, if it makes batches of one size from `sampler`. Otherwise None."""
     for frame in _frames_of("accelerate.data_loader"):
         loader: Any = frame.f_locals.get("self")
         if type(loader).__name__ == "DataLoaderShard":
-            batches = loader.batch_sampler
+            batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)
             return loader if getattr(batches, "sampler", None) is sampler and getattr(batches, "batch_size", None) else None
     return None
+
+
+def accelerate_samplers() -> Iterator[Any]:
+    """The samplers of Accelerate that are calling, such as the one that divides batches among ranks."""
+    return (frame.f_locals.get("self") for frame in _frames_of("accelerate.data_loader"))
 
 
 def loads_finished_pass() -> bool:

@@ -15,7 +15,6 @@ from torchfs._datasets.parquet_statistics import GroupStatistics, unmixed_column
 from torchfs._datasets.tree import Leaf, Node, spread
 from torchfs._samplers.group_order import GroupOrder, row_indexes, wrapped_tree
 from torchfs._samplers.permutation import KeyedPermutation
-from torchfs.notices import warn
 
 # Each group that is decoded takes a search among those that are kept.
 _WINDOW_GROUPS_MAX = 4096
@@ -109,15 +108,15 @@ def keep_windows(trees: Sequence[Node], orders: Sequence[GroupOrder | None]) -> 
         index._keep(groups)
 
 
-def warn_of_sorted_rows(tree: Node, order: GroupOrder | None) -> None:
-    """A program that has chosen its window gets no warning."""
+def refuse_sorted_rows(tree: Node, order: GroupOrder | None) -> None:
+    """Raises ValueError if a default window cannot mix a column."""
     if not order or not order.has_default_window or order.window_groups >= order.group_count:
         return
     if (column := unmixed_column(_RowSource(tree, order).statistics, order.window_groups)) is not None:
-        warn(
+        raise ValueError(
             f"the rows of Parquet such as {row_indexes(tree)[0].files[0]} are sorted by {column!r}, and a window of "
-            f"{order.description} cannot mix them, which may train a worse model. Store the rows shuffled, or begin the run "
-            "with a larger window_groups= in parquet_records. Any value of it silences this warning"
+            f"{order.description} cannot mix them, which trains a worse model. Store the rows shuffled, or pass window_groups= "
+            f"to parquet_records: {order.group_count} mixes all in memory, and {order.window_groups} accepts this order"
         )
 
 
