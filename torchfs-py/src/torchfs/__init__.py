@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from torchfs.resumable import ResumableSampler as ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 # Names that need PyTorch, and their modules.
 _LAZY = {
