@@ -40,7 +40,6 @@ from torchfs._samplers.row_windows import keep_windows, refuse_sorted_rows, row_
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import SHUFFLE_COMPUTED, SHUFFLE_STORED, loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
-from torchfs.notices import warn
 
 __all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
 
@@ -757,10 +756,7 @@ def _mean_bytes(dataset: Any, tree: Node) -> int:
 def _window_sizes(dataset: Any, tree: Node, window: int | str, sample_bytes: int | str | None) -> dict[str, int]:
     window_bytes = size_in_bytes("window", window)
     if has_near_copies(tree):
-        if has_near_copies(inspect_dataset(dataset, Inspection.DECLARED)):
-            raise ValueError(_OVERLAP)
-        # What a wrapper reads is a guess, and earlier releases accepted it.
-        warn(_OVERLAP)
+        raise ValueError(_OVERLAP)
     mean = _mean_bytes(dataset, tree) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
     _check_window(window, mean, sample_bytes)
     return {"window": window_bytes, "sample_bytes": mean}
