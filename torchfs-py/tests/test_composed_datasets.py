@@ -467,8 +467,7 @@ def test_an_interrupted_packer_gets_the_tokens_of_the_plain_documents(seed, loca
             assert tokens == list(islice(expected, shape["length"]))
             assert positions == [before + 1 if token else 0 for token, before in zip(tokens, [-1, *positions])]
             assert labels == [-100, *(token or -100 for token in tokens[1:])]
-    with pytest.warns(RuntimeWarning, match="this loop is empty"):
-        assert not list(loader)
+    assert not list(loader)
 
 
 @pytest.mark.parametrize("seed", [*SEEDS[::3], *ROW_SEEDS[::2]])

@@ -1,9 +1,12 @@
 """What `PackedLoader` refuses, and what a model sees. test_composed_datasets.py compares its tokens across resumes."""
 
+from itertools import islice
+
 import pytest
 import torch
+from programs import run_ranks
 from torch.utils.data import TensorDataset
-from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
+from transformers import AutoConfig, AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, PreTrainedModel
 from transformers import modeling_flash_attention_utils as flash
 
 import torchfs
@@ -74,12 +77,36 @@ def test_attention_stays_within_a_document(attention, options, monkeypatch):
     loader = torchfs.PackedLoader(torchfs.ResumableSampler(documents), length=11, **{"batch_size": 3, **options})
     batch = {name: tensor.to("cpu") for name, tensor in next(iter(loader)).items()}
     assert len(batch) == (7 if attention == "flash_attention_2" and len(batch["labels"]) > 1 else 3)
-    packed = model(**batch, use_cache=False).logits.flatten(0, 1)
+    packed = model(**batch).logits.flatten(0, 1)
 
     model.config._attn_implementation = "eager"
     starts = (batch["position_ids"].flatten() == 0).nonzero().flatten()[1:]
     alone = [model(each[None]).logits[0] for each in batch["input_ids"].flatten().tensor_split(starts)]
     torch.testing.assert_close(packed, torch.cat(alone))
+
+
+@pytest.mark.parametrize("call", [{}, {"use_cache": False}], ids=str)
+@pytest.mark.parametrize("attention", ["eager", "sdpa"])
+@pytest.mark.parametrize("kind", ["gpt2", "mistral", "gemma3_text"])
+@torch.no_grad()
+def test_a_packed_row_has_the_logits_of_its_documents(kind, attention, call):
+    """Mistral has a sliding window, and Gemma has one in some layers."""
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 1, "num_key_value_heads": 1}
+    window = {} if kind == "gpt2" else {"sliding_window": 3}
+    layers = {"layer_types": ["sliding_attention", "full_attention"]} if kind == "gemma3_text" else {}
+    config = AutoConfig.for_model(kind, vocab_size=9, initializer_range=0.5, **sizes, **window, **layers)
+    model = AutoModelForCausalLM.from_config(config, attn_implementation=attention).eval()
+    documents = [torch.randint(1, 9, [length]) for length in (5, 1, 6, 8, 4)]
+    (batch,) = torchfs.PackedLoader(torchfs.ResumableSampler(documents, shuffle=False), length=12, batch_size=2, steps=1)
+    alone = torch.cat([model(each[None]).logits[0] for each in documents])
+    torch.testing.assert_close(model(**batch, **call).logits.flatten(0, 1), alone, atol=1e-4, rtol=1e-4)
+
+    # A call that continues a cache still attends to it.
+    tokens = documents[3][None]
+    cache = model(tokens[:, :4]).cache
+    rest = model(tokens[:, 4:], cache=cache, position_ids=torch.arange(4, 8)[None]).logits[0]
+    torch.testing.assert_close(rest, alone[16:20], atol=1e-4, rtol=1e-4)
 
 
 @pytest.mark.parametrize("is_wanted", [False, True])
@@ -89,17 +116,67 @@ def test_a_program_can_choose_the_bounds_for_flash_attention(is_wanted):
     assert batch["cu_seq_lens_q"].tolist() == [0, 3, 4, 6, 8] if is_wanted else len(batch) == 3
 
 
-def test_the_sampler_behind_a_loader_gets_a_warning():
-    sampler = torchfs.ResumableSampler([[1], [2]])
-    state = sampler.state_dict()
-    for change in (lambda: sampler.set_epoch(1), lambda: sampler.load_state_dict(state)):
-        loader = torchfs.PackedLoader(sampler, length=1, batch_size=1, steps=9)
-        next(iter(loader))
-        with pytest.warns(RuntimeWarning, match="restarts the data"):
-            sampler.state_dict()
-        change()
-        with pytest.warns(RuntimeWarning, match="ignores a later set_epoch or load_state_dict"):
-            next(iter(loader))
+def numbers(loader, steps=None):
+    return [batch["input_ids"].item() for batch in islice(loader, steps)]
+
+
+def number_packer(sampler, **options):
+    return torchfs.PackedLoader(sampler, lambda number: [number], length=1, batch_size=1, **options)
+
+
+def test_a_loader_begins_at_the_position_of_its_sampler_and_then_keeps_its_own():
+    plain = torchfs.ResumableSampler(range(9))
+    state = {**plain.state_dict(), "epoch": 2, "consumed": 4}
+    plain.load_state_dict(state)
+    expected = list(plain)
+    plain.set_epoch(3)
+    expected += plain
+
+    sampler = torchfs.ResumableSampler(range(9))
+    loader = number_packer(sampler, steps=20)
+    sampler.load_state_dict(state)
+    seen = []
+    for epoch in range(2, 9):
+        sampler.set_epoch(epoch)
+        seen += numbers(loader, 2)
+    assert seen == expected
+
+    with pytest.raises(RuntimeError, match="PackedLoader"):
+        sampler.state_dict()
+    sampler.load_state_dict(state)
+    with pytest.raises(RuntimeError, match="load_state_dict of the loader"):
+        numbers(loader)
+
+
+def test_a_second_loop_over_all_steps_is_refused_but_a_finished_run_resumes():
+    loader, resumed = packer(), packer()
+    list(loader)
+    with pytest.raises(RuntimeError, match="validation=True"):
+        list(loader)
+    resumed.load_state_dict(loader.state_dict())
+    assert not list(resumed)
+
+
+@pytest.mark.parametrize("weights", [None, [1, 1]], ids=str)
+def test_a_loader_takes_the_ranks_of_a_later_process_group(weights):
+    def loaders(*ranks):
+        data = torchfs.concat_dataset([range(4), range(4, 8)])
+        training = number_packer(torchfs.ResumableSampler(data, *ranks, weights=weights), steps=12, num_workers=1)
+        return training, number_packer(torchfs.ResumableSampler(data, *ranks), validation=True)
+
+    training, validation = loaders()
+    begun, _ = loaders()
+    assert len(validation) == 8 and training.state_dict()
+
+    def program():
+        torch.distributed.init_process_group("gloo")
+        assert len(validation) == 4
+        with pytest.raises(RuntimeError, match="before the process group"):
+            numbers(begun)
+        return numbers(training), numbers(validation), list(training.state_dict())
+
+    begun.load_state_dict(begun.state_dict())
+    assert run_ranks(program, 2) == [(*map(numbers, loaders(2, rank)), [f"rank {rank}"]) for rank in range(2)]
 
 
 def test_a_validation_that_cannot_read_each_document_once_is_refused():
@@ -113,19 +190,20 @@ def test_a_validation_that_cannot_read_each_document_once_is_refused():
     with pytest.raises(ValueError, match="neither weights"):
         validation(options={"weights": [1, 2]})
     with pytest.raises(ValueError, match="no token"):
-        validation(lambda _: [])
+        len(validation(lambda _: []))
     for lengths in map(iter, ([2, 2, 1, 1], [1, 1, 2, 2])):
         with pytest.raises(ValueError, match="deterministic"):
             list(validation(lambda _, lengths=lengths: [1] * next(lengths)))
 
 
-def test_bytes_without_tokenize_get_a_warning():
+def test_bytes_without_tokenize_are_refused():
     def tokens(tokenize):
         (batch,) = torchfs.PackedLoader(torchfs.ResumableSampler([b"ab"]), tokenize, length=2, batch_size=1, steps=1)
         return batch["input_ids"].tolist()
 
-    with pytest.warns(RuntimeWarning, match="each byte"):
-        assert tokens(None) == tokens(list) == [[97, 98]]
+    assert tokens(list) == [[97, 98]]
+    with pytest.raises(TypeError, match="tokenize=list"):
+        tokens(None)
 
 
 @pytest.mark.parametrize("data", [["some text"], [{"text": "a"}], torch.ones(2, 2), TensorDataset(torch.ones(2))], ids=repr)

@@ -60,12 +60,14 @@ class Model(lightning.LightningModule):
 
 
 def test_lightning(tmp_path):
-    def fit(callbacks, checkpoint=None):
+    def fit(callbacks, checkpoint=None, **limits):
         saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=5)
         quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-        options = {"max_epochs": 1, "val_check_interval": 4, "callbacks": [*callbacks, saver]}
+        options = {"val_check_interval": 4, "callbacks": [*callbacks, saver], **limits}
         model = Model()
-        lightning.Trainer(accelerator="cpu", devices=2, **quiet, **options).fit(model, ckpt_path=checkpoint)
+        trainer = lightning.Trainer(accelerator="cpu", devices=2, **quiet, **options)
+        trainer.fit(model, ckpt_path=checkpoint)
+        trainer.save_checkpoint(tmp_path / "end.ckpt")
         return model
 
     def program():
@@ -73,8 +75,10 @@ def test_lightning(tmp_path):
         assert len(whole.seen) == 8
         assert list(map(sorted, whole.validated[1:])) == [sum(HELD_OUT, [])] * 2
         assert fit([AnnounceCallback()], tmp_path / "step=5.ckpt").seen == whole.seen[5:]
-        with pytest.warns(RuntimeWarning, match="lightning saves the PackedLoader of only one rank"):
-            fit([])
+        # Lightning counts the epoch as ended, and by itself loads no state of a loader then.
+        assert fit([], max_steps=3).seen == whole.seen[:3]
+        assert fit([], tmp_path / "end.ckpt", max_epochs=1).seen == whole.seen[3:]
+        assert fit([], tmp_path / "end.ckpt", max_epochs=3).seen == []
 
     run_ranks(program, 2)
 
@@ -91,7 +95,7 @@ def test_accelerate(tmp_path):
         assert [batch["labels"].tolist() for batch in second] == [batch["labels"].tolist() for batch in first]
 
         accelerator.register_for_checkpointing(first)
-        with pytest.warns(RuntimeWarning, match="accelerate saves the PackedLoader of only one rank"):
+        with pytest.raises(RuntimeError, match="saves the PackedLoader of only one rank"):
             accelerator.save_state(tmp_path / "state")
 
     run_ranks(program, 2)

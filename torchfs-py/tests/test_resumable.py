@@ -156,12 +156,6 @@ def test_a_save_directly_after_a_load_changes_no_sample(steps, epoch, batches):
         assert len(list(resumed)) == batches
 
 
-def test_a_loader_state_without_that_of_the_sampler_is_reported():
-    loader = StatefulDataLoader(range(8), batch_sampler=BatchSampler(ResumableSampler(range(8)), 2, False))
-    with pytest.warns(RuntimeWarning, match="omits that of its ResumableSampler"):
-        loader.load_state_dict(loader.state_dict())
-
-
 @pytest.mark.parametrize("options", [{}, {"use_stateful_dataloader": True}], ids=str)
 def test_the_batch_that_accelerate_fetches_ahead_is_not_counted(options):
     from accelerate.data_loader import DataLoaderShard

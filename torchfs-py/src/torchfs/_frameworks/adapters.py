@@ -1,4 +1,4 @@
-"""Teaches `torchfs://` to libraries for which the entry point of fsspec is not enough. Only URLs and mounts are affected."""
+"""Adapts other libraries to `torchfs://`, mounts, `ResumableSampler` and `PackedLoader`. Other uses are not affected."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import io
 import os
 import sys
 from collections.abc import Sequence
-from copy import deepcopy
 from functools import wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
@@ -17,7 +16,6 @@ from torchfs._frameworks import checkpoint_paths
 from torchfs._frameworks.mount_saves import save_atomically
 from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import path_on_mount
-from torchfs.notices import warn
 
 
 def install() -> None:
@@ -82,16 +80,10 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
 
 
 def _adapt_lightning_loop(module: ModuleType) -> None:
-    start = module._FitLoop.on_run_start
+    if hasattr(getattr(module, "_FitLoop", None), "_load_combined_loader_states"):
+        from torchfs._frameworks import lightning_positions
 
-    @wraps(start)
-    def start_at_position(loop: Any) -> None:
-        from torchfs._frameworks.lightning_positions import resume
-
-        start(loop)
-        resume(loop)
-
-    module._FitLoop.on_run_start = start_at_position
+        lightning_positions.adapt(module._FitLoop)
 
 
 def _adapt_datasets(module: ModuleType) -> None:
@@ -109,40 +101,17 @@ def _adapt_datasets(module: ModuleType) -> None:
 
 
 def _adapt_stateful_loader(module: ModuleType) -> None:
-    """It applies a state only when it starts. A loop that begins at `sampler.epoch` needs the epoch before that."""
-    load = getattr(getattr(module, "StatefulDataLoader", None), "load_state_dict", None)
-    if load is None:
-        return
+    if hasattr(module, "StatefulDataLoader"):
+        from torchfs._frameworks import stateful_loaders
 
-    save = module.StatefulDataLoader.state_dict
-
-    @wraps(load)
-    def load_with_epoch(loader: Any, state_dict: Any) -> None:
-        load(loader, state_dict)
-        sampler = _resumable_sampler(loader)
-        if sampler is None or not state_dict or sampler._expect_state(state_dict):
-            return
-        if loader.batch_sampler is not None and not hasattr(loader.batch_sampler, "state_dict"):
-            warn(
-                "the state of this loader omits that of its ResumableSampler, so it resumes exactly only with the same ranks, "
-                "after set_epoch of the saved epoch. Give the StatefulDataLoader sampler= and batch_size=, not batch_sampler="
-            )
-
-    @wraps(save)
-    def save_without_starting(loader: Any) -> Any:
-        # The original would begin the pass before the program has selected its epoch.
-        loaded = getattr(loader, "next_iter_state", None)
-        return deepcopy(loaded) if loaded and _resumable_sampler(loader) is not None else save(loader)
-
-    module.StatefulDataLoader.load_state_dict = load_with_epoch
-    module.StatefulDataLoader.state_dict = save_without_starting
+        stateful_loaders.adapt(module.StatefulDataLoader)
 
 
-def _resumable_sampler(loader: Any) -> Any:
-    from torchfs.resumable import ResumableSampler
+def _adapt_masks(module: ModuleType) -> None:
+    if hasattr(module, "_preprocess_mask_arguments"):
+        from torchfs._frameworks import packed_attention
 
-    sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-    return sampler if isinstance(sampler, ResumableSampler) else None
+        packed_attention.adapt(module)
 
 
 _ADAPTERS = {
@@ -162,6 +131,7 @@ _ADAPTERS = {
     "torch.distributed.checkpoint.state_dict_saver": checkpoint_paths.adapt_default_writer,
     "torch.serialization": checkpoint_paths.adapt_torch_save,
     "torchdata.stateful_dataloader.stateful_dataloader": _adapt_stateful_loader,
+    "transformers.masking_utils": _adapt_masks,
     "webdataset.gopen": _adapt_webdataset,
 }
 

@@ -7,8 +7,6 @@ import weakref
 from functools import partial
 from typing import Any
 
-import torch.distributed as dist
-
 from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import check_writable
 from torchfs._orders.loaders import Role, Training, torch_loader
@@ -47,20 +45,6 @@ class LightningHooks:
         if not trainer.strategy.reduce_boolean_decision(refusal is None, all=True):
             raise refusal or OSError(f"torchfs: checkpoints cannot be saved: another rank cannot write to {directories}")
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        for loader in _packed_loaders(trainer).values():
-            loader._is_gathered = True
-
-    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        """Lightning calls it on all ranks, and keeps the states of the first one's loaders."""
-        if trainer.world_size == 1:
-            return
-        for place in _packed_loaders(trainer):
-            states = checkpoint["loops"]["fit_loop"]["state_dict"]["combined_loader"]
-            of_ranks: list[Any] = [None] * dist.get_world_size()
-            dist.all_gather_object(of_ranks, states[place])
-            states[place] = {key: value for state in of_ranks for key, value in state.items()}
-
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._end()
 
@@ -71,14 +55,6 @@ class LightningHooks:
         training, self._training = self._training, None
         if training:
             training.withdraw()
-
-
-def _packed_loaders(trainer: Any) -> dict[int, PackedLoader]:
-    """By their place among the training loaders that have a state."""
-    combined = trainer.fit_loop._combined_loader
-    loaders = [] if combined is None else combined.flattened
-    stateful = (each for each in loaders if hasattr(each, "state_dict") and hasattr(each, "load_state_dict"))
-    return {place: each for place, each in enumerate(stateful) if isinstance(each, PackedLoader)}
 
 
 def _saves(callback: Any) -> bool:
