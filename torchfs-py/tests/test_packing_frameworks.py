@@ -12,6 +12,7 @@ from programs import run_ranks
 import lightning
 from accelerate import Accelerator
 from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 import torchfs
@@ -135,3 +136,29 @@ def test_trainer(tmp_path):
         assert train(str(tmp_path / "checkpoint-2")).seen == whole.seen[4:]
 
     run_ranks(program, 2)
+
+
+def test_trainer_resumes_a_mix_in_its_epoch(tmp_path):
+    data = torchfs.concat_dataset([range(10), range(10, 50)])
+
+    class MixTrainer(PackedTrainer):
+        get_resumed_dataloader = Trainer.get_resumed_dataloader
+
+        def get_train_dataloader(self):
+            sampler = torchfs.ResumableSampler(data, weights=[1, 1], epoch_samples=8)
+            return DataLoader(data, 2, sampler=sampler, collate_fn=collate)
+
+    def collate(samples):
+        return dict.fromkeys(["input_ids", "labels"], torch.tensor([samples]))
+
+    def train(checkpoint):
+        config = LlamaConfig(vocab_size=50, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
+        trainer = MixTrainer(LlamaForCausalLM(config), TrainingArguments(tmp_path, use_cpu=True, save_steps=6, disable_tqdm=True))
+        trainer.seen = []
+        trainer.train(checkpoint)
+        return trainer.seen
+
+    def program():
+        assert train(None)[6:] == train(str(tmp_path / "checkpoint-6"))
+
+    run_ranks(program)

@@ -114,6 +114,23 @@ def _adapt_masks(module: ModuleType) -> None:
         packed_attention.adapt(module)
 
 
+def _adapt_trainer(module: ModuleType) -> None:
+    """It sets the epoch only of loaders that Accelerate has prepared. After a resume, a mix would start from its first epoch."""
+    begin = module.CallbackHandler.on_epoch_begin
+
+    @wraps(begin)
+    def begin_with_epoch(handler: Any, args: Any, state: Any, *others: Any, **kwargs: Any) -> Any:
+        from torchfs._frameworks.stateful_loaders import sampler_of
+
+        sampler = sampler_of(handler.train_dataloader)
+        # A program that has loaded a state keeps the position by itself.
+        if sampler is not None and sampler._continues_by_itself() and not sampler._loads:
+            sampler.set_epoch(int(state.epoch or 0))
+        return begin(handler, args, state, *others, **kwargs)
+
+    module.CallbackHandler.on_epoch_begin = begin_with_epoch
+
+
 _ADAPTERS = {
     "datasets.download.download_manager": _adapt_datasets,
     "lightning.fabric.plugins.io.torch_io": _adapt_lightning_saves,
@@ -132,6 +149,7 @@ _ADAPTERS = {
     "torch.serialization": checkpoint_paths.adapt_torch_save,
     "torchdata.stateful_dataloader.stateful_dataloader": _adapt_stateful_loader,
     "transformers.masking_utils": _adapt_masks,
+    "transformers.trainer_callback": _adapt_trainer,
     "webdataset.gopen": _adapt_webdataset,
 }
 
