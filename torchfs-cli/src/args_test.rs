@@ -313,16 +313,8 @@ fn plots_must_be_svg_files() {
 }
 
 #[test]
-fn the_command_lines_of_the_releases_are_accepted() {
-    let lists = [
-        include_str!("../../tests/compatibility/d3f96c7/commands.txt"),
-        include_str!("../../tests/compatibility/babc8cd3/commands.txt"),
-        include_str!("../../tests/compatibility/8caee39a/commands.txt"),
-        include_str!("../../tests/compatibility/5e6ab2dd/commands.txt"),
-        include_str!("../../tests/compatibility/35e6f473/commands.txt"),
-        include_str!("../../tests/compatibility/78fa5d87/commands.txt"),
-    ];
-    for line in lists.into_iter().flat_map(str::lines).collect::<std::collections::BTreeSet<_>>() {
+fn the_command_lines_of_the_release_are_accepted() {
+    for line in include_str!("../../tests/compatibility/ced2baa1/commands.txt").lines() {
         let words: Vec<&str> = line.split(' ').collect();
         parse(&words).unwrap_or_else(|error| panic!("torchfs {line}: {error}"));
     }

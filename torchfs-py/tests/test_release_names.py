@@ -1,4 +1,4 @@
-"""The public names of all releases exist, and accept the calls that they accepted."""
+"""The public names of the release exist, and accept the calls that they accepted."""
 
 import functools
 import importlib
@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 from urls import run_python
 
-RELEASES = ("d3f96c7", "babc8cd3", "8caee39a", "5e6ab2dd", "35e6f473", "78fa5d87")
-LISTS = [Path(__file__).parents[2] / f"tests/compatibility/{release}/python.jsonl" for release in RELEASES]
-NAMES = [json.loads(line) for line in sorted({line for listed in LISTS for line in listed.read_text().splitlines()})]
+LIST = Path(__file__).parents[2] / "tests/compatibility/ced2baa1/python.jsonl"
+NAMES = [json.loads(line) for line in LIST.read_text().splitlines()]
 
 
 @pytest.mark.parametrize(("module", "name", "parameters"), NAMES, ids=[f"{module}.{name}" for module, name, _ in NAMES])

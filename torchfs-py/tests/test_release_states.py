@@ -13,7 +13,7 @@ from cluster import BINARY
 import torchfs
 
 COMPATIBILITY = Path(__file__).parents[2] / "tests/compatibility"
-RELEASES = ("35e6f473", "78fa5d87")
+RELEASES = ("35e6f473", "78fa5d87", "ced2baa1")
 # These also have packed loaders and a read table.
 RELEASES_FROM_0_6 = RELEASES[1:]
 

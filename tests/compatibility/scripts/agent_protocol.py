@@ -163,6 +163,7 @@ REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "announce"}, b'{"name": "slices", "epoch": 0, "loop_time": {"batches": 1, "waited_us": 2, "total_us": 3}}\n'),
     ({"op": "open", "path": "/data/a"}, b""),
     ({"op": "read", "count": 1, "ranges": True, "handle": HANDLE, "streams": 3}, struct.pack("<2q", 1, 3)),
+    ({"op": "open_dataset", "select": ALL_LINES, "count": 1, "dropped": [DIGEST]}, b"/text"),
     ({"op": "unpublish", "path": "/text"}, b""),
     ({"op": "stop"}, b""),
 ]

@@ -95,38 +95,32 @@ def observe_files(cluster: Cluster, observer: Observer) -> None:
     cluster.run("rm", "/deleted")
     cluster.run("mkdir", "/cold")
     cluster.run("put", source / "a", "/cold/file")
-    if observer.is_recording or "cp" in observer.expected:
-        observer.command("cp", "/cold/file", "/copied")
+    observer.command("cp", "/cold/file", "/copied")
     observer.command("versions", "/deleted")
     observer.command("ls", "/data")
     observer.command("stat", "/data", "/data/a", "/data/link")
     observer.command("du", "/data")
-    if observer.is_recording or "quota ls" in observer.expected:
-        cluster.run("quota", "set", "/", "--bytes", "1T", "--files", "1000000")
-        observer.command("quota ls")
+    cluster.run("quota", "set", "/", "--bytes", "1T", "--files", "1000000")
+    observer.command("quota ls")
     observer.command("df")
     cluster.run("token", "create", "client")
     for words in ["token ls", "node ls", "meta ls", "connect --list", "fsck", "sim --files 20"]:
         observer.command(words)
-    if observer.is_recording or "node check" in observer.expected:
-        observer.command("node check", "1")
-        cluster.run("meta", "backup", cluster.directory / "backup")
-        cluster.run("repair", "--rate", "50M")
+    observer.command("node check", "1")
+    cluster.run("meta", "backup", cluster.directory / "backup")
+    cluster.run("repair", "--rate", "50M")
 
 
 def observe_snapshots(cluster: Cluster, observer: Observer) -> None:
-    if not observer.is_recording and "snapshot" not in observer.expected:
-        return
     # A repeated command needs another label.
     labels = (f"v{number}" for number in itertools.count(1))
     observer.observe("snapshot", lambda: cluster.json("snapshot", "/data", next(labels)))
     observer.command("snapshot digest", "/data@v1")
     observer.command("snapshot ls")
-    if observer.is_recording or "snapshot index" in observer.expected:
-        for words in ["snapshot index", "snapshot protect", "snapshot unprotect"]:
-            observer.command(words, "/data@v1")
-        indexed = ["--index", "--protect", "--message", "a text"]
-        observer.observe("snapshot create", lambda: cluster.json("snapshot", "create", "/data", next(labels), *indexed))
+    for words in ["snapshot index", "snapshot protect", "snapshot unprotect"]:
+        observer.command(words, "/data@v1")
+    indexed = ["--index", "--protect", "--message", "a text"]
+    observer.observe("snapshot create", lambda: cluster.json("snapshot", "create", "/data", next(labels), *indexed))
     observe_export(cluster, observer)
     observer.command("snapshot diff", "/data@v1", "/cold")
     for words in ["snapshot restore --dry-run", "snapshot restore"]:
@@ -138,8 +132,6 @@ def observe_snapshots(cluster: Cluster, observer: Observer) -> None:
 
 
 def observe_export(cluster: Cluster, observer: Observer) -> None:
-    if not observer.is_recording and "sync to an export" not in observer.expected:
-        return
     cluster.run("mkdir", "-p", "/buckets/vault")
     with cluster.gateway("/buckets") as wrapper:
         observer.observe("sync to an export", lambda: cluster.json("sync", "//data@v1", "s3://vault/v1", wrapper=wrapper))
@@ -148,8 +140,6 @@ def observe_export(cluster: Cluster, observer: Observer) -> None:
 
 def observe_read_table(cluster: Cluster, observer: Observer) -> None:
     """The Python package of one release may run the program of a later one."""
-    if not observer.is_recording and "read-table write" not in observer.expected:
-        return
 
     def observe(operation: str, when: str = "", **request: object) -> Any:
         response = json.loads(cluster.run("read-table", stdin=json.dumps({operation: request}, default=str)))
@@ -186,8 +176,6 @@ def observe_agent(cluster: Cluster, observer: Observer) -> None:
 
 
 def observe_group(cluster: Cluster, observer: Observer) -> None:
-    if not observer.is_recording and "stats of a cache group" not in observer.expected:
-        return
     group = ["env", "TORCHFS_CACHE_GROUP=job", f"TORCHFS_CACHE_DIR={cluster.directory / 'group-cache'}"]
     try:
         observer.observe("warm of a cache group", lambda: cluster.json("warm", "torchfs:///data", wrapper=group))

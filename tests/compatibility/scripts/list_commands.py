@@ -47,7 +47,7 @@ MOUNT_OPTIONS = """rw allow_other noallow_other exec noexec remount hard soft ti
     dirsync atime noatime relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime iversion
     noiversion silent loud default_permissions passthrough nopassthrough awake noawake x-systemd.automount
     read_buffers=64M instance_credentials memory=512M cache_group=job group_size=1G group_listen=127.0.0.1:7300
-    hide_snapshots restarts=0"""
+    hide_snapshots restarts=0 nofill"""
 
 # What the help does not list.
 HIDDEN = ["ls -A", "meta rm 1", "mount /a --fake", "mount /a --serve-background"]
@@ -57,6 +57,7 @@ HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
 HIDDEN += ["snapshot /a v1", "snapshot /a@v1", "quota set /a --bytes none --files none"]
 HIDDEN += ["snapshot list", "snapshot remove /a@v1", "snapshot delete /a@v1"]
 HIDDEN += ["mount-keeper /a", "chmod -r 755 /a", "chown -r 1:1 /a", "read-table"]
+HIDDEN += ["mount s3://bucket /a -o endpoint=http://127.0.0.1:9000,region=r,aws_profile=p,azure_account=a,anonymous"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}

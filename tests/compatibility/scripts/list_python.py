@@ -49,7 +49,7 @@ def describe(module: str, name: str, value: object) -> None:
 
 def main() -> None:
     names = ["torchfs", *(f"torchfs.{found.name}" for found in pkgutil.iter_modules(torchfs.__path__) if is_public(found.name))]
-    # The lists of earlier releases have the modules that have moved.
+    # An old name of a module gives the module of another name.
     for module in (each for each in map(importlib.import_module, names) if each.__name__ in names):
         for name in sorted(filter(is_public, set(defined_names(module)))):
             value = getattr(module, name)

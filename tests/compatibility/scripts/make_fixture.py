@@ -67,11 +67,10 @@ def write_files(cluster: Cluster) -> None:
         path = images / "ab"[number % 2] / f"{number:02}.bin"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content(path.name, 200 + 333 * number))
-    cluster.run("mkdir", "/data", "/scratch", "/wide", "/wide/below", "/kept", "/kept/below")
+    cluster.run("mkdir", "/data", "/scratch", "/wide", "/wide/below")
     cluster.run("put", "-r", images, "/data/images")
     shutil.rmtree(images)
     cluster.run("policy", "set", "/wide", "--ec", "2+2")
-    cluster.run("policy", "set", "/kept", "--keep-deleted", "3650d")
 
     data, root = cluster.mountpoint / "data", cluster.mountpoint
     (data / "large.bin").write_bytes(content("large", 10_240_000))
@@ -93,10 +92,22 @@ def write_files(cluster: Cluster) -> None:
         with open(root / "scratch/log", "a") as log:
             log.write(line)
     (root / "wide/below/file").write_bytes(content("wide", 200_000))
+
+
+def write_earlier_versions(cluster: Cluster) -> None:
+    """/kept/below has files that can be restored. The deleted directory /kept/lost has one that cannot."""
+    cluster.run("mkdir", "/kept", "/kept/below", "/kept/lost", "/kept/lost/below")
+    cluster.run("policy", "set", "/kept", "--keep-deleted", "3650d")
+    root = cluster.mountpoint
     (root / "kept/below/replaced").write_text("the first version")
     (root / "kept/below/replaced").write_text("the second version")
     (root / "kept/below/deleted").write_text("a deleted file")
     (root / "kept/below/deleted").unlink()
+
+    cluster.run("policy", "set", "/kept/lost/below", "--keep-deleted", "0")
+    (root / "kept/lost/restored").write_text("restored")
+    (root / "kept/lost/below/lost").write_text("lost")
+    cluster.run("rm", "-r", "/kept/lost")
 
 
 def write_shared_and_queued_files(cluster: Cluster) -> None:
@@ -251,6 +262,17 @@ def origin_addr(stem: str) -> str:
     return f"127.252.0.{Path(stem).name.split('-')[1]}:7300"
 
 
+def pack(directory: Path, stem: str) -> None:
+    # Most of the journals and reserves are zeros, which tar leaves out only as holes.
+    for path in [*directory.glob("meta-*/**/*"), *directory.glob("store-*/journal/*")]:
+        if path.stat().st_size > 1 << 20:
+            subprocess.run(["fallocate", "--dig-holes", path], check=True)
+    # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
+    left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount", "./agent", "./agents"]
+    options = [f"--exclude={pattern}" for pattern in left_out]
+    subprocess.run(["tar", "--sort=name", *options, "-czSf", f"{stem}.tar.gz", "-C", directory, "."], check=True)
+
+
 def main(program: str, stem: str) -> None:
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary)
@@ -258,6 +280,7 @@ def main(program: str, stem: str) -> None:
             cluster.start()
             cluster.mount("-o", "soft,timeo=2")
             write_files(cluster)
+            write_earlier_versions(cluster)
             write_shared_and_queued_files(cluster)
             write_team_files(cluster)
             fill_group_cache(cluster)
@@ -283,10 +306,7 @@ def main(program: str, stem: str) -> None:
             cluster.unmount()
             # The next token that is created decodes this one, and forgets it if its certificates have expired.
             cluster.run("connect", cluster.run("token", "create", "client", "--read-only").strip())
-        # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
-        left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount", "./agent", "./agents"]
-        options = [f"--exclude={pattern}" for pattern in left_out]
-        subprocess.run(["tar", "--sort=name", *options, "-czSf", f"{stem}.tar.gz", "-C", directory, "."], check=True)
+        pack(directory, stem)
 
 
 if __name__ == "__main__":

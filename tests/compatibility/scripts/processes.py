@@ -49,11 +49,11 @@ class Cluster:
         self.kill(*self.processes)
         self.run("umount", "--lazy", self.mountpoint, check=False)
 
-    def start(self) -> None:
+    def start(self, *meta_options: object) -> None:
         peers = ",".join(f"{number + 1}={self.host}:{self.meta_port + number}" for number in range(self.metas))
         for number in range(self.metas):
             name, addr = f"meta-{number + 1}", f"{self.host}:{self.meta_port + number}"
-            options = ["--id", number + 1, "--peers", peers, "--ec", "2+1"]
+            options = ["--id", number + 1, "--peers", peers, "--ec", "2+1", *meta_options]
             self.spawn(name, "meta", "--listen", addr, "--data", self.directory / name, *options)
         # A storage node without a certificate joins with the credentials that a metadata node writes at its start.
         wait_until("the metadata nodes answer", lambda: any("stores" in status for status in self.json("status")))

@@ -4,6 +4,14 @@
 //! much more than the input's length, or run for long.
 //!
 //! `TORCHFS_FUZZ_SECONDS=60` tests each decoder for a minute, with different changes each time.
+//!
+//! [`ReleasedBytes`] compares the encodings with those of the release.
+
+mod released;
+mod variants;
+
+pub use released::ReleasedBytes;
+pub use variants::variants;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

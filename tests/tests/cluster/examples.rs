@@ -1,4 +1,4 @@
-//! The Rust examples run without errors, also those of the release d9b5c61 in `tests/compatibility`.
+//! The Rust examples run without errors.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,19 +22,7 @@ fn example(name: &str) -> PathBuf {
 #[test]
 #[ignore = "long tier"]
 fn a_loader_with_a_store_of_its_own_has_its_files_before_it_opens_them() {
-    assert_prefetches("embed_loader");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn the_examples_of_an_earlier_release_run() {
-    assert_prefetches("d9b5c61_embed_loader");
-    run(&mut Command::new(example("d9b5c61_embed"))).ok();
-    run(&mut Command::new(example("d9b5c61_erasure_only"))).ok();
-}
-
-fn assert_prefetches(loader: &str) {
-    let text = run(&mut Command::new(example(loader))).ok();
+    let text = run(&mut Command::new(example("embed_loader"))).ok();
     let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let column = |policy: &str, at: usize| -> Vec<u64> {
         let rows = rows.clone().filter(|row| row.first() == Some(&policy));

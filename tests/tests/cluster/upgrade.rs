@@ -1,8 +1,8 @@
 //! Data directories of earlier releases open without loss, and clusters are upgraded while they run.
 //!
-//! The archives in `tests/fixtures` hold clusters whose processes were killed: three metadata nodes, four storage nodes
-//! with 2+1, and the cache of a mount with pinned files and one file that could not be stored. A text file beside each
-//! archive lists its contents. `tests/compatibility` has the script that makes one.
+//! The archives in `tests/fixtures` hold a cluster of each format level, whose processes were killed: three metadata
+//! nodes, and four storage nodes with 2+1. Most have the cache of a mount, with pinned files and one file that could not
+//! be stored. A text file beside each archive lists its contents. `tests/compatibility` has the scripts that make them.
 
 use crate::quotas::assert_usage_equals_a_walk;
 use futures::TryStreamExt;
@@ -22,11 +22,10 @@ use torchfs_tests::{Cluster, ClusterOptions, GatewayProcess, Mount, binary, exit
 /// A cluster of the first format level.
 const FIXTURE: &str = "format-1-d9b5c61.tar.gz";
 
-/// A cluster with certificates. Its cache has all listed files.
+/// A cluster with certificates, and the cache of a mount.
 struct RecordedRelease {
     archive: &'static str,
     listing: &'static str,
-    cached_files: u64,
     /// What `torchfs recover` shows before the inode of the unsaved write. Empty if the mount saved no name.
     unsaved_name: &'static str,
 }
@@ -41,7 +40,6 @@ impl RecordedRelease {
 const RELEASE_0_1: RecordedRelease = RecordedRelease {
     archive: "format-7-d3f96c7.tar.gz",
     listing: include_str!("../../fixtures/format-7-d3f96c7.txt"),
-    cached_files: 18,
     unsaved_name: "unsaved (",
 };
 
@@ -49,7 +47,6 @@ const RELEASE_0_1: RecordedRelease = RecordedRelease {
 const RELEASE_0_2: RecordedRelease = RecordedRelease {
     archive: "format-8-babc8cd3.tar.gz",
     listing: include_str!("../../fixtures/format-8-babc8cd3.txt"),
-    cached_files: 24,
     unsaved_name: "",
 };
 
@@ -57,7 +54,6 @@ const RELEASE_0_2: RecordedRelease = RecordedRelease {
 const RELEASE_0_3: RecordedRelease = RecordedRelease {
     archive: "format-9-8caee39a.tar.gz",
     listing: include_str!("../../fixtures/format-9-8caee39a.txt"),
-    cached_files: 29,
     unsaved_name: "",
 };
 
@@ -65,7 +61,6 @@ const RELEASE_0_3: RecordedRelease = RecordedRelease {
 const RELEASE_0_4: RecordedRelease = RecordedRelease {
     archive: "format-10-5e6ab2dd.tar.gz",
     listing: include_str!("../../fixtures/format-10-5e6ab2dd.txt"),
-    cached_files: 36,
     unsaved_name: "",
 };
 
@@ -73,7 +68,6 @@ const RELEASE_0_4: RecordedRelease = RecordedRelease {
 const RELEASE_0_5: RecordedRelease = RecordedRelease {
     archive: "format-11-35e6f473.tar.gz",
     listing: include_str!("../../fixtures/format-11-35e6f473.txt"),
-    cached_files: 42,
     unsaved_name: "",
 };
 
@@ -81,7 +75,13 @@ const RELEASE_0_5: RecordedRelease = RecordedRelease {
 const RELEASE_0_6: RecordedRelease = RecordedRelease {
     archive: "format-12-78fa5d87.tar.gz",
     listing: include_str!("../../fixtures/format-12-78fa5d87.txt"),
-    cached_files: 68,
+    unsaved_name: "",
+};
+
+/// Also has a deleted directory that has lost a file.
+const RELEASE_0_7: RecordedRelease = RecordedRelease {
+    archive: "format-13-ced2baa1.tar.gz",
+    listing: include_str!("../../fixtures/format-13-ced2baa1.txt"),
     unsaved_name: "",
 };
 
@@ -151,19 +151,21 @@ async fn assert_whole(cluster: &mut Cluster, expected: &str, cache: &str, unsave
     let id = unsaved.lines().nth(1).and_then(|line| line.split_whitespace().next()).expect("an id");
     in_cache(&["recover", "put", id]);
     assert_eq!(client.read_file("/scratch/unsaved").await.expect("reads"), "not stored anywhere".repeat(1000));
+    assert_new_data_survives_a_crash(cluster, &client).await;
+}
 
-    // Data written by this release survives when all nodes are killed again.
+async fn assert_new_data_survives_a_crash(cluster: &mut Cluster, client: &Client) {
     client.write_file("/scratch/written later", "new").await.expect("writes");
-    let expected = list_tree(&client).await;
+    let expected = list_tree(client).await;
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_until_up();
-    assert_eq!(list_tree(&client).await, expected);
+    assert_eq!(list_tree(client).await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
-async fn everything_an_earlier_release_stored_is_there() {
+async fn everything_of_level_1_is_there() {
     let mut cluster = cluster(FIXTURE);
     // A storage node that starts before the cluster has its authority registers without a certificate.
     wait_until("the storage nodes have certificates", || {
@@ -172,6 +174,34 @@ async fn everything_an_earlier_release_stored_is_there() {
     // A node uses its certificate only when that file is on the disk.
     wait_until("all storage nodes answer", || cluster.torchfs(["fsck"]).code == Some(0));
     assert_whole(&mut cluster, include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache", "unsaved (").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn everything_of_levels_2_to_5_is_there() {
+    assert_level_is_whole("format-2-ced2baa1.tar.gz", include_str!("../../fixtures/format-2-ced2baa1.txt")).await;
+    assert_level_is_whole("format-3-ced2baa1.tar.gz", include_str!("../../fixtures/format-3-ced2baa1.txt")).await;
+    assert_level_is_whole("format-4-ced2baa1.tar.gz", include_str!("../../fixtures/format-4-ced2baa1.txt")).await;
+    assert_level_is_whole("format-5-ced2baa1.tar.gz", include_str!("../../fixtures/format-5-ced2baa1.txt")).await;
+}
+
+/// Only the logs have an overwrite, the creation of a file, and a commit to it. With the rules of level 7, the overwrite
+/// would take the inode number that the commit names.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn a_log_of_level_6_is_replayed_with_the_rules_of_that_level() {
+    assert_level_is_whole("format-6-ced2baa1.tar.gz", include_str!("../../fixtures/format-6-ced2baa1.txt")).await;
+}
+
+/// For the fixtures without a cache.
+async fn assert_level_is_whole(archive: &'static str, listing: &str) {
+    let mut cluster = cluster(archive);
+    let client = cluster.client_builder().connect().await.expect("connects");
+    assert_eq!(list_tree(&client).await, listing, "{archive}");
+    // Quotas need a later level, and a count of all entries.
+    wait_until("the level is raised", || cluster.torchfs(["quota", "set", "/", "--bytes", "1T"]).code == Some(0));
+    assert_usage_equals_a_walk(&client, b"/").await;
+    assert_new_data_survives_a_crash(&mut cluster, &client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,14 +236,31 @@ async fn everything_that_0_5_stored_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_that_0_6_stored_is_there() {
     let cluster = assert_release_with_origin_is_whole(&RELEASE_0_6, "127.252.0.12:7300").await;
-    assert_lines_and_backup_are_whole(&cluster).await;
-    assert_machine_cache_has_the_samples(&cluster, &RELEASE_0_6).await;
-    assert_export_is_restored(&cluster, &RELEASE_0_6).await;
+    assert_export_and_moved_samples_are_whole(&cluster, &RELEASE_0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_that_0_7_stored_is_there() {
+    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_7, "127.252.0.13:7300").await;
+    assert_export_and_moved_samples_are_whole(&cluster, &RELEASE_0_7).await;
+    assert_machine_cache_has_the_samples(&cluster, &RELEASE_0_7).await;
+    assert_group_cache_has_its_shards(&cluster);
+
+    let partial = cluster.torchfs(["undelete", "/kept/lost"]).failed_with(exit::NOT_FOUND);
+    assert!(partial.contains("it keeps no deleted files"), "{partial}");
+    assert_eq!(cluster.torchfs(["cat", "/kept/lost/restored"]).ok(), "restored");
+}
+
+/// What releases have from 0.6 on.
+async fn assert_export_and_moved_samples_are_whole(cluster: &Cluster, release: &RecordedRelease) {
+    assert_lines_and_backup_are_whole(cluster).await;
+    assert_export_is_restored(cluster, release).await;
 
     let client = cluster.client_builder().connect().await.expect("connects");
-    assert_samples_are_whole(&client, "/samples@v1", &RELEASE_0_6).await;
+    assert_samples_are_whole(&client, "/samples@v1", release).await;
 }
 
 /// Reads `directory` as a dataset, and compares each sample with the list.
@@ -305,7 +352,7 @@ fn json(command: &mut Command) -> Value {
     serde_json::from_str(&run(command.arg("--json")).ok()).expect("JSON")
 }
 
-/// The quota, the snapshot, the token and the cache group that releases have from 0.3 on.
+/// The quota, the snapshot and the token that releases have from 0.3 on.
 fn assert_team_is_whole(cluster: &Cluster) {
     let list = |what: &str| json(&mut cluster.command([what, "ls"]));
     let mut quota = json!({"path": "/team", "bytes": 3018, "files": 2, "quota_bytes": 1 << 20, "quota_files": 10});
@@ -320,7 +367,9 @@ fn assert_team_is_whole(cluster: &Cluster) {
     let mut scope: Vec<_> = scope.iter().map(|part| (part["path"].as_str(), part["writable"].as_bool())).collect();
     scope.sort_unstable();
     assert_eq!(scope, [(Some("/data"), Some(false)), (Some("/team"), Some(true))]);
+}
 
+fn assert_group_cache_has_its_shards(cluster: &Cluster) {
     let agent_dir = tempfile::tempdir_in("/tmp").expect("a directory");
     let in_group = |args: &[&str]| {
         let mut command = cluster.command(args);
@@ -366,25 +415,29 @@ async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedReleas
 
 #[test]
 #[ignore = "long tier"]
-fn the_caches_of_the_releases_have_their_files_and_pins() {
-    if fuse_or_skip() {
-        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6]
-            .iter()
-            .for_each(assert_cache_is_whole);
+fn the_caches_before_0_7_have_their_pins() {
+    if !fuse_or_skip() {
+        return;
+    }
+    for release in [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6] {
+        let cluster = cluster(release.archive);
+        assert_images_are_pinned(&cluster, &Mount::start(&cluster, "mount"));
     }
 }
 
 #[test]
 #[ignore = "long tier"]
-fn the_segments_that_the_agents_of_the_releases_cached_have_their_files() {
+fn the_caches_of_0_7_have_their_files_and_pins() {
     if !fuse_or_skip() {
         return;
     }
-    for release in [RELEASE_0_4, RELEASE_0_5, RELEASE_0_6] {
-        let cluster = cluster(release.archive);
-        let listing: Vec<_> = release.lines_below("/indexed").collect();
-        assert_read_from_cache(&Mount::start(&cluster, "segment"), &listing.join("\n"), 3);
-    }
+    let cluster = cluster(RELEASE_0_7.archive);
+    let mount = Mount::start(&cluster, "mount");
+    assert_read_from_cache(&mount, RELEASE_0_7.listing, 68);
+    assert_images_are_pinned(&cluster, &mount);
+
+    let in_segment: Vec<_> = RELEASE_0_7.lines_below("/indexed").collect();
+    assert_read_from_cache(&Mount::start(&cluster, "segment"), &in_segment.join("\n"), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -413,10 +466,7 @@ fn assert_read_from_cache(mount: &Mount, listing: &str, cached_files: u64) {
     assert_eq!((cache["files"].as_u64(), cache["storage_bytes"].as_u64()), (Some(cached_files), Some(0)), "{cache}");
 }
 
-fn assert_cache_is_whole(release: &RecordedRelease) {
-    let cluster = cluster(release.archive);
-    let mount = Mount::start(&cluster, "mount");
-    assert_read_from_cache(&mount, release.listing, release.cached_files);
+fn assert_images_are_pinned(cluster: &Cluster, mount: &Mount) {
     wait_until("the pin covers the images", || {
         let pins = run(cluster.command(["pin", "--list", "--json"]).arg(mount.path())).ok();
         let pins: Value = serde_json::from_str(&pins).expect("JSON");
@@ -426,17 +476,9 @@ fn assert_cache_is_whole(release: &RecordedRelease) {
 
 #[test]
 #[ignore = "long tier"]
-fn the_json_fields_of_the_releases_are_there() {
+fn the_json_fields_of_the_release_are_there() {
     if fuse_or_skip() {
-        run(script("json_fields.py").arg(binary()).args([
-            "d3f96c7/json.txt",
-            "babc8cd3/json.txt",
-            "8caee39a/json.txt",
-            "5e6ab2dd/json.txt",
-            "35e6f473/json.txt",
-            "78fa5d87/json.txt",
-        ]))
-        .ok();
+        run(script("json_fields.py").arg(binary()).arg("ced2baa1/json.txt")).ok();
     }
 }
 

@@ -24,6 +24,8 @@ mod peer_levels;
 mod raft_test;
 mod readiness;
 mod recovery;
+#[cfg(test)]
+mod released_bytes_test;
 mod report;
 mod report_exchange;
 mod restore;

@@ -20,6 +20,9 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_corpus::Corpus;
 
+#[path = "released_bytes_test.rs"]
+mod released_bytes_test;
+
 const HOLDER: ClientId = ClientId(5);
 const DELEGATION: DelegationId = DelegationId { notice: InodeId(1 << 62), number: 1 };
 const RESERVED: InodeId = InodeId(4096);

@@ -1,0 +1,75 @@
+//! Each variant of each request, response and stored response has the bytes that the release gave it.
+
+use crate::error::{Error, ErrorDetail, Result};
+use crate::meta::{ExtendedResponse, MetaRequest, MetaResponse, StoredOutcome};
+use crate::rpc::cache_node::{CacheRpcRequest, CacheRpcResponse};
+use crate::rpc::codec::{self, FrameHeader, HEADER_BYTES};
+use crate::rpc::extended::{MetaMessage, MetaReply};
+use crate::rpc::store_message::StoreMessage;
+use crate::rpc::{RaftRpcRequest, RaftRpcResponse, StoreRpcResponse};
+use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt::Debug;
+use torchfs_corpus::{ReleasedBytes, variants};
+
+#[test]
+fn messages_of_metadata_nodes() {
+    check_frames::<MetaMessage>("meta_requests");
+    check_frames::<MetaReply>("meta_responses");
+    check_frames::<RaftRpcRequest>("raft_requests");
+    check_frames::<RaftRpcResponse>("raft_responses");
+}
+
+#[test]
+fn messages_of_storage_and_cache_nodes() {
+    check_frames::<StoreMessage>("store_requests");
+    check_frames::<StoreRpcResponse>("store_responses");
+    check_frames::<CacheRpcRequest>("cache_requests");
+    check_frames::<CacheRpcResponse>("cache_responses");
+}
+
+/// The length of a stored response decides which ones a replica forgets. So each outcome must get the same encoding.
+#[test]
+fn stored_responses() {
+    let encode =
+        |outcome: &Result<ExtendedResponse>| postcard::to_vec(&StoredOutcome::new(outcome.clone())).expect("encodes");
+    let decode = |bytes: &[u8]| postcard::from_bytes(bytes).map(outcome_of);
+    ReleasedBytes { name: "stored_responses", encode, decode }.check(|| {
+        let mut outcomes: Vec<_> = variants().into_iter().map(outcome_of).collect();
+        // A detail is encoded as bytes, so `variants` does not find it in an error.
+        for detail in variants::<ErrorDetail>() {
+            let error = Error::busy("text").with_detail(Some(detail));
+            outcomes.push(Ok(ExtendedResponse::Base(MetaResponse::Batch(vec![Err(error.clone())]))));
+            outcomes.push(Err(error));
+        }
+        outcomes
+    });
+}
+
+#[test]
+fn details_of_errors() {
+    let encode = |detail: &ErrorDetail| postcard::to_vec(detail).expect("encodes");
+    ReleasedBytes { name: "error_details", encode, decode: |bytes| postcard::from_bytes(bytes) }.check(variants);
+}
+
+fn outcome_of(stored: StoredOutcome) -> Result<ExtendedResponse> {
+    stored.into_outcome(&MetaRequest::Batch(Vec::new()))
+}
+
+/// The frames lack the envelope of tarpc, whose deadline depends on the time.
+fn check_frames<T: Serialize + DeserializeOwned + Debug>(name: &'static str) {
+    ReleasedBytes { name, encode: encode_frame::<T>, decode: decode_frame }.check(variants);
+}
+
+fn encode_frame<T: Serialize>(message: &T) -> Vec<u8> {
+    let mut head = BytesMut::new();
+    let payloads = codec::encode(message, &mut head).expect("encodes");
+    [&head[..], &payloads.concat()].concat()
+}
+
+fn decode_frame<T: DeserializeOwned>(frame: &[u8]) -> Result<T> {
+    let (header, rest) = frame.split_first_chunk::<HEADER_BYTES>().expect("a header");
+    let (message, payloads) = rest.split_at(FrameHeader::parse(*header)?.message_bytes);
+    codec::decode(message, Bytes::copy_from_slice(payloads))
+}
