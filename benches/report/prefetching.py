@@ -67,7 +67,6 @@ def lines(torchfs: Any, root: str, _sample_bytes: int) -> Any:
 
 
 def tokens(torchfs: Any, root: str, sample_bytes: int) -> Any:
-    warnings.filterwarnings("ignore", "torchfs: .* looks like text")
     records = torchfs.token_records(f"{root}/tokens", sample_bytes, "uint8")
     return torchfs.record_dataset(records, lambda row, _: mark(row.tobytes()))
 

@@ -86,7 +86,7 @@ async fn open_shared(
         "snapshot": found.snapshot_id(),
         "state_ids": state_ids,
         "skipped": found.skipped.len(),
-        "warnings": Vec::from_iter(rows.warnings()),
+        "warnings": Vec::from_iter(rows.replacements()),
     });
     Ok(format!(r#"{{"files":[{}],{}"#, files.join(","), &fields.to_string()[1..]))
 }

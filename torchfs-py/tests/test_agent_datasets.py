@@ -87,13 +87,25 @@ def text_of(sample):
 @pytest.mark.parametrize("at", range(len(ODD)))
 def test_odd_directories_have_the_same_samples_everywhere(at, local, url):
     case = ODD[at]
-    options = {"suffixes": case["suffix"]} if "suffix" in case else {}
-    warning = case.get("skipped") or case.get("warning")
-    for top in local, url, f"{url}@plain", f"{url}@indexed":
-        outcome = pytest.warns(RuntimeWarning, match=warning) if warning else nullcontext()
-        with pytest.raises((FileNotFoundError, ValueError), match=case["error"]) if "error" in case else outcome:
-            records = KINDS[case["of"]](f"{top}/odd/{at}/{case.get('path', '')}", **options)
-            assert " ".join(map(text_of, samples(records))) == case["samples"], top
+
+    def read(path):
+        options = {name: case[key] for key, name in (("suffix", "suffixes"), ("keep_last", "keep_last")) if key in case}
+        if case["of"] == "files":
+            return " ".join(map(text_of, torchfs.file_dataset(path, **options)))
+        make = KINDS.get(case["of"], lambda path: torchfs.token_records(path, 2, "uint16"))
+        return " ".join(map(text_of, samples(make(path, **options))))
+
+    # The second time, the agent has its scan.
+    for top in local, url, url, f"{url}@plain", f"{url}@indexed":
+        path = f"{top}/odd/{at}/{case.get('path', '')}"
+        if "error" in case:
+            with pytest.raises((FileNotFoundError, ValueError), match=case["error"]) as raised:
+                read(path)
+            if "pattern" not in case:
+                continue
+            path = f"{path.rstrip('/')}/{case['pattern']}"
+            assert str(raised.value).endswith(f"such as {path}")
+        assert read(path) == case["samples"], top
 
 
 @pytest.mark.parametrize("make", KINDS.values())

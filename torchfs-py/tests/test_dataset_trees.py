@@ -8,7 +8,6 @@ import shutil
 import tarfile
 import threading
 import time
-import warnings
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -91,7 +90,7 @@ class Tree(NamedTuple):
     make: object = lambda top: None
     snapshots: tuple = ()
     root: str = "d"
-    warning: str = ""
+    error: str = ""
 
 
 def make_links(top):
@@ -103,6 +102,10 @@ def make_links(top):
 def make_broken_links(top):
     link(top / "d/a/dangles", "nowhere")
     link(top / "d/a/itself", "itself")
+
+
+def make_harmless_links(top):
+    (top / "d/README.md").symlink_to("nowhere")
     (top / "d/b/up").symlink_to("..")
     (top / "d/above").symlink_to("..")
 
@@ -121,13 +124,14 @@ def make_empty(top):
 LINKED = {"a/1": "pool/0", "b/more/0": "d/a/0", "b/more/1": "pool/0", "c/0": "pool/0"}
 TREES = {
     "links": Tree(LINKED, make_links),
-    "broken links": Tree(make=make_broken_links, warning="looping symlinks are skipped"),
-    "pipes": Tree(make=make_pipes, warning="special files"),
+    "broken links": Tree(make=make_broken_links, error="leads to no file"),
+    "harmless links": Tree(make=make_harmless_links),
+    "pipes": Tree(make=make_pipes),
     "snapshots": Tree({"a/x/0": "d/a/x/0"}, lambda top: write(top, "d/a/x/0"), ("d/a/x", "d/a")),
     "snapshots and links": Tree(LINKED, make_links, ("d/a",)),
     "@ in live names": Tree({"a@b/0": "d/a@b/0"}, lambda top: write(top, "d/a@b/0")),
     "in a snapshot": Tree({"a/1": "d/b/0"}, lambda top: link(top / "d/a/1", "../b/0"), ("d",), "d@v1"),
-    "links out of a snapshot": Tree(LINKED, make_links, ("d",), "d@v1", "lead out of the snapshot"),
+    "links out of a snapshot": Tree(LINKED, make_links, ("d",), "d@v1", "leads out of the snapshot"),
     "hidden": Tree({"a/.1": "d/a/.1", "b/.x/0": "d/b/.x/0"}, lambda top: write(top, "d/a/.1", "d/b/.x/0", "d/a/._0")),
     "unfinished uploads": Tree(make=lambda top: write(top, f"d/.torchfs-upload-{1:032}/0", f"d/a/.torchfs-upload-a-{2:016}/0")),
     "empty": Tree(make=make_empty),
@@ -179,23 +183,22 @@ def tree(request, fs, nodes, point, tmp_path_factory):
             server.shutdown()
 
 
-def with_warnings(call):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", RuntimeWarning)
-        warnings.filterwarnings("ignore", "torchfs: .* looks like text")
-        return call(), [str(each.message) for each in caught if "torchfs" in str(each.message)]
-
-
 @pytest.mark.parametrize("dataset", DATASETS)
 def test_the_samples_of_a_local_disk_a_mount_and_a_url_agree(tree, dataset):
     (tree, roots), found = tree, []
     for root in roots:
-        samples, messages = with_warnings(partial(DATASETS[dataset], root))
-        found.append(samples)
         # A local disk has no snapshots.
-        warning = "" if root == roots[0] and tree.root != "d" else tree.warning
-        assert [warning in message for message in messages] == [True] * bool(warning), (root, messages)
-    assert found[0] == found[1] == found[2]
+        error = "" if root == roots[0] and tree.root != "d" else tree.error
+        if dataset == "pattern" and tree.make is make_pipes:
+            error = "matches a special file"
+        if error:
+            with pytest.raises((FileNotFoundError, ValueError), match=error):
+                DATASETS[dataset](root)
+        else:
+            found.append(DATASETS[dataset](root))
+    if not found:
+        return
+    assert all(each == found[0] for each in found)
     expected = {"a/0": "d/a/0", "b/0": "d/b/0", **tree.samples}
     if dataset == "pattern":
         expected = {path: name for path, name in expected.items() if path.count("/") == 1 and "/." not in path}
@@ -217,7 +220,7 @@ def test_the_other_views_of_a_tree_with_snapshots(tree, point, monkeypatch):
     sent_requests(monkeypatch, as_to_earlier_agent=True)
     assert [make(url) for make in DATASETS.values()] == expected and torchfs.listing(url) == names
     monkeypatch.setattr(frozen, "_ATTRIBUTE", "user.unknown")
-    with pytest.warns(RuntimeWarning, match="mount is too old"):
+    with pytest.raises(OSError, match="mount is too old"):
         torchfs.file_dataset(mounted)
 
 
@@ -239,7 +242,7 @@ def test_many_links_take_few_requests_and_are_announced(agent, fs, nodes, tmp_pa
 
 
 @pytest.mark.parametrize("tree", ["links out of a snapshot"], indirect=True)
-def test_named_files_and_roots_that_lead_out_of_a_snapshot_are_reported(tree):
+def test_named_files_and_roots_that_lead_out_of_a_snapshot_are_refused(tree):
     for root in tree[1][1:]:
         torchfs.npy_records([f"{root}/a/0.npy"])
         for make in (
@@ -248,7 +251,7 @@ def test_named_files_and_roots_that_lead_out_of_a_snapshot_are_reported(tree):
             partial(torchfs.record_dataset, [(f"{root}/c/0.bin", 0, 1)]),
             partial(torchfs.file_dataset, f"{root}/c"),
         ):
-            with pytest.warns(RuntimeWarning, match=r"lead out of the snapshot.*\(1, such as"):
+            with pytest.raises(ValueError, match="leads out of the snapshot"):
                 make()
 
 
@@ -256,7 +259,7 @@ def test_a_dataset_without_samples_says_why(fs, tmp_path):
     write(tmp_path, "a/0")
     for name in ("void", "broken"):
         (tmp_path / name).mkdir()
-    (tmp_path / "broken/link").symlink_to("nowhere")
+    (tmp_path / "broken/link.txt").symlink_to("nowhere")
     numpy.save(tmp_path / "rows.npy", numpy.zeros((0, 3)))
     with tarfile.open(tmp_path / "plain.tar", "w") as tar:
         tar.add(tmp_path / "a/0.bin", "README")
@@ -268,9 +271,8 @@ def test_a_dataset_without_samples_says_why(fs, tmp_path):
         (partial(torchfs.file_dataset, tmp_path / "a", suffixes="*.png"), "no pattern: write '.png'"),
         (partial(torchfs.file_dataset, tmp_path / "a", suffixes=".jpg"), "ends with .jpg, but some have .bin, .npy, .png"),
         (partial(torchfs.file_dataset, tmp_path / "void"), "it has no files"),
-        (partial(torchfs.file_dataset, tmp_path / "broken"), "only special files, and links"),
+        (partial(torchfs.file_dataset, tmp_path / "broken", suffixes=".png"), "only special files, and links"),
         (partial(torchfs.file_dataset, top), f"only snapshots.*{top}/a@v1"),
-        (partial(torchfs.ImageFolder, tmp_path, is_valid_file=str.isdigit, allow_empty=True), "is_valid_file accepts none"),
         (partial(torchfs.token_records, tmp_path / "a/0.bin", 17, "uint8"), "17 tokens.*longest file has 16"),
         (partial(torchfs.npy_records, tmp_path / "rows.npy"), "no rows"),
         (partial(torchfs.npy_records, []), "list of files is empty"),
@@ -278,10 +280,9 @@ def test_a_dataset_without_samples_says_why(fs, tmp_path):
         (partial(torchfs.webdataset_records, tmp_path / "plain.tar"), "unlike 'README'"),
         (partial(torchfs.record_dataset, iter([])), "none were given"),
     ]:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "torchfs: special files")
-            with pytest.raises(RuntimeWarning, match=reason):
-                make()
+        with pytest.raises((FileNotFoundError, ValueError), match=reason):
+            make()
+    assert len(torchfs.ImageFolder(tmp_path, is_valid_file=str.isdigit, allow_empty=True)) == 0
     for make in (torchfs.ImageFolder, torchfs.npy_records, lambda root: torchfs.npy_records(f"{root}/*/*.npy")):
         with pytest.raises(FileNotFoundError, match="snapshot"):
             make(top)

@@ -60,9 +60,9 @@ def test_with_suffixes_others_are_left_out(mount):
     dataset = torchfs.file_dataset(root, suffixes=[".png", ".jpg"])
     assert [os.path.basename(path) for path in dataset.paths] == ["b.png", "d.jpg"]
     assert name_files(dataset, mount) == ["set/b.png", "set/d.jpg"]
-    with pytest.warns(RuntimeWarning, match="no suffix is given"):
-        one, none = torchfs.file_dataset(root, suffixes=".png"), torchfs.file_dataset(root, suffixes=[])
-    assert (name_files(one, mount), name_files(none, mount)) == (["set/b.png"], [])
+    assert name_files(torchfs.file_dataset(root, suffixes=".png"), mount) == ["set/b.png"]
+    with pytest.raises(FileNotFoundError, match="no suffix is given"):
+        torchfs.file_dataset(root, suffixes=[])
 
 
 def test_a_dataset_goes_to_other_processes(tmp_path):

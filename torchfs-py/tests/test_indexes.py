@@ -150,8 +150,9 @@ def test_a_state_resumes_when_its_snapshot_has_got_an_index(make, data):
 
 
 def test_an_odd_archive_is_left_to_the_scan_which_explains_it(data, nodes):
-    with pytest.warns(RuntimeWarning, match="replace 1 with the same names"):
-        assert torchfs.tar_records(f"{data[1]}/odd/twice.tar").names == ["b.jpg", "a.jpg"]
+    with pytest.raises(ValueError, match="replace 1 with the same names"):
+        torchfs.tar_records(f"{data[1]}/odd/twice.tar")
+    assert torchfs.tar_records(f"{data[1]}/odd/twice.tar", keep_last=True).names == ["b.jpg", "a.jpg"]
     with pytest.raises(ValueError, match="is a zip archive"):
         torchfs.tar_records(f"{data[1]}/odd")
     made = torchfs.snapshot(data[1].replace("@v1", "/odd"), "v1")

@@ -35,13 +35,15 @@ def token_records(files):
     return torchfs.token_records(files, 4, "int32")
 
 
-# An index, a further file in its directory with its size, and the warning.
+# An index, a further file in its directory with its size, and the reason to refuse it.
 LEFT_OUT = [
     (torchfs.jsonl_records, "info.json", 10, None),
     (torchfs.jsonl_records, "web/b.json", 200, "suffixes="),
     (torchfs.line_records, "b.json.zst", 1, "compressed"),
     (torchfs.jsonl_records, ".cache/b.json", 200, None),
     (torchfs.jsonl_records, "b.csv", 2**20 + 1, "most of its bytes"),
+    (torchfs.jsonl_records, "a.csv", 2**20 + 1, None),
+    (torchfs.jsonl_records, "audio/b.wav", 2**20 + 1, None),
     (lambda files: torchfs.jsonl_records(files, suffixes=".jsonl"), "b.json", 200, None),
     (torchfs.tar_records, "b.tar.gz", 1, "compressed"),
     (torchfs.webdataset_records, "more/b.TGZ", 1, "compressed"),
@@ -98,7 +100,6 @@ def root(request):
     return "".join([str(request.getfixturevalue(name)), *label])
 
 
-@pytest.mark.filterwarnings("ignore:.*dangling or looping")
 @pytest.mark.parametrize(("pattern", "expected"), VECTORS["matches"])
 def test_a_pattern_names_the_files_that_it_names_in_the_library(root, pattern, expected):
     top = f"{root}/patterns/"
@@ -195,25 +196,35 @@ def test_commands_read_at_any_depth_and_remove_at_one(agent, nodes):
 
 
 @pytest.mark.parametrize("at", range(len(LEFT_OUT)))
-def test_files_that_look_like_a_part_of_the_data_are_reported(root, at):
+def test_files_that_look_like_a_part_of_the_data_are_refused(root, at):
     make, other, _, reason = LEFT_OUT[at]
     if reason is None:
         assert len(make(f"{root}/{at}")) == 1
         return
-    with pytest.warns(RuntimeWarning, match=f"{re.escape(f'{root}/{at}/{other}')}.*{reason}"):
-        records = make(f"{root}/{at}")
-    assert list(records) == list(make(f"{root}/{at}/*{Path(records.files[0]).suffix}"))
+    with pytest.raises(ValueError, match=f"{re.escape(f'{root}/{at}/{other}')}.*{reason}") as raised:
+        make(f"{root}/{at}")
+    assert len(make(str(raised.value).split()[-1])) == 1
 
 
-def test_a_few_json_lines_are_reported_and_settings_are_not(root):
+def test_a_few_json_lines_are_refused_and_settings_are_not(root):
     assert len(torchfs.jsonl_records(f"{root}/small/settings")) == 100
-    with pytest.warns(RuntimeWarning, match="small/b.json.*suffixes="):
-        assert len(torchfs.jsonl_records(f"{root}/small")) == 100
+    with pytest.raises(ValueError, match="small/b.json.*suffixes="):
+        torchfs.jsonl_records(f"{root}/small")
 
 
-def test_an_array_on_one_line_is_reported(root):
-    with pytest.warns(RuntimeWarning, match="array.json is one JSON array"):
+def test_an_array_on_one_line_is_refused(root):
+    with pytest.raises(ValueError, match="array.json is one JSON array"):
         torchfs.jsonl_records(f"{root}/array.json")
+    assert len(torchfs.line_records(f"{root}/array.json")) == 1
+
+
+def test_a_further_array_in_a_file_is_refused(tmp_path):
+    with open(tmp_path / "a.npy", "wb") as file:
+        numpy.save(file, TOKENS)
+        numpy.save(file, TOKENS)
+    for make in torchfs.npy_records, token_records:
+        with pytest.raises(ValueError, match="a further .npy header"):
+            make(tmp_path)
 
 
 def test_tokens_have_the_layout_that_their_files_state(root):
@@ -222,12 +233,12 @@ def test_tokens_have_the_layout_that_their_files_state(root):
 
     assert read("megatron") == read("megatron", "uint32") == read("llama") == read("llama", "int32") == [TOKENS.tolist()]
     assert read("gpt2") == read("gpt2", "uint16") == read("gpt2", "uint16", header_bytes=1024) == [[50256, 1, 2, 3]]
-    for name, dtype in ("megatron", "uint16"), ("megatron", ">i4"), ("llama", "float32"), ("gpt2", "int16"):
+    wrong = ("megatron", "uint16"), ("megatron", ">i4"), ("fairseq", "uint16"), ("llama", "float32"), ("gpt2", "int16")
+    for name, dtype in wrong:
         with pytest.raises(ValueError, match="holds .* omit dtype"):
             read(name, dtype)
     with pytest.raises(ValueError, match="1024 bytes, not 256"):
         read("gpt2", header_bytes=256)
     with pytest.raises(ValueError, match="describes 1040"):
         read("cut")
-    with pytest.warns(RuntimeWarning, match="not checked.*fairseq.idx"):
-        assert read("fairseq", "uint32") == [TOKENS.tolist()]
+    assert read("fairseq") == read("fairseq", "uint32") == [TOKENS.tolist()]

@@ -209,22 +209,18 @@ def test_a_change_on_another_mount_is_noticed(change, mounts, on_mount):
         assert_stale(index.files[0], samples, index)
 
 
-def test_an_index_without_versions_takes_them_with_a_warning(file):
-    with pytest.warns(RuntimeWarning, match="at their first read"):
-        early = torchfs.RecordIndex([(file, 0, 9)])
+def test_an_index_of_a_missing_file_takes_its_version_at_the_first_read(file):
+    early = torchfs.RecordIndex([(file, 0, 9)])
     with pytest.raises(FileNotFoundError):
         samples(early)
     write(file, rows(0))
-    # Earlier releases saved all other attributes.
-    old = torchfs.npy_records(file)
-    expected = samples(old)
-    del old._versions
-    with pytest.warns(RuntimeWarning, match="saved without the versions"):
-        loaded = pickle.loads(pickle.dumps(old))
-    assert samples(loaded) == expected and samples(early)
+    assert samples(early)
     rename_over(file, rows(1))
-    for index in (early, loaded):
-        assert_stale(file, samples, index)
+    assert_stale(file, samples, early)
+
+    del early._versions
+    with pytest.raises(ValueError, match="saved without the versions"):
+        pickle.loads(pickle.dumps(early))
 
 
 def test_an_agent_that_knows_no_versions_is_checked_by_handles(agent, url, monkeypatch):

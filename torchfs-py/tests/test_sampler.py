@@ -340,8 +340,8 @@ def test_what_is_no_mount_is_told_of(mount, train, tmp_path):
 
 
 def test_an_empty_dataset_is_told_of(mount, train):
-    with pytest.warns(RuntimeWarning, match="has no samples"):
-        empty = torchfs.file_dataset(train, suffixes=".none")
+    empty = torchfs.file_dataset(train)
+    empty.paths.clear()
     for nothing in ({"paths": []}, {"dataset": empty}):
         with pytest.warns(RuntimeWarning, match="the dataset is empty"):
             ScheduledSampler([], **nothing)

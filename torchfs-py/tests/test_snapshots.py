@@ -291,15 +291,17 @@ def test_a_path_on_a_mount_has_the_same_snapshot(source, cluster):
             assert ResumableSampler(torchfs.file_dataset(root)).state_dict()["snapshot"] == made.id
 
 
-def test_an_earlier_agent_gives_a_clear_error_and_samplers_go_on(source, monkeypatch):
+def test_an_earlier_agent_gives_a_clear_error_and_samplers_of_live_data_go_on(source, monkeypatch):
     made = torchfs.snapshot(source, "v1")
     sent_requests(monkeypatch, as_to_earlier_agent=True)
     for call in (lambda: torchfs.snapshot(source, "v2"), lambda: torchfs.snapshot(made.url), torchfs.snapshots, made.diff):
         with pytest.raises(OSError, match="too old for snapshots.*torchfs agent stop"):
             call()
     live = ResumableSampler(torchfs.file_dataset(source))
-    with pytest.warns(RuntimeWarning, match="omits the snapshot id"):
-        assert ResumableSampler(torchfs.file_dataset(made.url)).state_dict() == live.state_dict()
+    dataset = torchfs.file_dataset(made.url)
+    with pytest.raises(OSError, match="snapshot is unknown.*any_snapshot=True"):
+        ResumableSampler(dataset)
+    assert "snapshot" not in live.state_dict()
 
 
 def test_the_program_of_the_page_runs(source, capsys):

@@ -12,8 +12,6 @@ from cluster import BINARY
 
 import torchfs
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*with the same names")
-
 # TORCHFS_TAR_SEED=2 tries other archives.
 SEED = int(os.environ.get("TORCHFS_TAR_SEED", "1"))
 ARCHIVES = 120
@@ -94,8 +92,10 @@ def generated(choose):
 
 def indexed(archive):
     try:
-        index = torchfs.tar_records(archive)
+        index = torchfs.tar_records(archive, keep_last=True)
     except ValueError as error:
+        if "has no records" in str(error):
+            return {}
         assert str(archive) in str(error)
         return None
     found = dict(zip((os.path.normpath(name).lstrip("/") for name in index.names), torchfs.record_dataset(index)))
@@ -124,7 +124,6 @@ def unpacked(nodes, archives, target):
     return [None if archive.stem in failed else found[archive.stem] for archive in archives]
 
 
-@pytest.mark.filterwarnings("ignore:torchfs. the index has no records")
 def test_generated_archives_have_one_reading(nodes, agent, tmp_path):
     choose, archives, damages = random.Random(SEED), [], []
     for number in range(ARCHIVES):
@@ -168,8 +167,9 @@ def test_an_empty_pax_value_ends_an_earlier_one(tmp_path):
 def test_equal_names_and_links_without_a_target_are_reported(tmp_path):
     form, path = tarfile.GNU_FORMAT, tmp_path / "a.tar"
     path.write_bytes(b"".join(entry("0.cls", form, content=label) + entry("1.cls", form) + END for label in (b"1", b"2")))
-    with pytest.warns(RuntimeWarning, match="replace 2 with the same names, first '0.cls'"):
-        assert list(torchfs.record_dataset(torchfs.tar_records(path))) == [b"2", b""]
+    with pytest.raises(ValueError, match="replace 2 with the same names, first '0.cls'.*keep_last=True"):
+        torchfs.tar_records(path)
+    assert list(torchfs.record_dataset(torchfs.tar_records(path, keep_last=True))) == [b"2", b""]
     assert [sample["cls"] for sample in torchfs.record_dataset(torchfs.webdataset_records(path))] == [b"1", b"", b"2", b""]
     path.write_bytes(entry("link", form, tarfile.LNKTYPE, link="absent") + END)
     with pytest.raises(ValueError, match="hard link to absent"):

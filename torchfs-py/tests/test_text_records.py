@@ -5,8 +5,6 @@ import json
 import pickle
 import random
 import struct
-from contextlib import nullcontext
-from itertools import product
 from pathlib import Path
 
 import fsspec
@@ -126,8 +124,9 @@ def test_bad_text_is_named(root):
     for name, text in refused.items():
         with pytest.raises(ValueError, match=text):
             torchfs.jsonl_records(f"{root}/{name}")
-    with pytest.warns(RuntimeWarning, match="looks like text"):
-        torchfs.token_records(f"{root}/clean.jsonl", 4, "uint8")
+    with pytest.raises(ValueError, match='is text.*dtype="uint8"'):
+        torchfs.token_records(f"{root}/clean.jsonl", 4, "uint16")
+    assert samples(torchfs.token_records(f"{root}/clean.jsonl", 4, "uint8"))[0].tobytes() == b'{"id'
 
 
 def test_a_long_scan_shows_its_progress(local, monkeypatch, capsys):
@@ -195,45 +194,15 @@ def test_json_files_with_an_object_a_line_are_taken_if_no_others_are(agent, node
         records = torchfs.jsonl_records([f"{root}/en", f"{root}/other"])
         assert samples(records) == [*sum(shards, []), {"text": "e"}]
         assert records._is_indexed == ("@" in str(root))
-        with pytest.warns(RuntimeWarning, match="skips others such as .*1.json"):
-            assert samples(torchfs.jsonl_records(f"{root}/both")) == [1]
+        with pytest.raises(ValueError, match="leave out files such as .*1.json"):
+            torchfs.jsonl_records(f"{root}/both")
         with pytest.raises(FileNotFoundError, match='one object each.* such as suffixes=".json": '):
             torchfs.jsonl_records(f"{root}/arrays")
         with pytest.raises(FileNotFoundError):
             torchfs.jsonl_records(f"{root}/en", suffixes=".jsonl")
 
 
-@pytest.mark.parametrize(("names", "warning"), [
-    (["c4-train.0.jsonl", "c4-validation.0.jsonl"], "validation files such as .*c4-validation.0.jsonl beside .*c4-train"),
-    (["train_test_split/0.jsonl", "train_test_split/Train/0.jsonl"], "test files"),
-    (["00.jsonl", "val2017.jsonl"], "validation files"),
-    (["validation-0.jsonl", "validation-1.jsonl"], None),
-    (["train.jsonl", "latest.jsonl", "devices.jsonl"], None),
-])
-def test_other_splits_in_a_directory_get_a_warning(names, warning, agent, nodes, tmp_path):
-    for name in names:
-        (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
-        (tmp_path / name).write_text("{}")
-    path = f"{new_directory(fsspec.filesystem('torchfs'))}/test-corpus"
-    nodes.run("put", "-r", str(tmp_path), path)
-    for root in tmp_path, f"torchfs://{path}":
-        with pytest.warns(RuntimeWarning, match=warning) if warning else nullcontext():
-            assert len(torchfs.jsonl_records(root)) == len(names)
-        assert len(torchfs.jsonl_records(f"{root}/**/*.jsonl")) == len(names)
-
-
-@pytest.mark.parametrize("split", ["train", "validation"])
-def test_the_directory_of_one_split_gets_no_warning(split, tmp_path):
-    (tmp_path / split).mkdir()
-    for name in ("books.jsonl", "python-dev.jsonl"):
-        (tmp_path / split / name).write_text("{}")
-    assert len(torchfs.jsonl_records(tmp_path / split)) == 2
-    (tmp_path / split / "train.jsonl").write_text("{}")
-    with pytest.warns(RuntimeWarning, match="validation files"):
-        torchfs.jsonl_records(tmp_path / split)
-
-
-def test_directories_of_splits_get_a_warning(agent, nodes, monkeypatch, tmp_path):
+def test_directories_of_splits_are_refused_also_on_an_index(agent, nodes, monkeypatch, tmp_path):
     for name in ("train/train/0.png", "train/test tube/0.png", "train.png", "val/train/0.png"):
         (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
         (tmp_path / name).touch()
@@ -241,17 +210,21 @@ def test_directories_of_splits_get_a_warning(agent, nodes, monkeypatch, tmp_path
     nodes.run("put", "-r", str(tmp_path), path)
     nodes.run("snapshot", path, "v1", "--index")
     monkeypatch.setattr(FrozenDirectory, "select_large", FrozenDirectory.select)
-    for kind, root in product((torchfs.file_dataset, torchfs.ImageFolder), (tmp_path, f"torchfs://{path}@v1")):
-        assert len(kind(f"{root}/train")) == 2
-        with pytest.warns(RuntimeWarning, match="the splits train and val"):
-            kind(root)
+    for root in tmp_path, f"torchfs://{path}@v1":
+        assert len(torchfs.file_dataset(f"{root}/train")) == len(torchfs.ImageFolder(f"{root}/train")) == 2
+        assert torchfs.ImageFolder(root).classes == ["train", "val"]
+        with pytest.raises(ValueError, match="several splits, such as val beside train"):
+            torchfs.file_dataset(root)
 
 
-@pytest.mark.parametrize("log", ["_delta_log/00000000000000000001.json", "metadata/v2.metadata.json", ".hoodie/1.commit"])
-def test_the_directory_of_a_table_format_gets_a_warning(log, tmp_path):
-    pyarrow.parquet.write_table(pyarrow.table({"id": [1]}), tmp_path / "0.parquet")
-    (tmp_path / log).parent.mkdir()
-    (tmp_path / log).write_text("{}")
-    with pytest.warns(RuntimeWarning, match="replaced or deleted"):
-        torchfs.parquet_records(tmp_path)
-    torchfs.parquet_records([tmp_path / "0.parquet"])
+@pytest.mark.parametrize("log", ["_delta_log/01.json", "metadata/v2.metadata.json", ".hoodie/hoodie.properties"])
+def test_the_directory_of_a_table_format_is_refused(log, tmp_path):
+    file = tmp_path / "data/lang=en/0.parquet"
+    for path in file, tmp_path / log:
+        path.parent.mkdir(parents=True)
+        path.write_text("{}")
+    pyarrow.parquet.write_table(pyarrow.table({"id": [1]}), file)
+    for directory in list(file.parents)[:3]:
+        with pytest.raises(ValueError, match="replaced or deleted") as raised:
+            torchfs.parquet_records(directory)
+        assert len(torchfs.parquet_records(str(raised.value).split()[-1])) == len(torchfs.parquet_records([file])) == 1

@@ -5,7 +5,7 @@ use crate::rig_test::TransferRig;
 use futures::TryStreamExt;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use torchfs_core::data::{Batch, Sample, SampleSet, Sampler, Source};
+use torchfs_core::data::{Batch, Sample, SampleSet, Sampler, Source, TokenLayout};
 
 /// Each member has its name as content.
 fn archive(names: &[&str]) -> Vec<u8> {
@@ -85,19 +85,26 @@ async fn odd_directories_have_the_same_samples_with_and_without_an_index() {
 
     for root in ["/d", "/d@plain", "/d@indexed"] {
         for (at, case) in table.iter().enumerate() {
-            let path = format!("{root}/{at}/{}", case["path"].as_str().unwrap_or_default());
-            let source = match case["of"].as_str().unwrap() {
-                "lines" => Source::lines(path),
-                "samples" => Source::webdataset(path),
-                _ => Source::tar_members(path).suffixes([case["suffix"].as_str().unwrap_or_default()]),
+            let open = |path: &str| {
+                let suffixes = [case["suffix"].as_str().unwrap_or_default()];
+                client.dataset(match case["of"].as_str().unwrap() {
+                    "lines" => Source::lines(path),
+                    "samples" => Source::webdataset(path),
+                    "tokens" => Source::tokens(path, TokenLayout::new(2).dtype("uint16")),
+                    "files" => Source::files(path).suffixes(suffixes),
+                    _ if case["keep_last"] == true => Source::tar_members(path).keep_last(),
+                    _ => Source::tar_members(path).suffixes(suffixes),
+                })
             };
-            let opened = client.dataset(source).await;
-            if let Some(name) = case["error"].as_str().or(case["rust_error"].as_str()) {
-                assert!(
-                    opened.as_ref().is_err_and(|error| error.to_string().contains(name)),
-                    "{root} {case} {opened:?}"
-                );
-                continue;
+            let path = format!("{root}/{at}/{}", case["path"].as_str().unwrap_or_default());
+            let mut opened = open(&path).await;
+            if let Some(cause) = case["error"].as_str() {
+                let message = opened.expect_err(&format!("{root} {case}")).to_string();
+                assert!(message.contains(cause), "{root} {case} {message}");
+                let Some(pattern) = case["pattern"].as_str() else { continue };
+                let suggested = format!("{}/{pattern}", path.trim_end_matches('/'));
+                assert!(message.ends_with(&format!("such as {suggested}")), "{message}");
+                opened = open(&suggested).await;
             }
             let data = opened.unwrap();
             let samples = data.get_many(&Vec::from_iter(0..data.len())).await.unwrap();
@@ -110,15 +117,17 @@ async fn odd_directories_have_the_same_samples_with_and_without_an_index() {
 }
 
 #[tokio::test]
-async fn a_dataset_names_a_file_that_looks_like_a_part_of_its_data() {
+async fn a_dataset_refuses_a_file_that_looks_like_a_part_of_its_data() {
     let client = TransferRig::new().await.client;
-    // A further file, its size, and whether lines and archives report it.
+    // A further file, its size, and whether lines and archives refuse it.
     let table = [
         ("info.json", 10, [false, false]),
         ("b.json", 200, [true, false]),
         ("b.json.zst", 1, [true, false]),
         ("b.txz", 1, [false, true]),
         ("b.parquet", (1 << 20) + 1, [true, true]),
+        ("a.parquet", (1 << 20) + 1, [false, false]),
+        ("b.wav", (1 << 20) + 1, [false, false]),
         (".b.json", 200, [false, false]),
     ];
     for (at, (name, size, _)) in table.into_iter().enumerate() {
@@ -131,22 +140,54 @@ async fn a_dataset_names_a_file_that_looks_like_a_part_of_its_data() {
     index_snapshot(&client, "/d@v1", Default::default()).await.unwrap();
 
     for (at, (name, _, [by_lines, by_archives])) in table.into_iter().enumerate() {
-        for (source, is_reported) in [
+        for (source, is_refused) in [
             (Source::lines(format!("/d/{at}")), by_lines),
             (Source::lines(format!("/d@v1/{at}")), by_lines),
             (Source::lines(format!("/d/{at}")).suffixes([".jsonl"]), false),
             (Source::webdataset(format!("/d@v1/{at}")), by_archives),
         ] {
-            let data = client.dataset(source).await.unwrap();
-            let skipped = data.skipped().first().map(|path| path.file_name().unwrap().to_str().unwrap());
-            assert_eq!(skipped, is_reported.then_some(name), "{name}");
+            let error = client.dataset(source).await.err();
+            assert_eq!(error.map(|error| error.to_string().contains(name)), is_refused.then_some(true), "{name}");
         }
     }
     for pattern in ["/**/0/a.jsonl", "/d*/0/a.jsonl", "/d@*/0/a.jsonl"] {
         assert_eq!(client.dataset(Source::lines(pattern)).await.unwrap().len(), 50, "{pattern} has one copy");
     }
     client.write_file("/d/0/few.json", "{}\n{}\n").await.unwrap();
-    assert_eq!(client.dataset(Source::lines("/d/0")).await.unwrap().skipped()[0].to_string(), "/d/0/few.json");
+    assert!(client.dataset(Source::lines("/d/0")).await.unwrap_err().to_string().contains("/d/0/few.json"));
+}
+
+#[tokio::test]
+async fn a_sample_behind_a_link_out_of_a_snapshot_is_refused() {
+    let client = TransferRig::new().await.client;
+    for directory in ["/pool", "/d/inside", "/d/linked"] {
+        client.mkdir_all(directory).await.unwrap();
+        client.write_file(format!("{directory}/a.jsonl"), "1\n").await.unwrap();
+    }
+    client.symlink("/pool/a.jsonl", "/d/inside/README.md").await.unwrap();
+    client.symlink("/pool", "/d/linked/more").await.unwrap();
+    client.create_snapshot("/d", "v1").await.unwrap();
+    client.symlink("d@v1", "/latest").await.unwrap();
+
+    for root in ["/d", "/d@v1", "/latest"] {
+        let mut sources = vec![
+            Source::files(format!("{root}/linked")),
+            Source::classes(format!("{root}/linked")),
+            Source::lines(format!("{root}/linked")),
+            Source::lines(format!("{root}/linked/**/*.jsonl")),
+        ];
+        if root != "/latest" {
+            sources.push(Source::files(format!("{root}/linked/more")));
+            sources.push(Source::paths([format!("{root}/linked/more/a.jsonl")]));
+            sources.push(Source::tokens(format!("{root}/linked/more/a.jsonl"), TokenLayout::new(1).dtype("uint8")));
+        }
+        for source in sources {
+            let error = client.dataset(source.clone()).await.err();
+            let is_refused = error.map(|error| error.to_string().contains("leads out of the snapshot"));
+            assert_eq!(is_refused, (root != "/d").then_some(true), "{source:?}");
+        }
+        assert_eq!(client.dataset(Source::lines(format!("{root}/inside"))).await.unwrap().len(), 1);
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The rows of a tar archive, for datasets and indexes. Python has the same rules for local files.
 //!
-//! Where a dataset would warn or fail, an index has no rows. Its readers then scan the archive, and so they do.
+//! Where a dataset would fail by default, an index has no rows. Its readers then scan the archive, and find the reason.
 
 use super::archive_file::{ArchiveCursor, ArchiveFile, cause_of};
 use super::tar_fields::webdataset_field;

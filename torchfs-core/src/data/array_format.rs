@@ -4,11 +4,13 @@
 use super::invalid;
 use crate::archive::format::is_tar_header;
 use crate::error::{Error, ErrorKind, Result};
+use std::collections::BTreeSet;
 
 /// The header of an array with 64 dimensions is shorter.
 pub(super) const START_LEN: u32 = 2048;
 
 const LLMC_HEADER_LEN: u64 = 1024;
+pub(super) const NPY_MAGIC: &[u8] = b"\x93NUMPY";
 const MEGATRON_MAGIC: &[u8] = b"MMIDIDX\0\0";
 
 /// Each signature is long enough that raw tokens do not begin with it by chance.
@@ -89,10 +91,11 @@ impl ElementType {
         if self.kind == 'i' { value << unused_bits >> unused_bits } else { value }
     }
 
-    /// From the start of Megatron's `.idx` file. Other libraries use its magic with further types.
+    /// From the start of Megatron's `.idx` file. fairseq has added the last two types.
     pub fn of_megatron(start: &[u8]) -> Option<ElementType> {
         let code = start.strip_prefix(MEGATRON_MAGIC)?.strip_prefix(&1u64.to_le_bytes())?.first()?;
-        let name = ["u1", "i1", "i2", "i4", "i8", "f8", "f4", "u2"].get(usize::from(code.checked_sub(1)?))?;
+        let name =
+            ["u1", "i1", "i2", "i4", "i8", "f8", "f4", "u2", "u4", "u8"].get(usize::from(code.checked_sub(1)?))?;
         ElementType::parse(name).ok()
     }
 }
@@ -118,7 +121,7 @@ impl StoredArray {
     /// `None` for another format.
     pub fn of_npy(start: &[u8], size: u64) -> Result<Option<StoredArray>> {
         let damaged = || invalid("its .npy header is damaged or of an unknown version");
-        let (len, rest) = match start.strip_prefix(b"\x93NUMPY") {
+        let (len, rest) = match start.strip_prefix(NPY_MAGIC) {
             None => return Ok(None),
             Some([1, _, a, b, rest @ ..]) => (u32::from_le_bytes([*a, *b, 0, 0]), rest),
             Some([2 | 3, _, a, b, c, d, rest @ ..]) => (u32::from_le_bytes([*a, *b, *c, *d]), rest),
@@ -167,6 +170,15 @@ impl StoredArray {
         }
         Ok(Some(StoredArray { offset: LLMC_HEADER_LEN, array }))
     }
+}
+
+/// Whether a file begins with UTF-8 that has no control characters. Tokens of several bytes have small high ones.
+pub(super) fn is_text(start: &[u8]) -> bool {
+    let start = &start[..start.len().min(512)];
+    // The last character may be cut.
+    let is_utf8 = str::from_utf8(start).err().is_none_or(|error| error.error_len().is_none());
+    let letters = BTreeSet::from_iter(start.utf8_chunks().flat_map(|chunk| chunk.valid().chars()));
+    is_utf8 && letters.len() >= 8 && !letters.iter().any(|letter| matches!(letter, '\0'..='\x08' | '\x0e'..='\x1f'))
 }
 
 /// What a file is, if no offset leads to raw tokens in it.

@@ -1,6 +1,6 @@
 //! [`ArrayRanges`]: sequences of tokens, or rows of `.npy` files. They are computed, so any number takes no memory.
 
-use super::array_format::{ArrayType, ElementType, START_LEN, StoredArray, header_format, packed_format};
+use super::array_format::{ArrayType, ElementType, NPY_MAGIC, START_LEN, StoredArray, header_format, packed_format};
 use super::invalid;
 use super::token_layout::{StridedArrays, TokenLayout};
 use crate::client::{BatchEntry, Client, RecordRange};
@@ -40,11 +40,13 @@ impl ArrayRanges {
             for (((path, file), start), index_path) in files.iter().zip(starts).zip(&index_paths) {
                 let index_start = unless_missing(index_path.as_ref().and_then(|_| index_starts.next()).transpose())?;
                 let indexed = index_start.flatten().and_then(|start| ElementType::of_megatron(&start));
+                let start = start?;
                 let arrays = match layout {
-                    Some(layout) => layout.sequences(&start?, file.bytes, indexed),
-                    None => npy_rows(&start?, file.bytes),
+                    Some(layout) => layout.sequences(&start, file.bytes, indexed),
+                    None => npy_rows(&start, file.bytes),
                 };
                 arrays.and_then(|arrays| found.push(arrays)).context(|| path)?;
+                refuse_further_array(client, path, file, &start).await?;
             }
         }
         Ok(found)
@@ -84,6 +86,21 @@ impl ArrayRanges {
     fn file_of(&self, row: u32) -> usize {
         self.ends.partition_point(|&end| end <= row)
     }
+}
+
+/// Repeated calls of `numpy.save` write several arrays into one file.
+async fn refuse_further_array(client: &Client, path: &RemotePath, file: &DataFile, start: &[u8]) -> Result<()> {
+    let Some(StoredArray { offset, array }) = StoredArray::of_npy(start, file.bytes)? else { return Ok(()) };
+    let end = offset + array.bytes();
+    if end == file.bytes {
+        return Ok(());
+    }
+    let next = BatchEntry::range(path, end.cast_signed(), NPY_MAGIC.len() as u64).of_version(file.key, file.bytes);
+    if client.read_batch(&[next]).await.remove(0)? == NPY_MAGIC {
+        let message = format!("it has a further .npy header at offset {end}: save each array in a file of its own");
+        return Err(invalid(message).context(path));
+    }
+    Ok(())
 }
 
 fn megatron_index_of(path: &RemotePath) -> Option<Vec<u8>> {

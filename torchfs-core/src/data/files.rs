@@ -44,7 +44,7 @@ impl ListedRows {
     }
 
     /// The whole path of a file, in pieces.
-    fn path(&self, position: u32) -> [&[u8]; 4] {
+    pub fn path(&self, position: u32) -> [&[u8]; 4] {
         let [directory, name] = self.listing.get(position as usize).1;
         [b"/", self.listing.root(), directory, name]
     }

@@ -1,9 +1,11 @@
-//! Finds the files that a directory of lines or archives does not stand for, although they look like a part of the data.
+//! Refuses the files that a directory of lines or archives does not stand for, although they look like a part of the data.
 //! Python has the same rule in `left_out.py`.
 
+use super::invalid;
 use super::record_files::RecordFile;
 use super::sample_set::SampleTable;
-use crate::client::Client;
+use super::splits::{MixedSplits, extension, words};
+use crate::client::{BatchEntry, Client};
 use crate::error::Result;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::is_of_macos;
@@ -17,22 +19,46 @@ pub(super) const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzs
 const SIMILAR_BYTES_MIN: u64 = 64 << 10;
 const OTHER_BYTES_MIN: u64 = 1 << 20;
 
-/// So many smaller files are examined for JSON lines.
+/// A `.json` file with such a word in its name describes the data, whatever its size.
+const DESCRIPTION_WORDS: [&str; 12] = [
+    "info",
+    "infos",
+    "config",
+    "tokenizer",
+    "vocab",
+    "stats",
+    "state",
+    "meta",
+    "metadata",
+    "index",
+    "manifest",
+    "schema",
+];
+
+/// These hold no records, but records often refer to them.
+const MEDIA_SUFFIXES: [&str; 20] = [
+    ".jpg", ".jpeg", ".png", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".pdf", ".wav", ".flac", ".mp3", ".ogg",
+    ".opus", ".m4a", ".mp4", ".mkv", ".webm", ".avi", ".mov",
+];
+
+/// So many smaller files are examined for JSON lines, each with up to so many bytes.
 const LINE_PROBES: usize = 64;
+const LINE_PROBE_BYTES_MAX: u64 = 16 << 20;
 
 const ROWS_AT_A_TIME: usize = 1024;
 
-/// Warns of the first such file, and returns it. `tree` has all files below `root`. Those that end with `similar` may have
+/// `tree` has all files below `root`. Those that end with `similar` may have
 /// the format of the chosen ones.
-pub(super) async fn report_left_out(
+pub(super) async fn refuse_left_out(
     client: &Client,
     root: &RemotePath,
     tree: &SampleTable,
-    chosen: &[RecordFile],
+    files: &[RecordFile],
     similar: &str,
-) -> Result<Option<RemotePath>> {
-    let chosen_bytes: u64 = chosen.iter().map(|file| file.version.bytes).sum();
-    let chosen: BTreeSet<&[u8]> = chosen.iter().map(|file| file.path.bytes()).collect();
+) -> Result<()> {
+    let chosen_bytes: u64 = files.iter().map(|file| file.version.bytes).sum();
+    let chosen: BTreeSet<&[u8]> = files.iter().map(|file| file.path.bytes()).collect();
+    let stems: BTreeSet<&[u8]> = chosen.iter().map(|path| stem(path)).collect();
     let mut similar_bytes = 0;
     let mut similar_files = 0;
     let mut other_bytes = 0;
@@ -44,16 +70,21 @@ pub(super) async fn report_left_out(
                 continue;
             }
             let is_similar = plain.to_ascii_lowercase().ends_with(similar.as_bytes());
-            similar_bytes += if is_similar { row.size } else { 0 };
-            other_bytes += row.size;
+            let path = root.join(&row.name);
+            let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+            let is_description =
+                name.ends_with(".json") && words(&name).any(|word| DESCRIPTION_WORDS.contains(&&name[word]));
+            // A file with the stem of a chosen one is its source or its companion, like `0.tar` beside `0.parquet`.
+            let is_companion = MEDIA_SUFFIXES.contains(&extension(&name)) || stems.contains(stem(path.bytes()));
+            similar_bytes += if is_similar && !is_description { row.size } else { 0 };
+            other_bytes += if is_description || is_companion { 0 } else { row.size };
             similar_files += usize::from(is_similar);
 
-            let path = root.join(&row.name);
             let reason = if is_similar && plain != row.name {
                 "it is compressed, so store it decompressed with `torchfs unpack DIR NEWDIR`"
             } else if is_similar
-                && (similar_bytes >= chosen_bytes.min(SIMILAR_BYTES_MIN)
-                    || (similar_files <= LINE_PROBES && has_json_lines(client, &path).await))
+                && ((!is_description && similar_bytes >= chosen_bytes.min(SIMILAR_BYTES_MIN))
+                    || (similar_files <= LINE_PROBES && has_json_lines(client, &path, row.size).await))
             {
                 "to read them too, add their suffix to Source::suffixes"
             } else if other_bytes > chosen_bytes.max(OTHER_BYTES_MIN) {
@@ -61,17 +92,30 @@ pub(super) async fn report_left_out(
             } else {
                 continue;
             };
-            tracing::warn!("the dataset of {root} skips files such as {path}: {reason}");
-            return Ok(Some(path));
+            let pattern = match MixedSplits::find(root, files.iter().map(|file| &file.path)) {
+                Some(splits) => splits.pattern,
+                None => format!("**/*{}", extension(&files[0].path.to_string())),
+            };
+            return Err(invalid(format!(
+                "the dataset of {root} would leave out files such as {path}: {reason}. \
+                 If they are not samples, name your files with a pattern such as {}",
+                root.join(pattern.as_bytes())
+            )));
         }
     }
-    Ok(None)
+    Ok(())
+}
+
+fn stem(path: &[u8]) -> &[u8] {
+    let last = path.iter().rposition(|byte| b"./".contains(byte));
+    last.filter(|&at| path[at] == b'.').map_or(path, |at| &path[..at])
 }
 
 /// Settings are one value. Here, the first line is a whole value, and more follows.
-async fn has_json_lines(client: &Client, path: &RemotePath) -> bool {
+async fn has_json_lines(client: &Client, path: &RemotePath, size: u64) -> bool {
+    let start = BatchEntry::range(path, 0, size.min(LINE_PROBE_BYTES_MAX));
     // The dataset does not need this file, which may be private.
-    let Ok(content) = Box::pin(client.read_file(path.bytes())).await else { return false };
+    let Some(Ok(content)) = client.read_batch(&[start]).await.pop() else { return false };
     let text = String::from_utf8_lossy(&content);
     let lines = text.trim_start_matches('\u{feff}').trim().split_once('\n');
     lines.is_some_and(|(first, _)| serde_json::from_str::<serde::de::IgnoredAny>(first).is_ok())

@@ -21,6 +21,8 @@ pub(super) struct LinkedTree {
     pub directories: BTreeSet<Vec<u8>>,
     /// Special files, and links that dangle or loop.
     pub skipped: Vec<RemotePath>,
+    /// Those of them that are links to neither a file nor a directory.
+    pub dangling: Vec<RemotePath>,
 }
 
 impl LinkedTree {
@@ -40,14 +42,20 @@ impl LinkedTree {
             while let Some(mut page) = pages.next_page().await? {
                 TreeRoot::from(&attr).omit(&mut page);
                 page.entries.retain(|entry| entry.attr.kind != FileKind::File);
+                let are_links = Vec::from_iter(page.entries.iter().map(|entry| entry.attr.kind == FileKind::Symlink));
                 let following: Vec<_> =
                     page.entries.into_iter().map(|it| follow(client, &directory, it).boxed()).collect();
                 let entries: Vec<_> = stream::iter(following).buffered(LINKS_AT_A_TIME).try_collect().await?;
-                for (path, attr) in entries {
+                for ((path, attr), is_link) in entries.into_iter().zip(are_links) {
                     match attr.kind {
                         FileKind::File => {}
                         FileKind::Directory if !above.contains(&attr.ino) => unread.push((path, attr, above.len())),
-                        _ => tree.skipped.push(path),
+                        kind => {
+                            if is_link && kind != FileKind::Directory {
+                                tree.dangling.push(path.clone());
+                            }
+                            tree.skipped.push(path);
+                        }
                     }
                 }
             }
@@ -58,6 +66,7 @@ impl LinkedTree {
             }
         }
         tree.skipped.sort();
+        tree.dangling.sort();
         Ok(tree)
     }
 }

@@ -3,6 +3,8 @@
 use super::arrays::ArrayRanges;
 use super::identity::DataSummary;
 use super::invalid;
+use super::json_arrays::refuse_json_array;
+use super::live_links::LiveFiles;
 use super::ranges::RangeFiles;
 use super::record_files::RecordFiles;
 use super::record_search::OtherFiles;
@@ -10,6 +12,7 @@ use super::records::RecordRows;
 use super::rows::{RangeList, SampleRows};
 use super::sample_set::{SampleSet, SampleTable};
 use super::source::{ScanProgress, Source, SourceRows};
+use super::splits::refuse_split_directories;
 use super::token_layout::TokenLayout;
 use super::trees::{no_samples, open_paths, open_tree};
 use crate::blocking::blocking;
@@ -25,16 +28,18 @@ impl Client {
     /// snapshot. For live data, the client [caches metadata](crate::namespace::Namespace::cache_metadata) from now on.
     ///
     /// # Errors
-    /// - `NotFound` for a missing path, or a directory without samples
+    /// - `NotFound` for a missing path, a source without samples, or a link without a target in place of one
     /// - `Unsupported` for a compressed archive among others
     /// - `InvalidInput` for a range that is not inside its file, a sample without parts, suffixes that do not apply,
     ///   lines of a file that is compressed or no text, a damaged archive, or tokens of another format or type
+    /// - `InvalidInput` for a directory with several splits or with files that it would leave out, a link out of a
+    ///   snapshot, equal names in an archive, or a JSON array in place of lines
     /// - other errors of metadata
     pub fn dataset(&self, source: Source) -> BoxFuture<'_, Result<SampleSet>> {
         self.home().boxed(async move {
             use SelectionKind::{Classes, Files, Lines, Members, Samples};
             self.wait_as_job()?;
-            let Source { rows, suffixes, ends, progress, needs_identity } = source;
+            let Source { rows, suffixes, ends, progress, needs_identity, keeps_last } = source;
             if suffixes.is_some()
                 && !matches!(rows, SourceRows::Below(_, Files | Classes | Members | Lines) | SourceRows::Arrays(..))
             {
@@ -47,10 +52,14 @@ impl Client {
             let table = match rows {
                 SourceRows::Below(path, of) => {
                     let (path, selection) = (RemotePath::new(&plain(path.bytes())), Selection { of, suffixes });
-                    match of {
-                        Files | Classes => open_tree(self, path, selection).await?,
-                        Members | Samples | Lines => open_records(self, path, selection, progress).await?,
+                    let table = match of {
+                        Files | Classes => open_tree(self, path.clone(), selection, |_| true).await?,
+                        Members | Samples | Lines => open_records(self, path.clone(), selection, progress).await?,
+                    };
+                    if of == Files {
+                        Box::pin(refuse_split_directories(self, &path, &table)).await?;
                     }
+                    table
                 }
                 SourceRows::Records(files) => record_table(self, files, progress).await?,
                 SourceRows::Arrays(path, layout) => Box::pin(open_arrays(self, path, suffixes, layout)).await?,
@@ -70,6 +79,13 @@ impl Client {
                     format!("a dataset has at most {} files or ranges", u32::MAX),
                 ));
             }
+            // The peers of the agent check their own datasets.
+            if needs_identity {
+                Box::pin(check_samples(self, &table)).await?;
+                if !keeps_last {
+                    refuse_replaced_members(&table)?;
+                }
+            }
             let mut data = SampleSet::new(self, SampleTable { ends, ..table });
             if needs_identity {
                 data.summary = Box::pin(DataSummary::of(self, &data.table)).await?;
@@ -77,6 +93,25 @@ impl Client {
             Ok(data)
         })
     }
+}
+
+async fn check_samples(client: &Client, table: &SampleTable) -> Result<()> {
+    if table.used.is_empty() {
+        return Err(no_samples("the list is empty"));
+    }
+    if let SampleRows::Records(records) = &table.rows
+        && records.has_lines()
+    {
+        refuse_json_array(client, records).await?;
+    }
+    let live = LiveFiles::of(&table.rows);
+    if table.frozen.is_some() { live.refuse_all() } else { live.refuse_linked(client).await }
+}
+
+fn refuse_replaced_members(table: &SampleTable) -> Result<()> {
+    let SampleRows::Records(records) = &table.rows else { return Ok(()) };
+    let Some(replacement) = records.replacements().next() else { return Ok(()) };
+    Err(invalid(format!("{replacement}: if only the last ones are samples, call Source::keep_last")))
 }
 
 async fn open_arrays(
@@ -87,7 +122,7 @@ async fn open_arrays(
 ) -> Result<SampleTable> {
     let path = RemotePath::new(&plain(path.bytes()));
     let usual = [".npy"].into_iter().chain(layout.is_some().then_some(".bin"));
-    let others = if suffixes.is_some() { OtherFiles::Ignored } else { OtherFiles::Reported };
+    let others = if suffixes.is_some() { OtherFiles::Ignored } else { OtherFiles::Refused };
     // The files of a directory are chosen as those of lines are.
     let selection =
         Selection { of: SelectionKind::Lines, suffixes: suffixes.or(Some(usual.map(str::to_owned).collect())) };
@@ -117,7 +152,7 @@ async fn open_records(
             suffix.insert(0, '.');
         }
     }
-    let others = if has_lines && selection.suffixes.is_some() { OtherFiles::Ignored } else { OtherFiles::Reported };
+    let others = if has_lines && selection.suffixes.is_some() { OtherFiles::Ignored } else { OtherFiles::Refused };
     let (files, frozen) = RecordFiles::search(client, vec![path.clone()], selection, others).await?;
     let table = record_table(client, files, progress).await?;
     if table.used.is_empty() {

@@ -24,7 +24,8 @@ pub(super) struct ScannedFile {
     /// Empty for lines.
     pub names: PathList,
     pub name_bytes: usize,
-    pub warning: Option<String>,
+    /// Says that later members have replaced earlier ones.
+    pub replacement: Option<String>,
 }
 
 impl ScannedFile {
@@ -58,12 +59,11 @@ impl ScannedFile {
             }
             if let Some(first) = replaced.first() {
                 let count = replaced.len();
-                let warning = format!(
+                let replacement = format!(
                     "later members of {path} replace {count} with the same names, first '{}'",
                     printable(first)
                 );
-                tracing::warn!("{warning}");
-                found.warning = Some(warning);
+                found.replacement = Some(replacement);
             }
         }
         found.rows.shrink_to_fit();

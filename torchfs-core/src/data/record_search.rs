@@ -1,11 +1,13 @@
 //! Finds the [`RecordFiles`] that paths, directories and patterns stand for. An index spares a request for each file.
 
 use super::invalid;
-use super::left_out::{COMPRESSIONS, SHORT_TAR_SUFFIXES, decompressed_name, is_hidden, report_left_out};
+use super::left_out::{COMPRESSIONS, SHORT_TAR_SUFFIXES, decompressed_name, is_hidden, refuse_left_out};
+use super::live_links::LiveFiles;
 use super::ranges::LOOKUPS_AT_A_TIME;
 use super::record_files::{IndexedRun, RecordFile, RecordFiles, RecordView};
 use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
+use super::splits::MixedSplits;
 use super::trees::{INDEXED_FILES_MIN, no_samples, open_tree};
 use crate::client::{Client, FrozenDirectory};
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -32,7 +34,7 @@ const ROWS_AT_A_TIME: usize = 1024;
 /// What happens to the other files of a directory, if they look like a part of the data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OtherFiles {
-    Reported,
+    Refused,
     Ignored,
 }
 
@@ -58,7 +60,7 @@ impl RecordFiles {
             return Err(invalid("records are `members`, `samples` or `lines`"));
         }
         let paths = paths.into_iter().map(|path| RemotePath::new(&plain(path))).collect();
-        let (files, _) = RecordFiles::search(client, paths, selection, OtherFiles::Reported).await?;
+        let (files, _) = RecordFiles::search(client, paths, selection, OtherFiles::Refused).await?;
         Ok(files)
     }
 
@@ -99,16 +101,27 @@ impl FileSearch<'_> {
                 Ok(Some(file)) => vec![file],
                 Ok(None) => {
                     root = path.clone();
-                    match self.text_suffixes.clone() {
+                    let files = match self.text_suffixes.clone() {
                         Some(suffixes) => Box::pin(self.texts_below(path, suffixes)).await?,
                         None => Box::pin(self.archives_below(path)).await?,
+                    };
+                    if let Some(splits) = MixedSplits::find(path, files.iter().map(|file| &file.path)) {
+                        return Err(splits.error(path));
                     }
+                    if self.open_root(path).await?.is_some() {
+                        live_files(&files).refuse_all()?;
+                    }
+                    files
                 }
                 Err(missing) => {
                     let matches = self.matches(path).await?.ok_or(missing)?;
                     root = common_directory(&matches);
-                    self.open_root(&root).await?;
-                    self.regular_files(&matches).await?
+                    let is_frozen = self.open_root(&root).await?.is_some();
+                    let files = self.regular_files(&matches).await?;
+                    if is_frozen {
+                        live_files(&files).refuse_all()?;
+                    }
+                    files
                 }
             };
             self.found.files.extend(files);
@@ -118,6 +131,8 @@ impl FileSearch<'_> {
         if self.text_suffixes.is_some() && !is_named_alone {
             remove_compressed(&mut self.found.files)?;
         }
+
+        live_files(&self.found.files).refuse_linked(self.client).await?;
 
         let frozen = self.open_root(&root).await?;
         self.find_runs().await?;
@@ -251,7 +266,8 @@ impl FileSearch<'_> {
         let similar = if suffixes.iter().any(|suffix| suffix == ".npy") { ".npy" } else { ".json" };
         let compressed = suffixes.iter().flat_map(|own| COMPRESSIONS.map(|end| format!("{own}{end}")));
         suffixes.extend(compressed.collect::<Vec<_>>());
-        let tree = open_tree(self.client, root.clone(), Selection { suffixes: Some(suffixes), ..ALL_FILES }).await?;
+        let selection = Selection { suffixes: Some(suffixes), ..ALL_FILES };
+        let tree = open_tree(self.client, root.clone(), selection, |name| !is_hidden(name)).await?;
         let paths = self.paths_in(root, &tree, |name| !is_hidden(name)).await?;
         if paths.is_empty() {
             return Err(no_samples("its text files are hidden").context(root));
@@ -260,9 +276,9 @@ impl FileSearch<'_> {
         self.open_root(root).await?;
         let mut files = self.regular_files(&paths).await?;
         remove_compressed(&mut files)?;
-        if self.others == OtherFiles::Reported {
-            let all = open_tree(self.client, root.clone(), ALL_FILES).await?;
-            self.found.skipped.extend(report_left_out(self.client, root, &all, &files, similar).await?);
+        if self.others == OtherFiles::Refused {
+            let all = open_tree(self.client, root.clone(), ALL_FILES, |_| false).await?;
+            refuse_left_out(self.client, root, &all, &files, similar).await?;
         }
         Ok(files)
     }
@@ -274,8 +290,9 @@ impl FileSearch<'_> {
                 (files_beside_archives(directory, bytes).await?, paths)
             }
             None => {
-                let tree = open_tree(self.client, root.clone(), ALL_FILES).await?;
-                let paths = self.paths_in(root, &tree, |name| has_suffix(name, &[".tar"])).await?;
+                let is_archive = |name: &[u8]| has_suffix(name, &[".tar"]);
+                let tree = open_tree(self.client, root.clone(), ALL_FILES, is_archive).await?;
+                let paths = self.paths_in(root, &tree, is_archive).await?;
                 (tree, paths)
             }
         };
@@ -289,8 +306,8 @@ impl FileSearch<'_> {
             return Err(no_samples("an archive is an uncompressed file whose name ends with .tar").context(root));
         }
         let files = self.regular_files(&paths).await?;
-        let other = report_left_out(self.client, root, &tree, &files, ".tar").await?;
-        self.found.skipped.extend(tree.skipped.into_iter().chain(other));
+        refuse_left_out(self.client, root, &tree, &files, ".tar").await?;
+        self.found.skipped.extend(tree.skipped);
         Ok(files)
     }
 
@@ -311,6 +328,14 @@ impl FileSearch<'_> {
         paths.sort();
         Ok(paths)
     }
+}
+
+fn live_files(files: &[RecordFile]) -> LiveFiles {
+    let mut live = LiveFiles::default();
+    for file in files.iter().filter(|file| file.version.key.version != FROZEN_VERSION) {
+        live.add(file.path.bytes());
+    }
+    live
 }
 
 /// Of very many files with few bytes, only the compressed ones can matter.

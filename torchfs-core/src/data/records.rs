@@ -78,8 +78,9 @@ impl RecordRows {
             .filter_map(|records| if let FileRecords::Scanned(file) = records { Some(file) } else { None })
     }
 
-    pub fn warnings(&self) -> impl Iterator<Item = &str> {
-        self.scanned().filter_map(|file| file.warning.as_deref())
+    /// A text for each archive in which later members replace earlier ones.
+    pub fn replacements(&self) -> impl Iterator<Item = &str> {
+        self.scanned().filter_map(|file| file.replacement.as_deref())
     }
 
     /// Its files, each in the version that has these records.

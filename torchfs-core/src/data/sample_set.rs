@@ -101,8 +101,8 @@ impl SampleSet {
         Ok((class < self.table.classes.len()).then_some(class))
     }
 
-    /// What is below its directory and cannot be a sample: special files, and links that dangle or loop. For lines and
-    /// archives, it also has one example if other files look like a part of the data, such as large `.json` files.
+    /// What is below its directory and cannot be a sample: special files, and links that dangle or loop. A link
+    /// without a target is an error instead if it has the name of a sample.
     #[must_use]
     pub fn skipped(&self) -> &[RemotePath] {
         &self.table.skipped

@@ -20,6 +20,7 @@ pub struct Source {
     pub(super) ends: Option<Vec<usize>>,
     pub(super) progress: Option<ScanProgress>,
     pub(super) needs_identity: bool,
+    pub(super) keeps_last: bool,
 }
 
 #[derive(Clone)]
@@ -58,7 +59,7 @@ impl Source {
     /// A [pattern](crate::Client::glob) such as `train-{000..099}.tar` names archives with any suffix.
     ///
     /// The headers of each archive are read once, and its members stay in memory. An archive in the index of its snapshot
-    /// needs neither. Of equal names in an archive, the last counts. After an archive has changed, its reads fail with `Stale`.
+    /// needs neither. Equal names in an archive need [`Source::keep_last`]. After an archive has changed, its reads fail with `Stale`.
     pub fn tar_members<Form>(path: impl AsPath<Form>) -> Source {
         Source::below(path.path_bytes(), SelectionKind::Members)
     }
@@ -139,6 +140,11 @@ impl Source {
         Source { suffixes: Some(suffixes.into_iter().map(|suffix| suffix.as_ref().to_lowercase()).collect()), ..self }
     }
 
+    /// For [`Source::tar_members`]: of equal names in an archive, the last counts, as after `tar --update`.
+    pub fn keep_last(self) -> Source {
+        Source { keeps_last: true, ..self }
+    }
+
     /// The records of files that are found already.
     #[doc(hidden)]
     pub fn records(files: RecordFiles) -> Source {
@@ -156,7 +162,7 @@ impl Source {
     }
 
     fn of(rows: SourceRows) -> Source {
-        Source { rows, suffixes: None, ends: None, progress: None, needs_identity: true }
+        Source { rows, suffixes: None, ends: None, progress: None, needs_identity: true, keeps_last: false }
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`TokenLayout`]: how a file of tokens is cut into sequences.
 
-use super::array_format::{ArrayType, ElementType, StoredArray, header_format, packed_format};
+use super::array_format::{ArrayType, ElementType, StoredArray, header_format, is_text, packed_format};
 use super::invalid;
 use crate::error::Result;
 use std::sync::Arc;
@@ -64,7 +64,12 @@ impl TokenLayout {
             (self.header_bytes..size, indexed)
         };
 
+        let is_raw = stored.is_none() && self.header_bytes == 0;
         let element = self.element(stored)?;
+        if is_raw && element.bytes > 1 && is_text(start) {
+            let advice = "Source::lines reads its lines, and the dtype 'uint8' makes each byte a token";
+            return Err(invalid(format!("it is text, so its bytes make no tokens of {}: {advice}", element.text)));
+        }
         let Some(len) = bytes.end.checked_sub(bytes.start).filter(|len| len.is_multiple_of(element.bytes)) else {
             let expected = format!("a header of {} bytes and whole tokens of {}", bytes.start, element.text);
             return Err(invalid(format!("its {size} bytes are not {expected}")));

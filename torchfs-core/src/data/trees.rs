@@ -2,6 +2,7 @@
 
 use super::files::{ListedRows, ListedScope};
 use super::invalid;
+use super::left_out::is_hidden;
 use super::links::LinkedTree;
 use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
@@ -24,7 +25,13 @@ pub(super) const INDEXED_FILES_MIN: u32 = if cfg!(test) { 100 } else { 100_000 }
 const INDEXED_MEAN_BYTES_MAX: u64 = 1 << 20;
 const LISTED_FILES_MAX: u32 = 1 << 22;
 
-pub(super) async fn open_tree(client: &Client, root: RemotePath, selection: Selection) -> Result<SampleTable> {
+/// A link without a target is refused if it has the name of a sample, and `is_needed` accepts its relative path.
+pub(super) async fn open_tree(
+    client: &Client,
+    root: RemotePath,
+    selection: Selection,
+    is_needed: fn(&[u8]) -> bool,
+) -> Result<SampleTable> {
     let frozen = client.open_frozen(root.bytes(), None).await?;
     if let Some(directory) = &frozen
         && let Some(table) = open_indexed(directory, &selection).await?
@@ -38,6 +45,14 @@ pub(super) async fn open_tree(client: &Client, root: RemotePath, selection: Sele
     let (mut classes, mut skipped) = (Vec::new(), Vec::new());
     if rows.listing.links() + rows.listing.special_files() > 0 {
         let (tree, name_start) = (LinkedTree::walk(client, &root).await?, rows.name_start);
+        for path in &tree.dangling {
+            let name = &path.bytes()[root.join(b"").bytes().len()..];
+            if would_be_sample(name, &selection, is_needed) {
+                let reason =
+                    "this link leads to no file, so samples would be missing: restore its target, or remove it";
+                return Err(Error::new(ErrorKind::NotFound, reason).context(path));
+            }
+        }
         let names = tree.directories.iter().filter_map(|path| path.get(name_start - 1..));
         classes = names.filter(|name| !name.is_empty() && !name.contains(&b'/')).map(<[u8]>::to_vec).collect();
         rows = list_directories(client, tree.directories).await?;
@@ -47,17 +62,28 @@ pub(super) async fn open_tree(client: &Client, root: RemotePath, selection: Sele
         entries.retain(|entry| entry.attr.kind == FileKind::Directory && top.includes(entry));
         classes = entries.into_iter().map(|entry| entry.name.into()).collect();
     }
-    if let Some(first) = skipped.first() {
-        tracing::warn!(
-            "special files and dangling or looping symlinks are skipped ({}, such as {first})",
-            skipped.len()
-        );
-    }
     // Nothing in a snapshot is unfinished.
     let is_unfinished: fn(&[u8]) -> bool = if frozen.is_some() { |_| false } else { is_staging_name };
     let table =
         blocking(move || select(rows, &selection, classes, is_unfinished).map_err(|error| error.context(root))).await?;
     Ok(SampleTable { skipped, frozen, ..table })
+}
+
+/// A name without a dot may have been a directory. But as in torchvision, a class is a directory that exists.
+fn would_be_sample(path: &[u8], selection: &Selection, is_needed: fn(&[u8]) -> bool) -> bool {
+    let is_chosen = has_chosen_suffix(path, selection) && is_needed(path);
+    if selection.of == SelectionKind::Classes {
+        return is_chosen && path.contains(&b'/');
+    }
+    let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
+    is_chosen || (!name.contains(&b'.') && !is_hidden(path))
+}
+
+fn has_chosen_suffix(path: &[u8], selection: &Selection) -> bool {
+    selection.suffixes.as_ref().is_none_or(|suffixes| {
+        let text = String::from_utf8_lossy(path).to_lowercase();
+        suffixes.iter().any(|suffix| text.ends_with(suffix)) && !is_of_macos(path)
+    })
 }
 
 /// `None` unless the files are so many that they should stay in the index.
@@ -104,13 +130,8 @@ fn select(
     classes.retain(|name| is_class(name, selection));
     let (has_classes, skipped) =
         (selection.of == SelectionKind::Classes, rows.name_start - 1 - rows.listing.root().len());
-    let is_chosen = |path: &[u8]| {
-        let has_suffix = |suffixes: &Vec<String>| {
-            let text = String::from_utf8_lossy(path).to_lowercase();
-            suffixes.iter().any(|suffix| text.ends_with(suffix)) && !is_of_macos(path)
-        };
-        !path.split(|&byte| byte == b'/').any(is_unfinished) && selection.suffixes.as_ref().is_none_or(has_suffix)
-    };
+    let is_chosen =
+        |path: &[u8]| !path.split(|&byte| byte == b'/').any(is_unfinished) && has_chosen_suffix(path, selection);
     let mut positions: Vec<u32> = (0..rows.len() as u32)
         .filter(|&row| is_chosen(&rows.describe(row).name))
         .map(|row| rows.position(row))

@@ -1,5 +1,6 @@
 """Datasets of files: `file_dataset`, and the paths of the samples of other datasets."""
 
+import errno
 import os
 from functools import cached_property
 from io import FileIO
@@ -11,12 +12,12 @@ from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, refuse_other_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.column_views import is_arrow_dataset
-from torchfs._datasets.foreign_files import has_files_below, warn_of_split_directories
+from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs._datasets.order_lines import path_lines
+from torchfs._datasets.splits import refuse_split_directories
 from torchfs.mount import Mount, PathLike, find_mount
-from torchfs.notices import warn
 
 Transform = Callable[[bytes, str], Any]
 Suffixes = Union[str, Iterable[str]]
@@ -58,12 +59,17 @@ class FileDataset(ListsFiles):
             indexed = walk.frozen.select_large("files", wanted) if walk.frozen else None
             found = indexed[0] if indexed else walk.listing()
         self._snapshot_roots = walk.snapshot_roots()
-        walk.report()
+
+        def is_sample(path: str) -> bool:
+            return path.lower().endswith(wanted) and not is_of_macos(path)
+
+        walk.refuse_dangling(is_sample)
+        walk.report(is_sample)
         files = ListedFiles(os.path.join(self.root, ""), found, range(len(found)))
         files = files if indexed else files.with_suffixes(wanted)
         if not files:
-            warn(f"the dataset of {self.root} has no samples: {walk.why_empty(wanted)}")
-        warn_of_split_directories(self.root, lambda name: has_files_below(files, self.root, name))
+            raise FileNotFoundError(errno.ENOENT, f"the dataset has no samples: {walk.why_empty(wanted)}", self.root)
+        refuse_split_directories(files, self.root)
         if type(self).paths is FileDataset.paths:
             self._listed = files
         else:

@@ -27,10 +27,8 @@ from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.file_formats import is_of_macos
-from torchfs._datasets.foreign_files import warn_of_split_directories
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs.mount import PathLike
-from torchfs.notices import warn
 
 # A subclass that defines one of these gets the lists of torchvision.
 _OF_SAMPLES = frozenset({"make_dataset", "samples", "imgs", "targets"})
@@ -75,6 +73,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         self._defers_samples = is_compact = _has_plain_samples(type(self))
         walk = self._walk = TreeWalk(self._agent, _root_of(root), binds=True)
         self._snapshot_roots = walk.snapshot_roots()
+        walk.report()
         try:
             with reading(self._snapshot_roots, lambda: is_compact and walk.is_bound()):
                 super().__init__(root, transform, target_transform, loader, is_valid_file, **optional)
@@ -85,13 +84,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
                         self._keep(self.make_dataset(self.root, self.class_to_idx, self.extensions, is_valid_file, **optional))
         finally:
             del self._walk
-            # Also before an error, which links that dangle may explain.
-            walk.report()
         self._snapshot_roots = walk.snapshot_roots()
-        if not len(self.samples if self._files is None else self._files):
-            reason = "is_valid_file accepts none" if is_valid_file else walk.why_empty(self.extensions)
-            warn(f"the dataset of {walk.root} has no samples in the directories of its classes: {reason}")
-        warn_of_split_directories(walk.root, self.class_to_idx.__contains__)
 
     @cached_property
     def samples(self) -> list[tuple[str, int]]:
@@ -157,13 +150,11 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
 
     @contextmanager
     def _walking(self, directory: PathLike) -> Iterator[TreeWalk]:
-        """The constructor has one walk, so that it warns once."""
+        """The constructor has one walk, which notes the snapshots behind all links."""
         if self._walk and self._walk.root == _root_of(directory):
             yield self._walk
             return
-        walk = TreeWalk(self._agent, _root_of(directory))
-        yield walk
-        walk.report()
+        yield TreeWalk(self._agent, _root_of(directory))
 
     def _list_by_url(self, walk: TreeWalk, is_valid_file: Callable[[str], bool] | None, allow_empty: bool) -> bool:
         """Takes the samples from one listing of the agent. Returns False if that does not have exactly those."""
@@ -238,6 +229,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
             raise ValueError("make_dataset takes at least one class, and either extensions or is_valid_file")
         suffixes = (extensions,) if isinstance(extensions, str) else tuple(extensions or ())
         samples, empty = [], []
+        is_valid = is_valid_file or (lambda path: path.lower().endswith(suffixes))
         with self._walking(directory) as walk:
             prefix, listed = os.path.join(walk.root, ""), {entry.path[:-1]: entry for entry in walk.top_directories()}
             # A subclass may name other directories.
@@ -246,10 +238,17 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
             for name, top in tops.items():
                 files = (prefix + entry.path for entry in (next(trees) if top else ()) if entry.identity is None)
                 paths = sorted(files, key=methodcaller("rpartition", "/"))
-                valid = [path for path in paths if (is_valid_file(path) if is_valid_file else path.lower().endswith(suffixes))]
+                valid = list(filter(is_valid, paths))
                 samples += [(path, class_to_idx[name]) for path in valid]
                 if not valid:
                     empty.append(name)
+
+            def is_sample(path: str) -> bool:
+                return "/" in path and not (self._skips_macos and is_of_macos(path)) and is_valid(prefix + path)
+
+            # torchvision takes such a link as a sample, and fails when it reads it.
+            walk.refuse_dangling(is_sample, or_directory=False)
+            walk.report(is_sample)
         if empty and not allow_empty:
             raise _no_files(directory, empty, suffixes)
         return samples

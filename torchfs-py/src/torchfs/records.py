@@ -6,6 +6,7 @@ import errno
 import os
 from array import array
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from operator import index
 from typing import Any, NamedTuple
 
@@ -19,10 +20,9 @@ from torchfs._datasets.indexed_files import (
     listed_versions,
     note_mounts,
     read_indexed,
-    warn_of_live_files,
+    refuse_live_files,
 )
 from torchfs.mount import PathLike
-from torchfs.notices import warn
 
 # The number of a file in its index, an offset and a length.
 Range = tuple[int, int, int]
@@ -53,13 +53,12 @@ class RecordIndex(Sequence[Record]):
     def __init__(self, records: Iterable[tuple[PathLike, int, int]] = (), *, meta: str | None = None) -> None:
         self._fill(records, meta, {})
         if not len(self):
-            warn("the index has no records, because none were given. An iterator yields its records only once")
+            raise ValueError("the index has no records, because none were given. An iterator yields its records only once")
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         if "_versions" not in state:
-            warn("this index was saved without the versions of its files, so earlier changes are not detected: rebuild it")
-            self._take_versions({})
+            raise ValueError("this index was saved without the versions of its files, which may have changed: make it again")
 
     def _fill(self, records: Iterable[tuple[PathLike, int, int]], meta: str | None, known: dict[str, IndexedFile]) -> None:
         self._agent = agent_for(meta)
@@ -80,26 +79,18 @@ class RecordIndex(Sequence[Record]):
         self._take_versions(known)
 
     def _take_versions(self, known: dict[str, IndexedFile]) -> None:
-        """Files that are not `known` count as they are now. An index may be made before its files, or on another machine."""
+        """Files that are not `known` count as they are now. One that is missing counts as it is at its first read."""
         note_mounts(self.files)
         # By the numbers of the files.
         self._versions = {number: known[file] for number, file in enumerate(self.files) if file in known}
         others = [(number, file) for number, file in enumerate(self.files) if file not in known]
-        failure: OSError | None = None
-        try:
-            listed = listed_versions(self._agent, (file for _, file in others))
-            for number, file in others:
-                try:
-                    self._versions[number] = listed.get(file) or file_version(self._agent, file)
-                except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
-                    failure = failure or error
-        except OSError as error:
-            failure = error
+        listed = listed_versions(self._agent, (file for _, file in others))
+        for number, file in others:
+            with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+                self._versions[number] = listed.get(file) or file_version(self._agent, file)
         taken = [(file, self._versions[number]) for number, file in others if number in self._versions]
         add_checksums(taken)
-        warn_of_live_files(self._agent, taken)
-        if failure:
-            warn(f"the index takes the versions of {len(self.files) - len(self._versions)} files at their first read: {failure}")
+        refuse_live_files(self._agent, taken)
 
     def __len__(self) -> int:
         return len(self._numbers)

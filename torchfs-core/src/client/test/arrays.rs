@@ -76,6 +76,7 @@ async fn a_file_that_would_give_wrong_numbers_is_refused() {
         (llmc(4, &[1; 6]), tokens("uint16"), "llm.c describes 1032"),
         (llmc(4, &[1; 8]), tokens("int32"), "holds <u2, not <i4"),
         (npy("'<u2'", "False", "(5,)", &[1; 8]), tokens("uint16"), "its array needs"),
+        (npy("'<u2'", "False", "(4,)", &[1; 8]).repeat(2), tokens("uint16"), "a further .npy header"),
         (npy("'<u2'", "True", "(2, 2)", &[1; 8]), Source::npy_rows("/f"), "Fortran"),
         (npy("[('a', '<u2')]", "False", "(4,)", &[1; 8]), Source::npy_rows("/f"), "fields"),
         (npy("'<u2'", "False", "()", &[1; 2]), Source::npy_rows("/f"), "single value"),

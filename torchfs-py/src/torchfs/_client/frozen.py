@@ -13,7 +13,6 @@ from typing import NamedTuple
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent
 from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import is_url, path_of
-from torchfs.notices import warn
 
 _ATTRIBUTE = "user.torchfs.frozen"
 
@@ -90,7 +89,7 @@ def reading(roots: Iterable[SnapshotRoot], is_bound: Callable[[], bool] = bool) 
 
 
 def is_frozen_locally(path: str) -> bool:
-    """Whether a local path leads into a snapshot. Warns if a mount cannot tell."""
+    """Whether a local path leads into a snapshot. Raises if a mount cannot tell."""
     if not hasattr(os, "getxattr"):
         return False
     try:
@@ -100,10 +99,8 @@ def is_frozen_locally(path: str) -> bool:
             raise
         # The name of a snapshot has `@`.
         if error.errno == errno.ENODATA and "@" in os.path.realpath(path) and "@" in (MountTable().locate(path) or ("", ""))[1]:
-            warn(
-                "the mount is too old to distinguish snapshots from other directories, so a dataset neither skips them nor "
-                "notices that one is replaced: mount it again with a newer torchfs"
-            )
+            reason = "the mount is too old to distinguish snapshots from other directories: mount it again with a newer torchfs"
+            raise OSError(errno.EOPNOTSUPP, reason, path) from None
         return False
 
 
@@ -112,8 +109,8 @@ def marked_directories(path: str) -> Iterator[str]:
     return (path[: name.end()] for name in re.finditer(r"@[^/]*", path))
 
 
-def warn_of_live_links(count: int, example: str) -> None:
-    warn(
-        f"symbolic links lead out of the snapshot to live data, which can change ({count}, such as {example}): "
-        "make a snapshot of a directory that contains their targets, with relative links"
+def live_link_error(path: str) -> ValueError:
+    return ValueError(
+        f"a symbolic link leads out of the snapshot, so {path} can still change. Name the live data by its own path, "
+        "or make a snapshot of a directory that contains the targets, with relative links"
     )

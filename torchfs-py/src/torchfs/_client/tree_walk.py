@@ -1,7 +1,7 @@
 """`TreeWalk`: the one rule for what is below a dataset, on a local disk, on a mount and by URL.
 
 Links are followed. Snapshots in a live directory and unfinished uploads are left out. So are special files, and links that
-dangle or loop, but with a warning.
+dangle or loop. A dataset refuses a link that would have been a sample.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
 from torchfs._client.earlier_agents import may_have_unfinished
-from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
+from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, live_link_error, marked_directories
 from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import Listing
 from torchfs._client.snapshots import Snapshot, snapshots_of
@@ -51,7 +51,7 @@ _Scanned = tuple[TreeEntry, bool, bool]
 
 
 class TreeWalk:
-    """The tree below a URL or a local directory. It notes what it leaves out, for `report`.
+    """The tree below a URL or a local directory. It notes what it leaves out, for `report` and `refuse_dangling`.
 
     follows_links: if false, links and special files are no entries, and nothing is noted about them.
     binds: the listing of a URL in a snapshot is bound to that, and comes from its index if it has one.
@@ -68,7 +68,10 @@ class TreeWalk:
         # Paths relative to the root.
         self.left_out: list[str] = []
         self.snapshots: list[str] = []
-        self.live_links: list[str] = []
+        self._dangling: list[str] = []
+        # What links have led to, out of a snapshot.
+        self._live_files: list[str] = []
+        self._live_directories: set[str] = set()
         # The links in live directories that may lead into a snapshot.
         self._links: list[str] = []
 
@@ -174,12 +177,14 @@ class TreeWalk:
                     continue
                 if not is_usable:
                     self.left_out.append(entry.path)
+                    if is_link:
+                        self._dangling.append(entry.path)
                 elif entry.is_frozen and not (parent.is_frozen or is_link or with_snapshots):
                     self.snapshots.append(entry.path)
                 else:
                     found.append(entry)
-                    if parent.is_frozen and not entry.is_frozen:
-                        self.live_links.append(entry.path)
+                    if not entry.is_frozen and (parent.is_frozen or parent.path in self._live_directories):
+                        (self._live_directories.add if entry.identity else self._live_files.append)(entry.path)
                     elif is_link and not parent.is_frozen and (entry.is_frozen or not (entry.attributes or entry.identity)):
                         self._links.append(entry.path)
             # The slash sorts a directory as its files.
@@ -192,20 +197,22 @@ class TreeWalk:
     def snapshot_roots(self) -> tuple[SnapshotRoot, ...]:
         """The snapshot of the root, and those that the links of live directories have led to so far."""
         links = [self.path(each) for each in self._links]
-        paths = self._snapshot_urls(links) if is_url(self.root) else _marked_targets(links)
+        paths = self._snapshot_urls(links) if links and is_url(self.root) else _marked_targets(links)
         return tuple(filter(None, (self.snapshot, *(SnapshotRoot.find(self._agent, each) for each in sorted(paths)))))
 
-    def report(self) -> None:
-        """Warns of what was left out, and of live data behind a snapshot."""
-        if left_out := sorted(set(self.left_out)):
-            warn(
-                "special files and dangling or looping symlinks are skipped "
-                f"({len(left_out)}, such as {self.path(left_out[0])})"
-            )
-        if live := sorted(set(self.live_links)):
-            warn_of_live_links(len(live), self.path(live[0]))
-        elif self.snapshot is None and any(SnapshotRoot.find(self._agent, each) for each in marked_directories(self.root)):
-            warn_of_live_links(1, self.root)
+    def report(self, is_sample: Callable[[str], bool] = bool) -> None:
+        """Raises ValueError if a link leads out of a snapshot to a sample. That is any file by default."""
+        if live := min(filter(is_sample, self._live_files), default=None):
+            raise live_link_error(self.path(live))
+        if self.snapshot is None and any(SnapshotRoot.find(self._agent, each) for each in marked_directories(self.root)):
+            raise live_link_error(self.root)
+
+    def refuse_dangling(self, is_sample: Callable[[str], bool], *, or_directory: bool = True) -> None:
+        """Raises FileNotFoundError for a link without a target that has the name of a sample, or one without a dot."""
+        for path in sorted(self._dangling):
+            if is_sample(path) or (or_directory and "." not in os.path.basename(path) and "/." not in f"/{path}"):
+                reason = "this link leads to no file, so samples would be missing: restore its target, or remove it"
+                raise FileNotFoundError(errno.ENOENT, reason, self.path(path))
 
     def require_whole(self) -> None:
         """For a copy, which must lack nothing."""
@@ -223,13 +230,7 @@ class TreeWalk:
         return "it has only special files, and links that dangle or loop" if self.left_out else "it has no files"
 
     def _snapshot_urls(self, urls: list[str]) -> set[str]:
-        try:
-            return {each.url for each in snapshots_of(self._agent, list(map(path_of, urls))) if isinstance(each, Snapshot)}
-        except OSError as error:
-            if error.errno != errno.EOPNOTSUPP:
-                raise
-            warn(f"if a snapshot behind the link {urls[0]} is replaced, that is not detected: {error.strerror}")
-            return set()
+        return {each.url for each in snapshots_of(self._agent, list(map(path_of, urls))) if isinstance(each, Snapshot)}
 
     def _level(
         self, entries: list[TreeEntry], above: set[tuple[int, int] | None], identity: tuple[int, int] | None

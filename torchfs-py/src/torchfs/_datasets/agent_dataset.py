@@ -22,9 +22,9 @@ from torchfs._client.frozen import StaleFileError
 from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import spans
 from torchfs._client.urls import PREFIX, is_url, path_of
-from torchfs._datasets.foreign_files import warn_of_splits
-from torchfs._datasets.indexed_files import IndexedFile, explained, file_version, warn_of_live_files
+from torchfs._datasets.indexed_files import IndexedFile, explained, file_version, refuse_live_files
 from torchfs._datasets.line_scan import ScannedLines, ScanProgress
+from torchfs._datasets.splits import refuse_splits
 from torchfs.notices import warn
 
 Versions = list[tuple[str, IndexedFile]]
@@ -51,6 +51,7 @@ class AgentDataset:
     snapshot_id: str | None = None
     state_ids: tuple[str, ...] = ()
     has_skipped: bool = False
+    # A text for each archive in which later members replace earlier ones.
     warnings: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -182,7 +183,7 @@ def open_records(
     """The files of `named_paths`, and their dataset unless the caller must scan them.
 
     `walk` and `scan` are what the caller does with local files. They explain whatever the agent skips or refuses, so
-    a URL gives the warnings and exceptions of a local copy.
+    a URL gives the exceptions of a local copy.
     """
     if not paths or not all(map(is_url, paths)):
         return walk(paths), None
@@ -199,7 +200,7 @@ def open_records(
         found = walk(paths)
         if _is_about_content(error, found, scan):
             return found, None
-        # The walk has warned of a file that the library refuses to leave out.
+        # The walk knows more of the program's choice, such as its suffixes.
         try:
             dataset = AgentDataset.open(agent, [file for file, _ in found], select)
         except OSError as again:
@@ -210,10 +211,9 @@ def open_records(
         if dataset.has_skipped:
             walk(paths)
         else:
-            warn_of_live_files(agent, dataset.files)
-            warn_of_splits(paths, (file for file, _ in dataset.files))
-    for warning in dataset.warnings:
-        warn(warning)
+            # An agent of an earlier release refuses neither.
+            refuse_live_files(agent, dataset.files)
+            refuse_splits(paths, (file for file, _ in dataset.files))
     return dataset.files, dataset
 
 

@@ -18,7 +18,6 @@ from torchfs._datasets.indexed_files import IndexedFile, read_indexed
 from torchfs._datasets.left_out import FileChoice
 from torchfs._datasets.megatron_records import token_types
 from torchfs._datasets.record_files import Files, indexed_files
-from torchfs.notices import warn
 from torchfs.records import RECORD_BYTES_MAX, Range, RecordIndex
 
 _NPY_MAGIC = b"\x93NUMPY"
@@ -113,17 +112,18 @@ def token_records(
             size = version.size
             offset, stated = _llmc_layout(file, size, start, header_bytes) or (header_bytes, indexed_types.get(file))
             kind = _chosen_type(file, dtype, stated)
-            if stated is None and not header_bytes and is_text(start):
-                meaning = "each of its bytes is a token" if kind.itemsize == 1 else f"its bytes make no tokens of {kind}"
-                warn(f"{file} looks like text, so {meaning}: jsonl_records and line_records read its lines")
+            if stated is None and not header_bytes and kind.itemsize > 1 and is_text(start):
+                advice = 'jsonl_records and line_records read its lines, and dtype="uint8" makes each byte a token'
+                raise ValueError(f"{file} is text, so its bytes make no tokens of {kind}: {advice}")
             tokens, rest = divmod(size - offset, kind.itemsize)
             if tokens < 0 or rest:
                 raise ValueError(f"the {size} bytes of {file} are not a header of {offset} bytes and whole tokens of {kind}")
         rows = len(range(0, tokens - length + 1, step))
         found.append(_Rows(file, version, offset, step * kind.itemsize, rows, kind, (length,)))
         tokens_max = max(tokens_max, tokens)
-    if found and tokens_max < length:
-        warn(f"the index has no records: one has {length} tokens and spans no files, and the longest file has {tokens_max}")
+    if tokens_max < length:
+        reason = f"one has {length} tokens and spans no files, and the longest file has {tokens_max}"
+        raise ValueError(f"the index has no records: {reason}")
     return _ArrayIndex(agent, found)
 
 
@@ -142,8 +142,8 @@ def npy_records(files: Files, *, meta: str | None = None) -> RecordIndex:
         if not shape:
             raise ValueError(f"{file} holds a single value, and has no rows")
         found.append(_Rows(file, version, offset, math.prod(shape[1:]) * dtype.itemsize, shape[0], dtype, shape[1:]))
-    if found and not any(each.rows for each in found):
-        warn(f"the index has no records: its arrays have no rows, such as {found[0].file}")
+    if not any(each.rows for each in found):
+        raise ValueError(f"the index has no records: its arrays have no rows, such as {found[0].file}")
     return _ArrayIndex(agent, found)
 
 
@@ -216,4 +216,6 @@ def _npy_header(agent: Agent, file: str, version: IndexedFile, start: bytes) -> 
         raise ValueError(f"{file} is in Fortran order, so its rows are not contiguous: save numpy.ascontiguousarray(array)")
     if version.size < (needed := offset + math.prod(shape) * dtype.itemsize):
         raise ValueError(f"{file} has {version.size} bytes, and its array needs {needed}")
+    if version.size > needed and read_indexed(agent, [file], [version], [needed], [len(_NPY_MAGIC)]) == [_NPY_MAGIC]:
+        raise ValueError(f"{file} has a further .npy header at offset {needed}: save each array in a file of its own")
     return offset, dtype, shape

@@ -5,27 +5,24 @@ Such a dataset reads by itself, and a sampler runs ahead of the reads. So the ch
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from functools import cache, wraps
 from typing import Any
 
-from torchfs._client.agent import agent_for
+from torchfs._client.agent import Agent, agent_for
 from torchfs._client.frozen import SnapshotRoot, reading
+from torchfs._client.urls import is_url
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.snapshot_ids import leaf_directories
 from torchfs._datasets.tree import Leaf, Node
-from torchfs.notices import warn
 
 _roots: IdentityMap[list[SnapshotRoot]] = IdentityMap()
 
 
 def snapshot_roots(tree: Node) -> list[SnapshotRoot]:
-    """The snapshots that a dataset reads without checking them itself. It fails no training."""
-    try:
-        return list(dict.fromkeys(_unchecked_roots(tree)))
-    except OSError as error:
-        warn(f"if the dataset is in a snapshot, its replacement is not detected: {error}")
-        return []
+    """The snapshots that a dataset reads without checking them itself."""
+    return list(dict.fromkeys(_unchecked_roots(tree)))
 
 
 def bind_loaders(dataset: Any, roots: Iterable[SnapshotRoot]) -> None:
@@ -40,7 +37,18 @@ def _unchecked_roots(tree: Node) -> Iterator[SnapshotRoot]:
         if leaf.unchecked_roots is not None:
             yield from leaf.unchecked_roots
         else:
-            yield from filter(None, (SnapshotRoot.find(leaf.agent or agent_for(), it or ".") for it in leaf_directories(leaf)))
+            yield from filter(None, (_root_at(leaf.agent or agent_for(), it or ".") for it in leaf_directories(leaf)))
+
+
+def _root_at(agent: Agent, directory: str) -> SnapshotRoot | None:
+    """Raises only if the directory may be in a snapshot. It can be a guess, or the private parent of a dataset's files."""
+    try:
+        return SnapshotRoot.find(agent, directory)
+    except OSError as error:
+        is_marked = "@" in (directory if is_url(directory) else os.path.realpath(directory))
+        if is_marked or (is_url(directory) and not isinstance(error, PermissionError)):
+            raise
+        return None
 
 
 @cache

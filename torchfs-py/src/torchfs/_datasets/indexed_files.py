@@ -13,7 +13,7 @@ from itertools import chain, groupby
 
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, Entry, path_column, range_columns
 from torchfs._client.frozen import RemovedFileError as RemovedFileError
-from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
+from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, live_link_error, marked_directories
 from torchfs._client.frozen import StaleFileError as StaleFileError
 from torchfs._client.handles import OpenFile
 from torchfs._client.urls import PREFIX, is_url, path_of
@@ -113,8 +113,8 @@ def listed_version(entry: Entry) -> IndexedFile:
     return IndexedFile(entry.inode, entry.size, entry.mtime_ns, version=entry.version)
 
 
-def warn_of_live_files(agent: Agent, files: Sequence[tuple[str, IndexedFile]]) -> None:
-    """For files that the user has named: warns of those whose paths lead into a snapshot, and by a link out of it."""
+def refuse_live_files(agent: Agent, files: Sequence[tuple[str, IndexedFile]]) -> None:
+    """For files that the user has named: refuses those whose paths lead into a snapshot, and by a link out of it."""
     by_directory: dict[str, list[str]] = {}
     for path, version in files:
         if not version.is_frozen:
@@ -125,7 +125,7 @@ def warn_of_live_files(agent: Agent, files: Sequence[tuple[str, IndexedFile]]) -
     roots = tuple(f"{each}/" for each in candidates if each != "torchfs:/" and SnapshotRoot.find(agent, each))
     inside = (path for directory, paths in by_directory.items() if directory.startswith(roots) for path in paths)
     if live := [path for path in inside if is_url(path) or not is_frozen_locally(path)]:
-        warn_of_live_links(len(live), live[0])
+        raise live_link_error(live[0])
 
 
 def note_mounts(files: Iterable[str]) -> None:

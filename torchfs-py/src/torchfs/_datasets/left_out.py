@@ -1,8 +1,9 @@
-"""`FileChoice`: which files of a directory an index takes, and the warning if the others look like a part of the data."""
+"""`FileChoice`: which files of a directory an index takes, and the error if the others look like a part of the data."""
 
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from typing import NamedTuple
 from torchfs._client.agent import Agent
 from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.json_lines import has_json_lines, with_object_lines
-from torchfs.notices import warn
+from torchfs._datasets.splits import mixed_splits
 
 COMPRESSIONS = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4")
 SHORT_TAR_SUFFIXES = (".tgz", ".tbz2", ".txz", ".tzst")
@@ -18,6 +19,15 @@ SHORT_TAR_SUFFIXES = (".tgz", ".tbz2", ".txz", ".tzst")
 # Less than this is taken for settings, and for documentation.
 _SIMILAR_BYTES_MIN = 64 << 10
 _OTHER_BYTES_MIN = 1 << 20
+
+# A `.json` file with such a word in its name describes the data, whatever its size.
+_DESCRIPTION = re.compile(r"(?<![a-z])(infos?|config|tokenizer|vocab|stats|state|meta|metadata|index|manifest|schema)(?![a-z])")
+
+# These hold no records, but records often refer to them.
+_MEDIA = (
+    *(".jpg", ".jpeg", ".png", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".pdf"),
+    *(".wav", ".flac", ".mp3", ".ogg", ".opus", ".m4a", ".mp4", ".mkv", ".webm", ".avi", ".mov"),
+)
 
 # So many smaller files are examined for JSON lines.
 _LINE_PROBES = 64
@@ -35,11 +45,12 @@ class FileChoice(NamedTuple):
     similar: tuple[str, ...] = ()
     # Whether the user has chosen the suffixes, and so knows of the other files.
     is_explicit: bool = False
-    # The subject of the warning. Python shows equal warnings of one line only once.
-    subject: str = "the index"
 
     def has_suffix(self, name: str) -> bool:
         return name.lower().endswith(self.suffixes + self.also) and not is_of_macos(name)
+
+    def takes(self, path: str) -> bool:
+        return self.has_suffix(path) and not is_hidden(path, self.hidden)
 
     def substitutes(self, agent: Agent, directory: str, names: Iterable[str]) -> set[str]:
         """The similar files that it takes if no file has its suffixes. `unpack` makes those of C4's `.json.gz` files."""
@@ -49,20 +60,22 @@ class FileChoice(NamedTuple):
         paths = {os.path.join(directory, name): name for name in similar if not is_hidden(name, self.hidden)}
         return {paths[path] for path in with_object_lines(agent, list(paths))}
 
-    def report(self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
-        """Files are given by relative paths and sizes. It draws from `others` only until it has a reason to warn."""
+    def refuse_loss(self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
+        """Files are given by relative paths and sizes. It draws from `others` only until it has a reason to refuse."""
         if not self.is_explicit and (found := self._first_loss(agent, directory, chosen, others)):
             name, reason = found
-            taken = " and ".join(self.suffixes) if any(map(self.has_suffix, chosen)) else "JSON Lines"
-            warn(
-                f"{self.subject} takes only the {taken} files of {directory}, and skips others "
-                f"such as {os.path.join(directory, name)}. {reason}. If they are not samples, name your files with a pattern"
+            splits = mixed_splits(directory, sorted(chosen))
+            pattern = splits.pattern if splits else f"**/*{os.path.splitext(min(chosen))[1]}"
+            raise ValueError(
+                f"the index of {directory} would leave out files such as {os.path.join(directory, name)}. {reason}. "
+                f"If they are not samples, name your files with a pattern such as {os.path.join(directory, pattern)}"
             )
 
     def _first_loss(
         self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]
     ) -> tuple[str, str] | None:
         chosen_bytes = sum(chosen.values())
+        stems = {os.path.splitext(name)[0] for name in chosen}
         similar_bytes = other_bytes = 0
         probes = 0
         for name, size in others:
@@ -71,13 +84,17 @@ class FileChoice(NamedTuple):
                 continue
             if plain != name and plain.lower().endswith(self.suffixes + self.similar):
                 return name, f"It is compressed, so no record can be read by itself: {unpack_advice(directory)}"
+            is_description = name.lower().endswith(".json") and _DESCRIPTION.search(os.path.basename(name).lower())
             if name.lower().endswith(self.similar):
-                similar_bytes += size
-                if similar_bytes >= min(chosen_bytes, _SIMILAR_BYTES_MIN):
+                similar_bytes += 0 if is_description else size
+                if not is_description and similar_bytes >= min(chosen_bytes, _SIMILAR_BYTES_MIN):
                     return name, _SIMILAR_ADVICE
                 probes += 1
                 if probes <= _LINE_PROBES and _is_data(agent, os.path.join(directory, name)):
                     return name, _SIMILAR_ADVICE
+            # A file with the stem of a chosen one is its source or its companion, like `0.tar` beside `0.parquet`.
+            if is_description or name.lower().endswith(_MEDIA) or os.path.splitext(name)[0] in stems:
+                continue
             other_bytes += size
             if other_bytes > max(chosen_bytes, _OTHER_BYTES_MIN):
                 return name, "They have most of its bytes"

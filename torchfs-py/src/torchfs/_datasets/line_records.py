@@ -8,7 +8,9 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial
+from heapq import nlargest
 from itertools import accumulate
+from operator import sub
 from typing import Any, NamedTuple
 
 from torchfs._client.agent import Agent, agent_for
@@ -20,14 +22,13 @@ from torchfs._datasets.line_scan import ScannedLines, ScanProgress, scan_lines
 from torchfs._datasets.opened_index import OpenedIndex
 from torchfs._datasets.record_files import FileRunsIndex, Files, indexed_files, named_paths, pieces_of
 from torchfs.files import Suffixes, lower_suffixes
-from torchfs.notices import warn
 from torchfs.records import Range
 
 _JSON_SUFFIXES = (".jsonl", ".ndjson")
 # Spelled out, because the API reference shows this default as it is written.
 _TEXT_SUFFIXES = (".txt", ".jsonl", ".ndjson")
 
-# So many files of one line are examined for an array, each with so many bytes.
+# The largest files of one line are examined for an array: so many, each with so many bytes.
 _ARRAY_PROBES = 64
 _ARRAY_PROBE_BYTES = 64
 
@@ -99,12 +100,19 @@ class _JsonIndex(_LineIndex):
 
     def __init__(self, agent: Agent, files: Versions, dataset: AgentDataset | None = None) -> None:
         super().__init__(agent, files, dataset)
-        lone = [start for start, end in zip(self._starts, self._starts[1:]) if end - start == 1][:_ARRAY_PROBES]
-        ranges = [(number, offset, min(length, _ARRAY_PROBE_BYTES)) for number, offset, length in self._ranges(lone)]
-        for (number, _, _), start in zip(ranges, self._read(ranges)):
-            if start.lstrip().startswith(b"["):
-                warn(f"{self.files[number]} is one JSON array, and so one sample: `jq -c '.[]'` gives each element a line")
-                break
+        counts = list(map(sub, self._starts[1:], self._starts))
+        lone = (number for number, count in enumerate(counts) if count == 1)
+        arrays = self._with_arrays(nlargest(_ARRAY_PROBES, lone, key=lambda number: self._versions[number].size))
+        # If each sample is a list, a file may have only one.
+        if arrays and not self._with_arrays([number for number, count in enumerate(counts) if count > 1][:1]):
+            advice = "`jq -c '.[]'` gives each element a line. If the array is one sample, decode it from line_records"
+            raise ValueError(f"{arrays[0]} is one JSON array: {advice}")
+
+    def _with_arrays(self, numbers: list[int]) -> list[str]:
+        """Those of these files whose first line begins an array."""
+        firsts = self._ranges(self._starts[number] for number in numbers)
+        starts = self._read([(number, offset, min(length, _ARRAY_PROBE_BYTES)) for number, offset, length in firsts])
+        return [self.files[number] for number, start in zip(numbers, starts) if start.lstrip().startswith(b"[")]
 
 
 class _JoinedIndex(FileRunsIndex):
@@ -133,7 +141,7 @@ def jsonl_records(files: Files, *, suffixes: Suffixes = _JSON_SUFFIXES, meta: st
     A line that is no JSON raises ValueError when it is read, with its file and number.
 
     files: a file, a directory, a pattern such as `train-*.json`, or a list of these.
-    suffixes: selects the files of a directory. By default, it warns if others look like a part of the data, and a
+    suffixes: selects the files of a directory. By default, it raises if others look like a part of the data, and a
         directory without these suffixes stands for its `.json` files with one object a line.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """

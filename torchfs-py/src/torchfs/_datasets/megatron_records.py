@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -14,13 +15,13 @@ from torchfs._datasets.file_starts import starts_of
 from torchfs._datasets.indexed_files import IndexedFile, file_version, read_indexed
 from torchfs._datasets.left_out import FileChoice
 from torchfs._datasets.record_files import FileRunsIndex, Files, exists, indexed_files, indexed_groups, named_paths
-from torchfs.notices import warn
 from torchfs.records import RECORD_BYTES_MAX, Range
 
 # The magic, the version, the type of a token, and the numbers of sequences and of bounds of documents.
 _HEADER = struct.Struct("<9sQBQQ")
 _MAGIC = b"MMIDIDX\0\0"
-_TOKEN_TYPES = dict(enumerate(("u1", "i1", "<i2", "<i4", "<i8", "<f8", "<f4", "<u2"), 1))
+# fairseq has added the last two.
+_TOKEN_TYPES = dict(enumerate(("u1", "i1", "<i2", "<i4", "<i8", "<f8", "<f4", "<u2", "<u4", "<u8"), 1))
 _SUFFIXES = (".idx", ".bin")
 _ENTRIES_AT_ONCE = 1 << 18
 
@@ -86,16 +87,11 @@ def token_types(agent: Agent, files: Iterable[str]) -> dict[str, Any]:
     """The types of the tokens in those `.bin` files that have an index of Megatron beside them."""
     indexes = {f"{file[:-4]}.idx": file for file in files if file.endswith(".bin")}
     types = {}
-    unknown = None
     for index, start in starts_of(agent, list(indexes), _HEADER.size).items():
         if start.startswith(_MAGIC):
-            try:
+            # If it states no known type, the program must pass one.
+            with suppress(ValueError):
                 types[indexes[index]] = _token_type(index, start)
-            except ValueError as error:
-                # Other libraries, such as fairseq, use the same magic with further types.
-                unknown = unknown or error
-    if unknown:
-        warn(f"the type of the tokens is not checked, because {unknown}")
     return types
 
 
@@ -106,7 +102,7 @@ def _token_type(file: str, header: bytes) -> Any:
         raise ValueError(f"{file} is truncated: it has {len(header)} bytes, and its header needs {_HEADER.size}")
     _, version, code, _, _ = _HEADER.unpack(header)
     if version != 1 or code not in _TOKEN_TYPES:
-        raise ValueError(f"{file} has version {version} and the type {code}, but only version 1 and the types 1 to 8 are known")
+        raise ValueError(f"{file} has version {version} and the type {code}, but only version 1 and the types 1 to 10 are known")
     return numpy.dtype(_TOKEN_TYPES[code])
 
 

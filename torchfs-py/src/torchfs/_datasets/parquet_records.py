@@ -185,7 +185,10 @@ def parquet_records(
 
     index = derived_index(agent, index_name(agent, ["parquet", chosen], found), index_dir, lambda: sum(lengths()), build)
     groups = _RowGroupIndex(agent, found, chosen, index)
-    return groups._rows(window_groups and int(window_groups)) if rows else groups
+    records = groups._rows(window_groups and int(window_groups)) if rows else groups
+    if not len(records):
+        raise ValueError(f"the index has no records: its files have no rows, such as {groups.files[0]}")
+    return records
 
 
 def _read_ends(agent: Agent, files: list[tuple[str, IndexedFile]], lengths: list[int], skipped: int) -> list[bytes]:

@@ -14,9 +14,8 @@ from typing import Union
 
 from torchfs._client.agent import Agent
 from torchfs._client.pattern_walk import matching_entries
-from torchfs._client.patterns import WILDCARD, expand_braces, has_braces, split_existing
+from torchfs._client.patterns import WILDCARD, expand_braces, has_braces, is_match, split_existing
 from torchfs._client.tree_walk import TreeEntry, TreeWalk
-from torchfs._datasets.foreign_files import warn_of_splits, warn_of_table_log
 from torchfs._datasets.indexed_files import (
     IndexedFile,
     add_checksums,
@@ -26,11 +25,12 @@ from torchfs._datasets.indexed_files import (
     listed_versions,
     note_mounts,
     read_indexed,
-    warn_of_live_files,
+    refuse_live_files,
 )
 from torchfs._datasets.left_out import FileChoice, is_hidden
+from torchfs._datasets.splits import refuse_splits
+from torchfs._datasets.table_logs import refuse_table
 from torchfs.mount import PathLike
-from torchfs.notices import warn
 from torchfs.records import RecordIndex, absolute
 
 Files = Union[PathLike, Iterable[PathLike]]
@@ -49,7 +49,7 @@ class FileRunsIndex(RecordIndex):
         self._versions = {number: version for number, (_, version) in enumerate(files)}
         self._starts = [0, *accumulate(counts)]
         if files and not len(self):
-            warn(f"the index has no records: its files have none, such as {self.files[0]}")
+            raise ValueError(f"the index has no records: its files have none, such as {self.files[0]}")
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -128,10 +128,10 @@ def indexed_groups(agent: Agent, files: Files, choice: FileChoice) -> list[tuple
 
     # A file that is named twice has one version.
     versions = dict(file for its in groups for file in its)
-    warn_of_live_files(agent, named)
-    warn_of_splits(paths, versions)
+    refuse_live_files(agent, named)
+    refuse_splits(paths, versions)
     if not versions:
-        warn("the index has no records, because its list of files is empty")
+        raise ValueError("the index has no records, because its list of files is empty")
     add_checksums(list(versions.items()))
     note_mounts(versions)
     return [(given, [(path, versions[path]) for path, _ in its]) for given, its in zip(paths, groups)]
@@ -193,20 +193,29 @@ def _below(agent: Agent, directory: str, choice: FileChoice) -> list[tuple[str, 
     if not chosen and (substitutes := choice.substitutes(agent, directory, (entry.path for entry in others))):
         chosen = [entry for entry in others if entry.path in substitutes]
         others = [entry for entry in others if entry.path not in substitutes]
+    walk.refuse_dangling(choice.takes)
     shown = [entry for entry in chosen if not is_hidden(entry.path, choice.hidden)]
     if chosen and not shown:
         raise FileNotFoundError(errno.ENOENT, f"the directory has only hidden files, such as {chosen[0].path}", directory)
     if not chosen:
-        walk.report()
         reason = walk.why_empty(choice.suffixes)
         raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {reason}", directory)
 
     found = _with_versions(agent, walk, shown)
     sizes = {entry.path: version.size for entry, (_, version) in zip(shown, found)}
-    choice.report(agent, directory, sizes, _sizes(walk, others))
     if ".parquet" in choice.suffixes:
-        warn_of_table_log(directory, (entry.path for entry in others))
+        refuse_table(directory, (entry.path for entry in others), partial(_readable_matches, agent))
+    choice.refuse_loss(agent, directory, sizes, _sizes(walk, others))
     return found
+
+
+def _readable_matches(agent: Agent, pattern: str) -> list[str]:
+    directory, name = os.path.split(pattern)
+    try:
+        walk = TreeWalk(agent, directory)
+        return [walk.path(entry.path) for entry in matching_entries(walk, [name])[0]]
+    except PermissionError:
+        return []
 
 
 def _sizes(walk: TreeWalk, entries: list[TreeEntry]) -> Iterator[tuple[str, int]]:
@@ -228,13 +237,21 @@ def _matches(agent: Agent, patterns: Iterable[str]) -> dict[str, list[tuple[str,
     for directory, rests in by_directory.items():
         walk = TreeWalk(agent, absolute(directory))
         matches = dict(zip(rests, matching_entries(walk, list(rests.values()))))
+        _refuse_unusable_matches(walk, rests.values())
         if missing := next((pattern for pattern, entries in matches.items() if not entries), None):
             reason = ", and only a name with @ matches a snapshot" if walk.snapshots else ""
-            reason = ", only special files or links that dangle" if walk.left_out else reason
             raise FileNotFoundError(errno.ENOENT, f"no file matches{reason}", missing)
         files = iter(_with_versions(agent, walk, [entry for entries in matches.values() for entry in entries]))
         found.update({pattern: [next(files) for _ in entries] for pattern, entries in matches.items()})
     return found
+
+
+def _refuse_unusable_matches(walk: TreeWalk, patterns: Iterable[str]) -> None:
+    last_names = {os.path.basename(pattern) for pattern in patterns}
+    for path in walk.left_out:
+        if not path.endswith("/") and any(is_match(each, os.path.basename(path)) for each in last_names):
+            reason = "the pattern matches a special file or a link that leads to no file: repair it, or narrow the pattern"
+            raise FileNotFoundError(errno.ENOENT, reason, walk.path(path))
 
 
 def _with_versions(agent: Agent, walk: TreeWalk, entries: list[TreeEntry]) -> list[tuple[str, IndexedFile]]:
@@ -243,5 +260,5 @@ def _with_versions(agent: Agent, walk: TreeWalk, entries: list[TreeEntry]) -> li
     with walk.snapshot.reading() if walk.snapshot else nullcontext():
         attributes = (entry.attributes for entry in entries)
         versions = [listed_version(its) if its else file_version(agent, path) for path, its in zip(paths, attributes)]
-    walk.report()
+    walk.report({entry.path for entry in entries}.__contains__)
     return list(zip(paths, versions))

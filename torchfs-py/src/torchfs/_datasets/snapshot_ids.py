@@ -1,4 +1,4 @@
-"""`find_state_ids`: the snapshots that a dataset reads. It takes at most one request for each cluster, and fails no training."""
+"""`find_state_ids`: the snapshots that a dataset reads. It takes at most one request for each cluster."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
-from torchfs._client.agent import Agent, agent_for
+from torchfs._client.agent import NOWHERE, Agent, agent_for
+from torchfs._client.frozen import is_frozen_locally
 from torchfs._client.mount_table import MountTable
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.indexed_files import CANDIDATES_MAX
 from torchfs._datasets.tree import Leaf, Node, entry_path, spread
-from torchfs.notices import warn
 
 # `state_ids` of agent-protocol.md: the id that a new state has for a snapshot, and then the others that a resume accepts.
 StateIds = tuple[str, ...]
 
 
-def find_state_ids(tree: Node) -> frozenset[StateIds]:
-    """Those of each snapshot that the dataset reads. Warns if they cannot be found."""
+def find_state_ids(tree: Node, *, any_snapshot: bool = False) -> frozenset[StateIds]:
+    """Those of each snapshot that the dataset reads. If the agent cannot tell them, only `any_snapshot` goes without."""
     known = set()
     unbound = []
     for leaf in (node for node in tree.walk() if isinstance(node, Leaf)):
@@ -28,7 +28,14 @@ def find_state_ids(tree: Node) -> frozenset[StateIds]:
             known.add(ids)
         else:
             unbound.append(leaf)
-    return frozenset(known.union(each._state_ids or (each.id,) for each in _snapshots_of_leaves(unbound)))
+
+    try:
+        known.update(each._state_ids or (each.id,) for each in _snapshots_of_leaves(unbound))
+    except OSError as error:
+        if not any_snapshot:
+            advice = "To resume on any snapshot with the same fingerprint, pass any_snapshot=True to the sampler"
+            raise OSError(error.errno, f"the id of the dataset's snapshot is unknown: {error}. {advice}") from None
+    return frozenset(known)
 
 
 def snapshot_ids(snapshots: Iterable[StateIds]) -> str:
@@ -62,7 +69,7 @@ def _snapshots_of_leaves(leaves: Iterable[Leaf]) -> list[Snapshot]:
             if is_url(directory):
                 asked.setdefault(agent or agent_for(), set()).add(path_of(directory))
             # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
-            elif (found := mounts.locate(directory)) and "@" in found[1]:
+            elif (found := mounts.locate(directory)) and "@" in found[1] and is_frozen_locally(directory or "."):
                 asked.setdefault(agent_for(found[0]), set()).add(found[1])
     return [each for agent, paths in asked.items() for each in _snapshots_at(agent, sorted(paths))]
 
@@ -74,10 +81,11 @@ def _snapshots_at(agent: Agent, paths: list[str]) -> list[Snapshot]:
         # With an agent of an earlier release, live data works as before.
         if error.errno == errno.EOPNOTSUPP and not any("@" in path for path in paths):
             return []
-        results = [error]
-    # The files of a dataset may not exist yet.
-    if failures := [each for each in results if isinstance(each, OSError) and each.errno != errno.ENOENT]:
-        warn(f"if the dataset is in a snapshot, the state of its sampler omits the snapshot id: {failures[0]}")
+        raise
+    # The files of a dataset may not exist yet, and a scope may have them without their common directory.
+    for result in results:
+        if isinstance(result, OSError) and result.errno not in NOWHERE and not isinstance(result, PermissionError):
+            raise result
     return [each for each in results if isinstance(each, Snapshot)]
 
 

@@ -18,7 +18,6 @@ from torchfs._datasets.opened_index import OpenedIndex
 from torchfs._datasets.record_files import Files, HeaderReader, indexed_files, named_paths
 from torchfs._datasets.tar_members import TarFormatError, TarMember, padded, tar_members
 from torchfs.files import Suffixes, lower_suffixes
-from torchfs.notices import warn
 
 # A name, a file, an offset and a length.
 _NamedRecord = tuple[str, str, int, int]
@@ -75,7 +74,7 @@ class TarIndex(OpenedIndex):
         self.names = dataset.names()
 
     def _scan_rows(self, files: Versions) -> None:
-        vars(self).update(vars(_scanned(TarIndex, self._suffixes, self._agent.meta, files)))
+        vars(self).update(vars(_scanned(TarIndex, self._suffixes, self._agent.meta, files, keep_last=True)))
 
     def _samples(self, positions: Sequence[int]) -> list[Any]:
         return self._contents(positions)[0] if self._dataset else super()._samples(positions)
@@ -123,21 +122,23 @@ _TarOnIndex = TarIndex
 _SamplesOnIndex = _SampleIndex
 
 
-def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | None = None) -> TarIndex:
+def tar_records(files: Files, *, suffixes: Suffixes | None = None, keep_last: bool = False, meta: str | None = None) -> TarIndex:
     """The regular files and hard links in uncompressed tar files. A sample is the content of one; `names` has its name.
 
-    As in `torchfs unpack`, the last of equal names in an archive counts, and what macOS has added does not.
+    As in `torchfs unpack`, what macOS has added is left out.
     The agent scans URLs once for its machine. In a snapshot with an index, they need no scan and no memory for each member.
 
     files: a file, a directory of `.tar` files, a pattern such as `train-*.tar` or `train-{000..099}.tar`, or a list of these.
     suffixes: selects members by the end of their names, in upper or lower case.
+    keep_last: of equal names in an archive, the last counts, as after `tar --update`. By default, they raise ValueError.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     wanted = lower_suffixes("" if suffixes is None else suffixes)
-    index, archives = _open(TarIndex, files, wanted, meta)
-    if archives and not index:
+    index, archives = _open(TarIndex, files, wanted, meta, keep_last=keep_last)
+    if not index:
         names = _first_names(archives, meta)
-        warn(f"the index has no records: {why_none_ends_with(wanted, names) if names else 'its archives have no files'}")
+        reason = why_none_ends_with(wanted, names) if names else "its archives have no files"
+        raise ValueError(f"the index has no records: {reason}")
     return index
 
 
@@ -147,33 +148,39 @@ def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
     `files` and `meta` are as for `tar_records`. `names` has the keys.
     """
     index, archives = _open(_SampleIndex, files, None, meta)
-    if archives and not index:
+    if not index:
         names = _first_names(archives, meta)
         reason = f"a field of a sample has a name like 7.jpg, unlike {names[0]!r}" if names else "its archives have no files"
-        warn(f"the index has no records: {reason}")
+        raise ValueError(f"the index has no records: {reason}")
     return index
 
 
-def _open(kind: type[TarIndex], files: Files, suffixes: tuple[str, ...] | None, meta: str | None) -> tuple[TarIndex, Versions]:
+def _open(
+    kind: type[TarIndex], files: Files, suffixes: tuple[str, ...] | None, meta: str | None, *, keep_last: bool = False
+) -> tuple[TarIndex, Versions]:
     agent = agent_for(meta)
-    of, subject = ("samples", "webdataset_records") if suffixes is None else ("members", "tar_records")
-    walk = partial(indexed_files, agent, choice=FileChoice((".tar",), subject=subject))
-    scan = partial(_scanned, kind, suffixes, meta)
+    of = "samples" if suffixes is None else "members"
+    walk = partial(indexed_files, agent, choice=FileChoice((".tar",)))
+    scan = partial(_scanned, kind, suffixes, meta, keep_last=keep_last)
     archives, dataset = open_records(agent, named_paths(agent, files), {"of": of, "suffixes": suffixes}, walk, scan)
     if dataset is None:
         return scan(archives), archives
+    if dataset.warnings and not keep_last:
+        raise _replacement_error(dataset.warnings[0])
     index = kind.__new__(kind)
     index._suffixes = suffixes
     index._adopt(dataset)
     return index, archives
 
 
-def _scanned(kind: type[TarIndex], suffixes: tuple[str, ...] | None, meta: str | None, archives: Versions) -> TarIndex:
-    named = _named_samples(archives, meta) if suffixes is None else _named_members(archives, suffixes, meta)
+def _scanned(
+    kind: type[TarIndex], suffixes: tuple[str, ...] | None, meta: str | None, archives: Versions, *, keep_last: bool
+) -> TarIndex:
+    named = _named_samples(archives, meta) if suffixes is None else _named_members(archives, suffixes, meta, keep_last=keep_last)
     return kind(named, meta, _known=dict(archives))
 
 
-def _named_members(archives: Versions, wanted: tuple[str, ...], meta: str | None) -> Iterator[_NamedRecord]:
+def _named_members(archives: Versions, wanted: tuple[str, ...], meta: str | None, *, keep_last: bool) -> Iterator[_NamedRecord]:
     def is_wanted(name: str) -> bool:
         return name.lower().endswith(wanted) and not is_of_macos(name)
 
@@ -188,12 +195,17 @@ def _named_members(archives: Versions, wanted: tuple[str, ...], meta: str | None
             if earlier and earlier.kind == "file" and earlier.offset != member.offset and is_wanted(earlier.name):
                 replaced.append(earlier.name)
             latest[path] = member
-        if replaced:
-            warn(f"later members of {file} replace {len(replaced)} with the same names, first {replaced[0]!r}")
+        if replaced and not keep_last:
+            replacement = f"later members of {file} replace {len(replaced)} with the same names, first {replaced[0]!r}"
+            raise _replacement_error(replacement)
         for member in latest.values():
             if member.kind != "other" and is_wanted(member.name):
                 _check_range(file, member)
                 yield member.name, file, member.offset, member.size
+
+
+def _replacement_error(replacement: str) -> ValueError:
+    return ValueError(f"{replacement}. If only the last ones are samples, pass keep_last=True. webdataset_records keeps all")
 
 
 def _named_samples(archives: Versions, meta: str | None) -> Iterator[_NamedRecord]:
