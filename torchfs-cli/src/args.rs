@@ -423,7 +423,8 @@ Mount options for -o, as in fstab(5):
   ro                       read-only, fastest for datasets: the kernel keeps
                            files in memory until another machine changes them
   rw                       writable (default)
-  allow_other              other users may use the mount (default for root)
+  allow_other              other users may use the mount (default for root,
+                           except with a URL)
   noallow_other            only the user who mounts may use it
   cache_dir=DIR, cache_size=SIZE, eviction=POLICY, prefetch=POLICY,
   memory=SIZE, metrics=ADDR, cache_group=NAME, group_size=SIZE,
@@ -441,6 +442,8 @@ Mount options for -o, as in fstab(5):
                            cloud machine
   endpoint=URL, region=NAME, aws_profile=NAME, azure_account=NAME, anonymous
                            like the flags of these names
+  exclude=PATTERN          with a URL: leave out matching objects, with the
+                           rules of .gitignore. Can be repeated
   nofill                   do not store lazily imported files in the cluster
                            when they are read; also with TORCHFS_FILL=0
   hard                     wait while the cluster does not respond (default)

@@ -15,7 +15,7 @@ use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
 use torchfs_core::security::{ClientAccess, Keyring, KnownCluster, Role, Subject, TlsCredentials, TokenId};
 use torchfs_core::{Client, ClientBuilder, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
-use torchfs_transfer::{import_listing, listed_name};
+use torchfs_transfer::{Exclusions, import_listing};
 
 /// The entries of the directory of a bucket.
 const CACHE: &str = "cache";
@@ -35,6 +35,8 @@ const LOCK_DEPTH_MAX: usize = 4;
 pub struct BucketOptions {
     /// The server and the credentials, for the listing and for all reads.
     pub access: Access,
+    /// Patterns of the keys to leave out, with the rules of `.gitignore`.
+    pub exclude: Vec<String>,
     /// Its `files` count the objects that are listed so far.
     pub progress: Arc<Progress>,
 }
@@ -66,11 +68,11 @@ impl LocalBucket {
     /// Lists the objects at any URL that a [lazy import](torchfs_transfer::import_lazy) takes. `directory` gets their
     /// names and the cache. The next call with it lists again, and keeps the cached bytes of unchanged objects.
     ///
-    /// Objects that cannot be read in parts, or not at all, are left out: see [`LocalBucket::refused`].
+    /// An object that is archived or denied is a file whose reads fail: see [`LocalBucket::refused`].
     ///
     /// # Errors
     /// - `NotFound` if there are no objects, and other errors of the listing
-    /// - the error of an object if all are refused
+    /// - the error of an object that cannot be a file and is not [excluded](BucketOptions::exclude), or if none can be read
     /// - `Exists` if another handle uses the directory, and `InvalidInput` if it has other files
     pub async fn open(url: &str, directory: impl AsRef<Path>, options: BucketOptions) -> Result<LocalBucket> {
         Self::open_boxed(ObjectUrl::parse(url)?, directory.as_ref().to_owned(), options).await
@@ -78,6 +80,7 @@ impl LocalBucket {
 
     fn open_boxed(url: ObjectUrl, directory: PathBuf, options: BucketOptions) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
+            let exclusions = Exclusions::new(&options.exclude)?;
             let (source, object) = ObjectSource::locate(&url, &options.access).await?;
             let mut bucket = Self::start(directory, options.access).await?;
             let mark = bucket.directory.join(NAMES).join(LISTED);
@@ -86,11 +89,8 @@ impl LocalBucket {
             let importer = bucket.node.client().await?;
             // An earlier version would only take space.
             importer.set_retention("/", Some(Duration::ZERO)).await?;
-            let report = import_listing(&importer, &source, object, options.progress).await?;
+            bucket.refused = import_listing(&importer, &source, object, exclusions, options.progress).await?;
             File::create(&mark).io(|| format!("create {}", mark.display()))?;
-
-            let named = |(key, error): (PathBuf, _)| (listed_name(&source, &key), error);
-            bucket.refused = report.sync.copied.failed.into_iter().map(named).collect();
             Ok(bucket)
         })
     }
@@ -135,7 +135,7 @@ impl LocalBucket {
         })
     }
 
-    /// The URL of each listed object that is not shown, and the reason. For a list of URLs, it has their keys.
+    /// The URL of each file that the listing could not read, and the reason. For a list of URLs, it has their keys.
     #[must_use]
     pub fn refused(&self) -> &[(String, Error)] {
         &self.refused

@@ -2,9 +2,10 @@
 
 mod listing;
 
-pub use listing::{import_listing, listed_name};
+pub use listing::import_listing;
 
 use crate::import_check::ImportCheck;
+use crate::objects::comparison::is_excluded;
 use crate::objects::download::{FileMaker, ObstaclePolicy, download_object, download_tree};
 use crate::objects::etag::has_size_and_time_of;
 use crate::objects::fetch::ObjectFetcher;
@@ -12,6 +13,7 @@ use crate::objects::report::ObjectReport;
 use crate::options::{Progress, TreeOptions};
 use crate::sync::options::SyncOptions;
 use crate::walk::EntryContent;
+use listing::ListingState;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -93,8 +95,8 @@ struct LazyFileMaker {
     copying: Semaphore,
     copies: Arc<AtomicU64>,
     progress: Arc<Progress>,
-    /// Set for [`import_listing`], which counts all objects there and copies none.
-    listed: Option<Arc<Progress>>,
+    /// Set for [`import_listing`], which copies no object.
+    listing: Option<Arc<ListingState>>,
 }
 
 /// An origin whose URL is that of the import, or a prefix above it.
@@ -119,7 +121,7 @@ impl LazyFileMaker {
             copying: Semaphore::new(COPIES_MAX),
             copies: Arc::default(),
             progress: Arc::clone(&options.progress),
-            listed: None,
+            listing: None,
         })
     }
 
@@ -137,8 +139,8 @@ impl LazyFileMaker {
     }
 
     fn count_listed(&self) {
-        if let Some(listed) = &self.listed {
-            listed.files.fetch_add(1, Relaxed);
+        if let Some(listing) = &self.listing {
+            listing.progress.files.fetch_add(1, Relaxed);
         }
     }
 
@@ -184,6 +186,10 @@ impl FileMaker for LazyFileMaker {
         self.origin().await.map(drop)
     }
 
+    fn wants(&self, key: &str) -> bool {
+        self.listing.as_ref().is_none_or(|listing| !is_excluded(&listing.exclusions, key))
+    }
+
     /// A file that is all at its origin has its ETag in the record of its object, and one query returns many of those.
     async fn is_unchanged(&self, there: &DirEntry, object: &ObjectInfo) -> Result<bool> {
         self.count_listed();
@@ -218,14 +224,14 @@ impl FileMaker for LazyFileMaker {
         if there.is_none() {
             self.count_listed();
         }
-        if self.listed.is_some() && object.key.split('/').next() == Some(listing::CONTROL_DIRECTORY) {
+        if self.listing.is_some() && object.key.split('/').next() == Some(listing::CONTROL_DIRECTORY) {
             let message = format!("a mount needs the name {} for itself", listing::CONTROL_DIRECTORY);
             return Ok(Err(Error::new(ErrorKind::InvalidInput, message)));
         }
         let origin = self.origin().await?;
         match Box::pin(self.check.admit(object, there)).await {
             Ok(Delivery::ByParts) => {}
-            Ok(Delivery::OnlyWhole) if self.listed.is_some() => {
+            Ok(Delivery::OnlyWhole) if self.listing.is_some() => {
                 let message = "it is large and its server ignores requests for ranges, so only a cluster can hold it";
                 return Ok(Err(Error::new(ErrorKind::Unsupported, message)));
             }
@@ -236,7 +242,10 @@ impl FileMaker for LazyFileMaker {
                 self.copies.fetch_add(u64::from(content.is_ok()), Relaxed);
                 return Ok(content);
             }
-            Err(error) => return Ok(Err(error)),
+            Err(error) => match &self.listing {
+                Some(listing) if listing::fails_each_read(&error) => listing.note_unreadable(object, error),
+                _ => return Ok(Err(error)),
+            },
         }
         let mut record = OriginObject::new(origin.id, origin.prefix + &object.key, object.size);
         (record.etag, record.modified) = (Some(object.etag.clone()), object.modified.map(Into::into));

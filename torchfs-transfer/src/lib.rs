@@ -80,9 +80,9 @@ pub use daily_compaction::compact_if_due;
 pub use diff::{TreeChange, TreeChangeKind, TreeDiff, diff_trees};
 pub use exclusions::Exclusions;
 pub use get::get_tree;
-pub use import::{import_lazy, import_object_lazy};
 #[doc(hidden)]
-pub use import::{import_listing, listed_name};
+pub use import::import_listing;
+pub use import::{import_lazy, import_object_lazy};
 #[doc(hidden)]
 pub use index::index_large_snapshot;
 pub use index::{IndexReport, index_snapshot, remove_snapshot_index};

@@ -151,17 +151,23 @@ fn objects_change_vanish_or_are_refused(server: impl Future<Output = TestServer>
 
     bucket.delete("replaced/file");
     bucket.proxy.inject("/train/later", usize::MAX, DENIED);
-    bucket.objects.remove("later denied");
     let mount = bucket.mount();
-    assert!(bucket.log().contains(&format!("{URL}/later denied: refused")), "{}", bucket.log());
+    assert!(bucket.log().contains(&format!("will fail, such as {URL}/later denied")), "{}", bucket.log());
+    assert_eq!(fs::read(mount.join("later denied")).expect_err("is denied").kind(), ErrorKind::PermissionDenied);
+    bucket.proxy.clear_faults();
+    wait_until("the object is granted", || fs::read(mount.join("later denied")).is_ok());
     bucket.take_requests();
     assert_shows(mount.path(), &bucket.objects);
     assert_eq!(bucket.take_fetched(), ["cached", "changed", "large", "new"], "the cache keeps d/kept");
+    let mounts = fs::read_to_string("/proc/self/mounts").expect("reads");
+    let is_own = |line: &&str| line.contains(&format!(" {} ", bucket.point().display()));
+    assert!(!mounts.lines().find(is_own).expect("is mounted").contains("allow_other"), "other users have no keys");
     mount.unmount();
     assert!(!bucket.point().with_extension("credentials").exists(), "the clusters of the user stay as they are");
 }
 
 #[test]
+#[ignore = "long tier"]
 fn objects_of_minio_change_vanish_or_are_refused() {
     objects_change_vanish_or_are_refused(TestServer::minio());
 }
@@ -270,6 +276,7 @@ fn listings_of_seaweedfs_are_killed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_restarted_server_needs_no_listing_and_keeps_its_cache_and_pins() {
     if !fuse_or_skip() {
         return;
@@ -297,6 +304,7 @@ fn a_restarted_server_needs_no_listing_and_keeps_its_cache_and_pins() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_helper_of_fstab_mounts_urls_that_share_nothing() {
     if !fuse_or_skip() {
         return;
@@ -348,13 +356,16 @@ fn a_path_on_a_mounted_bucket_never_means_a_file_of_the_default_cluster() {
     let hub = runtime.block_on(MockHub::start());
     hub.put("d/a", "object");
     hub.put("only-on-the-hub", "x");
+    hub.put("only-excluded", "x");
     hub.put(".torchfs/version", "would hide the control files");
     let (url, variables) = (hub.url().to_string(), hub.variables(hub.address()));
-    let mount = Mount::start_url(&url, &cluster.dir().join("hub"), &variables, &[]);
+    let refusal = run(&mut Mount::url_command(&url, &cluster.dir().join("hub"), &variables)).failed_with(2);
+    assert!(refusal.contains(".torchfs/version") && refusal.contains("exclude=PATTERN"), "{refusal}");
+    let excluded = ["-oexclude=/.torchfs,exclude=*-excluded"];
+    let mount = Mount::start_url(&url, &cluster.dir().join("hub"), &variables, &excluded);
     let [point, directory, file] = ["", "d", "d/a"].map(|path| mount.join(path).display().to_string());
 
-    let log = fs::read_to_string(cluster.dir().join("hub.log")).expect("has a log");
-    assert!(log.contains(".torchfs/version: refused") && mount.join(".torchfs/stats").exists(), "{log}");
+    assert!(mount.join(".torchfs/stats").exists() && !mount.join("only-excluded").exists());
     cluster.torchfs(["sync", &directory, "//d"]).ok();
     cluster.torchfs(["mount", "-o", "remount,rw,noexec", &url, &point]).ok();
     let refused: [&[&str]; 8] = [
@@ -411,8 +422,11 @@ fn a_rust_program_reads_without_a_cluster_and_objects_that_need_a_copy_are_refus
         let mut taken = None;
         wait_until("the port is free", || taken.insert(std::net::TcpListener::bind(address)).is_ok());
 
-        let bucket = LocalBucket::open(&list_url, &names, BucketOptions::default()).await.expect("opens");
-        assert!(matches!(bucket.refused(), [(url, _)] if url == "large"), "{:?}", bucket.refused());
+        let error = LocalBucket::open(&list_url, &names, BucketOptions::default()).await.expect_err("lacks a file");
+        assert!(error.to_string().contains("exclude=") && error.to_string().contains("large"), "{error}");
+        let mut options = BucketOptions::default();
+        options.exclude = vec!["large".to_owned()];
+        let bucket = LocalBucket::open(&list_url, &names, options).await.expect("opens");
         assert_eq!(fs::metadata(&names).expect("exists").permissions().mode() & 0o077, 0);
         let client = bucket.client().await.expect("connects");
         assert_eq!(client.list("/").await.expect("lists").len(), 1);

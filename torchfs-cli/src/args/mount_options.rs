@@ -71,6 +71,8 @@ pub enum MountOption {
     AzureAccount(String),
     /// `anonymous`
     Anonymous,
+    /// `exclude=PATTERN`
+    Exclude(String),
     /// `nofill`
     NoFill,
     /// `remount`
@@ -150,6 +152,7 @@ impl FromStr for MountOption {
             ("aws_profile", Some(name)) => Ok(MountOption::AwsProfile(name.to_owned())),
             ("azure_account", Some(name)) => Ok(MountOption::AzureAccount(name.to_owned())),
             ("anonymous", None) => Ok(MountOption::Anonymous),
+            ("exclude", Some(pattern)) => Ok(MountOption::Exclude(pattern.to_owned())),
             ("nofill", None) => Ok(MountOption::NoFill),
             ("hide_snapshots", None) => Ok(MountOption::HideSnapshots),
             ("remount", None) => Ok(MountOption::Remount),
@@ -192,7 +195,8 @@ impl FromStr for MountOption {
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
                             hard, soft, timeo=SECONDS, umount_timeo=SECONDS, memory=SIZE, read_buffers=SIZE, \
                             hide_snapshots, instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR, \
-                            restarts=N, nofill, endpoint=URL, region=NAME, aws_profile=NAME, azure_account=NAME, anonymous";
+                            restarts=N, nofill, endpoint=URL, region=NAME, aws_profile=NAME, azure_account=NAME, \
+                            anonymous, exclude=PATTERN";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -239,6 +243,15 @@ impl MountArgs {
         let mut access = self.bucket().access();
         access.instance_credentials |= self.has_instance_credentials();
         access
+    }
+
+    /// The patterns of all options `exclude`.
+    pub fn excluded(&self) -> Vec<String> {
+        let pattern = |option: &MountOption| match option {
+            MountOption::Exclude(pattern) => Some(pattern.clone()),
+            _ => None,
+        };
+        self.options.iter().filter_map(pattern).collect()
     }
 
     /// Whether the option `nofill` is given.

@@ -1,81 +1,113 @@
 //! [`import_listing`]: makes a whole namespace show the objects at a URL, and nothing else. It needs no storage node.
 
 use super::LazyFileMaker;
+use crate::exclusions::Exclusions;
 use crate::objects::download::{ObstaclePolicy, download_object, download_tree};
 use crate::objects::report::ObjectReport;
 use crate::options::{Progress, TreeOptions};
 use crate::sync::options::SyncOptions;
 use futures::future::BoxFuture;
-use std::path::{Path, PathBuf};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::content::ORIGIN_PART_BYTES;
 use torchfs_core::meta::{DirEntry, FileKind, Name};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
+use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::{LazySource, ObjectInfo, ObjectSource};
 
 /// An entry with this name in the root would hide the control files of a mount.
 pub const CONTROL_DIRECTORY: &str = ".torchfs";
 
-/// Imports the objects of `source` lazily into the root, or only `object`. It removes all other files, also the earlier
-/// versions of objects that are refused now. `listed.files` counts the objects.
+/// Imports the objects of `source` lazily into the root, or only `object`, and removes all other files. Each object that
+/// is not excluded becomes a file. `progress.files` counts them. Returns the name and the error of those whose reads fail.
 ///
 /// # Errors
-/// As [`import_lazy`](super::import_lazy). The failure of an object if all have failed, or if it may be temporary.
+/// As [`import_lazy`](super::import_lazy). The failure of an object that cannot be a file, or if none can be read.
 #[doc(hidden)]
 pub fn import_listing<'a>(
     client: &'a Client,
     source: &'a ObjectSource,
     object: Option<ObjectInfo>,
-    listed: Arc<Progress>,
-) -> BoxFuture<'a, Result<ObjectReport>> {
+    exclusions: Exclusions,
+    progress: Arc<Progress>,
+) -> BoxFuture<'a, Result<Vec<(String, Error)>>> {
     Box::pin(async move {
-        let import = ListingImport { client, objects: LazySource::new(source, ORIGIN_PART_BYTES), listed };
+        let state = Arc::new(ListingState { exclusions, progress, unreadable: Mutex::default() });
+        let import = ListingImport { client, objects: LazySource::new(source, ORIGIN_PART_BYTES), state };
         let mut report = match object {
             Some(object) => import.one(object).await?,
             None => import.all().await?,
         };
-        let named = |(key, error): &(PathBuf, Error)| error.clone().context(listed_name(source, key));
         if let Some((path, error)) = report.sync.not_deleted.pop() {
             return Err(error.context(format!("remove {}", path.display())));
         }
+
+        let named =
+            |(key, error): &(PathBuf, Error)| error.clone().context(listed_name(source, &key.to_string_lossy()));
         let failed = &report.sync.copied.failed;
+        let shown = report.sync.copied.files + report.sync.unchanged;
         if let Some(temporary) = failed.iter().find(|(_, error)| error.kind().is_transient()) {
             return Err(named(temporary));
         }
-        let shown = report.sync.copied.files + report.sync.unchanged;
+        match failed.first().map(named) {
+            Some(first) if shown == 0 => return Err(first.context("all objects are refused")),
+            Some(first) => {
+                let count = failed.len();
+                let choice = "to do without them, give the option exclude=PATTERN";
+                return Err(first.context(format!("{count} of the objects cannot be files ({choice}). The first is")));
+            }
+            None => {}
+        }
+
         // A second pass counts objects again.
-        import.listed.files.store(shown + failed.len() as u64, Relaxed);
-        if let (Some(first), 0) = (failed.first(), shown) {
-            return Err(named(first).context("all objects are refused"));
+        import.state.progress.files.store(shown, Relaxed);
+        let unreadable = std::mem::take(&mut *import.state.unreadable.lock());
+        if let Some((_, first)) = unreadable.first_key_value().filter(|_| unreadable.len() as u64 == shown) {
+            return Err(first.clone().context(format!("all objects of {} are refused", source.url())));
         }
-        for (key, _) in failed {
-            import.remove_refused(&key.to_string_lossy()).await?;
-        }
-        client.remove_all(format!("/{CONTROL_DIRECTORY}")).await.if_found()?;
-        Ok(report)
+        Ok(unreadable.into_iter().map(|(key, error)| (listed_name(source, &key), error)).collect())
     })
 }
 
+/// What a listing shares with its [`LazyFileMaker`].
+#[derive(Debug)]
+pub struct ListingState {
+    pub exclusions: Exclusions,
+    pub progress: Arc<Progress>,
+    /// The files whose check has failed, by their key.
+    unreadable: Mutex<BTreeMap<String, Error>>,
+}
+
+impl ListingState {
+    pub fn note_unreadable(&self, object: &ObjectInfo, error: Error) {
+        self.unreadable.lock().insert(object.key.clone(), error);
+    }
+}
+
+/// Whether the object of a failed check can be shown, because it is archived, denied or gone. Others could give wrong bytes.
+pub fn fails_each_read(error: &Error) -> bool {
+    use ErrorKind::{NotFound, PermissionDenied, Stale, Unsupported};
+    matches!(error.kind(), Unsupported | PermissionDenied | Stale | NotFound)
+}
+
 /// The URL of an object, for messages. The keys of a list are not below its URL.
-#[doc(hidden)]
-#[must_use]
-pub fn listed_name(source: &ObjectSource, key: &Path) -> String {
-    let key = key.to_string_lossy();
-    if source.url().list_path().is_some() { key.into_owned() } else { source.url().join(&key).to_string() }
+fn listed_name(source: &ObjectSource, key: &str) -> String {
+    if source.url().list_path().is_some() { key.to_owned() } else { source.url().join(key).to_string() }
 }
 
 struct ListingImport<'a> {
     client: &'a Client,
     objects: LazySource,
-    listed: Arc<Progress>,
+    state: Arc<ListingState>,
 }
 
 impl ListingImport<'_> {
     async fn maker(&self) -> Result<LazyFileMaker> {
         let mut maker = LazyFileMaker::new(self.client, &self.objects, &TreeOptions::default()).await?;
         maker.check.remedy = "only a cluster can hold a copy of it";
-        Ok(LazyFileMaker { listed: Some(self.listed.clone()), ..maker })
+        Ok(LazyFileMaker { listing: Some(self.state.clone()), ..maker })
     }
 
     async fn one(&self, object: ObjectInfo) -> Result<ObjectReport> {
@@ -106,16 +138,5 @@ impl ListingImport<'_> {
             self.client.remove_all([b"/", entry.name.as_bytes()].concat()).await?;
         }
         Ok(())
-    }
-
-    async fn remove_refused(&self, key: &str) -> Result<()> {
-        // As a path, a key like `a//b` would name the file of another object.
-        if key.split('/').any(|part| matches!(part, "." | "..") || Name::new(part).is_err()) {
-            return Ok(());
-        }
-        match self.client.unlink(format!("/{key}")).await.if_found() {
-            Err(error) if matches!(error.kind(), ErrorKind::IsDirectory | ErrorKind::NotDirectory) => Ok(()),
-            removed => removed.map(drop),
-        }
     }
 }

@@ -51,6 +51,11 @@ pub trait FileMaker: Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
+    /// Whether a key counts as listed. Unlike with an exclusion, the file of another key can be deleted.
+    fn wants(&self, _key: &str) -> bool {
+        true
+    }
+
     /// Whether an existing file stays, as far as that is known without a query for its ETag. The entry has its extents.
     fn is_unchanged(&self, _there: &DirEntry, _object: &ObjectInfo) -> impl Future<Output = Result<bool>> + Send {
         std::future::ready(Ok(false))
@@ -95,7 +100,8 @@ pub async fn download_tree(
 ) -> Result<ObjectReport> {
     check_options(options)?;
     let mut tree = ListingDownload { client, target, obstacles, maker: Arc::new(maker), is_unsorted: false };
-    if let Some((objects, failed)) = FailedUrls::list(source, options).await? {
+    let listed_urls = FailedUrls::list(source, options, &|key| tree.maker.wants(key)).await?;
+    if let Some((objects, failed)) = listed_urls {
         let allowed = SyncOptions { is_delete: options.is_delete && failed.allows_deletion(), ..options.clone() };
         let report = match objects.is_empty() && !failed.is_empty() {
             true => ObjectReport::default(),
@@ -162,6 +168,8 @@ impl<M: FileMaker> ListingDownload<'_, M> {
             Ok(attr) if attr.is_frozen() => return Err(frozen_target().context(String::from_utf8_lossy(target))),
             found => Some(found?.ino),
         };
+        let chooser = Arc::clone(&maker);
+        let listing = listing.try_filter(move |object| std::future::ready(chooser.wants(&object.key))).boxed();
         let mut comparison = ListingComparison::new(client.namespace(), directory, listing, &options.exclusions);
         // A dry run creates nothing there.
         let parent = directory.unwrap_or(InodeId::ROOT);

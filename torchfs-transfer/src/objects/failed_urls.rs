@@ -27,16 +27,20 @@ pub struct FailedUrls {
 }
 
 impl FailedUrls {
-    /// Asks for all URLs that are not excluded. Returns the objects of the others in the order of their keys, or `None`
+    /// Asks for all URLs that are wanted and not excluded. Returns the objects of the others in the order of their keys, or `None`
     /// if the source is no list.
     ///
     /// # Errors
     /// The list cannot be read, or is empty.
-    pub async fn list(source: &ObjectSource, options: &SyncOptions) -> Result<Option<(Vec<ObjectInfo>, Self)>> {
+    pub async fn list(
+        source: &ObjectSource,
+        options: &SyncOptions,
+        wants: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<Option<(Vec<ObjectInfo>, Self)>> {
         let has_lines = AtomicBool::new(false);
         let is_wanted = |key: &str| {
             has_lines.store(true, Relaxed);
-            !is_excluded(&options.exclusions, key)
+            !is_excluded(&options.exclusions, key) && wants(key)
         };
         let Some(listing) = source.list_urls(&is_wanted).await? else { return Ok(None) };
         if !has_lines.load(Relaxed) {

@@ -58,6 +58,11 @@ impl KeyTree {
         };
         let (directories, file) = match names {
             Ok(names) => names,
+            // Consoles make markers such as `/` and `a//`. No content is lost with them.
+            Err(_) if object.size == 0 && object.key.ends_with('/') => {
+                self.steps.push_back(KeyStep::Marker(object));
+                return Ok(());
+            }
             Err(error) => {
                 self.steps.push_back(KeyStep::Refused(object, error));
                 return Ok(());
@@ -183,9 +188,10 @@ mod tests {
     #[test]
     fn no_key_leads_out_of_the_tree() {
         let long = format!("c/{}", "x".repeat(256));
-        for key in ["../x", "/x", "a//b", "a/./b", "a/../../x", "a/..", "0:a//", "a/\0", "full/", &long] {
+        for key in ["../x", "/x", "a//b", "a/./b", "a/../../x", "a/..", "0:a//b", "a/\0", "full/", &long] {
             assert_eq!(steps(&[key]).unwrap(), format!("refused:{} )", key.trim_start_matches("0:")));
         }
+        assert_eq!(steps(&["0:/", "0:a//"]).unwrap(), "marker:/ marker:a// )");
         assert_eq!(steps(&["a", "a"]).unwrap(), "refused:a a )");
     }
 

@@ -12,13 +12,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::messages::split_hint;
 use torchfs_core::{ClientBuilder, Error, ErrorKind};
 use torchfs_local::{BucketOptions, LocalBucket};
 
 /// Refuses the arguments that do not fit the kind of the mount.
 pub fn check_args(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     match (parse_url(&args.first)?, args.url()) {
+        (None, None) if !args.excluded().is_empty() => {
+            return Err(CommandError::usage("exclude= needs the URL of a bucket"));
+        }
         (None, None) => return check_flags(false, &args.bucket(), &[]),
         (Some(_), Some(_)) => {}
         (Some(_), None) => return Err(CommandError::usage("a mountpoint is needed after the URL")),
@@ -40,23 +42,22 @@ pub fn check_args(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     Ok(())
 }
 
-/// Lists the objects into `directory`, and names those that are left out.
+/// Lists the objects into `directory`.
 pub async fn list(global: &GlobalArgs, args: &MountArgs, directory: &Path) -> CommandResult<LocalBucket> {
     let mut options = BucketOptions::default();
     options.access = args.origin_access();
+    options.exclude = args.excluded();
     let progress = options.progress.clone();
     let display = ProgressDisplay::of_listing(progress.clone(), global);
     let bucket = LocalBucket::open(&args.first.to_string_lossy(), directory, options).await.map_err(open_failure)?;
     drop(display);
 
-    for (url, error) in bucket.refused() {
-        note!("torchfs: warning: {}: refused: {}", printable(url.as_bytes()), split_hint(error).0);
-    }
-    if let refused @ 1.. = bucket.refused().len() {
-        note!("torchfs: warning: the mount leaves out {}", counted(refused as u64, "object", "objects"));
-    }
     let listed = counted(progress.files.load(Relaxed), "object", "objects");
     remark!(global, "listed {listed}; the names and the cache are in {}", directory.display());
+    if let Some((url, error)) = bucket.refused().first() {
+        let (files, url) = (counted(bucket.refused().len() as u64, "file", "files"), printable(url.as_bytes()));
+        remark!(global, "reads of {files} will fail, such as {url}: {error}");
+    }
     Ok(bucket)
 }
 

@@ -278,7 +278,8 @@ fn mount_options(args: &MountArgs, setup: &MountSetup) -> MountOptions {
         },
         read_only: setup.read_only,
         no_exec: args.no_exec().unwrap_or(default.no_exec),
-        allow_other: args.allow_other().unwrap_or(default.allow_other),
+        // A bucket has no modes that would protect its objects from users without keys.
+        allow_other: args.allow_other().unwrap_or(default.allow_other && args.url().is_none()),
         commit_interval: args.commit_interval().unwrap_or(default.commit_interval),
         local_locks: args.has_local_locks(),
         unmount_patience: args.unmount_patience(),
