@@ -26,8 +26,8 @@ decompressed in parallel.
 A relative ARCHIVE is on this machine, unless it is in a mount. One that begins with / is in TorchFS or on this machine, \
 wherever it exists. If both have it, write torchfs:///PATH or use --local. Quote patterns for archives in TorchFS.
 
-Of members with the same name the last one stays, as with tar; the summary says so. Existing files are replaced \
-unless they are equal, so after an interruption the same command resumes. No member is written outside of DIR."
+Of members of one archive with the same name, the last one stays, as with tar. A member fails if an earlier archive has \
+a different one with its name; --separate keeps both. Existing files are replaced unless they are equal, so after an interruption the same command resumes. No member is written outside of DIR."
 )]
 pub struct UnpackArgs {
     /// Unpack each archive into a directory of its own, with the archive's name

@@ -7,7 +7,7 @@ use super::objects::copy_failure;
 use super::summary::Summary;
 use crate::args::{GlobalArgs, RemotePath, UnpackArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, NameStyle, count_text, counted, json, printable, size_text};
+use crate::output::{self, NameStyle, counted, json, printable, size_text};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use archives::{UnpackPaths, UnpackSources};
@@ -54,8 +54,7 @@ pub async fn run(global: &GlobalArgs, args: UnpackArgs, stop: &mut StopSignals) 
     if report.files + report.links + report.unchanged > 0 || !results.has_failed() {
         summary.show(summary_line(&args, summary, &target, &report));
     }
-    warn_of_collisions(&args, &archives, &report);
-    warn_of_guessed_names(&report);
+    note_collisions(&archives, &report);
     results.finish()
 }
 
@@ -86,6 +85,7 @@ fn summary_line(args: &UnpackArgs, summary: Summary, target: &RemotePath, report
         (report.unchanged, "unchanged", "unchanged"),
         (report.replaced, "existing file replaced", "existing files replaced"),
         (report.repeated, "repeated name (the last stays)", "repeated names (the last stays)"),
+        (report.guessed_names, "name read as UTF-8", "names read as UTF-8"),
         (report.excluded, "excluded", "excluded"),
         (report.macos_files, "macOS file skipped", "macOS files skipped"),
         (report.skipped.len() as u64, "device or pipe skipped", "devices or pipes skipped"),
@@ -102,27 +102,13 @@ fn summary_line(args: &UnpackArgs, summary: Summary, target: &RemotePath, report
     format!("{prefix}{} to {target}; {}", summary.text(report.files, report.bytes), texts.join(", "))
 }
 
-/// Also with `--quiet` and `--json`, because samples are missing.
-fn warn_of_collisions(args: &UnpackArgs, archives: &[String], report: &UnpackReport) {
+/// The report has a failure only for the first of them.
+fn note_collisions(archives: &[String], report: &UnpackReport) {
     let Some(first) = &report.first_collision else { return };
     let (earlier, later) = (&archives[first.earlier_archive], &archives[first.later_archive]);
-    let (count, path) = (count_text(report.collisions), printable(first.path.as_os_str().as_bytes()));
-    let verb = if args.dry_run { "would replace" } else { "replaced" };
-    note!(
-        "torchfs: unpack: warning: archives have members of the same name, and later ones {verb} {count} of them: \
-         '{path}' is in {earlier} and in {later}\n  hint: --separate gives each archive a directory of its own"
-    );
-}
-
-/// Also with `--quiet` and `--json`, because names often are labels.
-fn warn_of_guessed_names(report: &UnpackReport) {
-    let Some(first) = &report.first_guessed_name else { return };
-    let (names, first) =
-        (counted(report.guessed_names, "name has", "names have"), printable(first.as_os_str().as_bytes()));
-    note!(
-        "torchfs: unpack: warning: {names} no stated encoding, such as '{first}'\n  hint: if that is \
-         garbled, name the code page: --zip-encoding cp932 (Japanese), cp936 (Chinese), cp949 (Korean), cp866 (Russian), cp850"
-    );
+    let members = counted(report.collisions, "member fails", "members fail");
+    let path = printable(first.path.as_os_str().as_bytes());
+    note!("torchfs: unpack: {members} for a name that is taken: '{path}' is in {earlier} and in {later}");
 }
 
 /// The output of `unpack --json`.

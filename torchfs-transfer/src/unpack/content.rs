@@ -4,6 +4,7 @@ use super::member::MemberContent;
 use crate::sharing::shared_range;
 use crate::tasks::stripes_in_flight;
 use futures::{StreamExt, TryStreamExt, stream};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_part, write_parts};
 use torchfs_core::content::FileContent;
@@ -112,6 +113,24 @@ impl ContentWriter<'_> {
             all.written_bytes += part.written_bytes;
         }
         Ok(all)
+    }
+
+    /// Replaces stored content by the extents of a file, if these have the same bytes.
+    ///
+    /// # Errors
+    /// If the content cannot be read.
+    pub async fn share_if_equal(self, content: &mut WrittenContent, file: &FileContent) -> Result<()> {
+        let mut shared = WrittenContent::default();
+        for extent in &content.extents {
+            let Some(stripe) = content.stripes.iter().find(|stripe| stripe.id == extent.stripe) else { return Ok(()) };
+            let range = extent.stripe_offset..extent.stripe_offset + extent.len;
+            let data = self.client.stripes().read(&Arc::new(stripe.clone()), range).await?;
+            let part = ContentPart { ranges: Vec::from_iter(std::iter::once(extent.offset..extent.end())), data };
+            let Some(equal) = self.equal_extents(&part, Some(file)).await else { return Ok(()) };
+            shared.extend(equal);
+        }
+        *content = shared;
+        Ok(())
     }
 
     /// The extents of a file that have the bytes of a part. A file that cannot be read differs, and so is replaced.

@@ -10,7 +10,7 @@ use super::report::{NameCollision, UnpackProblem, UnpackReport};
 use super::steps::ExtractionStep;
 use crate::op_queue::is_of_the_cluster;
 use crate::scratch::ScratchTable;
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
@@ -26,6 +26,9 @@ use torchfs_core::layout::Profile;
 use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewKind};
 use torchfs_core::text::printable;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+
+/// Members of stored archives that are read at a time. Each holds up to a stripe in memory.
+const STORED_COMPARISONS_AT_ONCE: usize = 16;
 
 /// One run.
 #[derive(Debug)]
@@ -60,6 +63,8 @@ struct MemberPlace {
     /// The existing file, if only its content can differ from the member.
     similar_file: Option<Box<FileContent>>,
     is_equal_link: bool,
+    /// The member of an earlier archive with this name. Only its content counts, and it is never replaced.
+    earlier: Option<UnpackedMember>,
     /// The file of a hard link.
     linked: Option<InodeId>,
 }
@@ -137,6 +142,7 @@ impl<'a> Extraction<'a> {
     async fn create(&mut self, members: Vec<Member>) -> Result<()> {
         let (mut members, places) = self.find_places(members).await?;
         self.check_room(&members, &places).await?;
+        self.share_equal_content(&mut members, &places).await?;
         let contents = members.iter_mut().zip(&places).map(|(member, place)| {
             let empty = MemberContent::Stored(WrittenContent::default());
             (std::mem::replace(&mut member.content, empty), place.similar_file.as_deref())
@@ -148,10 +154,12 @@ impl<'a> Extraction<'a> {
             let written_bytes = stored.written_bytes;
             if stored.is_partial {
                 // The error of the member or of the archive follows.
-            } else if place.is_equal_link || place.similar_file.as_ref().is_some_and(|file| stored.are_those_of(file)) {
+            } else if self.is_unchanged(&member, &place, &stored) {
                 self.report.unchanged += 1;
                 let counted = self.unpacked.get(&member.path)?.unwrap_or_default();
                 self.note_done(&member, UnpackedMember { archive: self.archive, ..counted })?;
+            } else if let Some(earlier) = place.earlier {
+                self.count_collision(&member.path, earlier.archive);
             } else if let Some(parent) = place.parent.filter(|_| !self.options.is_dry_run) {
                 if member.is_file() {
                     files.push((parent, Name::new(split(&member.path).1)?, member.size.saturating_sub(written_bytes)));
@@ -173,6 +181,28 @@ impl<'a> Extraction<'a> {
             }
         }
         self.recode(files).await.and(ended)
+    }
+
+    /// A member of a stored archive is read only if an earlier archive has its name. If their bytes are equal, it gets the
+    /// extents of that file.
+    async fn share_equal_content(&self, members: &mut [Member], places: &[MemberPlace]) -> Result<()> {
+        let mut comparisons = Vec::new();
+        for (member, place) in members.iter_mut().zip(places).filter(|(_, place)| place.earlier.is_some()) {
+            if let (MemberContent::Stored(content), Some(file)) = (&mut member.content, &place.similar_file) {
+                comparisons.push(self.writer.share_if_equal(content, file).boxed());
+            }
+        }
+        stream::iter(comparisons).buffer_unordered(STORED_COMPARISONS_AT_ONCE).try_collect().await
+    }
+
+    fn is_unchanged(&self, member: &Member, place: &MemberPlace, stored: &MemberExtents) -> bool {
+        match place.earlier {
+            // A dry run has not created the earlier member, so it knows only its size.
+            Some(earlier) if self.options.is_dry_run && earlier.files + earlier.links > 0 => {
+                earlier.bytes == member.size
+            }
+            _ => place.is_equal_link || place.similar_file.as_ref().is_some_and(|file| stored.are_those_of(file)),
+        }
     }
 
     /// Members are stored with the code of the target. Those in a directory with another one move to that. Each
@@ -272,9 +302,11 @@ impl<'a> Extraction<'a> {
             place.linked = found.map(|attr| attr.ino);
         }
         place.existing = self.lookup(&member.path).await?;
+        place.earlier = self.unpacked.get(&member.path)?.filter(|earlier| earlier.archive != self.archive);
         let (Some(there), inode) = (&place.existing, &member.inode) else { return Ok(()) };
-        let is_similar = (there.kind, there.mode, there.uid) == (inode.kind.kind(), inode.mode, inode.uid)
-            && inode.mtime.is_none_or(|mtime| mtime == there.mtime);
+        let has_attributes =
+            (there.mode, there.uid) == (inode.mode, inode.uid) && inode.mtime.is_none_or(|mtime| mtime == there.mtime);
+        let is_similar = there.kind == inode.kind.kind() && (has_attributes || place.earlier.is_some());
         match &inode.kind {
             _ if there.kind == FileKind::Directory && there.size > 0 => {
                 return Err(Error::new(ErrorKind::IsDirectory, "a directory has this name, and is not empty"));
@@ -329,16 +361,21 @@ impl<'a> Extraction<'a> {
         self.report.bytes = self.report.bytes.saturating_sub(earlier.bytes);
         if earlier.archive == self.archive {
             self.report.repeated += 1;
-            return Ok(());
+        } else {
+            self.count_collision(path, earlier.archive);
         }
-        self.report.collisions += 1;
-        let (earlier_archive, later_archive) = (earlier.archive, self.archive);
-        self.report.first_collision.get_or_insert(NameCollision {
-            path: path_buf(path),
-            earlier_archive,
-            later_archive,
-        });
         Ok(())
+    }
+
+    /// Only the first becomes a failure, because all samples of all archives may follow.
+    fn count_collision(&mut self, path: &[u8], earlier_archive: usize) {
+        self.report.collisions += 1;
+        if self.report.first_collision.is_none() {
+            let later_archive = self.archive;
+            self.report.first_collision = Some(NameCollision { path: path_buf(path), earlier_archive, later_archive });
+            let message = "an earlier archive has a different member with this name: --separate keeps both";
+            self.report.failed.push(self.problem(path, Error::new(ErrorKind::Exists, message)));
+        }
     }
 
     /// Records the failure of a member. Returns an error that concerns the whole cluster.

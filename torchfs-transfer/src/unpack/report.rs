@@ -23,7 +23,7 @@ pub struct UnpackReport {
     pub replaced: u64,
     /// Members that a later member of the same archive has replaced.
     pub repeated: u64,
-    /// Members that a different member of a later archive has replaced.
+    /// Members that differ from the one of an earlier archive with their name. The first is in `failed`.
     pub collisions: u64,
     /// The first of the `collisions`.
     pub first_collision: Option<NameCollision>,
@@ -33,7 +33,7 @@ pub struct UnpackReport {
     pub macos_files: u64,
     /// Files without the setuid or setgid bit of their member.
     pub setuid_removed: u64,
-    /// Members of zip archives whose names were read as UTF-8 or code page 437, although nothing says what they are in.
+    /// Members of zip archives whose names were read as UTF-8, although nothing says what they are in.
     pub guessed_names: u64,
     /// The first of the `guessed_names`.
     pub first_guessed_name: Option<PathBuf>,
@@ -51,9 +51,9 @@ pub struct UnpackReport {
 pub struct NameCollision {
     /// The path below the target.
     pub path: PathBuf,
-    /// The archive whose member was replaced.
+    /// The archive that has the name first.
     pub earlier_archive: usize,
-    /// The archive whose member has replaced it.
+    /// The archive whose member has failed.
     pub later_archive: usize,
 }
 

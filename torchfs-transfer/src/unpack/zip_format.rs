@@ -42,7 +42,7 @@ const OTHER_METHODS: [(CompressionMethod, &str); 7] = [
 enum NameDecoding {
     Known,
     Guessed,
-    /// The chosen encoding has no such name.
+    /// The name is neither UTF-8 nor in the chosen encoding.
     Failed,
 }
 
@@ -75,7 +75,9 @@ pub fn read(
             NameDecoding::Known => {}
             NameDecoding::Guessed => sender.note_guessed_name(),
             NameDecoding::Failed => {
-                sender.fail_latest(Error::new(ErrorKind::InvalidInput, "has a name that the chosen encoding lacks"));
+                let message = "has a name in an unknown code page: give the right one with --zip-encoding, such as \
+                               cp437, cp850, cp866 (Russian), cp932 (Japanese), cp936 (Chinese) or cp949 (Korean)";
+                sender.fail_latest(Error::new(ErrorKind::InvalidInput, message));
                 continue;
             }
         }
@@ -132,7 +134,7 @@ fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Resul
     let decoded = encoding.filter(|_| !is_marked).and_then(|encoding| encoding.decode(raw));
     let is_of_unknown_page = decoded.is_none() && !is_utf8;
     let decoding = match encoding {
-        Some(_) if is_of_unknown_page => NameDecoding::Failed,
+        _ if is_of_unknown_page => NameDecoding::Failed,
         // Short names in GBK often are valid UTF-8.
         None if !is_marked && !raw.is_ascii() => NameDecoding::Guessed,
         _ => NameDecoding::Known,
@@ -143,14 +145,7 @@ fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Resul
     if entry.system() == System::Unix {
         return Ok((name, decoding));
     }
-    // In Shift-JIS, GBK and Big5, the byte of a backslash also ends many characters.
-    let mut is_second_byte = false;
-    let separated = name.chars().map(|letter| {
-        let is_separator = letter == '\\' && !is_second_byte;
-        is_second_byte = is_of_unknown_page && !is_second_byte && !letter.is_ascii();
-        if is_separator { '/' } else { letter }
-    });
-    Ok((separated.collect(), decoding))
+    Ok((name.replace('\\', "/"), decoding))
 }
 
 /// The target of a symbolic link is still empty, because it is the content of the member.

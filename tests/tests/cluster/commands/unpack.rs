@@ -68,7 +68,7 @@ fn arguments_name_local_or_stored_archives_and_problems_are_explained() {
 
     let script = "tar cf other.tar -C source --transform=s/class-1/class-0/ class-1";
     assert_eq!(run(Command::new("sh").args(["-c", script]).current_dir(&fixture.directory)).code, Some(0));
-    has(unpack(&["--quiet", "0.tar", "other.tar", "/same"]), 0, "is in 0.tar and in other.tar\n  hint: --separate");
+    has(unpack(&["--quiet", "0.tar", "other.tar", "/same"]), 4, "is in 0.tar and in other.tar");
     let mut command = fixture.command(["unpack", "--dry-run", "--exclude", "0000[0-8].bin", "-", "/stdin"]);
     let listed = command.stdin(File::open(&absolute).expect("opens")).output().expect("runs");
     assert_eq!(String::from_utf8_lossy(&listed.stdout).lines().count(), 91, "{listed:?}");

@@ -35,14 +35,13 @@ pub fn start(
     turn: DecoderTurn,
 ) -> (mpsc::Receiver<Bytes>, JoinHandle<Result<()>>) {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-    let mut decoder = InputDecoder { sender, name: input.shown(), is_compressed: input.is_compressed(), turn };
+    let mut decoder = InputDecoder { sender, is_compressed: input.is_compressed(), turn };
     let location = input.location.clone();
     (chunks, tokio::task::spawn_blocking(move || decoder.run(client, location, progress)))
 }
 
 struct InputDecoder {
     sender: mpsc::Sender<Bytes>,
-    name: String,
     is_compressed: bool,
     turn: DecoderTurn,
 }
@@ -81,10 +80,10 @@ impl InputDecoder {
         let mut input = TailReader { input: Read::chain(start.as_slice(), input), tail: Vec::new() };
         self.send_all(decompressed(format, BufReader::with_capacity(CHUNK_BYTES, &mut input))?)?;
 
-        // Early writers of the format had no such block, so the file may be whole.
         let is_bgzip = format == ArchiveFormat::Gzip && start.get(10..16) == BGZIP_END.get(10..16) && start[3] == 4;
         if is_bgzip && !input.tail.ends_with(&BGZIP_END) {
-            tracing::warn!("{} lacks the end marker of bgzip, so it is probably truncated", self.name);
+            let message = "is truncated: it lacks the end marker of bgzip. If its writer made none, use `gzip -dc`";
+            return Err(io::Error::other(Error::new(ErrorKind::Corrupt, message)));
         }
         Ok(())
     }

@@ -2,7 +2,6 @@
 
 use super::UnpackRig;
 use crate::{UnpackOptions, UnpackReport, unpack};
-use std::path::Path;
 use torchfs_core::ErrorKind;
 use torchfs_core::layout::Profile;
 
@@ -38,22 +37,27 @@ async fn a_second_run_writes_only_what_is_missing_or_different() {
 }
 
 #[tokio::test]
-async fn equal_names_in_two_archives_are_reported_or_kept_apart() {
+async fn a_member_with_the_name_of_one_from_an_earlier_archive_fails_unless_their_bytes_are_equal() {
     let rig = UnpackRig::new().await;
-    rig.python("tar('a.tar', ('0.cls', '1'), ('1.cls', '1')); tar('b.tar', ('2.cls', '2'), ('1.cls', '2'))");
-    rig.shell("gzip b.tar");
-    let archives = [rig.stored("a.tar").await, rig.local("b.tar.gz")];
-    let counts =
-        |report: &UnpackReport| (report.files, report.bytes, report.collisions, report.replaced, report.written_bytes);
-    let planned = rig.unpack_with(&archives, "/t/u", UnpackOptions { is_dry_run: true, ..Default::default() }).await;
-    assert_eq!(planned.planned, ["0.cls", "1.cls", "2.cls", "1.cls"].map(Path::new));
-    assert_eq!(rig.names("/").await, ["a.tar"]);
-    let report = rig.unpack(&archives, "/t/u").await;
-    assert_eq!([counts(&planned), counts(&report)], [(3, 3, 1, 0, 2); 2]);
-    let first = report.first_collision.unwrap();
-    assert_eq!((first.path, first.earlier_archive, first.later_archive), ("1.cls".into(), 0, 1));
-    assert_eq!(rig.text("/t/u/1.cls").await, "2");
+    rig.shell("mkdir a b; seq 99 | tee a/README > b/README; touch -d @0 b/README; ln -s README a/link; cp -P a/link b");
+    rig.shell("printf 1 > a/1.cls; printf 2 > b/1.cls; echo 1 > a/1.jpg; echo 22 > b/1.jpg; echo > b/2.jpg");
+    rig.shell("for it in a b; do tar cf $it.tar --sort=name -C $it .; done");
+    let firsts = [rig.stored("a.tar").await, rig.local("a.tar")];
+    let seconds = [rig.stored("b.tar").await, rig.local("b.tar")];
+    let counts = |report: &UnpackReport| (report.files, report.unchanged, report.collisions, report.failed.len());
+    for number in 0..4 {
+        let (archives, target) = ([firsts[number / 2].clone(), seconds[number % 2].clone()], format!("/{number}"));
+        let planned =
+            rig.unpack_with(&archives, &target, UnpackOptions { is_dry_run: true, ..Default::default() }).await;
+        let report = rig.unpack_with(&archives, &target, UnpackOptions::default()).await;
+        let again = rig.unpack_with(&archives, &target, UnpackOptions::default()).await;
+        assert_eq!([&planned, &report, &again].map(counts), [(4, 3, 1, 1), (4, 2, 2, 1), (0, 7, 2, 1)], "{archives:?}");
+        let first = report.first_collision.unwrap();
+        assert_eq!((first.path, first.earlier_archive, first.later_archive), ("1.cls".into(), 0, 1));
+        assert_eq!(rig.text(&format!("{target}/1.cls")).await, "1");
+    }
 
+    let archives = [firsts[0].clone(), seconds[1].clone()];
     let separate = UnpackOptions { is_separate: true, ..Default::default() };
     assert_eq!(rig.unpack_with(&archives, "/s", separate.clone()).await.collisions, 0);
     assert_eq!([rig.text("/s/a/1.cls").await, rig.text("/s/b/1.cls").await], ["1", "2"]);
@@ -78,9 +82,10 @@ tar('b.tar', *shuffled(
     + [(name + '.link', name, LNKTYPE) for name in names[50:60]] + [(name + '.new', 'ccc') for name in names[:40]]
 ), *directories)",
     );
-    rig.shell("mkdir expected; tar xf a.tar -C expected; tar xf b.tar -C expected");
-    let report = rig.unpack(&[rig.local("a.tar"), rig.local("b.tar")], "/t").await;
-    assert_eq!((report.files, report.bytes, report.links), (240, 180 + 2 * 20 + 3 * 40, 10));
+    rig.shell("mkdir expected; tar xf a.tar -C expected; tar xf b.tar --skip-old-files -C expected");
+    rig.shell("touch -d @1000000 expected/*");
+    let report = rig.unpack_with(&[rig.local("a.tar"), rig.local("b.tar")], "/t", UnpackOptions::default()).await;
+    assert_eq!((report.files, report.bytes, report.links), (240, 200 + 3 * 40, 10));
     assert_eq!((report.unchanged, report.collisions, report.replaced), (30, 20, 0));
     rig.rig.get("/t", &rig.path("copy")).await;
     rig.shell("touch -r expected copy");

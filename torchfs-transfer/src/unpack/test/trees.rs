@@ -71,9 +71,16 @@ async fn a_file_that_is_cut_anywhere_inside_of_a_stream_fails_without_a_result()
             cuts += 1;
         }
     }
+    // A block of bgzip with the byte `x`, and the empty block that ends a file.
+    let header = "1f8b08040000000000ff060042430200";
+    rig.python(&format!(
+        "block = bytes.fromhex('{header}1c00ab00008316dc8c01000000')
+open('in/cut.gz', 'wb').write(block)
+open('in/ended.gz', 'wb').write(block + bytes.fromhex('{header}1b0003000000000000000000'))"
+    ));
     let report = rig.decompress(&CompressedSource::Local(rig.path("in")), "/t").await;
-    assert_eq!(rig.names("/t").await, ["whole"]);
-    assert_eq!(counts(&report), (1, 0, cuts));
+    assert_eq!(rig.names("/t").await, ["ended", "whole"]);
+    assert_eq!(counts(&report), (2, 0, cuts + 1));
     assert!(report.failed.iter().all(|problem| problem.error.kind() == ErrorKind::Corrupt), "{report:?}");
 }
 

@@ -111,7 +111,7 @@ async fn a_damaged_member_fails_alone() {
 }
 
 #[tokio::test]
-async fn names_in_a_code_page_are_counted_or_decoded() {
+async fn names_in_a_code_page_fail_or_are_decoded() {
     let rig = UnpackRig::new().await;
     let cases = [
         ("cp932", "shift_jis", "表情/ソース.txt"),
@@ -123,8 +123,8 @@ async fn names_in_a_code_page_are_counted_or_decoded() {
     ];
     for (number, (codec, label, name)) in cases.into_iter().enumerate() {
         rig.plain_zip(&format!("plain_zip('a.zip', [(r'{name}'.encode('{codec}'), b'1'), (b'plain', b'2')])"));
-        let guessed = rig.unpack(&[rig.local("a.zip")], &format!("/guessed{number}")).await;
-        assert_eq!((guessed.guessed_names, guessed.first_guessed_name.unwrap().components().count()), (1, 2), "{name}");
+        let guessed = rig.unpack_with(&[rig.local("a.zip")], &format!("/guessed{number}"), Default::default()).await;
+        assert!(guessed.files == 1 && guessed.failed[0].error.to_string().contains("--zip-encoding"), "{guessed:?}");
         let options = UnpackOptions { zip_encoding: Some(label.parse().unwrap()), ..Default::default() };
         let report = rig.unpack_with(&[rig.local("a.zip")], &format!("/{number}"), options).await;
         assert_eq!((report.guessed_names, report.files), (0, 2));
