@@ -47,7 +47,7 @@ class Site(Cluster):
 
     def assert_equals(self, path, local):
         copied = self.folder / f"copy-{next(NUMBERS)}"
-        self.sync("-p", f"/{path}", copied)
+        self.sync("-p", f"torchfs://{path}", copied)
         for one, other in [(local, copied), (copied, local)]:
             assert subprocess.check_output(["rsync", "-naHXci", "--modify-window=-1", f"{one}/", f"{other}/"]) == b""
 

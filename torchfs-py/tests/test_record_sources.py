@@ -190,8 +190,10 @@ def test_commands_read_at_any_depth_and_remove_at_one(agent, nodes):
     fs.pipe({f"{top}/{path}.tar": archive(path[-1]) for path in ("a", "x/b", "x/y/c")})
     nodes.run("unpack", top + "/**/{a..c}.tar", f"{top}/members")
     assert len(fs.ls(f"{top}/members")) == 3
-    nodes.run("rm", f"{top}/**/*.tar")
-    nodes.run("rm", top + "/{a,b}.tar", tolerated="braces are a part of the name")
+    nodes.run("rm", f"{top}/**/*.tar", tolerated="exactly one directory")
+    nodes.run("rm", top + "/{a,x/b}.tar", tolerated="braces are a part of the name")
+    assert len(fs.glob(f"{top}/**/*.tar")) == 3
+    nodes.run("rm", f"{top}/**/b.tar")
     assert fs.glob(f"{top}/**/*.tar") == [f"{top}/a.tar", f"{top}/x/y/c.tar"]
 
 

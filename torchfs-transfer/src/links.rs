@@ -95,7 +95,7 @@ impl SourceLinks {
     }
 }
 
-fn leads_nowhere(kind: ErrorKind) -> bool {
+pub(crate) fn leads_nowhere(kind: ErrorKind) -> bool {
     use ErrorKind::{NameTooLong, NotDirectory, NotFound, PermissionDenied, SymlinkLoop};
     matches!(kind, NotFound | NotDirectory | SymlinkLoop | NameTooLong | PermissionDenied)
 }
@@ -125,7 +125,7 @@ pub fn links_out_of<'a>(client: &'a Client, directory: &'a [u8]) -> BoxFuture<'a
 }
 
 /// Whether the text of a link is absolute, or passes above the root of its tree. The entries of the root have depth 1.
-fn leads_out(depth: usize, text: &[u8]) -> bool {
+pub(crate) fn leads_out(depth: usize, text: &[u8]) -> bool {
     let step = |levels: usize, name: &[u8]| match name {
         b"" | b"." => Some(levels),
         b".." => levels.checked_sub(1),

@@ -95,8 +95,9 @@ pub async fn put_object(
 /// left out. Call [`ObjectTarget::finish_aborts`] before the process ends.
 ///
 /// # Errors
-/// `NotDirectory` if the source is none, and `InvalidInput` for [`SyncOptions::is_checksum`]. Errors of the listing and
-/// of the cluster. Files that cannot be copied are listed in the report.
+/// `NotDirectory` if the source is none, `Exists` if the target has an exported snapshot, and `InvalidInput` for
+/// [`SyncOptions::is_checksum`]. Errors of the listing and of the cluster. Files that cannot be copied are listed in the
+/// report, and so are symbolic links to content outside of the source.
 pub async fn sync_to_objects(
     client: &Client,
     source: impl AsRef<[u8]>,

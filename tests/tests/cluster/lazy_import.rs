@@ -89,6 +89,7 @@ fn contents(count: usize, len: usize) -> Vec<Bytes> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_client_that_may_write_can_choose_to_store_nothing() {
     if !fuse_or_skip() {
         return;
@@ -225,7 +226,7 @@ except OSError as error:
     let again = host.json(&["import", "--lazy", URL, "/train"]);
     assert_eq!((&again["copied_files"], &again["unchanged"]), (&1.into(), &7.into()));
     let local = host.cluster.dir().join("local");
-    host.torchfs(&["sync", "//train", local.to_str().expect("text")]).ok();
+    host.torchfs(&["sync", "torchfs:///train", local.to_str().expect("text")]).ok();
     assert!(
         fs::read(local.join("3")).expect("reads") == files[0] && fs::read(local.join("7")).expect("reads") == files[7]
     );

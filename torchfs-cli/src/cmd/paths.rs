@@ -100,19 +100,30 @@ pub async fn expand_sources(
     Ok(found)
 }
 
-/// Warns if a pattern means less to this command than to those that read.
-pub async fn note_narrow_pattern(client: &Client, path: &RemotePath) {
-    if has_source_syntax(path.bytes()) && client.lstat(path.bytes()).await.is_err() {
-        note!(
-            "torchfs: warning: {path}: for this command, ** is exactly one directory, and braces are a part of the name"
-        );
+/// Refuses a pattern that matches less for this command than for those that read.
+///
+/// # Errors
+/// `Usage` with the pattern to write instead.
+pub async fn check_narrow_pattern(client: &Client, path: &RemotePath, scope: PatternScope) -> CommandResult {
+    if !has_source_syntax(path.bytes()) || client.lstat(path.bytes()).await.is_ok() {
+        return Ok(());
     }
+    let narrow: HashSet<_> = client.expand_pattern(path, PatternScope::Existing).await.into_iter().flatten().collect();
+    let wide = client.expand_sources(path).await.unwrap_or_default();
+    // No wide pattern lists deleted files, so what it would find among them is unknown.
+    let may_miss_deleted = scope == PatternScope::Deleted && path.bytes().windows(4).any(|part| part == b"/**/");
+    if !may_miss_deleted && wide.iter().all(|found| narrow.contains(found)) {
+        return Ok(());
+    }
+    let failure =
+        CommandError::usage("for this command, ** is exactly one directory, and braces are a part of the name");
+    Err(failure.hint("write * for each level of directories, and a path for each alternative").context(path))
 }
 
 /// Like [`expand_sources`], for commands that remove, restore or change files.
 ///
 /// # Errors
-/// If stdout is closed.
+/// As [`check_narrow_pattern`], or if stdout is closed.
 pub async fn expand_all(
     client: &Client,
     paths: &[RemotePath],
@@ -121,7 +132,7 @@ pub async fn expand_all(
 ) -> CommandResult<Vec<RemotePath>> {
     let mut found = Vec::with_capacity(paths.len());
     for path in paths {
-        note_narrow_pattern(client, path).await;
+        check_narrow_pattern(client, path, scope).await?;
         found.extend(results.check(path, client.expand_pattern(path, scope).await)?.unwrap_or_default());
     }
     Ok(found)

@@ -132,7 +132,7 @@ async fn remove(global: &GlobalArgs, given: &[OsString], is_json: bool) -> Comma
     let RemotePaths { client, paths: patterns, .. } = RemotePaths::find(global, given).await?;
     let mut paths = Vec::new();
     for pattern in &patterns {
-        super::paths::note_narrow_pattern(&client, pattern).await;
+        super::paths::check_narrow_pattern(&client, pattern, super::paths::PatternScope::Existing).await?;
         paths.extend(results.check(pattern, client.expand_snapshot_pattern(pattern).await)?.unwrap_or_default());
     }
     for path in &paths {

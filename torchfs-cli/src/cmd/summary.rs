@@ -95,9 +95,9 @@ pub fn sync_hint(flags: &str, source: &str, target: &str, left: usize) -> String
 /// The next step after another interrupted command.
 pub const REPEAT_HINT: &str = "run the same command again";
 
-/// A local path and one in TorchFS as arguments of `torchfs sync`. If both are absolute, the latter is marked.
+/// A local path and one in TorchFS as arguments of `torchfs sync`. If both are absolute, the latter is a URL.
 pub fn sync_arguments(local: &Path, remote: &RemotePath) -> (String, String) {
-    let mark: &[u8] = if local.is_absolute() { b"/" } else { b"" };
+    let mark: &[u8] = if local.is_absolute() { b"torchfs://" } else { b"" };
     (shell_quoted(local.as_os_str().as_bytes()), shell_quoted(&[mark, remote.bytes()].concat()))
 }
 
@@ -123,7 +123,7 @@ mod tests {
         let remote = RemotePath::from_bytes(b"/data/images".to_vec());
         for local in ["images", "/srv/images"] {
             let (one, other) = sync_arguments(Path::new(local), &remote);
-            let parsed = SyncPaths::parse(OsStr::new(&one), OsStr::new(&other));
+            let parsed = SyncPaths::parse(OsStr::new(&one), OsStr::new(&other.replace("torchfs://", "/")));
             assert_eq!(parsed, Ok(SyncPaths::Up { source: local.into(), target: remote.clone() }));
         }
     }

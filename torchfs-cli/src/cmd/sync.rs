@@ -8,7 +8,7 @@ use super::objects::{
 };
 use super::paths::{RemotePaths, mark_mounted, marked_or_mounted, refuse_mounted_bucket};
 use super::snapshot_paths::note_snapshots_left_out;
-use super::summary::{Summary, warn_of_dangling};
+use super::summary::{Summary, sync_arguments, warn_of_dangling};
 use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
@@ -144,10 +144,22 @@ async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(Glob
             let (global, target) = mark_mounted(&global, &target).await?;
             let paths = SyncPaths::parse(&source, &target);
             let paths = paths.map_err(|(message, hint)| CommandError::usage(message).hint(hint))?;
+            refuse_double_slash(args, &paths)?;
             refuse_mounted_bucket(if paths.remote_target().is_some() { &target } else { &source }).await?;
             Ok((global, paths))
         }
     }
+}
+
+/// A script with `$PREFIX/$DIR` makes `//` by accident. Only a URL or a mount makes an absolute target local.
+fn refuse_double_slash(args: &SyncArgs, paths: &SyncPaths) -> CommandResult {
+    let SyncPaths::Down { source, target } = paths else { return Ok(()) };
+    if !args.source.as_bytes().starts_with(b"//") || target.is_relative() {
+        return Ok(());
+    }
+    let (target, source) = sync_arguments(target, source);
+    let hint = format!("write it as a URL: `{} sync {source} {target}` changes this machine", super::program());
+    Err(CommandError::usage("it is unclear which of the two directories is in TorchFS").hint(hint))
 }
 
 /// Writes `torchfs:///PATH` as `//PATH`, unless this machine has a directory with that name.

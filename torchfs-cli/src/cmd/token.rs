@@ -87,7 +87,7 @@ async fn find_scope(
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &given).await?;
     let (mut options, mut notes) = (TokenOptions::default(), BTreeSet::new());
     for (at, pattern) in paths.iter().enumerate() {
-        super::paths::note_narrow_pattern(&client, pattern).await;
+        super::paths::check_narrow_pattern(&client, pattern, PatternScope::Existing).await?;
         let matches = client.expand_pattern(pattern, PatternScope::Existing).await;
         for path in matches.map_err(|error| CommandError::from(error).context(pattern))? {
             let Some(attr) = stat_if_exists(&client, &path).await? else { return Err(no_directory(&path)) };

@@ -324,13 +324,20 @@ impl BucketRig {
         put_stream(client, &b"x"[..], b"/odd/\xff", 0o644).await.unwrap();
         client.mkdir("/odd/empty").await.unwrap();
         client.symlink("good", "/odd/link").await.unwrap();
+        self.rig.write_file("/outside", b"sample").await;
+        client.symlink("../outside", "/odd/sample").await.unwrap();
         let report = self.export("/odd", "odd", deleting()).await.unwrap();
-        assert_eq!(failed_paths(&report), ["line\nbreak", "\u{fffd}"]);
+        assert_eq!(failed_paths(&report), ["line\nbreak", "sample", "\u{fffd}"]);
         assert_eq!(
             report.skipped,
             [("empty".into(), SkipReason::EmptyDirectory), ("link".into(), SkipReason::SymbolicLink)]
         );
         assert!(self.objects_below("odd").await.keys().eq(["good"]));
+
+        let export = ["-first", ".torchfs-manifest", "good"].map(|key| (key.to_owned(), b"old".to_vec())).into();
+        self.fill("export", &export).await;
+        assert_eq!(self.export("/odd", "export", deleting()).await.unwrap_err().kind(), ErrorKind::Exists);
+        assert!(self.objects_below("export").await == export);
     }
 
     async fn an_export_to_the_origin_loses_no_lazy_file(&self) {

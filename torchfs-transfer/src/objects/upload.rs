@@ -8,22 +8,25 @@ use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
 use super::new_keys::NewKeys;
-use super::report::{ObjectReport, SkipReason};
+use super::report::{MANIFEST_KEY, ObjectReport, SkipReason};
 use super::window::{FILE_BYTES_MIN, FailureStreak, GROUP_BYTES, QUERIES_MAX, TaskWindow};
+use crate::links::{leads_nowhere, leads_out};
 use crate::options::Progress;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::PlannedAction;
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::{OnceCell, Semaphore};
 use torchfs_core::content::{FileContent, FileRange};
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::{Client, Error, ErrorKind, Result, Version};
+use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result, Version};
 use torchfs_objects::{ObjectInfo, ObjectTarget};
 
 /// The version of a file whose content has not changed since its creation.
@@ -51,7 +54,7 @@ pub fn upload_tree<'a>(
                 format!("{}: is not a directory", String::from_utf8_lossy(source)),
             ));
         }
-        let listing = target.source().list();
+        let listing = listing_without_export(client, source, target).await?;
         let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
         let writer = ObjectWriter {
             is_dry_run: options.is_dry_run,
@@ -70,6 +73,32 @@ pub fn upload_tree<'a>(
         };
         upload.run(comparison).await
     })
+}
+
+/// Lists the target. Fails if that is an export, which could not be restored after a change of its objects.
+async fn listing_without_export(
+    client: &Client,
+    source: &[u8],
+    target: &ObjectTarget,
+) -> Result<BoxStream<'static, Result<ObjectInfo>>> {
+    let (mut rest, mut first) = (target.source().list(), Vec::new());
+    while let Some(object) = rest.try_next().await? {
+        let order = object.key.as_str().cmp(MANIFEST_KEY);
+        // A source with a manifest is the copy of an export, and is mirrored whole.
+        if order.is_eq() && client.lstat(RemotePath::new(source).join(MANIFEST_KEY.as_bytes()).bytes()).await.is_err() {
+            let message = format!(
+                "{} has an exported snapshot, which a plain copy would ruin: copy a whole DIR@LABEL, or delete its \
+                 object {MANIFEST_KEY} to give it up",
+                target.source().url()
+            );
+            return Err(Error::new(ErrorKind::Exists, message));
+        }
+        first.push(Ok(object));
+        if order.is_ge() {
+            return Ok(stream::iter(first).chain(rest).boxed());
+        }
+    }
+    Ok(stream::iter(first).boxed())
 }
 
 /// Writes the file `source` as the object `key`.
@@ -214,11 +243,29 @@ impl ObjectUpload<'_> {
         let reason = match there.entry.attr.kind {
             FileKind::File => return self.add_file(there, None).await,
             FileKind::Directory => SkipReason::EmptyDirectory,
+            FileKind::Symlink if self.has_content_outside(&there).await? => {
+                let message = "is a symbolic link to content outside of the source, which the bucket would lack: \
+                               replace it by a copy, or leave it out with `sync --exclude`";
+                self.report.sync.copied.failed.push((there.path, Error::new(ErrorKind::Unsupported, message)));
+                return Ok(());
+            }
             FileKind::Symlink => SkipReason::SymbolicLink,
             _ => SkipReason::SpecialFile,
         };
         self.report.skipped.push((there.path, reason));
         Ok(())
+    }
+
+    /// Whether a symbolic link leads out of the source, to something that exists.
+    async fn has_content_outside(&self, link: &ClusterEntry) -> Result<bool> {
+        if !link.entry.target.as_ref().is_some_and(|text| leads_out(link.path.iter().count(), text)) {
+            return Ok(false);
+        }
+        let path = RemotePath::new(&self.writer.source).join(link.path.as_os_str().as_bytes());
+        match self.writer.client.stat(path.bytes()).await {
+            Err(error) if leads_nowhere(error.kind()) => Ok(false),
+            found => found.map(|_| true),
+        }
     }
 
     async fn add_file(&mut self, there: ClusterEntry, object: Option<ObjectInfo>) -> Result<()> {

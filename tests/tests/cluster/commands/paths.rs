@@ -215,7 +215,7 @@ fn a_sync_deletes_nothing_on_other_mounts() {
     fs::create_dir_all(target.join("extra")).expect("mkdir");
     fs::create_dir(target.join("mounted")).expect("mkdir");
     let other = Mount::start_on_path(&cluster, &target.join("mounted"), "other");
-    let sync = run(cluster.command(["sync", "--delete", "//docs"]).arg(&target));
+    let sync = run(cluster.command(["sync", "--delete", "torchfs:///docs"]).arg(&target));
     assert!(sync.stderr.contains("another file system is mounted there"), "{sync:?}");
     assert_ne!(sync.code, Some(0));
     assert_eq!(fs::read_to_string(mount.join("important/f")).expect("reads"), "important");

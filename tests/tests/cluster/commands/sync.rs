@@ -68,7 +68,7 @@ fn an_unclear_direction_is_refused() {
     let (source, empty) = (source.to_str().expect("UTF-8"), empty.to_str().expect("UTF-8"));
     let marked = format!("/{empty}");
     fixture.ok(["sync", source, &marked]);
-    for words in [[empty, source], [source, empty], ["a", "b"]] {
+    for words in [[empty, source], [source, empty], [&marked, source], ["a", "b"]] {
         let refused = fixture.fails(2, ["sync", "--delete", words[0], words[1]]);
         assert!(refused.contains("  hint: "), "{refused}");
     }
