@@ -85,7 +85,6 @@ fn summary_line(args: &UnpackArgs, summary: Summary, target: &RemotePath, report
         (report.unchanged, "unchanged", "unchanged"),
         (report.replaced, "existing file replaced", "existing files replaced"),
         (report.repeated, "repeated name (the last stays)", "repeated names (the last stays)"),
-        (report.guessed_names, "name read as UTF-8", "names read as UTF-8"),
         (report.excluded, "excluded", "excluded"),
         (report.macos_files, "macOS file skipped", "macOS files skipped"),
         (report.skipped.len() as u64, "device or pipe skipped", "devices or pipes skipped"),

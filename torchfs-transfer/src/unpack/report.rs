@@ -33,7 +33,7 @@ pub struct UnpackReport {
     pub macos_files: u64,
     /// Files without the setuid or setgid bit of their member.
     pub setuid_removed: u64,
-    /// Members of zip archives whose names were read as UTF-8, although nothing says what they are in.
+    /// Members of zip archives that have failed, because nothing says what encoding their names are in.
     pub guessed_names: u64,
     /// The first of the `guessed_names`.
     pub first_guessed_name: Option<PathBuf>,

@@ -37,15 +37,6 @@ const OTHER_METHODS: [(CompressionMethod, &str); 7] = [
     (CompressionMethod::IMPLODE, "Implode"),
 ];
 
-/// How the name of a member was decoded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum NameDecoding {
-    Known,
-    Guessed,
-    /// The name is neither UTF-8 nor in the chosen encoding.
-    Failed,
-}
-
 /// Sends all members. `entries` and `data` read the same archive. A damaged member fails alone.
 ///
 /// # Errors
@@ -68,18 +59,15 @@ pub fn read(
             data.bytes.start += OFFSET_MODULUS;
         }
         previous_offset = entry.header_start();
-        let (name, decoding) = name_of(&entry, sender.options().zip_encoding)?;
+        let (name, is_guessed) = name_of(&entry, sender.options().zip_encoding)?;
         let Some(member) = sender.admit(describe(&entry, name))? else { continue };
         check_supported(&entry)?;
-        match decoding {
-            NameDecoding::Known => {}
-            NameDecoding::Guessed => sender.note_guessed_name(),
-            NameDecoding::Failed => {
-                let message = "has a name in an unknown code page: give the right one with --zip-encoding, such as \
-                               cp437, cp850, cp866 (Russian), cp932 (Japanese), cp936 (Chinese) or cp949 (Korean)";
-                sender.fail_latest(Error::new(ErrorKind::InvalidInput, message));
-                continue;
-            }
+        if is_guessed {
+            let message = "has a name in an unknown code page: give the right one with --zip-encoding, such as utf-8, \
+                           cp437, cp850, cp866 (Russian), cp932 (Japanese), cp936 (Chinese) or cp949 (Korean)";
+            sender.note_guessed_name();
+            sender.fail_latest(Error::new(ErrorKind::InvalidInput, message));
+            continue;
         }
         match add_member(member, entry, &mut data, sender) {
             Err(error) if cause_of(&error).is_none() => {
@@ -125,27 +113,25 @@ fn check_supported(entry: &ZipFileEntry<'_>) -> io::Result<()> {
     Err(unsupported(format!("the member '{}' {reason}", printable(entry.name_raw()))))
 }
 
-/// The name of a member, with slashes between its parts.
-fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Result<(String, NameDecoding)> {
+/// The name of a member, with slashes between its parts, and whether its encoding is only a guess.
+fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Result<(String, bool)> {
     let (raw, is_of_unix) = (entry.name_raw(), matches!(entry.system(), System::Unix | System::OsDarwin));
     let is_utf8 = str::from_utf8(raw).is_ok();
     // macOS and zip(1) write UTF-8 without marking it.
     let is_marked = is_utf8 && (is_of_unix || entry.flags().matching(ZipFlags::LanguageEncoding));
     let decoded = encoding.filter(|_| !is_marked).and_then(|encoding| encoding.decode(raw));
-    let is_of_unknown_page = decoded.is_none() && !is_utf8;
-    let decoding = match encoding {
-        _ if is_of_unknown_page => NameDecoding::Failed,
+    let is_guessed = match encoding {
+        Some(_) => decoded.is_none() && !is_utf8,
         // Short names in GBK often are valid UTF-8.
-        None if !is_marked && !raw.is_ascii() => NameDecoding::Guessed,
-        _ => NameDecoding::Known,
+        None => !is_marked && !raw.is_ascii(),
     };
     // UTF-8 if it is valid, else code page 437.
     let name = decoded.map_or_else(|| entry.name().map(String::from), Ok).map_err(io_error)?;
     // Programs on Windows write backslashes, against the specification. On Unix, they are part of a name.
     if entry.system() == System::Unix {
-        return Ok((name, decoding));
+        return Ok((name, is_guessed));
     }
-    Ok((name.replace('\\', "/"), decoding))
+    Ok((name.replace('\\', "/"), is_guessed))
 }
 
 /// The target of a symbolic link is still empty, because it is the content of the member.
