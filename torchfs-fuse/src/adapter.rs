@@ -122,7 +122,12 @@ impl Filesystem for Adapter {
         let call = call(TracedOp::Getattr, request, ino).repeatable(resume::GETATTR, [0; 3]);
         self.answer(call, reply, |volume, ino| async move {
             handle.map_or(Ok(()), |handle| volume.handles.check(handle.0))?;
-            volume.attr(ino).await
+            // The kernel sends a handle before a read, but not for fstat(2).
+            if handle.is_some() || volume.kernel.open_file(ino).is_some() {
+                volume.attr_of_open(ino).await
+            } else {
+                volume.attr(ino).await
+            }
         });
     }
 

@@ -82,8 +82,8 @@ pub const WATCH_GATHER: Duration = Duration::from_millis(5);
 /// time, once. A change of the metadata leader does the same.
 pub const LEASE: Duration = Duration::from_secs(1);
 
-/// After this time without an answer from a metadata leader, a client that watches answers from memory without a lease.
-/// An election takes two seconds, so a new leader does not make mounts show outdated data.
+/// After this time without an answer to a watch, a client serves snapshots and open files from memory. Elections are
+/// shorter.
 pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Clients treat their lease as this much shorter, because clocks may differ in speed by some percent.

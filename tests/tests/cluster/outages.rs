@@ -1,13 +1,15 @@
-//! Mounts whose cluster is unreachable for a while: programs wait and continue, can be interrupted, and read cached
-//! files.
+//! Mounts whose cluster is unreachable for a while: programs wait and continue, can be interrupted, and read snapshots
+//! and open files.
 
 use std::fs;
 use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use torchfs_core::settings::LEASE;
 use torchfs_tests::{
     Cluster, Mount, Noise, exit, fuse_or_skip, mounts_below, run, small_mounted_or_skip, wait_until, write_file,
     write_small_files,
@@ -258,30 +260,69 @@ fn walk(dir: &Path, source: &Path) -> usize {
 
 #[test]
 #[ignore = "long tier"]
-fn cached_files_are_listed_opened_and_read_without_metadata() {
-    let Some((mut cluster, mount)) = small_mounted_or_skip() else { return };
+fn without_metadata_snapshots_and_open_files_are_read_and_all_other_calls_wait() {
+    /// They concern a file, a link, a listing and a missing name beside a snapshot, and a live directory.
+    const LIVE_CALLS: [&str; 7] = [
+        "cat sets/latest",
+        "cat sets/current/class-0/00000.bin",
+        "ls sets",
+        "test ! -e sets/missing",
+        "cat sets/data/class-0/00000.bin",
+        "stat sets/data",
+        "cat sets/open",
+    ];
+    let Some((cluster, writable)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
-    write_small_files(&source, 3, 100, 20_000);
-    put(&cluster, &source, "/data");
-    assert_eq!(walk(&mount.join("data"), &source), 300);
-    let bytes: u64 = (1..=100).map(|file| 20_000 * file / 100).sum();
-    wait_until("all is in the cache", || mount.stats()["cache"]["used_bytes"] == 3 * bytes);
-    // A change in another directory also changes the kernel's cache.
-    write_file(&mount.join("other/file"), b"x");
-    cluster.kill_meta(0);
+    write_small_files(&source, 3, 20, 20_000);
+    cluster.torchfs(["mkdir", "/sets"]).ok();
+    put(&cluster, &source, "/sets/data");
+    cluster.torchfs(["snapshot", "/sets/data", "v1"]).ok();
+    let content = Noise::new(1).bytes(300_000);
+    write_file(&writable.join("sets/open"), &content);
+    write_file(&writable.join("sets/latest"), b"step 100");
+    std::os::unix::fs::symlink("data@v1", writable.join("sets/current")).expect("links");
+
+    let mounts = [
+        writable,
+        Mount::start_with(&cluster, "read-only", &["-o", "ro"]),
+        Mount::start_under(&cluster, "old-kernel", &["env", "TORCHFS_ASSUME_LINUX=5.15"], &["-o", "ro"]),
+    ];
+    let start_live_calls = || mounts.iter().flat_map(|mount| LIVE_CALLS.map(|call| (call, start(call, mount))));
+    let read_frozen_and_open = |open_files: &[fs::File]| {
+        for (mount, file) in mounts.iter().zip(open_files) {
+            assert_eq!(walk(&mount.join("sets/data@v1"), &source), 60);
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).expect("advises");
+            let mut read = vec![0; content.len()];
+            file.read_exact_at(&mut read, 0).expect("reads");
+            assert!(read == content);
+        }
+    };
+    let open_files = mounts.each_ref().map(|mount| fs::File::open(mount.join("sets/open")).expect("opens"));
+    // The kernel of a read-only mount keeps only the attributes that it has requested again after a second.
     for _ in 0..2 {
+        start_live_calls().for_each(|(call, mut program)| assert!(program.wait().expect("ends").success(), "{call}"));
+        read_frozen_and_open(&open_files);
         let began = Instant::now();
-        assert_eq!(walk(&mount.join("data"), &source), 300);
-        println!("a walk took {:?}", began.elapsed());
-        wait_for_outage(&mount, "metadata");
+        wait_until("the first attributes expire", || began.elapsed() > LEASE);
     }
-    cluster.start_all();
-    wait_until("metadata answers", || waits_for(&mount).is_none());
-    // From here on, no outdated answer is allowed.
-    write_file(&source.join("class-0/00000.bin"), b"changed");
-    cluster.torchfs(["put", source.join("class-0/00000.bin").to_str().expect("UTF-8"), "/data/class-0/"]).ok();
-    assert_eq!(fs::read(mount.join("data/class-0/00000.bin")).expect("reads"), b"changed");
-    mount.unmount();
+
+    cluster.freeze_meta(0);
+    mounts.iter().for_each(|mount| wait_for_outage(mount, "metadata"));
+    read_frozen_and_open(&open_files);
+    let mut waiting: Vec<_> = start_live_calls().collect();
+    let began = Instant::now();
+    wait_until("they have had time", || began.elapsed() > 2 * LEASE);
+    read_frozen_and_open(&open_files);
+    let has_ended = |(call, program): &mut (&'static str, Child)| program.try_wait().expect("is asked").map(|_| *call);
+    let ended: Vec<_> = waiting.iter_mut().filter_map(has_ended).collect();
+    cluster.thaw_meta(0);
+
+    assert!(ended.is_empty(), "these have not waited: {ended:?}");
+    for (call, mut program) in waiting {
+        assert!(program.wait().expect("ends").success(), "{call}");
+    }
+    drop(open_files);
+    mounts.into_iter().for_each(Mount::unmount);
 }
 
 #[test]

@@ -252,30 +252,11 @@ fn change_during_an_outage(mut pair: MountPair) {
     File::create(pair.writer.join("new")).expect("makes");
     pair.cluster.kill_meta(0);
     pair.reader.thaw();
-    assert_eq!(fs::read(&there).expect("is in memory"), b"before");
-    assert_eq!(names(pair.reader.path()), ["file", "gone"]);
     pair.cluster.start_all();
     wait_until("the new content is there", || fs::read(&there).expect("reads") == b"after!");
     wait_until("the names are those of now", || {
         !gone_there.exists() && names(pair.reader.path()) == ["file", "new"] && pair.reader.join("new").exists()
     });
-    pair.unmount();
-}
-
-#[test]
-#[ignore = "long tier"]
-fn old_answers_that_it_gave_during_an_outage_do_not_last() {
-    let Some(pair) = MountPair::start_or_skip() else { return };
-    // The mount remembers this answer too, but it is the older one.
-    assert!(!pair.reader.join("file").exists());
-    let (here, there) = pair.file("file", b"before");
-    // The mount is notified of the change, but its kernel does not read the file before the outage.
-    fs::write(pair.writer.join("new"), b"after!").expect("writes");
-    fs::rename(pair.writer.join("new"), &here).expect("renames");
-    pair.cluster.freeze_meta(0);
-    assert_eq!(fs::read(&there).expect("is in memory"), b"before");
-    pair.cluster.thaw_meta(0);
-    wait_until("the new file is there", || fs::read(&there).expect("reads") == b"after!");
     pair.unmount();
 }
 

@@ -313,7 +313,7 @@ impl ClientBuilder {
     }
 
     /// Keeps [`Client::announce`] from [caching metadata](Namespace::cache_metadata). Other clients then never wait for
-    /// this one, and it shows no outdated files while no metadata leader answers. Each open costs two requests.
+    /// this one. Each open costs two requests.
     #[must_use]
     pub fn without_metadata_cache(mut self) -> Self {
         self.is_without_metadata_cache = true;
@@ -437,7 +437,10 @@ impl ClientBuilder {
             };
             let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
             let identity = self.identity.unwrap_or_else(ClientIdentity::random);
-            let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE), identity);
+            let namespace = Namespace::new(meta, self.patience.clone(), identity);
+            if self.origins.is_bucket_listing {
+                namespace.set_unchanging();
+            }
             let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
             if self.has_default_cache && self.cache.is_none() {
                 // A cache group requires a network.

@@ -8,7 +8,9 @@ use crate::cache::AnsweredRequest;
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
-use crate::meta::{Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, RenameMode};
+use crate::meta::{
+    Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, MetaQuery, Name, NewInode, QueryReply, RenameMode,
+};
 use crate::namespace::{LockTable, staging_name};
 use crate::policy::{DataFile, OrderName};
 use std::ops::Range;
@@ -40,6 +42,22 @@ impl Vfs<'_> {
             return Ok(File::new(self.client.clone(), open, OpenMode::ReadWrite));
         }
         self.client.open_inode(attr.ino).await
+    }
+
+    /// Opens a file for reading that a kernel has opened without a request. During an outage, it gets the version that
+    /// was requested last, as an open file would have.
+    ///
+    /// # Errors
+    /// As [`Client::open_inode`].
+    #[doc(hidden)]
+    pub async fn reopen(self, ino: InodeId) -> Result<File> {
+        let namespace = self.client.namespace();
+        let remembered = || {
+            let QueryReply::Opened(attr, content) = namespace.last_answer(&MetaQuery::Open(ino))? else { return None };
+            let open = self.client.open_files().get_or_insert(&Arc::new(FileContent::new(attr, content)));
+            Some(File::new(self.client.clone(), open, OpenMode::Read))
+        };
+        namespace.or_in_outage(self.client.open_inode(ino), remembered).await
     }
 
     /// Creates an empty file without a name and opens it. It is deleted after it is closed, unless

@@ -47,9 +47,10 @@ pub use watch::ChangeSubscription;
 use crate::error::Result;
 use crate::ids::{ClientId, ClusterId};
 use crate::meta::{ClientIdentity, MetaSession, MetaStore};
+use crate::patience::Patience;
+use crate::settings::META_DEADLINE;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 use tokio_util::sync::DropGuard;
 use watch::Watcher;
 
@@ -87,9 +88,11 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// `store` may take up to `deadline` for a change.
-    pub(crate) fn new(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
-        let (watcher, task) = Watcher::start(MetaSession::with_identity(store, deadline, identity), deadline);
+    /// `store` repeats its requests with this `patience`.
+    pub(crate) fn new(store: Arc<dyn MetaStore>, patience: Patience, identity: ClientIdentity) -> Self {
+        let deadline = patience.limit().unwrap_or(META_DEADLINE);
+        let session = MetaSession::with_identity(store, deadline, identity);
+        let (watcher, task) = Watcher::start(session, deadline, patience);
         Namespace {
             watcher,
             queue: Arc::default(),
@@ -116,7 +119,7 @@ impl Namespace {
     }
 
     /// Answers repeated queries from memory from now on, with the same results as metadata. While no metadata leader
-    /// answers, the results may be outdated. [`Client::announce`](crate::Client::announce) calls this.
+    /// answers, only queries about snapshots get a result. [`Client::announce`](crate::Client::announce) calls this.
     ///
     /// The client holds a *lease* for it, and each change of another client waits one round trip for this one. So call
     /// it only in programs that live for long and repeat their queries, and [leave](Namespace::leave) at the end.

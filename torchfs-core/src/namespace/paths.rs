@@ -42,7 +42,7 @@ impl Namespace {
     /// `None` if the path leads nowhere, or if observers may lack changes: the client caches no metadata, or has queued some.
     ///
     /// # Errors
-    /// If metadata does not answer. During an outage, this returns when answers from memory are allowed.
+    /// If metadata does not answer.
     pub(crate) fn resolve_observed<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Option<InodeId>>> {
         self.home().boxed(async move {
             let found = async {

@@ -9,6 +9,7 @@ use crate::backoff::Backoff;
 use crate::error::{ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::meta::{ChangedObject, LeaseRequest, MetaSession, WatchAnswer};
+use crate::patience::Patience;
 use crate::settings::{LEASE, WATCH_WAIT};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::Mutex;
@@ -52,6 +53,8 @@ pub(super) struct Watcher {
     /// Whether the last answer granted a lease.
     has_lease: AtomicBool,
     catch_ups: Batcher<(), bool>,
+    /// A job may set its limit later, above the deadline of `catch_ups`.
+    patience: Patience,
     /// When a reader last began or finished to catch up.
     caught_up: Mutex<Option<Instant>>,
 }
@@ -100,7 +103,7 @@ impl ChangeSubscription {
 
 impl Watcher {
     /// Starts the task. When the guard is dropped, the task returns its lease and ends.
-    pub fn start(session: MetaSession, deadline: Duration) -> (Arc<Watcher>, DropGuard) {
+    pub fn start(session: MetaSession, deadline: Duration, patience: Patience) -> (Arc<Watcher>, DropGuard) {
         let (is_needed, is_dropped) = (Arc::<Notify>::default(), CancellationToken::new());
         let locks = LockTable::new(session.clone(), is_needed.clone());
         let shared = (session.clone(), locks.clone());
@@ -114,8 +117,17 @@ impl Watcher {
             }
         });
         let (demand, is_answered, has_lease, caught_up) = Default::default();
-        let watcher =
-            Arc::new(Watcher { session, locks, demand, is_needed, is_answered, has_lease, catch_ups, caught_up });
+        let watcher = Arc::new(Watcher {
+            session,
+            locks,
+            demand,
+            is_needed,
+            is_answered,
+            has_lease,
+            catch_ups,
+            patience,
+            caught_up,
+        });
         let (task, guard) = (watcher.clone(), is_dropped.clone().drop_guard());
         tokio::spawn(async move {
             is_dropped.run_until_cancelled(task.run()).await;
@@ -142,8 +154,7 @@ impl Watcher {
     }
 
     /// Returns whether the session and its observers know all changes that were acknowledged before the call. Without a
-    /// lease, that takes a request, which all waiting callers share. During an outage, it returns `true` when answers from
-    /// memory are allowed.
+    /// lease, that takes a request, which all waiting callers share. It waits during an outage.
     pub async fn catch_up(&self) -> Result<bool> {
         if self.session.may_recall() {
             return Ok(true);
@@ -156,10 +167,11 @@ impl Watcher {
                 sleep(WATCH_WAIT).await;
             }
         };
+        let asked = self.patience.repeat(WaitCause::Metadata, || self.catch_ups.ask(()));
         *self.caught_up.lock() = Some(Instant::now());
         tokio::select! {
             biased;
-            is_current = waiting_for(WaitCause::Metadata, self.catch_ups.ask(())) => {
+            is_current = waiting_for(WaitCause::Metadata, asked) => {
                 *self.caught_up.lock() = matches!(is_current, Ok(true)).then(Instant::now);
                 is_current
             }
@@ -242,7 +254,7 @@ impl Watcher {
     /// Confirms the last answer, which ended at `seen`, and waits for an answer as long as one is needed.
     async fn next_answer(&self, seen: Option<u64>) -> Option<WatchAnswer> {
         let (mut is_denied, mut pauses) = (false, Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX));
-        // Only an answer ends an outage, during which the session answers from memory.
+        // Only an answer ends an outage, during which the session answers for snapshots from memory.
         while let Some(wants_lease) = self.wants_lease().or_else(|| self.session.outage().and(seen).map(|_| false)) {
             let wish = if wants_lease { LeaseRequest::Lease } else { LeaseRequest::Nothing };
             // Readers may have caught up with further changes, which subscribers have not got.

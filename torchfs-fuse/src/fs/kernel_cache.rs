@@ -3,10 +3,12 @@
 //! Also tracks open files, whose attributes are those of the version that is open.
 
 mod groups;
+mod live;
 mod pages;
 mod readahead;
 
 pub use groups::PermissionCheck;
+pub use live::LiveState;
 pub use pages::is_small;
 pub use readahead::{KernelReadahead, READAHEAD_BYTES};
 
@@ -121,6 +123,7 @@ struct CachedInode {
     preload: Option<PagePreload>,
     /// The permissions that were sent last.
     access: Option<AccessRule>,
+    live: LiveState,
     slot: Option<JournalSlot>,
 }
 
@@ -152,6 +155,7 @@ impl CacheTables {
         cached.attributes_until = Instant::now().checked_add(ttl);
         cached.attributes = cached.attributes.filter(|known| *known == attr.version);
         cached.access = Some(AccessRule::after(cached.access, attr));
+        cached.live = cached.live.max(LiveState::after_sending(attr));
         cached
     }
 }
@@ -277,7 +281,9 @@ impl KernelCache {
         if dir == InodeId::ROOT {
             let mut tables = self.tables.lock();
             let journal = tables.journal;
-            tables.cached(dir, Version::NEW).record(dir, journal);
+            let root = tables.cached(dir, Version::NEW);
+            root.record(dir, journal);
+            root.live = root.live.max(LiveState::Listing);
         }
     }
 

@@ -2,15 +2,17 @@
 //!
 //! Asking for the next changes confirms the previous ones, so the caches are invalidated in between. Metadata
 //! acknowledges a change only after the confirmation, or after this mount has been silent for the length of a lease.
+//! A mount that is cut off for so long makes the kernel ask for everything outside of snapshots.
 
 use super::volume::page_prefetcher;
+use crate::fs::kernel_cache::LiveState;
 use crate::fs::volume::Volume;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use torchfs_core::InodeId;
 use torchfs_core::meta::{ChangedObject, FileKind, WatchAnswer};
 use torchfs_core::settings::LEASE;
@@ -27,7 +29,13 @@ pub async fn run(volume: &Arc<Volume>) {
     volume.note_first_token().await;
     let (unlinked, maybe_unlinked) = mpsc::channel(UNLINKED_LISTS_MAX);
     let prefetcher = page_prefetcher::run(volume);
-    tokio::join!(watch(volume, &unlinked), keep_unlinked(volume, maybe_unlinked), close_idle(volume), prefetcher);
+    tokio::join!(
+        watch(volume, &unlinked),
+        keep_unlinked(volume, maybe_unlinked),
+        close_idle(volume),
+        expire_when_cut_off(volume),
+        prefetcher
+    );
 }
 
 async fn watch(volume: &Arc<Volume>, unlinked: &mpsc::Sender<Vec<InodeId>>) {
@@ -51,6 +59,37 @@ async fn watch(volume: &Arc<Volume>, unlinked: &mpsc::Sender<Vec<InodeId>>) {
         if !renamed.is_empty() && unlinked.try_send(renamed).is_err() {
             tracing::debug!("too many files lose their names: open ones may be deleted");
         }
+    }
+}
+
+async fn expire_when_cut_off(volume: &Arc<Volume>) {
+    loop {
+        match volume.client.namespace().watched_until() {
+            Some(until) if Instant::now() < until => sleep_until(until).await,
+            Some(_) => {
+                let volume = volume.clone();
+                // It panics only if the mount has a bug.
+                let _ = spawn_blocking(move || expire_live(&volume)).await;
+                // Queries may get answers while watches get none.
+                sleep(LEASE / 2).await;
+            }
+            None => sleep(LEASE / 2).await,
+        }
+    }
+}
+
+/// Directories come first, because each of them stops all paths through it. Links come last: the kernel would wait for a
+/// request of a target.
+fn expire_live(volume: &Volume) {
+    for ino in volume.kernel.take_live(LiveState::Listing) {
+        volume.listings.lock().changed(ino);
+        volume.kernel.invalidate(ino, 0, 0);
+    }
+    for ino in volume.kernel.take_live(LiveState::Attributes) {
+        volume.kernel.invalidate_attributes(ino);
+    }
+    for ino in volume.kernel.take_live(LiveState::Target) {
+        volume.kernel.invalidate(ino, 0, 0);
     }
 }
 

@@ -46,7 +46,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::time::timeout;
 use torchfs_core::client::Outage;
 use torchfs_core::latency::Latency;
-use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, RenameMode};
+use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, MetaQuery, Name, NewInode, QueryReply, RenameMode};
 use torchfs_core::metrics::{InstanceCounter, MOUNT_OPENS};
 use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::policy::DataFile;
@@ -403,6 +403,21 @@ impl Volume {
         }
     }
 
+    /// As [`Volume::attr`], for an open file. It stays readable during an outage. The kernel must not cache its attributes
+    /// then, because they would let a read-only mount open it again.
+    pub async fn attr_of_open(&self, ino: InodeId) -> Result<(Attr, Duration)> {
+        let namespace = self.client.namespace();
+        let last_answer = || match namespace.last_answer(&MetaQuery::Attr(ino))? {
+            QueryReply::Attr(attr) => Some(attr),
+            _ => None,
+        };
+        let remembered = || {
+            let attr = self.kernel.open_attr(ino).or_else(last_answer)?;
+            Some((attr, Duration::ZERO))
+        };
+        namespace.or_in_outage(self.attr(ino), remembered).await
+    }
+
     /// The root's attributes. Uses the last known ones if metadata does not answer in time, so that `.torchfs` stays
     /// reachable and can report the outage.
     async fn root_attr(&self) -> Result<(Attr, Duration)> {
@@ -609,7 +624,9 @@ impl Volume {
         if let (Some(target), Some(ControlInode::Link)) = (&self.control_dir, ControlInode::of(ino)) {
             return Ok(target.as_os_str().as_bytes().to_vec());
         }
-        self.client.namespace().read_link(ino).await
+        let target = self.client.namespace().read_link(ino).await?;
+        self.kernel.target_sent(ino);
+        Ok(target)
     }
 }
 

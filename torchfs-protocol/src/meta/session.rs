@@ -18,7 +18,7 @@ use crate::home_runtime::HomeRuntime;
 use crate::ids::{ClientId, InodeId};
 use crate::layout::Profile;
 use crate::security::{SecurityOp, SecurityState, TokenId};
-use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE};
+use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE, WATCH_WAIT};
 use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// A client of a metadata store. Cheap to clone; clones share the numbering.
 #[derive(Clone, Debug)]
@@ -426,8 +426,8 @@ impl MetaSession {
         self.sender.cache.hits()
     }
 
-    /// For how long no metadata leader has answered, if that is long enough to answer from memory. Only clients that
-    /// [watch](MetaSession::watch) notice an outage.
+    /// For how long no metadata leader has answered, if that is longer than an election. Queries about snapshots are
+    /// then answered from memory. Only clients that [watch](MetaSession::watch) notice an outage.
     #[must_use]
     pub fn outage(&self) -> Option<Duration> {
         self.sender.cache.outage()
@@ -693,6 +693,45 @@ impl MetaSession {
             None => self.home().run(self.sender.cache.query_once(query)).await?,
         };
         expect_variant!(answer, QueryReply::Listing(listing) => listing)
+    }
+}
+
+/// For what is served during an [outage](MetaSession::outage).
+#[doc(hidden)]
+impl MetaSession {
+    /// Declares that no client changes this namespace, so that all cached answers hold.
+    pub fn set_unchanging(&self) {
+        self.sender.cache.set_unchanging();
+    }
+
+    /// When the client is cut off, unless a watch is answered before. Changes of others do not wait for it any longer.
+    /// `None` before the first answer, and for a namespace that does not change.
+    #[must_use]
+    pub fn watched_until(&self) -> Option<Instant> {
+        self.sender.cache.watched_until()
+    }
+
+    /// The cached answer to a query, which may be outdated. Only for a file that is open already.
+    #[must_use]
+    pub fn last_answer(&self, query: &MetaQuery) -> Option<QueryReply> {
+        self.sender.cache.last_answer(query)?.ok()
+    }
+
+    /// Waits for a request about an open file. During an outage, returns what `remembered` has instead.
+    pub async fn or_in_outage<T>(
+        &self,
+        request: impl Future<Output = Result<T>>,
+        remembered: impl Fn() -> Option<T>,
+    ) -> Result<T> {
+        let mut request = pin!(request);
+        loop {
+            if let Some(answer) = self.outage().and_then(|_| remembered()) {
+                return Ok(answer);
+            }
+            if let Ok(answer) = timeout(WATCH_WAIT, &mut request).await {
+                return answer;
+            }
+        }
     }
 }
 

@@ -323,9 +323,9 @@ impl WriteBackWorkload {
         }
     }
 
-    /// Whether this client may answer from an outdated cache, as it does while no leader answers.
+    /// Whether this client may answer from the queue of a delegation that it has lost.
     fn may_be_outdated(&self) -> bool {
-        self.client.meta().outage().is_some() || self.ledger.lock().clients[self.own].was_silent
+        self.ledger.lock().clients[self.own].was_silent
     }
 
     /// The number of changes of a history that a look at a path must see, if it begins now. A client that caches may

@@ -9,6 +9,7 @@ mod cache_groups;
 mod cluster;
 mod copied;
 mod crowd;
+mod cut_off;
 mod damaged;
 mod deletion;
 mod elections;

@@ -215,7 +215,7 @@ impl Volume {
     pub async fn open_uncounted(&self, ino: InodeId) -> Result<File> {
         match self.files.unlinked(ino) {
             Some(file) => Ok(file),
-            None => self.client.open_inode(ino).await,
+            None => self.client.vfs().reopen(ino).await,
         }
     }
 }

@@ -4,8 +4,7 @@
 //! and names may share. A part is valid if it was requested after the time in its slot. So a change never has to search
 //! for entries, and an answer that was in flight during a change is never valid.
 //!
-//! While no leader answers, outdated answers are better than none. Then only changes by this client count. They are
-//! recorded one by one, because a query that loses its answer through a shared slot waits for the end of the outage.
+//! While no leader answers, the changes are unknown. Only [answers about snapshots](AnswerCache::frozen_answer) hold then.
 
 use super::CacheLimit;
 use super::answer_part::{AnswerKey, AnswerPart, ListedName, Moment};
@@ -19,7 +18,7 @@ use crate::meta::{
     Attr, ChangeObserver, ChangedObject, Content, DirEntry, FileKind, Listing, MetaQuery, MetaRequest, MetaResponse,
     Name, QueryReply, XattrName,
 };
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::size_of;
@@ -50,13 +49,11 @@ pub struct AnswerCache {
     now: Moment,
     /// Time of the last change in each slot. Empty while nothing is cached.
     changed: Vec<Moment>,
-    /// The time of the latest changes by this client, by the hashes of their objects.
-    changed_here: FxHashMap<AnswerHash, Moment>,
-    /// As `changed`, for its earlier changes.
-    changed_here_earlier: Vec<Moment>,
     all_changed: Moment,
-    /// Changes by other clients do not count.
-    pub may_be_old: bool,
+    /// Set only during [`AnswerCache::last_answer`].
+    ignores_changes: bool,
+    /// The result of [`AnswerCache::find_snapshot_ancestors`].
+    snapshot_ancestors: FxHashSet<InodeId>,
     /// Answers used recently.
     young: HashMap<AnswerKey, CachedAnswer>,
     young_bytes: usize,
@@ -125,7 +122,6 @@ impl AnswerCache {
         self.all_changed = self.now;
         self.observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.all_changed());
         self.changed = vec![Moment::default(); SLOTS];
-        (self.changed_here, self.changed_here_earlier) = (FxHashMap::default(), self.changed.clone());
         (self.young, self.old, self.young_bytes) = (HashMap::new(), HashMap::new(), 0);
         self.names = DirectoryNames::default();
         self.listed = ListedFiles::default();
@@ -148,22 +144,11 @@ impl AnswerCache {
         let directories: BTreeSet<InodeId> = inodes(&touched).filter(|ino| self.knows_names(*ino)).collect();
         self.forget(&touched);
         let now = self.now;
-        touched.iter().for_each(|change| self.note_own_change(slot_of(change)));
         made.into_iter().for_each(|ino| self.names.made(now, ino));
         directories.into_iter().for_each(|ino| self.names.renew(now, ino));
         told.names.iter().for_each(|(directory, name)| self.names.add(*directory, name));
         told.removed.into_iter().for_each(|ino| self.names.forget(ino));
         pieces.into_iter().for_each(|(key, piece)| self.put(key, now, piece));
-    }
-
-    fn note_own_change(&mut self, slot: AnswerHash) {
-        if self.changed_here.len() == SLOTS / 2 {
-            for (slot, time) in self.changed_here.drain() {
-                let earlier = &mut self.changed_here_earlier[slot.index()];
-                *earlier = time.max(*earlier);
-            }
-        }
-        self.changed_here.insert(slot, self.now);
     }
 
     /// Whether the names in a directory are known.
@@ -181,7 +166,7 @@ impl AnswerCache {
         let answer = match query {
             MetaQuery::Lookup { parent, name } => {
                 let found = self.inode_named(*parent, name);
-                // While answers may be old, both can be valid. The later one counts.
+                // Until the change between them is reported, both are valid. The later one counts.
                 if let Some(CachedAnswer { asked, piece: AnswerPart::Failure(error) }) =
                     self.cached(AnswerKey::Missing(*parent, name.clone()))
                     && found.is_none_or(|(found_at, _)| found_at <= *asked)
@@ -222,6 +207,69 @@ impl AnswerCache {
             },
         };
         Some(Ok(answer))
+    }
+
+    /// Returns the cached answer to a query, even if its subject may have changed since.
+    pub fn last_answer(&mut self, query: &MetaQuery) -> Option<Result<QueryReply>> {
+        self.ignores_changes = true;
+        let answer = self.answer(query);
+        self.ignores_changes = false;
+        answer
+    }
+
+    /// Returns the cached answer if it is about a snapshot, or needed to reach one. A directory above a snapshot has
+    /// attributes, but no listing and no other names.
+    pub fn frozen_answer(&mut self, query: &MetaQuery) -> Option<Result<QueryReply>> {
+        let subject = match query {
+            MetaQuery::Attr(ino) | MetaQuery::Open(ino) | MetaQuery::Parent(ino) | MetaQuery::ReadLink(ino) => *ino,
+            MetaQuery::Xattrs(ino) | MetaQuery::Xattr { ino, .. } | MetaQuery::List { ino, .. } => *ino,
+            MetaQuery::Lookup { parent, .. } => *parent,
+            _ => return None,
+        };
+        let known = self.last_answer(&MetaQuery::Attr(subject));
+        if matches!(known, Some(Ok(QueryReply::Attr(ref attr))) if attr.is_frozen()) {
+            return self.last_answer(query);
+        }
+
+        match query {
+            MetaQuery::Attr(ino) if self.snapshot_ancestors.contains(ino) => known,
+            MetaQuery::Lookup { parent, name } => {
+                let (_, ino) = self.inode_named(*parent, name)?;
+                self.frozen_answer(&MetaQuery::Attr(ino))
+            }
+            _ => None,
+        }
+    }
+
+    /// Finds the root and the directories above all known snapshots. It visits each answer, so call it once per outage.
+    pub fn find_snapshot_ancestors(&mut self) {
+        let mut directories = FxHashSet::default();
+        let mut unvisited = Vec::new();
+        for kept in self.old.values().chain(self.young.values()) {
+            if let AnswerPart::Attr(attr) = &kept.piece
+                && attr.kind == FileKind::Directory
+            {
+                directories.insert(attr.ino);
+                unvisited.extend(attr.is_frozen().then_some(attr.ino));
+            }
+        }
+
+        // A directory that was moved may have several.
+        let mut parents = FxHashMap::<InodeId, Vec<InodeId>>::default();
+        for (key, kept) in self.old.iter().chain(&self.young) {
+            if let (AnswerKey::Entry(parent, _), AnswerPart::Ino(ino)) = (key, &kept.piece)
+                && directories.contains(ino)
+            {
+                parents.entry(*ino).or_default().push(*parent);
+            }
+        }
+
+        self.snapshot_ancestors = FxHashSet::from_iter([InodeId::ROOT]);
+        while let Some(ino) = unvisited.pop() {
+            let above = parents.remove(&ino).unwrap_or_default();
+            self.snapshot_ancestors.extend(&above);
+            unvisited.extend(above);
+        }
     }
 
     /// When the name was requested, and its inode.
@@ -400,11 +448,7 @@ impl AnswerCache {
 
     /// Whether an answer requested at this time may be used now.
     fn is_valid(&self, slot: AnswerHash, asked: Moment) -> bool {
-        if self.may_be_old {
-            let changed = self.changed_here.get(&slot).or(self.changed_here_earlier.get(slot.index()));
-            return changed.is_some_and(|changed| asked >= *changed);
-        }
-        self.counts(slot, asked)
+        self.ignores_changes || self.counts(slot, asked)
     }
 
     /// Whether no known change came after this time.

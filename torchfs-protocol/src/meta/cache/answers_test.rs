@@ -2,7 +2,7 @@ use super::*;
 use crate::error::ErrorKind;
 use crate::ids::{StripeId, Version};
 use crate::layout::{Extent, Profile, Stripe, StripeShape};
-use crate::meta::{IfExists, MetaOp, NewInode, NewKind, OpReply, Timestamp};
+use crate::meta::{FROZEN_VERSION, IfExists, MetaOp, NewInode, NewKind, OpReply, Timestamp};
 
 fn name(text: &str) -> Name {
     Name::new(text).expect("a name")
@@ -104,15 +104,12 @@ fn that_something_is_not_there_is_remembered_and_a_failure_is_not() {
 }
 
 #[test]
-fn in_an_outage_the_later_of_found_and_missing_counts() {
+fn the_later_of_found_and_missing_counts() {
     let mut answers = remembering();
     let missing = || Err(Error::new(ErrorKind::NotFound, "none"));
     for answer in [missing(), found(7), missing(), found(8)] {
-        answers.forget(&[ChangedObject::Inode(InodeId(1)), ChangedObject::Name(InodeId(1), name("a"))]);
-        learn(&mut answers, &lookup("a"), answer.clone());
-        answers.may_be_old = true;
-        assert_eq!(answers.answer(&lookup("a")), Some(answer));
-        answers.may_be_old = false;
+        answers.forget([&ChangedObject::Inode(InodeId(99))]);
+        learn(&mut answers, &lookup("a"), answer);
     }
 }
 
@@ -344,19 +341,39 @@ fn the_files_of_a_large_data_set_are_opened_from_memory_after_they_were_listed()
 }
 
 #[test]
-fn in_an_outage_a_change_of_this_client_hides_only_what_it_has_changed() {
+fn in_an_outage_only_snapshots_and_the_paths_to_them_are_answered() {
+    use FileKind::{Directory, File, Symlink};
+    // The parent, the name, the kind, whether it is frozen, and whether it is answered. Inodes count from 2.
+    let tree = [
+        (1, "datasets", Directory, false, true),
+        (2, "images", Directory, false, true),
+        (3, "photos@v1", Directory, true, true),
+        (4, "cat", File, true, true),
+        (3, "photos", Directory, false, false),
+        (6, "cat", File, false, false),
+        (3, "current", Symlink, false, false),
+        (1, "latest", File, false, false),
+    ];
+    let lookup = |parent, text| MetaQuery::Lookup { parent: InodeId(parent), name: name(text) };
+    let list = |ino| MetaQuery::List { ino: InodeId(ino), after: None, limit: 1, extents: false };
     let mut answers = remembering();
-    let change = |answers: &mut AnswerCache, ino| {
-        let op = MetaOp::SetRetention { ino: InodeId(ino), retention: None };
-        answers.done(answers.now(), &op.into(), &OpReply::Done.into());
-    };
-    let is_known = |answers: &mut AnswerCache, ino| answers.answer(&MetaQuery::Attr(InodeId(ino))).is_some();
-    // So many that some of them share a slot.
-    (0..4000).for_each(|ino| learn(&mut answers, &MetaQuery::Attr(InodeId(ino)), found(ino)));
-    (0..2000).for_each(|ino| change(&mut answers, ino));
-    answers.may_be_old = true;
-    assert_eq!((0..4000).filter(|&ino| is_known(&mut answers, ino)).collect::<Vec<_>>(), Vec::from_iter(2000..4000));
+    for (ino, (parent, text, kind, is_frozen, _)) in (2..).zip(tree) {
+        let version = if is_frozen { FROZEN_VERSION } else { Version(1) };
+        learn(&mut answers, &lookup(parent, text), Ok(QueryReply::Attr(Attr { kind, version, ..attr(ino) })));
+        learn(&mut answers, &lookup(parent, "missing"), Err(Error::new(ErrorKind::NotFound, "none")));
+        let listing = Listing { entries: vec![], stripes: vec![], more: true };
+        learn(&mut answers, &list(ino), Ok(QueryReply::Listing(listing)));
+    }
+    // A neighbour of the snapshot is created, and changes elsewhere share the slots of its files.
+    answers.forget(&[3, 4, 5].map(|ino| ChangedObject::Inode(InodeId(ino))));
+    answers.find_snapshot_ancestors();
 
-    (10_000..10_000 + SLOTS as u64).for_each(|ino| change(&mut answers, ino));
-    assert!(!(0..2000).any(|ino| is_known(&mut answers, ino)), "it forgets no change when it has made many");
+    for (ino, (parent, text, _, is_frozen, is_answered)) in (2..).zip(tree) {
+        assert_eq!(answers.frozen_answer(&lookup(parent, text)).is_some(), is_answered, "{text}");
+        assert_eq!(answers.frozen_answer(&MetaQuery::Attr(InodeId(ino))).is_some(), is_answered, "{text}");
+        assert_eq!(answers.frozen_answer(&list(ino)).is_some(), is_frozen, "{text}");
+        assert_eq!(answers.frozen_answer(&lookup(parent, "missing")).is_some(), parent == 4, "{text}");
+    }
+    answers.forget([&ChangedObject::Name(InodeId(3), name("photos@v1"))]);
+    assert_eq!(answers.frozen_answer(&lookup(3, "photos@v1")), None, "it is known to be removed");
 }

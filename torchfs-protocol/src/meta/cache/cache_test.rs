@@ -294,6 +294,28 @@ async fn a_late_watch_is_no_outage_while_the_leader_answers_catch_ups() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn in_an_outage_a_live_name_comes_from_memory_only_if_nobody_changes_the_namespace() {
+    for is_unchanging in [false, true] {
+        let far = RemoteStore::new(5, 1000);
+        let client = far.client();
+        if is_unchanging {
+            client.set_unchanging();
+        }
+        let _watching = WatchTask::start(&client);
+        settle().await;
+        make(&client, "a").await;
+        far.watch_us.store((10 * LEADER_SILENCE_MAX).as_micros() as u64, Ordering::Relaxed);
+        sleep(2 * LEADER_SILENCE_MAX).await;
+        assert!(client.outage().is_some());
+
+        let before = far.queries();
+        client.lookup(ROOT, name("a")).await.expect("is there");
+        assert_eq!(far.queries() == before, is_unchanging);
+        assert_eq!(client.may_recall(), is_unchanging);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_watch_begins_with_an_empty_cache() {
     let far = RemoteStore::new(6, 1000);
     let client = far.client();

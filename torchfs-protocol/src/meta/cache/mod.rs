@@ -5,7 +5,7 @@
 //!
 //! Without a lease, it answers only callers that have just asked for the changes.
 //!
-//! While no leader answers, the cache answers without a lease. Such an answer may be outdated.
+//! While no leader answers, it answers only for what cannot change: snapshots, and the listing of a bucket.
 //!
 //! Answers belong to the token that has got them. With another token, everything has changed.
 
@@ -94,6 +94,10 @@ struct CacheState {
     changes_refused: Option<Instant>,
     demand: CacheDemand,
     lease: Option<Lease>,
+    /// When the next answer to a watch is overdue.
+    watched_until: Option<Instant>,
+    /// No client changes this namespace.
+    is_unchanging: bool,
     /// When the silence of the leader began; `None` while a leader answers.
     silent_since: Option<Instant>,
     /// Time of the last query. Without queries the lease is not renewed, because it would only delay others.
@@ -114,8 +118,8 @@ impl CacheState {
     fn leader_is_silent(&mut self, since: Instant) {
         if self.silent_since.is_none() {
             self.silent_since = Some(since);
-            self.answers.may_be_old = true;
-            tracing::warn!("no metadata leader responds: cached files can be read, all other operations wait");
+            self.answers.find_snapshot_ancestors();
+            tracing::warn!("no metadata leader responds: open files and snapshots can be read, other calls wait");
         }
     }
 
@@ -123,9 +127,20 @@ impl CacheState {
         self.silent_since.is_none() && self.lease.as_ref().is_some_and(Lease::holds)
     }
 
-    /// Whether the cache may answer.
+    /// Whether the cache may answer any query.
     fn may_recall(&self) -> bool {
-        self.silent_since.is_some() || self.has_lease()
+        self.has_lease() || (self.is_unchanging && self.silent_since.is_some())
+    }
+
+    /// Returns the cached answer if it is known to be right now.
+    fn current_answer(&mut self, query: &MetaQuery) -> Option<Result<QueryReply>> {
+        if self.may_recall() {
+            self.answers.answer(query)
+        } else if self.silent_since.is_some() {
+            self.answers.frozen_answer(query)
+        } else {
+            None
+        }
     }
 
     fn note_use(&mut self) {
@@ -157,8 +172,10 @@ impl CacheState {
 
     /// Returns the cached answer if the cache may answer.
     fn recall(&mut self, query: &MetaQuery, freshness: Freshness) -> Option<Result<QueryReply>> {
-        let may_recall = freshness == Freshness::LastCatchUp || self.may_recall();
-        let answer = if may_recall { self.answers.answer(query)? } else { return None };
+        let answer = match freshness {
+            Freshness::Now => self.current_answer(query)?,
+            Freshness::LastCatchUp => self.answers.answer(query)?,
+        };
         if let (MetaQuery::Lookup { parent, .. }, Ok(_)) = (query, &answer) {
             self.readahead.used(*parent);
         }
@@ -284,7 +301,7 @@ impl MetaCache {
         state.has_lease()
     }
 
-    /// Whether the cache may answer now. Asking keeps the lease from becoming idle.
+    /// Whether the cache may answer any query now. Asking keeps the lease from becoming idle.
     pub fn may_recall(&self) -> bool {
         let mut state = self.state();
         state.note_use();
@@ -325,6 +342,22 @@ impl MetaCache {
     pub fn leased_answer(&self, query: &MetaQuery) -> Option<Result<QueryReply>> {
         let mut state = self.state();
         if state.has_lease() { state.answers.answer(query) } else { None }
+    }
+
+    /// Returns the cached answer, which may be outdated.
+    pub fn last_answer(&self, query: &MetaQuery) -> Option<Result<QueryReply>> {
+        self.state().answers.last_answer(query)
+    }
+
+    /// When the client is cut off, unless a watch is answered before. `None` if it can have missed no change.
+    pub fn watched_until(&self) -> Option<Instant> {
+        let state = self.state();
+        state.watched_until.filter(|_| !state.is_unchanging)
+    }
+
+    /// Declares that no client changes this namespace.
+    pub fn set_unchanging(&self) {
+        self.state().is_unchanging = true;
     }
 
     /// The underlying store.
@@ -397,7 +430,7 @@ impl MetaCache {
         })
     }
 
-    /// Waits until the leader is silent and the cache has an answer. Never returns if it has none.
+    /// Waits until the leader is silent and the cache may answer. Never returns for what can change.
     async fn recall_in_silence(&self, query: &MetaQuery) -> Result<QueryReply> {
         loop {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
@@ -415,11 +448,7 @@ impl MetaCache {
 
     /// Returns the inode that a name leads to, if it is cached.
     pub fn remembered(&self, parent: InodeId, name: &Name) -> Option<Attr> {
-        let mut state = self.state();
-        if !state.may_recall() {
-            return None;
-        }
-        match state.answers.answer(&MetaQuery::Lookup { parent, name: name.clone() })? {
+        match self.state().current_answer(&MetaQuery::Lookup { parent, name: name.clone() })? {
             Ok(QueryReply::Attr(attr)) => Some(attr),
             _ => None,
         }
@@ -453,7 +482,7 @@ impl MetaCache {
             never = self.note_silence() => match never {},
         };
         let mut state = self.state();
-        state.answers.may_be_old = false;
+        state.watched_until = Some(sent + changes.lease.max(LEASE) - LEASE_MARGIN);
         let silent_since = state.silent_since.take();
         if let Some(since) = silent_since {
             tracing::warn!("metadata responds again, after {} s", since.elapsed().as_secs());
