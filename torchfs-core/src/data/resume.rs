@@ -3,11 +3,10 @@
 use super::identity::DataIdentity;
 use super::invalid;
 use super::mix::{MixOrder, MixState};
-use super::sampler::Sampler;
+use super::sampler::{ResumedPosition, Sampler};
 use super::state::SamplerState;
 use super::windows::WindowState;
 use crate::error::Result;
-use std::sync::Arc;
 
 impl Sampler {
     /// Continues behind the [batch](super::Batch::state) of a state, with its seed. The number of ranks and the size of
@@ -26,7 +25,7 @@ impl Sampler {
             (saved, own) if saved == own => "",
             // For records, a fingerprint of live data covers more than one of a snapshot.
             (None, _) | (_, None) if state.live_fingerprint() != self.start.live_fingerprint() => {
-                "if the data is unchanged, use resume_unchanged; "
+                "make the dataset from the snapshot or the live data that the state was saved with; "
             }
             _ => "if the data is unchanged, use resume_any_snapshot; ",
         };
@@ -61,21 +60,6 @@ impl Sampler {
         }
         if state.snapshot.is_some() == self.start.snapshot.is_some() || state.fingerprint == self.start.fingerprint {
             state.snapshot.clone_from(&self.start.snapshot);
-        }
-        self.resume(state)
-    }
-
-    /// As [`Sampler::resume_any_snapshot`], but the caller vouches for the samples: only their number is compared. The
-    /// sources of a mix must keep their positions.
-    ///
-    /// # Errors
-    /// `InvalidInput` for another number of samples, or another order.
-    pub fn resume_unchanged(&mut self, mut state: SamplerState) -> Result<()> {
-        self.upgrade(&mut state);
-        state.snapshot.clone_from(&self.start.snapshot);
-        state.fingerprint.clone_from(&self.start.fingerprint);
-        if let (Some(saved), Some(present)) = (&mut state.mix, &self.start.mix) {
-            saved.rename_sources(present, |position, _, at| position == at);
         }
         self.resume(state)
     }
@@ -138,6 +122,7 @@ impl Sampler {
                 return Err(format!("the function returns another order for epoch {} now; {rule}", state.epoch));
             }
         }
+        self.resumed = Some(ResumedPosition::default());
         self.start = state;
         Ok(())
     }
@@ -154,7 +139,7 @@ impl Sampler {
             let order = MixOrder::new(saved.clone(), seed, state.windows().cloned());
             mix.continuing(&order, saved.place(epoch, state.consumed, state.samples), (epoch, consumed))?
         };
-        self.is_extension_read = (has_ended && consumed < samples).then(Arc::default);
+        self.resumed = Some(ResumedPosition { is_extension: has_ended && consumed < samples, ..Default::default() });
         let order = state.order.clone();
         self.start = SamplerState { order, seed, epoch, consumed, mix: Some(mix), ..self.start.clone() };
         Ok(())

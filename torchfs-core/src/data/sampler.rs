@@ -32,8 +32,17 @@ pub struct Sampler {
     pub(super) sources: Arc<[DataSummary]>,
     pub(super) custom: Option<CustomOrder>,
     pub(super) has_epoch_samples: bool,
-    /// If a resume has extended the present epoch after its end: whether this sampler or a clone has begun to read that.
-    pub(super) is_extension_read: Option<Arc<AtomicBool>>,
+    /// Set by a resume, until another epoch is selected.
+    pub(super) resumed: Option<ResumedPosition>,
+}
+
+/// The position that a sampler has got from a state.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ResumedPosition {
+    /// Whether the resume has extended the epoch after its end.
+    pub is_extension: bool,
+    /// Whether the sampler or a clone has begun to read from there.
+    pub is_read: Arc<AtomicBool>,
 }
 
 /// What happens to the last samples of an epoch if the ranks cannot share them equally.
@@ -127,7 +136,7 @@ impl Sampler {
             sources,
             custom: None,
             has_epoch_samples: false,
-            is_extension_read: None,
+            resumed: None,
         }
     }
 
@@ -253,14 +262,22 @@ impl Sampler {
     }
 
     /// Selects the epoch. A resumed position stays if it is in this epoch.
+    ///
+    /// # Panics
+    /// If the epoch is before a resumed position that was not read yet. Begin the loop at [`Sampler::epoch`].
+    #[track_caller]
     pub fn set_epoch(&mut self, epoch: u64) {
         if epoch != self.start.epoch {
-            // If the program does not read an extension, the next epoch gets its samples.
-            if let Some(is_read) = self.is_extension_read.take()
-                && !is_read.load(Ordering::Relaxed)
-                && let Some(mix) = &mut self.start.mix
-            {
-                mix.postpone(self.start.samples);
+            if let Some(unread) = self.resumed.take().filter(|resumed| !resumed.is_read.load(Ordering::Relaxed)) {
+                assert!(
+                    epoch > self.start.epoch,
+                    "set_epoch({epoch}) would discard the resumed position in epoch {}: begin the loop at `sampler.epoch()`",
+                    self.start.epoch
+                );
+                // If the program does not read an extension, the next epoch gets its samples.
+                if let Some(mix) = self.start.mix.as_mut().filter(|_| unread.is_extension) {
+                    mix.postpone(self.start.samples);
+                }
             }
             self.start.epoch = epoch;
             self.start.consumed = 0;
@@ -331,10 +348,10 @@ impl Sampler {
         let mut mix = self.start.mix.clone().map(|mix| MixOrder::new(mix, seed, windows.cloned()));
         let mut shuffle =
             (shuffles && mix.is_none()).then(|| ShuffledPass::new(samples as u64, seed, 0, epoch, windows));
-        let is_extension_read = self.is_extension_read.clone();
+        let resumed = self.resumed.clone();
         let mark_read = move || {
-            if let Some(is_read) = &is_extension_read {
-                is_read.store(true, Ordering::Relaxed);
+            if let Some(resumed) = &resumed {
+                resumed.is_read.store(true, Ordering::Relaxed);
             }
         };
         // A rank without a share must agree with the others.

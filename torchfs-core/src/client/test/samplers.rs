@@ -10,6 +10,7 @@ use futures::{StreamExt, TryStreamExt};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn indices(batch: &Batch) -> Vec<usize> {
     batch.iter().map(Sample::index).collect()
@@ -306,5 +307,26 @@ async fn a_validation_leaves_the_files_of_the_training_in_the_cache_until_their_
         drop(train);
         fetched_by(&val).await;
         assert!(fetched_by(&val).await <= 1, "{repeats} repeats");
+    }
+}
+
+#[tokio::test]
+async fn a_loop_from_epoch_0_cannot_discard_a_resumed_position() {
+    let (_rig, client) = start().await;
+    let data = of_bytes(&client, 40).await;
+    for mut sampler in [Sampler::shuffled(&data, 1), Sampler::shuffled(&data, 1).weights([1]).unwrap()] {
+        sampler.set_epoch(2);
+        let state = first_state(&data, &sampler, 8).await;
+        sampler.set_epoch(0);
+        sampler.resume(state).unwrap();
+
+        let mut rewound = sampler.clone();
+        let refusal = catch_unwind(AssertUnwindSafe(|| rewound.set_epoch(0))).unwrap_err();
+        assert!(refusal.downcast_ref::<String>().unwrap().contains("sampler.epoch()"));
+
+        sampler.set_epoch(2);
+        assert_eq!(read(&data, &sampler, 8).await.len(), 4);
+        sampler.set_epoch(0);
+        assert_eq!(sampler.indices().len(), 40, "a position that was read may be left");
     }
 }
