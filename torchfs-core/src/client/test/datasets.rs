@@ -87,18 +87,19 @@ async fn a_directory_has_the_same_samples_live_in_a_snapshot_and_by_its_index() 
 async fn links_are_followed_and_those_that_dangle_or_loop_are_named() {
     let client = start().await.1;
     write_named(&client, ["set/cat/1", "pool/2", "pool/3"]).await;
-    for (target, link) in [("../../pool/2", "cat/2"), ("../pool", "dog"), ("none", "cat/lost"), ("../..", "cat/up")] {
+    for (target, link) in [("../../pool/2", "cat/2"), ("../pool", "dog"), ("none", "a.md"), ("../..", "cat/up")] {
         client.symlink(target, format!("/d/set/{link}")).await.unwrap();
     }
     indexed_snapshot(&client, "v1").await;
     // Its listing has all directories of the next one.
-    assert_eq!(client.dataset(Source::files("/d")).await.unwrap().len(), 6);
+    assert_eq!(client.dataset(Source::files("/d").suffixes(["1", "2", "3"])).await.unwrap().len(), 6);
     for root in ["/d/set", "/d@v1/set"] {
         let expected = ["cat:cat/1=set/cat/1", "cat:cat/2=pool/2", "dog:dog/2=pool/2", "dog:dog/3=pool/3"];
         assert_eq!(described(&client, Source::classes(root)).await, expected);
-        let data = client.dataset(Source::files(root)).await.unwrap();
+        assert!(client.dataset(Source::files(root)).await.unwrap_err().to_string().contains("a.md: this link"));
+        let data = client.dataset(Source::classes(root)).await.unwrap();
         let skipped: Vec<_> = data.skipped().iter().map(RemotePath::to_string).collect();
-        assert_eq!((data.len(), skipped), (4, vec![format!("{root}/cat/lost"), format!("{root}/cat/up")]));
+        assert_eq!((data.len(), skipped), (4, vec![format!("{root}/a.md"), format!("{root}/cat/up")]));
     }
 }
 
@@ -133,6 +134,7 @@ async fn a_wrong_source_is_refused_with_its_cause() {
         (Source::webdataset("/d@v1"), "/d@v1/b.tar: is not a"),
         (Source::webdataset("/d@v1").suffixes([".jpg"]), "suffixes apply only"),
         (Source::paths(["/d/a.png", "/d/c"]), "/d/c: no such file"),
+        (Source::paths(["/d"; 0]), "there are no samples"),
         (Source::paths(["/d"]), "/d: not a regular file"),
         (Source::path_groups([vec!["/d/a.png"], vec![]]), "sample 1 has no parts"),
         (Source::ranges(["/d/a.png"], [RecordRange::new(1, 0, 1)]), "file 1"),
@@ -218,11 +220,13 @@ async fn unchanged_data_resumes_in_a_later_snapshot_and_live() {
             let mut sampler = sampler_of(&later);
             let is_comparable = sampler.clone().resume_any_snapshot(state()).is_ok();
             assert!(is_comparable || path == "/d");
-            let advice = if is_comparable { "resume_any_snapshot" } else { "resume_unchanged" };
+            let advice = if is_comparable { "resume_any_snapshot" } else { "that the state was saved with" };
             assert!(sampler.resume(state()).unwrap_err().to_string().contains(advice));
-            sampler.resume_unchanged(state()).unwrap();
-            assert!(sampler.indices().eq(sampler_of(&first).indices().skip(50)));
-            sampler_of(&later.subset(0..119).unwrap()).resume_unchanged(state()).unwrap_err();
+            if is_comparable {
+                sampler.resume_any_snapshot(state()).unwrap();
+                assert!(sampler.indices().eq(sampler_of(&first).indices().skip(50)));
+            }
+            sampler_of(&later.subset(0..119).unwrap()).resume_any_snapshot(state()).unwrap_err();
         }
     }
 }
