@@ -77,7 +77,7 @@ def test_random_trees_survive_the_loss_of_their_cluster(tmp_path_factory, tmp_pa
             # New entries inherit the group of a setgid directory. The second copy gives most of them their own.
             lost.sync("-p", "--delete", tmp_path / "live", "//data")
             lost.publish(tmp_path / "live", f"/data@{label}", "-m", f"labels of {label}")
-            lost.sync("-p", f"//data@{label}", tmp_path / label)
+            lost.sync("-p", f"torchfs:///data@{label}", tmp_path / label)
             both.sync(f"/data@{label}", f"{top}/direct@{label}", "--to-meta", far.meta)
             lost.sync(f"/data@{label}", f"s3://vault{top}/{label}")
             lost.sync("--delete", f"/data@{label}", f"s3://vault{top}/latest")
@@ -271,11 +271,12 @@ def test_two_receivers_take_turns(far, data, tmp_path):
 
 
 def test_a_plain_export_deletes_the_object_of_a_file_that_became_a_link(near, s3, data):
+    near.sync(data, f"s3://vault{data}-plain")
     near.run("rm", f"{data}/large")
     near.run("ln", "-s", "train/0", f"{data}/large")
-    near.sync("--delete", data, f"s3://vault{data}")
+    near.sync("--delete", data, f"s3://vault{data}-plain")
     with pytest.raises(OSError, match="NoSuchKey"):
-        s3("GET", f"/vault{data}/large")
+        s3("GET", f"/vault{data}-plain/large")
 
 
 @contextmanager
