@@ -141,7 +141,8 @@ with zipfile.ZipFile('a.zip', 'w') as archive:
 data = open('a.zip', 'rb').read()
 open('a.zip', 'wb').write(data.replace(b'cafX', b'caf\x82'))",
     );
-    let report = rig.unpack_with(&[rig.local("a.zip")], "/z", UnpackOptions::default()).await;
+    let options = UnpackOptions { zip_encoding: Some("cp437".parse().unwrap()), ..Default::default() };
+    let report = rig.unpack_with(&[rig.local("a.zip")], "/z", options).await;
     assert_eq!((report.repeated, report.failed.len()), (1, 1), "{report:?}");
     for (path, text) in [("größe", "utf"), ("café", "dos"), ("d/e/f", "win"), ("a\\b", "unix"), ("twice", "last")] {
         assert_eq!(rig.text(&format!("/z/{path}")).await, text);
