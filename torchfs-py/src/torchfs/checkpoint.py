@@ -24,8 +24,8 @@ from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from torch.futures import Future
 
 from torchfs._client.handles import Span
+from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import as_url
-from torchfs._frameworks.write_checks import path_on_mount
 from torchfs._url_files.file_objects import ReadableFile
 from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
 from torchfs.filesystem import TorchFileSystem
@@ -107,7 +107,8 @@ class CheckpointWriter(FsspecWriter):
 
     def _check_present(self, own: set[str]) -> None:
         """On a local disk, each machine may have only the files of its ranks."""
-        is_shared = isinstance(self.fs.fs, TorchFileSystem) or path_on_mount(self.path)
+        path = os.fspath(self.path)
+        is_shared = isinstance(self.fs.fs, TorchFileSystem) or ("://" not in path and MountTable().mount_of(path))
         if is_shared and (missing := own - self._names()):
             raise OSError(f"{self.path}: the checkpoint is unchanged, because {min(missing)} was removed during this save")
 
