@@ -301,6 +301,8 @@ def test_an_earlier_agent_gives_a_clear_error_and_samplers_of_live_data_go_on(so
     dataset = torchfs.file_dataset(made.url)
     with pytest.raises(OSError, match="snapshot is unknown.*any_snapshot=True"):
         ResumableSampler(dataset)
+    for weights in (None, [1]):
+        assert "snapshot" not in ResumableSampler(dataset, weights=weights, any_snapshot=True).state_dict()
     assert "snapshot" not in live.state_dict()
 
 

@@ -186,18 +186,19 @@ class ResumableSampler(DistributedSampler):
             # A wrapper around a concatenation may be one source.
             is_single = len(weights) == 1 and not isinstance(inspect_dataset(dataset, Inspection.DECLARED), Concatenation)
             sources = sources_of(tree, len(dataset), is_single=is_single)
-            self._use_mix(Mix.of(sources, weights, epoch_samples and int(epoch_samples)), sources, self.num_replicas)
+            mix = Mix.of(sources, weights, epoch_samples and int(epoch_samples), any_snapshot=any_snapshot)
+            self._use_mix(mix, sources, self.num_replicas)
         elif epoch_samples is not None:
             raise ValueError("epoch_samples= has no effect without weights=")
         elif row_indexes(tree) and len(dataset):
             sources = [(tree, len(dataset))]
-            self._use_mix(Mix.of(sources, [1], None), sources, self.num_replicas)
+            self._use_mix(Mix.of(sources, [1], None, any_snapshot=any_snapshot), sources, self.num_replicas)
         elif window is not None:
             self._window_sizes = _window_sizes(dataset, tree, window, sample_bytes)
         self._identify(tree)
         self._snapshot_roots = snapshot_roots(tree)
         bind_loaders(dataset, self._snapshot_roots)
-        self._snapshot = self._mix.snapshots if self._mix else snapshot_ids(find_state_ids(tree))
+        self._snapshot = self._mix.snapshots if self._mix else snapshot_ids(find_state_ids(tree, any_snapshot=any_snapshot))
         self._count_samples()
         # The samples that all ranks had consumed before this pass, and whether the next pass starts there.
         self._start = 0
@@ -464,7 +465,7 @@ class ResumableSampler(DistributedSampler):
             sources = sources_of(inspect_dataset(self.dataset, inspection), len(self.dataset), is_single=len(ids) == 1)
             if len(sources) == len(ids):
                 with suppress(ValueError):
-                    earlier_ids, _ = identify_sources(sources)
+                    earlier_ids, _ = identify_sources(sources, any_snapshot=self._any_snapshot)
                     return saved.find_sources(earlier_ids, any_snapshot=any_snapshot)
         return saved.find_sources(ids, any_snapshot=any_snapshot)
 

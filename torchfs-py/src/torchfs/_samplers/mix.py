@@ -78,10 +78,10 @@ class Mix:
     state_ids: frozenset[StateIds] = frozenset()
 
     @staticmethod
-    def of(sources: list[tuple[Node, int]], weights: list[float], epoch_samples: int | None) -> Mix:
+    def of(sources: list[tuple[Node, int]], weights: list[float], epoch_samples: int | None, *, any_snapshot: bool) -> Mix:
         lengths = [length for _, length in sources]
         shares = shares_of(weights, lengths)
-        ids, state_ids = identify_sources(sources)
+        ids, state_ids = identify_sources(sources, any_snapshot=any_snapshot)
         mixed = tuple(map(MixSource, ids, lengths, count(), shares))
         return Mix(mixed, epoch_samples or sum(lengths), version=1, state_ids=state_ids)
 
@@ -278,12 +278,12 @@ def sources_of(tree: Node, length: int, *, is_single: bool) -> list[tuple[Node, 
     return [(part, len(part)) for part in listed.parts]
 
 
-def identify_sources(sources: list[tuple[Node, int]]) -> tuple[list[str], frozenset[StateIds]]:
+def identify_sources(sources: list[tuple[Node, int]], *, any_snapshot: bool) -> tuple[list[str], frozenset[StateIds]]:
     """The id of each source, and the snapshots of all."""
     ids = []
     state_ids: set[StateIds] = set()
     for tree, length in sources:
-        snapshots = find_state_ids(tree)
+        snapshots = find_state_ids(tree, any_snapshot=any_snapshot)
         ids.append(f"{length} {fingerprint(tree, probed=True):x} {snapshot_ids(snapshots)}".strip())
         state_ids |= snapshots
     return ids, frozenset(state_ids)
