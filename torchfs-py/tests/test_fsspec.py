@@ -10,7 +10,7 @@ import random
 import re
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from itertools import product
 from pathlib import Path
 
@@ -174,7 +174,7 @@ def test_listings_and_attributes(fs, top):
     assert fs.find(f"{top}/d", maxdepth=1, withdirs=True) == [f"{top}/d", f"{top}/d/b.txt", f"{top}/d/e"]
     assert [files for _, _, files in fs.walk(f"{top}/d")] == [["b.txt"], ["c.bin"]]
     assert fs.du(top) == 8 and fs.find(f"{top}/missing") == [] and top in fs.ls("torchfs://", detail=False)
-    assert abs(fs.modified(f"{top}/a.txt") - datetime.now(timezone.utc)) < timedelta(minutes=10)
+    assert abs(fs.modified(f"{top}/a.txt") - datetime.now(UTC)) < timedelta(minutes=10)
     key = fs.ukey(f"{top}/a.txt")
     fs.pipe(f"{top}/a.txt", b"34")
     assert fs.ukey(f"{top}/a.txt") != key

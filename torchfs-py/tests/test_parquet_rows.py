@@ -52,7 +52,7 @@ def all_of(dataset):
 @pytest.mark.parametrize("further_columns", [0, 20])
 def test_rows_are_those_of_pyarrow(options, further_columns, tmp_path):
     path = tmp_path / "0.parquet"
-    row = {"time": datetime.datetime(2020, 1, 2, tzinfo=datetime.timezone.utc), "price": decimal.Decimal("1.5")}
+    row = {"time": datetime.datetime(2020, 1, 2, tzinfo=datetime.UTC), "price": decimal.Decimal("1.5")}
     row |= {f"column{number}": number / 2 for number in range(further_columns)}
     bait = b""
     # The second file has the first bytes of a row group in its statistics.

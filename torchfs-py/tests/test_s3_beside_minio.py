@@ -13,7 +13,7 @@ from base64 import b64encode
 from collections import Counter
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple, Optional
+from typing import NamedTuple
 from urllib.parse import quote, unquote_plus
 from xml.etree import ElementTree
 
@@ -128,7 +128,7 @@ class StoredObject(NamedTuple):
     etag: str = OTHER_ETAG
     size: int = 0
     # MinIO: most answers lack it.
-    checksum_type: Optional[str] = None
+    checksum_type: str | None = None
 
     @property
     def is_multipart(self):

@@ -4,7 +4,7 @@ import errno
 import io
 import pickle
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
@@ -52,7 +52,7 @@ def errno_of(call):
 def test_a_snapshot_is_made_found_listed_and_removed(fs, source):
     first = torchfs.snapshot(source, "v1")
     assert (first.url, first.files, first.bytes) == (f"{source}@v1", 24, 24 * 8)
-    assert abs(first.created - datetime.now(timezone.utc)) < timedelta(hours=1)
+    assert abs(first.created - datetime.now(UTC)) < timedelta(hours=1)
     assert torchfs.snapshot(f"{source}@v1/0/00.bin") == pickle.loads(pickle.dumps(first)) == first
     inner = torchfs.snapshot(f"{source}/1", "v1")
     assert (torchfs.snapshots(source), torchfs.snapshots(f"{source}/1")) == ([inner, first], [inner])

@@ -10,7 +10,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from glob import has_magic
@@ -158,7 +158,7 @@ class TorchFileSystem(AbstractFileSystem):
         return self._type(path) == "file"
 
     def modified(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self.info(path)["mtime"], timezone.utc)
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
 
     def ls(self, path: str, detail: bool = True, *, _reach: _Reach = _ALL, **_: Any) -> list[Any]:
         try:

@@ -9,7 +9,7 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar, Union
+from typing import Any, NamedTuple, TypeVar
 
 from torchfs._client import queues, url_reads
 from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
@@ -19,7 +19,7 @@ from torchfs._client.program import agent_variables, start_agent
 from torchfs._client.urls import url_of
 
 _Result = TypeVar("_Result")
-Content = Union[bytes, OSError]
+Content = bytes | OSError
 
 # The version of every file and directory in a snapshot.
 FROZEN_VERSION = 2**63 - 1

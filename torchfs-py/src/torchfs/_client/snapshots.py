@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Sequence
 from contextlib import closing
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from torchfs._client.agent import Agent, agent_for, errors_of, header_parts
@@ -48,7 +48,7 @@ class Snapshot:
         self._state_ids: tuple[str, ...] = tuple(description.get("state_ids", ()))
         self.id: str = description["id"]
         self.url = url_of(description["path"])
-        self.created = datetime.fromtimestamp(description["created_ns"] / 1e9, timezone.utc)
+        self.created = datetime.fromtimestamp(description["created_ns"] / 1e9, UTC)
         self.files: int = description["files"]
         self.bytes: int = description["bytes"]
         self._details: Header | None = description if "message" in description else None

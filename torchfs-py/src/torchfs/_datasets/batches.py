@@ -6,13 +6,13 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from operator import index
-from typing import Any, Union
+from typing import Any
 
 from torchfs._client.agent import Agent, Content, agent_for, contents
 from torchfs._client.urls import PREFIX, is_url, path_of, refuse_other_url
 from torchfs.mount import PathLike
 
-Item = Union[PathLike, tuple[PathLike, int, Union[int, None]]]
+Item = PathLike | tuple[PathLike, int, int | None]
 
 _ROOT = PREFIX + "/"
 _TO_END = -1

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, suppress
 from functools import cache, partial
 from itertools import accumulate
-from typing import Union
 
 from torchfs._client.agent import Agent
 from torchfs._client.pattern_walk import matching_entries
@@ -33,7 +32,7 @@ from torchfs._datasets.table_logs import refuse_table
 from torchfs.mount import PathLike
 from torchfs.records import RecordIndex, absolute
 
-Files = Union[PathLike, Iterable[PathLike]]
+Files = PathLike | Iterable[PathLike]
 
 # Reading over a gap of this size costs as much as another request.
 _GAP_BYTES_MAX = 32 << 10

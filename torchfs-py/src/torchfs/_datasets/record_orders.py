@@ -8,7 +8,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, Optional, Union
+from typing import Any, NamedTuple
 
 from torchfs._client.agent import Agent
 from torchfs._client.connection import Header
@@ -25,7 +25,7 @@ _RECORDS_AT_ONCE = 4096
 _INDICES_MAX = 2**32 - 1
 _URL_ROOT = PREFIX + "/"
 
-_SampleRanges = Union[Range, list[Range], None]
+_SampleRanges = Range | list[Range] | None
 
 
 class SourceOrder(NamedTuple):
@@ -36,7 +36,7 @@ class SourceOrder(NamedTuple):
     ranges: list[Range]
 
 
-class RecordLines(Sequence[Optional[str]]):
+class RecordLines(Sequence[str | None]):
     """Stands for the lines of a dataset of files. A sample that the agent or the mount at `point` does not have has None."""
 
     _point = _URL_ROOT

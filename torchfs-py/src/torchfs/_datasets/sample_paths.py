@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from numbers import Integral
-from typing import Any, Callable, Union
+from typing import Any
 
 from torchfs._client.urls import is_url
 from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.tree import Row, RowReader, entry_path
 from torchfs.records import RECORD_BYTES_MAX, Record
 
-Paths = Union[Iterable[Any], Callable[[int], Any], RangeSource]
+Paths = Iterable[Any] | Callable[[int], Any] | RangeSource
 
 _PATH = (str, bytes, os.PathLike)
 _READ = (*_PATH, Record)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import threading
 import weakref
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Callable, Optional
+from typing import Any
 
 from torchfs._orders.loop_timer import TimedEpoch
 from torchfs._orders.named_plan import NamedPlan
@@ -32,7 +32,7 @@ from torchfs._samplers.standin import StandIn
 from torchfs.notices import name_of, quietly, warn
 from torchfs.plan import Order
 
-Gather = Callable[["array[int]"], Optional[list["array[int]"]]]
+Gather = Callable[["array[int]"], list["array[int]"] | None]
 
 # The part of an epoch after which the next one is announced. The first batches must not wait for that.
 _AHEAD_AFTER = 1 / 8

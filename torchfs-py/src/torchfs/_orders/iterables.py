@@ -11,10 +11,10 @@ import time
 import weakref
 from array import array
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from operator import index
-from typing import Any, Callable, TypeVar
+from typing import Any, TypeVar
 
 from torchfs._datasets.attributes import stored
 from torchfs._datasets.range_source import RangeSource

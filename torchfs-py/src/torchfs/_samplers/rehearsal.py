@@ -8,12 +8,12 @@ import sys
 import weakref
 from array import array
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from inspect import GEN_CREATED, getgeneratorlocals, getgeneratorstate, isgenerator
 from itertools import islice, repeat
 from operator import index
-from typing import Any, Callable, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -40,7 +40,7 @@ _SEQUENCE_ITERATORS = {type(iter([0])), type(iter((0,))), type(iter(range(0))), 
 _GROWTH = 4
 
 # Replaces the keys in an item of a sampler by the numbers of their samples. None where the keys are these numbers.
-Numbering = Optional[Callable[[Any], Any]]
+Numbering = Callable[[Any], Any] | None
 
 
 class FirstPart(NamedTuple):

@@ -14,12 +14,12 @@ import sysconfig
 import weakref
 from array import array
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
 from operator import is_
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, Callable
+from typing import Any
 
 import torch
 from torch.utils.data import Dataset, Sampler
