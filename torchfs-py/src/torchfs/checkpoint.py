@@ -10,7 +10,10 @@ import os
 import pickle
 import posixpath
 import re
+import struct
+import sys
 import uuid
+import zipfile
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -19,16 +22,23 @@ from functools import partial
 from typing import IO, Any
 
 import torch
-from torch.distributed.checkpoint._fsspec_filesystem import FileSystem, FsspecReader, FsspecWriter
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from torch.futures import Future
 
 from torchfs._client.handles import Span
+from torchfs._client.libraries import require_release
 from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import as_url
 from torchfs._url_files.file_objects import ReadableFile
 from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
 from torchfs.filesystem import TorchFileSystem
+
+try:
+    from torch.distributed.checkpoint.fsspec_filesystem import FsspecReader, FsspecWriter
+    from torch.distributed.checkpoint.fsspec_filesystem import _FileSystem as FileSystem
+except ModuleNotFoundError:
+    # Before PyTorch 2.15.
+    from torch.distributed.checkpoint._fsspec_filesystem import FileSystem, FsspecReader, FsspecWriter
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
 
@@ -39,6 +49,8 @@ _EXPIRY = timedelta(hours=1)
 
 # A stored tensor is a ZIP archive. Its two ends describe it, and its middle has the elements.
 _END_BYTES = 8 << 10
+# The header before each member: its signature, and the lengths of the name and of the padding that follow.
+_MEMBER_HEADER = struct.Struct("<4s22xHH")
 # A part of a stored tensor is read alone if that saves this much.
 _SAVED_BYTES_MIN = 64 << 10
 # From this size on, reading the ends first costs less than copying the elements.
@@ -56,6 +68,7 @@ class CheckpointWriter(FsspecWriter):
     """
 
     def __init__(self, path: str | os.PathLike[str], **options: Any) -> None:
+        require_release("torch", "CheckpointWriter")
         # The agent makes the files durable. With `sync_files`, PyTorch would sync all local disks.
         super().__init__(as_url(path) or path, **{**options, "sync_files": False})
         self.fs: Any = _AtomicFiles(self.fs.fs)
@@ -73,7 +86,7 @@ class CheckpointWriter(FsspecWriter):
         own = {result.storage_data.relative_path for of_rank in results for result in of_rank}
         self._check_present(own)
         # Without collectives, each rank has metadata of its own.
-        is_alone = not getattr(self, "use_collectives", True)
+        is_alone = not self.use_collectives
         ranks = str(self.rank) if is_alone else r"\d+"
         data_file = re.compile(rf"__{ranks}_[0-9a-f_]+\.distcp")
         replaced = self._names_in(_METADATA, data_file)
@@ -129,6 +142,7 @@ class CheckpointReader(FsspecReader):
     """
 
     def __init__(self, path: str | os.PathLike[str], *, batch_bytes: int = 64 << 20, **options: Any) -> None:
+        require_release("torch", "CheckpointReader")
         super().__init__(as_url(path) or path, **options)
         self.fs: Any = _AtomicFiles(self.fs.fs)
         self._batch_bytes = batch_bytes
@@ -218,20 +232,40 @@ def _narrow(whole: _ItemRange, head: bytes, tail: bytes) -> _ItemRange:
     # The pages between the ends take no memory.
     with mmap.mmap(-1, whole.length, flags=mmap.MAP_PRIVATE) as archive:
         archive[: len(head)], archive[-len(tail) :] = head, tail
+        if (elements_offset := _elements_offset(archive)) is None:
+            return whole
+        archive.seek(0)
         try:
-            part = torch.load(archive, map_location="meta", weights_only=True)
+            # Before 2.11, PyTorch would copy the elements even for this device.
+            with torch.serialization.skip_data():
+                part = torch.load(archive, map_location="meta", weights_only=True)
         except (RuntimeError, pickle.UnpicklingError):
             return whole
     if not is_plain(part):
-        return whole
-    # Older versions of PyTorch do not tell it.
-    elements_offset = getattr(part.untyped_storage(), "_checkpoint_offset", None)
-    if elements_offset is None:
         return whole
     for dimension, (start, length) in enumerate(zip(whole.item.storage_offsets, whole.item.lengths)):
         part = part.narrow(dimension, start, length)
     offset, length = elements_offset + part.storage_offset() * part.element_size(), span_bytes(part)
     return _ItemRange(whole.item, whole.offset + offset, length, part) if offset + length <= whole.length else whole
+
+
+def _elements_offset(archive: Any) -> int | None:
+    """Where the one storage of an archive begins. None if its bytes there are not those of memory."""
+    try:
+        members = {member.filename.partition("/")[2]: member for member in zipfile.ZipFile(archive).infolist()}
+    except zipfile.BadZipFile:
+        return None
+
+    starts = {}
+    for name, member in members.items():
+        signature, name_bytes, extra_bytes = _MEMBER_HEADER.unpack_from(archive, member.header_offset)
+        if signature == b"PK\3\4" and member.compress_type == zipfile.ZIP_STORED:
+            starts[name] = member.header_offset + _MEMBER_HEADER.size + name_bytes + extra_bytes
+
+    # An archive that does not name its byte order is little-endian.
+    is_big_endian = "byteorder" in starts and archive[starts["byteorder"] : starts["byteorder"] + 3] == b"big"
+    is_native = is_big_endian == (sys.byteorder == "big")
+    return starts.get("data/0") if is_native and "data/1" not in members else None
 
 
 def _filling(bare: _ItemRange, planner: Any, buffers: TensorBuffers) -> Iterator[memoryview]:

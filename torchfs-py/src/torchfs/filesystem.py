@@ -28,6 +28,7 @@ from torchfs._client import handles
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, agent_for, contents
 from torchfs._client.earlier_agents import tree_entries
 from torchfs._client.handles import OpenFile, PendingCopy, Upload
+from torchfs._client.libraries import URL_CHECKPOINTS
 from torchfs._client.patterns import PatternIndex, expand_braces, has_braces, split_existing
 from torchfs._client.staging_names import is_staging_name
 from torchfs._client.urls import path_of, url_of
@@ -328,6 +329,7 @@ class TorchFileSystem(AbstractFileSystem):
         cache_type: str = "readahead",
         **_: Any,
     ) -> ReadableFile | WritableFile:
+        URL_CHECKPOINTS.check_callers()
         path, kind = path_of(path), mode.replace("b", "")
         if kind == "r":
             return ReadableFile(self, OpenFile(self._agent, path), block_size, cache_type, cache_options)

@@ -15,6 +15,7 @@ from torch.utils.data import get_worker_info
 from torch.utils.data.distributed import DistributedSampler
 
 from torchfs._client.frozen import SnapshotRoot
+from torchfs._client.libraries import SAMPLER_POSITIONS
 from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
 from torchfs._datasets.fingerprints import fingerprint, is_probed, needs_probes
 from torchfs._datasets.identity_map import IdentityMap
@@ -302,6 +303,7 @@ class ResumableSampler(DistributedSampler):
         return self.num_samples
 
     def __iter__(self) -> Iterator[int]:
+        SAMPLER_POSITIONS.check_callers()
         if self._requested_epoch is None and self._continues_by_itself() and self._is_finished():
             self._move(self.epoch + 1, 0)
         self._take_ranks()

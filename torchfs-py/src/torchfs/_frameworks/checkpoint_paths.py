@@ -1,34 +1,33 @@
 """Adapts the checkpoints of PyTorch and safetensors: a save to a URL reaches the cluster or raises. Other paths are unaffected.
 
-Each function takes the module that `adapters` names, and skips what another version of the library lacks.
+Each function takes the module that `adapters` names.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from torchfs._client.libraries import URL_CHECKPOINTS
 from torchfs._client.urls import as_url
 from torchfs._frameworks.stray_files import refuse_local_save, refuse_mangled
 from torchfs._url_files.downloads import download
-
-_DCP = "torch.distributed.checkpoint"
 
 
 def _around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Replaces a function of a module or class. The decorated one gets the original as its first argument."""
 
     def replace(replacement: Callable[..., Any]) -> None:
-        if original := getattr(owner, name, None):
-            setattr(owner, name, wraps(original)(lambda *args, **kwargs: replacement(original, *args, **kwargs)))
+        original = getattr(owner, name)
+        setattr(owner, name, wraps(original)(lambda *args, **kwargs: replacement(original, *args, **kwargs)))
 
     return replace
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_torch_save(module: ModuleType) -> None:
     """After `os.makedirs(url)`, `torch.save` would succeed."""
 
@@ -38,6 +37,7 @@ def adapt_torch_save(module: ModuleType) -> None:
         return original(f)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_safetensors(module: ModuleType) -> None:
     """`save_pretrained` and Accelerate write their weights through it."""
 
@@ -47,6 +47,7 @@ def adapt_safetensors(module: ModuleType) -> None:
         return original(tensor_dict, filename, *args, **kwargs)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_default_writer(module: ModuleType) -> None:
     """PyTorch's writer for `checkpoint_id=url` overwrites the files of an older checkpoint, and removes them after an error."""
 
@@ -59,6 +60,7 @@ def adapt_default_writer(module: ModuleType) -> None:
         return original(storage, checkpoint_id, *args, **kwargs)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_default_reader(module: ModuleType) -> None:
     """PyTorch's reader for `checkpoint_id=url` reads whole stored tensors, one at a time, and copies each."""
 
@@ -71,39 +73,46 @@ def adapt_default_reader(module: ModuleType) -> None:
         return original(storage, checkpoint_id, *args, **kwargs)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_local_storage(module: ModuleType) -> None:
     """Its writers refuse a URL when a save begins, because those for fsspec share their constructor. Its reader takes one."""
 
-    @_around(getattr(module, "FileSystem", None), "mkdir")
+    @_around(module.FileSystem, "mkdir")
     def mkdir(original: Any, files: Any, path: Any) -> Any:
         refuse_local_save("this storage writer", path, "Pass the URL to torchfs.checkpoint.CheckpointWriter")
         return original(files, path)
 
-    @_around(getattr(module, "FileSystemReader", None), "read_metadata")
+    @_around(module.FileSystemReader, "read_metadata")
     def read_metadata(original: Any, reader: Any, *args: Any, **kwargs: Any) -> Any:
         if (url := as_url(reader.path)) and isinstance(reader.fs, module.FileSystem):
-            reader.fs = import_module(f"{_DCP}._fsspec_filesystem").FileSystem()
-            reader.path = reader.fs.init_path(url)
+            from torchfs.checkpoint import CheckpointReader
+
+            reader.fs = CheckpointReader(url).fs
+            reader.path = url
         return original(reader, *args, **kwargs)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_fsspec_storage(module: ModuleType) -> None:
     """fsspec takes pathlib's form of a URL for a local path."""
+    # PyTorch 2.15 has renamed the module and this class.
+    file_system = getattr(module, "_FileSystem", None) or module.FileSystem
 
-    @_around(getattr(module, "FileSystem", None), "init_path")
+    @_around(file_system, "init_path")
     def init_path(original: Any, files: Any, path: Any, **options: Any) -> Any:
         return original(files, as_url(path) or path, **options)
 
-    @_around(getattr(module, "FileSystem", None), "mkdir")
+    @_around(file_system, "mkdir")
     def mkdir(original: Any, files: Any, path: Any) -> Any:
         refuse_mangled("the checkpoint", path)
         return original(files, path)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_hugging_face_reader(module: ModuleType) -> None:
     """It maps local files into memory, so each load gets a current copy."""
 
-    @_around(getattr(module, "HuggingFaceStorageReader", None), "read_metadata")
+    @_around(module.HuggingFaceStorageReader, "read_metadata")
     def read_metadata(original: Any, reader: Any, *args: Any, **kwargs: Any) -> Any:
         if url := as_url(reader.path) or getattr(reader, "_torchfs_urls", {}).get(reader.path):
             reader.path = Path(download(url))
@@ -111,6 +120,7 @@ def adapt_hugging_face_reader(module: ModuleType) -> None:
         return original(reader, *args, **kwargs)
 
 
+@URL_CHECKPOINTS.adapter
 def adapt_conversion(module: ModuleType) -> None:
     """It passes its target to `torch.save`, which also takes an open file."""
 
