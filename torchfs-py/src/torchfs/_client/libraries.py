@@ -25,8 +25,12 @@ class UnsupportedRelease(RuntimeError):
 def require_release(package: str, purpose: str) -> None:
     """Raises if the imported release of `package` is older than the oldest supported one."""
     oldest = OLDEST_RELEASES[package]
-    if _numbers(_release_of(package)) < _numbers(oldest):
+    if is_older(package, oldest):
         raise UnsupportedRelease(f"torchfs: {purpose} needs {package} {oldest} or newer, not {_release_of(package)}")
+
+
+def is_older(package: str, release: str) -> bool:
+    return _numbers(_release_of(package)) < _numbers(release)
 
 
 def changed_release(module: ModuleType, purpose: str, cause: Exception) -> UnsupportedRelease:
