@@ -15,4 +15,4 @@ jobs:
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run
       - run: >-
           sudo --preserve-env env "PATH=$PATH" .ci/long 3h
-          s3 jobs restarts decoders crowd ageing cache-groups teams snapshots write-back simulation chaos
+          s3 versions jobs restarts decoders crowd ageing cache-groups teams snapshots write-back simulation chaos
