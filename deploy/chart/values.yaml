@@ -42,8 +42,8 @@ meta:
   size: 10Gi
   # Empty for the default class.
   storageClass: ""
-  # `required` permits only one metadata pod on each Kubernetes node.
-  spread: preferred
+  # `required` permits only one metadata pod on each Kubernetes node. With `preferred`, one node may take the quorum with it.
+  spread: required
   resources:
     requests: {cpu: 100m, memory: 512Mi}
   extraArgs: []

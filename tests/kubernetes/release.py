@@ -14,6 +14,8 @@ class Release:
     def __init__(self, kube):
         self.kube = kube
         self.values = {"image.repository": IMAGE_REPOSITORY, "image.tag": "1", "store.size": "2Gi"}
+        # There are fewer Kubernetes nodes than metadata pods.
+        self.values["meta.spread"] = "preferred"
 
     def helm(self, *arguments, values=None):
         """The values remain for later calls if helm succeeds."""

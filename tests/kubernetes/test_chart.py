@@ -12,7 +12,7 @@ OWN_SECRETS = {"secrets.admin": "a", "secrets.store": "s", "secrets.web": "w"}
 MONITORING = {"monitoring.podMonitor": True, "monitoring.prometheusRule": True, "monitoring.labels.release": "prometheus"}
 SMALL = {"cluster.erasureCode": "2+1", "meta.replicas": 1, "store.replicas": 3, "web.enabled": False, "driver.enabled": False}
 PLACED = {
-    "meta.spread": "required",
+    "store.spread": "required",
     "store.holdUpgrade": True,
     "store.storageClass": "nvme",
     "store.extraArgs[0]": "--log=debug",
@@ -70,6 +70,16 @@ def test_nodes_have_a_priority_above_all_jobs_unless_they_name_one():
     assert classes({}) == ["torchfs.default", "torchfs.default", None, None]
     assert classes({"cluster.priorityClass": False, "meta.priorityClassName": "own"}) == ["own", None, None, None]
     assert "PriorityClass" not in kinds(render({"cluster.priorityClass": False}))
+
+
+def test_two_metadata_pods_share_a_node_only_if_told_to():
+    def pod_of(values):
+        return pod_templates(render(values))["meta"]
+
+    default = pod_of({})
+    [rule] = default["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert rule == {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": default["metadata"]["labels"]}}
+    assert "affinity" not in pod_of({"meta.spread": "preferred"})["spec"]
 
 
 def test_only_critical_pods_get_a_quota():

@@ -44,6 +44,18 @@ pre-rollback
 {{- fail (printf "store.maxUnavailable is %d, but files with the erasure code %s are unreadable without that many storage nodes" $unavailable $code) -}}
 {{- end -}}
 
+{{- if eq .Values.meta.spread "required" -}}
+{{- $taken := dict -}}
+{{- range until (int .Values.meta.replicas) -}}
+{{- with lookup "v1" "Pod" $namespace (printf "%s-meta-%d" $name .) | dig "spec" "nodeName" "" -}}
+{{- if hasKey $taken . -}}
+{{- fail (printf "meta.spread is required, but two metadata pods run on the node %s, and one might not start again: set meta.spread=preferred, or move one first" .) -}}
+{{- end -}}
+{{- $_ := set $taken . true -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{- with include "torchfs.cluster.earlierLayout" . | fromJson -}}
 {{- if ne (int .metaReplicas) (int $.Values.meta.replicas) -}}
 {{- fail (printf "meta.replicas is %d, but this cluster has %s metadata nodes, and the chart cannot change their number" (int $.Values.meta.replicas) .metaReplicas) -}}
