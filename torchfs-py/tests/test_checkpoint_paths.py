@@ -9,11 +9,10 @@ import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import format_utils
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 from urls import new_directory
 
 import torchfs
-from torchfs.checkpoint import CheckpointReader, CheckpointWriter
+from torchfs.checkpoint import CheckpointReader, CheckpointWriter, FsspecReader, FsspecWriter
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 STATE = {"weight": torch.arange(4.0)}

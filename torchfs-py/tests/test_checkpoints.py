@@ -15,15 +15,15 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from agents import kill
 from programs import page_code, run_code, run_ranks
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from urls import counted, new_directory
 
 from torchfs._url_files import tensor_bytes
-from torchfs.checkpoint import CheckpointReader, CheckpointWriter
+from torchfs.checkpoint import CheckpointReader, CheckpointWriter, FsspecReader, FsspecWriter
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
+# PyTorch 2.9 warns about its own use of TypedStorage.
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is|Detected an existing checkpoint|TypedStorage is deprecated")
 
 ROWS = torch.arange(1201 * 512, dtype=torch.float32).reshape(1201, 512)
 # The tensors of a checkpoint, and how ranks divide them.

@@ -65,9 +65,12 @@ def attend_within_bounds(*tensors, cu_seqlens_q, cu_seqlens_k, max_seqlen_q, max
 @torch.no_grad()
 def test_attention_stays_within_a_document(attention, options, monkeypatch):
     for name in ("_loaded_implementation", "_flash_fn", "_flash_varlen_fn"):
-        monkeypatch.setattr(flash, name, None)
-    monkeypatch.setattr(flash, "_lazy_imports", lambda *_, **__: (attend, attend_within_bounds, None, None, None))
-    monkeypatch.setattr(PreTrainedModel, "_flash_attn_can_dispatch", lambda *_, **__: True)
+        monkeypatch.setattr(flash, name, None, raising=False)
+    # The oldest release has one kernel less, and a check for each generation of them.
+    is_oldest = hasattr(PreTrainedModel, "_flash_attn_2_can_dispatch")
+    kernels = (attend, attend_within_bounds, *[None] * (2 if is_oldest else 3))
+    monkeypatch.setattr(flash, "_lazy_imports", lambda *_, **__: kernels)
+    monkeypatch.setattr(PreTrainedModel, f"_flash_attn{'_2' * is_oldest}_can_dispatch", lambda *_, **__: True)
     monkeypatch.setattr("transformers.modeling_utils.is_kernels_available", lambda: False)
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
@@ -104,8 +107,8 @@ def test_a_packed_row_has_the_logits_of_its_documents(kind, attention, call):
 
     # A call that continues a cache still attends to it.
     tokens = documents[3][None]
-    cache = model(tokens[:, :4]).cache
-    rest = model(tokens[:, 4:], cache=cache, position_ids=torch.arange(4, 8)[None]).logits[0]
+    cache = {name: value for name, value in model(tokens[:, :4]).items() if name in ("cache", "past_key_values")}
+    rest = model(tokens[:, 4:], **cache, position_ids=torch.arange(4, 8)[None]).logits[0]
     torch.testing.assert_close(rest, alone[16:20], atol=1e-4, rtol=1e-4)
 
 
