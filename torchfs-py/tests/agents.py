@@ -13,6 +13,7 @@ import pytest
 from cluster import BINARY
 
 from torchfs._client.agent import agent_for
+from torchfs._client.connection import _connections
 
 
 @contextmanager
@@ -32,6 +33,10 @@ def private_agent(cluster, cache_size="256MiB"):
         try:
             yield agent_for()
         finally:
+            # The agent would wait for the uploads that a test has left open.
+            for connection in list(_connections):
+                if connection.path.startswith(folder):
+                    connection.close()
             # `--all` would also stop the agents of other tests.
             subprocess.run([BINARY, "agent", "stop"], env=environment, capture_output=True, timeout=120, check=True)
             shutil.rmtree(folder, ignore_errors=True)

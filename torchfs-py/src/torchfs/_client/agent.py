@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from torchfs._client import queues, url_reads
 from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
 from torchfs._client.job import fail_exit, process
+from torchfs._client.job_cluster import JobCluster, keep_cluster, kept_cluster
 from torchfs._client.listing import Listing, ListingText
 from torchfs._client.program import agent_variables, start_agent
 from torchfs._client.urls import url_of
@@ -71,6 +72,7 @@ class Agent:
 
     def __init__(self, meta: str | None) -> None:
         self.meta = meta
+        self._cluster: JobCluster | None = None
         self._socket: str | None = None
         self._idle: list[Connection] = []
         # Handles end with the connection that made them. These carry only the short requests that make handles.
@@ -83,6 +85,11 @@ class Agent:
 
     def __repr__(self) -> str:
         return f"Agent({self.meta!r})"
+
+    def kept_meta(self) -> str | None:
+        """The `--meta` with which a command reaches the job's cluster, whatever the default is by now."""
+        self._cluster = self._cluster or kept_cluster(self.meta)
+        return self._cluster.meta if self._cluster else self.meta
 
     def can(self, capability: str) -> bool:
         """Whether the running agent has announced it."""
@@ -359,8 +366,14 @@ class Agent:
             raise os_error(errors[0], path)
 
     def connect(self) -> Connection:
-        """A new connection. Starts the agent if none answers."""
+        """A new connection to an agent of the job's cluster. Starts one if none answers."""
         connection = self._new_connection()
+        self._cluster = self._cluster or keep_cluster(self.meta, connection)
+        if connection.cluster != self._cluster.id:
+            # The job's cluster may return, and its agent has another socket.
+            self._socket = None
+            raise self._cluster.replaced_by(connection.cluster)
+
         if connection.instance != self._instance:
             self._instance = connection.instance
             self._forget_connections()
@@ -377,7 +390,7 @@ class Agent:
             except AgentLostError:
                 pass
         for _ in range(_ATTEMPTS):
-            self._socket = (url_reads.start_agent or start_agent)(self.meta)
+            self._socket = (url_reads.start_agent or start_agent)(self.kept_meta())
             try:
                 return Connection(self._socket)
             except AgentLostError:

@@ -169,6 +169,7 @@ class Connection:
         self.capabilities = capabilities_of(answer)
         self.agent_pid: int = answer.get("pid", 0)
         self.cluster: str = answer.get("cluster", "")
+        self.metadata_addrs: list[str] = answer.get("metadata_addrs", [])
         # Agents of earlier releases have only their process id.
         self.instance: str = answer.get("instance") or f"{self.cluster}-{self.agent_pid}"
 

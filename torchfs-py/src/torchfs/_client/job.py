@@ -50,11 +50,15 @@ class QueueRegistry:
         return False
 
     def has(self, entry: dict[str, Any]) -> bool:
+        return entry in self.entries()
+
+    def entries(self) -> list[dict[str, Any]]:
+        """In the order in which they were added."""
         with suppress(OSError):
-            if self._status():
+            if (found := self._status()) and found.st_size:
                 with open(self._path, "rb") as known:
-                    return _line_of(entry) in known.read()
-        return False
+                    return list(_entries_in(known.read()))
+        return []
 
     def new_entries(self) -> Iterator[dict[str, Any]]:
         """Concurrent callers may get the same entries."""
@@ -66,9 +70,7 @@ class QueueRegistry:
             file.seek(start)
             text = file.read()
         whole = text[: text.rfind(b"\n") + 1]
-        for line in whole.splitlines():
-            with suppress(ValueError):
-                yield json.loads(line)
+        yield from _entries_in(whole)
         self._position = start + len(whole)
 
     def close(self) -> None:
@@ -166,6 +168,12 @@ def fail_exit(message: str, write: Any = os.write, set_exit_code: Any = _set_exi
 def _line_of(entry: dict[str, Any]) -> bytes:
     # The first line break ends what a full disk has left of another entry.
     return f"\n{json.dumps(entry)}\n".encode()
+
+
+def _entries_in(text: bytes) -> Iterator[dict[str, Any]]:
+    for line in text.splitlines():
+        with suppress(ValueError):
+            yield json.loads(line)
 
 
 def _identity(found: os.stat_result) -> tuple[int, int]:

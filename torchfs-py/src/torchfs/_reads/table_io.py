@@ -37,7 +37,8 @@ class TableError(OSError):
 def request(agent: Agent, location: str, operation: str, fields: dict[str, Any], extra_seconds: float = 0) -> dict[str, Any]:
     """The response of the program. Errors name `location`."""
     program = find_program()
-    command = [program, "read-table", *([f"--meta={agent.meta}"] if agent.meta else [])]
+    meta = agent.kept_meta()
+    command = [program, "read-table", *([f"--meta={meta}"] if meta else [])]
     text = json.dumps({operation: fields}, separators=(",", ":")).encode()
     for _ in range(_ATTEMPTS):
         code, printed, reason = _run(command, text, timeout_seconds() + extra_seconds)
