@@ -14,13 +14,17 @@ use crate::meta::{
 };
 use futures::future::BoxFuture;
 
-/// A staging name has this many characters of its target's name, so listings show its purpose.
-const LABEL_CHARS_MAX: usize = 40;
+/// How much of its target's name a staging name has.
+const LABEL_LENGTH_MAX: usize = 40;
 
-/// A new name for unfinished work.
+/// A new name for unfinished work. Its label tells a later job which leftovers are its own.
+///
+/// The label has the target in hexadecimal, because other programs search directories for parts of names.
 pub(crate) fn staging_name(target: &[u8]) -> Result<Name> {
-    let target = String::from_utf8_lossy(target.strip_prefix(STAGING_PREFIX.as_bytes()).unwrap_or(target));
-    let label: String = target.chars().take(LABEL_CHARS_MAX).collect();
+    let label: String = match target.strip_prefix(STAGING_PREFIX.as_bytes()) {
+        Some(label) => String::from_utf8_lossy(label).chars().take(LABEL_LENGTH_MAX).collect(),
+        None => target.iter().take(LABEL_LENGTH_MAX).map(|byte| format!("{byte:02x}")).collect(),
+    };
     Name::new(format!("{STAGING_PREFIX}{label}-{:016x}", rand::random::<u64>()))
 }
 

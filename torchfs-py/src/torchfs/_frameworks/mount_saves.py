@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from typing import BinaryIO
 
-from torchfs._client.staging_names import is_staging_name, staging_name, staging_prefix
+from torchfs._client.staging_names import is_staged_for, staging_name
 
 # Windows lacks it, and has no mounts.
 with suppress(ImportError):
@@ -44,7 +44,7 @@ def write_durably(file: BinaryIO, content: bytes | memoryview) -> None:
 def _remove_killed_saves(directory: str, name: str) -> None:
     """They would fill the quota until they expire. A running save has locked its file before the first byte."""
     for other in os.listdir(directory):
-        if other.startswith(staging_prefix(name)) and is_staging_name(other):
+        if is_staged_for(other, name):
             with suppress(OSError), open(os.path.join(directory, other), "rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 if file.read(1):

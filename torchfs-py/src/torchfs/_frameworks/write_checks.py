@@ -15,7 +15,7 @@ from torchfs._frameworks.mount_saves import write_durably
 
 def check_writable(directory: Any, *, meta: str | None = None) -> None:
     """Raises OSError if a URL or a directory on a mount takes no file. Creates the directory. Other paths are not touched."""
-    directory, name = os.fspath(directory), staging_name("checkpoint")
+    directory, name = os.fspath(directory), staging_name("checkpoint-test")
     try:
         if directory.startswith(PREFIX):
             _try_url(posixpath.join(directory, name), meta)
