@@ -59,7 +59,8 @@ def run_jobs(jobs):
             receiver.close()
 
 
-def _rank(program, rank, ranks, port, sender):
+def become_rank(rank, ranks, port):
+    """Call it in a forked process."""
     os.setpgid(0, 0)
     # Each collection would visit the objects of all libraries, and copy their pages.
     gc.freeze()
@@ -71,6 +72,10 @@ def _rank(program, rank, ranks, port, sender):
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     warnings.simplefilter("ignore")
     warnings.filterwarnings("error", "torchfs:")
+
+
+def _rank(program, rank, ranks, port, sender):
+    become_rank(rank, ranks, port)
     try:
         sender.send((None, program()))
     except BaseException:

@@ -275,7 +275,7 @@ def test_an_upload_that_fails_after_the_last_step_fails_the_program(agent, tmp_p
     program = """if True:
         import fsspec, pathlib, sys
         from torchfs._frameworks.background_upload import BackgroundUpload
-        BackgroundUpload(fsspec.filesystem("torchfs"), pathlib.Path(sys.argv[1]), None, 0).start(["missing"], None)
+        BackgroundUpload(fsspec.filesystem("torchfs"), pathlib.Path(sys.argv[1]), None, 0).start(["x"], None, uses_links=True)
     """
     done = run_python(program, tmp_path / "checkpoint-2")
     assert done.returncode == 1 and "upload of checkpoint-2 has failed" in done.stderr

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 import weakref
-from types import FrameType
 from typing import Any
 
 from transformers import TrainerCallback
 
+from torchfs._frameworks.ranks import gather
 from torchfs._frameworks.trainer_checkpoints import CheckpointCallback, check_saves, refuse_urls
+from torchfs._frameworks.trainer_preemption import calling_handler, coordinate_sigterm_save, saves_at_sigterm
+from torchfs._frameworks.write_checks import path_on_mount
 from torchfs._orders.loaders import Role, Training, torch_loader
 
 __all__ = ["AnnounceCallback", "CheckpointCallback"]
@@ -35,6 +36,8 @@ class AnnounceCallback(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         refuse_urls(args)
         check_saves(args)
+        if saves_at_sigterm(args) and any(gather(path_on_mount(args.output_dir))):
+            coordinate_sigterm_save()
         progress = self._attach()
         progress.trains, progress.epochs_ended = True, 0
 
@@ -58,13 +61,8 @@ class AnnounceCallback(TrainerCallback):
         self._withdraw()
 
     def _attach(self) -> _Progress:
-        """Finds the CallbackHandler that calls. Only it knows the loader of an evaluation before the first batch is read."""
-        frame: FrameType | None = sys._getframe()
-        while frame and frame.f_code.co_name != "call_event":
-            frame = frame.f_back
-        if frame is None:
-            raise RuntimeError("torchfs: AnnounceCallback works only when transformers.Trainer calls it")
-        handler = frame.f_locals["self"]
+        """Only the handler knows the loader of an evaluation before the first batch is read."""
+        handler = calling_handler()
         if self._progress is None or self._progress.handler() is not handler:
             self._progress = _Progress(handler)
             self._training = Training(self._progress.role_of)

@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from torchfs._client.urls import PREFIX, url_of
-from torchfs._frameworks import checkpoint_paths
+from torchfs._frameworks import checkpoint_paths, trainer_mounts
 from torchfs._frameworks.mount_saves import save_atomically
 from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import path_on_mount
@@ -149,7 +149,9 @@ _ADAPTERS = {
     "torch.serialization": checkpoint_paths.adapt_torch_save,
     "torchdata.stateful_dataloader.stateful_dataloader": _adapt_stateful_loader,
     "transformers.masking_utils": _adapt_masks,
+    "transformers.trainer": trainer_mounts.adapt_saves,
     "transformers.trainer_callback": _adapt_trainer,
+    "transformers.trainer_utils": trainer_mounts.adapt_search,
     "webdataset.gopen": _adapt_webdataset,
 }
 

@@ -19,40 +19,48 @@ from fsspec.callbacks import Callback
 
 from torchfs._client.job import fail_job
 from torchfs._client.staged import StagedDirectory
+from torchfs._frameworks.sigterm_delay import SigtermDelay
 from torchfs.filesystem import TorchFileSystem
 from torchfs.notices import warn
 
 _MARKERS = ".uploading"
 # The trainer's rotation ignores this name, and `push_to_hub` all that begin with `_`.
-_LINKS_PREFIX = "_torchfs-upload-"
+_SCRATCH_PREFIX = "_torchfs-upload-"
 
 
 class BackgroundUpload:
-    """Reads the files through hard links, so they may be removed meanwhile. Python waits for its thread at exit."""
+    """Python waits for its thread at exit. From its creation until `close`, SIGTERM waits for the publication."""
 
     def __init__(self, fs: TorchFileSystem, local: Path, staged: StagedDirectory, rank: int) -> None:
         self.local = local
         self.staged = staged
         self.rank = rank
         self._fs = fs
-        self._links = _new_links_path(local.parent)
+        self._links = new_scratch_path(local.parent)
         self._thread: threading.Thread | None = None
         self._cancelled = threading.Event()
         # A `join` that Ctrl-C interrupts can mark a running thread as ended.
         self._ended = threading.Event()
         self._is_exit_reported = False
-        # The name and the version of the file of each link.
-        self._files: dict[Path, tuple[str, tuple[int, int]]] = {}
+        # The path to read, the name and the version of each file.
+        self._files: list[tuple[Path, str, tuple[int, int]]] = []
         self.failure: OSError | None = None
+        self._sigterm_delay = SigtermDelay(self._is_settled)
 
-    def start(self, names: Sequence[str], publish: Callable[[], None]) -> None:
-        """Errors go to `failure`. `publish` is called on one rank, when the files of all are durable."""
+    def start(self, names: Sequence[str], publish: Callable[[], None], *, uses_links: bool) -> None:
+        """Errors go to `failure`. `publish` is called on one rank, when the files of all are durable.
+
+        With `uses_links`, it reads through hard links, so the files may be removed meanwhile.
+        """
         try:
-            self._links.mkdir()
+            if uses_links:
+                self._links.mkdir()
             for number, name in enumerate(names):
-                link = self._links / str(number)
-                os.link((self.local / name).resolve(), link)
-                self._files[link] = name, _version(link)
+                source = (self.local / name).resolve()
+                if uses_links:
+                    os.link(source, self._links / str(number))
+                    source = self._links / str(number)
+                self._files.append((source, name, _version(source)))
             thread = threading.Thread(target=self._run, args=(publish,), name="torchfs-upload", daemon=False)
             thread.start()
             self._thread = thread
@@ -72,6 +80,14 @@ class BackgroundUpload:
         """The thread fails with ECANCELED before its next block."""
         self._cancelled.set()
 
+    def close(self) -> None:
+        """Call it when the upload has ended on all ranks. It does not return if SIGTERM has arrived."""
+        self._sigterm_delay.release()
+
+    def _is_settled(self) -> bool:
+        """A rank that ends before the publication may take the others along, through the launcher or NCCL."""
+        return self.has_ended(0) and (self.failure is not None or not self._fs.exists(self.staged.path))
+
     def _run(self, publish: Callable[[], None]) -> None:
         try:
             try:
@@ -87,10 +103,11 @@ class BackgroundUpload:
             self._ended.set()
 
     def _store(self) -> None:
-        targets = [f"{self.staged.path}/{name}" for name, _ in self._files.values()]
-        self._fs.put(list(map(str, self._files)), targets, callback=_BlockCallback(self._between_blocks))
-        for link, (name, version) in self._files.items():
-            if _version(link) != version:
+        sources = [str(source) for source, _, _ in self._files]
+        targets = [f"{self.staged.path}/{name}" for _, name, _ in self._files]
+        self._fs.put(sources, targets, callback=_BlockCallback(self._between_blocks))
+        for source, name, version in self._files:
+            if _version(source) != version:
                 raise OSError(errno.ESTALE, "a file has changed during the upload", str(self.local / name))
         self._fs.sync()
 
@@ -148,18 +165,18 @@ def write_markers(fs: TorchFileSystem, staged: StagedDirectory, ranks: Iterable[
         fs.pipe({f"{staged.path}/{_MARKERS}/{rank}": b"" for rank in ranks})
 
 
-def remove_links(output_dir: str, running: Iterable[BackgroundUpload]) -> None:
+def remove_scratch(output_dir: str, running: Iterable[BackgroundUpload]) -> None:
     """Frees the space that a killed job still holds. Other machines may be doing the same on a shared disk."""
     # The other ranks of a running upload have links there too.
     if any(upload.local.parent.resolve() == Path(output_dir).resolve() for upload in running):
         return
-    for links in Path(output_dir).glob(f"{_LINKS_PREFIX}*"):
-        shutil.rmtree(links, ignore_errors=True)
+    for scratch in Path(output_dir).glob(f"{_SCRATCH_PREFIX}*"):
+        shutil.rmtree(scratch, ignore_errors=True)
 
 
 def check_links(output_dir: str) -> None:
     """Raises OSError if the directory takes no hard link."""
-    links = _new_links_path(Path(output_dir))
+    links = new_scratch_path(Path(output_dir))
     links.mkdir(parents=True)
     try:
         (links / "file").touch()
@@ -171,8 +188,9 @@ def check_links(output_dir: str) -> None:
         shutil.rmtree(links, ignore_errors=True)
 
 
-def _new_links_path(output_dir: Path) -> Path:
-    return output_dir.absolute() / f"{_LINKS_PREFIX}{os.urandom(8).hex()}"
+def new_scratch_path(output_dir: Path) -> Path:
+    """A name for the directory of an upload's links, or of a download's unfinished files."""
+    return output_dir.absolute() / f"{_SCRATCH_PREFIX}{os.urandom(8).hex()}"
 
 
 def _version(path: Path) -> tuple[int, int]:

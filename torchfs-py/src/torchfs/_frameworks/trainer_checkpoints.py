@@ -6,11 +6,9 @@ import errno
 import json
 import os
 import posixpath
-import re
-import tempfile
+import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,24 +16,20 @@ from typing import TYPE_CHECKING, Any
 from transformers import TrainerCallback
 
 from torchfs._client.staged import StagedDirectory, unpublish
-from torchfs._client.staging_names import is_staging_name, staging_prefix
+from torchfs._client.staging_names import is_staged_for, is_staging_name
 from torchfs._client.urls import is_url, path_of, url_of
+from torchfs._frameworks.ranks import POLL_SECONDS, gather, run_together
 from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
+from torchfs._frameworks.trainer_mounts import CHECKPOINT_NAME, STATE_NAME
+from torchfs._frameworks.trainer_preemption import coordinate_sigterm_save, saves_at_sigterm
 from torchfs._frameworks.write_checks import check_writable
 from torchfs.notices import warn
 
 if TYPE_CHECKING:
     from torchfs._frameworks.background_upload import BackgroundUpload
 
-_CHECKPOINT = re.compile(r"checkpoint-(\d+)")
 # Each stored checkpoint has this file, with a number above those of all earlier saves. Times would not survive a copy.
 _SEQUENCE = ".sequence"
-# The trainer writes it last.
-_STATE = "trainer_state.json"
-# What a killed job has left, also one of an earlier release.
-_UNFINISHED = staging_prefix("checkpoint"), ".checkpoint-"
-# Ranks that wait for an upload meet this often, so that a long one exceeds no timeout of a collective.
-_POLL_SECONDS = 0.2
 # Far more than the second within which the trainer's rotation distrusts the times of directories.
 _STALE_AGE_SECONDS = 60
 
@@ -51,7 +45,7 @@ class CheckpointCallback(TrainerCallback):
     `meta` names the metadata nodes of the cluster.
 
     With `background`, training continues after the local save. The next save and the end of training wait for the copy.
-    If it fails, all ranks raise OSError at the next step.
+    If it fails, all ranks raise OSError at the next step. In both modes, SIGTERM waits for a running copy.
     """
 
     # A pickle of an earlier release lacks these.
@@ -76,31 +70,26 @@ class CheckpointCallback(TrainerCallback):
         refuse_urls(args)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        from torchfs._frameworks.background_upload import check_links, remove_links
+        from torchfs._frameworks.background_upload import check_links, remove_scratch
 
         refuse_urls(args)
         # An exception may have ended the previous training.
         self._finish_upload()
         if state.is_hyper_param_search:
             raise ValueError("torchfs: CheckpointCallback keeps one run. For a search, put output_dir on a mount")
-        if args.save_strategy == "no":
+        if not _will_save(args):
             return
+        if saves_at_sigterm(args):
+            coordinate_sigterm_save()
         check_saves(args)
         if args.should_save:
             self._stale_steps = _backdate_later_checkpoints(args.output_dir, state.global_step)
-        if args.process_index == 0:
-            # What a killed job has left may fill the quota. If it cannot be removed, the check tells why.
-            with suppress(OSError):
-                left = [name for name in self._names() if name.startswith(_UNFINISHED) and is_staging_name(name)]
-                self._fs.rm([f"{self.url}/{name}" for name in left], recursive=True)
-        if args.local_process_index == 0:
-            remove_links(args.output_dir, _uploads.values())
-        _gather(None)
-        with _failing_together():
-            if args.local_process_index == 0:
-                check_writable(self.url, meta=self._fs.meta)
-                if self._is_background:
-                    check_links(args.output_dir)
+        is_first_of_machine = args.local_process_index == 0
+        run_together(self._remove_unfinished, is_active=args.process_index == 0)
+        run_together(partial(remove_scratch, args.output_dir, _uploads.values()), is_active=is_first_of_machine)
+        run_together(partial(check_writable, self.url, meta=self._fs.meta), is_active=is_first_of_machine)
+        if self._is_background:
+            run_together(partial(check_links, args.output_dir), is_active=is_first_of_machine)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if state.global_step in self._stale_steps:
@@ -118,64 +107,53 @@ class CheckpointCallback(TrainerCallback):
         local = Path(args.output_dir, f"checkpoint-{state.global_step}")
         self._end_previous_upload(local, args, control)
         # This also waits until all ranks have written their files.
-        _gather(None)
-        listings = _gather((_files_below(local), str(local) if args.should_save else None))
+        gather(None)
+        listings = gather((_files_below(local), str(local) if args.should_save else None))
         names = [files for files, _ in listings]
         if not any(names):
             raise FileNotFoundError(errno.ENOENT, "torchfs: the trainer has saved no checkpoint", str(local))
-        if incomplete := [directory for files, directory in listings if directory and _STATE not in files]:
-            raise FileNotFoundError(errno.ENOENT, "torchfs: the local checkpoint is incomplete", f"{incomplete[0]}/{_STATE}")
+        if incomplete := [directory for files, directory in listings if directory and STATE_NAME not in files]:
+            raise FileNotFoundError(errno.ENOENT, "torchfs: the local checkpoint is incomplete", f"{incomplete[0]}/{STATE_NAME}")
         # Ranks may or may not share a disk. Each file is stored by the first rank that has it.
         owners = {name: rank for rank in reversed(range(len(names))) for name in names[rank]}
         own = sorted(name for name, rank in owners.items() if rank == args.process_index)
-        with _failing_together():
-            target = path_of(self._path(state.global_step))
-            staged = StagedDirectory.begin(self._fs._agent, target) if args.process_index == 0 else None
+        is_first = args.process_index == 0
+        target = path_of(self._path(state.global_step))
+        staged = run_together(partial(StagedDirectory.begin, self._fs._agent, target), is_active=is_first)
         # Only rank 0 is sure to know the best checkpoint.
-        path, inode, best = _gather(staged and (staged.path, staged.inode, _best_step(vars(state))))[0]
+        path, inode, best = gather(staged and (staged.path, staged.inode, _best_step(vars(state))))[0]
         shared = StagedDirectory(self._fs._agent, target, path, inode)
-        publish = partial(self._publish, shared, {state.global_step, best}, args.save_total_limit)
+
+        upload = _uploads[self.url] = BackgroundUpload(self._fs, local, shared, args.process_index)
         try:
-            if self._is_background:
-                with _failing_together():
-                    if staged:
-                        write_markers(self._fs, staged, set(owners.values()))
-                upload = _uploads[self.url] = BackgroundUpload(self._fs, local, shared, args.process_index)
-                if own:
-                    upload.start(own, publish)
-                return
-            with _failing_together():
-                if own:
-                    self._fs.put([str(local / name) for name in own], [f"{path}/{name}" for name in own])
-                    self._fs.sync()
-            with _failing_together():
-                if staged:
-                    publish()
+            run_together(partial(write_markers, self._fs, shared, set(owners.values())), is_active=is_first)
         except OSError:
-            if staged:
-                staged.abort()
+            self._discard_upload(upload)
             raise
+        if own:
+            publish = partial(self._publish, shared, {state.global_step, best}, args.save_total_limit)
+            upload.start(own, publish, uses_links=self._is_background)
+        if not self._is_background:
+            self._finish_upload()
 
     def download(self, args: Any, step: int | None = None) -> str | None:
         """Copies the checkpoint of `step`, by default the one that was saved last, to `args.output_dir`. Call it on all ranks.
 
         Returns its local path for `resume_from_checkpoint`, or None if the URL has no checkpoint yet.
         """
+        from torchfs._frameworks.background_upload import remove_scratch
+
         refuse_urls(args)
         self._finish_upload()
-        steps = list(self._saves())
+        steps = list(run_together(self._saves) or ())
         if step is not None and step not in steps:
             raise FileNotFoundError(errno.ENOENT, f"torchfs: the stored steps are {sorted(steps)}", self._path(step))
-        step = _gather(steps[-1] if step is None and steps else step)[0]
+        step = gather(steps[-1] if step is None and steps else step)[0]
         if step is None:
             return None
-        if args.local_process_index == 0:
-            # `load_best_model_at_end` reads an earlier one.
-            best = _best_step(json.loads(self._fs.cat_file(f"{self._path(step)}/{_STATE}")))
-            if args.load_best_model_at_end and best is not None and best != step and best in steps:
-                self._fetch(best, args.output_dir)
-            self._fetch(step, args.output_dir)
-        _gather(None)
+        is_first_of_machine = args.local_process_index == 0
+        run_together(partial(remove_scratch, args.output_dir, _uploads.values()), is_active=is_first_of_machine)
+        run_together(partial(self._fetch_with_best, step, steps, args), is_active=is_first_of_machine)
         return os.path.join(args.output_dir, f"checkpoint-{step}")
 
     def _end_previous_upload(self, local: Path, args: Any, control: Any) -> None:
@@ -192,31 +170,36 @@ class CheckpointCallback(TrainerCallback):
 
     def _finish_upload(self) -> None:
         while self._upload:
-            self._poll_upload(_POLL_SECONDS)
+            self._poll_upload(POLL_SECONDS)
 
     def _poll_upload(self, wait_seconds: float) -> None:
         """All ranks forget the upload together, once it has ended on all. If it has failed on one, all raise OSError."""
         if (upload := self._upload) is None:
             return
-        reports = _gather((upload.has_ended(wait_seconds), upload.failure))
+        reports = gather((upload.has_ended(wait_seconds), upload.failure))
         if failures := [failure for _, failure in reports if failure]:
             # The local one has its cause.
             failure = upload.failure or failures[0]
             self._discard_upload(upload)
             raise failure
         if all(has_ended for has_ended, _ in reports):
-            del _uploads[self.url]
+            _uploads.pop(self.url).close()
 
     def _discard_upload(self, upload: BackgroundUpload) -> None:
         upload.cancel()
         # A later write would create the staged directory again.
-        while not all(_gather(upload.has_ended(_POLL_SECONDS))):
+        while not all(gather(upload.has_ended(POLL_SECONDS))):
             pass
-        del _uploads[self.url]
-        if upload.rank == 0:
-            upload.staged.abort()
-        # A launcher ends all ranks as soon as one has raised.
-        _gather(None)
+        try:
+            # A launcher ends all ranks as soon as one has raised.
+            run_together(upload.staged.abort, is_active=upload.rank == 0)
+        finally:
+            _uploads.pop(self.url).close()
+
+    def _remove_unfinished(self) -> None:
+        """What a killed job has left may fill the quota. If it cannot be removed, the test write tells why."""
+        with suppress(OSError):
+            self._fs.rm([f"{self.url}/{name}" for name in self._names() if _is_unfinished(name)], recursive=True)
 
     def _publish(self, staged: StagedDirectory, kept: set[int | None], limit: int | None) -> None:
         self._fs.pipe_file(f"{staged.path}/{_SEQUENCE}", b"%d\n" % (max(self._saves().values(), default=0) + 1))
@@ -232,7 +215,7 @@ class CheckpointCallback(TrainerCallback):
 
     def _saves(self) -> dict[int, int]:
         """The sequence number of each stored step, from the oldest save to the newest. Those without one are the oldest."""
-        steps = [int(match[1]) for match in map(_CHECKPOINT.fullmatch, self._names()) if match]
+        steps = [int(match[1]) for match in map(CHECKPOINT_NAME.fullmatch, self._names()) if match]
         paths = [f"{self._path(step)}/{_SEQUENCE}" for step in steps]
         numbers = map(_sequence_number, paths, self._fs.cat_ranges(paths, None, None))
         return {step: number for number, step in sorted(zip(numbers, steps))}
@@ -245,23 +228,34 @@ class CheckpointCallback(TrainerCallback):
         for path in outdated:
             unpublish(self._fs._agent, path_of(path))
 
+    def _fetch_with_best(self, step: int, steps: list[int], args: Any) -> None:
+        """`load_best_model_at_end` reads an earlier checkpoint."""
+        best = _best_step(json.loads(self._fs.cat_file(f"{self._path(step)}/{STATE_NAME}")))
+        if args.load_best_model_at_end and best is not None and best != step and best in steps:
+            self._fetch(best, args.output_dir)
+        self._fetch(step, args.output_dir)
+
     def _fetch(self, step: int, output_dir: str) -> None:
         """Replaces single files, because other machines may be doing the same on a shared disk."""
+        from torchfs._frameworks.background_upload import new_scratch_path
+
         target = Path(output_dir, f"checkpoint-{step}")
-        os.makedirs(output_dir, exist_ok=True)
-        prefix, suffix = staging_prefix("checkpoint"), f"-{os.urandom(8).hex()}"
-        with tempfile.TemporaryDirectory(suffix=suffix, prefix=prefix, dir=output_dir) as temporary:
-            self._fs.get(self._path(step) + "/", temporary, recursive=True)
-            names = _files_below(Path(temporary)) - {_SEQUENCE}
+        temporary = new_scratch_path(Path(output_dir))
+        temporary.mkdir(parents=True)
+        try:
+            self._fs.get(self._path(step) + "/", str(temporary), recursive=True)
+            names = _files_below(temporary) - {_SEQUENCE}
             for name in names:
                 # Only this reports a write that the disk fails later. The trainer would resume from zeros.
-                with open(Path(temporary, name), "rb") as file:
+                with open(temporary / name, "rb") as file:
                     os.fsync(file.fileno())
             for name in _files_below(target) - names:
                 (target / name).unlink(missing_ok=True)
             for name in names:
                 (target / name).parent.mkdir(parents=True, exist_ok=True)
-                os.replace(Path(temporary, name), target / name)
+                os.replace(temporary / name, target / name)
+        finally:
+            shutil.rmtree(temporary, ignore_errors=True)
 
 
 def refuse_urls(args: Any) -> None:
@@ -285,12 +279,19 @@ def refuse_urls(args: Any) -> None:
 
 def check_saves(args: Any) -> None:
     """Raises OSError on all ranks if the trainer will save checkpoints to a mount that does not take them."""
-    if args.save_strategy == "no":
-        return
-    with _failing_together():
+    if _will_save(args):
         # Each rank saves the state of its random numbers.
-        if args.should_save or (args.local_process_index == 0 and not args.save_only_model):
-            check_writable(args.output_dir)
+        is_writer = args.should_save or (args.local_process_index == 0 and not args.save_only_model)
+        run_together(partial(check_writable, args.output_dir), is_active=is_writer)
+
+
+def _will_save(args: Any) -> bool:
+    return args.save_strategy != "no" or saves_at_sigterm(args)
+
+
+def _is_unfinished(name: str) -> bool:
+    """Whether a killed job has left it, also one of an earlier release."""
+    return is_staged_for(name, "checkpoint-") or (name.startswith(".checkpoint-") and is_staging_name(name))
 
 
 def _backdate_later_checkpoints(output_dir: str, step: int) -> frozenset[int]:
@@ -298,7 +299,7 @@ def _backdate_later_checkpoints(output_dir: str, step: int) -> frozenset[int]:
 
     The trainer's rotation would take one of them for the newest, and remove a new checkpoint before `on_save`.
     """
-    matches = (_CHECKPOINT.fullmatch(path.name) for path in Path(output_dir).glob("checkpoint-*"))
+    matches = (CHECKPOINT_NAME.fullmatch(path.name) for path in Path(output_dir).glob("checkpoint-*"))
     later = frozenset(int(match[1]) for match in matches if match and int(match[1]) > step)
     for each in later:
         # If this fails and matters, `on_save` raises.
@@ -320,29 +321,9 @@ def _sequence_number(path: str, content: bytes | OSError) -> int:
 
 
 def _best_step(state: dict[str, Any]) -> int | None:
-    match = _CHECKPOINT.fullmatch(os.path.basename(state.get("best_model_checkpoint") or ""))
+    match = CHECKPOINT_NAME.fullmatch(os.path.basename(state.get("best_model_checkpoint") or ""))
     return int(match[1]) if match else None
 
 
 def _files_below(directory: Path) -> set[str]:
     return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
-
-
-@contextmanager
-def _failing_together() -> Iterator[None]:
-    """Waits for all ranks. If the block has raised OSError on one of them, all raise it, so that none waits for the others."""
-    failure = None
-    try:
-        yield
-    except OSError as error:
-        failure = error
-    failures = [each for each in _gather(failure and (failure.errno, failure.strerror or str(failure), failure.filename)) if each]
-    if failures:
-        raise failure or OSError(*failures[0])
-
-
-def _gather(value: Any) -> list[Any]:
-    """The value of each rank. No rank returns before all have called."""
-    from accelerate.utils import gather_object
-
-    return gather_object([value])

@@ -1,0 +1,179 @@
+"""The moments of a preemption that test_preemption.py hits only by chance, and transfers that outlast a collective."""
+
+import os
+import signal
+import threading
+import time
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import fsspec
+import lightning
+import pytest
+import torch
+import transformers
+from preempted_jobs import Journal, run_job, wait_until
+from programs import run_ranks
+from test_background_uploads import Events, before_each_upload, stored
+from test_trainer_urls import names, trainer_for
+from urls import new_directory, run_python
+
+from torchfs._client.staged import StagedDirectory
+from torchfs._client.staging_names import is_staging_name, staging_prefix
+from torchfs.filesystem import TorchFileSystem
+from torchfs.transformers import CheckpointCallback
+
+
+@pytest.fixture
+def fs(agent):
+    return fsspec.filesystem("torchfs")
+
+
+@pytest.fixture(scope="module")
+def point(cluster, agent):
+    with cluster.mount() as mounted:
+        yield mounted
+
+
+def kill(*_, **__):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.parametrize("background", [False, True])
+def test_no_rank_ends_at_sigterm_before_the_running_upload_is_published(fs, tmp_path, background):
+    url = f"torchfs://{new_directory(fs)}"
+
+    def program(_):
+        def terminate(**_):
+            os.kill(os.getpid(), signal.SIGTERM)
+            pids[int(os.environ["RANK"])].write_text(str(os.getpid()))
+            if os.environ["RANK"] == "0":
+                # Rank 1 has one small file. A zombie has no executable.
+                time.sleep(1)
+                assert os.path.exists(f"/proc/{pids[1].read_text()}/exe")
+
+        before_each_upload(terminate)
+        # In the background, only a thread is left to end the process.
+        stuck = Events(on_save=lambda _: threading.Event().wait())
+        disk = tmp_path / os.environ["RANK"]
+        trainer_for(str(disk), [CheckpointCallback(url, background=background), stuck]).train()
+
+    pids = [tmp_path / f"pid-{rank}" for rank in range(2)]
+    codes = run_job(program, Journal(tmp_path / "journal"))
+    assert stored(fs, url) == ["checkpoint-2"] and all(codes)
+
+
+def test_sigterm_has_its_former_handler_after_an_upload(fs, tmp_path):
+    def program():
+        for handler in (signal.SIG_DFL, print):
+            signal.signal(signal.SIGTERM, handler)
+            trainer_for(str(tmp_path), [CheckpointCallback(f"torchfs://{new_directory(fs)}")], max_steps=2).train()
+            assert signal.getsignal(signal.SIGTERM) == handler
+
+    run_ranks(program)
+
+
+def test_transfers_may_outlast_the_timeout_of_a_collective(fs, tmp_path):
+    url = f"torchfs://{new_directory(fs)}"
+
+    def slow(transfer, *args, **options):
+        if os.environ["RANK"] == "0":
+            time.sleep(1.5 * timeout.seconds)
+        transfer(*args, **options)
+
+    def program():
+        checkpoints = CheckpointCallback(url)
+        # The ranks of a busy machine begin at different times.
+        shorten = Events(on_save=lambda _: torch.distributed.distributed_c10d._set_pg_timeout(timeout))
+        trainer = trainer_for(str(tmp_path), [shorten, checkpoints], max_steps=2)
+        put, get = TorchFileSystem.put, TorchFileSystem.get
+        TorchFileSystem.put = lambda *args, **options: slow(put, *args, **options)
+        TorchFileSystem.get = lambda *args, **options: slow(get, *args, **options)
+        trainer.train()
+        return checkpoints.download(trainer.args)
+
+    timeout = timedelta(seconds=3)
+    assert run_ranks(program, 2) == [str(tmp_path / "checkpoint-2")] * 2
+
+
+def test_all_ranks_raise_the_error_of_a_download(fs, tmp_path):
+    url = f"torchfs://{new_directory(fs)}"
+    fs.pipe(f"{url}/checkpoint-2/model.safetensors", b"")
+
+    def program():
+        with pytest.raises(FileNotFoundError, match="trainer_state.json"):
+            CheckpointCallback(url).download(trainer_for(str(tmp_path), []).args)
+
+    run_ranks(program, 2)
+
+
+def test_a_checkpoint_on_a_mount_replaces_the_last_one_only_with_the_files_of_all_ranks(fs, point, tmp_path):
+    run = point + new_directory(fs)
+
+    def program(_):
+        def save_or_die(value, path, **options):
+            if str(path).endswith("checkpoint-4/rng_state_1.pth"):
+                Path(path).write_bytes(b"PK")
+                wait_until(Path(run, "checkpoint-4/rng_state_0.pth").exists)
+                time.sleep(0.5)
+                for pid in pids:
+                    os.kill(pid, signal.SIGKILL)
+            save(value, path, **options)
+
+        save, torch.save, pids = torch.save, save_or_die, [None, None]
+        trainer = trainer_for(run, [], save_total_limit=1)
+        torch.distributed.all_gather_object(pids, os.getpid())
+        trainer.train()
+
+    def resume():
+        trainer = trainer_for(run, [])
+        trainer.train(resume_from_checkpoint=True)
+        return trainer.model.steps
+
+    assert run_job(program, Journal(tmp_path / "journal")) == [-signal.SIGKILL] * 2
+    assert transformers.trainer_utils.get_last_checkpoint(run) == f"{run}/checkpoint-2"
+    assert run_ranks(resume, 2) == [4, 4]
+    assert not list(Path(run).rglob(".torchfs-*"))
+
+
+def test_an_earlier_import_of_the_search_skips_an_unfinished_checkpoint_too(fs, point, tmp_path):
+    run = point + new_directory(fs)
+    for top in (run, tmp_path):
+        for step, state in ((9, "{}"), (10, "{}"), (11, '{"global_')):
+            Path(top, f"checkpoint-{step}").mkdir()
+            Path(top, f"checkpoint-{step}/trainer_state.json").write_text(state)
+    program = """if True:
+        from transformers.trainer_utils import get_last_checkpoint
+        import sys, torchfs
+        print(*map(get_last_checkpoint, sys.argv[1:]))
+    """
+    assert run_python(program, run, tmp_path).stdout.split() == [f"{run}/checkpoint-10", f"{tmp_path}/checkpoint-11"]
+
+
+def test_lightning_finds_no_killed_save_and_the_next_one_removes_it(fs, point, tmp_path):
+    run = point + new_directory(fs)
+    save = partial(lightning.fabric.plugins.TorchCheckpointIO().save_checkpoint, {}, f"{run}/hpc_ckpt_2.ckpt")
+
+    def program(_):
+        if os.environ["RANK"] == "0":
+            os.replace = kill
+            save()
+        kill()
+
+    run_job(program, Journal(tmp_path / "journal"))
+    [left] = os.listdir(run)
+    assert is_staging_name(left) and "ckpt" not in left
+    # As release 0.7 has left it.
+    Path(run, f".torchfs-upload-hpc_ckpt_2.ckpt-{0:016}").write_text("x")
+    save()
+    assert os.listdir(run) == ["hpc_ckpt_2.ckpt"]
+
+
+@pytest.mark.parametrize("name", ["hpc_ckpt_2.ckpt", "ü" * 100])
+def test_the_library_names_a_staged_directory_as_this_package_does(fs, name):
+    directory = new_directory(fs)
+    staged = StagedDirectory.begin(fs._agent, f"{directory}/{name}")
+    [staging] = names(fs, directory)
+    staged.abort()
+    assert staging.startswith(staging_prefix(name)) and name[:3] not in staging
