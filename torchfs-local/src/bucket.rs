@@ -13,7 +13,9 @@ use torchfs_core::blocking::blocking;
 use torchfs_core::cache::{Cache, CacheBuilder};
 use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
 use torchfs_core::security::{ClientAccess, Keyring, KnownCluster, Role, Subject, TlsCredentials, TokenId};
-use torchfs_core::{Client, ClientBuilder, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir};
+use torchfs_core::{
+    Client, ClientBuilder, ClientId, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir,
+};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
 use torchfs_transfer::{Exclusions, import_listing};
 
@@ -21,7 +23,7 @@ use torchfs_transfer::{Exclusions, import_listing};
 const CACHE: &str = "cache";
 const NAMES: &str = "names";
 
-/// The entries of [`NAMES`]: the data directory of the node, the keyring of clients, and the mark of a complete listing.
+/// The entries of [`NAMES`]: the data directory of the node, the keyring of clients, and the id of a complete listing.
 const NODE: &str = "node";
 const READER: &str = "reader";
 const LISTED: &str = "listed";
@@ -59,6 +61,7 @@ pub struct LocalBucket {
     node: LocalCluster,
     directory: PathBuf,
     access: Access,
+    listing_id: String,
     refused: Vec<(String, Error)>,
     /// Released after the node has stopped.
     _lock: File,
@@ -82,7 +85,7 @@ impl LocalBucket {
         Box::pin(async move {
             let exclusions = Exclusions::new(&options.exclude)?;
             let (source, object) = ObjectSource::locate(&url, &options.access).await?;
-            let mut bucket = Self::start(directory, options.access).await?;
+            let mut bucket = Self::start(directory, options.access, None).await?;
             let mark = bucket.directory.join(NAMES).join(LISTED);
             private_dir::remove_file(&mark)?;
 
@@ -90,21 +93,25 @@ impl LocalBucket {
             // An earlier version would only take space.
             importer.set_retention("/", Some(Duration::ZERO)).await?;
             bucket.refused = import_listing(&importer, &source, object, exclusions, options.progress).await?;
-            File::create(&mark).io(|| format!("create {}", mark.display()))?;
+            std::fs::write(&mark, &bucket.listing_id).io(|| format!("create {}", mark.display()))?;
             Ok(bucket)
         })
     }
 
-    /// Continues with the listing in a directory, and sends no request to the bucket.
+    /// Names this listing. Each [`LocalBucket::open`] makes a new one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listing_id(&self) -> &str {
+        &self.listing_id
+    }
+
+    /// Continues with a listing in a directory, and sends no request to the bucket.
     ///
     /// # Errors
-    /// `NotFound` unless it has a complete listing.
+    /// `Conflict` if the directory has lost that listing.
     #[doc(hidden)]
-    pub async fn reopen(directory: &Path, access: Access) -> Result<LocalBucket> {
-        if !directory.join(NAMES).join(LISTED).exists() {
-            return Err(Error::new(ErrorKind::NotFound, format!("{} has no complete listing", directory.display())));
-        }
-        Self::start(directory.to_owned(), access).await
+    pub async fn reopen(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
+        Self::start(directory.to_owned(), access, Some(listing_id.to_owned())).await
     }
 
     /// [Reopens](Self::reopen) the directory of a killed mount. That process keeps its locks as long as one of its
@@ -113,25 +120,32 @@ impl LocalBucket {
     /// # Errors
     /// As [`LocalBucket::reopen`].
     #[doc(hidden)]
-    pub async fn take_over(directory: &Path, access: Access) -> Result<LocalBucket> {
-        match Self::reopen(directory, access.clone()).await {
+    pub async fn take_over(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
+        match Self::reopen(directory, listing_id, access.clone()).await {
             Err(error) if error.kind() == ErrorKind::Exists => replace_locks(&directory.join(NAMES), LOCK_DEPTH_MAX)?,
             reopened => return reopened,
         }
-        Self::reopen(directory, access).await
+        Self::reopen(directory, listing_id, access).await
     }
 
-    fn start(directory: PathBuf, access: Access) -> BoxFuture<'static, Result<LocalBucket>> {
+    /// Without an id, it prepares a new listing.
+    fn start(directory: PathBuf, access: Access, listing_id: Option<String>) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             let directory = std::path::absolute(&directory).io(|| directory.display().to_string())?;
             let locked = directory.clone();
-            let _lock = blocking(move || lock_names(&locked)).await?;
+            let lock = blocking(move || lock_names(&locked)).await;
+            // Also without the lock, which may be that of another mount.
+            if let Some(id) = &listing_id {
+                check_listing(&directory, id)?;
+            }
+            let _lock = lock?;
+            let listing_id = listing_id.unwrap_or_else(|| ClientId::random().to_string());
             let names = directory.join(NAMES);
             let node = start_node(&names).await.map_err(|error| match error.kind() {
                 ErrorKind::NoSpace => error.context(format!("open {}", names.display())),
                 _ => error.context(format!("open {} (if it is damaged, remove it and list again)", names.display())),
             })?;
-            Ok(LocalBucket { node, directory, access, refused: Vec::new(), _lock })
+            Ok(LocalBucket { node, directory, access, listing_id, refused: Vec::new(), _lock })
         })
     }
 
@@ -209,6 +223,18 @@ fn lock_names(directory: &Path) -> Result<File> {
         std::fs::remove_dir_all(names.join(NODE)).io(|| format!("clear {}", names.display())).if_found()?;
     }
     Ok(lock)
+}
+
+/// No process of a mount has the lock between its listing and its server, or between two servers. Another mount may list then.
+fn check_listing(directory: &Path, id: &str) -> Result<()> {
+    if private_dir::read_text(&directory.join(NAMES).join(LISTED))?.is_some_and(|listed| listed == id) {
+        return Ok(());
+    }
+    let message = format!(
+        "the listing in {} is gone: another mount at this place may have replaced it; give each its own --cache-dir",
+        directory.display()
+    );
+    Err(Error::new(ErrorKind::Conflict, message))
 }
 
 /// Starts the node, and saves new read-only credentials for it.

@@ -433,7 +433,14 @@ fn a_rust_program_reads_without_a_cluster_and_objects_that_need_a_copy_are_refus
         assert_eq!(client.read_file("/small").await.expect("reads"), "small");
         assert_eq!(client.unlink("/small").await.expect_err("is read-only").kind(), ErrorKind::PermissionDenied);
         client.shutdown().await.expect("shuts down");
+        let listing_id = bucket.listing_id().to_owned();
         bucket.shutdown().await.expect("shuts down");
+
+        // Another mount lists before the next server of this one starts.
+        let other = LocalBucket::open(&small_url, &names, BucketOptions::default()).await.expect("opens");
+        other.shutdown().await.expect("shuts down");
+        let error = LocalBucket::take_over(&names, &listing_id, Default::default()).await.expect_err("has other names");
+        assert_eq!(error.kind(), ErrorKind::Conflict);
     }));
 }
 
@@ -449,11 +456,12 @@ fn the_next_server_takes_over_the_locks_of_a_lingering_one() {
     let files = run(Command::new("find").arg(&directory).args(["-type", "f"])).ok();
     let locks: Vec<_> = files.lines().flat_map(fs::File::open).filter(|file| file.try_lock().is_err()).collect();
     assert!(locks.len() >= 2, "{files}");
+    let listing_id = first.listing_id().to_owned();
     bucket.runtime.block_on(first.shutdown()).expect("shuts down");
     wait_until("the locks are free", || locks.iter().all(|file| file.try_lock().is_ok()));
 
     bucket.runtime.block_on(Box::pin(async {
-        let next = LocalBucket::take_over(&directory, options.access).await.expect("takes over");
+        let next = LocalBucket::take_over(&directory, &listing_id, options.access).await.expect("takes over");
         let client = next.client().await.expect("connects");
         assert!(client.read_file("/a").await.expect("reads") == bucket.objects["a"]);
     }));

@@ -37,14 +37,17 @@ pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     let metas = args.url().is_none().then(|| crate::cmd::metas(global)).transpose()?;
     let mountpoint = super::mountpoint(global, args).await?;
     let dir = cache_dir(args, &mountpoint)?;
+    let mut listing_id = None;
     if args.url().is_some() {
         // Here the listing has the terminal, and Ctrl-C ends it.
-        Box::pin(bucket::list(global, args, &bucket_dir(&dir, &mountpoint))).await?.shutdown().await?;
+        let listed = Box::pin(bucket::list(global, args, &bucket_dir(&dir, &mountpoint))).await?;
+        listing_id = Some(listed.listing_id().to_owned());
+        listed.shutdown().await?;
     }
     let log = LogFile::path(&dir);
     let opened = open_log(&log).inspect_err(|error| note!("torchfs: warning: the mount runs without a log: {error}"));
     let logged = if opened.is_ok() { format!("; errors are logged to {}", log.display()) } else { String::new() };
-    let mut child = spawn(global, args, metas, &dir, opened.map_or_else(|_| Stdio::null(), Stdio::from))?;
+    let mut child = spawn(global, args, metas, listing_id, &dir, opened.map_or_else(|_| Stdio::null(), Stdio::from))?;
     let said = match tokio::time::timeout(START_DEADLINE, first_words(&mut child)).await {
         Ok(said) => said.io(|| "read from the mount in the background")?,
         Err(_) => {
@@ -70,6 +73,7 @@ fn spawn(
     global: &GlobalArgs,
     args: &MountArgs,
     metas: Option<Vec<String>>,
+    listing_id: Option<String>,
     cache_dir: &Path,
     log: Stdio,
 ) -> CommandResult<Child> {
@@ -123,6 +127,7 @@ fn spawn(
         command.arg("--log").arg(filter);
     }
     command.arg("--").args(args.url()).arg(args.mountpoint());
+    command.envs(listing_id.map(|id| (bucket::LISTING_VARIABLE, id)));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
     Ok(command.spawn().io(|| "start the mount in the background")?)
 }

@@ -15,6 +15,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::{ClientBuilder, Error, ErrorKind};
 use torchfs_local::{BucketOptions, LocalBucket};
 
+/// Tells the server of a mount in the background which listing its command has made.
+pub const LISTING_VARIABLE: &str = "TORCHFS_MOUNT_LISTING";
+
 /// Refuses the arguments that do not fit the kind of the mount.
 pub fn check_args(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     match (parse_url(&args.first)?, args.url()) {
@@ -51,6 +54,8 @@ pub async fn list(global: &GlobalArgs, args: &MountArgs, directory: &Path) -> Co
     let display = ProgressDisplay::of_listing(progress.clone(), global);
     let bucket = LocalBucket::open(&args.first.to_string_lossy(), directory, options).await.map_err(open_failure)?;
     drop(display);
+    // Another mount may have taken the place meanwhile.
+    super::mountpoint(global, args).await?;
 
     let listed = counted(progress.files.load(Relaxed), "object", "objects");
     remark!(global, "listed {listed}; the names and the cache are in {}", directory.display());
@@ -59,6 +64,12 @@ pub async fn list(global: &GlobalArgs, args: &MountArgs, directory: &Path) -> Co
         remark!(global, "reads of {files} will fail, such as {url}: {error}");
     }
     Ok(bucket)
+}
+
+/// Continues with the listing of the command that has started this mount in the background.
+pub async fn reopen(args: &MountArgs, directory: &Path) -> CommandResult<LocalBucket> {
+    let listing_id = std::env::var(LISTING_VARIABLE).unwrap_or_default();
+    Ok(LocalBucket::reopen(directory, &listing_id, args.origin_access()).await?)
 }
 
 fn open_failure(error: Error) -> CommandError {

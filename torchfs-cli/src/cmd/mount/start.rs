@@ -52,6 +52,9 @@ struct MountSetup {
     disk_bytes: Option<u64>,
     /// The directory of a mounted bucket. Its metadata node may get another port, so `metas` is empty.
     bucket_dir: Option<OsString>,
+    /// That of the bucket's listing. Release 0.7 has empty ids, and does not note them.
+    #[serde(default)]
+    listing_id: String,
 }
 
 /// A client that is connecting, and the client itself if it has connected.
@@ -68,7 +71,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
     let cache_dir = cache_dir(args, &mountpoint)?;
     let bucket_dir = args.url().map(|_| bucket_dir(&cache_dir, &mountpoint));
     let bucket = match &bucket_dir {
-        Some(dir) if args.serve_background => Some(LocalBucket::reopen(dir, args.origin_access()).await?),
+        Some(dir) if args.serve_background => Some(bucket::reopen(args, dir).await?),
         Some(dir) => Some(Box::pin(bucket::list(global, args, dir)).await?),
         None => None,
     };
@@ -82,6 +85,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         read_only: args.read_only().unwrap_or(false),
         device_numbers: Default::default(),
         bucket_dir: bucket_dir.map(Into::into),
+        listing_id: bucket.as_ref().map(LocalBucket::listing_id).unwrap_or_default().to_owned(),
     };
     let warn = |error: &_| tracing::warn!("the mount will not survive a crash of its server: {error}");
     let kept = keeper.and_then(|keeper| Some((keeper, MountJournal::create().inspect_err(warn).ok()?)));
@@ -173,8 +177,9 @@ pub fn resume(
         Some(dir) => {
             let access = args.origin_access();
             let slot = slot.clone();
-            async move { slot.fill(LocalBucket::take_over(dir.as_ref(), access).await?, client).connect().await }
-                .boxed()
+            let listing_id = setup.listing_id.clone();
+            let reopened = async move { LocalBucket::take_over(dir.as_ref(), &listing_id, access).await };
+            reopened.and_then(move |bucket| slot.fill(bucket, client).connect()).boxed()
         }
         None => client.connect().boxed(),
     };
