@@ -7,7 +7,7 @@ use crate::provider::error_page::START_BYTES;
 use crate::provider::object_headers;
 use crate::source::ObjectSource;
 use crate::transport::header;
-use crate::verification::{self, ChecksumCache};
+use crate::verification::{self, ChecksumCache, ContentVerifier};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::ops::Range;
@@ -64,6 +64,19 @@ impl LazySource {
         let is_part = range.start.is_multiple_of(self.part_bytes) && range.end == part_end;
         let cache = is_part.then_some(&*self.checksums);
         self.with_download(object, range, |download| verification::read(download.hedged(), cache)).await
+    }
+
+    /// A verifier for all bytes of an object of several parts. `None` if it has no checksum beyond those that
+    /// [reads](Self::read) of its parts verify. Finding the checksums can take a request for one byte, and a HEAD.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub async fn verifier(&self, object: &ObjectInfo) -> Result<Option<ContentVerifier>> {
+        if self.source.provider.checksum_use().is_none() {
+            return Ok(None);
+        }
+        let find = |download| verification::across_parts(download, &self.checksums, self.part_bytes);
+        self.with_download(object, 0..1, find).await
     }
 
     /// Finds out whether reads succeed, by reading one byte. Of a web server, it reads enough to recognize a page.

@@ -13,11 +13,13 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::OnceCell;
 use torchfs_protocol::{ErrorKind, Result};
-use verifier::{ContentVerifier, RangeChecksum};
+pub use verifier::ContentVerifier;
+use verifier::RangeChecksum;
 
 /// How often content is fetched until a checksum mismatch is an error.
 #[doc(hidden)]
@@ -69,6 +71,25 @@ pub(crate) fn read(mut download: ObjectDownload, cache: Option<&ChecksumCache>) 
             download.restart(range.clone());
         }
     })
+}
+
+/// A verifier of the whole object, with the checksums that no read of a part of `part_bytes` covers.
+pub(crate) async fn across_parts(
+    mut download: ObjectDownload,
+    cache: &ChecksumCache,
+    part_bytes: u64,
+) -> Result<Option<ContentVerifier>> {
+    let whole = 0..download.object.size;
+    let shared = cache.entry(&download);
+    let find = async {
+        download.read(u64::MAX).await?;
+        find_checksums(&download).await
+    };
+    let checksums = shared.get_or_try_init(|| find).await?;
+
+    let is_covered = |range: &Range<u64>| range.end <= (range.start / part_bytes + 1) * part_bytes;
+    let others = Vec::from_iter(checksums.iter().filter(|checksum| !is_covered(&checksum.range)).cloned());
+    Ok((!others.is_empty()).then(|| ContentVerifier::new(&others, &whole)))
 }
 
 /// Passes on all pieces of an object. `first` knows the response for the first one. A mismatch takes the place of

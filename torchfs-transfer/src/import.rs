@@ -1,5 +1,7 @@
 //! [`import_lazy`]: makes a file for each object, whose bytes stay at the origin until they are read.
 
+#[cfg(test)]
+mod large_file_test;
 mod listing;
 
 pub use listing::import_listing;
@@ -101,8 +103,8 @@ struct LazyFileMaker {
 
 /// An origin whose URL is that of the import, or a prefix above it.
 #[derive(Clone, Debug)]
-struct EnclosingOrigin {
-    id: OriginId,
+pub struct EnclosingOrigin {
+    pub id: OriginId,
     /// What the keys of the import begin with there.
     prefix: String,
 }
@@ -162,7 +164,7 @@ impl LazyFileMaker {
     }
 }
 
-fn enclosing_origins(record: &OriginRecord) -> Result<Vec<EnclosingOrigin>> {
+pub fn enclosing_origins(record: &OriginRecord) -> Result<Vec<EnclosingOrigin>> {
     let url = ObjectUrl::parse(&record.url)?;
     let (mut found, mut prefix) = (Vec::new(), String::new());
     for above in std::iter::successors(Some(url.clone()), ObjectUrl::parent) {

@@ -460,7 +460,8 @@ impl ClientBuilder {
                 FillPolicy::Store if self.is_without_filling => FillPolicy::OnRequest,
                 permitted => permitted,
             };
-            let (origins, fetched) = OriginParts::new(namespace.clone(), self.origins, fill_policy, memory);
+            let (origins, fetched) =
+                OriginParts::new(namespace.clone(), stripes.clone(), self.origins, fill_policy, memory);
             let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
             let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let (cache, recovery, pins) = match self.cache {

@@ -2,7 +2,7 @@
 
 use super::location::{FileRange, LazyFile, Location, ORIGIN_PART_BYTES, OriginPart, RangeParts};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{FileKey, StripeId};
+use crate::ids::{FileKey, StripeId, Version};
 use crate::layout::{Extent, ExtentMap, Stripe};
 use crate::meta::{Attr, Content, ContentChange, DirEntry, Listing, Name, OriginObjectId};
 use crate::namespace::origin_bytes;
@@ -70,8 +70,12 @@ impl FileContent {
     fn of_parts(attr: Attr, extents: ExtentMap, stripes: BTreeMap<StripeId, Arc<Stripe>>) -> Self {
         let is_complete = extents.extents().iter().map(|extent| u64::from(extent.len)).sum::<u64>() >= attr.allocated;
         let key = FileKey { ino: attr.ino, version: attr.version };
-        let lazy = |profile| Arc::new(LazyFile { key, profile, stored: Default::default() });
-        let lazy = attr.profile.filter(|_| origin_bytes(extents.extents()) > 0).map(lazy);
+        let origin_bytes = origin_bytes(extents.extents());
+        // A later version is from a later import, or from a write.
+        let is_verified_whole =
+            attr.size > ORIGIN_PART_BYTES && (attr.version == Version(1) || origin_bytes == attr.size);
+        let lazy = |profile| Arc::new(LazyFile { key, profile, is_verified_whole, stored: Default::default() });
+        let lazy = attr.profile.filter(|_| origin_bytes > 0).map(lazy);
         FileContent { attr, provenance: Provenance::Cluster, extents, stripes, lazy, is_complete }
     }
 

@@ -45,6 +45,8 @@ impl OriginPart {
 pub(crate) struct LazyFile {
     pub key: FileKey,
     pub profile: Profile,
+    /// Whether it has several parts, and is known to have no writes since its import.
+    pub is_verified_whole: bool,
     /// The parts that were found stored since, by their first offset.
     pub stored: Mutex<BTreeMap<u64, FileRange>>,
 }

@@ -19,6 +19,7 @@
 mod coalescing;
 mod file_content;
 mod indexed;
+mod last_part;
 mod location;
 #[cfg_attr(not(feature = "client"), path = "no_origins.rs")]
 mod origin_objects;

@@ -3,6 +3,7 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::{MetaSession, OriginObject, OriginObjectId};
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use std::ops::Range;
 
 /// There are no credentials to set.
@@ -32,6 +33,10 @@ impl OriginObjects {
     }
 
     pub async fn read(&self, _: &OriginObject, _: Range<u64>) -> Result<Bytes> {
+        unsupported()
+    }
+
+    pub async fn verify(&self, _: &OriginObject, _: BoxStream<'_, Result<Bytes>>) -> Result<Result<()>> {
         unsupported()
     }
 

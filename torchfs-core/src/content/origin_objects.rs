@@ -9,6 +9,8 @@ use crate::messages::hinted;
 use crate::meta::{MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord};
 use crate::text::shell_quoted;
 use bytes::Bytes;
+use futures::TryStreamExt;
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
@@ -97,6 +99,25 @@ impl OriginObjects {
     pub async fn read(&self, object: &OriginObject, range: Range<u64>) -> Result<Bytes> {
         let source = self.source(object.origin).await?;
         source.objects.read(&imported_version(object), range).await.map_err(|error| source.explained(&error, object))
+    }
+
+    /// Verifies all bytes of an object of several parts. It takes none if the reads of its parts have verified them, or
+    /// if it has no checksum. The inner error is a mismatch.
+    pub async fn verify(&self, object: &OriginObject, mut pieces: BoxStream<'_, Result<Bytes>>) -> Result<Result<()>> {
+        let source = self.source(object.origin).await?;
+        let verifier = source.objects.verifier(&imported_version(object)).await;
+        let Some(mut verifier) = verifier.map_err(|error| source.explained(&error, object))? else { return Ok(Ok(())) };
+        // The kinds of storage nodes would pass for those of the origin.
+        while let Some(piece) = pieces.try_next().await.map_err(|error| error.with_kind(ErrorKind::Io))? {
+            verifier = match verifier.verify(piece).await {
+                Ok(verifier) => verifier,
+                Err(mismatch) => {
+                    let remedy = "if the next read fails too, remove the file and import it again";
+                    return Ok(Err(hinted(mismatch.context(source.objects.source().url().join(&object.key)), remedy)));
+                }
+            };
+        }
+        Ok(Ok(()))
     }
 
     /// Finds out whether reads of the object succeed, without fetching it.

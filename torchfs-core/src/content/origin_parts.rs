@@ -4,6 +4,7 @@
 //! the table. So a reader finds the part in memory or in the cluster, and never fetches it again.
 
 use super::file_content::FileContent;
+use super::last_part::{ArrivedPart, verify_if_complete};
 use super::location::{FileRange, OriginPart};
 use super::origin_objects::{OriginObjects, OriginSettings};
 use crate::error::{Error, ErrorKind, Result};
@@ -12,6 +13,7 @@ use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::{ContentChange, OriginObject, OriginObjectId};
 use crate::namespace::Namespace;
 use crate::security::TokenId;
+use crate::stripe::StripeIo;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
@@ -91,6 +93,7 @@ pub(crate) struct OriginParts {
 #[derive(Debug)]
 struct PartFetcher {
     namespace: Namespace,
+    stripes: StripeIo,
     objects: OriginObjects,
     /// Its length is limited by the memory for parts.
     queue: mpsc::UnboundedSender<FillMessage>,
@@ -100,6 +103,8 @@ struct PartFetcher {
 #[derive(Debug, Default)]
 struct PartTable {
     pending: HashMap<PartKey, PendingOriginPart>,
+    /// The pending parts that were fetched, of the files that are verified whole.
+    arrived: HashMap<PartKey, ArrivedPart>,
     stats: OriginStats,
     fetched_at: Option<Instant>,
     /// The latest failure to store.
@@ -121,12 +126,14 @@ struct PendingOriginPart {
 struct PartSlot {
     table: Arc<Mutex<PartTable>>,
     key: PartKey,
-    _memory: OwnedSemaphorePermit,
+    memory: Arc<OwnedSemaphorePermit>,
 }
 
 impl Drop for PartSlot {
     fn drop(&mut self) {
-        self.table.lock().pending.remove(&self.key);
+        let mut table = self.table.lock();
+        table.pending.remove(&self.key);
+        table.arrived.remove(&self.key);
     }
 }
 
@@ -206,13 +213,14 @@ impl PartTable {
 impl OriginParts {
     pub fn new(
         namespace: Namespace,
+        stripes: StripeIo,
         settings: OriginSettings,
         policy: FillPolicy,
         budget: MemoryBudget,
     ) -> (Arc<Self>, FetchedParts) {
         let (queue, fetched) = mpsc::unbounded_channel();
         let objects = OriginObjects::new(namespace.session().clone(), settings);
-        let shared = Arc::new(PartFetcher { namespace, objects, queue, table: Arc::default() });
+        let shared = Arc::new(PartFetcher { namespace, stripes, objects, queue, table: Arc::default() });
         let bytes = budget.share_bytes(MemoryUse::OriginParts);
         let (memory, window_bytes) = (Arc::new(Semaphore::new(bytes as usize)), bytes / WINDOW_PART);
         (Arc::new(OriginParts { shared, policy, memory, window_bytes, fetches: Mutex::default() }), fetched)
@@ -341,15 +349,15 @@ impl OriginParts {
             let pending = PendingOriginPart { content: shared_result(fetched), stored: shared_result(committed) };
             table.pending.insert(key_of(part), pending.clone());
             drop(table);
-            let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), _memory: memory };
+            let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), memory: Arc::new(memory) };
             let (shared, part, is_requested) = (self.shared.clone(), part.clone(), purpose == FetchPurpose::Fill);
             let mut fetches = self.fetches.lock();
             while fetches.try_join_next().is_some() {}
             fetches.spawn(async move {
-                let fetched = shared.fetch(&part, part.range.clone()).await;
+                let mut fetched = shared.fetch(&part, part.range.clone()).await;
                 if let Ok(PartContent::Fetched(bytes)) = &fetched {
                     let unstored = UnstoredPart { part, bytes: bytes.clone(), is_requested, slot, stored };
-                    shared.queue.send(FillMessage::Part(unstored)).ok();
+                    fetched = shared.queue_verified(unstored).await.and(fetched);
                 } else {
                     drop(slot);
                     stored.send(fetched.clone().map(drop)).ok();
@@ -391,16 +399,51 @@ impl PartFetcher {
         })
     }
 
+    /// Passes a part on to be stored. The one that completes its file is stored only if the file is verified, and the
+    /// error is a mismatch. So each later reader of that part verifies the file again.
+    fn queue_verified(&self, unstored: UnstoredPart) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            match self.verify_file(&unstored).await {
+                Ok(verdict) => {
+                    verdict?;
+                    self.queue.send(FillMessage::Part(unstored)).ok();
+                }
+                // Reads continue from the origin while the cluster is down.
+                Err(error) => unstored.finish(Err(error.context("verify the file"))),
+            }
+            Ok(())
+        })
+    }
+
+    async fn verify_file(&self, UnstoredPart { part, bytes, slot, .. }: &UnstoredPart) -> Result<Result<()>> {
+        if !part.file.is_verified_whole {
+            return Ok(Ok(()));
+        }
+        // The table comes before metadata, so that a part which is committed meanwhile is found in one of them.
+        let arrived = {
+            let mut table = self.table.lock();
+            table.arrived.insert(key_of(part), ArrivedPart { bytes: bytes.clone(), _memory: slot.memory.clone() });
+            let of_file = table.arrived.iter().filter(|((file, _), _)| *file == part.file.key);
+            HashMap::from_iter(of_file.map(|((_, range), arrived)| (range.clone(), arrived.clone())))
+        };
+        let Some(file) = self.open_again(part.file.key).await? else { return Ok(Ok(())) };
+        verify_if_complete(&file, &arrived, &self.stripes, &self.objects).await
+    }
+
     /// The place of a part in the cluster, if its file still has the same version.
     async fn find_stored(&self, part: &OriginPart) -> Result<Option<FileRange>> {
-        let key = part.file.key;
-        self.namespace.session().forget(key.ino);
-        let file = match self.namespace.open(key.ino).await {
-            Ok((attr, content)) if attr.version == key.version => FileContent::new(attr, content),
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => return Ok(None),
-        };
+        let Some(file) = self.open_again(part.file.key).await? else { return Ok(None) };
         Ok(Some(file.range(part.range.clone())?).filter(|range| range.origin_parts().next().is_none()))
+    }
+
+    /// The present locations of a version, unless it was replaced.
+    async fn open_again(&self, key: FileKey) -> Result<Option<FileContent>> {
+        self.namespace.session().forget(key.ino);
+        match self.namespace.open(key.ino).await {
+            Ok((attr, content)) if attr.version == key.version => Ok(Some(FileContent::new(attr, content))),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(None),
+        }
     }
 }
 

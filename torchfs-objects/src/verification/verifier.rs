@@ -5,6 +5,7 @@ use crate::digest::hash_bytes;
 use crate::provider::checksum_offer::SKIP_VARIABLE;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::fmt;
 use std::ops::Range;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -17,7 +18,8 @@ pub(super) struct RangeChecksum {
     pub(super) preamble: String,
 }
 
-pub(super) struct ContentVerifier {
+/// Verifies the bytes of an object in their order.
+pub struct ContentVerifier {
     /// Sorted, and without overlaps.
     pending: VecDeque<RangeChecksum>,
     /// Of the first pending range, once that has begun.
@@ -26,14 +28,23 @@ pub(super) struct ContentVerifier {
     offset: u64,
 }
 
+impl fmt::Debug for ContentVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ContentVerifier(at {})", self.offset)
+    }
+}
+
 impl ContentVerifier {
     pub(super) fn new(checksums: &[RangeChecksum], read: &Range<u64>) -> Self {
         let covered = checksums.iter().filter(|it| read.start <= it.range.start && it.range.end <= read.end);
         ContentVerifier { pending: covered.cloned().collect(), hasher: None, offset: read.start }
     }
 
-    /// Takes the next bytes. Fails with `Corrupt` if they complete a range that has another checksum.
-    pub(super) async fn verify(mut self, bytes: Bytes) -> Result<Self> {
+    /// Takes the next bytes.
+    ///
+    /// # Errors
+    /// `Corrupt` if they complete a range that has another checksum.
+    pub async fn verify(mut self, bytes: Bytes) -> Result<Self> {
         if self.pending.is_empty() {
             return Ok(self);
         }
