@@ -84,8 +84,14 @@ impl ObjectTarget {
     #[doc(hidden)]
     #[must_use]
     pub fn source_below(&self, directory: &str) -> ObjectSource {
-        let url = self.source.url().join(&format!("{directory}/"));
-        ObjectSource::new(&url, Arc::new(self.bucket.with_url(&url)))
+        self.source_at(&self.source.url().join(&format!("{directory}/")))
+    }
+
+    /// The objects below any prefix of this bucket.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn source_at(&self, url: &ObjectUrl) -> ObjectSource {
+        ObjectSource::new(url, Arc::new(self.bucket.with_url(url)))
     }
 
     /// Whether an object is safe under a key that was a directory a moment ago. SeaweedFS 4.18 removes empty directories

@@ -177,6 +177,27 @@ def test_an_object_that_the_server_drops_keeps_the_old_manifest(site, s3, tmp_pa
     assert restored(site, "dropped") == site.digest("/dropped@v1")
 
 
+@pytest.mark.parametrize("status", [None, 200, 413], ids=["copied", "without-result", "too-slow"])
+def test_each_old_content_is_rescued_once(site, s3, tmp_path, status):
+    prefix = f"rescued-{next(NUMBERS)}"
+    for label in ("v1", "v2"):
+        for number in range(20):
+            (tmp_path / str(number)).write_text(f"{label} {number % 2}")
+        site.publish(tmp_path, f"/{prefix}@{label}")
+    site.sync(f"/{prefix}@v1", f"s3://vault/{prefix}")
+
+    def decide(request):
+        if request.command == "PUT" and request.path.endswith("/.torchfs-manifest"):
+            return 403
+        return status if "x-amz-copy-source" in request.headers else None
+
+    with proxy(s3, decide, accepted := []) as endpoint:
+        site.exits_with(5, "sync", "--endpoint", endpoint, f"/{prefix}@v2", f"s3://vault/{prefix}")
+    written = [request.path for request in accepted if request.command == "PUT"]
+    assert (len(written), len([path for path in written if ".previous/" in path])) == (22, 2)
+    assert restored(site, prefix) == site.digest(f"/{prefix}@v1")
+
+
 def test_a_file_replaces_a_directory_only_where_it_stays(site, s3, tmp_path):
     (tmp_path / "labels/deep").mkdir(parents=True)
     (tmp_path / "labels/deep/0").write_text("cat")

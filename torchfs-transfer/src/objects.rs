@@ -5,11 +5,13 @@ pub mod cluster_entry;
 pub mod comparison;
 pub mod download;
 pub mod etag;
+pub mod export_guard;
 pub mod failed_urls;
 pub mod fetch;
 pub mod key_tree;
 pub mod keys;
 mod new_keys;
+pub mod origin_guard;
 pub mod report;
 pub mod upload;
 pub mod window;
@@ -91,11 +93,11 @@ pub async fn put_object(
 /// Makes the objects of `target` equal to the regular files below the directory `source` in the cluster.
 ///
 /// An object is skipped if it was written from a file with the same size and modification time, or if the file is a
-/// copy of it. Nothing is deleted before the listing is complete. The source is only read, and snapshots below it are
-/// left out. Call [`ObjectTarget::finish_aborts`] before the process ends.
+/// copy of it. Nothing is deleted before the listing is complete. Snapshots below the source are left out. A lazy
+/// file is filled before its object is replaced or deleted. Call [`ObjectTarget::finish_aborts`] before the process ends.
 ///
 /// # Errors
-/// `NotDirectory` if the source is none, `Exists` if the target has an exported snapshot, and `InvalidInput` for
+/// `NotDirectory` if the source is none, `Exists` if an exported snapshot would change, and `InvalidInput` for
 /// [`SyncOptions::is_checksum`]. Errors of the listing and of the cluster. Files that cannot be copied are listed in the
 /// report, and so are symbolic links to content outside of the source.
 pub async fn sync_to_objects(
@@ -110,7 +112,7 @@ pub async fn sync_to_objects(
 /// Copies the regular file `source` to the object `key` of `target`. The object appears when it is complete.
 ///
 /// # Errors
-/// If the source is no regular file, or the cluster or the bucket fails.
+/// `Exists` if the key is inside an exported snapshot. The source is no regular file, or the cluster or the bucket fails.
 pub async fn get_object(
     client: &Client,
     source: impl AsRef<[u8]>,

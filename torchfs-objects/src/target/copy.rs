@@ -4,9 +4,11 @@ use super::{ObjectTarget, PARTS_MAX};
 use crate::object_info::ObjectInfo;
 use crate::object_url::{UrlRoot, encode_component, encode_path};
 use crate::provider::bucket::CloudSigner;
-use crate::transport::{AZURE_COPY_SOURCE, GOOGLE_COPY_SOURCE, HttpTransport, S3_COPY_SOURCE, header, parse_uri};
+use crate::transport::{
+    AZURE_COPY_SOURCE, GOOGLE_COPY_SOURCE, HttpTransport, RetryBudget, S3_COPY_SOURCE, header, parse_uri,
+};
 use crate::xml;
-use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use http::{HeaderValue, Method};
 use object_store::client::HttpRequest;
 use std::sync::Arc;
@@ -19,40 +21,56 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 const PART_BYTES_MIN: u64 = 128 << 20;
 const PARTS_IN_FLIGHT: usize = 4;
 
+/// How often a request is repeated whose response has no result.
+const RESULT_RETRIES_MAX: u32 = 2;
+
 /// Azure may copy in the background.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 const PENDING_STALL_MAX: Duration = Duration::from_secs(300);
 
 impl ObjectTarget {
-    /// Copies an object to another key. If the server cannot do that, the bytes pass through this machine, with a
-    /// warning.
+    /// Copies an object to another key, and checks the size of the copy. If the server fails to make it, the bytes pass
+    /// through this machine, with a warning.
     ///
     /// # Errors
     /// The server refuses or does not answer.
     #[doc(hidden)]
     pub async fn copy(&self, object: &ObjectInfo, key: &str) -> Result<()> {
-        let copied = match self.copy_on_server(object, key).boxed().await {
-            Err(error) if error.kind() == ErrorKind::Unsupported && !object.is_archived => {
+        let on_server = self.copy_on_server(object, key).and_then(|()| self.check_copy(object, key));
+        let copied = match on_server.boxed().await {
+            Err(error) if error.kind() != ErrorKind::NoSpace && !object.is_archived => {
                 self.copy_warning.call_once(|| {
                     tracing::warn!("copies pass through this machine, because the server does not make them: {error}");
                 });
                 let read = |range| self.source.read(object, range).boxed();
-                self.upload(key, object.size, "", read).boxed().await.map(drop)
+                self.upload(key, object.size, "", read).and_then(|_| self.check_copy(object, key)).boxed().await
             }
             copied => copied,
         };
         copied.map_err(|error| self.describe("copy", &object.key, error))
     }
 
+    async fn check_copy(&self, object: &ObjectInfo, key: &str) -> Result<()> {
+        let size = self.source.head(key).await?.size;
+        if size == object.size {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Protocol, format!("the copy has {size} bytes, not {}", object.size)))
+    }
+
     async fn copy_on_server(&self, object: &ObjectInfo, key: &str) -> Result<()> {
         if matches!(self.bucket.signer, CloudSigner::S3(_)) && object.size > PART_BYTES_MIN {
             match self.copy_in_parts(object, key).boxed().await {
-                // Google copies no parts, but whole objects of any size.
+                // Google copies no parts, only whole objects.
                 Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::InvalidInput) => {}
                 copied => return copied,
             }
         }
-        let (headers, _) = self.bucket.transport.document(&self.copy_request(object, key, "")?).await?;
+        let request = self.copy_request(object, key, "")?;
+        if !matches!(self.bucket.signer, CloudSigner::Azure(_)) {
+            return self.result_etag(&request).await.map(drop);
+        }
+        let (headers, _) = self.bucket.transport.document(&request).await?;
         if header(&headers, "x-ms-copy-status") == Some("pending") {
             return self.wait_for_copy(key).await;
         }
@@ -72,8 +90,7 @@ impl ObjectTarget {
             let mut request = self.copy_request(object, key, &format!("?partNumber={number}&{upload}"))?;
             let range = format!("bytes={}-{}", (number - 1) * part_bytes, object.size.min(number * part_bytes) - 1);
             request.headers_mut().insert("x-amz-copy-source-range", header_value(&range)?);
-            let (_, copied) = transport.document(&request).await?;
-            let etag = quick_xml::escape::escape(element_text(&copied, "ETag")?);
+            let etag = quick_xml::escape::escape(self.result_etag(&request).await?);
             Ok::<_, Error>(format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"))
         };
         let parts = stream::iter(1..=object.size.div_ceil(part_bytes)).map(copy_part).buffered(PARTS_IN_FLIGHT);
@@ -83,9 +100,22 @@ impl ObjectTarget {
         let mut request = self.bodiless_request(Method::POST, key, &format!("?{upload}"))?;
         request.headers_mut().insert(http::header::CONTENT_LENGTH, body.len().into());
         *request.body_mut() = body.into();
-        transport.document(&request).await?;
+        self.result_etag(&request).await?;
         unfinished.abort = None;
         Ok(())
+    }
+
+    /// Sends a request, and returns the ETag in its result. S3 sends status 200 before it copies, and may then end the
+    /// response without a result.
+    async fn result_etag(&self, request: &HttpRequest) -> Result<String> {
+        let mut budget = RetryBudget::new();
+        loop {
+            let (_, result) = self.bucket.transport.document(request).await?;
+            match element_text(&result, "ETag") {
+                Err(error) if budget.failures() < RESULT_RETRIES_MAX => budget.pause(error).await?,
+                etag => return etag,
+            }
+        }
     }
 
     async fn wait_for_copy(&self, key: &str) -> Result<()> {

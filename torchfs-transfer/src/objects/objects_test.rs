@@ -333,11 +333,75 @@ impl BucketRig {
             [("empty".into(), SkipReason::EmptyDirectory), ("link".into(), SkipReason::SymbolicLink)]
         );
         assert!(self.objects_below("odd").await.keys().eq(["good"]));
+    }
 
-        let export = ["-first", ".torchfs-manifest", "good"].map(|key| (key.to_owned(), b"old".to_vec())).into();
-        self.fill("export", &export).await;
-        assert_eq!(self.export("/odd", "export", deleting()).await.unwrap_err().kind(), ErrorKind::Exists);
-        assert!(self.objects_below("export").await == export);
+    async fn no_copy_changes_an_exported_snapshot(&self) {
+        let client = &self.rig.client;
+        let keys = ["first/-first", "first/.torchfs-manifest", "first/d/f", "later/.torchfs-manifest", "later/d/f"];
+        let exports: Files = keys.map(|key| (key.to_owned(), b"old".to_vec())).into();
+        self.fill("vault", &exports).await;
+        self.rig.write_file("/other/f", b"new").await;
+        client.create_snapshot("/other", "v1").await.unwrap();
+        let export = async |prefix: &str, options| {
+            crate::export_snapshot(client, "/other@v1", &self.target(prefix), options).await.map(drop)
+        };
+
+        for name in ["first", "later"] {
+            self.rig.write_file(&format!("/above-{name}/{name}/d/f"), b"new").await;
+            let (prefix, below) = (format!("vault/{name}"), format!("vault/{name}/d"));
+            let attempts = [
+                self.export("/other", &prefix, deleting()).await.map(drop),
+                self.export("/other", &below, SyncOptions::default()).await.map(drop),
+                self.export(&format!("/above-{name}"), "vault", SyncOptions::default()).await.map(drop),
+                get_object(client, "/other/f", &self.target(&below), "f", TreeOptions::default()).await,
+                export(&below, SyncOptions::default()).await,
+            ];
+            assert_eq!(attempts.map(|attempt| attempt.err().map(|error| error.kind())), [Some(ErrorKind::Exists); 5]);
+        }
+        assert_eq!(export("vault", deleting()).await.unwrap_err().kind(), ErrorKind::Exists);
+        assert!(self.objects_below("vault").await == exports);
+
+        assert_eq!(self.export("/other", "vault", deleting()).await.unwrap_err().kind(), ErrorKind::Exists);
+        counts(self.export("/other", "vault", SyncOptions::default()).await);
+        let exclusions = Exclusions::new(["first", "later"]).unwrap();
+        assert_eq!(counts(self.export("/other", "vault", SyncOptions { exclusions, ..deleting() }).await), (0, 1, 0));
+        let denied = ProxyFault::Status { code: 403, retry_after_seconds: None };
+        self.proxy.inject("/.torchfs-manifest", usize::MAX, denied);
+        assert_eq!(counts(self.export("/other", "vault/beside", deleting()).await), (1, 0, 0));
+        self.proxy.clear_faults();
+    }
+
+    async fn lazy_files_outside_of_the_source_keep_their_bytes(&self) {
+        let client = &self.rig.client;
+        self.rig.write_file("/new/replaced", b"new").await;
+        self.rig.write_file("/new-above/in/replaced", b"new").await;
+        client.create_snapshot("/new", "v1").await.unwrap();
+        let keys = ["deleted", "replaced"];
+        let files: Files = keys.into_iter().zip(1..).map(|(key, seed)| (key.to_owned(), bytes(seed, 2000))).collect();
+
+        for way in ["sync", "above", "get", "export"] {
+            let prefix = format!("origin-{way}/in");
+            let target = self.target(&prefix);
+            self.fill(&prefix, &files).await;
+            let directories = [format!("/{way}-one"), format!("/{way}-two")];
+            for directory in &directories {
+                counts(crate::import_lazy(client, target.source(), directory, deleting()).await);
+            }
+            match way {
+                "sync" => assert_eq!(counts(self.export("/new", &prefix, deleting()).await), (1, 0, 1)),
+                "above" => assert_eq!(counts(self.export("/new-above", "origin-above", deleting()).await), (1, 0, 1)),
+                "get" => {
+                    get_object(client, "/new/replaced", &target, "replaced", TreeOptions::default()).await.unwrap()
+                }
+                _ => drop(crate::export_snapshot(client, "/new@v1", &target, deleting()).await.unwrap()),
+            }
+            assert_eq!(self.objects_below(&prefix).await["replaced"], b"new", "{way}");
+            let unaffected = client.content().open(client.stat(format!("/{way}-one/deleted")).await.unwrap().ino).await;
+            assert_eq!(unaffected.unwrap().origin_bytes() > 0, way == "get", "{way}");
+            for directory in &directories {
+                assert!(self.rig.files_below(directory).await == files, "{way}");
+            }
+        }
     }
 
     async fn an_export_to_the_origin_loses_no_lazy_file(&self) {
@@ -412,6 +476,7 @@ impl BucketRig {
         Box::pin(self.round_trip_with_faults()).await;
         Box::pin(self.a_changed_object_is_copied_in_its_new_version()).await;
         Box::pin(self.names_that_cannot_be_keys_are_reported()).await;
+        Box::pin(self.no_copy_changes_an_exported_snapshot()).await;
     }
 }
 
@@ -422,6 +487,12 @@ async fn copies_work_with_minio() {
     bucket.check_all().await;
     Box::pin(bucket.objects_of_an_earlier_release_are_sent_again_only_if_they_differ()).await;
     Box::pin(bucket.an_interrupted_run_or_listing_deletes_nothing()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn no_copy_takes_the_object_of_a_lazy_file() {
+    Box::pin(BucketRig::new(TestServer::minio().await).await.lazy_files_outside_of_the_source_keep_their_bytes()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

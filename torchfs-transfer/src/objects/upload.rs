@@ -2,27 +2,28 @@
 //! of its file, which a later run compares.
 //!
 //! The rules: an object has the bytes of one version, and nothing is deleted before both sides are listed completely.
-//! The cluster is only read, except that lazy files of the source are filled before an object is replaced or deleted.
+//! The cluster is only read, except that a lazy file is filled before its object is replaced or deleted.
 
 use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
+use super::export_guard::{ExportGuard, refuse_export_above};
 use super::new_keys::NewKeys;
-use super::report::{MANIFEST_KEY, ObjectReport, SkipReason};
+use super::origin_guard::OriginGuard;
+use super::report::{ObjectReport, SkipReason};
 use super::window::{FILE_BYTES_MIN, FailureStreak, GROUP_BYTES, QUERIES_MAX, TaskWindow};
 use crate::links::{leads_nowhere, leads_out};
 use crate::options::Progress;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::PlannedAction;
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
-use futures::stream::{self, BoxStream};
-use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 use torchfs_core::content::{FileContent, FileRange};
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::settings::PACK_BYTES_MAX;
@@ -54,7 +55,8 @@ pub fn upload_tree<'a>(
                 format!("{}: is not a directory", String::from_utf8_lossy(source)),
             ));
         }
-        let listing = listing_without_export(client, source, target).await?;
+        refuse_export_above(target, target.source().url()).await?;
+        let listing = ExportGuard::new(client, source, target, options).listing();
         let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
         let writer = ObjectWriter {
             is_dry_run: options.is_dry_run,
@@ -75,32 +77,6 @@ pub fn upload_tree<'a>(
     })
 }
 
-/// Lists the target. Fails if that is an export, which could not be restored after a change of its objects.
-async fn listing_without_export(
-    client: &Client,
-    source: &[u8],
-    target: &ObjectTarget,
-) -> Result<BoxStream<'static, Result<ObjectInfo>>> {
-    let (mut rest, mut first) = (target.source().list(), Vec::new());
-    while let Some(object) = rest.try_next().await? {
-        let order = object.key.as_str().cmp(MANIFEST_KEY);
-        // A source with a manifest is the copy of an export, and is mirrored whole.
-        if order.is_eq() && client.lstat(RemotePath::new(source).join(MANIFEST_KEY.as_bytes()).bytes()).await.is_err() {
-            let message = format!(
-                "{} has an exported snapshot, which a plain copy would ruin: copy a whole DIR@LABEL, or delete its \
-                 object {MANIFEST_KEY} to give it up",
-                target.source().url()
-            );
-            return Err(Error::new(ErrorKind::Exists, message));
-        }
-        first.push(Ok(object));
-        if order.is_ge() {
-            return Ok(stream::iter(first).chain(rest).boxed());
-        }
-    }
-    Ok(stream::iter(first).boxed())
-}
-
 /// Writes the file `source` as the object `key`.
 ///
 /// # Errors
@@ -118,8 +94,14 @@ pub fn upload_file<'a>(
             let kind = if attr.kind == FileKind::Directory { ErrorKind::IsDirectory } else { ErrorKind::InvalidInput };
             return Err(Error::new(kind, format!("{}: is not a regular file", String::from_utf8_lossy(source))));
         }
-        let content = client.content().open(attr.ino).await?;
+        refuse_export_above(target, &target.source().url().join(key)).await?;
         let writer = ObjectWriter::new(client, source, target, progress);
+        if writer.origins.has_lazy_files().await?
+            && !target.source().head(key).await.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        {
+            writer.origins.fill_files_of(key).await?;
+        }
+        let content = client.content().open(attr.ino).await?;
         writer.count_found(&content);
         writer.write_in_parts(key, &content).await
     })
@@ -346,31 +328,23 @@ pub struct ObjectWriter {
     pub client: Client,
     pub target: ObjectTarget,
     pub progress: Arc<Progress>,
+    pub origins: OriginGuard,
     is_dry_run: bool,
     queries: Semaphore,
     source: Vec<u8>,
-    filled: OnceCell<Result<()>>,
 }
 
 impl ObjectWriter {
     pub fn new(client: &Client, source: &[u8], target: &ObjectTarget, progress: &Arc<Progress>) -> Self {
-        let (client, target, progress) = (client.clone(), target.clone(), Arc::clone(progress));
-        let (queries, source, filled) = (Semaphore::new(QUERIES_MAX), source.to_vec(), OnceCell::new());
-        ObjectWriter { client, target, progress, is_dry_run: false, queries, source, filled }
-    }
-
-    /// Precedes the loss of an object, which may have the only copy of a lazy file that was renamed.
-    async fn fill_source(&self) -> Result<()> {
-        let fill = async {
-            if self.client.namespace().origin_totals().await?.files == 0 {
-                return Ok(());
-            }
-            let failed = self.client.fill_tree(&self.source, Arc::default()).await?.failed;
-            failed.into_iter().next().map_or(Ok(()), |(path, error)| {
-                Err(error.context(format!("the object stays, because {path} is only at its origin")))
-            })
-        };
-        self.filled.get_or_init(|| fill.boxed()).await.clone()
+        ObjectWriter {
+            client: client.clone(),
+            target: target.clone(),
+            progress: Arc::clone(progress),
+            origins: OriginGuard::new(client, source, target.source()),
+            is_dry_run: false,
+            queries: Semaphore::new(QUERIES_MAX),
+            source: source.to_vec(),
+        }
     }
 
     /// Writes small files. Those of a packed stripe are read with few requests.
@@ -433,7 +407,7 @@ impl ObjectWriter {
             Ok(false) if self.is_dry_run => Some(KeyOutcome::Written(file.key.clone(), file.content.attr().size)),
             Ok(false) => {
                 if file.object.is_some()
-                    && let Err(error) = self.fill_source().await
+                    && let Err(error) = self.origins.fill_files_of(&file.key).await
                 {
                     return Some(KeyOutcome::Failed(file.key.clone(), error));
                 }
@@ -490,13 +464,13 @@ impl ObjectWriter {
         Ok(true)
     }
 
+    pub async fn delete_object(&self, key: &str) -> Result<()> {
+        self.origins.fill_files_of(key).await?;
+        self.target.delete(key).await
+    }
+
     async fn delete(self: Arc<Self>, key: String) -> Vec<KeyOutcome> {
-        let deleted = async {
-            self.fill_source().await?;
-            self.target.delete(&key).await
-        }
-        .await;
-        vec![match deleted {
+        vec![match self.delete_object(&key).await {
             Ok(()) => KeyOutcome::Deleted,
             Err(error) => KeyOutcome::NotDeleted(key, error),
         }]

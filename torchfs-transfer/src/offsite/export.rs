@@ -6,6 +6,7 @@
 mod inventory;
 mod leftovers;
 mod listing;
+mod rescues;
 mod writer;
 
 use super::entry::{ManifestEntry, is_plain_key, report_path};
@@ -13,6 +14,7 @@ use super::manifest::ManifestWriter;
 use super::report::{SnapshotSyncReport, tolerate_damage};
 use super::walk::{ManifestWalk, SentSnapshot, WalkHashes};
 use crate::objects::comparison::check_options;
+use crate::objects::export_guard::{ExportGuard, refuse_export_above};
 use crate::objects::keys::{directories_of, may_be_rewritten};
 use crate::objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY, PREVIOUS_PREFIX};
 use crate::objects::window::{FILE_BYTES_MIN, GROUP_BYTES, TaskWindow};
@@ -45,8 +47,9 @@ const KEY_BYTES_MAX: usize = 1024;
 /// [`ObjectTarget::finish_aborts`] before the process ends.
 ///
 /// # Errors
-/// `InvalidInput` if `snapshot` is not a whole snapshot, and for exclusions and [`SyncOptions::is_checksum`]. Errors of
-/// the bucket and of the cluster. Damaged files are listed in the report, and the export then has no new manifest.
+/// `InvalidInput` if `snapshot` is not a whole snapshot, and for exclusions and [`SyncOptions::is_checksum`]. `Exists`
+/// if an export above or below the target would change. Errors of the bucket and of the cluster. Damaged files are listed
+/// in the report, and the export then has no new manifest.
 pub async fn export_snapshot(
     client: &Client,
     snapshot: impl AsRef<[u8]>,
@@ -82,6 +85,7 @@ fn export<'a>(
         }
         let SentSnapshot { root, header } = SentSnapshot::open(client, path).await?;
         let inventory = Arc::new(PrefixInventory::load(target.source()).await?);
+        Box::pin(refuse_other_exports(ExportGuard::new(client, path, target, options), target, &inventory)).await?;
         if inventory.listing.get(EXPORT_MARKER_KEY)?.is_none() && !options.is_dry_run {
             Box::pin(target.put(EXPORT_MARKER_KEY, Bytes::new(), "")).await?;
         }
@@ -122,6 +126,20 @@ fn export<'a>(
         report.sync = export.report;
         Ok(report)
     })
+}
+
+/// Fails if objects of the target belong to another export.
+async fn refuse_other_exports(guard: ExportGuard, target: &ObjectTarget, inventory: &PrefixInventory) -> Result<()> {
+    let listing = &inventory.listing;
+    if listing.has_keys() && listing.get(EXPORT_MARKER_KEY)?.is_none() && !inventory.has_manifest() {
+        refuse_export_above(target, target.source().url()).await?;
+    }
+    for prefix in &listing.inner_exports {
+        if !inventory.is_in_manifest(&format!("{prefix}{MANIFEST_KEY}"))? {
+            guard.check_export(prefix).await?;
+        }
+    }
+    Ok(())
 }
 
 /// A file of the new manifest.
@@ -328,8 +346,7 @@ impl SnapshotExport<'_> {
                     continue;
                 }
             }
-            let target = self.target.clone();
-            deletions.spawn(0, async move { target.delete(&key).await });
+            deletions.spawn(0, self.writer.clone().delete(key));
             while deletions.next_due().await?.transpose()?.is_some() {}
         }
         while deletions.next().await?.transpose()?.is_some() {}

@@ -58,6 +58,10 @@ impl File {
     /// # Errors
     /// Those of a read from the origin, and of a commit. `PermissionDenied` if the token may only read the file.
     pub async fn fill(&self, range: Range<u64>) -> Result<()> {
+        self.fill_at_pace(range, FillPace::AtOnce).await
+    }
+
+    async fn fill_at_pace(&self, range: Range<u64>, pace: FillPace) -> Result<()> {
         let call = async {
             for _ in 0..ATTEMPTS_MAX {
                 let file = self.latest();
@@ -66,7 +70,7 @@ impl File {
                 if range.origin_parts().next().is_none() {
                     return Ok(());
                 }
-                let filled = self.client.fill_range(&range, &Progress::default(), FillPace::AtOnce).await;
+                let filled = self.client.fill_range(&range, &Progress::default(), pace).await;
                 self.client.refresh(self.ino()).await?;
                 match filled {
                     Err(error) if error.kind() == ErrorKind::Stale => {}
@@ -100,7 +104,16 @@ impl Client {
     /// # Errors
     /// As [`Client::open_inode`] and [`File::fill`].
     pub async fn fill_file(&self, ino: InodeId) -> Result<()> {
-        self.open_inode(ino).await?.fill(0..u64::MAX).await
+        self.vfs().open_inode(ino).await?.fill(0..u64::MAX).await
+    }
+
+    /// Like [`Client::fill_file`], but a small file waits for concurrent calls, and shares a stripe with their files.
+    ///
+    /// # Errors
+    /// As [`Client::fill_file`].
+    #[doc(hidden)]
+    pub async fn fill_packed(&self, ino: InodeId) -> Result<()> {
+        self.vfs().open_inode(ino).await?.fill_at_pace(0..u64::MAX, FillPace::Packed).await
     }
 
     /// [Fills](File::fill) a file, or all files below a directory. Small files share stripes. After an interruption,

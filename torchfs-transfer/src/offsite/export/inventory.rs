@@ -75,7 +75,8 @@ impl PrefixInventory {
         }
         // With another ETag, the prefix was copied from elsewhere, or a failed export has saved and replaced the object.
         let key = previous_key(record.hash);
-        let is_saved = record.object.etag != object.etag && self.listing.get(&key)?.is_some();
+        let has_copy = self.listing.get(&key)?.is_some_and(|copy| copy.size == object.size);
+        let is_saved = has_copy && record.object.etag != object.etag;
         Ok((!is_saved).then_some(key))
     }
 }

@@ -2,10 +2,12 @@
 
 use super::inventory::PrefixInventory;
 use crate::objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY, PREVIOUS_PREFIX};
+use crate::objects::upload::ObjectWriter;
 use crate::objects::window::TaskWindow;
 use crate::offsite::walk::{ManifestWalk, SentSnapshot, WalkHashes};
 use crate::scratch::ScratchTable;
 use futures::future::BoxFuture;
+use std::sync::Arc;
 use torchfs_core::{Client, Result};
 use torchfs_objects::ObjectTarget;
 
@@ -29,6 +31,7 @@ pub fn delete_leftovers<'a>(
             wanted.insert(&walked.entry.hashed_key(), &())?;
         }
 
+        let writer = Arc::new(ObjectWriter::new(client, path, target, &Arc::default()));
         let mut deleted = 0;
         let mut deletions = TaskWindow::new();
         for key in inventory.listing.take_keys().read() {
@@ -38,8 +41,8 @@ pub fn delete_leftovers<'a>(
                 continue;
             }
             deleted += 1;
-            let target = target.clone();
-            deletions.spawn(0, async move { target.delete(&key).await });
+            let writer = writer.clone();
+            deletions.spawn(0, async move { writer.delete_object(&key).await });
             while deletions.next_due().await?.transpose()?.is_some() {}
         }
         while deletions.next().await?.transpose()?.is_some() {}

@@ -1,6 +1,7 @@
 //! [`PrefixListing`]: the keys, sizes and ETags below a prefix at one time, in temporary files.
 
 use crate::objects::keys::directories_of;
+use crate::objects::report::MANIFEST_KEY;
 use crate::scratch::{ScratchList, ScratchTable};
 use futures::TryStreamExt;
 use parking_lot::Mutex;
@@ -20,6 +21,8 @@ pub struct PrefixListing {
     keys: Mutex<ScratchList<String>>,
     objects: ScratchTable<str, ListedObject>,
     directories: ScratchTable<str, ()>,
+    /// The prefixes below this one that have a manifest.
+    pub inner_exports: Vec<String>,
 }
 
 impl PrefixListing {
@@ -27,19 +30,25 @@ impl PrefixListing {
         let mut keys = ScratchList::default();
         let objects = ScratchTable::<str, _>::default();
         let directories = ScratchTable::<str, _>::default();
+        let mut inner_exports = Vec::new();
         let mut previous = String::new();
         let mut listing = source.list();
         while let Some(ObjectInfo { key, size, etag, .. }) = listing.try_next().await? {
             for directory in directories_of(&key).filter(|directory| !previous.starts_with(&key[..=directory.len()])) {
                 directories.insert(directory, &())?;
             }
+            inner_exports.extend(key.strip_suffix(MANIFEST_KEY).filter(|rest| rest.ends_with('/')).map(str::to_owned));
             if is_file_key(&key) {
                 objects.insert(&key, &ListedObject { size, etag })?;
                 keys.push(&key)?;
             }
             previous = key;
         }
-        Ok(PrefixListing { keys: Mutex::new(keys), objects, directories })
+        Ok(PrefixListing { keys: Mutex::new(keys), objects, directories, inner_exports })
+    }
+
+    pub fn has_keys(&self) -> bool {
+        self.keys.lock().count() > 0
     }
 
     /// All keys, in the order of the listing. A second call gets none.

@@ -1,6 +1,7 @@
 //! [`ExportWriter`]: the tasks of an export. A file is hashed on its way to the bucket, so a new one is read once.
 
 use super::inventory::{ExistingObject, PrefixInventory};
+use super::rescues::RescueCopies;
 use crate::objects::report::MANIFEST_KEY;
 use crate::objects::upload::{ObjectWriter, UploadedFile, read_part};
 use crate::offsite::walk::WalkedEntry;
@@ -44,6 +45,7 @@ pub struct ExportWriter {
     objects: ObjectWriter,
     is_dry_run: bool,
     inventory: Arc<PrefixInventory>,
+    rescues: RescueCopies,
 }
 
 impl ExportWriter {
@@ -58,6 +60,7 @@ impl ExportWriter {
             objects: ObjectWriter::new(client, path, target, &options.copy.progress),
             is_dry_run: options.is_dry_run,
             inventory,
+            rescues: RescueCopies::default(),
         }
     }
 
@@ -172,6 +175,11 @@ impl ExportWriter {
         self.objects.target.delete(&key).await
     }
 
+    /// Deletes an object that the manifest does not need.
+    pub async fn delete(self: Arc<Self>, key: String) -> Result<()> {
+        self.objects.delete_object(&key).await
+    }
+
     /// Precedes the loss of an object.
     async fn rescue(&self, key: &str) -> Result<()> {
         let target = &self.objects.target;
@@ -182,8 +190,9 @@ impl ExportWriter {
             None => None,
         };
         let Some(object) = object else { return Ok(()) };
+        self.objects.origins.fill_files_of(key).await?;
         let Some(rescue_key) = self.inventory.rescue_key(&object)? else { return Ok(()) };
-        target.copy(&object, &rescue_key).boxed().await.map_err(|error| match error.kind() {
+        self.rescues.copy(target, &object, &rescue_key).boxed().await.map_err(|error| match error.kind() {
             ErrorKind::Unsupported | ErrorKind::PermissionDenied => {
                 error.context(format!("keep the last export restorable (to give it up, delete its {MANIFEST_KEY})"))
             }

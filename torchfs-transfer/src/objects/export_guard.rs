@@ -1,0 +1,114 @@
+//! [`ExportGuard`]: only its own export changes the objects of an exported snapshot. Otherwise it could not be restored.
+
+use super::comparison::is_excluded;
+use super::report::MANIFEST_KEY;
+use crate::exclusions::Exclusions;
+use crate::sync::options::SyncOptions;
+use futures::future::try_join_all;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use std::cmp::Ordering;
+use std::iter::{once, successors};
+use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_objects::{ObjectInfo, ObjectTarget, ObjectUrl};
+
+/// Fails if a prefix above `url`, which is in the bucket of `target`, has an export.
+pub async fn refuse_export_above(target: &ObjectTarget, url: &ObjectUrl) -> Result<()> {
+    let check = |prefix: ObjectUrl| async move {
+        if has_manifest(target, &prefix).await? { Err(refusal(&prefix)) } else { Ok(()) }
+    };
+    try_join_all(successors(url.parent(), ObjectUrl::parent).map(check)).await.map(drop)
+}
+
+/// Protects the exports at and below the target of a copy of a directory.
+pub struct ExportGuard {
+    client: Client,
+    source: RemotePath,
+    target: ObjectTarget,
+    is_delete: bool,
+    exclusions: Exclusions,
+}
+
+impl ExportGuard {
+    pub fn new(client: &Client, source: &[u8], target: &ObjectTarget, options: &SyncOptions) -> Self {
+        ExportGuard {
+            client: client.clone(),
+            source: RemotePath::new(source),
+            target: target.clone(),
+            is_delete: options.is_delete,
+            exclusions: options.exclusions.clone(),
+        }
+    }
+
+    /// Lists the target. An error takes the place of the first object of an export that the copy would change.
+    pub fn listing(self) -> BoxStream<'static, Result<ObjectInfo>> {
+        let start = (self.target.source().list(), self, None::<String>);
+        let checked = stream::try_unfold(start, |(mut objects, guard, previous)| async move {
+            let Some(object) = objects.try_next().await? else { return Ok(None) };
+            // The marker of a directory says nothing about its other objects.
+            let key = object.key.trim_end_matches('/').to_owned();
+            guard.check_new_prefixes(previous.as_deref(), &key).await?;
+            Ok(Some((object, (objects, guard, Some(key)))))
+        });
+        checked.boxed()
+    }
+
+    /// Checks each prefix whose first key this is. Most such keys show that no manifest follows them.
+    async fn check_new_prefixes(&self, previous: Option<&str>, key: &str) -> Result<()> {
+        let ends = once(0).chain(key.match_indices('/').map(|(slash, _)| slash + 1));
+        for end in Vec::from_iter(ends) {
+            let (prefix, rest) = key.split_at(end);
+            if previous.is_some_and(|previous| previous.starts_with(prefix)) {
+                continue;
+            }
+            let is_export = match rest.cmp(MANIFEST_KEY) {
+                Ordering::Less => has_manifest(&self.target, &self.target.source().url().join(prefix)).await?,
+                order => order.is_eq(),
+            };
+            if is_export {
+                self.check_export(prefix).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the copy would change the export at `prefix`, which is empty or ends with a slash.
+    pub async fn check_export(&self, prefix: &str) -> Result<()> {
+        let manifest = self.source.join(format!("{prefix}{MANIFEST_KEY}").as_bytes());
+        // A source with a manifest is the copy of an export, and is mirrored whole.
+        if self.client.lstat(manifest.bytes()).await.is_ok() || self.leaves_alone(prefix).await? {
+            return Ok(());
+        }
+        Err(refusal(&self.target.source().url().join(prefix)))
+    }
+
+    async fn leaves_alone(&self, prefix: &str) -> Result<bool> {
+        let Some(directory) = prefix.strip_suffix('/') else { return Ok(false) };
+        if is_excluded(&self.exclusions, prefix) {
+            return Ok(true);
+        }
+        let there = match self.client.lstat(self.source.join(directory.as_bytes()).bytes()).await {
+            Err(error) if error.kind() == ErrorKind::NotDirectory => None,
+            there => there.if_found()?,
+        };
+        let Some(there) = there else { return Ok(!self.is_delete) };
+        // A copy leaves out the snapshots below its source.
+        Ok(there.is_frozen() && !self.client.stat(self.source.bytes()).await?.is_frozen())
+    }
+}
+
+/// Credentials may be limited to the target, so a refusal counts as no.
+async fn has_manifest(target: &ObjectTarget, prefix: &ObjectUrl) -> Result<bool> {
+    match target.source_at(prefix).head(MANIFEST_KEY).await {
+        Err(error) if error.kind().is_transient() => Err(error),
+        found => Ok(found.is_ok()),
+    }
+}
+
+fn refusal(export: &ObjectUrl) -> Error {
+    let message = format!(
+        "{export} has an exported snapshot, which this copy would ruin: only a whole DIR@LABEL may be copied there; to \
+         give it up, delete its object {MANIFEST_KEY}"
+    );
+    Error::new(ErrorKind::Exists, message)
+}
