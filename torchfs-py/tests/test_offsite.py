@@ -198,23 +198,26 @@ def test_a_receive_overwrites_no_work_without_force(far, data, tmp_path):
     far.run("snapshot", data, "own")
     far.exits_with(4, "sync", "--force", url, f"{data}@own")
     far.exits_with(2, "sync", "--exclude", "large", url, f"{data}@v2")
-    assert f"{data}@own keeps" in far.exits_with(0, "sync", url, f"{data}@v2")
+    assert f"{data}@own" in far.exits_with(10, "sync", url, f"{data}@v2")
+    far.sync("--force", url, f"{data}@v2")
     far.assert_equals(f"{data}@v2", tmp_path)
 
 
-def test_a_receive_warns_only_if_it_goes_back(near, far, data, tmp_path):
+def test_a_receive_goes_back_only_with_force(near, far, data, tmp_path):
     (tmp_path / "train/0").write_bytes(b"new")
     near.publish(tmp_path, f"{data}@v2")
     near.sync(f"{data}@v2", f"s3://vault{data}-v2")
     for url, label in [(data, "v1"), (f"{data}-v2", "v2")]:
-        assert "newer work" not in far.exits_with(0, "sync", f"s3://vault{url}", f"{data}@{label}")
-    assert f"{data}@v2 keeps" in far.exits_with(0, "sync", f"s3://vault{data}", f"{data}@v1-again")
+        far.sync(f"s3://vault{url}", f"{data}@{label}")
+    for flags in [[], ["--dry-run"]]:
+        errors = far.exits_with(10, "sync", *flags, f"s3://vault{data}", f"{data}@v1-again")
+        assert f"{data}@v2" in errors and "--force" in errors
+    far.assert_equals(data, tmp_path)
+    assert far.sync("--force", f"s3://vault{data}", f"{data}@v1-again")["digest"] == near.digest(f"{data}@v1")
 
-    far.run("rm", f"{data}/train/1")
-    far.run("snapshot", data, "own")
-    far.run("put", __file__, f"{data}/unsaved")
-    errors = far.exits_with(0, "sync", "--force", f"s3://vault{data}", f"{data}@forced")
-    assert f"{data}@own keeps" in errors and f"no snapshot has, such as {data}/unsaved" in errors
+    far.sync(f"s3://vault{data}-v2", f"{data}@v2-again")
+    far.run("rm", "-r", f"{data}/train", f"{data}/large")
+    far.sync(f"s3://vault{data}", f"{data}@into-empty")
 
 
 def test_a_snapshot_is_no_replica_of_itself(near, data):

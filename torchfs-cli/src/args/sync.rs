@@ -71,7 +71,7 @@ pub struct SyncArgs {
     /// Metadata nodes of another cluster, which receives the snapshot SRC as DST. `torchfs connect` stores the credentials of each cluster
     #[arg(long, value_name = "ADDR,...", value_delimiter = ',')]
     pub to_meta: Vec<String>,
-    /// Receive DIR@LABEL even if DIR has changes that are in no snapshot; they are overwritten or deleted
+    /// Receive DIR@LABEL even if DIR has changes that are in no snapshot, or newer work; they are overwritten or deleted
     #[arg(long)]
     pub force: bool,
     /// Print a JSON object

@@ -39,7 +39,7 @@ pub struct ReceiveOptions {
     pub progress: Arc<Progress>,
     /// Changes no file, and lists the changes in [`SyncReport::planned`](crate::SyncReport::planned).
     pub is_dry_run: bool,
-    /// Replaces the content of a directory that differs from its latest snapshot.
+    /// Replaces the content of a directory that differs from its latest snapshot, or that may be newer than the source.
     pub is_forced: bool,
     /// Reads the directory's latest snapshot instead of trusting its stored hashes, and fetches its damaged files again.
     /// An existing target is read too, and fails if it is damaged.
@@ -66,7 +66,7 @@ pub struct ReceiveOptions {
 /// # Errors
 /// Missing and altered files are listed in the report, which then has no snapshot.
 /// - `NotFound` for an export without a manifest, and `Corrupt` for a damaged manifest
-/// - `NotEmpty` unless the directory is absent, empty or equal to its latest snapshot
+/// - `NotEmpty` unless the directory is absent, empty, or equal to its latest snapshot, which precedes the source
 /// - `InvalidInput` if the target is the source itself
 /// - `Exists` if the target exists with another digest
 /// - `Conflict` if another receiver or writer uses the directory
@@ -172,10 +172,12 @@ impl SnapshotReceiver<'_> {
         let root = self.target.root().await?;
         let latest = self.target.latest_snapshot().await?;
         let mut is_resumed = false;
+        let mut is_protected = false;
         if let Some(root) = root.as_ref().filter(|_| !self.options.is_forced) {
             is_resumed = self.target.marker(root.ino).await?.is_some();
-            if !is_resumed {
-                self.target.check_unchanged(root, latest.as_ref()).await?;
+            is_protected = !self.target.is_empty(root).await?;
+            if is_protected && !is_resumed {
+                self.target.check_unchanged(latest.as_ref()).await?;
             }
         }
 
@@ -188,12 +190,11 @@ impl SnapshotReceiver<'_> {
                 format!("'{}' would be lost: neither the latest snapshot nor the new one has it", printable(path));
             return Err(self.target.refusal(&reason));
         }
-        if let Some(path) = plan.first_unsaved.as_ref().filter(|_| self.options.is_forced) {
-            tracing::warn!("replacing changes that no snapshot has, such as {}", self.target.directory.join(path));
-        }
         let has_changes = plan.first_difference.is_some() || plan.updates.count() > 0;
-        if let Some(latest) = latest.filter(|_| has_changes) {
-            self.target.warn_of_newer_work(&latest, &self.manifest.header.ids).await?;
+        // What an interrupted receive has yet to add reverts nothing.
+        let may_revert = if is_resumed { plan.removals.count() > 0 } else { has_changes };
+        if let Some(latest) = latest.filter(|_| is_protected && may_revert) {
+            self.target.refuse_newer_work(&latest, &self.manifest.header.ids).await?;
         }
         Ok((base, plan))
     }

@@ -119,7 +119,7 @@ pub async fn receive(
     options.is_checksum = args.checksum;
     receive_snapshot(client, sender, target.bytes(), options).await.map_err(|error| match error.kind() {
         ErrorKind::NotEmpty if !args.force => CommandError::from(error)
-            .hint("make a snapshot of the directory first, or replace its content with --force"),
+            .hint("--force replaces its content, and a snapshot keeps it; or receive into another directory"),
         _ => copy_failure(error),
     })
 }

@@ -47,17 +47,14 @@ impl<'a> ReceiveTarget<'a> {
         Ok(())
     }
 
-    /// Warns unless the directory's latest snapshot is known to precede the one with these ids.
-    pub async fn warn_of_newer_work(&self, latest: &SnapshotInfo, received_ids: &[String]) -> Result<()> {
+    /// Fails unless the directory's latest snapshot is known to precede the one with these ids.
+    pub async fn refuse_newer_work(&self, latest: &SnapshotInfo, received_ids: &[String]) -> Result<()> {
         let original = self.client.snapshot_originals(&latest.path).await?.pop().unwrap_or_else(|| latest.id());
-        if received_ids.last().is_none_or(|received| !is_same_or_later(received, &original)) {
-            let latest = printable(&latest.path);
-            tracing::warn!(
-                "this may revert newer work in {}; the snapshot {latest} keeps what it had then",
-                self.directory
-            );
+        if received_ids.last().is_some_and(|received| is_same_or_later(received, &original)) {
+            return Ok(());
         }
-        Ok(())
+        let latest = printable(&latest.path);
+        Err(self.refusal(&format!("may have newer work: its snapshot {latest} is no earlier version of the source")))
     }
 
     /// `None` if the directory does not exist.
@@ -92,11 +89,12 @@ impl<'a> ReceiveTarget<'a> {
         Ok(snapshots.into_iter().max_by_key(|snapshot| snapshot.number))
     }
 
-    /// Fails unless the directory is empty, or equal to its latest snapshot.
-    pub async fn check_unchanged(&self, root: &Attr, latest: Option<&SnapshotInfo>) -> Result<()> {
-        if SortedWalk::after(self.client.namespace(), root.into(), Vec::new()).next_step().await?.is_none() {
-            return Ok(());
-        }
+    pub async fn is_empty(&self, root: &Attr) -> Result<bool> {
+        Ok(SortedWalk::after(self.client.namespace(), root.into(), Vec::new()).next_step().await?.is_none())
+    }
+
+    /// Fails unless the directory is equal to its latest snapshot.
+    pub async fn check_unchanged(&self, latest: Option<&SnapshotInfo>) -> Result<()> {
         let Some(latest) = latest else { return Err(self.refusal("is not empty, and has no snapshot")) };
         let mut diff = diff_trees(self.client, &latest.path, self.directory.bytes(), Arc::default()).await?;
         let Some(change) = diff.next_change().await? else { return Ok(()) };
