@@ -81,6 +81,38 @@ def test_replicas_on_machines_with_other_files_are_refused():
     assert all(DIFFERENT in each for each in results)
 
 
+def test_replicas_in_which_one_rank_reads_are_compared(monkeypatch):
+    monkeypatch.setattr("torchfs._samplers.agreement._WAIT_SECONDS", 0.5)
+
+    def program(rank):
+        sampler = None if rank % 2 else ResumableSampler(range(10 + rank), 2, rank // 2)
+        dist.barrier()
+        return DIFFERENT if sampler is None else list(sampler)
+
+    assert all(DIFFERENT in each for each in outcomes(program, 4))
+
+
+def test_a_dataset_that_grows_is_compared_again():
+    def program(rank):
+        dataset = list(range(4))
+        for _ in range(2):
+            read(dataset, DistributedSampler(dataset))
+            dataset += range(2 + rank)
+
+    assert all(f"{DIFFERENT} have" in each for each in outcomes(program))
+
+
+def test_an_undivided_loader_of_one_rank_is_not_counted():
+    def program(rank):
+        samples = []
+        for length, ranks in [(4, 2), (6, 1), (8, 2), (10, 2)]:
+            if ranks == 2 or rank == 0:
+                samples.append(len(list(ResumableSampler(range(length), ranks, rank))))
+        return samples
+
+    assert outcomes(program) == [[2, 6, 4, 5], [2, 4, 5]]
+
+
 @KINDS
 def test_a_loader_of_one_rank_neither_hangs_nor_is_taken_for_another(kind, short_wait):
     def load(dataset):

@@ -389,8 +389,9 @@ def test_bad_input_is_explained(monkeypatch):
     monkeypatch.setenv("SLURM_NTASKS", "2")
     assert len(list(ResumableSampler(range(10)))) == 10
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(ValueError, match="no process group"):
-        list(ResumableSampler(range(10)))
+    for use in (len, lambda sampler: next(iter(sampler))):
+        with pytest.raises(ValueError, match="no process group"):
+            use(ResumableSampler(range(10)))
 
 
 class SamplerStream(torch.utils.data.IterableDataset):
@@ -399,6 +400,49 @@ class SamplerStream(torch.utils.data.IterableDataset):
 
     def __iter__(self):
         return iter(self.sampler)
+
+
+def mix_of_parts():
+    return ResumableSampler(torchfs.concat_dataset([range(50), range(50, 100)]), weights=[1, 1], epoch_samples=10)
+
+
+def test_a_mix_without_set_epoch_continues_or_raises():
+    loader = DataLoader(range(100), 4, sampler=mix_of_parts(), drop_last=True, collate_fn=list)
+    seen = [sample for _ in range(5) for batch in islice(loader, len(loader)) for sample in batch]
+    assert len(set(seen)) == len(seen) == 40
+
+    with pytest.raises(ValueError, match="call set_epoch"):
+        for _ in range(5):
+            next(iter(loader))
+
+    sampler = mix_of_parts()
+    stream = DataLoader(SamplerStream(sampler), None, num_workers=1, multiprocessing_context="fork")
+    first = list(stream)
+    with pytest.raises(ValueError, match="call set_epoch"):
+        list(stream)
+    sampler.set_epoch(0)
+    assert list(stream) == first
+
+
+@pytest.mark.parametrize("sets_epoch", [False, True])
+@pytest.mark.parametrize("framework", ["accelerate", "fabric"])
+def test_a_loader_that_counts_its_passes_keeps_the_loaded_position(framework, sets_epoch):
+    from accelerate.data_loader import DataLoaderShard
+    from lightning.fabric.wrappers import _FabricDataLoader
+
+    plain = mix_of_parts()
+    whole = [sample for _ in range(5) for sample in plain]
+    sampler = mix_of_parts()
+    sampler.load_state_dict({**plain.state_dict(), "epoch": 2, "consumed": 4})
+    options = {"batch_size": 2, "sampler": sampler, "collate_fn": list}
+    is_fabric = framework == "fabric"
+    loader = _FabricDataLoader(DataLoader(range(100), **options)) if is_fabric else DataLoaderShard(range(100), **options)
+    seen = []
+    for epoch in range(sampler.epoch, 5):
+        if sets_epoch:
+            sampler.set_epoch(epoch)
+        seen += (sample for batch in loader for sample in batch)
+    assert seen == whole[24:]
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn"])

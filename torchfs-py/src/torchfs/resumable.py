@@ -26,6 +26,7 @@ from torchfs._samplers import worker_copies
 from torchfs._samplers.agreement import DatasetClaim, DatasetIdentity
 from torchfs._samplers.calling_loader import (
     accelerate_samplers,
+    called_by_pass_counter,
     called_for_workers,
     loads_finished_pass,
     prepared_loader,
@@ -58,6 +59,9 @@ _SHUFFLE_OF_MIX = {True: 5, False: 6}
 
 # Up to this length, a full shuffle is that of DistributedSampler, which is stored.
 _STORED_SAMPLES_MAX = 1 << 21
+
+# So many passes over a mix may end early without `set_epoch`, as looks at its first batch do.
+_ABANDONED_PASSES_MAX = 3
 
 _OVERLAP = (
     "neighbouring records overlap by more than half, so a window would repeat the same bytes: "
@@ -118,6 +122,8 @@ class ResumableSampler(DistributedSampler):
     _requested_epoch = Deferred()
     # The epoch of the loaded state, until the program has left that position.
     _loaded_epoch = Deferred()
+    # Those of this epoch since the last `set_epoch`.
+    _abandoned_passes = Deferred()
     # The finished epoch that a larger `epoch_samples` has extended.
     _extended_epoch: int | None = None
 
@@ -213,12 +219,14 @@ class ResumableSampler(DistributedSampler):
         # The argument of `set_epoch` since the last pass began.
         self._requested_epoch = None
         self._loaded_epoch = None
+        self._abandoned_passes = 0
         worker_copies.watch(self, {})
 
-        # A mix has only probed its sources.
-        number = fingerprint(tree, probed=needs_probes(tree)) if self._mix else self._identity["fingerprint"]
-        self._claim = DatasetClaim.made_here(DatasetIdentity(len(dataset), number, self.seed if shuffle else None))
-        self._claim.publish(int(self.rank), int(self.num_replicas))
+        if self._awaits_group or self.num_replicas > 1:
+            # A mix has only probed its sources.
+            number = fingerprint(tree, probed=needs_probes(tree)) if self._mix else self._identity["fingerprint"]
+            self._claim = DatasetClaim.made_here(DatasetIdentity(len(dataset), number, self.seed if shuffle else None))
+            self._claim.publish(int(self.rank), int(self.num_replicas))
 
     def _use_mix(self, mix: Mix, sources: list[tuple[Node, int]], ranks: int) -> None:
         window, sample_bytes = self._window_arguments
@@ -257,6 +265,11 @@ class ResumableSampler(DistributedSampler):
         self._awaits_group = False
         self._loaded_state = None
 
+    def _require_ranks(self) -> None:
+        self._take_ranks()
+        if self._awaits_group:
+            refuse_several_processes()
+
     def _divide_among(self, rank: int, ranks: int) -> None:
         epoch = self.epoch
         start = self._next_start()
@@ -277,9 +290,7 @@ class ResumableSampler(DistributedSampler):
 
     def _join_job(self) -> None:
         """Takes the ranks, and compares the dataset with that of the others. Raises ValueError if the samples would be wrong."""
-        self._take_ranks()
-        if self._awaits_group:
-            refuse_several_processes()
+        self._require_ranks()
         if self._claim:
             self._claim.verify(int(self.rank), int(self.num_replicas))
 
@@ -299,12 +310,14 @@ class ResumableSampler(DistributedSampler):
             self._identity, self._fixed_deal_epoch = {**self._identity, "shuffle": _SHUFFLE_IN_WINDOWS}, self.epoch
 
     def __len__(self) -> int:
-        self._take_ranks()
+        self._require_ranks()
         return self.num_samples
 
     def __iter__(self) -> Iterator[int]:
         SAMPLER_POSITIONS.check_callers()
-        if self._requested_epoch is None and self._continues_by_itself() and self._is_finished():
+        # A loop over `range(len(loader))` does not draw the samples that `drop_last` drops.
+        is_read = self._is_finished() or 2 * self._drawn > len(self._places())
+        if self._requested_epoch is None and self._continues_by_itself() and is_read:
             self._move(self.epoch + 1, 0)
         self._take_ranks()
         return _SamplerPass(self)
@@ -314,9 +327,20 @@ class ResumableSampler(DistributedSampler):
         mix = self._mix
         return bool(mix and self.shuffle and (len(mix.sources) > 1 or mix.epoch_samples != mix.sources[0].samples))
 
+    def _refuse_repeats(self) -> None:
+        """For a pass over a mix that begins where an earlier one did."""
+        is_repeat = self._requested_epoch is None and self._drawn > 0
+        self._abandoned_passes = (self._abandoned_passes or 0) + 1 if is_repeat else 0
+        if self._abandoned_passes > _ABANDONED_PASSES_MAX or worker_copies.has_finished(self, self.epoch):
+            raise ValueError(f"each pass over this mix would repeat the samples of epoch {self.epoch}: call set_epoch before it")
+
     def set_epoch(self, epoch: int) -> None:
         """Selects the epoch. A loaded position stays if it is in this epoch. Raises ValueError if it is in a later one."""
         epoch = _plain(epoch)
+        if called_by_pass_counter():
+            # It counts from 0, whatever the program has loaded or selected.
+            epoch = max(epoch, self.epoch + self._is_finished()) if self._requested_epoch is None else self.epoch
+        worker_copies.forget_finished(self)
         if self._loaded_epoch is not None and epoch < self._loaded_epoch and not self._is_finished():
             raise _repeating(self._loaded_epoch, epoch)
         if self._resumes and epoch > self.epoch == self._extended_epoch:
@@ -405,6 +429,7 @@ class ResumableSampler(DistributedSampler):
         else:
             self._load_plain(state)
         self._loads += 1
+        worker_copies.forget_finished(self)
         self._loaded_epoch = self.epoch
         self._loaded_state = state if self._awaits_group else None
 
@@ -622,6 +647,8 @@ class ResumableSampler(DistributedSampler):
         self._join_job()
         for caller in accelerate_samplers():
             refuse_divided_twice(caller)
+        if self._continues_by_itself():
+            self._refuse_repeats()
         if self._is_finished() or self.epoch != self._loaded_epoch:
             self._loaded_epoch = None
         self._move(self.epoch, self._next_start())
@@ -634,7 +661,8 @@ class ResumableSampler(DistributedSampler):
         _stateful_iterators[self] = weakref.ref(iterator) if has_workers else None
         prepared = prepared_loader(self)
         _prepared_loaders[self] = None if prepared is None else weakref.ref(prepared)
-        return while_alone(self._samples()) if self._awaits_group else self._samples()
+        samples = while_alone(self._samples()) if self._awaits_group else self._samples()
+        return worker_copies.noting_end(self, self.epoch, samples)
 
     def _samples(self) -> Iterator[int]:
         if self._window_order:
@@ -715,12 +743,12 @@ def is_resumable(loader: Any) -> bool:
 
 
 def resume_lightning(trainer: Any) -> None:
-    """Raises TypeError unless the training loader of a Lightning Trainer is a StatefulDataLoader with a ResumableSampler.
+    """Raises TypeError unless the training loader of a Lightning Trainer is a single one with a ResumableSampler.
 
     A resumed Trainer reads exactly the rest of the epoch with or without this call.
     """
-    if not is_resumable(trainer.train_dataloader):
-        raise TypeError("the training loader must be a single StatefulDataLoader with sampler=ResumableSampler(...)")
+    if not isinstance(getattr(trainer.train_dataloader, "sampler", None), ResumableSampler):
+        raise TypeError("the training loader must be a single DataLoader with sampler=ResumableSampler(...)")
 
 
 def _repeating(loaded_epoch: int, requested_epoch: int) -> ValueError:

@@ -51,7 +51,7 @@ def _share_of(dataset: Any, sampler: Any) -> tuple[int, int] | None:
 
 def _claim_of(dataset: Any) -> DatasetClaim:
     claim = _claims.get(dataset)
-    if claim is None:
+    if claim is None or claim.identity.samples != len(dataset):
         claim = DatasetClaim.made_here(DatasetIdentity(len(dataset), _fingerprint_of(dataset)))
         _claims[dataset] = claim
     return claim

@@ -10,14 +10,18 @@ import torch
 # The default `ignore_index` of PyTorch's losses.
 _NO_LABEL = -100
 
-# Whether this process has made a batch. Until then, the masks of transformers are left alone.
+# Whether this process has made a loader or a batch. Until then, the masks of transformers are left alone.
 is_in_use = False
+
+
+def note_use() -> None:
+    global is_in_use
+    is_in_use = True
 
 
 def packed_batch(tokens: array[int], starts: list[int], shape: tuple[int, int]) -> dict[str, torch.Tensor]:
     """`starts` has the first token of each document. Any room behind the tokens becomes a document of zeros without labels."""
-    global is_in_use
-    is_in_use = True
+    note_use()
 
     size = shape[0] * shape[1]
     input_ids = torch.frombuffer(tokens + array("q", [0]) * (size - len(tokens)), dtype=torch.int64).view(shape).clone()

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from torchfs._orders.document_orders import announce_documents
-from torchfs._orders.packed_batch import flash_attention_bounds, has_flash_attention, packed_batch
+from torchfs._orders.packed_batch import flash_attention_bounds, has_flash_attention, note_use, packed_batch
 from torchfs._orders.samples import whole
 from torchfs._samplers.mix import Mix
 from torchfs.resumable import ResumableSampler
@@ -102,6 +102,8 @@ class PackedLoader:
         self._has_position = False
         self._has_looped_over_all = False
 
+        # A rank may receive its batches from another one.
+        note_use()
         sampler._take_ranks()
         self._original = sampler
         self._sampler = _unpacked_copy(sampler)

@@ -107,14 +107,21 @@ class DatasetClaim:
 
         shares = [_Share(*numbers, DatasetIdentity(*identity)) for *numbers, identity in map(json.loads, lines)]
         is_complete = len(shares) >= processes
-        # With fewer shares than processes, each machine may divide its own files. Only all lines can show that.
-        difference = _first_difference(own, shares) if is_complete or own.ranks == processes else None
+        # With fewer shares than processes, each machine may divide its own files. Missing lines could show that.
+        is_conclusive = is_complete or own.ranks == processes or (wait_seconds > 0 and _has_no_whole_dataset(shares, own.ranks))
+        difference = _first_difference(own, shares) if is_conclusive else None
         if difference or is_complete:
             self._close(difference)
 
     def _close(self, difference: str | None) -> None:
         del _open[self]
         _differences[self] = difference
+
+
+def _has_no_whole_dataset(shares: list[_Share], ranks: int) -> bool:
+    """Whether each share has a reader, but no dataset has all. With model parallelism, the other processes never read."""
+    readers = Counter(identity for identity, _ in {(share.identity, share.rank) for share in shares})
+    return len({share.rank for share in shares}) == ranks and max(readers.values()) < ranks
 
 
 def _first_difference(own: _Share, shares: list[_Share]) -> str | None:
@@ -135,8 +142,8 @@ def _first_difference(own: _Share, shares: list[_Share]) -> str | None:
 
 def _contrast(one: DatasetIdentity, other: DatasetIdentity) -> str | None:
     remedy = (
-        "so an epoch would skip some samples and repeat others. Give all ranks the same files in the same order: read a "
-        f"snapshot, mount a bucket again on all machines, and seed each random split. {_OWN_FILES_ADVICE}"
+        "so an epoch would skip some samples and repeat others. Give all ranks files with the same names and order: "
+        f"read a snapshot, mount a bucket again on all machines, and seed each random split. {_OWN_FILES_ADVICE}"
     )
     if one.samples != other.samples:
         return f"have {one.samples} and {other.samples} samples, {remedy}"

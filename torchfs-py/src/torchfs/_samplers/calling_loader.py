@@ -7,7 +7,10 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
+from torchfs.notices import FRAMEWORKS, package_of
+
 _STATEFUL = "torchdata.stateful_dataloader.stateful_dataloader"
+_PASS_COUNTERS = ("accelerate.data_loader", "lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
 
 def called_for_workers() -> bool:
@@ -33,6 +36,17 @@ def prepared_loader(sampler: Any) -> Any:
 def accelerate_samplers() -> Iterator[Any]:
     """The samplers of Accelerate that are calling, such as the one that divides batches among ranks."""
     return (frame.f_locals.get("self") for frame in _frames_of("accelerate.data_loader"))
+
+
+def called_by_pass_counter() -> bool:
+    """Whether a loader of Accelerate or Fabric is starting. Each passes its count of passes to `set_epoch`."""
+    # A dataset or a rehearsal also sets epochs below such a loader, but through code of other packages.
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and package_of(frame.f_globals.get("__name__")) in FRAMEWORKS:
+        if frame.f_code.co_name == "__iter__" and frame.f_globals["__name__"] in _PASS_COUNTERS:
+            return True
+        frame = frame.f_back
+    return False
 
 
 def loads_finished_pass() -> bool:

@@ -20,13 +20,13 @@ def group_ranks() -> tuple[int, int] | None:
 
 
 def refuse_several_processes() -> None:
-    """For a pass that has no ranks."""
+    """For a sampler that needs its ranks now, and has none."""
     for name in _SIZE_VARIABLES:
         size = os.environ.get(name, "")
         if size.isdecimal() and int(size) > 1:
             raise ValueError(
                 f"there are several ranks, but no process group yet ({name} is {size}), so all would get the same samples: "
-                "call init_process_group before the first batch, or pass num_replicas= and rank= to the sampler"
+                "call init_process_group before the loader is used, or pass num_replicas= and rank= to the sampler"
             )
 
 
