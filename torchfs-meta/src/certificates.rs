@@ -55,6 +55,9 @@ impl MetadataServer {
             Some((id, secret)) => (*id, state::check_token(&*self.state.view()?, *id, secret, request.role)?),
             None => (self.permitted_by(peer, request.role)?, request.role),
         };
+        if request.token.is_some() {
+            state::check_restored_token(&*self.state.view()?, token, role)?;
+        }
         // This checks the key before it is stored.
         let mut reply = issue(&authority, token, &JoinRequest { role, ..request.clone() })?;
         // A restore from a backup may have lost the scope of a certificate that is renewed.

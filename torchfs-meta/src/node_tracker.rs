@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::layout::Profile;
+use torchfs_protocol::meta::maintenance::NO_WRITABLE_NODE;
 use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, is_node_full, reserve_bytes};
 use torchfs_protocol::meta::{Allocate, Allocation, NodeLoad, NodeRecord, NodeState};
 use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing};
@@ -317,7 +318,7 @@ pub fn check_request(request: &Allocate) -> Result<()> {
 fn none_up(nodes: &[NodeRecord], request: &Allocate) -> Error {
     let up = nodes.iter().filter(|node| node.state == NodeState::Up).count();
     let message = format!(
-        "no storage node can be written to: {} are registered, {up} are up, {} of them just failed for this writer; \
+        "{NO_WRITABLE_NODE}: {} are registered, {up} are up, {} of them just failed for this writer; \
          see 'torchfs status'",
         nodes.len(),
         request.avoid.len()

@@ -12,6 +12,7 @@ mod machines;
 mod numbers;
 mod read_slots;
 mod recalls;
+mod revocations;
 mod room;
 mod scoped;
 mod snapshots;
@@ -43,6 +44,7 @@ use numbers::TermNumbers;
 use parking_lot::Mutex;
 use read_slots::{ReadKind, ReadSlots};
 use recalls::RecallTracker;
+use revocations::RevocationReports;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -61,7 +63,7 @@ use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{
     AuthorityFingerprint, JoinReply, JoinRequest, JoinSecrets, ScopeDirectory, SecretJoinReply, SecretJoinRequest,
-    SecurityState, Subject, TokenId,
+    SecurityOp, SecurityState, Subject, TokenId,
 };
 use torchfs_protocol::shard::space_is_being_freed;
 use torchfs_protocol::share::SharedLimit;
@@ -109,6 +111,7 @@ pub struct MetadataServer {
     numbers: TermNumbers,
     pub(crate) recalls: Mutex<RecallTracker>,
     pub(crate) reclaim: Mutex<ReclaimProgress>,
+    revocation_reports: RevocationReports,
 }
 
 impl MetadataServer {
@@ -151,6 +154,7 @@ impl MetadataServer {
             numbers: TermNumbers::default(),
             recalls: Mutex::default(),
             reclaim: Mutex::default(),
+            revocation_reports: RevocationReports::default(),
         }
     }
 
@@ -395,6 +399,7 @@ impl MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
+        let revokes = command.op.ops().iter().any(|op| matches!(op, MetaOp::Security(SecurityOp::RevokeToken(_))));
         let author = author.filter(|_| changes_namespace || state::drops_versions(&command.op));
         let (reply, position) = self.proposer.propose((token, author), command).await?;
         if delegates {
@@ -404,6 +409,9 @@ impl MetadataServer {
         }
         self.note_stored_shards(&moves);
         self.note_registered(&reply);
+        if revokes && reply.outcomes().any(|outcome| outcome.is_ok()) {
+            Box::pin(self.wait_for_stored_revocation()).await?;
+        }
         if changes_namespace {
             self.leases.leads(position.term);
             // A retry changes nothing itself. It stands for the earlier change of the same client.
@@ -441,6 +449,10 @@ impl MetadataServer {
             }
             ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
             ExtendedQuery::Machines => Ok(ExtendedAnswer::Machines(self.machine_health().await?)),
+            ExtendedQuery::Maintenance(MaintenanceQuery::Revocations { node, stored }) if token.is_none() => {
+                let revoked = Box::pin(self.exchange_revocations(node, stored)).await?;
+                Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Revocations(revoked)))
+            }
             ExtendedQuery::Maintenance(query) => Ok(Box::pin(self.query_maintenance(term, token, query)).await?),
             ExtendedQuery::WriteRoom { profile, bytes, .. } => {
                 let mut answer = state::query_extended(&*self.state.view()?, token, &query)?;
@@ -700,6 +712,11 @@ impl MetaService for MetadataServer {
     fn is_unlisted(&self, subject: &Subject) -> bool {
         // A node that cannot read its state fails the request anyway.
         self.state.view().and_then(|view| state::is_unlisted(&*view, subject)).unwrap_or(false)
+    }
+
+    fn check_restored_token(&self, subject: &Subject) -> Result<()> {
+        // A node that cannot read its state fails the request anyway.
+        self.state.view().map_or(Ok(()), |view| state::check_restored_token(&*view, subject.token, subject.role))
     }
 
     fn leads(&self) -> bool {

@@ -67,7 +67,7 @@ impl SmallCluster {
         self.meta.commit(file.ino, change).await.expect("commits");
     }
 
-    /// Writes constant data with the first parity shard on this node. `defect` changes both parity shards before they are hashed.
+    /// Writes constant data with the first shard on this node. `defect` changes both parity shards before they are hashed.
     async fn miswrite(&self, data_bytes: usize, defect: impl Fn(usize, &mut [u8])) -> Stripe {
         let shape = StripeShape::for_content(Profile::DEFAULT, data_bytes as u64);
         let mut stripe = self.stripes.write(shape, vec![7; data_bytes].into()).await.expect("writes");
@@ -81,7 +81,7 @@ impl SmallCluster {
                 defect(index, &mut bytes);
             }
 
-            let node = if index == 4 { OWN } else { others.next().expect("has no end") };
+            let node = if index == 0 { OWN } else { others.next().expect("has no end") };
             stripe.nodes[index] = Some(node);
             stripe.set_hash(index, ShardHash::of(&bytes));
             let checksums = block_checksums(&bytes);
@@ -222,9 +222,8 @@ async fn a_scrub_finds_wrong_parity_and_counts_the_stripes_that_it_cannot_check(
             let stripe = cluster.miswrite(data_bytes, defect).await;
             assert_eq!(cluster.scrub(0..0).await, ScrubResult::default(), "it is not due");
             assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad, hashed: 0, unchecked: 0 });
-            assert_eq!(cluster.meta.bad_shards().await.expect("answers"), [], "repair cannot correct it");
 
-            cluster.stores.set_down(stripe.nodes[0].expect("is stored"));
+            cluster.stores.set_down(stripe.nodes[4].expect("is stored"));
             assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad: 0, hashed: 0, unchecked: 1 });
         }
     }

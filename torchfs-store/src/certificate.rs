@@ -3,6 +3,7 @@
 use crate::config::StoreConfig;
 use crate::engine::StorageEngine;
 use crate::membership::retry_transient;
+use crate::revocations::StoredRevocations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use torchfs_core::rpc::{Endpoint, MetaClient, Security, are_outdated, authority_
 use torchfs_core::security::{
     Encryption, JoinSecret, Role, SecurityState, SeenCertificates, TlsConfig, TlsCredentials, TokenId,
 };
-use torchfs_core::{ClusterId, Result};
+use torchfs_core::{ClusterId, MapVersion, Result};
 use tracing::debug;
 
 /// The file in the data directory.
@@ -34,6 +35,7 @@ pub(crate) struct NodeCertificate {
     /// Knows the present metadata nodes. `None` for a node that never uses TLS.
     meta: Option<Arc<MetaClient>>,
     seen: SeenCertificates,
+    revocations: StoredRevocations,
     encryption: Encryption,
     security: watch::Sender<Arc<Security>>,
 }
@@ -53,7 +55,9 @@ impl NodeCertificate {
         store: &dyn StorageEngine,
     ) -> Result<Self> {
         let file = config.data.join(FILE);
-        let certificate = NodeCertificate { file, encryption: config.encryption, ..NodeCertificate::none(store) };
+        let revocations = StoredRevocations::new(store.identity().uuid, &config.data);
+        let certificate =
+            NodeCertificate { file, revocations, encryption: config.encryption, ..NodeCertificate::none(store) };
         // A new token replaces credentials that were revoked or have expired.
         let is_current = |credentials: &TlsCredentials| {
             config.token.as_ref().is_none_or(|token| token.id == credentials.subject().token)
@@ -78,6 +82,7 @@ impl NodeCertificate {
             file: store.root().join(FILE),
             meta: None,
             seen: SeenCertificates::default(),
+            revocations: StoredRevocations::new(store.identity().uuid, store.root()),
             encryption: Encryption::default(),
             security: watch::Sender::new(Arc::new(Security::default())),
         }
@@ -150,37 +155,52 @@ async fn request(config: &StoreConfig, secret: Option<&JoinSecret>, role: Role) 
 impl NodeCertificate {
     /// Learns which connections are permitted, before the node serves any. Otherwise a restarted node would refuse
     /// clients without TLS until the first check.
-    pub(crate) async fn learn_rules(&self, meta: &MetaSession) {
+    pub(crate) async fn learn_rules(&mut self, meta: &MetaSession) {
         // Without a certificate, it permits all connections from the beginning.
         if !self.uses_tls() {
             return;
         }
-        match meta.security().await {
-            Ok(state) => self.follow(&state),
-            Err(error) => debug!(%error, "cannot ask which connections are permitted"),
+        if let Err(error) = self.update_rules(meta).await {
+            debug!(%error, "cannot ask which connections are permitted");
         }
     }
 
-    /// Learns revocations from the metadata, and renews the certificate, until dropped.
-    pub(crate) async fn keep_current(self, meta: MetaSession) {
+    /// Learns revocations from the metadata, and renews the certificate, until dropped. A revocation changes the version of
+    /// the `map`.
+    pub(crate) async fn keep_current(mut self, meta: MetaSession, mut map: watch::Receiver<Option<MapVersion>>) {
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
-            if let Err(error) = self.check(&meta).await {
-                debug!(%error, "cannot update the certificate");
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {
+                    if let Err(error) = self.check(&meta).await {
+                        debug!(%error, "cannot update the certificate");
+                    }
+                }
+                Ok(()) = map.changed() => self.learn_rules(&meta).await,
             }
         }
     }
 
-    async fn check(&self, meta: &MetaSession) -> Result<()> {
-        let Some(client) = &self.meta else { return Ok(()) };
+    async fn update_rules(&mut self, meta: &MetaSession) -> Result<SecurityState> {
+        if self.uses_tls()
+            && let Err(error) = self.revocations.exchange(meta).await
+        {
+            debug!(%error, "cannot store the revoked tokens");
+        }
         // Before the request, so that its answer includes every token that was created for these peers.
         let seen = self.seen.tokens();
         let mut state = meta.security().await?;
         let unlisted = unlisted_tokens(seen, &state, meta).await?;
-        state.revoked.extend(unlisted);
+        state.revoked.extend(unlisted.into_iter().chain(self.revocations.tokens()));
         self.follow(&state);
+        Ok(state)
+    }
+
+    async fn check(&mut self, meta: &MetaSession) -> Result<()> {
+        let Some(client) = self.meta.clone() else { return Ok(()) };
+        let state = self.update_rules(meta).await?;
         let metas = client.addrs();
         if !self.is_current(&state, &metas).await {
             let endpoint = Endpoint::default().following_security(self.security());

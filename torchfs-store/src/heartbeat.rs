@@ -16,7 +16,7 @@ use torchfs_core::blocking::blocking;
 use torchfs_core::meta::{Heartbeat, HeartbeatReply, NodeLoad};
 use torchfs_core::metrics::{STORE_CAPACITY_BYTES, STORE_SHARDS, STORE_USED_BYTES};
 use torchfs_core::settings::HEARTBEAT_INTERVAL;
-use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
+use torchfs_core::{Error, ErrorKind, MapVersion, Result, ShardId, StripeId};
 use tracing::{error, info, warn};
 
 /// Maximum number of damaged shards in one heartbeat, to keep it small.
@@ -35,8 +35,12 @@ const DAMAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a heartbeat waits for the file system's usage before it sends the last known value.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Sends heartbeats until the node cannot continue, and returns the reason. Updates `horizon` from the replies.
-pub(crate) async fn run(membership: NodeRegistrar, horizon: watch::Sender<Option<StripeId>>) -> Error {
+/// Sends heartbeats until the node cannot continue, and returns the reason. Updates `horizon` and `map` from the replies.
+pub(crate) async fn run(
+    membership: NodeRegistrar,
+    horizon: watch::Sender<Option<StripeId>>,
+    map: watch::Sender<Option<MapVersion>>,
+) -> Error {
     let mut sender = HeartbeatSender {
         load: LoadProbe::new(membership.store.clone()),
         deletions: Deletions::new(membership.store.clone()),
@@ -55,6 +59,7 @@ pub(crate) async fn run(membership: NodeRegistrar, horizon: watch::Sender<Option
         match sender.beat().await {
             Ok(reply) => {
                 horizon.send_replace(Some(reply.horizon));
+                map.send_if_modified(|known| known.replace(reply.map) != Some(reply.map));
             }
             // These two errors do not go away: the metadata belongs to another cluster, or another process has
             // registered as this node, and clients no longer come here. After any other error the node continues to

@@ -24,6 +24,7 @@ mod node;
 mod node_test;
 mod readiness;
 mod repair;
+mod revocations;
 mod scrub;
 
 pub use config::{BACKGROUND_BYTES_PER_SECOND, StoreConfig};

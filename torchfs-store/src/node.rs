@@ -165,7 +165,7 @@ impl StoreNode {
         store: Arc<dyn StorageEngine>,
         addr: String,
         config: StoreConfig,
-        certificate: NodeCertificate,
+        mut certificate: NodeCertificate,
         listener: Box<dyn Listener>,
     ) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
@@ -195,6 +195,7 @@ impl StoreNode {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (fail, failure) = watch::channel(None);
         let (horizon, horizon_seen) = watch::channel(None);
+        let (map, map_seen) = watch::channel(None);
         let (addr, store) = (membership.addr.clone(), membership.store.clone());
 
         let endpoint = certificate.endpoint(registration.cluster);
@@ -220,12 +221,12 @@ impl StoreNode {
         spawn(Box::pin(background.clone().keep_claiming()));
         spawn(Box::pin(background.clone().keep_scrubbing()));
         spawn(Box::pin(check_shards(store.clone())));
-        spawn(Box::pin(certificate.keep_current(meta.clone())));
+        spawn(Box::pin(certificate.keep_current(meta.clone(), map_seen)));
         spawn(Box::pin(inventory::run(store.clone(), meta)));
         spawn(Box::pin(store.disk().clone().run()));
         let ended = stop.clone();
         spawn(Box::pin(async move {
-            let error = heartbeat::run(membership, horizon).await;
+            let error = heartbeat::run(membership, horizon, map).await;
             fail.send_replace(Some(error));
             // A node that cannot continue must not appear alive.
             ended.cancel();

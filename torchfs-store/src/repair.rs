@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use torchfs_core::backoff::Backoff;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::integrity::ShardHash;
+use torchfs_core::layout::Stripe;
 use torchfs_core::meta::ShardMove;
+use torchfs_core::meta::maintenance::MaintenanceOp;
 use torchfs_core::{ErrorKind, NodeId, Result};
 use tracing::{debug, info, warn};
 
@@ -56,7 +58,7 @@ impl BackgroundWork {
         let count = moves.len();
         let repairs = moves.into_iter().map(|next| async move {
             let shard = next.shard();
-            match self.store_shard(next, node).await {
+            match self.repair_shard(next, node).await {
                 Ok(()) => {}
                 // The copy here is deleted later: see `gc`.
                 Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::Conflict) => {
@@ -67,6 +69,27 @@ impl BackgroundWork {
         });
         futures::stream::iter(repairs).buffer_unordered(MOVES_AT_ONCE).collect::<()>().await;
         Ok(count)
+    }
+
+    /// Parity that was wrong when it was hashed cannot be restored, or metadata refuses it because a scrub has reported it.
+    /// This node then reports the hash that it finds right, and tries again.
+    async fn repair_shard(&self, next: ShardMove, node: NodeId) -> Result<()> {
+        let is_parity = next.index >= next.stripe.shape.profile.data;
+        let failure = match self.store_shard(next.clone(), node).await {
+            Err(error) if is_parity && error.kind() == ErrorKind::Corrupt => error,
+            stored => return stored,
+        };
+
+        let shard = next.shard();
+        let right = self.stripes.right_parity(&next.stripe).await?.unwrap_or_default();
+        let Some(&(_, hash)) = right.iter().find(|(parity, _)| *parity == shard) else { return Err(failure) };
+        self.meta.maintain(MaintenanceOp::ClaimParity { node, shard, hash: Some(hash) }).await?;
+        let record = self.meta.stripe_records(vec![shard.stripe]).await?.pop().flatten();
+        let Some(record) = record.filter(|record| record.hash(shard.index.into()) == Some(hash)) else {
+            return Err(failure);
+        };
+        let stripe = Stripe { hashes: record.hashes, ..next.stripe };
+        self.store_shard(ShardMove { stripe, ..next }, node).await
     }
 
     async fn store_shard(&self, next: ShardMove, node: NodeId) -> Result<()> {

@@ -9,7 +9,8 @@
 //! - An administrator can start a full pass, which reads all shards at once ([`torchfs_core::shard::ScrubControl`]).
 //! - For each shard, the node also reads one block of another shard of the same stripe. So the cluster notices a node
 //!   that has lost or discarded its data, even if that node reports nothing.
-//! - The node with the first parity shard of a stripe also checks that all parity fits the data, from the folds of the shards.
+//! - The node with the first shard of a stripe also checks that all parity fits the data, from the folds of the shards.
+//!   It reports wrong parity, and the node that repairs it confirms that.
 
 use crate::background::{BackgroundWork, HOURLY_SHARDS};
 use crate::engine::usable_hash;
@@ -24,6 +25,7 @@ use torchfs_core::blocking::blocking;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::NodeShard;
+use torchfs_core::meta::maintenance::MaintenanceOp;
 use torchfs_core::metrics::STORE_DAMAGED_SHARDS;
 use torchfs_core::placement::stable_hash;
 use torchfs_core::settings::LIST_ENTRIES_MAX;
@@ -193,8 +195,8 @@ impl BackgroundWork {
                 (Some(hash), None) => hashes.push((shard, hash)),
             }
             self.check_neighbour(&stripe, shard, result).await?;
-            if shard.index == stripe.shape.profile.data && is_due(shard, window) {
-                self.check_parity(&stripe, result).await;
+            if shard.index == 0 && is_due(shard, window) {
+                self.check_parity(node, &stripe, result).await?;
             }
             show(result);
         }
@@ -227,22 +229,27 @@ impl BackgroundWork {
         self.meta.report_shards(vec![shard]).await
     }
 
-    /// Counts and logs wrong parity. Metadata gets no report, because repair can only restore the bytes that were hashed.
-    async fn check_parity(&self, stripe: &Stripe, result: &mut ScrubResult) {
+    /// Reports wrong parity with the hashes that it should have.
+    async fn check_parity(&self, node: NodeId, stripe: &Stripe, result: &mut ScrubResult) -> Result<()> {
         // The other nodes read their shards at once, so the rate of this node pays for all.
         self.rate.admit(stripe.shape.stored_bytes() as usize).await;
-        match self.stripes.count_wrong_parity(stripe).await {
-            Ok(0) => {}
-            Ok(shards) => {
-                warn!(stripe = %stripe.id, shards, "written with wrong parity; `torchfs fsck --read-data /` names its files");
-                STORE_DAMAGED_SHARDS.increment(shards as u64);
-                result.bad += shards as u64;
-            }
-            Err(error) => {
-                debug!(stripe = %stripe.id, %error, "cannot check the parity");
-                result.unchecked += 1;
+        let wrong = self.stripes.check_parity(stripe).await.unwrap_or_else(|error| {
+            debug!(stripe = %stripe.id, %error, "cannot check the parity");
+            result.unchecked += 1;
+            Vec::new()
+        });
+        for (shard, hash) in wrong {
+            warn!(%shard, "written with wrong parity; check the machine that wrote it");
+            STORE_DAMAGED_SHARDS.increment(1);
+            result.bad += 1;
+            match self.meta.maintain(MaintenanceOp::ClaimParity { node, shard, hash }).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    warn!(%shard, "below format level 14, wrong parity is not repaired");
+                }
+                reported => reported?,
             }
         }
+        Ok(())
     }
 
     /// Reads one block of the next shard of the stripe from its node.

@@ -357,6 +357,8 @@ impl<'a> Compactor<'a> {
         }
         let len = file.data_bytes();
         if len <= PACK_BYTES_MAX {
+            // Its other names may be in other scopes.
+            let border = if file.attr.nlink > 1 && !self.scopes.is_empty() { Some(file.attr.ino) } else { border };
             let packer = self.packers.entry((profile, border)).or_insert_with(|| StripePacker::new(profile));
             if let Some(packed) = packer.push(file, len as u32) {
                 self.move_files(packed).await;

@@ -72,7 +72,7 @@ groups:
           summary: The storage node at {{ $labels.instance }} has found damaged shards.
           description: >-
             Repair restores them. Check the disk of this node, and empty it with `torchfs node drain` if it fails. If its log
-            reports wrong parity, run `torchfs fsck --read-data /` instead.
+            reports wrong parity, check the machines that write instead.
       - alert: TorchFSBackupOld
         expr: max by (namespace, job) (torchfs_meta_backup_age_seconds) > 25 * 3600
         for: 5m

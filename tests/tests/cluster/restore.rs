@@ -1,4 +1,4 @@
-//! After a restore from a backup is confirmed, only the tokens that `torchfs token ls` shows give access.
+//! A restore from a backup lets no revoked token in. After it is confirmed, only the tokens that `torchfs token ls` shows give access.
 
 use crate::metadata_nodes::as_user;
 use std::path::{Path, PathBuf};
@@ -32,6 +32,42 @@ fn refusal(keyring: &Path, args: &[&str]) -> String {
 
 #[test]
 #[ignore = "long tier"]
+fn a_token_that_was_revoked_after_the_backup_never_gets_in() {
+    let mut cluster = Cluster::start_small();
+    let (kept, _) = admit(&cluster, "kept", "client");
+    let (early, early_id) = admit(&cluster, "early", "client");
+    let (file, data) = (cluster.dir().join("backup"), cluster.meta_dir(0));
+    let (file, data) = (file.to_str().expect("UTF-8"), data.to_str().expect("UTF-8"));
+    cluster.torchfs(["meta", "backup", file]).ok();
+    let (late, late_id) = admit(&cluster, "late", "admin");
+
+    // The first node misses the revocations, and all lose their power right after them.
+    cluster.kill_store(0);
+    cluster.torchfs(["token", "revoke", &early_id]).ok();
+    cluster.torchfs(["token", "revoke", &late_id]).ok();
+    cluster.kill_all();
+    std::fs::remove_dir_all(data).expect("loses the disk");
+    cluster.torchfs(["meta", "restore", file, data]).ok();
+    cluster.start_meta(0);
+    cluster.start_store(0);
+    wait_until("the metadata node leads", || cluster.torchfs(["ls", "/"]).code == Some(0));
+
+    as_user(&admit(&cluster, "new", "client").0, &["ls", "/"]).ok();
+    let message = refusal(&early, &["ls", "/"]);
+    assert!(message.contains("may have been revoked since: start"), "{message}");
+
+    cluster.start_store(1);
+    as_user(&kept, &["ls", "/"]).ok();
+    for keyring in [&early, &late] {
+        let message = refusal(keyring, &["ls", "/"]);
+        assert!(message.contains("was revoked"), "{message}");
+        wait_until("the first node refuses it too", || !is_served_by_storage(&cluster, keyring));
+    }
+    assert!(is_served_by_storage(&cluster, &kept));
+}
+
+#[test]
+#[ignore = "long tier"]
 fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 2, ec: "1+1", ..Default::default() });
     let (early, early_id) = admit(&cluster, "early", "client");
@@ -42,17 +78,15 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     cluster.torchfs(["meta", "backup", file]).ok();
     cluster.torchfs(["mkdir", "/lost"]).ok();
     let (team, _) = admit(&cluster, "team", "client --write /team --read /data --write /lost");
-    cluster.torchfs(["token", "revoke", &early_id]).ok();
     let ((late, late_id), (leaked, leaked_id)) =
         (admit(&cluster, "late", "admin"), admit(&cluster, "leaked", "client"));
 
     cluster.kill_meta(0);
     std::fs::remove_dir_all(data).expect("loses the disk");
-    let restored = cluster.torchfs(["meta", "restore", file, data]);
-    assert!(restored.stderr.contains("review `torchfs token ls`"), "{restored:?}");
+    cluster.torchfs(["meta", "restore", file, data]).ok();
     cluster.start_meta(0);
     cluster.wait_until_up();
-    assert!(cluster.status()["warnings"].to_string().contains("review `torchfs token ls`"));
+    assert!(cluster.status()["warnings"].to_string().contains("confirm-restore"));
     as_user(&late, &["ls", "/"]).ok();
     as_user(&team, &["put", file, "/team/f"]).ok();
     assert!(as_user(&team, &["ls", "/team"]).ok().contains('f'));
@@ -62,8 +96,7 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     cluster.torchfs(["token", "revoke", &leaked_id]).ok();
     wait_until("it is revoked", || as_user(&leaked, &["ls", "/"]).stderr.contains("revoked"));
 
-    let confirmed = cluster.torchfs(["meta", "confirm-restore"]);
-    assert!(confirmed.stderr.contains("review `torchfs token ls`"), "{confirmed:?}");
+    cluster.torchfs(["meta", "confirm-restore"]).ok();
     let listed = cluster.torchfs(["token", "ls"]).ok();
     assert!(listed.contains(&early_id) && !listed.contains(&late_id) && !listed.contains("00000000"), "{listed}");
     for args in [&["ls", "/"][..], &["token", "create", "admin"]] {

@@ -4,6 +4,7 @@ mod commands;
 mod requests;
 mod scenarios;
 mod snapshots;
+mod stripes;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

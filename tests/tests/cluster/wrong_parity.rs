@@ -1,5 +1,5 @@
-//! A file with wrong parity that its writer has missed: the scrub and checks find it, reads of the whole file refuse to decode
-//! it, and a new write corrects it.
+//! A file with wrong parity that its writer has missed: checks find it, reads of the whole file refuse to decode it, and
+//! the scrub repairs it.
 
 use std::sync::Arc;
 use torchfs_core::Result;
@@ -31,7 +31,7 @@ impl ErasureCode for FlippingCode {
 
 #[test]
 #[ignore = "long tier"]
-fn wrong_parity_is_found_never_decoded_and_corrected_as_advised() {
+fn wrong_parity_is_found_never_decoded_and_repaired_by_the_scrub() {
     let mut cluster = Cluster::start_small();
     let content = Noise::new(1).bytes(2 << 20);
     let builder = cluster.client_builder().erasure(|profile| Ok(Arc::new(FlippingCode(code(profile)?))));
@@ -45,12 +45,6 @@ fn wrong_parity_is_found_never_decoded_and_corrected_as_advised() {
         assert!(cluster.torchfs(["repair", "/"]).stderr.contains("written with wrong parity"));
     };
     assert_found(&cluster, exit::AT_RISK);
-
-    cluster.torchfs(["scrub", "--now"]).ok();
-    torchfs_tests::wait_until("the scrub has ended", || cluster.torchfs(["scrub"]).ok().matches(" done ").count() == 3);
-    let table = cluster.torchfs(["scrub"]).ok();
-    let bad = |row: &str| row.split_whitespace().nth(5)?.parse::<u64>().ok();
-    assert_eq!(table.lines().filter_map(bad).sum::<u64>(), 1, "{table}");
 
     let mut refusals = 0;
     for store in 0..3 {
@@ -69,9 +63,22 @@ fn wrong_parity_is_found_never_decoded_and_corrected_as_advised() {
     }
     assert_eq!(refusals, 2, "one for each data shard");
 
-    let copy = cluster.dir().join("weights").display().to_string();
-    cluster.torchfs(["get", "/weights", &copy]).ok();
-    cluster.torchfs(["put", &copy, "/weights"]).ok();
-    assert!(cluster.torchfs(["fsck", "--read-data", "/"]).ok().contains("all of them intact"));
-    assert!(cluster.torchfs(["cat", "/weights"]).stdout == content);
+    cluster.torchfs(["scrub", "--now"]).ok();
+    torchfs_tests::wait_until("the scrub has ended", || cluster.torchfs(["scrub"]).ok().matches(" done ").count() == 3);
+    let table = cluster.torchfs(["scrub"]).ok();
+    let bad = |row: &str| row.split_whitespace().nth(5)?.parse::<u64>().ok();
+    assert_eq!(table.lines().filter_map(bad).sum::<u64>(), 1, "{table}");
+
+    let is_intact = || {
+        String::from_utf8_lossy(&cluster.torchfs(["fsck", "--read-data", "/"]).stdout).contains("all of them intact")
+    };
+    torchfs_tests::wait_until("the parity is right", is_intact);
+    torchfs_tests::wait_until("the cluster is healthy", || cluster.torchfs(["status"]).code == Some(0));
+    for store in 0..3 {
+        cluster.kill_store(store);
+        let read = cluster.torchfs(["cat", "/weights"]);
+        assert!(read.stdout == content, "{}", read.stderr);
+        cluster.start_store(store);
+        cluster.wait_until_up();
+    }
 }

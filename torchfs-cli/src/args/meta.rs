@@ -77,8 +77,8 @@ Example:
   torchfs meta restore /backup/torchfs-meta /var/lib/torchfs/meta
 
 It prints the command that starts the node. Then `torchfs meta add` adds more nodes. Storage nodes delete nothing \
-until `torchfs meta confirm-restore`. Review `torchfs token ls` before that: tokens that were revoked after the backup \
-work again.")]
+until `torchfs meta confirm-restore`. Earlier tokens work once half of the storage nodes run, which know the \
+revoked ones.")]
     Restore {
         #[arg(value_name = "FILE")]
         file: PathBuf,

@@ -177,8 +177,7 @@ fn restore_warning(backup: RestoredBackup) -> String {
     let created = short_time_text(backup.created);
     format!(
         "the metadata was restored from the backup of {created}: storage nodes delete nothing until `torchfs meta \
-         confirm-restore`; before that, review `torchfs token ls`, because tokens that were revoked after the backup \
-         work again"
+         confirm-restore`"
     )
 }
 

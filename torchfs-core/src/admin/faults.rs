@@ -22,8 +22,8 @@ use tokio::sync::Semaphore;
 const STRIPES_IN_FLIGHT: usize = 16;
 const CONTENT_BYTES_MAX: u32 = 48 << 20;
 
-/// What to do about [`ShardFault::WrongParity`]. `cp` would share the same stripes.
-pub(super) const WRONG_PARITY_REMEDY: &str = "it was written with wrong parity: store it again with `torchfs get` and `torchfs put`, and check the machine that wrote it";
+/// What to do about [`ShardFault::WrongParity`].
+pub(super) const WRONG_PARITY_REMEDY: &str = "it was written with wrong parity: run `torchfs scrub --now` while all its storage nodes are up, and check the machine that wrote it";
 
 /// Why a shard is not good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -55,7 +55,7 @@ pub struct FileRepair {
     seen: HashSet<StripeId>,
     /// Stripes that are not whole, with their files.
     degraded: BTreeMap<StripeId, Vec<RemotePath>>,
-    /// Stripes that no repair can make whole.
+    /// Stripes that only a scrub can make whole.
     with_wrong_parity: HashSet<StripeId>,
     report: RepairReport,
 }

@@ -122,7 +122,7 @@ impl StripeIo {
     }
 
     pub(super) fn decode_rules(&self, stripe: &Stripe, wanted: &WantedRanges) -> DecodeRules {
-        wanted.rules(stripe, self.shared.audits.result(stripe.id))
+        wanted.rules(stripe, self.shared.audits.result(stripe))
     }
 
     /// Repeats a read whose decoded bytes have failed a check, with the parity that an audit finds right.

@@ -201,6 +201,10 @@ impl StripeIo {
         StripeIo { shared: Arc::new(shared), owner: None, move_marker: None }
     }
 
+    pub(crate) fn meta(&self) -> &MetaSession {
+        &self.shared.meta
+    }
+
     /// A reader of the same nodes for records that other clients have sent, and that may be invented. It reports no damage
     /// and looks for no moved shards, so use only [`StripeIo::read_shard`] and [`StripeIo::audit_parity`]. It shares no queue
     /// with this one.

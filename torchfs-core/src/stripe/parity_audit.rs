@@ -1,21 +1,23 @@
 //! An *audit* finds the parity shards of a stripe that do not fit its data.
 //!
 //! It reads or decodes all data shards, verifies them by their hashes, and computes the hashes that the parity should have.
-//! Stripes never change, so the result is remembered. Concurrent reads share one audit.
+//! The result is remembered for as long as the hashes are the same. Concurrent reads share one audit.
 
 use super::decoding::{DecodeRules, ShardSet, WantedRanges, wrong_parity_error};
 use super::encode::encode_shards;
 use super::{StripeIo, offload, run_as_task};
 use crate::erasure::ChosenCodes;
 use crate::error::{ErrorKind, Result};
-use crate::ids::StripeId;
+use crate::ids::{ShardId, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::Stripe;
 use crate::recent_map::RecentMap;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, WeakShared};
 use parking_lot::Mutex;
+use rustc_hash::FxHasher;
 use std::collections::HashMap;
+use std::hash::Hasher;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -30,11 +32,24 @@ const ATTEMPTS_MAX: usize = 16;
 
 type RunningAudit = WeakShared<BoxFuture<'static, Result<Option<ShardSet>>>>;
 
+/// A stripe with a digest of its hashes. Those of wrong parity change when it is repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct AuditKey(StripeId, u64);
+
+impl AuditKey {
+    fn of(stripe: &Stripe) -> Self {
+        let parity = stripe.hashes.iter().skip(stripe.shape.profile.data.into());
+        let mut hasher = FxHasher::default();
+        parity.flatten().for_each(|hash| hasher.write(&hash.to_bytes()));
+        AuditKey(stripe.id, hasher.finish())
+    }
+}
+
 /// The audits of one client.
 #[derive(Debug)]
 pub(super) struct ParityAudits {
-    wrong_parity: Mutex<RecentMap<StripeId, ShardSet, REMEMBERED>>,
-    running: Mutex<HashMap<StripeId, RunningAudit>>,
+    wrong_parity: Mutex<RecentMap<AuditKey, ShardSet, REMEMBERED>>,
+    running: Mutex<HashMap<AuditKey, RunningAudit>>,
     memory: Semaphore,
 }
 
@@ -47,8 +62,9 @@ impl Default for ParityAudits {
 
 impl ParityAudits {
     /// The wrong parity of a stripe, if it was audited.
-    pub(super) fn result(&self, stripe: StripeId) -> Option<ShardSet> {
-        self.wrong_parity.lock().get(stripe).copied()
+    pub(super) fn result(&self, stripe: &Stripe) -> Option<ShardSet> {
+        let key = AuditKey::of(stripe);
+        self.wrong_parity.lock().get(key).copied()
     }
 }
 
@@ -64,11 +80,12 @@ impl StripeIo {
             return self.clone().run_audit(stripe.clone()).boxed();
         }
         let mut running = self.shared.audits.running.lock();
-        if let Some(wrong) = self.shared.audits.result(stripe.id) {
+        if let Some(wrong) = self.shared.audits.result(stripe) {
             return std::future::ready(Ok(Some(wrong))).boxed();
         }
         running.retain(|_, audit| audit.upgrade().is_some_and(|audit| audit.peek().is_none()));
-        if let Some(audit) = running.get(&stripe.id).and_then(WeakShared::upgrade) {
+        let key = AuditKey::of(stripe);
+        if let Some(audit) = running.get(&key).and_then(WeakShared::upgrade) {
             return audit.boxed();
         }
 
@@ -79,11 +96,11 @@ impl StripeIo {
             if !wrong.is_empty() {
                 tracing::warn!(stripe = %record.id, "wrong parity; `torchfs fsck --read-data` names its files");
             }
-            io.shared.audits.wrong_parity.lock().insert(record.id, wrong);
+            io.shared.audits.wrong_parity.lock().insert(key, wrong);
             Ok(Some(wrong))
         });
         let audit = task.map(Result::flatten).boxed().shared();
-        running.extend(audit.downgrade().map(|audit| (stripe.id, audit)));
+        running.extend(audit.downgrade().map(|audit| (key, audit)));
         audit.boxed()
     }
 
@@ -120,12 +137,20 @@ fn suspects(stripe: &Stripe) -> Vec<ShardSet> {
 
 /// The parity shards whose hashes are not those that the verified `content` of their stripe gives.
 pub(crate) async fn find_wrong_parity(stripe: &Stripe, content: Vec<Bytes>) -> Result<ShardSet> {
+    let right = parity_hashes(stripe, content).await?.into_iter().map(|(shard, hash)| (usize::from(shard.index), hash));
+    Ok(right
+        .filter(|(index, hash)| stripe.hash(*index).is_some_and(|known| known != *hash))
+        .map(|(index, _)| index)
+        .collect())
+}
+
+/// The hash that the `content` of a stripe gives for each of its parity shards.
+pub(super) async fn parity_hashes(stripe: &Stripe, content: Vec<Bytes>) -> Result<Vec<(ShardId, ShardHash)>> {
     let stripe = stripe.clone();
     offload(stripe.shape.data_bytes as usize, move || {
         let shards = encode_shards(&ChosenCodes::default(), stripe.shape, &content)?;
         let parity = shards.into_iter().enumerate().skip(stripe.shape.profile.data.into());
-        let wrong = parity.filter(|(index, shard)| stripe.hash(*index).is_some_and(|it| it != ShardHash::of(shard)));
-        Ok(wrong.map(|(index, _)| index).collect())
+        Ok(parity.map(|(index, bytes)| (stripe.shard(index), ShardHash::of(&bytes))).collect())
     })
     .await?
 }

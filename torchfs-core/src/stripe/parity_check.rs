@@ -2,14 +2,21 @@
 //! read cannot afford that.
 
 use super::StripeIo;
+use super::decoding::WantedRanges;
 use super::fetch::check_range;
+use super::parity_audit::parity_hashes;
 use crate::erasure::code;
 use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::ShardId;
+use crate::integrity::ShardHash;
 use crate::layout::{Codec, Profile, Stripe};
 use crate::shard::FOLD_BYTES;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use std::sync::Arc;
+
+/// A parity shard, and the hash that it should have if that is known.
+type WrongParity = (ShardId, Option<ShardHash>);
 
 /// Whether all parity fits the data by the stored codec. `shards` are the k+m folds of a stripe, or the same block of all its
 /// shards. Those of data count as padded with zeros to `len`.
@@ -43,27 +50,48 @@ pub(super) fn parity_fits(profile: Profile, shards: &[Bytes], len: usize) -> Res
 }
 
 impl StripeIo {
-    /// Returns the number of parity shards of a stored stripe that do not fit its data. Each node reads its whole shard, and
-    /// sends the fold. Only a mismatch costs an audit.
+    /// Returns the parity shards of a stored stripe that do not fit its data, with the hashes that they should have. Each node
+    /// reads its whole shard, and sends the fold. Only a mismatch costs a read of the data. If that has no hashes, nothing
+    /// shows which shard is wrong, and the result is the first parity shard without a hash.
     ///
     /// # Errors
     /// If a shard cannot be read now, or its node is of a release without folds.
     #[doc(hidden)]
-    pub fn count_wrong_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<usize>> {
+    pub fn check_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<Vec<WrongParity>>> {
         Box::pin(async move {
             check_range(stripe, &(0..0))?;
             let folds = try_join_all((0..stripe.nodes.len()).map(|index| self.read_fold(stripe, index))).await?;
             if parity_fits(stripe.shape.profile, &folds, FOLD_BYTES)? {
-                return Ok(0);
+                return Ok(Vec::new());
             }
 
-            // No hash covers a fold, so only the audit can blame a shard.
-            let wrong = self.audit_parity(&Arc::new(stripe.clone())).await?.unwrap_or_default();
-            match stripe.shape.stored_shards().filter(|&index| wrong.contains(index)).count() {
-                0 => Err(Error::new(ErrorKind::Corrupt, "a shard is altered, or its hash is not known yet")),
-                count => Ok(count),
+            // No hash covers a fold, so only the data can blame a shard.
+            let Some(mut wrong) = self.right_parity(stripe).await? else {
+                return Ok(vec![(stripe.shard(stripe.shape.profile.data.into()), None)]);
+            };
+            wrong.retain(|(shard, hash)| stripe.hash(shard.index.into()) != Some(*hash));
+            if wrong.is_empty() {
+                return Err(Error::new(ErrorKind::Corrupt, "a shard is altered"));
             }
+            Ok(wrong.into_iter().map(|(shard, hash)| (shard, Some(hash))).collect())
         })
+    }
+
+    /// Reads and verifies the data of a stripe, and returns the hash that each parity shard should have. `None` if the data
+    /// has no hashes.
+    ///
+    /// # Errors
+    /// As [`StripeIo::read`].
+    #[doc(hidden)]
+    pub async fn right_parity(&self, stripe: &Stripe) -> Result<Option<Vec<(ShardId, ShardHash)>>> {
+        let shape = stripe.shape;
+        check_range(stripe, &(0..0))?;
+        if shape.stored_shards().any(|index| index < shape.profile.data.into() && stripe.hash(index).is_none()) {
+            return Ok(None);
+        }
+        let wanted = WantedRanges { ranges: shape.covering(0..shape.data_bytes), file_hash: None };
+        let content = self.read_verified(&Arc::new(stripe.clone()), &wanted).await?;
+        parity_hashes(stripe, content).await.map(Some)
     }
 
     async fn read_fold(&self, stripe: &Stripe, index: usize) -> Result<Bytes> {

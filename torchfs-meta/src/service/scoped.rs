@@ -146,6 +146,10 @@ impl MetaService for ScopedService {
         self.server.is_unlisted(subject)
     }
 
+    fn check_restored_token(&self, subject: &Subject) -> torchfs_protocol::Result<()> {
+        self.server.check_restored_token(subject)
+    }
+
     fn leads(&self) -> bool {
         self.server.leads()
     }

@@ -194,6 +194,7 @@ pub(super) enum TreeTable {
     ForwardExpiries,
     LostEntries,
     StagingNames,
+    ParityClaims,
 }
 
 impl TreeTable {
@@ -280,6 +281,10 @@ pub(super) fn token_descriptions() -> Key {
 
 pub(super) fn retired_tokens() -> Key {
     Key::of(&[&[ACCESS, 5]])
+}
+
+pub(super) fn awaited_revocations() -> Key {
+    Key::of(&[&[ACCESS, 6]])
 }
 
 pub(super) fn token_description(id: TokenId) -> Key {

@@ -6,8 +6,8 @@ use super::rule_checker::RuleChecker;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
 use super::{
-    EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, lost_entries, scope, stripe,
-    tolerance,
+    EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, lost_entries, parity_claims,
+    revocations, scope, scope_borders, stripe, tolerance,
 };
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
@@ -76,6 +76,10 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MaintenanceOp) -> TxR
         MaintenanceOp::SetTolerance(change) => return tolerance::change(tx, change),
         MaintenanceOp::StoreTolerances(ref table) => return tolerance::store(tx, table),
         MaintenanceOp::NoteEarlyExpiry(shortage) => return tx.put(keys::early_expiry(), &(times.cluster, shortage)),
+        MaintenanceOp::ClaimParity { node, shard, hash } => return parity_claims::claim(tx, node, shard, hash),
+        MaintenanceOp::RecoverRevocations { node, ref tokens } => {
+            return revocations::recover(tx, times.wall, node, tokens);
+        }
     }
     tx.put(keys::repair_settings(), &settings)
 }
@@ -152,6 +156,7 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
             MaintenanceAnswer::LostEntries(lost_entries::of(tx, *ino)?.filter(|_| is_readable))
         }
         MaintenanceQuery::StagedBelow(ino) => MaintenanceAnswer::StagedBelow(super::staging_names::below(tx, *ino)?),
+        MaintenanceQuery::ScopeBorders(inodes) => MaintenanceAnswer::ScopeBorders(scope_borders::of(tx, inodes)?),
         MaintenanceQuery::Authors(versions) => {
             health::check_count(versions.len())?;
             let of = |ino: &InodeId| {
@@ -207,5 +212,6 @@ pub(super) fn check_rules(check: &mut RuleChecker<'_>) -> TxResult<()> {
         let is_deleted = inode::find(check.tx, ino)?.is_some_and(|found| found.orphan_since.is_some());
         check.expect(is_deleted, || format!("inode {ino} has an author and is no earlier version"));
     }
+    parity_claims::check_rules(check)?;
     forwarding::check_rules(check)
 }

@@ -60,6 +60,7 @@ mod name_search;
 mod nodes_test;
 mod origin;
 mod parity;
+mod parity_claims;
 mod publish;
 #[cfg(test)]
 mod publish_test;
@@ -75,8 +76,10 @@ mod repair_survey;
 mod resolve;
 mod restore;
 mod retention;
+mod revocations;
 mod rule_checker;
 mod scope;
+mod scope_borders;
 mod scope_cache;
 mod scope_rules;
 #[cfg(test)]
@@ -142,6 +145,7 @@ pub(crate) use query::{query_in_scope, query_names};
 pub(crate) use reclaim::{UnrestorableInode, deleted_on, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub use restore::restore;
+pub(crate) use revocations::{check_restored_token, lost_revocations};
 pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub(crate) use security::{is_unlisted, scope_of};

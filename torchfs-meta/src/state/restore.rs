@@ -3,7 +3,7 @@
 use super::inode::edit_counters;
 use super::members::{last_meta_id, use_meta_id};
 use super::tx::Tx;
-use super::{backup_hold, delegation, format, keys, snapshot};
+use super::{backup_hold, delegation, format, keys, revocations, snapshot};
 use crate::kv::{KvRead, WriteBatch};
 use torchfs_protocol::meta::{FORMAT_LEVEL, RestoredBackup};
 use torchfs_protocol::{MetaId, NodeId, Result};
@@ -32,5 +32,6 @@ pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Re
     snapshot::cancel_restored_builds(&mut tx)?;
     // Storage nodes that were added since the backup must be able to register again.
     tx.delete(keys::listed_access());
+    revocations::await_reports(&mut tx)?;
     Ok(tx.into_batch())
 }

@@ -97,10 +97,12 @@ fn check_stripes(tx: &Tx<'_>, change: &ContentChange) -> TxResult<()> {
         stripe.shape.checked().is_ok_and(|shape| shape.stored_shards().all(|at| stripe.hash(at).is_some()))
     };
     let given: BTreeMap<StripeId, &Stripe> = change.stripes.iter().filter(has_hashes).map(|it| (it.id, it)).collect();
+    let level = tx.format_level()?;
     for id in change.extents.iter().map(|extent| extent.stripe).collect::<BTreeSet<_>>() {
         let known = stripe::find(tx, id)?.map(|record| record.stripe);
-        let is_proof =
-            |given: &&Stripe| known.as_ref().is_none_or(|known| has_hashes(&known) && known.has_content_of(given));
+        let is_proof = |given: &&Stripe| {
+            known.as_ref().is_none_or(|known| has_hashes(&known) && stripe::has_same_content(level, known, given))
+        };
         if !given.get(&id).is_some_and(is_proof) {
             return refuse(tx, &format!("use stripe {id} without the hashes of its shards"));
         }
@@ -234,10 +236,13 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             MaintenanceQuery::StripeCopies(_) | MaintenanceQuery::BackupBoundary | MaintenanceQuery::NodeOrders(_) => {
                 refuse(tx, "list shards or their hashes")
             }
+            MaintenanceQuery::Revocations { .. } => refuse(tx, ADMINISTER),
             // Its answer is empty.
             MaintenanceQuery::Uncommitted(_) => Ok(()),
             // Its answer leaves out the files of other scopes.
-            MaintenanceQuery::FileProfiles(_) | MaintenanceQuery::StripeFates(_) => Ok(()),
+            MaintenanceQuery::FileProfiles(_)
+            | MaintenanceQuery::StripeFates(_)
+            | MaintenanceQuery::ScopeBorders(_) => Ok(()),
             // Their answers leave out other tokens.
             MaintenanceQuery::Authors(_) | MaintenanceQuery::Peers | MaintenanceQuery::Report(_) => Ok(()),
             // Numbers about the whole cluster.

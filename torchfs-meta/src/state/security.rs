@@ -4,7 +4,7 @@ use super::EntryTimes;
 use super::quota::DirectoryPaths;
 use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
-use super::{inode, keys, scope, tree_totals};
+use super::{inode, keys, revocations, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,10 +22,10 @@ use torchfs_protocol::{ErrorKind, Result};
 const TOKENS_MAX: usize = 4096;
 
 /// Maximum number of revoked tokens that have left a full table. Each change of a token reads their ids.
-const RETIRED_MAX: usize = 65_536;
+pub(super) const RETIRED_MAX: usize = 65_536;
 
 /// A revoked token gives way to a new one this long after its last use. Its certificates have expired by then.
-const REVOKED_TOKEN_KEPT: Duration = Duration::from_secs(367 * 24 * 3600);
+pub(super) const REVOKED_TOKEN_KEPT: Duration = Duration::from_secs(367 * 24 * 3600);
 
 /// Limits of the name and the scope of a token. Each request of its clients reads them.
 const NAME_CHARS_MAX: usize = 64;
@@ -81,12 +81,12 @@ pub fn check_token(view: &dyn KvRead, id: TokenId, secret: &TokenSecret, role: R
     record.ok_or_else(|| unknown_token(id))?.check(id, secret, role)
 }
 
-fn tokens(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenRecord)>> {
+pub(super) fn tokens(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenRecord)>> {
     let table = tx.scan(&[keys::TOKENS], &[keys::TOKENS + 1], usize::MAX)?;
     table.iter().map(|(key, bytes)| Ok((keys::token_id(key)?, decode(key, bytes)?))).collect()
 }
 
-fn retired(tx: &Tx<'_>) -> TxResult<RetiredTokens> {
+pub(super) fn retired(tx: &Tx<'_>) -> TxResult<RetiredTokens> {
     Ok(tx.get(&keys::retired_tokens())?.unwrap_or_default())
 }
 
@@ -126,6 +126,7 @@ pub(super) fn change(tx: &mut Tx<'_>, times: EntryTimes, op: &SecurityOp) -> TxR
                 return fail(ErrorKind::NotFound, format!("there is no token {id}"));
             };
             record.revoke(times.wall);
+            revocations::announce(tx)?;
             tx.put(keys::token(*id), &record)
         }
         SecurityOp::SetPlainAccess(allows_plain) => {

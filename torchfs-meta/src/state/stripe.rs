@@ -8,12 +8,13 @@ use super::inode::{counters, edit_counters};
 use super::keys::TreeTable;
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{allocation, backup_hold, forwarding, frozen, keys, origin, parity, unhashed};
+use super::{allocation, backup_hold, forwarding, frozen, keys, origin, parity, parity_claims, unhashed};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::moves::StripeSafety;
 use torchfs_protocol::meta::{
-    ContentChange, FORMAT_LEVEL_REPAIR, NodeRecord, NodeState, OriginObjectId, Redundancy, StripeCondition, Timestamp,
+    ContentChange, FORMAT_LEVEL_0_8, FORMAT_LEVEL_REPAIR, NodeRecord, NodeState, OriginObjectId, Redundancy,
+    StripeCondition, Timestamp,
 };
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
@@ -137,12 +138,22 @@ fn check_same(tx: &Tx<'_>, known: &Stripe, given: &Stripe) -> TxResult<()> {
     let is_same = match tx.format_level()? {
         ..2 => known == given,
         2..FORMAT_LEVEL_REPAIR => known == given || has_lost_shards(),
-        FORMAT_LEVEL_REPAIR.. => known.has_content_of(given),
+        level @ FORMAT_LEVEL_REPAIR.. => has_same_content(level, known, given),
     };
     if is_same {
         return Ok(());
     }
     fail(ErrorKind::InvalidInput, format!("stripe {} is known and was committed differently", known.id))
+}
+
+/// From format level 14 on, the hash of wrong parity may have been replaced since a client has read the record.
+pub(super) fn has_same_content(level: u32, known: &Stripe, given: &Stripe) -> bool {
+    let is_same_data = || {
+        let mut hashes =
+            (0..known.shape.profile.data.into()).filter_map(|at| known.hash(at).zip(given.hash(at))).peekable();
+        known.shape == given.shape && hashes.peek().is_some() && hashes.all(|(known, given)| known == given)
+    };
+    known.has_content_of(given) || level >= FORMAT_LEVEL_0_8 && is_same_data()
 }
 
 /// Stores hashes that the first commit of a stripe did not have. A client sends them with one of several commits, and
@@ -264,6 +275,7 @@ fn become_garbage(tx: &mut Tx<'_>, time: Timestamp, record: &mut StripeRecord) -
     let moved_at = forwarding::note_emptied(tx, stripe.id)?;
     let time = backup_hold::keep(tx, stripe.id, record.stored_bytes(), moved_at)?.unwrap_or(time);
     tx.delete_if_present(TreeTable::StripeCopies.key(stripe.id.0))?;
+    parity_claims::forget(tx, stripe.id)?;
     record.garbage_since = Some(time);
     for node in distinct_nodes(stripe) {
         tx.delete(keys::stripe_of_node(node, stripe.id));

@@ -4,7 +4,7 @@
 
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::feed::WatchAnswer;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7};
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7, FORMAT_LEVEL_0_8};
 use super::machines::MachineHealth;
 use super::maintenance::{MaintenanceAnswer, MaintenanceQuery};
 use super::name::XattrName;
@@ -175,6 +175,9 @@ impl ExtendedQuery {
                 | MaintenanceQuery::LostEntries(_)
                 | MaintenanceQuery::StagedBelow(_),
             ) => Some(FORMAT_LEVEL_0_7),
+            ExtendedQuery::Maintenance(MaintenanceQuery::ScopeBorders(_) | MaintenanceQuery::Revocations { .. }) => {
+                Some(FORMAT_LEVEL_0_8)
+            }
             ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }

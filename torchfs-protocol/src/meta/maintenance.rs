@@ -88,6 +88,11 @@ pub enum MaintenanceOp {
     StoreTolerances(ToleranceTable),
     /// Records that earlier versions are dropped before their retention ends. Only the leader proposes it.
     NoteEarlyExpiry(SpaceShortage),
+    /// A storage node reports the hash that the data of a stripe gives for a parity shard. `None` says that the parity does
+    /// not fit, and that the data has no hashes to show why. The same hash from two nodes replaces the stored one.
+    ClaimParity { node: NodeId, shard: ShardId, hash: Option<ShardHash> },
+    /// Revokes the tokens that a storage node knows as revoked, after a restore. Only the leader proposes it.
+    RecoverRevocations { node: NodeUuid, tokens: Vec<TokenId> },
 }
 
 /// What earlier versions give way to.
@@ -155,6 +160,15 @@ pub enum MaintenanceQuery {
     LostEntries(InodeId),
     /// The directories that a walk must enter to find the [staging names](super::publish::is_staging_name) below one.
     StagedBelow(InodeId),
+    /// For each file or directory, the nearest directory at or above it that the scope of a token names, or the root.
+    /// Files with the same *border* have the same readers. An inode is its own border if it has no single directory, or if
+    /// the sender may not read it.
+    ScopeBorders(Vec<InodeId>),
+    /// Tells the leader which revoked tokens a storage node has on its disk. The answer has those that it should have.
+    Revocations {
+        node: NodeUuid,
+        stored: Vec<TokenId>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,6 +192,8 @@ pub enum MaintenanceAnswer {
     LostEntries(Option<LostEntries>),
     /// `None` if the cluster has too many such names.
     StagedBelow(Option<Vec<InodeId>>),
+    ScopeBorders(Vec<InodeId>),
+    Revocations(Vec<TokenId>),
 }
 
 /// What a directory remembers of its deleted entries that are no earlier versions. The times are wall times.
@@ -227,6 +243,9 @@ impl StripeLayout {
 
 /// The beginning of the error with which the leader postpones a commit. Clients recognise it, so it never changes.
 pub const WRITTEN_DATA_IS_UNAVAILABLE: &str = "the written data is on storage nodes that are down";
+
+/// The beginning of the error with which the leader refuses an allocation for lack of nodes. It never changes either.
+pub const NO_WRITABLE_NODE: &str = "no storage node can be written to";
 
 /// What `status` and `df` need beside the health.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

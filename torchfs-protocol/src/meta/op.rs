@@ -8,7 +8,7 @@ use super::added_op::AddedOp;
 use super::delegation::FORMAT_LEVEL_WRITE_BACK;
 use super::extended_op::ExtendedOp;
 use super::feed::ChangedObject;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7};
+use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7, FORMAT_LEVEL_0_8};
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
 use super::maintenance::{BackupStep, MaintenanceOp};
@@ -642,6 +642,12 @@ impl ExtendedOp {
             ExtendedOp::Maintenance(
                 MaintenanceOp::SetTolerance(_) | MaintenanceOp::StoreTolerances(_) | MaintenanceOp::NoteEarlyExpiry(_),
             ) => OpRules { format_level: FORMAT_LEVEL_0_7, ..cluster },
+            ExtendedOp::Maintenance(MaintenanceOp::ClaimParity { .. }) => {
+                OpRules { permission: Permission::ReportShards, format_level: FORMAT_LEVEL_0_8, ..cluster }
+            }
+            ExtendedOp::Maintenance(MaintenanceOp::RecoverRevocations { .. }) => {
+                OpRules { format_level: FORMAT_LEVEL_0_8, ..cluster }
+            }
             ExtendedOp::Maintenance(_) => OpRules { format_level: FORMAT_LEVEL_0_5, ..cluster },
             ExtendedOp::RecoverScope(..) => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
             ExtendedOp::HoldAppends { .. } => {
@@ -666,6 +672,7 @@ impl ExtendedOp {
                     | MaintenanceOp::ExpireForwards
                     | MaintenanceOp::StoreTolerances(_)
                     | MaintenanceOp::NoteEarlyExpiry(_)
+                    | MaintenanceOp::RecoverRevocations { .. }
             ),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
         }

@@ -7,12 +7,13 @@ use super::maintenance::{
 use super::moves::StripeFate;
 use super::session::{expect_variant, unexpected};
 use super::tolerance::ToleranceReport;
-use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
+use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession, STRIPE_CONDITIONS_MAX};
 use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeUuid, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe};
-use crate::security::AuthorityFingerprint;
+use crate::security::{AuthorityFingerprint, TokenId};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[doc(hidden)]
 impl MetaSession {
@@ -108,6 +109,30 @@ impl MetaSession {
     pub async fn staged_below(&self, directory: InodeId) -> Result<Option<Vec<InodeId>>> {
         let answer = self.inquire(MaintenanceQuery::StagedBelow(directory)).await?;
         expect_variant!(answer, MaintenanceAnswer::StagedBelow(directories) => directories)
+    }
+
+    /// A value for each file or directory. Small files may share a stripe only if theirs are equal, because a reader of one
+    /// file can read its whole stripe. Values of different calls are not comparable. Below format level 14, all are equal.
+    pub async fn scope_borders(&self, inodes: &[InodeId]) -> Result<Vec<InodeId>> {
+        let distinct = Vec::from_iter(BTreeSet::from_iter(inodes.iter().copied()));
+        if distinct.len() <= 1 {
+            return Ok(inodes.to_vec());
+        }
+
+        let mut borders = BTreeMap::new();
+        for page in distinct.chunks(STRIPE_CONDITIONS_MAX) {
+            let found = match self.inquire(MaintenanceQuery::ScopeBorders(page.to_vec())).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![InodeId::ROOT; inodes.len()]),
+                answer => expect_variant!(answer?, MaintenanceAnswer::ScopeBorders(found) => found)?,
+            };
+            borders.extend(page.iter().copied().zip(found));
+        }
+        Ok(inodes.iter().map(|ino| *borders.get(ino).unwrap_or(ino)).collect())
+    }
+
+    pub async fn exchange_revocations(&self, node: NodeUuid, stored: Vec<TokenId>) -> Result<Vec<TokenId>> {
+        let answer = self.inquire(MaintenanceQuery::Revocations { node, stored }).await?;
+        expect_variant!(answer, MaintenanceAnswer::Revocations(revoked) => revoked)
     }
 
     pub async fn content_profile(&self, ino: InodeId) -> Result<Profile> {

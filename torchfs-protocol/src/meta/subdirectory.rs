@@ -249,6 +249,10 @@ impl MetaStore for Subdirectory {
                 {
                     self.to_inner(ino);
                 }
+                // Borders are only compared with each other, so the answer keeps its numbers.
+                if let MaintenanceQuery::ScopeBorders(inodes) = &mut query {
+                    inodes.iter_mut().for_each(|ino| self.to_inner(ino));
+                }
                 self.inner.query_extended(ExtendedQuery::Maintenance(query)).await
             }
             ExtendedQuery::FileDirectory(file) => {

@@ -9,8 +9,8 @@ use super::store_message::{ExtendedStoreRequest, StoreMessage};
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, NodeUuid};
-use crate::meta::maintenance::MaintenanceQuery;
-use crate::meta::{ExtendedQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
+use crate::meta::maintenance::{MaintenanceOp, MaintenanceQuery};
+use crate::meta::{ExtendedOp, ExtendedQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
 use crate::security::{CertificateId, Permission, Subject, TokenId};
 use crate::shard::ScrubRequest;
 use std::fmt;
@@ -152,13 +152,13 @@ fn of_ops(request: &MetaRequest, node: impl Fn(NodeId) -> Option<NodeUuid>) -> V
 
 /// [`MetaOp::rules`] has the permissions of operations.
 fn of_op(op: &MetaOp, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Permission {
-    match op {
-        MetaOp::MoveShard { to: number, .. } | MetaOp::ReportHashes { node: number, .. } => {
-            // A follower may not know a new node yet. It then checks the general permission, and names the leader.
-            node(*number).map_or(op.rules().permission, Permission::ActAsNode)
-        }
-        _ => op.rules().permission,
-    }
+    let sender = match (op, op.extended()) {
+        (MetaOp::MoveShard { to: number, .. } | MetaOp::ReportHashes { node: number, .. }, _)
+        | (_, Some(ExtendedOp::Maintenance(MaintenanceOp::ClaimParity { node: number, .. }))) => node(*number),
+        _ => None,
+    };
+    // A follower may not know a new node yet. It then checks the general permission, and names the leader.
+    sender.map_or(op.rules().permission, Permission::ActAsNode)
 }
 
 fn of_query(query: &MetaQuery, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Permission {
@@ -217,13 +217,16 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         }
         ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) => Permission::ReadFiles,
         ExtendedQuery::Maintenance(query) => match query {
-            MaintenanceQuery::NodeOrders(uuid) => Permission::ActAsNode(*uuid),
+            MaintenanceQuery::NodeOrders(uuid) | MaintenanceQuery::Revocations { node: uuid, .. } => {
+                Permission::ActAsNode(*uuid)
+            }
             MaintenanceQuery::Uncommitted(_) => Permission::ChangeFiles,
             MaintenanceQuery::StripeCopies(_)
             | MaintenanceQuery::ContentProfile(_)
             | MaintenanceQuery::Authors(_)
             | MaintenanceQuery::LostEntries(_)
             | MaintenanceQuery::StagedBelow(_)
+            | MaintenanceQuery::ScopeBorders(_)
             | MaintenanceQuery::FileProfiles(_) => Permission::ReadFiles,
             MaintenanceQuery::Overview
             | MaintenanceQuery::StripeFates(_)

@@ -25,6 +25,7 @@ use super::{Endpoint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, misma
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
+use crate::meta::maintenance::NO_WRITABLE_NODE;
 use crate::meta::{
     Allocate, Allocation, Appended, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_HASHES,
     Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport,
@@ -68,7 +69,7 @@ const PROBE_DEADLINE: Duration = Duration::from_millis(500);
 /// After this many redirects in a row, the nodes disagree about the leader. The client then waits for an election.
 const REDIRECTS_MAX: u32 = 2;
 
-/// How long an allocation is retried. Unlike other requests, it is `Unavailable` also when no storage node is up.
+/// How long an allocation is retried after the leader has first answered that it lacks storage nodes or space.
 const ALLOCATE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Maximum number of known addresses, including those from hints.
@@ -105,7 +106,7 @@ struct RetriableRequest<'a, T> {
     /// Makes the request for the release of the node that gets this attempt.
     make: &'a (dyn Fn(Greeted) -> Result<MetaMessage> + Send + Sync),
     take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
-    /// How long `Unavailable` from the leader is retried.
+    /// How long it is retried while the leader [lacks storage](lacks_storage).
     patience: Duration,
     history: &'a SendHistory,
 }
@@ -224,6 +225,7 @@ impl MetaClient {
         let mut target = Arc::clone(&turn);
         let (mut redirects, mut holder) = (0, None::<String>);
         let failures = AttemptFailures::default();
+        let mut lacks_storage_since = None;
         let (mut election, mut overload) =
             (Backoff::new(PAUSE_MIN, PAUSE_MAX), Backoff::new(PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
@@ -248,11 +250,12 @@ impl MetaClient {
                         format!("{} should be the leader but does not respond as leader", target.addr()),
                     )
                 }
-                // At the full deadline, the error below says what each node has answered.
-                AttemptOutcome::Busy(error) if ask.patience < META_DEADLINE && start.elapsed() >= ask.patience => {
-                    return Err(error);
-                }
                 AttemptOutcome::Busy(error) => {
+                    if lacks_storage(&error)
+                        && lacks_storage_since.get_or_insert_with(Instant::now).elapsed() >= ask.patience
+                    {
+                        return Err(error);
+                    }
                     holder = self.patience.note_refusal(&error).or(holder);
                     failures.note(target.addr(), error.clone());
                     error
@@ -267,7 +270,8 @@ impl MetaClient {
             };
             let pause = if failure.is_busy() { overload.next_pause() } else { election.next_pause() };
             if start.elapsed() + pause >= META_DEADLINE {
-                return Err(failures.no_answer(&failure));
+                let is_for_writer = ask.patience < META_DEADLINE && lacks_storage(&failure);
+                return Err(if is_for_writer { failure } else { failures.no_answer(&failure) });
             }
             sleep(pause).await;
             if redirects > REDIRECTS_MAX {
@@ -379,6 +383,12 @@ async fn attempt<T>(node: &NodeConnection, ask: &RetriableRequest<'_, T>, deadli
         Some(Err(MetaFault::Failed(error))) => AttemptOutcome::Answer(Err(error)),
         None => AttemptOutcome::Failed(mismatch(node.addr())),
     }
+}
+
+/// Whether the leader works, and has found no storage nodes or no space for a stripe.
+fn lacks_storage(error: &Error) -> bool {
+    let text = error.to_string();
+    text.starts_with(NO_WRITABLE_NODE) || text == space_is_being_freed().to_string()
 }
 
 /// Whether another attempt is useless. `NameTooLong` and `Unsupported` say that a query has no old encoding.

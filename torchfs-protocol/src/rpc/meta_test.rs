@@ -38,7 +38,7 @@ struct Cluster {
     format_level: AtomicU32,
     /// The stripes of the last commit, which listings return.
     stripes: Mutex<Vec<Stripe>>,
-    /// The responses to the next changes, in reverse order.
+    /// The responses to the next changes and allocations, in reverse order.
     faults: Mutex<Vec<MetaFault>>,
     /// Whether an empty batch finds a stored response.
     has_applied_earlier_attempt: AtomicBool,
@@ -123,7 +123,7 @@ impl MetaService for Node {
 
     async fn allocate(&self, _: Allocate) -> Result<Vec<Allocation>, MetaFault> {
         self.lead().await?;
-        Ok(Vec::new())
+        self.cluster.faults.lock().pop().map_or(Ok(Vec::new()), Err)
     }
 
     async fn heartbeat(&self, _: Heartbeat) -> Result<HeartbeatReply, MetaFault> {
@@ -214,6 +214,30 @@ async fn the_leader_is_found_behind_any_address() {
     let before = fixture.nodes[0].0.attempts.load(Ordering::SeqCst);
     client.query(MetaQuery::FsStat).await.expect("answered");
     assert_eq!(fixture.nodes[0].0.attempts.load(Ordering::SeqCst), before, "the leader is remembered");
+}
+
+/// Regression: a slow leader ended an upload after five seconds.
+#[tokio::test]
+#[ignore = "long tier"]
+async fn an_allocation_gives_up_early_only_for_lack_of_storage_nodes() {
+    let allocate_after = async |kind, message: &str| {
+        let fixture = Fixture::start(1).await;
+        let client = MetaClient::connect(fixture.addrs(), Endpoint::default()).await.expect("connects");
+        fixture.cluster.faults.lock().extend((0..1000).map(|_| Error::new(kind, message).into()));
+        let recover = async {
+            tokio::time::sleep(Duration::from_secs(8)).await;
+            fixture.cluster.faults.lock().clear();
+        };
+        let request = Allocate { profile: Profile::DEFAULT, stripes: 1, shard_bytes: 1, avoid: vec![] };
+        tokio::join!(client.allocate(request), recover).0
+    };
+
+    let (slow, without_nodes) = tokio::join!(
+        allocate_after(ErrorKind::Timeout, "the metadata leader is too busy to respond"),
+        allocate_after(ErrorKind::Unavailable, crate::meta::maintenance::NO_WRITABLE_NODE),
+    );
+    assert_eq!(slow, Ok(Vec::new()));
+    assert_eq!(without_nodes.expect_err("gives up").kind(), ErrorKind::Unavailable);
 }
 
 /// What the state machine knows about the attempts of a request.

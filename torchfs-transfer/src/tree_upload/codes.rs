@@ -1,4 +1,5 @@
 //! Gives each file of a copy the erasure code of its directory. Only a directory that existed before can have its own.
+//! The same holds for scopes, whose files share no stripe with others.
 
 use super::TreeUpload;
 use crate::compact::recode_entries;
@@ -18,6 +19,8 @@ pub(super) struct TreeCodes {
     directories: ScratchTable<InodeSlot, DirectoryCode>,
     /// Files that are made of stripes with less parity than the present code.
     weaker: Vec<(InodeSlot, Name)>,
+    /// The [`DirectoryCode::existing`] of the last file.
+    last_existing: Option<InodeId>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -25,10 +28,12 @@ struct DirectoryCode {
     profile: Profile,
     /// The directory, if it had subdirectories before the copy.
     to_search: Option<InodeId>,
+    /// The nearest directory at or above it that existed before the copy.
+    existing: Option<InodeId>,
 }
 
 impl TreeUpload<'_> {
-    /// Call this before an entry is added. For another code, all earlier entries are finished first.
+    /// Call this before an entry is added. For another code or scope, all earlier entries are finished first.
     pub(super) async fn choose_code(&mut self, found: &WalkEvent) -> Result<()> {
         let WalkEvent::Entry(entry) = found else { return Ok(()) };
         if let (NewKind::Directory, Some(slot)) = (&entry.inode.kind, entry.slot) {
@@ -41,8 +46,9 @@ impl TreeUpload<'_> {
             EntryContent::Shared(shared) => shared.stored.as_ref().map_or(&[][..], |stored| &stored.stripes),
             _ => &[],
         };
-        let profile = self.code_in(entry.parent).await?.profile;
-        if profile != self.profile || self.codes.weaker.len() >= WEAKER_MAX {
+        let DirectoryCode { profile, existing, .. } = self.code_in(entry.parent).await?;
+        let leaves_scope = self.leaves_scope(existing).await?;
+        if leaves_scope || profile != self.profile || self.codes.weaker.len() >= WEAKER_MAX {
             Box::pin(self.finish_begun()).await?;
             self.recode_weaker().await?;
             (self.profile, self.packer, self.memory_packer) =
@@ -52,6 +58,14 @@ impl TreeUpload<'_> {
             self.codes.weaker.push((entry.parent, entry.name.clone()));
         }
         Ok(())
+    }
+
+    /// Whether the next file may have other readers than the last one.
+    async fn leaves_scope(&mut self, existing: Option<InodeId>) -> Result<bool> {
+        let Some(next) = existing else { return Ok(false) };
+        let Some(last) = self.codes.last_existing.replace(next).filter(|last| *last != next) else { return Ok(false) };
+        let borders = Box::pin(self.client.meta().scope_borders(&[last, next])).await?;
+        Ok(borders.first() != borders.last())
     }
 
     /// All entries so far must be committed.
@@ -64,14 +78,14 @@ impl TreeUpload<'_> {
         if let Some(ino) = self.existing_target {
             return self.ask_for_code(ino).await;
         }
-        let DirectoryCode { profile, to_search } = self.code_in(entry.parent).await?;
-        let existing = match to_search {
+        let above = self.code_in(entry.parent).await?;
+        let existing = match above.to_search {
             Some(parent) => self.client.namespace().lookup(parent, entry.name.clone()).await.if_found()?,
             None => None,
         };
         match existing.filter(|attr| attr.kind == FileKind::Directory) {
             Some(attr) => self.ask_for_code(attr.ino).await,
-            None => Ok(DirectoryCode { profile, to_search: None }),
+            None => Ok(DirectoryCode { to_search: None, ..above }),
         }
     }
 
@@ -80,7 +94,7 @@ impl TreeUpload<'_> {
             (Some(code), _) => return Ok(code),
             (None, Some(ino)) => Box::pin(self.ask_for_code(ino)).await?,
             // It has failed, which its entries will report.
-            (None, None) => DirectoryCode { profile: self.profile, to_search: None },
+            (None, None) => DirectoryCode { profile: self.profile, to_search: None, existing: None },
         };
         self.codes.directories.insert(&directory, &code)?;
         Ok(code)
@@ -91,6 +105,6 @@ impl TreeUpload<'_> {
         let namespace = self.client.namespace();
         let found = tokio::try_join!(namespace.profile(ino), namespace.attr(ino)).if_found()?;
         let (profile, links) = found.map_or((self.profile, 0), |((profile, _), attr)| (profile, attr.nlink));
-        Ok(DirectoryCode { profile, to_search: (links > 2).then_some(ino) })
+        Ok(DirectoryCode { profile, to_search: (links > 2).then_some(ino), existing: Some(ino) })
     }
 }

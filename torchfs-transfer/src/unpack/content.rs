@@ -4,6 +4,7 @@ use super::member::MemberContent;
 use crate::sharing::shared_range;
 use crate::tasks::stripes_in_flight;
 use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_part, write_parts};
@@ -11,7 +12,7 @@ use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Extent, Profile, StripeShape};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker};
-use torchfs_core::{Client, Error, Result};
+use torchfs_core::{Client, Error, InodeId, Result};
 
 /// Files that are compared with their member at a time.
 const COMPARISONS_AT_ONCE: usize = 64;
@@ -47,11 +48,16 @@ pub struct ContentWriter<'a> {
 }
 
 impl ContentWriter<'_> {
-    /// Stores contents, each with the existing file that may be equal to it. Small ones share stripes.
+    /// Stores contents, each with the existing file that may be equal to it. Small ones share stripes, if their
+    /// `directories` are in the same scopes.
     ///
     /// # Errors
     /// Errors of the cluster.
-    pub async fn store(self, contents: Vec<(MemberContent, Option<&FileContent>)>) -> Result<Vec<MemberExtents>> {
+    pub async fn store(
+        self,
+        contents: Vec<(MemberContent, Option<&FileContent>)>,
+        directories: &[InodeId],
+    ) -> Result<Vec<MemberExtents>> {
         let mut stored = vec![MemberExtents::default(); contents.len()];
         let mut comparisons = Vec::new();
         for (index, (content, existing)) in contents.into_iter().enumerate() {
@@ -65,13 +71,18 @@ impl ContentWriter<'_> {
                 }
             }
         }
-        let (mut packer, mut stripes) = (StripePacker::new(self.profile), Vec::new());
+        let borders = self.client.meta().scope_borders(directories).await?;
+        let mut packers = BTreeMap::new();
+        let mut stripes = Vec::new();
         for (index, equal, part) in stream::iter(comparisons).buffered(COMPARISONS_AT_ONCE).collect::<Vec<_>>().await {
             stored[index].written_bytes = part.data.len() as u64;
             match (equal, part.data.len() as u64) {
                 (Some(extents), _) => stored[index] = MemberExtents::shared(extents),
                 (None, _) if self.is_dry_run => {}
-                (None, len @ ..=PACK_BYTES_MAX) => stripes.extend(packer.push((index, part), len as u32)),
+                (None, len @ ..=PACK_BYTES_MAX) => {
+                    let packer = packers.entry(borders[index]).or_insert_with(|| StripePacker::new(self.profile));
+                    stripes.extend(packer.push((index, part), len as u32));
+                }
                 (None, len) => {
                     let places = vec![PackedFile { file: (index, part), offset: 0, len: len as u32 }];
                     stripes.push(PackedStripe { shape: StripeShape::for_content(self.profile, len), places });
@@ -79,7 +90,8 @@ impl ContentWriter<'_> {
             }
         }
         let write = |packed| write_parts(self.client.stripes(), packed);
-        let writes: Vec<_> = stripes.into_iter().chain(packer.finish()).map(write).collect();
+        stripes.extend(packers.values_mut().filter_map(StripePacker::finish));
+        let writes: Vec<_> = stripes.into_iter().map(write).collect();
         let mut written = stream::iter(writes).buffer_unordered(stripes_in_flight(self.client, self.profile));
         while let Some(files) = written.try_next().await? {
             files.into_iter().for_each(|(index, content)| stored[index].content = content);

@@ -148,7 +148,8 @@ impl<'a> Extraction<'a> {
             (std::mem::replace(&mut member.content, empty), place.similar_file.as_deref())
         });
         let contents: Vec<_> = contents.collect();
-        let stored = self.writer.store(contents).await?;
+        let directories: Vec<_> = places.iter().map(|place| place.parent.unwrap_or(InodeId::ROOT)).collect();
+        let stored = self.writer.store(contents, &directories).await?;
         let (mut entries, mut created, mut files) = (Vec::new(), Vec::new(), Vec::new());
         for ((member, place), stored) in members.into_iter().zip(places).zip(stored) {
             let written_bytes = stored.written_bytes;

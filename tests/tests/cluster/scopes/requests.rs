@@ -331,6 +331,10 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
             (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::BackupBoundary)),
+            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Revocations {
+                node: torchfs_core::NodeUuid(1), stored: Vec::new(),
+            })),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::ScopeBorders(Vec::new()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Tolerance)),

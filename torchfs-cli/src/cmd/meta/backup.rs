@@ -12,9 +12,6 @@ use torchfs_core::text::shell_quoted;
 use torchfs_meta::backup::{self, RestoredNode};
 use torchfs_transfer::Progress;
 
-const REVIEW: &str = "review `torchfs token ls`: tokens that were revoked after the backup work again, until `torchfs \
-                      token revoke ID` ends them";
-
 pub async fn save(global: &GlobalArgs, file: &Path) -> CommandResult {
     let client = connect(global).await?;
     let progress = Arc::<Progress>::default();
@@ -43,7 +40,7 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
     print_result!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}")?;
     others.iter().for_each(|addr| remark!(global, "then add a node: torchfs meta add {}", shell_quoted(addr)));
     remark!(global, "storage nodes delete nothing until `torchfs meta confirm-restore`");
-    remark!(global, "before that, {REVIEW}");
+    remark!(global, "earlier tokens work once half of the storage nodes run, which know the revoked ones");
     remark!(global, "machines that were admitted after the backup need a new token once the restore is confirmed");
     Ok(())
 }
@@ -53,7 +50,6 @@ pub async fn confirm(global: &GlobalArgs) -> CommandResult {
     let restored = admin::confirm_restore(&connect(global).await?).await?;
     if restored.is_some() && has_tokens && !global.quiet {
         note!("machines that were admitted after the backup need a new token now");
-        note!("{REVIEW}");
     }
     Ok(())
 }

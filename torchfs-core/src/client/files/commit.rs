@@ -5,7 +5,7 @@ use super::shared::{BackgroundUploads, LastCommit, OpenFileState, SharedFile, Si
 use super::write::{gather, store};
 use crate::client::writing::extent_merge::{self, Append, CommitPlan};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
-use crate::client::writing::small_writes::{SmallWriteLocation, SmallWrites};
+use crate::client::writing::small_writes::{SmallContent, SmallWriteLocation, SmallWrites};
 use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{StripeId, Version};
@@ -325,7 +325,7 @@ impl File {
             let store = || async {
                 let _permit = self.client.upload_permit(bytes).await;
                 let data = gather(self.client.stripes(), &write).await?;
-                self.client.inner.writing.small.write(profile, data).await
+                self.client.inner.writing.small.write(SmallContent { profile, data, destination: self.ino() }).await
             };
             let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
             let SmallWriteLocation { stripe, offset, owner } = waiting_for(WaitCause::Storage, stored).await?;

@@ -4,7 +4,7 @@
 
 use crate::client::orders::catalog::Catalogs;
 use crate::client::writing::bulk::WrittenContent;
-use crate::client::writing::small_writes::{SmallWrites, write_group};
+use crate::client::writing::small_writes::{SmallContent, SmallWrites, write_group};
 use crate::content::{CopiedPart, FetchedParts, FillMessage, OriginPart, UnstoredPart};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
@@ -168,7 +168,12 @@ impl PartWriter {
                 vec![stripes.map(|stripes| WrittenContent::in_stripes(stripes, part.range.start).into_change(0))]
             }
             _ => {
-                let contents = parts.iter().map(|&(_, bytes, profile)| (profile, bytes.clone())).collect();
+                let content = |&(part, bytes, profile): &(&OriginPart, &Bytes, Profile)| SmallContent {
+                    profile,
+                    data: bytes.clone(),
+                    destination: part.file.key.ino,
+                };
+                let contents = parts.iter().map(content).collect();
                 let mut changes = Vec::with_capacity(parts.len());
                 for ((part, bytes, _), written) in parts.into_iter().zip(write_group(&self.stripes, contents).await) {
                     changes.push(written.map(|place| place.written(bytes.len()).into_change(part.range.start)));

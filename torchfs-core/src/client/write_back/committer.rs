@@ -4,14 +4,15 @@ mod slow_upload;
 
 use super::ChangeQueue;
 use super::change::QueuedChange;
-use crate::client::writing::small_writes::{SmallWriteLocation, write_group};
+use super::destinations::destinations;
+use crate::client::writing::small_writes::{SmallContent, SmallWriteLocation, write_group};
 use crate::content::FileContent;
 use crate::error::Result;
-use crate::layout::{Profile, Stripe};
+use crate::ids::InodeId;
+use crate::layout::Stripe;
 use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
@@ -110,9 +111,11 @@ impl ChangeQueue {
 
     /// Stores the contents of the changes that have one.
     async fn store_contents(&self, owner: &StripeIo, changes: &[QueuedChange]) -> Result<Vec<SmallWriteLocation>> {
-        let content = |change: &QueuedChange| Some((change.attr.profile?, change.content.clone()));
-        let contents: Vec<(Profile, Bytes)> =
-            changes.iter().filter(|change| !change.content.is_empty()).filter_map(content).collect();
+        let content = |(change, destination): (&QueuedChange, InodeId)| {
+            let profile = change.attr.profile.filter(|_| !change.content.is_empty())?;
+            Some(SmallContent { profile, data: change.content.clone(), destination })
+        };
+        let contents: Vec<_> = changes.iter().zip(destinations(changes)).filter_map(content).collect();
         let store = || async {
             let locations = write_group(owner, contents.clone()).await;
             if locations.iter().any(Result::is_err) {

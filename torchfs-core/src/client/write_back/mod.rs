@@ -7,6 +7,7 @@
 mod admission;
 mod change;
 mod committer;
+mod destinations;
 mod direct;
 mod files;
 mod granter;

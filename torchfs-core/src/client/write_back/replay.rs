@@ -4,11 +4,12 @@
 //! Each step recognises its own result, because a run may be killed before it has recorded the step.
 
 use super::change::QueuedChange;
+use super::destinations::destinations;
 use super::progress::{ProgressRecord, ReplayProgress, ReplayedInode};
 use super::relocation::{Relocation, TARGET};
 use super::saved::{self, counted_changes};
 use super::state::SEQUENCE_BYTES_MAX;
-use crate::client::writing::small_writes::{SmallWriteLocation, write_group};
+use crate::client::writing::small_writes::{SmallContent, SmallWriteLocation, write_group};
 use crate::client::{Client, UnsavedWrite};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
@@ -190,7 +191,7 @@ impl QueueReplay<'_> {
     }
 
     async fn content(&self, file: &Attr) -> Result<Bytes> {
-        self.client.open_inode(file.ino).await?.read_at(0, file.size.min(PACK_BYTES_MAX) as usize).await
+        self.client.vfs().open_inode(file.ino).await?.read_at(0, file.size.min(PACK_BYTES_MAX) as usize).await
     }
 
     async fn has_content(&self, file: &Attr, content: &Bytes) -> Result<bool> {
@@ -397,12 +398,15 @@ impl QueueReplay<'_> {
         let bytes = self.changes[position].content.len();
         if bytes > 0 && !self.stored.contains_key(&position) {
             let group = if position == self.done { self.next_group().await? } else { vec![position] };
+            // A single content shares no stripe.
+            let destinations = if group.len() > 1 { destinations(&self.changes) } else { Vec::new() };
             let content = |at: &usize| {
                 let QueuedChange { attr, content, .. } = &self.changes[*at];
                 let profile = attr.profile.filter(|profile| profile.checked().is_ok());
                 let profile = profile.filter(|_| content.len() as u64 <= PACK_BYTES_MAX);
                 let impossible = || Error::new(ErrorKind::Corrupt, "a queued change has impossible content");
-                Ok((profile.ok_or_else(impossible)?, content.clone()))
+                let destination = destinations.get(*at).copied().unwrap_or(attr.ino);
+                Ok(SmallContent { profile: profile.ok_or_else(impossible)?, data: content.clone(), destination })
             };
             let locations = write_group(self.client.stripes(), group.iter().map(content).collect::<Result<_>>()?).await;
             self.stored.extend(group.into_iter().zip(locations.into_iter().collect::<Result<Vec<_>>>()?));

@@ -1,9 +1,10 @@
 //! [`SmallWrites`]: stores small contents that are committed at the same time in shared stripes. Without this, each
-//! small file would need k+m requests.
+//! small file would need k+m requests. Files of different scopes share no stripe.
 
 use super::bulk::{WrittenContent, write_packed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
+use crate::ids::InodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::ContentChange;
 use crate::settings::PACK_BYTES_MAX;
@@ -19,7 +20,16 @@ const DEADLINE: Duration = Duration::from_secs(1200);
 /// Batches small writes.
 #[derive(Debug)]
 pub(in crate::client) struct SmallWrites {
-    gather: Batcher<(Profile, Bytes), SmallWriteLocation>,
+    gather: Batcher<SmallContent, SmallWriteLocation>,
+}
+
+/// The bytes of one small write.
+#[derive(Clone, Debug)]
+pub(in crate::client) struct SmallContent {
+    pub profile: Profile,
+    pub data: Bytes,
+    /// Its file, or the directory in which that will be created. It tells who may read the bytes.
+    pub destination: InodeId,
 }
 
 /// The location of a small content.
@@ -63,23 +73,28 @@ impl SmallWrites {
     ///
     /// # Errors
     /// See [`StripeIo::write`].
-    pub async fn write(&self, profile: Profile, data: Bytes) -> Result<SmallWriteLocation> {
-        self.gather.ask((profile, data)).await
+    pub async fn write(&self, content: SmallContent) -> Result<SmallWriteLocation> {
+        self.gather.ask(content).await
     }
 }
 
 /// Stores small contents in shared stripes.
 pub(in crate::client) async fn write_group(
     stripes: &StripeIo,
-    group: Vec<(Profile, Bytes)>,
+    group: Vec<SmallContent>,
 ) -> Vec<Result<SmallWriteLocation>> {
+    let destinations: Vec<InodeId> = group.iter().map(|content| content.destination).collect();
+    let borders = match Box::pin(stripes.meta().scope_borders(&destinations)).await {
+        Ok(borders) => borders,
+        Err(error) => return vec![Err(error); group.len()],
+    };
     let lost = || Err(Error::new(ErrorKind::Cancelled, "a small write was not executed"));
     let mut answers: Vec<Result<SmallWriteLocation>> = group.iter().map(|_| lost()).collect();
     let write = |PackedStripe::<usize> { shape, places }| {
-        let contents = places.iter().map(|place| (place.offset, group[place.file].1.clone())).collect();
+        let contents = places.iter().map(|place| (place.offset, group[place.file].data.clone())).collect();
         async move { (write_packed(stripes, shape, contents).await, places) }
     };
-    for (written, places) in join_all(pack(&group).into_iter().map(write)).await {
+    for (written, places) in join_all(pack(&group, &borders).into_iter().map(write)).await {
         for place in places {
             answers[place.file] = written.clone().map(|stripe| SmallWriteLocation {
                 stripe,
@@ -91,18 +106,19 @@ pub(in crate::client) async fn write_group(
     answers
 }
 
-/// Assigns a batch to stripes. A content that is alone in its erasure code is spread over all data shards, like any other
-/// file.
-fn pack(group: &[(Profile, Bytes)]) -> Vec<PackedStripe<usize>> {
-    // Few entries: one per erasure code that is written at this moment.
-    let mut packers: Vec<(Profile, StripePacker<usize>)> = Vec::new();
+/// Assigns a batch to stripes. A content that is alone in its erasure code and scope is spread over all data shards, like any
+/// other file.
+fn pack(group: &[SmallContent], borders: &[InodeId]) -> Vec<PackedStripe<usize>> {
+    // Few entries: one per erasure code and scope that is written at this moment.
+    let mut packers: Vec<((Profile, InodeId), StripePacker<usize>)> = Vec::new();
     let mut stripes = Vec::new();
-    for (file, (profile, data)) in group.iter().enumerate() {
-        let at = packers.iter().position(|(known, _)| known == profile).unwrap_or_else(|| {
-            packers.push((*profile, StripePacker::new(*profile)));
+    for (file, (content, border)) in group.iter().zip(borders).enumerate() {
+        let key = (content.profile, *border);
+        let at = packers.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
+            packers.push((key, StripePacker::new(content.profile)));
             packers.len() - 1
         });
-        stripes.extend(packers[at].1.push(file, data.len() as u32));
+        stripes.extend(packers[at].1.push(file, content.data.len() as u32));
     }
     stripes.extend(packers.iter_mut().filter_map(|(_, packer)| packer.finish()));
     for packed in &mut stripes {
@@ -132,7 +148,8 @@ mod tests {
             (other, content(9)),
             (even, content(7)),
         ];
-        let stripes = pack(&group);
+        let group = group.map(|(profile, data)| SmallContent { profile, data, destination: InodeId::ROOT });
+        let stripes = pack(&group, &[InodeId::ROOT; 5]);
         assert_eq!(stripes.len(), 3);
         let of = |profile| stripes.iter().find(|packed| packed.shape.profile == profile).expect("there");
         assert_eq!(of(odd).shape, StripeShape::for_content(odd, 100_000));

@@ -19,7 +19,10 @@ impl NamespaceModel {
                 self.tokens.insert(token.id, TokenRecord::new(token, now));
             }
             SecurityOp::RevokeToken(id) => match self.tokens.get_mut(id) {
-                Some(record) => record.revoke(self.now),
+                Some(record) => {
+                    record.revoke(self.now);
+                    self.map_version += 1;
+                }
                 None => return fail(ErrorKind::NotFound, "there is no such token"),
             },
             SecurityOp::SetPlainAccess(allows_plain) => self.allows_plain = Some(*allows_plain),

@@ -99,6 +99,11 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     fn is_unlisted(&self, _subject: &Subject) -> bool {
         false
     }
+    /// Refuses a certificate whose token may have been revoked since the backup that was restored.
+    #[doc(hidden)]
+    fn check_restored_token(&self, _subject: &Subject) -> Result<()> {
+        Ok(())
+    }
     /// Whether this node leads, as far as it knows.
     fn leads(&self) -> bool {
         true
@@ -208,6 +213,9 @@ impl RequestHandler for MetaHandler {
     type Response = MetaReply;
 
     fn authorize(&self, message: &MetaMessage, authorizer: &Authorizer) -> Result<()> {
+        if let Peer::Certified(subject, _) = &self.peer {
+            self.meta.check_restored_token(subject)?;
+        }
         if let Peer::Certified(subject, _) = &self.peer
             && self.meta.is_unlisted(subject)
             // A follower may not know a new token yet. It names the leader.
@@ -345,9 +353,11 @@ impl MetaHandler {
                 self.entry.note_usage(usage);
                 self.meta.query_extended(query).await
             }
-            ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(_) | MaintenanceQuery::Uncommitted(_)) => {
-                self.meta.query_extended(query).await
-            }
+            ExtendedQuery::Maintenance(
+                MaintenanceQuery::NodeOrders(_)
+                | MaintenanceQuery::Uncommitted(_)
+                | MaintenanceQuery::Revocations { .. },
+            ) => self.meta.query_extended(query).await,
             query => requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await,
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
 use crate::client::writing::bulk::{EntryCreation, NameOccupant, create_entries};
-use crate::client::writing::small_writes::write_group;
+use crate::client::writing::small_writes::{SmallContent, write_group};
 use crate::client::{Client, LinkHandling, PublishCondition, PublishOptions, ReceiptState};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
@@ -128,19 +128,24 @@ impl Client {
 
     /// Stores what the uploads have buffered.
     async fn store_group(&self, mut group: Vec<Result<StoredUpload>>) -> Vec<Result<StoredUpload>> {
-        let uploads = group.iter_mut().flatten().map(|(upload, ..)| upload);
-        let (mut small, large): (Vec<_>, Vec<_>) =
-            uploads.partition(|upload| upload.is_small() && upload.buffered_bytes > 0);
-        let take = |upload: &mut &mut Upload| {
-            let content = upload.joined_buffer();
-            upload.buffered.clear();
-            (upload.profile, content)
-        };
-        let contents: Vec<(Profile, Bytes)> = small.iter_mut().map(take).collect();
+        let (mut small, mut large, mut contents) = (Vec::new(), Vec::new(), Vec::new());
+        for (upload, parent, _) in group.iter_mut().flatten() {
+            if upload.is_small() && upload.buffered_bytes > 0 {
+                contents.push(SmallContent {
+                    profile: upload.profile,
+                    data: upload.joined_buffer(),
+                    destination: *parent,
+                });
+                upload.buffered.clear();
+                small.push(upload);
+            } else {
+                large.push(upload);
+            }
+        }
         let write = || async {
             let places = match &contents[..] {
                 // It may share a stripe with the files of other callers.
-                [(profile, only)] => vec![self.inner.writing.small.write(*profile, only.clone()).await],
+                [only] => vec![self.inner.writing.small.write(only.clone()).await],
                 _ => write_group(&self.stripes().with_new_owner(), contents.clone()).await,
             };
             places.into_iter().collect::<Result<Vec<_>>>()
@@ -255,12 +260,19 @@ impl Upload {
             }
             (self.path, self.publication) = (path.to_vec(), options);
             self.check()?;
-            if self.is_small() && self.buffered_bytes > 0 {
-                let (inner, content) = (&self.client.inner, self.joined_buffer());
-                let write = || inner.writing.small.write(self.profile, content.clone());
+            // Without its directory, it gets a stripe of its own, and the commit reports or creates what is missing.
+            if self.is_small()
+                && self.buffered_bytes > 0
+                && let Ok((directory, _)) = split_path(path)
+                && let Ok(parent) = self.client.stat(directory).await
+            {
+                let inner = &self.client.inner;
+                let content =
+                    SmallContent { profile: self.profile, data: self.joined_buffer(), destination: parent.ino };
+                let write = || inner.writing.small.write(content.clone());
                 let place = inner.patience.repeat(WaitCause::Storage, write).await.context(|| shown(path))?;
                 self.shared_stripe = Some(place.owner.clone());
-                self.sender.written = place.written(content.len());
+                self.sender.written = place.written(content.data.len());
                 (self.buffered, self.buffered_bytes) = (Vec::new(), 0);
             }
             self.flush().await?;
