@@ -89,7 +89,7 @@ impl Client {
     }
 
     async fn commit_writer(&self, file: &SharedFile) -> Result<()> {
-        self.open_inode(file.ino).await?.commit().await.map(drop)
+        self.vfs().open_inode(file.ino).await?.commit().await.map(drop)
     }
 
     /// Mounts open by inode, and commit by their own rules.

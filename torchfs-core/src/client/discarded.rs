@@ -7,9 +7,8 @@
 
 use super::Client;
 use super::publishing::directory::split_staged;
-use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within};
+use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within, shown_file};
 use crate::RemotePath;
-use crate::cache::warn_user;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, XattrMode, XattrName};
@@ -25,7 +24,8 @@ const MARK_PREFIX: &str = "user.discarded.1.";
 const METADATA_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) fn still_open(path: &[u8]) -> Error {
-    Error::new(ErrorKind::Io, format!("writes to {} are not stored: `close` or `commit` its writer first", shown(path)))
+    let file = shown_file(path);
+    Error::new(ErrorKind::Io, format!("writes to {file} are not stored: `close` or `commit` its writer first"))
 }
 
 /// Whether the spelling of a path shows that it is `top` or below it. A later `..` may leave `top` again.
@@ -38,19 +38,6 @@ impl Client {
         tracing::warn!("{}", target.discard_error());
         self.inner.writing.saves.lock().add_discarded(DiscardedWrite { target, is_reported: false, is_marked: false });
         self.inner.reporter.note_discarded();
-    }
-
-    /// A drop cancels an upload, as programs of release 0.5 expect. In a panic or in a staged directory, it is a loss.
-    pub(super) fn note_dropped_upload(&self, target: SaveTarget) {
-        if std::thread::panicking() || split_staged(&target.path).is_some() {
-            return self.note_discarded(target);
-        }
-        let path = shown(&target.path);
-        // No call will report a forgotten commit.
-        warn_user(&format!("the upload to {path} was dropped, which cancels it: call `commit` or `abort`"));
-
-        // A link may lead into a staged directory.
-        self.note_known_loss(target);
     }
 
     /// The program has given up its writer. An empty new file, or a staged directory, must still not replace a good one.

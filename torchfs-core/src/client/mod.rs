@@ -160,11 +160,11 @@ const CLEANUP_DEADLINE: Duration = Duration::from_secs(5);
 /// | cancelled call | what it leaves |
 /// |---|---|
 /// | a connect, a query or a read | nothing. A stream, a reader or a batch returns the same items at its next call |
-/// | one change: `write_file`, `copy_file`, `rename`, `mkdir`, `unlink`, a setting, each `commit`, `close` and `publish` | the whole change or none |
+/// | one change: `write_file`, `copy_file`, `rename`, `mkdir`, `unlink`, a setting, each `commit`, `close` and `publish` | the whole change or none. `sync` reports a writer that was not stored |
 /// | several: `mkdir_all`, `remove_all`, `write_files`, `copy_files`, fills, restores, recoveries, those of [`admin`](crate::admin) | some of them, each whole. Repeat the call |
 /// | `create`, and other opens that create | perhaps a new, empty file. `upload` leaves nothing |
 /// | [`File::write_at`] | perhaps a beginning of the bytes, uncommitted |
-/// | [`Upload::write`] | an upload that refuses its commit |
+/// | [`Upload::write`] | an upload that refuses its commit. [Abort](Upload::abort) it |
 /// | a call of [`FileWriter`] or [`UploadWriter`] | all bytes that earlier calls have accepted |
 /// | [`File::lock`] | perhaps the lock, until the file is unlocked or dropped |
 /// | `create_snapshot` | a build that goes on, unless [cancelled](Client::cancel_snapshot) |

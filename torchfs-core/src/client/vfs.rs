@@ -41,7 +41,16 @@ impl Vfs<'_> {
             open.name.get_or_init(|| (parent, name));
             return Ok(File::new(self.client.clone(), open, OpenMode::ReadWrite));
         }
-        self.client.open_inode(attr.ino).await
+        self.open_inode(attr.ino).await
+    }
+
+    /// Like [`Client::open_inode`], but no `sync` reports the writes that its drop discards. The caller does that.
+    ///
+    /// # Errors
+    /// As [`Client::open_inode`].
+    #[doc(hidden)]
+    pub async fn open_inode(self, ino: InodeId) -> Result<File> {
+        self.client.open_in_mode(ino, None).await
     }
 
     /// Opens a file for reading that a kernel has opened without a request. During an outage, it gets the version that
@@ -57,7 +66,7 @@ impl Vfs<'_> {
             let open = self.client.open_files().get_or_insert(&Arc::new(FileContent::new(attr, content)));
             Some(File::new(self.client.clone(), open, OpenMode::Read))
         };
-        namespace.or_in_outage(self.client.open_inode(ino), remembered).await
+        namespace.or_in_outage(self.open_inode(ino), remembered).await
     }
 
     /// Creates an empty file without a name and opens it. It is deleted after it is closed, unless

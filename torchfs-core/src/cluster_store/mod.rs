@@ -145,8 +145,8 @@ impl ClusterStore {
     async fn copy_file(&self, from: &str, to: &str, existing: ExistingFile) -> Result<()> {
         refuse_same_file(&self.client, from, to).await?;
         let options = key_options(UploadOptions { existing, ..UploadOptions::default() });
-        let mut upload = Box::pin(self.client.upload_copy(from.as_bytes(), to.as_bytes(), options)).await?;
-        publish(&self.client, &mut upload, to, PublishOptions::default()).await.map(drop)
+        let upload = Box::pin(self.client.upload_copy(from.as_bytes(), to.as_bytes(), options)).await?;
+        publish(&self.client, &mut upload.abort_on_drop(), to, PublishOptions::default()).await.map(drop)
     }
 
     async fn move_file(&self, from: &str, to: &str, existing: ExistingFile) -> Result<()> {

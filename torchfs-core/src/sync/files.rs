@@ -19,7 +19,8 @@ pub struct FileReader {
 
 /// New content of a file, from [`Client::upload`](super::Client::upload). It is buffered.
 ///
-/// Dropping it [discards the content](client::Upload), with a warning. So give a serializer `&mut upload`, and then commit.
+/// Dropping it [discards the content](client::Upload), which [`Client::sync`](super::Client::sync) or `shutdown` reports. So
+/// give a serializer `&mut upload`, and then commit.
 #[derive(Debug)]
 #[must_use = "only a commit stores it"]
 pub struct Upload(HostedValue<UploadWriter>);
@@ -87,7 +88,7 @@ impl Upload {
         self.0.run(UploadWriter::commit)
     }
 
-    /// Discards the content on purpose, without a warning or a later error.
+    /// Discards the content on purpose, without a later error.
     pub fn abort(mut self) {
         self.0.end_writer(UploadWriter::abort);
     }

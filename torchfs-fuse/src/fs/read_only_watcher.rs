@@ -154,7 +154,7 @@ async fn keep_unlinked(volume: &Volume, mut lists: mpsc::Receiver<Vec<InodeId>>)
             if volume.kernel.has(ino)
                 && let Ok(attr) = volume.client.namespace().attr(ino).await
                 && (attr.kind, attr.nlink) == (FileKind::File, 0)
-                && let Ok(file) = volume.client.open_inode(ino).await
+                && let Ok(file) = volume.client.vfs().open_inode(ino).await
             {
                 volume.files.keep_unlinked(file);
                 volume.kernel.note_unlinked(ino);

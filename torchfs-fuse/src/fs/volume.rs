@@ -484,7 +484,7 @@ impl Volume {
         ino: InodeId,
         request: OpenRequest,
     ) -> Result<(Attr, OpenReply)> {
-        let file = self.client.open_inode(ino).await?;
+        let file = self.client.vfs().open_inode(ino).await?;
         let attr = self.current(file.attr()).await;
         self.kernel.entry_sent(parent, &attr);
         Ok((attr, self.opened(file, OpenRequest { truncate: false, ..request }).await?))
@@ -527,7 +527,7 @@ impl Volume {
 
     pub async fn open(&self, ino: InodeId, request: OpenRequest) -> Result<OpenReply> {
         let is_repeated = self.repeated_opens.take(request.caller);
-        let file = self.client.open_inode(ino).await?;
+        let file = self.client.vfs().open_inode(ino).await?;
         if file.attr().nlink == 0 && !is_repeated && self.repeated_opens.add(request.caller) {
             return Err(Error::new(ErrorKind::Stale, "the file was replaced or removed"));
         }

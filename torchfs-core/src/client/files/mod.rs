@@ -53,8 +53,8 @@ use std::sync::{Arc, OnceLock};
 /// content for its open handles.
 ///
 /// Call [`File::close`] after writing. Dropping a `File` does not commit: uncommitted changes are lost with the last
-/// clone or open that may write. If it was opened by path, [`Client::sync`] or [`Client::shutdown`] reports that, and
-/// the file cannot be renamed or published.
+/// clone or open that may write. [`Client::sync`] or [`Client::shutdown`] reports that. A file that was opened by path
+/// cannot be renamed or published then.
 #[derive(Clone, Debug)]
 pub struct File {
     pub(super) client: Client,

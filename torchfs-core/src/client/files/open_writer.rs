@@ -8,8 +8,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 
-/// In a file that was opened for writing by path, uncommitted changes end with the last one. Readers would otherwise keep an
-/// abandoned save visible, and the next writer would commit it.
+/// In a file that a program has opened for writing, uncommitted changes end with the last one. Readers would otherwise keep
+/// an abandoned save visible, and the next writer would commit it.
 #[derive(Debug)]
 pub(super) struct OpenWriter {
     client: Client,
@@ -43,7 +43,7 @@ impl OpenWriter {
 impl Drop for OpenWriter {
     fn drop(&mut self) {
         let file = &self.file;
-        let Some(path) = file.path.lock().clone() else {
+        let Some(path) = file.reported_path() else {
             file.writers.fetch_sub(1, SeqCst);
             return;
         };

@@ -16,7 +16,8 @@ use rangemap::RangeSet;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 use tokio::sync::Semaphore;
@@ -33,6 +34,8 @@ pub(in crate::client) struct SharedFile {
     /// The normalised path with which the file was first opened for writing, or to which this client has moved it since.
     /// Mounts open by inode.
     pub path: Mutex<Option<Vec<u8>>>,
+    /// Whether a program, and not a mount, has opened it by inode.
+    pub is_opened_by_inode: AtomicBool,
     /// Each [`FileWriter`](crate::FileWriter) holds a clone while it has bytes that are not staged.
     pub buffers: Arc<()>,
     /// Serialises commits.
@@ -230,6 +233,7 @@ impl SharedFile {
             ino: base.attr.ino,
             name: OnceLock::new(),
             path: Mutex::default(),
+            is_opened_by_inode: AtomicBool::new(false),
             buffers: Arc::default(),
             locks: OnceLock::new(),
             writers: AtomicUsize::new(0),
@@ -244,9 +248,15 @@ impl SharedFile {
         self.state.lock()
     }
 
-    /// Its path, if it was opened by one, and a program may still expect writes to be stored.
+    /// The path under which the client reports its lost writes: empty if a program has opened it by inode. A mount reports
+    /// its own.
+    pub fn reported_path(&self) -> Option<Vec<u8>> {
+        self.path.lock().clone().or_else(|| self.is_opened_by_inode.load(SeqCst).then(Vec::new))
+    }
+
+    /// Its [path](SharedFile::reported_path), if a program may still expect writes to be stored.
     pub fn uncommitted_path(&self) -> Option<Vec<u8>> {
-        let path = self.path.lock().clone()?;
+        let path = self.reported_path()?;
         (self.has_buffered_bytes() || self.state().awaits_commit()).then_some(path)
     }
 

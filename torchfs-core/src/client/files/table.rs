@@ -10,6 +10,7 @@ use crate::meta::{Attr, FileKind};
 use crate::namespace::refuse_frozen;
 use futures::future::BoxFuture;
 use std::collections::HashMap;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 
 /// The open files, by inode.
@@ -50,7 +51,9 @@ impl Client {
     /// # Errors
     /// `NotFound`, `IsDirectory`, or `InvalidInput` for other inodes without content.
     pub async fn open_inode(&self, ino: InodeId) -> Result<File> {
-        self.open_in_mode(ino, None).await
+        let file = self.open_in_mode(ino, None).await?;
+        file.open.is_opened_by_inode.store(true, SeqCst);
+        Ok(file)
     }
 
     /// Fails with `ReadOnly` if the file is in a snapshot and the mode allows writes.
@@ -59,7 +62,7 @@ impl Client {
     }
 
     /// Without a mode, the file gets all that it allows.
-    fn open_in_mode(&self, ino: InodeId, mode: Option<OpenMode>) -> BoxFuture<'_, Result<File>> {
+    pub(in crate::client) fn open_in_mode(&self, ino: InodeId, mode: Option<OpenMode>) -> BoxFuture<'_, Result<File>> {
         Box::pin(async move {
             // Taken before the request: otherwise a commit of this client could begin and end during it without notice.
             let known = self.open_files().get(ino);

@@ -260,7 +260,7 @@ impl Client {
             Some(path) => self.stat(path).await?.ino,
             None => self.present_inode(unsaved).await?,
         };
-        let file = require_name(for_recovery(self.open_inode(ino).await?))?;
+        let file = require_name(for_recovery(self.vfs().open_inode(ino).await?))?;
         let end = file.attr().size;
         for part in &record.parts {
             self.recover_part(unsaved, &file, part, part.start - record.visible + end).await?;
@@ -343,7 +343,7 @@ impl Client {
 
     /// Opens the original file if it still has the version that the write was based on.
     async fn version_of(&self, record: &RecoveryRecord) -> Result<File> {
-        let file = for_recovery(self.open_inode(record.ino).await?);
+        let file = for_recovery(self.vfs().open_inode(record.ino).await?);
         let now = file.attr().version;
         if now == record.version {
             return Ok(file);

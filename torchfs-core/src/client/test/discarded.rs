@@ -1,11 +1,11 @@
 //! Each kind of writer, ended in each way: its bytes are stored, or the good file stays.
 //!
-//! A call reports each loss, but the drop of an upload outside of a staged directory is a cancellation.
+//! A call reports each loss.
 
 use super::snapshots::start;
 use super::{ClientRig, pattern};
 use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{MetaQuery, MetaStore, QueryReply};
+use crate::meta::{MetaQuery, MetaStore, QueryReply, Quota};
 use crate::{Client, ErrorKind, ExistingFile, OpenOptions, RemotePath, UploadOptions, sync};
 use futures::executor::block_on;
 use object_store::ObjectStoreExt;
@@ -46,10 +46,9 @@ impl WriterEnd {
     }
 }
 
-/// Whether a later call fails for it, outside of a staged directory.
-fn is_reported((kind, end): (WriterKind, WriterEnd)) -> bool {
-    let is_file = matches!(kind, WriterKind::SyncFile | WriterKind::File | WriterKind::FileWriter);
-    end == WriterEnd::Panic || (is_file && end.is_loss())
+/// Whether a later call fails for it.
+fn is_reported((_, end): (WriterKind, WriterEnd)) -> bool {
+    end.is_loss()
 }
 
 /// Writes "new", calls `meanwhile`, and ends the writer.
@@ -138,18 +137,49 @@ fn a_discarded_write_is_reported_once_and_leaves_the_old_file() {
     }
 }
 
-#[test]
-fn dropping_an_upload_cancels_it_as_in_release_0_5() {
-    for case in all_cases().filter(|&case @ (_, end)| end.is_loss() && !is_reported(case)) {
-        let (client, _) = two_clients();
-        let cancel = |path: &str| save(&client, &RemotePath::new(path.as_bytes()), case, || ());
-        cancel("/a/data/labels");
-        client.rename("/a", "/b").unwrap();
-        cancel("/b/data/fresh");
-        client.block_on(client.as_async().create_snapshot("/b", "v1")).unwrap();
-        assert_eq!(client.read_file("/b@v1/data/labels").unwrap(), "cat dog", "{case:?}");
-        assert!(client.stat("/b/data/fresh").is_err(), "{case:?}");
-        client.shutdown().unwrap();
+#[tokio::test]
+async fn a_dropped_copy_or_file_from_an_inode_is_reported_unless_it_is_aborted() {
+    for is_aborted in [false, true] {
+        let (_, client) = start().await;
+        let copy = client.upload_copy(b"/a/data/labels", b"/copy", UploadOptions::default()).await.unwrap();
+        if is_aborted {
+            copy.abort()
+        } else {
+            drop(copy)
+        }
+        assert_eq!(client.sync().await.is_ok(), is_aborted);
+
+        let file = client.open_inode(client.stat("/a/data/labels").await.unwrap().ino).await.unwrap();
+        file.write_at(0, "new".into()).await.unwrap();
+        if is_aborted {
+            file.abort()
+        } else {
+            drop(file)
+        }
+        assert_eq!(client.sync().await.is_ok(), is_aborted);
+        assert_eq!(client.read_file("/a/data/labels").await.unwrap(), "cat dog");
+        client.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_upload_whose_write_has_failed_fails_only_its_staged_directory() {
+    for is_writer in [false, true] {
+        let client = Client::in_memory().await.unwrap();
+        let staged = client.stage_directory("/data").await.unwrap();
+        client.set_quota("/", Quota::new(Some(1), None)).await.unwrap();
+        for path in [RemotePath::new(b"/large"), staged.path().join(b"large")] {
+            let mut upload = client.upload(&path, UploadOptions::default()).await.unwrap();
+            let content = bytes::Bytes::from(vec![1; 40 << 20]);
+            if is_writer {
+                upload.writer().write_all(&content).await.unwrap_err();
+            } else {
+                upload.write(content).await.unwrap_err();
+                drop(upload);
+            }
+        }
+        client.sync().await.unwrap();
+        assert!(staged.publish().await.unwrap_err().to_string().contains("/large are lost"));
     }
 }
 
@@ -571,7 +601,7 @@ fn another_open_does_not_commit_a_discarded_replacement() {
 async fn the_writers_of_mounts_and_servers_report_nothing() {
     let (_, client) = start().await;
     let ino = client.stat("/a/data/labels").await.unwrap().ino;
-    client.open_inode(ino).await.unwrap().write_at(0, "new".into()).await.unwrap();
+    client.vfs().open_inode(ino).await.unwrap().write_at(0, "new".into()).await.unwrap();
     client.upload("/a/f", UploadOptions::default()).await.unwrap().abort_on_drop().write("new".into()).await.unwrap();
     client.rename("/a", "/b").await.unwrap();
     client.shutdown().await.unwrap();

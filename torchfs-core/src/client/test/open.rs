@@ -123,7 +123,7 @@ async fn lost_writes_are_logged_once_unless_a_commit_has_reported_them() {
     assert!(message.contains("WARN") && message.contains("/dir/file") && message.contains("close"), "{message}");
     assert_eq!(message.lines().count(), 1, "{message}");
 
-    let file = client.open_inode(client.stat("/dir/file").await.expect("stat").ino).await.expect("opened");
+    let file = client.vfs().open_inode(client.stat("/dir/file").await.expect("stat").ino).await.expect("opened");
     file.truncate(7).await.expect("grown");
     let ino = file.ino();
     drop(file);

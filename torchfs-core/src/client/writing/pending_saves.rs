@@ -12,7 +12,7 @@ const DISCARDED_MAX: usize = 4096;
 /// What a writer was to change. Staged directories store it: see docs/decisions/0135-discarded-writes.md.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::client) struct SaveTarget {
-    /// Normalised, without a leading `/`.
+    /// Normalised, without a leading `/`. Empty for a file that was opened by inode.
     pub path: Vec<u8>,
     /// The version that lacks the bytes. `None` if there was no file.
     pub file: Option<(InodeId, Version)>,
@@ -80,8 +80,13 @@ impl SaveTarget {
             }
             _ => "its writer was dropped without `close`, `commit` or `abort`",
         };
-        Error::new(ErrorKind::Io, format!("writes to {} are lost: {cause}", shown(&self.path)))
+        Error::new(ErrorKind::Io, format!("writes to {} are lost: {cause}", shown_file(&self.path)))
     }
+}
+
+/// The [path of a target](SaveTarget::path) in a message.
+pub(in crate::client) fn shown_file(path: &[u8]) -> String {
+    if path.is_empty() { "a file from `open_inode`".to_owned() } else { shown(path) }
 }
 
 /// Whether a path is `top` or below it. Both are normalised.

@@ -93,8 +93,8 @@ impl UploadOptions {
 
 /// A staged file: content that has no name yet. Full stripes are sent while it is written.
 ///
-/// [`Upload::abort`] discards the content. So does a drop, with a warning. After a drop in a panic or in a staged directory,
-/// [`Client::sync`] or [`Client::shutdown`] fails, and so does the publication of that directory.
+/// [`Upload::abort`] discards the content. A drop does too, but then [`Client::sync`] or [`Client::shutdown`] fails, unless
+/// nothing was written or a write has failed.
 ///
 /// ```
 /// use torchfs_core::{Client, UploadOptions};
@@ -246,7 +246,7 @@ impl Upload {
         }
     }
 
-    /// Discards the content on purpose, without a warning or a later error.
+    /// Discards the content on purpose, without a later error.
     pub fn abort(mut self) {
         self.guard.disarm();
     }
@@ -271,7 +271,8 @@ impl Upload {
     /// fails too.
     pub async fn write(&mut self, data: Bytes) -> Result<()> {
         self.guard.note_write();
-        self.client.home().clone().boxed(self.append(data)).await
+        let written = self.client.home().clone().boxed(self.append(data)).await;
+        written.inspect_err(|_| self.guard.note_failure())
     }
 
     async fn append(&mut self, mut data: Bytes) -> Result<()> {
@@ -344,12 +345,12 @@ impl Upload {
     /// # Errors
     /// As [`Upload::write`].
     pub async fn flush(&mut self) -> Result<()> {
-        self.check()?;
+        self.check().inspect_err(|_| self.guard.note_failure())?;
         if self.buffered_bytes > 0 {
             self.send_buffered().await;
         }
         self.failure = self.sender.wait(0).await.err();
-        self.check()
+        self.check().inspect_err(|_| self.guard.note_failure())
     }
 
     fn check(&self) -> Result<()> {

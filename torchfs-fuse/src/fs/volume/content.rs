@@ -312,7 +312,7 @@ impl Volume {
             self.log(&open.file, number, FileChange::Truncate { size }, &[]);
             return Ok(());
         }
-        let file = match self.client.open_inode(ino).await {
+        let file = match self.client.vfs().open_inode(ino).await {
             // The file is deleted, but still open here.
             Err(error) if error.kind() == ErrorKind::NotFound => self.kernel.open_file(ino).ok_or(error)?,
             opened => opened?,

@@ -189,7 +189,7 @@ fn report_log_lost(cache_dir: &Path, journal: &MountJournal, ino: InodeId, why: 
 
 /// The inner error says that the file is gone, or that the token may no longer open it.
 async fn reopen(client: &Client, ino: InodeId) -> Result<std::result::Result<File, ErrorKind>> {
-    match client.open_inode(ino).await {
+    match client.vfs().open_inode(ino).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
             if error.kind() == ErrorKind::PermissionDenied {
                 // If the token was revoked just now, the next server waits for another one.

@@ -16,6 +16,7 @@ use crate::meta::publish::is_content_attribute;
 use crate::meta::{Attr, FileKind};
 use crate::namespace::{plain, shown};
 use crate::settings::BATCH_OPS_MAX;
+use futures::TryFutureExt;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -64,7 +65,7 @@ impl Client {
     pub async fn copy_file<F, G>(&self, from: impl AsPath<F>, to: impl AsPath<G>) -> Result<Attr> {
         let options = UploadOptions { mode: 0o777, ..UploadOptions::default() };
         let upload = Box::pin(self.upload_copy(from.path_bytes(), to.path_bytes(), options)).await?;
-        Box::pin(upload.commit()).await
+        Box::pin(upload.abort_on_drop().commit()).await
     }
 
     /// Prepares a [copy](Client::copy_file) of the present version. Nothing may be written to the upload. The mode of
@@ -95,8 +96,10 @@ impl Client {
     pub async fn copy_files(&self, paths: &[(Vec<u8>, Vec<u8>)], options: UploadOptions) -> Vec<Result<Attr>> {
         let (pace, mut results) = (FillPace::for_files(paths.len()), Vec::with_capacity(paths.len()));
         for batch in paths.chunks(BATCH_OPS_MAX) {
-            let beginning: Vec<_> =
-                batch.iter().map(|(from, to)| self.begin_copy(from, to, options, None, pace)).collect();
+            let beginning: Vec<_> = batch
+                .iter()
+                .map(|(from, to)| self.begin_copy(from, to, options, None, pace).map_ok(Upload::abort_on_drop))
+                .collect();
             let (mut uploads, mut failures) = (Vec::new(), Vec::new());
             for begun in join_all(beginning).await {
                 failures.push(begun.map(|upload| uploads.push(upload)).err());
@@ -123,7 +126,7 @@ impl Client {
         Box::pin(self.complete_file(from, &attr, to)).await?;
         let mode = mode.unwrap_or(options.mode & attr.mode);
         // A wrong target fails before anything is fetched from an origin.
-        let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?.abort_on_drop();
+        let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?;
         let source = self.home().run(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
         if source.attr().xattr_bytes > 0 {
             for name in self.namespace().xattrs(attr.ino).await?.into_iter().filter(is_content_attribute) {
@@ -161,6 +164,7 @@ impl Upload {
         }
         self.sender.written = WrittenContent { extents, stripes: stripes.into_values().collect() };
         self.sources = sources;
+        self.guard.note_write();
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::ReusableBoxFuture;
 /// Bytes that are given to the upload at a time, however small the caller's buffers are.
 const BUFFER_BYTES: usize = 1024 * 1024;
 
-/// Writes an [`Upload`]. `shutdown` commits it, and a drop before that discards it. A cancelled call loses no bytes.
+/// Writes an [`Upload`]. `shutdown` commits it, and a drop before that [loses it](Upload). A cancelled call loses no bytes.
 #[derive(Debug)]
 #[must_use = "only a commit stores it"]
 pub struct UploadWriter {
@@ -104,7 +104,9 @@ impl UploadWriter {
                     self.state = written.map_or_else(|error| UploadStage::Ended(Err(error)), UploadStage::Idle);
                 }
                 UploadStage::Committing(commit) => self.state = UploadStage::Ended(ready!(commit.poll(context))),
-                UploadStage::Ended(outcome) => return Poll::Ready(outcome.clone().map(drop)),
+                UploadStage::Ended(outcome) => {
+                    return Poll::Ready(outcome.clone().map(drop).inspect_err(|_| self.guard.note_failure()));
+                }
             }
         }
     }
