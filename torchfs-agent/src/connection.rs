@@ -1,6 +1,7 @@
 //! [`AgentConnection`]: the program's end of a connection, for the commands that inspect and control an agent.
 
 use crate::request::PROTOCOL;
+use crate::stopping::UPLOADS_DEADLINE;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -134,12 +135,27 @@ impl AgentConnection {
         }
     }
 
-    /// Asks the agent to end.
+    /// Stops the agent, and returns when it takes no more requests. It first waits for open uploads.
     ///
     /// # Errors
     /// As [`AgentConnection::stats`].
-    pub async fn stop(mut self) -> Result<()> {
-        decode::<Value>(self.call(&json!({"op": "stop"}), &[]).await.map_err(failure)?).map(drop)
+    pub async fn stop(self) -> Result<()> {
+        self.stop_with(|_| ()).await
+    }
+
+    /// Like [`AgentConnection::stop`], and tells `on_wait` what the agent waits for.
+    ///
+    /// # Errors
+    /// As [`AgentConnection::stats`].
+    #[doc(hidden)]
+    pub async fn stop_with(mut self, on_wait: impl FnOnce(&str)) -> Result<()> {
+        let answer: Value = decode(self.call(&json!({"op": "stop"}), &[]).await.map_err(failure)?)?;
+        if let Some(uploads) = answer["waits_for"].as_str() {
+            on_wait(uploads);
+        }
+        // The agent sends nothing more, so this read ends with the connection.
+        let closed = timeout(UPLOADS_DEADLINE + ANSWER_DEADLINE, self.socket.read_u8()).await;
+        closed.map(drop).map_err(|elapsed| failure(elapsed.into()))
     }
 
     async fn call(&mut self, header: &Value, payload: &[u8]) -> io::Result<Value> {

@@ -6,7 +6,7 @@ use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
-use torchfs_core::{FileSnapshot, Upload};
+use torchfs_core::{FileSnapshot, RemotePath, Upload};
 
 /// Most handles of one connection.
 const CONNECTION_HANDLES_MAX: usize = 16_384;
@@ -30,7 +30,7 @@ pub type SharedUpload = Arc<tokio::sync::Mutex<Option<OpenUpload>>>;
 #[derive(Clone, Debug)]
 pub enum AgentHandle {
     File(Arc<FileSnapshot>),
-    Upload(SharedUpload),
+    Upload { path: Vec<u8>, upload: SharedUpload },
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl HandleTable {
 
     pub fn upload(&self, number: u64) -> RequestResult<SharedUpload> {
         match self.state.lock().handles.get(&number) {
-            Some((_, AgentHandle::Upload(upload))) => Ok(upload.clone()),
+            Some((_, AgentHandle::Upload { upload, .. })) => Ok(upload.clone()),
             _ => Err(bad_handle(number, "upload")),
         }
     }
@@ -92,6 +92,20 @@ impl HandleTable {
         let (connection, handle) = state.handles.remove(&number)?;
         state.by_connection.get_mut(&connection)?.remove(&number);
         Some(handle)
+    }
+
+    /// The open uploads in words, unless there is none.
+    pub fn shown_uploads(&self) -> Option<String> {
+        let state = self.state.lock();
+        let paths = state.handles.values().filter_map(|(_, handle)| match handle {
+            AgentHandle::Upload { path, .. } => Some(path),
+            AgentHandle::File(_) => None,
+        });
+        let first = RemotePath::new(paths.clone().min()?);
+        Some(match paths.count() {
+            1 => format!("the upload to {first}"),
+            count => format!("{count} uploads, such as that to {first}"),
+        })
     }
 
     /// Closes the handles of all connections.

@@ -25,6 +25,7 @@ mod snapshots;
 mod staged;
 mod state;
 mod state_ids;
+mod stopping;
 mod writes;
 
 #[cfg(test)]

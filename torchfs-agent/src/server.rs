@@ -8,6 +8,7 @@ use crate::receipt::CommitAcknowledgement;
 use crate::request::{CAPABILITIES, PROTOCOL};
 use crate::session::serve_connection;
 use crate::state::AgentState;
+use crate::stopping::stop_after_uploads;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -28,12 +29,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time between two looks at a queue with changes. A kill within it makes programs report a loss that is none.
 const RECEIPT_INTERVAL: Duration = Duration::from_millis(20);
-
-/// After a signal, open uploads are given up when nothing was written for this time.
-const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(30);
-
-/// After a signal, open uploads are given up after this time.
-const UPLOADS_DEADLINE: Duration = Duration::from_secs(600);
 
 /// How long an agent that ends waits for the requests that it has received.
 const REQUESTS_DEADLINE: Duration = Duration::from_secs(5);
@@ -62,7 +57,7 @@ impl Default for AgentSettings {
 
 /// Serves a client on the socket of `files`, until the agent is idle, a peer stops it, or `stop` is ready. `_running` is
 /// the result of [`AgentFiles::lock_running`], so a socket that exists is stale. The client gets
-/// [write-back](Client::allow_write_back), and its queue is committed before this returns. After `stop`, it serves on
+/// [write-back](Client::allow_write_back), and its queue is committed before this returns. Once stopped, it serves on
 /// while uploads are open, for a limited time.
 ///
 /// # Errors
@@ -91,8 +86,7 @@ pub async fn serve(
     let (agent, mut connections) = (Arc::new(AgentState::new(client, info, receipt)), JoinSet::new());
     let reason = tokio::select! {
         reason = accept_while_used(&agent, &mut socket, &mut connections, settings.idle) => reason,
-        () = agent.stop.cancelled() => "a program has stopped it",
-        reason = finish_uploads(&agent, stop) => reason,
+        reason = stop_after_uploads(&agent, stop) => reason,
     };
     tracing::info!("the agent ends: {reason}");
     let _lock = socket.lock.take();
@@ -107,26 +101,6 @@ pub async fn serve(
     let synced = agent.client.sync_all_jobs().await;
     // Appends that were given up are no longer counted.
     synced.and(appended.inspect(|()| agent.confirm_stored()))
-}
-
-/// Waits for `stop`, and then for the open uploads. A job that is told to end often saves a last checkpoint.
-async fn finish_uploads(agent: &AgentState, stop: impl Future<Output = ()>) -> &'static str {
-    stop.await;
-    let (began, mut progress) = (Instant::now(), (0, Instant::now()));
-    loop {
-        if let Ok(_no_upload) = agent.writing.try_write() {
-            agent.closing.cancel();
-            return "a signal has stopped it";
-        }
-        let written = agent.counters.bytes_written.load(Relaxed);
-        if written != progress.0 {
-            progress = (written, Instant::now());
-        }
-        if progress.1.elapsed() > UPLOAD_PAUSE_MAX || began.elapsed() > UPLOADS_DEADLINE {
-            return "a signal has stopped it, and its open uploads were not finished in time";
-        }
-        sleep(CHECK_INTERVAL).await;
-    }
 }
 
 /// Returns why no more connections are expected.

@@ -1,11 +1,11 @@
 //! Serves one connection: checks the peer, then answers one request after the other.
 
-use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, with_queued};
+use crate::answer::{EntryErrors, RequestError, RequestResult, has_queued, with_queued};
 use crate::frame::{FrameStream, SEND_BUFFER_BYTES};
 use crate::read_details::ReadDetails;
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState};
-use crate::{datasets, indexes, names, orders, reads, snapshots, staged, writes};
+use crate::{datasets, indexes, names, orders, reads, snapshots, staged, stopping, writes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
@@ -276,7 +276,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Rmdir => Box::pin(names::rmdir(client, request)),
         AgentOp::StageDirectory => Box::pin(staged::stage(client, request)),
         AgentOp::MkdirStaged => Box::pin(staged::mkdir(client, request)),
-        AgentOp::PublishDirectory => Box::pin(staged::publish(client, request)),
+        AgentOp::PublishDirectory => Box::pin(staged::publish(peer, request)),
         AgentOp::AbortDirectory => Box::pin(staged::abort(client, request)),
         AgentOp::Unpublish => Box::pin(staged::unpublish(client, request)),
         AgentOp::Touch => Box::pin(names::touch(client, request)),
@@ -295,7 +295,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::AnnounceIndices => Box::pin(orders::announce_indices(peer, request, payload)),
         AgentOp::Orders => return Ok(orders::orders(agent)),
         AgentOp::Stats => return Ok(orders::stats(agent)),
-        AgentOp::Stop => return Ok(done()),
+        AgentOp::Stop => return Ok(stopping::answer(agent)),
         // `answer` executes the other known requests. Released Python packages recognise this message.
         _ => {
             let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);

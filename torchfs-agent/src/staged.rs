@@ -2,6 +2,7 @@
 
 use crate::answer::{RequestError, RequestResult, done, quoted};
 use crate::request::{AgentRequest, required, required_path};
+use crate::state::AgentPeer;
 use rustix::io::Errno;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, StagedDirectory};
 
@@ -27,8 +28,10 @@ pub async fn mkdir(client: &Client, request: AgentRequest) -> RequestResult {
     Ok(done())
 }
 
-pub async fn publish(client: &Client, request: AgentRequest) -> RequestResult {
-    let staged = resume(client, &request)?;
+pub async fn publish(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    // An agent that is told to end waits for this last step of a save.
+    let _writing = peer.agent.writing.read().await;
+    let staged = resume(&peer.client, &request)?;
     let published = if request.exclusive { staged.publish_if_absent() } else { staged.publish() };
     published.await.map(|()| done()).map_err(refusal)
 }

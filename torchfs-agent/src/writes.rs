@@ -45,7 +45,7 @@ pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
         if request.append { format!(r#","size":{}"#, size_with_appends(peer, &path).await?) } else { String::new() };
     let _writing = peer.agent.writing.clone().read_owned().await;
     let open = OpenUpload { upload, is_sealed: false, memory: None, _writing };
-    let handle = AgentHandle::Upload(Arc::new(Some(open).into()));
+    let handle = AgentHandle::Upload { path, upload: Arc::new(Some(open).into()) };
     Ok(format!(r#"{{"handle":{}{size}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
 }
 
@@ -197,7 +197,7 @@ pub async fn copy(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
         Some(mode) => peer.client.upload_copy_with_mode(&from, &to, options, mode).await?,
         None => peer.client.upload_copy(&from, &to, options).await?,
     };
-    Ok(with_attributes(&upload.commit().await?))
+    Ok(with_attributes(&upload.abort_on_drop().commit().await?))
 }
 
 pub async fn copy_files(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
@@ -219,8 +219,8 @@ pub async fn create_copy(peer: &AgentPeer, request: AgentRequest) -> RequestResu
     let (from, path) = (required_path(request.from, "from")?, required_path(request.path, "path")?);
     peer.agent.appends.commit_file(&from).await?;
     let _writing = peer.agent.writing.clone().read_owned().await;
-    let upload = peer.client.upload_copy(&from, &path, options).await?;
+    let upload = peer.client.upload_copy(&from, &path, options).await?.abort_on_drop();
     let open = OpenUpload { upload, is_sealed: true, memory: None, _writing };
-    let handle = AgentHandle::Upload(Arc::new(Some(open).into()));
+    let handle = AgentHandle::Upload { path, upload: Arc::new(Some(open).into()) };
     Ok(format!(r#"{{"handle":{}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
 }

@@ -104,6 +104,17 @@ def test_warning_signals_change_nothing_and_sigterm_waits_for_uploads(own):
     assert own.read(["/signalled"]) == [bytes(numbers)]
 
 
+def test_stop_waits_for_a_running_save_and_names_it(own):
+    pid, upload = pid_of(own), Upload(own, "/stopped")
+    with subprocess.Popen([BINARY, "agent", "stop"], stderr=subprocess.PIPE, text=True) as stop:
+        said = stop.stderr.readline()
+        upload.write(b"data")
+        upload.commit()
+        assert stop.wait(60) == 0
+    assert f"process {pid} waits for the upload to /stopped" in said
+    assert own.read(["/stopped"]) == [b"data"] and pid_of(own) != pid
+
+
 def test_no_write_fails_while_agents_end_by_sigterm(own):
     ended = []
 

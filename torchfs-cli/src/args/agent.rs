@@ -51,8 +51,8 @@ pub enum AgentAction {
         #[arg(long)]
         json: bool,
     },
-    /// Stop the agent of the cluster. Its write-back queue is committed, open uploads are discarded, and its cache
-    /// stays
+    /// Stop the agent of the cluster. It waits up to 10 minutes for open uploads, commits its write-back queue, and
+    /// keeps its cache
     Stop {
         /// Stop all agents of this user on this machine, also those of other jobs and clusters
         #[arg(long)]

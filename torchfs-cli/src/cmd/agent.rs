@@ -36,7 +36,7 @@ use torchfs_core::{Client, ClusterId, Context, IoContext};
 /// How long `torchfs connect` waits for agents.
 const GREETING_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long an agent may take to end.
+/// How long an agent may take to end, once it takes no more requests.
 const END_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The name of an agent's cache directory is this and the id of its cluster.
@@ -344,7 +344,7 @@ async fn stop_agent(global: &GlobalArgs, RunningAgent { files, connection }: Run
     let (pid, info) = (connection.pid(), connection.info().clone());
     // Programs that still use the agent start the next one only after this one has ended.
     let _starting = files.lock_starting(launch::START_DEADLINE).await?;
-    connection.stop().await?;
+    connection.stop_with(|uploads| remark!(global, "the agent in process {pid} waits for {uploads}")).await?;
     let ended = files.lock_running(END_DEADLINE).await;
     // A directory that only the agent's own mount namespace has is gone with it.
     if files.socket().parent().is_some_and(Path::exists) {
