@@ -105,7 +105,7 @@ Examples:
                                         switch to another known cluster
 
 The chosen cluster is the default of all commands of this user, also in new shells. TORCHFS_META and --meta choose \
-another one for a shell or a command. `torchfs up` makes its cluster the default while it runs.
+another one for a shell or a command. `torchfs up` makes its cluster the default if there is none.
 
 The known clusters and credentials are stored in ~/.config/torchfs, or in $TORCHFS_CREDENTIALS.")]
 pub struct ConnectArgs {

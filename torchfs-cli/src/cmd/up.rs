@@ -34,7 +34,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs, stop: &mut StopSignals) -> C
         metrics::serve(addr).await?;
     }
     let Some(started) = stop.before(Box::pin(start(&args, global.encryption))).await else { return Ok(()) };
-    // The cluster is the default of this user as long as the mark exists.
+    // The cluster counts as running as long as the mark exists.
     let (cluster, _mark) = started?;
     let outcome = tokio::select! {
         outcome = Box::pin(serve(global, &args, &cluster, stop)) => outcome,
@@ -70,12 +70,12 @@ async fn start(args: &UpArgs, encryption: Encryption) -> CommandResult<(LocalClu
         .start()
         .await
         .map_err(|error| start_failure(error, &args.data))?;
-    let mark = make_default(&cluster).await?;
+    let mark = save_in_keyring(&cluster).await?;
     Ok((cluster, mark))
 }
 
 /// Lets all programs of this user find the cluster and its credentials. Returns the mark of a running cluster.
-async fn make_default(cluster: &LocalCluster) -> CommandResult<File> {
+async fn save_in_keyring(cluster: &LocalCluster) -> CommandResult<File> {
     let user = Keyring::of_user()?;
     let known = cluster.keyring().clusters()?.pop();
     let id = match &known {
@@ -84,15 +84,7 @@ async fn make_default(cluster: &LocalCluster) -> CommandResult<File> {
     };
     let (addrs, data) = (cluster.meta_addrs(), std::path::absolute(cluster.data_dir()));
     let data = data.io(|| cluster.data_dir().display().to_string())?;
-    blocking(move || {
-        let mark = user.mark_running(id, &data)?;
-        match &known {
-            Some(known) => drop(user.save(known)?),
-            None => user.save_plain(id, &addrs)?,
-        }
-        Ok(mark)
-    })
-    .await
+    blocking(move || Ok(user.save_running(id, known.map(|known| known.credentials), addrs, &data)?)).await
 }
 
 fn start_failure(error: Error, data: &Path) -> CommandError {
@@ -173,10 +165,11 @@ async fn clear_after_kill(mountpoint: PathBuf) -> CommandResult {
     }
 }
 
-/// The addresses of the cluster that is the default again when this one ends.
-fn other_default() -> Option<String> {
-    let contexts = Keyring::of_user().and_then(|keyring| keyring.contexts()).unwrap_or_default();
-    contexts.into_iter().skip(1).find(|other| !other.is_last_choice()).map(|other| other.metadata_addrs.join(","))
+/// The addresses of the default cluster, unless it is the one with these.
+fn other_default(own_addrs: &[String]) -> Option<String> {
+    let default = Keyring::of_user().and_then(|keyring| keyring.contexts()).ok()?.into_iter().next()?;
+    let is_own = default.metadata_addrs.iter().any(|addr| own_addrs.contains(addr));
+    (!is_own).then(|| default.metadata_addrs.join(","))
 }
 
 fn say(global: &GlobalArgs, cluster: &LocalCluster, mountpoint: Option<&Path>, join_lines: &str) {
@@ -191,13 +184,19 @@ fn say(global: &GlobalArgs, cluster: &LocalCluster, mountpoint: Option<&Path>, j
     }
     announce!("");
     announce!("The cluster is ready. To store a dataset, run this in another terminal:");
-    if std::env::var_os("TORCHFS_META").is_some_and(|addrs| !addrs.is_empty()) {
+    let addrs = cluster.meta_addrs();
+    let other_default = other_default(&addrs);
+    let quoted_addrs = shell_quoted(addrs.join(","));
+    if other_default.is_some() {
+        announce!("  export TORCHFS_META={quoted_addrs}");
+    } else if std::env::var_os("TORCHFS_META").is_some_and(|addrs| !addrs.is_empty()) {
         announce!("  unset TORCHFS_META");
     }
     announce!("  torchfs sync DIRECTORY torchfs:///data");
     announce!("{join_lines}");
-    if let Some(other) = other_default() {
-        announce!("Commands use this cluster while it runs, and then again that at {other}.");
+    if let Some(other) = other_default {
+        announce!("Without TORCHFS_META, commands still use the default cluster at {other}.");
+        announce!("`torchfs connect --default {quoted_addrs}` makes this one the default.");
     }
     announce!("Ctrl-C stops the cluster. The same command starts it again with all files.");
 }

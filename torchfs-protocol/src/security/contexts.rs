@@ -1,10 +1,13 @@
 //! [`ClusterContext`]: a cluster that the commands of a user find without addresses. The first one is the default.
 //!
 //! Besides the credentials, a [`Keyring`] has a file `CLUSTER.plain` for each cluster without TLS, and a file
-//! `CLUSTER.up` for each cluster of `torchfs up`. That process locks it while it runs. A cluster whose process has ended
-//! is the default only if there is no other one, or if the user has chosen it since then.
+//! `CLUSTER.up` for each cluster of `torchfs up`. That process locks it while it runs.
+//!
+//! The times of the files give the order. `torchfs up` displaces no default: beside one, its cluster is a *spare*, which
+//! comes last until the user chooses it. A stopped cluster that the user has not chosen yields to all but spares.
 
-use super::keyring::{ADDRS_LINE, Keyring, KnownCluster, NODES_SUFFIX, addrs_in, replace, set_saved};
+use super::credentials::TlsCredentials;
+use super::keyring::{ADDRS_LINE, Keyring, KnownCluster, NODES_SUFFIX, addrs_in, replace_saved, set_saved};
 use super::subject::Role;
 use crate::error::{IoContext, Result};
 use crate::ids::ClusterId;
@@ -24,9 +27,12 @@ const PLAIN: &str = "plain";
 /// Suffix of the file that `torchfs up` locks.
 const UP: &str = "up";
 
-/// Follows the data directory in the file of `torchfs up` if the user has chosen the cluster after its end. Each start
-/// removes it. No path contains a zero byte.
+/// Follows the data directory in the file of `torchfs up` if the user has chosen the cluster. No path contains a zero
+/// byte.
 const CHOSEN: &[u8] = b"\0chosen";
+
+/// The time of a spare cluster.
+const SPARE: SystemTime = SystemTime::UNIX_EPOCH;
 
 /// How long to wait for commands that check the lock at this moment.
 const LOCK_DEADLINE: Duration = Duration::from_secs(1);
@@ -47,12 +53,12 @@ pub struct ClusterContext {
     pub data_dir: Option<PathBuf>,
     /// Whether `torchfs up` has ended.
     pub is_stopped: bool,
-    /// Whether the user has chosen the cluster after its end.
+    /// Whether the user has chosen this cluster of `torchfs up`. It then keeps its place when it ends.
     pub is_chosen: bool,
 }
 
 impl ClusterContext {
-    /// Whether the cluster is the default only if there is no other one.
+    /// Whether the cluster has ended without being chosen, so that the next new one becomes the default.
     #[must_use]
     pub fn is_last_choice(&self) -> bool {
         self.is_stopped && !self.is_chosen
@@ -68,12 +74,16 @@ struct UpMark {
 }
 
 impl Keyring {
-    /// The known clusters with addresses, the default first: the one saved last, without those of a `torchfs up`
-    /// that has ended since.
+    /// The known clusters with addresses, the default first: the one saved or chosen last.
     ///
     /// # Errors
     /// If the directory cannot be read.
     pub fn contexts(&self) -> Result<Vec<ClusterContext>> {
+        Ok(self.saved_contexts()?.into_iter().map(|(_, context)| context).collect())
+    }
+
+    /// The [contexts](Keyring::contexts), with the times when they were saved.
+    fn saved_contexts(&self) -> Result<Vec<(SystemTime, ClusterContext)>> {
         let mut found = Vec::new();
         for (saved, known) in self.saved_clusters()? {
             let subject = known.credentials.subject();
@@ -83,8 +93,8 @@ impl Keyring {
             found.push((saved, self.context(cluster, addrs, None)));
         }
         found.retain(|(_, context)| !context.metadata_addrs.is_empty());
-        found.sort_by_key(|(saved, context)| (context.is_last_choice(), std::cmp::Reverse(*saved)));
-        Ok(found.into_iter().map(|(_, context)| context).collect())
+        found.sort_by_key(|(saved, context)| (*saved == SPARE, context.is_last_choice(), std::cmp::Reverse(*saved)));
+        Ok(found)
     }
 
     fn context(&self, cluster: ClusterId, metadata_addrs: Vec<String>, role: Option<Role>) -> ClusterContext {
@@ -101,7 +111,45 @@ impl Keyring {
     pub fn save_plain(&self, cluster: ClusterId, metadata_addrs: &[String]) -> Result<()> {
         private_dir::make_private(self.directory())?;
         self.release_addrs(cluster, metadata_addrs)?;
-        self.write_plain(cluster, metadata_addrs)
+        self.write_plain(cluster, metadata_addrs, SystemTime::now())?;
+        self.mark_chosen(cluster)
+    }
+
+    /// Saves the cluster of `torchfs up` and [marks it](Keyring::mark_running). It becomes the default if there is none,
+    /// or if that is a [last choice](ClusterContext::is_last_choice) and this cluster was no spare before.
+    ///
+    /// # Errors
+    /// Errors of the disk, which name the file.
+    #[doc(hidden)]
+    pub fn save_running(
+        &self,
+        cluster: ClusterId,
+        credentials: Option<TlsCredentials>,
+        metadata_addrs: Vec<String>,
+        data_dir: &Path,
+    ) -> Result<File> {
+        private_dir::make_private(self.directory())?;
+        let mut known = self.saved_contexts()?;
+        let was_spare = known.iter().any(|(saved, context)| context.cluster == cluster && *saved == SPARE);
+        // A cluster whose addresses all lead to this one now can be no default.
+        known.retain(|(_, context)| {
+            context.cluster == cluster || context.metadata_addrs.iter().any(|addr| !metadata_addrs.contains(addr))
+        });
+        let saved = match known.first() {
+            Some((_, default)) if default.cluster != cluster && (was_spare || !default.is_last_choice()) => {
+                // It may be a spare itself.
+                self.put_first(default)?;
+                SPARE
+            }
+            _ => SystemTime::now(),
+        };
+
+        self.release_addrs(cluster, &metadata_addrs)?;
+        match credentials {
+            Some(credentials) => drop(self.write(&KnownCluster { credentials, metadata_addrs }, saved)?),
+            None => self.write_plain(cluster, &metadata_addrs, saved)?,
+        }
+        self.mark_running(cluster, data_dir)
     }
 
     /// Replaces the addresses of a known cluster, which keeps its place in [`Keyring::contexts`].
@@ -110,7 +158,7 @@ impl Keyring {
             return self.renew(&KnownCluster { metadata_addrs, ..known });
         }
         match self.plain_clusters()?.into_iter().find(|(_, other, _)| *other == cluster) {
-            Some((saved, ..)) => self.update_plain(cluster, &metadata_addrs, saved),
+            Some((saved, ..)) => self.write_plain(cluster, &metadata_addrs, saved),
             None => Ok(()),
         }
     }
@@ -120,14 +168,23 @@ impl Keyring {
     /// # Errors
     /// Errors of the disk, which name the file.
     pub fn make_default(&self, context: &ClusterContext) -> Result<()> {
+        self.put_first(context)?;
+        self.mark_chosen(context.cluster)
+    }
+
+    fn put_first(&self, context: &ClusterContext) -> Result<()> {
         let suffix = if context.role.is_some() { "pem" } else { PLAIN };
-        set_saved(&self.file(context.cluster, suffix), SystemTime::now())?;
-        if context.is_last_choice() {
-            let mark = self.file(context.cluster, UP);
-            let choose = || File::options().append(true).open(&mark)?.write_all(CHOSEN);
-            choose().io(|| mark.display().to_string())?;
+        set_saved(&self.file(context.cluster, suffix), SystemTime::now())
+    }
+
+    /// Lets a cluster of `torchfs up` keep its place when it ends.
+    pub(super) fn mark_chosen(&self, cluster: ClusterId) -> Result<()> {
+        if self.read_mark(cluster).is_none_or(|mark| mark.is_chosen) {
+            return Ok(());
         }
-        Ok(())
+        let path = self.file(cluster, UP);
+        let choose = || File::options().append(true).open(&path)?.write_all(CHOSEN);
+        choose().io(|| path.display().to_string())
     }
 
     /// Deletes the credentials and addresses of a cluster.
@@ -152,6 +209,7 @@ impl Keyring {
         let path = self.file(cluster, UP);
         let what = || path.display().to_string();
         private_dir::make_private(self.directory())?;
+        let choice = if self.read_mark(cluster).is_some_and(|mark| mark.is_chosen) { CHOSEN } else { b"" };
         let mut file = open_mark(&path, true).io(what)?;
         let end = Instant::now() + LOCK_DEADLINE;
         while let Err(error) = file.try_lock() {
@@ -162,7 +220,7 @@ impl Keyring {
                 TryLockError::Error(error) => return Err(error).io(what),
             }
         }
-        file.set_len(0).and_then(|()| file.write_all(data_dir.as_os_str().as_bytes())).io(what)?;
+        file.set_len(0).and_then(|()| file.write_all(&[data_dir.as_os_str().as_bytes(), choice].concat())).io(what)?;
         Ok(file)
     }
 
@@ -194,20 +252,14 @@ impl Keyring {
             if other == cluster || left.is_empty() {
                 self.remove(other, PLAIN)?;
             } else if left.len() < before {
-                self.update_plain(other, &left, saved)?;
+                self.write_plain(other, &left, saved)?;
             }
         }
         Ok(())
     }
 
-    /// Replaces the addresses of a cluster without TLS, and keeps the time when it was saved.
-    fn update_plain(&self, cluster: ClusterId, addrs: &[String], saved: SystemTime) -> Result<()> {
-        self.write_plain(cluster, addrs)?;
-        set_saved(&self.file(cluster, PLAIN), saved)
-    }
-
-    fn write_plain(&self, cluster: ClusterId, addrs: &[String]) -> Result<()> {
-        replace(&self.file(cluster, PLAIN), &format!("{ADDRS_LINE}{}\n", addrs.join(",")))
+    fn write_plain(&self, cluster: ClusterId, addrs: &[String], saved: SystemTime) -> Result<()> {
+        replace_saved(&self.file(cluster, PLAIN), &format!("{ADDRS_LINE}{}\n", addrs.join(",")), saved)
     }
 
     /// The clusters without TLS, with their addresses and the times when they were saved.
@@ -247,48 +299,60 @@ mod tests {
         keyring.contexts().expect("read").into_iter().map(|context| context.cluster.0).collect()
     }
 
-    #[test]
-    fn the_previous_default_returns_when_torchfs_up_ends() {
-        let home = tempfile::tempdir().expect("a directory");
-        let keyring = Keyring::at(home.path());
-        save(&keyring, 1, "a:1", 60);
-        let running = keyring.mark_running(ClusterId(2), Path::new("/data/up")).expect("marked");
-        save(&keyring, 2, "b:1", 30);
-        assert_eq!(order(&keyring), [2, 1]);
-        drop(running);
-        assert_eq!(order(&keyring), [1, 2]);
-        let stopped = &keyring.contexts().expect("read")[1];
-        assert!(stopped.is_stopped && stopped.data_dir.as_deref() == Some(Path::new("/data/up")), "{stopped:?}");
-        let _running = keyring.mark_running(ClusterId(2), Path::new("/data/up")).expect("marked again");
-        assert_eq!(order(&keyring), [2, 1]);
-        let first = keyring.contexts().expect("read").remove(1);
-        keyring.make_default(&first).expect("chosen");
-        assert_eq!(order(&keyring), [1, 2]);
-        keyring.forget(ClusterId(1)).expect("forgotten");
-        assert_eq!(order(&keyring), [2]);
+    /// Starts `torchfs up` with a cluster that has an address of its own, and TLS if its number is odd.
+    fn up(keyring: &Keyring, id: u128) -> File {
+        let addrs = vec![format!("up:{id}")];
+        let authority = CertificateAuthority::create(ClusterId(id)).expect("an authority");
+        let credentials = KnownCluster::administered(&authority, addrs.clone()).expect("credentials").credentials;
+        let credentials = (id % 2 == 1).then_some(credentials);
+        keyring.save_running(ClusterId(id), credentials, addrs, Path::new("/data/up")).expect("saved")
+    }
+
+    fn choose(keyring: &Keyring, id: u128) {
+        let context = keyring.contexts().expect("read").into_iter().find(|context| context.cluster.0 == id);
+        keyring.make_default(&context.expect("is known")).expect("chosen");
     }
 
     #[test]
-    fn a_stopped_cluster_is_the_default_if_it_was_chosen_since() {
+    fn no_start_or_end_of_a_known_cluster_changes_the_default() {
+        for (is_connected, chosen, default) in
+            [(false, None, 1), (false, Some(2), 2), (true, None, 9), (true, Some(3), 3)]
+        {
+            let home = tempfile::tempdir().expect("a directory");
+            let keyring = Keyring::at(home.path());
+            if is_connected {
+                save(&keyring, 9, "a:1", 60);
+            }
+            let mut running = [1, 2, 3].map(|id| Some(up(&keyring, id)));
+            chosen.inspect(|&id| choose(&keyring, id));
+            // Each cluster starts and ends beside each set of running others.
+            for id in [1, 2, 3, 2, 1, 2, 3, 2, 1, 3, 1, 2, 1, 3, 2, 3, 1, 3, 2, 1, 2, 3, 1, 3] {
+                let mark = &mut running[id - 1];
+                *mark = mark.is_none().then(|| up(&keyring, id as u128));
+                assert_eq!(order(&keyring)[0], default, "{is_connected} {chosen:?} {running:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_cluster_replaces_only_a_stopped_default_that_nobody_has_chosen() {
         let home = tempfile::tempdir().expect("a directory");
         let keyring = Keyring::at(home.path());
-        save(&keyring, 1, "a:1", 60);
-        save(&keyring, 2, "b:1", 30);
-        let start = || keyring.mark_running(ClusterId(1), Path::new("/data/up")).expect("marked");
-        drop(start());
+        drop(up(&keyring, 1));
+        let stopped = keyring.contexts().expect("read").remove(0);
+        assert!(stopped.is_stopped && stopped.data_dir.as_deref() == Some(Path::new("/data/up")), "{stopped:?}");
+        drop(up(&keyring, 2));
         assert_eq!(order(&keyring), [2, 1]);
-        for _ in 0..2 {
-            keyring.make_default(&keyring.contexts().expect("read")[1]).expect("chosen");
-            let chosen = keyring.contexts().expect("read").remove(0);
-            assert_eq!((chosen.cluster, chosen.is_stopped), (ClusterId(1), true));
-            assert_eq!(chosen.data_dir.as_deref(), Some(Path::new("/data/up")));
-            keyring.make_default(&chosen).expect("chosen again");
-            keyring.make_default(&keyring.contexts().expect("read")[1]).expect("chosen");
-            assert_eq!(order(&keyring), [2, 1], "a later choice wins");
-        }
-        keyring.make_default(&keyring.contexts().expect("read")[1]).expect("chosen");
-        drop(start());
-        assert_eq!(order(&keyring), [2, 1], "the next end of `torchfs up` ends the choice");
+
+        choose(&keyring, 1);
+        let _running = up(&keyring, 3);
+        assert_eq!(order(&keyring), [1, 2, 3]);
+        assert_eq!(keyring.contexts().expect("read")[0].data_dir.as_deref(), Some(Path::new("/data/up")));
+
+        keyring.forget(ClusterId(1)).expect("forgotten");
+        keyring.forget(ClusterId(2)).expect("forgotten");
+        let _others = [4, 5, 6].map(|id| up(&keyring, id));
+        assert_eq!(order(&keyring)[0], 3, "a spare that has become the default stays it");
     }
 
     #[test]

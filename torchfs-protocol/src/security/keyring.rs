@@ -111,8 +111,10 @@ impl Keyring {
     /// Errors of the disk, which name the file.
     pub fn save(&self, cluster: &KnownCluster) -> Result<PathBuf> {
         private_dir::make_private(&self.directory)?;
-        self.release_addrs(cluster.credentials.subject().cluster, &cluster.metadata_addrs)?;
-        self.write(cluster)
+        let id = cluster.credentials.subject().cluster;
+        self.release_addrs(id, &cluster.metadata_addrs)?;
+        let path = self.write(cluster, SystemTime::now())?;
+        self.mark_chosen(id).map(|()| path)
     }
 
     /// Saves access to a cluster like [`Keyring::save`]. A known cluster keeps its place in [`Keyring::clusters`].
@@ -132,9 +134,9 @@ impl Keyring {
     /// # Errors
     /// Errors of the disk, which name the file.
     pub(crate) fn update(&self, cluster: &KnownCluster) -> Result<()> {
-        let saved = std::fs::metadata(self.path(cluster)).and_then(|metadata| metadata.modified());
-        let path = self.write(cluster)?;
-        set_saved(&path, saved.io(|| path.display().to_string())?)
+        let path = self.path(cluster);
+        let saved = path.metadata().and_then(|metadata| metadata.modified()).io(|| path.display().to_string())?;
+        self.write(cluster, saved).map(drop)
     }
 
     fn path(&self, cluster: &KnownCluster) -> PathBuf {
@@ -145,16 +147,24 @@ impl Keyring {
         self.directory.join(format!("{cluster}.{suffix}"))
     }
 
-    fn write(&self, cluster: &KnownCluster) -> Result<PathBuf> {
+    pub(super) fn write(&self, cluster: &KnownCluster, saved: SystemTime) -> Result<PathBuf> {
         let path = self.path(cluster);
         let text = format!("{ADDRS_LINE}{}\n{}", cluster.metadata_addrs.join(","), cluster.credentials.to_pem());
-        replace(&path, &text).map(|()| path)
+        replace_saved(&path, &text, saved).map(|()| path)
     }
 }
 
 pub(super) fn replace(path: &Path, text: &str) -> Result<()> {
     // Several processes of the user may save at the same time.
     private_dir::replace_file(path, &path.with_extension(format!("new-{}", std::process::id())), text.as_bytes())
+}
+
+/// The file gets its time before its name. Otherwise its cluster would be the default for a moment.
+pub(super) fn replace_saved(path: &Path, text: &str, saved: SystemTime) -> Result<()> {
+    let aside = path.with_extension(format!("saved-{}", std::process::id()));
+    replace(&aside, text)?;
+    set_saved(&aside, saved)?;
+    private_dir::publish(&aside, path)
 }
 
 /// Sets the time of a file, which decides the order of the clusters.

@@ -231,7 +231,7 @@ fn invalid_command_lines_exit_with_2_and_a_reason() {
 /// A running `torchfs up` that has reported to be ready.
 pub struct UpProcess {
     child: Child,
-    said: String,
+    pub said: String,
 }
 
 impl UpProcess {

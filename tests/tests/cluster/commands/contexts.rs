@@ -1,4 +1,4 @@
-//! Which cluster a new shell uses: the default changes with `torchfs connect` and `torchfs up`.
+//! Which cluster a new shell uses: the default changes with `torchfs connect`, and not with `torchfs up`.
 
 use super::administration::{UpProcess, ports};
 use super::{CliFixture, torchfs};
@@ -17,7 +17,7 @@ fn shell(credentials: &Path, words: &[&str]) -> Command {
 
 #[test]
 #[ignore = "long tier"]
-fn the_cluster_of_torchfs_up_is_the_default_while_it_runs() {
+fn the_cluster_of_torchfs_up_is_the_default_only_by_choice() {
     let first = CliFixture::start();
     first.ok(["mkdir", "/first"]);
     let home = first.path("home");
@@ -29,28 +29,26 @@ fn the_cluster_of_torchfs_up_is_the_default_while_it_runs() {
     // Without TLS, there are no credentials from which a shell could learn the address.
     let up = UpProcess::start_as(&home, &data, &["--insecure", "--port", &ports()]);
     let (up_addr, first_addr) = (up.metas().to_owned(), first.cluster.meta_addrs().join(","));
-    say(&["mkdir", "/second"]);
-    assert_eq!(say(&["ls"]), "second\n");
+    assert_eq!(say(&["ls"]), "first\n");
+    let named = up.said.lines().find_map(|line| line.strip_prefix("  export TORCHFS_META=")).expect("names itself");
+    run(shell(&home, &["mkdir", "/second"]).env("TORCHFS_META", named)).ok();
     let list = say(&["connect", "--list"]);
     let lines: Vec<&str> = list.lines().collect();
     assert!(
-        lines[1].starts_with("default") && lines[1].contains(&up_addr) && lines[1].contains(" reachable"),
+        lines[1].starts_with("default") && lines[1].contains(&first_addr) && lines[1].contains(" reachable"),
         "{list}"
     );
-    assert!(lines[2].contains(&first_addr) && lines[2].contains(" reachable"), "{list}");
+    assert!(lines[2].contains(&up_addr) && lines[2].contains(" reachable"), "{list}");
 
-    say(&["connect", "--default", &first_addr]);
-    assert_eq!(say(&["ls"]), "first\n");
+    // An explicit choice holds, and a command never changes another cluster instead.
     say(&["connect", &up_addr]);
     assert_eq!(say(&["ls"]), "second\n");
     assert_eq!(up.stop(), Some(0));
-    assert_eq!(say(&["ls"]), "first\n", "the default is not a cluster that has ended");
+    run(&mut shell(&home, &["mkdir", "/third"])).failed_with(exit::UNAVAILABLE);
+    say(&["connect", "--default", &first_addr]);
     assert!(say(&["connect", "--list"]).lines().nth(2).is_some_and(|line| line.contains("stopped")));
-
-    // An explicit choice holds, and a command never changes another cluster instead.
     let chosen = run(&mut shell(&home, &["connect", "--default", &up_addr]));
     assert!(chosen.stderr.contains(&format!("{up_addr} is the default now, which does not run")), "{chosen:?}");
-    run(&mut shell(&home, &["mkdir", "/third"])).failed_with(exit::UNAVAILABLE);
     say(&["connect", "--default", &first_addr]);
     assert_eq!(say(&["ls"]), "first\n");
 
