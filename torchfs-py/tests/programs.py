@@ -65,6 +65,8 @@ def become_rank(rank, ranks, port):
     # Each collection would visit the objects of all libraries, and copy their pages.
     gc.freeze()
     torch.set_num_threads(1)
+    # Ranks on CPUs of the oldest transformers load their optimizer to this device, which PyTorch does not know.
+    torch.serialization.register_package(0, lambda _: None, lambda storage, location: storage if location == "cpu:0" else None)
     os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1", ACCELERATE_USE_CPU="true")
     os.environ.pop("LOCAL_WORLD_SIZE", None)
     if ranks > 1:

@@ -8,14 +8,17 @@ import sys
 from collections.abc import Sequence
 from functools import wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from itertools import islice
 from types import ModuleType
 from typing import Any
 
+from torchfs._client.libraries import SAMPLER_POSITIONS, URL_CHECKPOINTS, require_release
 from torchfs._client.urls import PREFIX, url_of
 from torchfs._frameworks import checkpoint_paths, trainer_mounts
 from torchfs._frameworks.mount_saves import save_atomically
 from torchfs._frameworks.stray_files import refuse_mangled
 from torchfs._frameworks.write_checks import path_on_mount
+from torchfs.notices import package_of
 
 
 def install() -> None:
@@ -37,11 +40,10 @@ def _open_shard(url: str, mode: str = "rb", bufsize: int = 0, **_: Any) -> Any:
     return TorchFileSystem().open(url, mode, block_size=1 << 20)
 
 
+@URL_CHECKPOINTS.adapter
 def _adapt_lightning(module: ModuleType) -> None:
     """For `ckpt_path="last"`, it drops the scheme of listed checkpoints, misses them on the local disk, and trains anew."""
-    find = getattr(getattr(module, "ModelCheckpoint", None), "_find_last_checkpoints", None)
-    if find is None:
-        return
+    find = module.ModelCheckpoint._find_last_checkpoints
 
     @wraps(find)
     def find_urls(callback: Any, trainer: Any) -> set[str]:
@@ -51,11 +53,10 @@ def _adapt_lightning(module: ModuleType) -> None:
     module.ModelCheckpoint._find_last_checkpoints = find_urls
 
 
+@URL_CHECKPOINTS.adapter
 def _adapt_lightning_saves(module: ModuleType) -> None:
     """It ignores a PermissionError while it saves. After a token is revoked, training would go on without checkpoints."""
-    save = getattr(module, "_atomic_save", None)
-    if save is None:
-        return
+    save = module._atomic_save
 
     @wraps(save)
     def save_or_raise(checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
@@ -79,11 +80,12 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
     module._atomic_save = save_or_raise  # type: ignore[attr-defined]
 
 
+@SAMPLER_POSITIONS.adapter
 def _adapt_lightning_loop(module: ModuleType) -> None:
-    if hasattr(getattr(module, "_FitLoop", None), "_load_combined_loader_states"):
-        from torchfs._frameworks import lightning_positions
+    from torchfs._frameworks import lightning_positions
 
-        lightning_positions.adapt(module._FitLoop)
+    require_release(package_of(module.__name__), SAMPLER_POSITIONS.purpose)
+    lightning_positions.adapt(module._FitLoop)
 
 
 def _adapt_datasets(module: ModuleType) -> None:
@@ -100,18 +102,23 @@ def _adapt_datasets(module: ModuleType) -> None:
     module.DownloadManager.download = download_current
 
 
+@SAMPLER_POSITIONS.adapter
 def _adapt_stateful_loader(module: ModuleType) -> None:
-    if hasattr(module, "StatefulDataLoader"):
-        from torchfs._frameworks import stateful_loaders
+    from torchfs._frameworks import stateful_loaders
 
-        stateful_loaders.adapt(module.StatefulDataLoader)
+    stateful_loaders.adapt(module.StatefulDataLoader)
 
 
 def _adapt_masks(module: ModuleType) -> None:
-    if hasattr(module, "_preprocess_mask_arguments"):
-        from torchfs._frameworks import packed_attention
+    from torchfs._frameworks import packed_attention
 
-        packed_attention.adapt(module)
+    packed_attention.adapt(module)
+
+
+def _adapt_models(module: ModuleType) -> None:
+    from torchfs._frameworks import packed_attention
+
+    packed_attention.refuse_own_masks(module)
 
 
 def _adapt_trainer(module: ModuleType) -> None:
@@ -131,6 +138,27 @@ def _adapt_trainer(module: ModuleType) -> None:
     module.CallbackHandler.on_epoch_begin = begin_with_epoch
 
 
+def _adapt_trainer_loop(module: ModuleType) -> None:
+    """To resume, it rebuilds its loader as a DataLoader. Only recent releases let a subclass change that."""
+    trainer_mounts.adapt_saves(module)
+    skip = getattr(module, "skip_first_batches", None)
+    # Without Accelerate, it cannot train.
+    if skip is None:
+        return
+
+    @wraps(skip)
+    def skip_packed_batches(dataloader: Any, num_batches: int = 0) -> Any:
+        from torchfs._orders.packing import PackedLoader
+
+        if not isinstance(dataloader, PackedLoader):
+            return skip(dataloader, num_batches)
+        for _ in islice(dataloader, num_batches):
+            pass
+        return dataloader
+
+    module.skip_first_batches = skip_packed_batches  # type: ignore[attr-defined]
+
+
 _ADAPTERS = {
     "datasets.download.download_manager": _adapt_datasets,
     "lightning.fabric.plugins.io.torch_io": _adapt_lightning_saves,
@@ -143,13 +171,15 @@ _ADAPTERS = {
     "torch.distributed.checkpoint._fsspec_filesystem": checkpoint_paths.adapt_fsspec_storage,
     "torch.distributed.checkpoint.filesystem": checkpoint_paths.adapt_local_storage,
     "torch.distributed.checkpoint.format_utils": checkpoint_paths.adapt_conversion,
+    "torch.distributed.checkpoint.fsspec_filesystem": checkpoint_paths.adapt_fsspec_storage,
     "torch.distributed.checkpoint.hf_storage": checkpoint_paths.adapt_hugging_face_reader,
     "torch.distributed.checkpoint.state_dict_loader": checkpoint_paths.adapt_default_reader,
     "torch.distributed.checkpoint.state_dict_saver": checkpoint_paths.adapt_default_writer,
     "torch.serialization": checkpoint_paths.adapt_torch_save,
     "torchdata.stateful_dataloader.stateful_dataloader": _adapt_stateful_loader,
     "transformers.masking_utils": _adapt_masks,
-    "transformers.trainer": trainer_mounts.adapt_saves,
+    "transformers.modeling_utils": _adapt_models,
+    "transformers.trainer": _adapt_trainer_loop,
     "transformers.trainer_callback": _adapt_trainer,
     "transformers.trainer_utils": trainer_mounts.adapt_search,
     "webdataset.gopen": _adapt_webdataset,
