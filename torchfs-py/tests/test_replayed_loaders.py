@@ -6,7 +6,7 @@ import pytest
 from torch.utils.data import BatchSampler, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from torchfs import ResumableSampler
+from torchfs import ResumableSampler, concat_dataset
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 
@@ -74,3 +74,15 @@ def test_a_state_of_an_earlier_release_resumes_in_the_selected_epoch():
     sampler, loader = replayed({**loader.state_dict(), "_index_sampler_state": None})
     sampler.set_epoch(1)
     assert flat(loader) == order(1)[2:]
+
+
+def test_a_mix_continues_after_a_saved_loop_without_set_epoch():
+    def mix():
+        data = concat_dataset([range(50), range(50, 100)])
+        sampler = ResumableSampler(data, weights=[1, 1], epoch_samples=8)
+        return StatefulDataLoader(data, batch_sampler=BatchSampler(sampler, 2, False))
+
+    first, resumed = mix(), mix()
+    flat(first)
+    resumed.load_state_dict(first.state_dict())
+    assert flat(resumed) == flat(first)

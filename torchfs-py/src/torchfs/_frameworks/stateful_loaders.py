@@ -7,6 +7,7 @@ again, so the state gets its start and its number of ranks.
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from copy import deepcopy
 from functools import wraps
 from typing import Any
@@ -77,6 +78,25 @@ def is_replayed(loader: Any) -> bool:
     return not type(batches).__iter__.__module__.startswith("torchdata.")
 
 
+def has_yielded(state: Any) -> bool:
+    """False for the state of a StatefulDataLoader before its first batch."""
+    if not isinstance(state, Mapping):
+        return False
+    if "_snapshot" in state:
+        return bool(state["_snapshot"]["_snapshot_step"] or state["_steps_since_snapshot"])
+    return bool(state.get("_num_yielded", True))
+
+
+def sampler_state_in(state: Any) -> dict[str, Any] | None:
+    """The state of the ResumableSampler in that of a StatefulDataLoader."""
+    if not isinstance(state, Mapping):
+        return None
+    if "consumed" in state and "epoch" in state:
+        return dict(state)
+    keys = ("_snapshot", "_main_snapshot", "_sampler_iter_state", "sampler_iter_state")
+    return next(filter(None, (sampler_state_in(state.get(key)) for key in keys)), None)
+
+
 def _replay(sampler: ResumableSampler, saved: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:
     """Moves `sampler` to the start of the saved pass, and returns the state for the loader."""
     requested = sampler._requested_epoch
@@ -86,6 +106,8 @@ def _replay(sampler: ResumableSampler, saved: dict[str, Any], state: dict[str, A
         sampler.set_epoch(requested)
 
     is_finished = state["_iterator_finished"]
+    if is_finished and saved["has_begun"] and requested is None and sampler._continues_by_itself():
+        sampler.set_epoch(sampler.epoch + 1)
     if sampler.epoch > saved["start"]["epoch"] or not saved["has_begun"]:
         return {**_with_main_state(state, {"_sampler_iter_yielded": 0}), "_steps_since_snapshot": 0, "_iterator_finished": False}
     if is_finished and requested is None:
