@@ -2,6 +2,7 @@
 
 import gc
 import json
+import multiprocessing
 import os
 from pathlib import Path
 
@@ -10,6 +11,9 @@ from agents import private_agent
 from cluster import BINARY, MOUNTS, Cluster
 
 from torchfs import Mount, listing
+
+# From Python 3.14 on, each worker of a loader would import PyTorch again. Tests of other start methods name them.
+multiprocessing.set_start_method("fork", force=True)
 
 
 class RecordedMount(Mount):

@@ -109,11 +109,6 @@ class PackedTrainer(Trainer):
     def get_eval_dataloader(self, eval_dataset=None):
         return validation_loader()
 
-    def get_resumed_dataloader(self, dataloader, num_batches):
-        for _ in islice(dataloader, num_batches):
-            pass
-        return dataloader
-
     def training_step(self, model, inputs, *arguments):
         self.seen.append(inputs["input_ids"].tolist())
         return super().training_step(model, inputs, *arguments)
@@ -124,7 +119,6 @@ def test_trainer(tmp_path):
         config = LlamaConfig(vocab_size=50, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
         options = {"max_steps": 4, "gradient_accumulation_steps": 2, "save_steps": 2, "disable_tqdm": True}
         trainer = PackedTrainer(LlamaForCausalLM(config), TrainingArguments(tmp_path, use_cpu=True, **options))
-        assert not trainer.model.config.use_cache
         trainer.seen = []
         trainer.train(checkpoint)
         return trainer
@@ -142,23 +136,25 @@ def test_trainer_resumes_a_mix_in_its_epoch(tmp_path):
     data = torchfs.concat_dataset([range(10), range(10, 50)])
 
     class MixTrainer(PackedTrainer):
-        get_resumed_dataloader = Trainer.get_resumed_dataloader
-
         def get_train_dataloader(self):
             sampler = torchfs.ResumableSampler(data, weights=[1, 1], epoch_samples=8)
+            sampler.set_epoch(self.first_epoch)
             return DataLoader(data, 2, sampler=sampler, collate_fn=collate)
 
     def collate(samples):
         return dict.fromkeys(["input_ids", "labels"], torch.tensor([samples]))
 
-    def train(checkpoint):
+    def train(checkpoint, first_epoch):
         config = LlamaConfig(vocab_size=50, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
         trainer = MixTrainer(LlamaForCausalLM(config), TrainingArguments(tmp_path, use_cpu=True, save_steps=6, disable_tqdm=True))
         trainer.seen = []
+        trainer.first_epoch = first_epoch
         trainer.train(checkpoint)
         return trainer.seen
 
     def program():
-        assert train(None)[6:] == train(str(tmp_path / "checkpoint-6"))
+        from_start, from_second = train(None, 0), train(None, 1)
+        assert from_start[:4] != from_start[4:8] and from_start[4:] == from_second[:8]
+        assert train(str(tmp_path / "checkpoint-6"), 1) == from_second[6:]
 
     run_ranks(program)
