@@ -161,7 +161,7 @@ def test_what_cannot_be_announced_is_told(data, tmp_path):
     with pytest.warns(RuntimeWarning, match="not on a TorchFS mount") as warnings:
         loader = announce(DataLoader(Positions(make_files(tmp_path / "local", 3))))
         assert read(loader) == read(loader) == [0, 1, 2]
-    assert [each.filename for each in warnings] == [__file__]
+    assert [each.filename for each in warnings if each.category is RuntimeWarning] == [__file__]
 
 
 def test_a_loader_of_fabric_is_announced(data, told):
