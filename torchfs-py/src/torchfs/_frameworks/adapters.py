@@ -122,20 +122,9 @@ def _adapt_models(module: ModuleType) -> None:
 
 
 def _adapt_trainer(module: ModuleType) -> None:
-    """It sets the epoch only of loaders that Accelerate has prepared. After a resume, a mix would start from its first epoch."""
-    begin = module.CallbackHandler.on_epoch_begin
+    from torchfs._frameworks import trainer_epochs
 
-    @wraps(begin)
-    def begin_with_epoch(handler: Any, args: Any, state: Any, *others: Any, **kwargs: Any) -> Any:
-        from torchfs._frameworks.stateful_loaders import sampler_of
-
-        sampler = sampler_of(handler.train_dataloader)
-        # A program that has loaded a state keeps the position by itself.
-        if sampler is not None and sampler._continues_by_itself() and not sampler._loads:
-            sampler.set_epoch(int(state.epoch or 0))
-        return begin(handler, args, state, *others, **kwargs)
-
-    module.CallbackHandler.on_epoch_begin = begin_with_epoch
+    trainer_epochs.adapt(module.CallbackHandler)
 
 
 def _adapt_trainer_loop(module: ModuleType) -> None:
