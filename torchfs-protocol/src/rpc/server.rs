@@ -383,6 +383,10 @@ async fn answer<H: RequestHandler>(handler: H, request: ServerRequest<H>, author
     let refusal = handler.authorize(&request.get().message.message, authorizer).err();
     let serve = tarpc::server::serve(move |_, admitted| async move {
         match refusal {
+            // The peer may get access soon, so it should try again.
+            Some(error) if error.kind().is_transient() => {
+                Err(ServerError::new(io::ErrorKind::ResourceBusy, error.to_string()))
+            }
             Some(error) => Err(ServerError::new(io::ErrorKind::PermissionDenied, error.to_string())),
             None => handle(handler, admitted, tasks).await,
         }
