@@ -46,10 +46,11 @@ def test_no_rank_ends_at_sigterm_before_the_running_upload_is_published(fs, tmp_
 
     def program(_):
         def terminate(**_):
-            os.kill(os.getpid(), signal.SIGTERM)
             pids[int(os.environ["RANK"])].write_text(str(os.getpid()))
+            os.kill(os.getpid(), signal.SIGTERM)
             if os.environ["RANK"] == "0":
                 # Rank 1 has one small file. A zombie has no executable.
+                wait_until(lambda: pids[1].exists() and pids[1].read_text())
                 time.sleep(1)
                 assert os.path.exists(f"/proc/{pids[1].read_text()}/exe")
 
@@ -77,6 +78,11 @@ def test_sigterm_has_its_former_handler_after_an_upload(fs, tmp_path):
 def test_transfers_may_outlast_the_timeout_of_a_collective(fs, tmp_path):
     url = f"torchfs://{new_directory(fs)}"
 
+    def shorten_timeout(_):
+        # The ranks of a busy machine get here at different times.
+        torch.distributed.barrier()
+        torch.distributed.distributed_c10d._set_pg_timeout(timeout)
+
     def slow(transfer, *args, **options):
         if os.environ["RANK"] == "0":
             time.sleep(1.5 * timeout.seconds)
@@ -84,9 +90,7 @@ def test_transfers_may_outlast_the_timeout_of_a_collective(fs, tmp_path):
 
     def program():
         checkpoints = CheckpointCallback(url)
-        # The ranks of a busy machine begin at different times.
-        shorten = Events(on_save=lambda _: torch.distributed.distributed_c10d._set_pg_timeout(timeout))
-        trainer = trainer_for(str(tmp_path), [shorten, checkpoints], max_steps=2)
+        trainer = trainer_for(str(tmp_path), [Events(on_save=shorten_timeout), checkpoints], max_steps=2)
         put, get = TorchFileSystem.put, TorchFileSystem.get
         TorchFileSystem.put = lambda *args, **options: slow(put, *args, **options)
         TorchFileSystem.get = lambda *args, **options: slow(get, *args, **options)
