@@ -101,6 +101,7 @@ def test_odd_directories_have_the_same_samples_everywhere(at, local, url):
         if "error" in case:
             with pytest.raises((FileNotFoundError, ValueError), match=case["error"]) as raised:
                 read(path)
+            assert "list" not in case or str(raised.value).endswith("with a list")
             if "pattern" not in case:
                 continue
             path = f"{path.rstrip('/')}/{case['pattern']}"

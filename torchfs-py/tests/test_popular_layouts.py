@@ -86,6 +86,8 @@ LAYOUTS = {
     "caltech-101": (files, "101_ObjectCategories/BACKGROUND_Google/0.jpg 101_ObjectCategories/ant/0.jpg", "", ""),
     "coco": (files, "train2017/0.jpg train2017/1.jpg", "val2017/0.jpg test2017/0.jpg", "annotations/instances_val2017.json"),
     "librispeech": (files, "train-clean-100/19/198/0.flac", "dev-clean/84/121/0.flac test-clean/61/70/0.flac", "BOOKS.TXT"),
+    "stanford-cars": (files, "cars_train/0.jpg", "cars_test/0.jpg", "devkit/cars_meta.mat"),
+    "spark": (rows, "train/part-0.parquet", "val/part-0.parquet", "train/_temporary/0/part-1.parquet"),
     "classes": (files, "bus/0.jpg test_tube/0.jpg train/0.jpg", "", ""),
 }
 

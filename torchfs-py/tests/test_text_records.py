@@ -227,4 +227,5 @@ def test_the_directory_of_a_table_format_is_refused(log, tmp_path):
     for directory in list(file.parents)[:3]:
         with pytest.raises(ValueError, match="replaced or deleted") as raised:
             torchfs.parquet_records(directory)
-        assert len(torchfs.parquet_records(str(raised.value).split()[-1])) == len(torchfs.parquet_records([file])) == 1
+        # A pattern would also match the checkpoints of the log.
+        assert "*" not in str(raised.value) and len(torchfs.parquet_records([file])) == 1

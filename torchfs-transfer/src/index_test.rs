@@ -101,6 +101,7 @@ async fn odd_directories_have_the_same_samples_with_and_without_an_index() {
             if let Some(cause) = case["error"].as_str() {
                 let message = opened.expect_err(&format!("{root} {case}")).to_string();
                 assert!(message.contains(cause), "{root} {case} {message}");
+                assert!(case["list"].is_null() || message.ends_with("with a list in braces"), "{message}");
                 let Some(pattern) = case["pattern"].as_str() else { continue };
                 let suggested = format!("{}/{pattern}", path.trim_end_matches('/'));
                 assert!(message.ends_with(&format!("such as {suggested}")), "{message}");

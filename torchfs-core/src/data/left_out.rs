@@ -2,18 +2,22 @@
 //! Python has the same rule in `left_out.py`.
 
 use super::invalid;
+use super::pattern_advice::choice_advice;
 use super::record_files::RecordFile;
+use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
-use super::splits::{MixedSplits, extension, words};
-use crate::client::{BatchEntry, Client};
+use super::splits::{extension, words};
+use super::trees::{ALL_FILES, INDEXED_FILES_MIN, ROWS_AT_A_TIME};
+use crate::client::{BatchEntry, Client, FrozenDirectory};
 use crate::error::Result;
 use crate::remote_path::RemotePath;
-use crate::snapshot_index::is_of_macos;
+use crate::snapshot_index::{Selection, is_of_macos};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The ends of the names of compressed files, after their own suffix.
 pub(super) const COMPRESSIONS: [&str; 6] = [".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4"];
-pub(super) const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzst"];
+const SHORT_TAR_SUFFIXES: [&str; 4] = [".tgz", ".tbz2", ".txz", ".tzst"];
 
 /// Less than this is taken for settings, and for documentation.
 const SIMILAR_BYTES_MIN: u64 = 64 << 10;
@@ -45,9 +49,7 @@ const MEDIA_SUFFIXES: [&str; 20] = [
 const LINE_PROBES: usize = 64;
 const LINE_PROBE_BYTES_MAX: u64 = 16 << 20;
 
-const ROWS_AT_A_TIME: usize = 1024;
-
-/// `tree` has all files below `root`. Those that end with `similar` may have
+/// `tree` has all files below `root`, or its [`suspect_files`]. Those that end with `similar` may have
 /// the format of the chosen ones.
 pub(super) async fn refuse_left_out(
     client: &Client,
@@ -92,18 +94,38 @@ pub(super) async fn refuse_left_out(
             } else {
                 continue;
             };
-            let pattern = match MixedSplits::find(root, files.iter().map(|file| &file.path)) {
-                Some(splits) => splits.pattern,
-                None => format!("**/*{}", extension(&files[0].path.to_string())),
-            };
+            let advice = Box::pin(choice_advice(client, root, files)).await?;
             return Err(invalid(format!(
                 "the dataset of {root} would leave out files such as {path}: {reason}. \
-                 If they are not samples, name your files with a pattern such as {}",
-                root.join(pattern.as_bytes())
+                 If they are not samples, name your files with {advice}"
             )));
         }
     }
     Ok(())
+}
+
+/// Of very many files in an index, only compressed and `similar` ones can matter, unless others than media have many bytes.
+pub(super) async fn suspect_files(
+    directory: Arc<FrozenDirectory>,
+    chosen_bytes: u64,
+    similar: Option<&str>,
+) -> Result<SampleTable> {
+    let ending_with =
+        |all: Vec<&str>| Selection { suffixes: Some(all.into_iter().map(str::to_owned).collect()), ..ALL_FILES };
+    let media = ending_with(MEDIA_SUFFIXES.to_vec());
+    let suspects = ending_with(COMPRESSIONS.into_iter().chain(SHORT_TAR_SUFFIXES).chain(similar).collect());
+    let mut rows = IndexedRows { directory, selection: ALL_FILES };
+    let (mut count, bytes) = rows.view().await?.totals();
+    if count >= INDEXED_FILES_MIN {
+        let (_, media_bytes) = rows.directory.view(media).await?.map_or((0, 0), |view| view.totals());
+        if bytes.saturating_sub(media_bytes + chosen_bytes) <= chosen_bytes.max(OTHER_BYTES_MIN)
+            && let Some(view) = rows.directory.view(suspects.clone()).await?
+        {
+            (count, _) = view.totals();
+            rows.selection = suspects;
+        }
+    }
+    Ok(SampleTable::new(count as usize, SampleRows::Indexed(rows)))
 }
 
 fn stem(path: &[u8]) -> &[u8] {

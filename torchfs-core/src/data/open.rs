@@ -12,7 +12,7 @@ use super::records::RecordRows;
 use super::rows::{RangeList, SampleRows};
 use super::sample_set::{SampleSet, SampleTable};
 use super::source::{ScanProgress, Source, SourceRows};
-use super::splits::refuse_split_directories;
+use super::split_directories::refuse_split_directories;
 use super::token_layout::TokenLayout;
 use super::trees::{no_samples, open_paths, open_tree};
 use crate::blocking::blocking;

@@ -1,14 +1,14 @@
 //! Finds the [`RecordFiles`] that paths, directories and patterns stand for. An index spares a request for each file.
 
 use super::invalid;
-use super::left_out::{COMPRESSIONS, SHORT_TAR_SUFFIXES, decompressed_name, is_hidden, refuse_left_out};
+use super::left_out::{COMPRESSIONS, decompressed_name, is_hidden, refuse_left_out, suspect_files};
 use super::live_links::LiveFiles;
+use super::pattern_advice::choice_advice;
 use super::ranges::LOOKUPS_AT_A_TIME;
 use super::record_files::{IndexedRun, RecordFile, RecordFiles, RecordView};
-use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
-use super::splits::MixedSplits;
-use super::trees::{INDEXED_FILES_MIN, no_samples, open_tree};
+use super::splits::{mixed_splits, relative_names};
+use super::trees::{ALL_FILES, ROWS_AT_A_TIME, has_plain_index, no_samples, open_tree};
 use crate::client::{Client, FrozenDirectory};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
@@ -26,10 +26,6 @@ use std::sync::Arc;
 
 /// The ends of the names of compressed tar archives.
 const COMPRESSED_SUFFIXES: [&str; 6] = [".tgz", ".tar.gz", ".tar.zst", ".tar.xz", ".tar.bz2", ".tar.lz4"];
-
-const ALL_FILES: Selection = Selection { of: SelectionKind::Files, suffixes: None };
-
-const ROWS_AT_A_TIME: usize = 1024;
 
 /// What happens to the other files of a directory, if they look like a part of the data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -105,9 +101,7 @@ impl FileSearch<'_> {
                         Some(suffixes) => Box::pin(self.texts_below(path, suffixes)).await?,
                         None => Box::pin(self.archives_below(path)).await?,
                     };
-                    if let Some(splits) = MixedSplits::find(path, files.iter().map(|file| &file.path)) {
-                        return Err(splits.error(path));
-                    }
+                    Box::pin(refuse_splits(self.client, path, &files)).await?;
                     if self.open_root(path).await?.is_some() {
                         live_files(&files).refuse_all()?;
                     }
@@ -235,8 +229,7 @@ impl FileSearch<'_> {
     /// The archives below a directory, if its index has no link that may lead to others.
     async fn indexed_archives(&mut self, root: &RemotePath) -> Result<Option<(Arc<FrozenDirectory>, Vec<RemotePath>)>> {
         let Some(directory) = self.open_root(root).await? else { return Ok(None) };
-        let is_plain = matches!(directory.summary(), Some(Ok(summary)) if summary.links + summary.special_files == 0);
-        let view = directory.view(self.found.selection.clone()).await?.filter(|_| is_plain);
+        let view = directory.view(self.found.selection.clone()).await?.filter(|_| has_plain_index(&directory));
         Ok(view.map(|view| (directory, view.groups().iter().map(|group| root.join(&group.name)).collect())))
     }
 
@@ -273,12 +266,16 @@ impl FileSearch<'_> {
             return Err(no_samples("its text files are hidden").context(root));
         }
         self.found.skipped.extend(tree.skipped);
-        self.open_root(root).await?;
+        let frozen = self.open_root(root).await?;
         let mut files = self.regular_files(&paths).await?;
         remove_compressed(&mut files)?;
         if self.others == OtherFiles::Refused {
-            let all = open_tree(self.client, root.clone(), ALL_FILES, |_| false).await?;
-            refuse_left_out(self.client, root, &all, &files, similar).await?;
+            let bytes = files.iter().map(|file| file.version.bytes).sum();
+            let others = match frozen.filter(|directory| has_plain_index(directory)) {
+                Some(directory) => suspect_files(directory, bytes, Some(similar)).await?,
+                None => open_tree(self.client, root.clone(), ALL_FILES, |_| false).await?,
+            };
+            refuse_left_out(self.client, root, &others, &files, similar).await?;
         }
         Ok(files)
     }
@@ -287,7 +284,7 @@ impl FileSearch<'_> {
         let (tree, paths) = match self.indexed_archives(root).await? {
             Some((directory, paths)) => {
                 let bytes: u64 = paths.iter().filter_map(|path| self.versions.get(path)).map(|file| file.bytes).sum();
-                (files_beside_archives(directory, bytes).await?, paths)
+                (suspect_files(directory, bytes, None).await?, paths)
             }
             None => {
                 let is_archive = |name: &[u8]| has_suffix(name, &[".tar"]);
@@ -330,28 +327,21 @@ impl FileSearch<'_> {
     }
 }
 
+async fn refuse_splits(client: &Client, root: &RemotePath, files: &[RecordFile]) -> Result<()> {
+    let names = relative_names(root, files);
+    let Some((held_out, other)) = mixed_splits(root, &names) else { return Ok(()) };
+    let advice = choice_advice(client, root, files).await?;
+    Err(invalid(format!(
+        "{root} has several splits, such as {held_out} beside {other}: choose your files with {advice}"
+    )))
+}
+
 fn live_files(files: &[RecordFile]) -> LiveFiles {
     let mut live = LiveFiles::default();
     for file in files.iter().filter(|file| file.version.key.version != FROZEN_VERSION) {
         live.add(file.path.bytes());
     }
     live
-}
-
-/// Of very many files with few bytes, only the compressed ones can matter.
-async fn files_beside_archives(directory: Arc<FrozenDirectory>, archive_bytes: u64) -> Result<SampleTable> {
-    let mut rows = IndexedRows { directory, selection: ALL_FILES };
-    let (mut count, bytes) = rows.view().await?.totals();
-    let suffixes = Some(COMPRESSIONS.into_iter().chain(SHORT_TAR_SUFFIXES).map(str::to_owned).collect());
-    let compressed = Selection { suffixes, ..ALL_FILES };
-    if count >= INDEXED_FILES_MIN
-        && bytes <= 2 * archive_bytes
-        && let Some(view) = rows.directory.view(compressed.clone()).await?
-    {
-        (count, _) = view.totals();
-        rows.selection = compressed;
-    }
-    Ok(SampleTable::new(count as usize, SampleRows::Indexed(rows)))
 }
 
 /// Leaves out compressed files that have a decompressed copy among these, and refuses the others.

@@ -1,133 +1,55 @@
-//! Finds held-out splits beside other samples, by their names. Python has the same rule in `splits.py`.
+//! Finds held-out splits among the files of records, by their names. Python has the same rule in `splits.py`.
 
-use super::invalid;
-use super::sample_set::SampleTable;
-use crate::client::Client;
-use crate::error::{Error, Result};
+use super::record_files::RecordFile;
 use crate::remote_path::RemotePath;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// A dataset of files looks at so many entries for each beginning of a name.
-const ENTRIES_MAX: usize = 16;
-const TRAINING_STARTS: [&str; 2] = ["train", "Train"];
-const HELD_OUT_STARTS: [&str; 8] = ["val", "test", "dev", "eval", "Val", "Test", "Dev", "Eval"];
-
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Split {
+pub(super) enum Split {
     Train,
     Validation,
     Test,
 }
 
-pub(super) struct MixedSplits {
-    held_out: String,
-    other: String,
-    /// It matches one split, which is that for training if any file has this word.
-    pub pattern: String,
+/// A held-out file, and one of another split. `names` are the sorted files that the directory `root` stands for.
+pub(super) fn mixed_splits<'a>(root: &RemotePath, names: &'a [String]) -> Option<(&'a str, &'a str)> {
+    let top = top_length(names);
+    let pair = with_two_words(names).or_else(|| with_two_last_words(names, top));
+    if pair.is_some() || root.file_name().is_some_and(|name| is_one_split(&name.to_string_lossy())) {
+        return pair;
+    }
+    beside_unnamed(names).or_else(|| with_added_word(names, top))
 }
 
-impl MixedSplits {
-    /// `paths` are the sorted files that the directory `root` stands for.
-    pub fn find<'a>(root: &RemotePath, paths: impl Iterator<Item = &'a RemotePath>) -> Option<MixedSplits> {
-        let start = root.join(b"").bytes().len();
-        let names = Vec::from_iter(paths.map(|path| String::from_utf8_lossy(&path.bytes()[start..]).into_owned()));
-        let is_one_split = root.file_name().is_some_and(|name| is_one_split(&name.to_string_lossy()));
-        let (held_out, other) = with_two_words(&names).or_else(|| beside_unnamed(&names).filter(|_| !is_one_split))?;
-        Some(MixedSplits { held_out: held_out.to_owned(), other: other.to_owned(), pattern: pattern(&names, other) })
+/// Of the sorted files of several splits. Empty if a name leaves a doubt, like `test/train.json` or `trainval.json`.
+pub(super) fn training_files(names: &[String]) -> Vec<String> {
+    let top = top_length(names);
+    let mut training = Vec::new();
+    let mut held_out = Vec::new();
+    let mut unnamed = Vec::new();
+    for name in names {
+        let is_training = split_words(&name[top..]).any(|(_, split)| split == Split::Train);
+        match (is_training, has_held_out_word(&name[top..])) {
+            (true, true) => return Vec::new(),
+            (true, false) => training.push(name.clone()),
+            (false, true) => held_out.push(name),
+            (false, false) => unnamed.push(name.clone()),
+        }
+    }
+    if !training.is_empty() {
+        return if unnamed.is_empty() { training } else { Vec::new() };
     }
 
-    pub fn error(&self, root: &RemotePath) -> Error {
-        let MixedSplits { held_out, other, pattern } = self;
-        invalid(format!(
-            "{root} has several splits, such as {held_out} beside {other}: choose your files with a pattern such as {}",
-            root.join(pattern.as_bytes())
-        ))
-    }
+    // Beside `books.jsonl`, `python-dev.jsonl` may be a topic.
+    let known: BTreeSet<String> = unnamed.iter().flat_map(|name| further_words(name)).collect();
+    let is_clear = held_out.iter().flat_map(|name| further_words(name)).all(|word| known.contains(&word));
+    if is_clear { unnamed } else { Vec::new() }
 }
 
-/// For a dataset of files, which are sorted. It looks at few of them, so one with an index needs no listing.
-pub(super) async fn refuse_split_directories(client: &Client, root: &RemotePath, table: &SampleTable) -> Result<()> {
-    let files = SortedFiles { client, table };
-    let first = files.name(0).await?;
-    let last = files.name(table.used.end - 1).await?;
-    let common = first.iter().zip(&last).take_while(|(one, other)| one == other).count();
-    let top = &first[..first[..common].iter().rposition(|&byte| byte == b'/').map_or(0, |at| at + 1)];
-    let own_name = root.file_name().unwrap_or_default().to_string_lossy();
-    if is_one_split(&own_name) || String::from_utf8_lossy(top).split('/').any(is_one_split) {
-        return Ok(());
-    }
-
-    let mut training = BTreeMap::new();
-    for word in TRAINING_STARTS.into_iter().chain(HELD_OUT_STARTS) {
-        let is_held_out = HELD_OUT_STARTS.contains(&word);
-        let start = [top, word.as_bytes()].concat();
-        if (is_held_out && training.is_empty()) || first[..start.len().min(first.len())] > start[..] || start > last {
-            continue;
-        }
-        for name in files.split_directories(top, &start).await? {
-            // They are equal for `train-clean-100` and `dev-clean`, and differ for `train station` and `test tube`.
-            let further_words = Vec::from_iter(words(&name).skip(1).map(|word| name[word].to_owned()));
-            if !is_held_out {
-                training.insert(further_words, name);
-            } else if let Some(other) = training.get(&further_words) {
-                return Err(invalid(format!(
-                    "{root} has several splits, such as {name} beside {other}: join those that you want with \
-                     SampleSet::concat, or name the directory of one, such as {}",
-                    root.join(&[top, other.as_bytes()].concat())
-                )));
-            }
-        }
-    }
-    Ok(())
-}
-
-struct SortedFiles<'a> {
-    client: &'a Client,
-    table: &'a SampleTable,
-}
-
-impl SortedFiles<'_> {
-    /// The directories in `top` that begin with the word of a split, and whose paths begin with `start`.
-    async fn split_directories(&self, top: &[u8], start: &[u8]) -> Result<Vec<String>> {
-        let mut found = Vec::new();
-        let mut row = self.first_from(start).await?;
-        for _ in 0..ENTRIES_MAX {
-            let path = if row < self.table.used.end { self.name(row).await? } else { Vec::new() };
-            if !path.starts_with(start) {
-                break;
-            }
-            let Some(length) = path[top.len()..].iter().position(|&byte| byte == b'/') else {
-                row += 1;
-                continue;
-            };
-            let directory = &path[..top.len() + length];
-            let name = String::from_utf8_lossy(&directory[top.len()..]).into_owned();
-            if split_words(&name).next().is_some_and(|(word, _)| word.start == 0) {
-                found.push(name);
-            }
-            // `0` follows the slash.
-            row = self.first_from(&[directory, b"0"].concat()).await?;
-        }
-        Ok(found)
-    }
-
-    async fn first_from(&self, name: &[u8]) -> Result<usize> {
-        let mut rows = 0..self.table.used.end;
-        while !rows.is_empty() {
-            let middle = rows.start.midpoint(rows.end);
-            if self.name(middle).await?[..] < *name {
-                rows.start = middle + 1;
-            } else {
-                rows.end = middle;
-            }
-        }
-        Ok(rows.start)
-    }
-
-    async fn name(&self, row: usize) -> Result<Vec<u8>> {
-        Ok(self.table.rows.describe(self.client, &[row as u32]).await?.remove(0).name)
-    }
+pub(super) fn relative_names(root: &RemotePath, files: &[RecordFile]) -> Vec<String> {
+    let start = root.join(b"").bytes().len();
+    files.iter().map(|file| String::from_utf8_lossy(&file.path.bytes()[start..]).into_owned()).collect()
 }
 
 /// Paths that are equal up to the words of two splits, like `c4-train.0.json` and `c4-validation.0.json`.
@@ -142,6 +64,13 @@ fn with_two_words(names: &[String]) -> Option<(&str, &str)> {
         }
     }
     None
+}
+
+/// Like `alpaca_test.jsonl` beside `chat_train.jsonl`.
+fn with_two_last_words(names: &[String], top: usize) -> Option<(&str, &str)> {
+    let held_out = names.iter().find(|name| last_split(&name[top..]).is_some_and(|split| split != Split::Train))?;
+    let training = names.iter().find(|name| last_split(&name[top..]) == Some(Split::Train))?;
+    Some((held_out, training))
 }
 
 /// Like `val.jsonl` beside any file, or `web_val.jsonl` beside `web.jsonl`. But `python-dev.jsonl` may be a topic.
@@ -163,28 +92,27 @@ fn beside_unnamed(names: &[String]) -> Option<(&str, &str)> {
     None
 }
 
-fn pattern(names: &[String], other: &str) -> String {
-    for name in names {
-        let Some((word, Split::Train)) = split_words(name).last() else { continue };
-        let start = match name[..word.start].chars().next_back() {
-            None | Some('/') => String::new(),
-            Some(before @ ('-' | '_' | '.' | '=')) => format!("*{before}"),
-            Some(_) => "*".to_owned(),
-        };
-        let below = if name[word.end..].contains('/') { "/**/*" } else { "" };
-        return format!("**/{start}{}*{below}{}", &name[word], extension(name));
-    }
+/// Like `val_shard_0.jsonl` beside `shard_7.jsonl`.
+fn with_added_word(names: &[String], top: usize) -> Option<(&str, &str)> {
+    let held_out = names.iter().filter(|name| has_held_out_word(&name[top..]));
+    let by_words: BTreeMap<_, _> = held_out.map(|name| (further_words(name), name.as_str())).collect();
+    let mut unnamed = names.iter().filter(|name| last_split(&name[top..]).is_none());
+    unnamed.find_map(|name| Some((*by_words.get(&further_words(name))?, name.as_str())))
+}
 
-    let mut pattern = String::new();
-    for letter in other.chars() {
-        match letter {
-            '0'..='9' if pattern.ends_with("[0-9]*") => {}
-            '0'..='9' => pattern.push_str("[0-9]*"),
-            '*' | '[' | '{' | '\\' => pattern.push('?'),
-            _ => pattern.push(letter),
-        }
-    }
-    pattern
+/// That of the directory that has all these sorted paths.
+fn top_length(names: &[String]) -> usize {
+    names.first().zip(names.last()).map_or(0, |(first, last)| common_directory(first, last).len())
+}
+
+/// With its final slash.
+pub(super) fn common_directory<'a>(one: &'a str, other: &str) -> &'a str {
+    &one[..common_start(one, other).rfind('/').map_or(0, |at| at + 1)]
+}
+
+pub(super) fn common_start<'a>(one: &'a str, other: &str) -> &'a str {
+    let equal = one.chars().zip(other.chars()).take_while(|(own, its)| own == its);
+    &one[..equal.map(|(letter, _)| letter.len_utf8()).sum::<usize>()]
 }
 
 /// With its dot. Empty if the name of the file has none.
@@ -197,13 +125,30 @@ fn is_one_split(directory: &str) -> bool {
     split_words(name).next().is_some_and(|(word, _)| word.start == 0 && ends_its_name(name, &word))
 }
 
-/// Whether only numbers, `of` and extensions follow a word in its name.
+/// Whether only numbers and extensions follow a word in its name.
 fn ends_its_name(path: &str, word: &Range<usize>) -> bool {
     let rest = path[word.end..].split(['.', '/']).next().unwrap_or_default();
-    words(rest).all(|word| rest[word].eq_ignore_ascii_case("of"))
+    further_words(rest).is_empty() && last_split(rest).is_none()
 }
 
-fn split_words(path: &str) -> impl Iterator<Item = (Range<usize>, Split)> {
+/// Those that are neither a split nor a part of a number such as `0-of-8-c7f3`, in lower case.
+pub(super) fn further_words(path: &str) -> Vec<String> {
+    let is_number =
+        |run: &str| run.bytes().all(|it| it.is_ascii_hexdigit()) && run.bytes().any(|it| it.is_ascii_digit());
+    let runs = path.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|run| !is_number(run));
+    let all = runs.flat_map(|run| words(run).map(move |word| run[word].to_ascii_lowercase()));
+    all.filter(|word| word != "of" && last_split(word).is_none()).collect()
+}
+
+pub(super) fn last_split(path: &str) -> Option<Split> {
+    split_words(path).last().map(|(_, split)| split)
+}
+
+fn has_held_out_word(path: &str) -> bool {
+    split_words(path).any(|(_, split)| split != Split::Train)
+}
+
+pub(super) fn split_words(path: &str) -> impl Iterator<Item = (Range<usize>, Split)> {
     words(path).filter_map(|word| match path[word.clone()].to_ascii_lowercase().as_str() {
         "train" | "training" => Some((word, Split::Train)),
         "validation" | "valid" | "val" | "dev" | "eval" => Some((word, Split::Validation)),

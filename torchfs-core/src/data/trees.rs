@@ -25,6 +25,14 @@ pub(super) const INDEXED_FILES_MIN: u32 = if cfg!(test) { 100 } else { 100_000 }
 const INDEXED_MEAN_BYTES_MAX: u64 = 1 << 20;
 const LISTED_FILES_MAX: u32 = 1 << 22;
 
+pub(super) const ALL_FILES: Selection = Selection { of: SelectionKind::Files, suffixes: None };
+
+pub(super) const ROWS_AT_A_TIME: usize = 1024;
+
+/// Other names without a dot may be those of directories.
+const DOCUMENTS: [&str; 9] =
+    ["authors", "changelog", "citation", "copying", "licence", "license", "makefile", "notice", "readme"];
+
 /// A link without a target is refused if it has the name of a sample, and `is_needed` accepts its relative path.
 pub(super) async fn open_tree(
     client: &Client,
@@ -76,7 +84,8 @@ fn would_be_sample(path: &[u8], selection: &Selection, is_needed: fn(&[u8]) -> b
         return is_chosen && path.contains(&b'/');
     }
     let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
-    is_chosen || (!name.contains(&b'.') && !is_hidden(path))
+    let is_document = DOCUMENTS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+    is_chosen || (!name.contains(&b'.') && !is_document && !is_hidden(path))
 }
 
 fn has_chosen_suffix(path: &[u8], selection: &Selection) -> bool {
@@ -88,8 +97,9 @@ fn has_chosen_suffix(path: &[u8], selection: &Selection) -> bool {
 
 /// `None` unless the files are so many that they should stay in the index.
 async fn open_indexed(directory: &Arc<FrozenDirectory>, selection: &Selection) -> Result<Option<SampleTable>> {
-    let is_plain = matches!(directory.summary(), Some(Ok(summary)) if summary.links + summary.special_files == 0);
-    let Some(view) = directory.view(selection.clone()).await?.filter(|_| is_plain) else { return Ok(None) };
+    let Some(view) = directory.view(selection.clone()).await?.filter(|_| has_plain_index(directory)) else {
+        return Ok(None);
+    };
     let (count, bytes) = view.totals();
     if !stays_in_index(count, bytes) {
         return Ok(None);
@@ -99,6 +109,11 @@ async fn open_indexed(directory: &Arc<FrozenDirectory>, selection: &Selection) -
     let classes = groups.iter().map(|group| String::from_utf8_lossy(&group.name).into()).collect();
     let rows = SampleRows::Indexed(IndexedRows { directory: directory.clone(), selection: selection.clone() });
     Ok(Some(SampleTable { classes, class_ends: ends_of(&groups), ..SampleTable::new(count as usize, rows) }))
+}
+
+/// Whether it has an index, and no link that may lead to further files.
+pub(super) fn has_plain_index(directory: &FrozenDirectory) -> bool {
+    matches!(directory.summary(), Some(Ok(summary)) if summary.links + summary.special_files == 0)
 }
 
 /// Whether a dataset of so many files and bytes is read by its index, without a listing.

@@ -16,7 +16,7 @@ from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.inspection import Inspection, inspect_dataset
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs._datasets.order_lines import path_lines
-from torchfs._datasets.splits import refuse_split_directories
+from torchfs._datasets.split_directories import refuse_split_directories
 from torchfs.mount import Mount, PathLike, find_mount
 
 Transform = Callable[[bytes, str], Any]
@@ -69,7 +69,7 @@ class FileDataset(ListsFiles):
         files = files if indexed else files.with_suffixes(wanted)
         if not files:
             raise FileNotFoundError(errno.ENOENT, f"the dataset has no samples: {walk.why_empty(wanted)}", self.root)
-        refuse_split_directories(files, self.root)
+        refuse_split_directories(files)
         if type(self).paths is FileDataset.paths:
             self._listed = files
         else:

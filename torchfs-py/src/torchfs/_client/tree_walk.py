@@ -34,6 +34,9 @@ _JOB_NAMES_MAX = 10**9
 
 _USABLE = ("file", "directory")
 
+# Other names without a dot may be those of directories.
+_DOCUMENTS = ("authors", "changelog", "citation", "copying", "licence", "license", "makefile", "notice", "readme")
+
 
 class TreeEntry(NamedTuple):
     """A file or directory, or what a link leads to. The path is relative to the root, and that of a directory ends with `/`."""
@@ -208,9 +211,10 @@ class TreeWalk:
             raise live_link_error(self.root)
 
     def refuse_dangling(self, is_sample: Callable[[str], bool], *, or_directory: bool = True) -> None:
-        """Raises FileNotFoundError for a link without a target that has the name of a sample, or one without a dot."""
+        """Raises FileNotFoundError for a link without a target that has the name of a sample, or of a directory."""
         for path in sorted(self._dangling):
-            if is_sample(path) or (or_directory and "." not in os.path.basename(path) and "/." not in f"/{path}"):
+            name = os.path.basename(path).lower()
+            if is_sample(path) or (or_directory and "." not in name and name not in _DOCUMENTS and "/." not in f"/{path}"):
                 reason = "this link leads to no file, so samples would be missing: restore its target, or remove it"
                 raise FileNotFoundError(errno.ENOENT, reason, self.path(path))
 

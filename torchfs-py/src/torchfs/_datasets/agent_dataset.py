@@ -24,7 +24,7 @@ from torchfs._client.listing import spans
 from torchfs._client.urls import PREFIX, is_url, path_of
 from torchfs._datasets.indexed_files import IndexedFile, explained, file_version, refuse_live_files
 from torchfs._datasets.line_scan import ScannedLines, ScanProgress
-from torchfs._datasets.splits import refuse_splits
+from torchfs._datasets.splits import has_splits
 from torchfs.notices import warn
 
 Versions = list[tuple[str, IndexedFile]]
@@ -208,12 +208,11 @@ def open_records(
                 raise
             return found, None
     else:
-        if dataset.has_skipped:
+        # An agent of an earlier release refuses neither splits nor live files.
+        if dataset.has_skipped or has_splits(paths, (file for file, _ in dataset.files)):
             walk(paths)
         else:
-            # An agent of an earlier release refuses neither.
             refuse_live_files(agent, dataset.files)
-            refuse_splits(paths, (file for file, _ in dataset.files))
     return dataset.files, dataset
 
 

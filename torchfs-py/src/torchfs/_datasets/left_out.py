@@ -1,4 +1,4 @@
-"""`FileChoice`: which files of a directory an index takes, and the error if the others look like a part of the data."""
+"""`FileChoice`: which files of a directory an index takes, and whether the others look like a part of the data."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import NamedTuple
 from torchfs._client.agent import Agent
 from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.json_lines import has_json_lines, with_object_lines
-from torchfs._datasets.splits import mixed_splits
 
 COMPRESSIONS = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4")
 SHORT_TAR_SUFFIXES = (".tgz", ".tbz2", ".txz", ".tzst")
@@ -60,26 +59,18 @@ class FileChoice(NamedTuple):
         paths = {os.path.join(directory, name): name for name in similar if not is_hidden(name, self.hidden)}
         return {paths[path] for path in with_object_lines(agent, list(paths))}
 
-    def refuse_loss(self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]) -> None:
-        """Files are given by relative paths and sizes. It draws from `others` only until it has a reason to refuse."""
-        if not self.is_explicit and (found := self._first_loss(agent, directory, chosen, others)):
-            name, reason = found
-            splits = mixed_splits(directory, sorted(chosen))
-            pattern = splits.pattern if splits else f"**/*{os.path.splitext(min(chosen))[1]}"
-            raise ValueError(
-                f"the index of {directory} would leave out files such as {os.path.join(directory, name)}. {reason}. "
-                f"If they are not samples, name your files with a pattern such as {os.path.join(directory, pattern)}"
-            )
-
-    def _first_loss(
+    def first_loss(
         self, agent: Agent, directory: str, chosen: Mapping[str, int], others: Iterable[tuple[str, int]]
     ) -> tuple[str, str] | None:
+        """A file that must not be left out, and why. Files are given by relative paths and sizes, and `others` lack media."""
+        if self.is_explicit:
+            return None
         chosen_bytes = sum(chosen.values())
         stems = {os.path.splitext(name)[0] for name in chosen}
         similar_bytes = other_bytes = 0
         probes = 0
         for name, size in others:
-            plain = _decompressed_name(name)
+            plain = decompressed_name(name)
             if plain in chosen or is_hidden(name, f".{self.hidden}") or is_of_macos(name):
                 continue
             if plain != name and plain.lower().endswith(self.suffixes + self.similar):
@@ -93,7 +84,7 @@ class FileChoice(NamedTuple):
                 if probes <= _LINE_PROBES and _is_data(agent, os.path.join(directory, name)):
                     return name, _SIMILAR_ADVICE
             # A file with the stem of a chosen one is its source or its companion, like `0.tar` beside `0.parquet`.
-            if is_description or name.lower().endswith(_MEDIA) or os.path.splitext(name)[0] in stems:
+            if is_description or os.path.splitext(name)[0] in stems:
                 continue
             other_bytes += size
             if other_bytes > max(chosen_bytes, _OTHER_BYTES_MIN):
@@ -103,6 +94,10 @@ class FileChoice(NamedTuple):
 
 def is_hidden(path: str, first_characters: str) -> bool:
     return any(f"/{first}" in f"/{path}" for first in first_characters)
+
+
+def is_media(path: str) -> bool:
+    return path.lower().endswith(_MEDIA)
 
 
 def _is_data(agent: Agent, file: str) -> bool:
@@ -117,7 +112,7 @@ def unpack_advice(directory: str) -> str:
     return f"store it decompressed, with `torchfs unpack {shlex.quote(directory)} /NEWDIR`"
 
 
-def _decompressed_name(name: str) -> str:
+def decompressed_name(name: str) -> str:
     stem, suffix = os.path.splitext(name)
     if suffix.lower() in SHORT_TAR_SUFFIXES:
         return f"{stem}.tar"

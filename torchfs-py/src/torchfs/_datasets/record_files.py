@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, suppress
 from functools import cache, partial
-from itertools import accumulate
+from itertools import accumulate, chain
 
 from torchfs._client.agent import Agent
 from torchfs._client.pattern_walk import matching_entries
@@ -26,8 +26,9 @@ from torchfs._datasets.indexed_files import (
     read_indexed,
     refuse_live_files,
 )
-from torchfs._datasets.left_out import FileChoice, is_hidden
-from torchfs._datasets.splits import refuse_splits
+from torchfs._datasets.left_out import FileChoice, decompressed_name, is_hidden, is_media
+from torchfs._datasets.pattern_advice import choice_advice
+from torchfs._datasets.splits import mixed_splits
 from torchfs._datasets.table_logs import refuse_table
 from torchfs.mount import PathLike
 from torchfs.records import RecordIndex, absolute
@@ -128,7 +129,6 @@ def indexed_groups(agent: Agent, files: Files, choice: FileChoice) -> list[tuple
     # A file that is named twice has one version.
     versions = dict(file for its in groups for file in its)
     refuse_live_files(agent, named)
-    refuse_splits(paths, versions)
     if not versions:
         raise ValueError("the index has no records, because its list of files is empty")
     add_checksums(list(versions.items()))
@@ -204,7 +204,17 @@ def _below(agent: Agent, directory: str, choice: FileChoice) -> list[tuple[str, 
     sizes = {entry.path: version.size for entry, (_, version) in zip(shown, found)}
     if ".parquet" in choice.suffixes:
         refuse_table(directory, (entry.path for entry in others), partial(_readable_matches, agent))
-    choice.refuse_loss(agent, directory, sizes, _sizes(walk, others))
+
+    names = sorted(name for name in sizes if (plain := decompressed_name(name)) == name or plain not in sizes)
+    advice = partial(choice_advice, directory, names, (entry.path for entry in chain(chosen, others)))
+    if loss := choice.first_loss(agent, directory, sizes, _sizes(walk, (each for each in others if not is_media(each.path)))):
+        name, reason = loss
+        raise ValueError(
+            f"the index of {directory} would leave out files such as {os.path.join(directory, name)}. {reason}. "
+            f"If they are not samples, name your files with {advice()}"
+        )
+    if pair := mixed_splits(directory, names):
+        raise ValueError(f"{directory} has several splits, such as {' beside '.join(pair)}. Choose your files with {advice()}")
     return found
 
 
@@ -217,7 +227,7 @@ def _readable_matches(agent: Agent, pattern: str) -> list[str]:
         return []
 
 
-def _sizes(walk: TreeWalk, entries: list[TreeEntry]) -> Iterator[tuple[str, int]]:
+def _sizes(walk: TreeWalk, entries: Iterable[TreeEntry]) -> Iterator[tuple[str, int]]:
     for entry in entries:
         # A temporary file may be gone.
         with suppress(FileNotFoundError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterable
 
@@ -23,6 +22,5 @@ def refuse_table(directory: str, others: Iterable[str], matches: Callable[[str],
         if kind := next((kind for kind, log in _LOGS.items() if log.search(path)), None):
             raise ValueError(
                 f"{directory} has files of a table of {kind}, whose log ({path}) TorchFS does not read. "
-                "Pass the list of the table's current files, or if it has never replaced or deleted a row, "
-                f"the pattern {os.path.join(directory, '**/*.parquet')}"
+                "Pass the list of the table's current files, without those that it has replaced or deleted"
             )
