@@ -85,7 +85,7 @@ def test_random_trees_survive_the_loss_of_their_cluster(tmp_path_factory, tmp_pa
             digests[label] = lost.digest(f"/data@{label}")
 
     for label, digest in reversed(digests.items()):
-        assert far.sync(f"s3://vault{top}/{label}", f"{top}/restored@{label}")["digest"] == digest
+        assert far.sync("--force", f"s3://vault{top}/{label}", f"{top}/restored@{label}")["digest"] == digest
         for way in ("direct", "followed", "restored"):
             assert far.digest(f"{top}/{way}@{label}") == digest
             far.assert_equals(f"{top}/{way}@{label}", tmp_path / label)
