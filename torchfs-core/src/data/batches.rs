@@ -17,6 +17,7 @@ use std::ops::Deref;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -37,6 +38,7 @@ const LISTED_PART_SAMPLES: usize = 128 * FIRST_PART_SAMPLES;
 pub struct Batches {
     stream: BoxStream<'static, Result<Batch>>,
     remaining: Option<usize>,
+    has_ended: Arc<AtomicBool>,
 }
 
 /// Consecutive samples of one epoch. It is a slice of them.
@@ -76,8 +78,9 @@ impl SampleSet {
     /// last batch of an epoch may be shorter. Without a cache, it prefetches into memory, and each epoch comes from storage.
     ///
     /// # Errors
-    /// Each batch can fail as [`SampleSet::get_many`]. The stream ends with `InvalidInput` for a size of 0 or the sampler of
-    /// another length, and with `Unsupported` after the end of the runtime on which the client has connected.
+    /// Each batch can fail as [`SampleSet::get_many`]. The stream ends with `InvalidInput` for a size of 0, the sampler of
+    /// another length, or one that needs `set_epoch`. It ends with `Unsupported` after the end of the runtime on which the
+    /// client has connected.
     pub fn batches(&self, order: impl Into<SampleOrder>, batch_size: usize) -> Batches {
         self.batches_with(order, BatchOptions::new(batch_size))
     }
@@ -91,6 +94,7 @@ impl SampleSet {
 impl Batches {
     fn new(data: SampleSet, order: SampleOrder, options: BatchOptions) -> Batches {
         let remaining = order.batch_count(options);
+        let has_ended = order.has_ended.clone();
         let home = data.client.home().clone();
         let (sender, receiver) = mpsc::channel(1);
         let announcer = announce(data.clone(), order, options, sender).boxed();
@@ -103,7 +107,7 @@ impl Batches {
             stream::iter(0..part.batches.ends.len())
                 .then(move |number| read_batch(data.clone(), part.clone(), number, options))
         };
-        Batches { stream: home.stream(parts.map_ok(read).try_flatten().fuse().boxed()), remaining }
+        Batches { stream: home.stream(parts.map_ok(read).try_flatten().fuse().boxed()), remaining, has_ended }
     }
 
     /// The number of batches that are left. `None` for an endless order, for an iterator of unknown length, and for several
@@ -217,6 +221,9 @@ impl Stream for Batches {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Batch>>> {
         let next = std::task::ready!(self.stream.poll_next_unpin(context));
         self.remaining = if next.is_some() { self.remaining.map(|left| left.saturating_sub(1)) } else { Some(0) };
+        if self.remaining == Some(0) {
+            self.has_ended.store(true, Ordering::Relaxed);
+        }
         Poll::Ready(next)
     }
 

@@ -3,7 +3,7 @@
 use super::identity::DataIdentity;
 use super::invalid;
 use super::mix::{MixOrder, MixState};
-use super::sampler::{ResumedPosition, Sampler};
+use super::sampler::{PassEnd, ResumedPosition, Sampler};
 use super::state::SamplerState;
 use super::windows::WindowState;
 use crate::error::Result;
@@ -123,6 +123,7 @@ impl Sampler {
             }
         }
         self.resumed = Some(ResumedPosition::default());
+        self.pass_end = PassEnd::default();
         self.start = state;
         Ok(())
     }
@@ -140,6 +141,7 @@ impl Sampler {
             mix.continuing(&order, saved.place(epoch, state.consumed, state.samples), (epoch, consumed))?
         };
         self.resumed = Some(ResumedPosition { is_extension: has_ended && consumed < samples, ..Default::default() });
+        self.pass_end = PassEnd::default();
         let order = state.order.clone();
         self.start = SamplerState { order, seed, epoch, consumed, mix: Some(mix), ..self.start.clone() };
         Ok(())

@@ -10,6 +10,7 @@ use std::fmt;
 use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// An order ends after so many consecutive epochs without a batch for its rank.
 const EMPTY_EPOCHS_MAX: usize = 64;
@@ -18,11 +19,17 @@ const EMPTY_EPOCHS_MAX: usize = 64;
 ///
 /// An iterator counts as epoch 0. It runs on another thread, up to about 100,000 indices ahead of the batches, so it must
 /// not wait for them. The first batch waits for 8,192 of them. For epochs, ranks and resuming, use [`Sampler::custom`].
-pub struct SampleOrder(OrderSource);
+pub struct SampleOrder {
+    source: OrderSource,
+    /// Its reader sets this at the end, for the sampler.
+    pub(super) has_ended: Arc<AtomicBool>,
+}
 
 enum OrderSource {
     /// With `Some`, only these positions of each epoch.
     Sampler(Box<Sampler>, Option<Range<usize>>),
+    /// A sampler that needs `set_epoch` before another pass, with its epoch.
+    Exhausted(u64),
     Indices(Box<dyn Iterator<Item = usize> + Send>),
 }
 
@@ -172,21 +179,25 @@ impl BatchPlanner {
 }
 
 impl SampleOrder {
+    fn new(source: OrderSource) -> SampleOrder {
+        SampleOrder { source, has_ended: Arc::default() }
+    }
+
     /// These positions of each epoch of a sampler.
     pub(crate) fn part(sampler: &Sampler, positions: Range<usize>) -> SampleOrder {
-        SampleOrder(OrderSource::Sampler(Box::new(sampler.clone()), Some(positions)))
+        SampleOrder::new(OrderSource::Sampler(Box::new(sampler.clone()), Some(positions)))
     }
 
     pub(super) fn is_sampler(&self) -> bool {
-        matches!(self.0, OrderSource::Sampler(..))
+        matches!(self.source, OrderSource::Sampler(..))
     }
 
     /// `None` if it is unknown or endless.
     pub(super) fn batch_count(&self, options: BatchOptions) -> Option<usize> {
-        match &self.0 {
+        match &self.source {
             _ if options.size == 0 => None,
             OrderSource::Sampler(sampler, None) => sampler.batch_count(|samples| options.count(samples)),
-            OrderSource::Sampler(_, Some(_)) => None,
+            OrderSource::Sampler(_, Some(_)) | OrderSource::Exhausted(_) => None,
             OrderSource::Indices(indices) => {
                 let (at_least, at_most) = indices.size_hint();
                 (at_most == Some(at_least)).then(|| options.count(at_least))
@@ -198,8 +209,14 @@ impl SampleOrder {
         if options.size == 0 {
             return Err(invalid("a batch has at least one sample"));
         }
-        let (mut sampler, part) = match self.0 {
+        let (mut sampler, part) = match self.source {
             OrderSource::Sampler(sampler, part) => (sampler, part),
+            OrderSource::Exhausted(epoch) => {
+                return Err(invalid(format!(
+                    "epoch {epoch} was read, and another pass would repeat the same part of the samples: \
+                     call `set_epoch` before each pass, or use `epochs`"
+                )));
+            }
             OrderSource::Indices(indices) => {
                 let start = EpochStart { state: SamplerState::new(&data.summary, OrderKind::Indices, 0), step: None };
                 let epochs = Box::new(std::iter::once(Ok((start, options.cut(indices)))));
@@ -239,13 +256,17 @@ impl SampleOrder {
 
 impl From<&Sampler> for SampleOrder {
     fn from(sampler: &Sampler) -> Self {
-        SampleOrder(OrderSource::Sampler(Box::new(sampler.clone()), None))
+        if sampler.would_repeat_a_part() {
+            return SampleOrder::new(OrderSource::Exhausted(sampler.epoch()));
+        }
+        let source = OrderSource::Sampler(Box::new(sampler.clone()), None);
+        SampleOrder { source, has_ended: sampler.pass_end.0.clone() }
     }
 }
 
 impl<I: IntoIterator<Item = usize, IntoIter: Send + 'static>> From<I> for SampleOrder {
     fn from(indices: I) -> Self {
-        SampleOrder(OrderSource::Indices(Box::new(indices.into_iter().fuse())))
+        SampleOrder::new(OrderSource::Indices(Box::new(indices.into_iter().fuse())))
     }
 }
 

@@ -17,7 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The order in which one rank reads a dataset. A shuffle is computed, so it takes no memory and begins anywhere at once.
 ///
-/// Reading does not change it: call [`Sampler::set_epoch`] for each epoch, or cover several with [`Sampler::epochs`].
+/// Reading does not change it: call [`Sampler::set_epoch`] for each epoch, or cover several with [`Sampler::epochs`]. Without
+/// either, the batches of a shuffled mix or of a resumed epoch can be read once, because they are only a part of the samples.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Sampler {
@@ -34,6 +35,17 @@ pub struct Sampler {
     pub(super) has_epoch_samples: bool,
     /// Set by a resume, until another epoch is selected.
     pub(super) resumed: Option<ResumedPosition>,
+    pub(super) pass_end: PassEnd,
+}
+
+/// Whether the batches of a sampler were read to their end since its position was set. A clone has not been read.
+#[derive(Debug, Default)]
+pub(super) struct PassEnd(pub Arc<AtomicBool>);
+
+impl Clone for PassEnd {
+    fn clone(&self) -> PassEnd {
+        PassEnd::default()
+    }
 }
 
 /// The position that a sampler has got from a state.
@@ -137,6 +149,7 @@ impl Sampler {
             custom: None,
             has_epoch_samples: false,
             resumed: None,
+            pass_end: PassEnd::default(),
         }
     }
 
@@ -236,7 +249,7 @@ impl Sampler {
                 "rank {rank} of {world_size}: ranks are counted from 0, and are fewer than 2^32"
             )));
         }
-        Sampler { rank, world_size, ..self }.with_divided_windows()
+        Sampler { rank, world_size, pass_end: PassEnd::default(), ..self }.with_divided_windows()
     }
 
     /// Default: [`Remainder::Pad`].
@@ -267,6 +280,7 @@ impl Sampler {
     /// If the epoch is before a resumed position that was not read yet. Begin the loop at [`Sampler::epoch`].
     #[track_caller]
     pub fn set_epoch(&mut self, epoch: u64) {
+        self.pass_end = PassEnd::default();
         if epoch != self.start.epoch {
             if let Some(unread) = self.resumed.take().filter(|resumed| !resumed.is_read.load(Ordering::Relaxed)) {
                 assert!(
@@ -368,6 +382,13 @@ impl Sampler {
                 (None, None) => place,
             }
         })
+    }
+
+    /// Whether another pass would repeat a part of the samples, and not only their order.
+    pub(super) fn would_repeat_a_part(&self) -> bool {
+        let is_shuffled_mix = self.start.mix.is_some() && self.start.order != OrderKind::Sequential;
+        let is_part = is_shuffled_mix && (self.sources.len() > 1 || self.start.samples != self.data.samples);
+        self.end_epoch.is_none() && (is_part || self.is_resumed()) && self.pass_end.0.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_resumed(&self) -> bool {

@@ -330,3 +330,25 @@ async fn a_loop_from_epoch_0_cannot_discard_a_resumed_position() {
         assert_eq!(sampler.indices().len(), 40, "a position that was read may be left");
     }
 }
+
+#[tokio::test]
+async fn a_loop_without_set_epoch_cannot_repeat_a_part_of_the_samples() {
+    let (_rig, client) = start().await;
+    let data = of_bytes(&client, 40).await;
+    let part_of = |sampler: Sampler| sampler.weights([1]).unwrap().epoch_samples(8).unwrap();
+    let mut resumed = Sampler::shuffled(&data, 1);
+    resumed.resume(first_state(&data, &resumed, 8).await).unwrap();
+
+    for mut sampler in [part_of(Sampler::shuffled(&data, 1)), resumed] {
+        // A look at one batch is no pass.
+        first_state(&data, &sampler, 4).await;
+        let batches = read(&data, &sampler, 4).await.len();
+        let refusal = data.batches(&sampler, 4).try_next().await.unwrap_err();
+        assert!(refusal.to_string().contains("set_epoch"), "{refusal}");
+        sampler.set_epoch(0);
+        assert_eq!(read(&data, &sampler, 4).await.len(), batches);
+    }
+    for sampler in [Sampler::shuffled(&data, 1), part_of(Sampler::sequential(&data))] {
+        assert_eq!(read(&data, &sampler, 4).await.len(), read(&data, &sampler, 4).await.len());
+    }
+}
