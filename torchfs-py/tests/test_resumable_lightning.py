@@ -99,6 +99,9 @@ def train(folder, loader, checkpoint=None, *, package=lightning.pytorch, by=(), 
     trainer = package.Trainer(accelerator="cpu", callbacks=callbacks, enable_checkpointing=False, **options)
     trainer.fit(Model(), ckpt_path=checkpoint)
     saver("end")(trainer)
+    if getattr(trainer.train_dataloader, "num_workers", 0):
+        # The save has started workers. The garbage collector would wait 5 seconds for each.
+        trainer.fit_loop._combined_loader.reset()
     if "second fit" in by:
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.fit(Model())

@@ -320,9 +320,12 @@ def _load(loop: Any, loader: Any, position: LoaderPosition, epoch: int, *, is_in
             loader.load_state_dict(position.loader)
         return
 
+    # An earlier `fit` may have left the sampler inside of this epoch, and a save after it has begun a pass of the loader.
     if sampler._loaded_epoch is None:
-        # An earlier `fit` may have left it inside of this epoch.
         sampler._move(epoch, 0)
+    if getattr(loader, "_initial_iter_for_state_dict", False):
+        loader._iterator = None
+        loader._initial_iter_for_state_dict = False
     if is_inside and position.loader is not None:
         loader.load_state_dict(position.loader)
         _run(loop).loaded.append(sampler)
