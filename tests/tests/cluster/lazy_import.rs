@@ -190,7 +190,8 @@ fn lazy_files_can_be_changed_on_a_mount_and_errors_name_the_remedy() {
     {
         assert!(fs::read(read_only.join("train").join(name)).expect("reads") == expected, "{name}");
     }
-    assert_eq!(host.take_fetches(), 6);
+    // The large file has two parts, and a request for one byte finds its checksum.
+    assert_eq!(host.take_fetches(), 7);
 
     let log = |name: &str| fs::read_to_string(host.cluster.dir().join(name)).expect("a log");
     let stranger = Mount::start(&host.cluster, "stranger");
