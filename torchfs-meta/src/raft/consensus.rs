@@ -20,6 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use torchfs_protocol::meta::maintenance::LEADER_IS_SLOW;
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 
@@ -220,10 +221,7 @@ impl Consensus {
     pub async fn read_barrier(&self) -> Result<u64, ConsensusError> {
         let option = LinearizerOption::new(None, true).with_wait_timeout(META_ATTEMPT_DEADLINE / 2);
         let Ok(ready) = timeout(META_ATTEMPT_DEADLINE, self.raft.ensure_linearizable(option)).await else {
-            return Err(ConsensusError::Failed(Error::new(
-                ErrorKind::Timeout,
-                "the metadata leader is too busy to respond",
-            )));
+            return Err(ConsensusError::Failed(Error::new(ErrorKind::Timeout, LEADER_IS_SLOW)));
         };
         match ready {
             Ok(read) => Ok(read.committed_leader_id().term),

@@ -247,6 +247,9 @@ pub const WRITTEN_DATA_IS_UNAVAILABLE: &str = "the written data is on storage no
 /// The beginning of the error with which the leader refuses an allocation for lack of nodes. It never changes either.
 pub const NO_WRITABLE_NODE: &str = "no storage node can be written to";
 
+/// The error of a leader that works, but has not applied its log in time. It never changes either.
+pub const LEADER_IS_SLOW: &str = "the metadata leader is too busy to respond";
+
 /// What `status` and `df` need beside the health.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterOverview {

@@ -25,7 +25,7 @@ use super::{Endpoint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, misma
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
-use crate::meta::maintenance::NO_WRITABLE_NODE;
+use crate::meta::maintenance::{LEADER_IS_SLOW, NO_WRITABLE_NODE};
 use crate::meta::{
     Allocate, Allocation, Appended, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_HASHES,
     Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport,
@@ -71,6 +71,10 @@ const REDIRECTS_MAX: u32 = 2;
 
 /// How long an allocation is retried after the leader has first answered that it lacks storage nodes or space.
 const ALLOCATE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The deadline of a request once the leader has answered that it is slow. The backlog may be the client's own commits.
+/// Metadata [keeps the answers](crate::settings::CLIENT_EXPIRY_MIN) to changes for at least this long.
+const SLOW_LEADER_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Maximum number of known addresses, including those from hints.
 const NODES_MAX: usize = 64;
@@ -226,10 +230,11 @@ impl MetaClient {
         let (mut redirects, mut holder) = (0, None::<String>);
         let failures = AttemptFailures::default();
         let mut lacks_storage_since = None;
+        let mut total = META_DEADLINE;
         let (mut election, mut overload) =
             (Backoff::new(PAUSE_MIN, PAUSE_MAX), Backoff::new(PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
-            let left = META_DEADLINE.saturating_sub(start.elapsed()).max(META_ATTEMPT_DEADLINE);
+            let left = total.saturating_sub(start.elapsed()).max(META_ATTEMPT_DEADLINE);
             let deadline = self.attempt_deadline.get().min(left);
             let failure = match self.attempt_watched(&target, &ask, deadline, &failures).await {
                 AttemptOutcome::Answer(answer) => {
@@ -256,6 +261,9 @@ impl MetaClient {
                     {
                         return Err(error);
                     }
+                    if error.to_string() == LEADER_IS_SLOW {
+                        total = SLOW_LEADER_DEADLINE;
+                    }
                     holder = self.patience.note_refusal(&error).or(holder);
                     failures.note(target.addr(), error.clone());
                     error
@@ -269,9 +277,9 @@ impl MetaClient {
                 }
             };
             let pause = if failure.is_busy() { overload.next_pause() } else { election.next_pause() };
-            if start.elapsed() + pause >= META_DEADLINE {
+            if start.elapsed() + pause >= total {
                 let is_for_writer = ask.patience < META_DEADLINE && lacks_storage(&failure);
-                return Err(if is_for_writer { failure } else { failures.no_answer(&failure) });
+                return Err(if is_for_writer { failure } else { failures.no_answer(&failure, total) });
             }
             sleep(pause).await;
             if redirects > REDIRECTS_MAX {

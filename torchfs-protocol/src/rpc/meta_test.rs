@@ -233,7 +233,7 @@ async fn an_allocation_gives_up_early_only_for_lack_of_storage_nodes() {
     };
 
     let (slow, without_nodes) = tokio::join!(
-        allocate_after(ErrorKind::Timeout, "the metadata leader is too busy to respond"),
+        allocate_after(ErrorKind::Timeout, crate::meta::maintenance::LEADER_IS_SLOW),
         allocate_after(ErrorKind::Unavailable, crate::meta::maintenance::NO_WRITABLE_NODE),
     );
     assert_eq!(slow, Ok(Vec::new()));

@@ -3,9 +3,9 @@
 use crate::error::Error;
 use crate::holder_waits::blocking_holder;
 use crate::meta::maintenance::WRITTEN_DATA_IS_UNAVAILABLE;
-use crate::settings::META_DEADLINE;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The last error of each node for one request.
 #[derive(Debug, Default)]
@@ -18,16 +18,16 @@ impl AttemptFailures {
     }
 
     /// The error at the deadline, after this last one.
-    pub(super) fn no_answer(&self, last: &Error) -> Error {
+    pub(super) fn no_answer(&self, last: &Error, deadline: Duration) -> Error {
         if blocking_holder(last).is_some() || last.to_string().starts_with(WRITTEN_DATA_IS_UNAVAILABLE) {
-            return last.clone().context(format!("gave up after {} s", META_DEADLINE.as_secs()));
+            return last.clone().context(format!("gave up after {} s", deadline.as_secs()));
         }
         let failures = self.0.lock();
         let said = |(addr, error): (&String, &Error)| {
             let text = error.to_string();
             if text.contains(addr) { text } else { format!("{addr}: {text}") }
         };
-        let (seconds, each) = (META_DEADLINE.as_secs(), failures.iter().map(said).collect::<Vec<_>>().join(", "));
+        let (seconds, each) = (deadline.as_secs(), failures.iter().map(said).collect::<Vec<_>>().join(", "));
         if last.is_busy() {
             return Error::busy(format!("metadata was too busy to respond within {seconds} s: {each}"));
         }
