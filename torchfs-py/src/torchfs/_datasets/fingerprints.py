@@ -15,6 +15,7 @@ from typing import Any
 
 from torchfs._client.listing import spans
 from torchfs._datasets.column_views import LazySequence
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs._datasets.listed_files import ListedFiles
 from torchfs._datasets.tree import Leaf, Node, Selection, entry_path, spread
 from torchfs.records import RecordIndex
@@ -89,7 +90,7 @@ def _numbers_in(node: Node) -> Sequence[int] | None:
 def _relative_names(paths: Iterable[Any]) -> bytes:
     """The paths below their common directory."""
     names = paths if isinstance(paths, ListedFiles) else list(map(os.fsdecode, paths))
-    skipped = os.path.commonprefix([os.path.commonprefix(names[span]) for span in spans(len(names))]).rfind("/") + 1
+    skipped = common_prefix([common_prefix(names[span]) for span in spans(len(names))]).rfind("/") + 1
     text = io.BytesIO()
     for span in spans(len(names)):
         text.write("".join([f"{name[skipped:]}\0" for name in names[span]]).encode(errors="surrogatepass"))

@@ -17,6 +17,7 @@ from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, live_link_er
 from torchfs._client.frozen import StaleFileError as StaleFileError
 from torchfs._client.handles import OpenFile
 from torchfs._client.urls import PREFIX, is_url, path_of
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs.mount import find_mount
 from torchfs.notices import warn
 
@@ -120,7 +121,7 @@ def refuse_live_files(agent: Agent, files: Sequence[tuple[str, IndexedFile]]) ->
         if not version.is_frozen:
             by_directory.setdefault(path[: path.rfind("/") + 1], []).append(path)
     # The common directory may be a link to a snapshot.
-    candidates = {os.path.commonprefix(list(by_directory)).rpartition("/")[0]} - {""}
+    candidates = {common_prefix(by_directory).rpartition("/")[0]} - {""}
     candidates.update(sorted({each for directory in by_directory for each in marked_directories(directory)})[:CANDIDATES_MAX])
     roots = tuple(f"{each}/" for each in candidates if each != "torchfs:/" and SnapshotRoot.find(agent, each))
     inside = (path for directory, paths in by_directory.items() if directory.startswith(roots) for path in paths)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import json
-import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial
@@ -15,6 +14,7 @@ from typing import Any, NamedTuple
 
 from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.agent_dataset import AgentDataset, Versions, open_records
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs._datasets.concatenation import by_parts
 from torchfs._datasets.indexed_files import IndexedFile
 from torchfs._datasets.left_out import COMPRESSIONS, FileChoice, unpack_advice
@@ -187,6 +187,6 @@ def _text_files(agent: Agent, files: Files, suffixes: Suffixes) -> list[tuple[st
     names = {file for file, _ in plain}
     for file, _ in found:
         if file not in names and file.rpartition(".")[0] not in names:
-            top = os.path.commonprefix([path for path, _ in found]).rpartition("/")[0]
+            top = common_prefix([path for path, _ in found]).rpartition("/")[0]
             raise ValueError(f"{file} is compressed, so no line can be read by itself: {unpack_advice(f'{top}/')}")
     return plain

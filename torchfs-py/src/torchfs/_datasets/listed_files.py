@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -18,6 +17,7 @@ from torchfs._client.indexes import IndexedListing
 from torchfs._client.listing import Listing, spans
 from torchfs._client.urls import PREFIX
 from torchfs._datasets.batches import ReadsBatches
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs._datasets.file_formats import is_of_macos, may_be_of_macos
 
 _LIVE = nullcontext()
@@ -120,7 +120,7 @@ def concatenated(parts: Sequence[ListedFiles]) -> ListedFiles | None:
     first = parts[0]
     if all((part.prefix, part.listing) == (first.prefix, first.listing) for part in parts):
         return ListedFiles(first.prefix, first.listing, array("I", chain.from_iterable(part.numbers for part in parts)))
-    common = os.path.commonprefix([part.prefix for part in parts])
+    common = common_prefix([part.prefix for part in parts])
     return ListedFiles.of(common[: common.rindex("/") + 1], chain.from_iterable(parts)) if "/" in common else None
 
 

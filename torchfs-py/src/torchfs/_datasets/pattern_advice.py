@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from torchfs._client.patterns import is_match
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs._datasets.splits import SPLIT_WORD, mixed_splits, split_of, training_files
 
 
@@ -34,7 +35,7 @@ def _candidates(wanted: Sequence[str]) -> Iterator[str]:
         below = "/**/*" if "/" in first[word.end() :] else ""
         yield f"**/{start}{word[0]}*{below}{ending}"
     yield re.sub(r"[0-9]+", "[0-9]*", _without_syntax(first))
-    yield f"{_without_syntax(os.path.commonprefix([first, wanted[-1]]))}*{ending}"
+    yield f"{_without_syntax(common_prefix([first, wanted[-1]]))}*{ending}"
 
 
 def _without_syntax(text: str) -> str:

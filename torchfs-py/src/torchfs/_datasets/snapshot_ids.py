@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -12,6 +11,7 @@ from torchfs._client.frozen import is_frozen_locally
 from torchfs._client.mount_table import MountTable
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import is_url, path_of
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs._datasets.indexed_files import CANDIDATES_MAX
 from torchfs._datasets.tree import Leaf, Node, entry_path, spread
 
@@ -120,7 +120,7 @@ def _directories_of(paths: Iterable[str]) -> set[str]:
             (urls if directory.startswith("torchfs:/") else others).add(directory)
     found = set()
     for directories in filter(None, (urls, others)):
-        common = os.path.commonprefix(list(directories))
+        common = common_prefix(directories)
         common = common[: common.rfind("/") + 1]
         marked = {each[: each.index("/", at) + 1] for each in directories if (at := each.find("@", len(common))) >= 0}
         found.update([common, *sorted(marked)[:CANDIDATES_MAX]])

@@ -7,6 +7,8 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
+from torchfs._datasets.common_prefix import common_prefix
+
 _SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
 _SPLITS |= dict.fromkeys(("validation", "valid", "val", "dev", "eval"), "validation")
 SPLIT_WORD = re.compile(rf"(?<![a-z])({'|'.join(_SPLITS)})(?![a-z])", re.ASCII | re.IGNORECASE)
@@ -73,7 +75,7 @@ def further_words(path: str) -> tuple[str, ...]:
 
 def common_directory(one: str, other: str) -> str:
     """With its final slash."""
-    start = os.path.commonprefix([one, other])
+    start = common_prefix([one, other])
     return start[: start.rfind("/") + 1]
 
 

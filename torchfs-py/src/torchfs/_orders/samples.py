@@ -14,6 +14,7 @@ from torchfs._client.agent import Agent, agent_for
 from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.urls import is_url
 from torchfs._datasets.bound_loaders import snapshot_roots
+from torchfs._datasets.common_prefix import common_prefix
 from torchfs._datasets.concatenation import ConcatenatedDataset
 from torchfs._datasets.inspection import given_rows, inspect_dataset
 from torchfs._datasets.order_lines import FileLines, file_lines, path_lines, relative_paths
@@ -133,7 +134,7 @@ class SampleFiles:
         paths = lines.extremes() if isinstance(lines, FileLines) else lines
         paths = lines.outline() if isinstance(lines, RecordLines) else paths
         plain = [line for line in paths if line and line[0] != '"'] or [""]
-        return os.path.dirname(os.path.commonprefix(plain).partition("\n")[0]) or "loader"
+        return os.path.dirname(common_prefix(plain).partition("\n")[0]) or "loader"
 
     @property
     def first_part_samples(self) -> int:
