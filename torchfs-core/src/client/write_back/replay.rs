@@ -399,7 +399,7 @@ impl QueueReplay<'_> {
         if bytes > 0 && !self.stored.contains_key(&position) {
             let group = if position == self.done { self.next_group().await? } else { vec![position] };
             // A single content shares no stripe.
-            let destinations = if group.len() > 1 { destinations(&self.changes) } else { Vec::new() };
+            let destinations = if group.len() > 1 { destinations(self.changes) } else { Vec::new() };
             let content = |at: &usize| {
                 let QueuedChange { attr, content, .. } = &self.changes[*at];
                 let profile = attr.profile.filter(|profile| profile.checked().is_ok());

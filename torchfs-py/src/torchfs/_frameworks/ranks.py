@@ -51,4 +51,6 @@ def _portable(error: BaseException | None) -> OSError | None:
     """The error for other ranks. Not each one can be pickled."""
     if isinstance(error, OSError):
         return OSError(error.errno, error.strerror or str(error), error.filename)
-    return error and OSError(errno.EIO, f"torchfs: another rank has failed: {type(error).__name__}: {error}")
+    if error is None:
+        return None
+    return OSError(errno.EIO, f"torchfs: another rank has failed: {type(error).__name__}: {error}")

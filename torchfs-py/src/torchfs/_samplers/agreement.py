@@ -54,6 +54,11 @@ class _Share(NamedTuple):
     ranks: int
     identity: DatasetIdentity
 
+    @staticmethod
+    def parse(line: bytes) -> _Share:
+        process, rank, ranks, identity = json.loads(line)
+        return _Share(process, rank, ranks, DatasetIdentity(*identity))
+
 
 @dataclass(frozen=True)
 class DatasetClaim:
@@ -105,7 +110,7 @@ class DatasetClaim:
             self._close(None)
             return
 
-        shares = [_Share(*numbers, DatasetIdentity(*identity)) for *numbers, identity in map(json.loads, lines)]
+        shares = list(map(_Share.parse, lines))
         is_complete = len(shares) >= processes
         # With fewer shares than processes, each machine may divide its own files. Missing lines could show that.
         is_conclusive = is_complete or own.ranks == processes or (wait_seconds > 0 and _has_no_whole_dataset(shares, own.ranks))
