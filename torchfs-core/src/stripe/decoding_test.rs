@@ -103,6 +103,28 @@ proptest! {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn parity_that_agrees_on_other_data_is_never_replaced() {
+    for (data, parity, len) in [(1, 2, 50_000), (4, 2, 600_000), (4, 2, 2000), (3, 3, 300_001)] {
+        let rig = StripeRig::new(6);
+        let (written, _) = rig.write(Profile { codec: Codec::Gf8, data, parity }, len, 1).await;
+        let (data, io) = (usize::from(data), StripeIo::new(MetaSession::new(rig.meta.clone()), rig.stores.clone()));
+        let mut stripe = Stripe::clone(&written);
+
+        miswrite(&rig, &mut stripe, 0, |shard| shard[88] ^= 1).await;
+        assert_eq!(io.right_parity(&stripe).await.expect("reads"), None);
+        assert_eq!(io.check_parity(&stripe).await.expect("reads"), [(stripe.shard(data), None)]);
+        miswrite(&rig, &mut stripe, 0, |shard| shard[88] ^= 1).await;
+
+        let mut right = Vec::new();
+        for index in data..stripe.nodes.len() {
+            miswrite(&rig, &mut stripe, index, |shard| shard[index] ^= 1).await;
+            right.push((stripe.shard(index), written.hash(index)));
+            assert_eq!(io.check_parity(&stripe).await.expect("reads"), right);
+        }
+    }
+}
+
 /// The bytes that a new reader receives for these ranges: for the first alone, and for all as a batch.
 async fn received_bytes(rig: &StripeRig, stripe: &Arc<Stripe>, content: &Bytes, ranges: &[Range<u32>]) -> [u64; 2] {
     let links = LinkedStores::new(rig, 1e9, Duration::from_millis(1));

@@ -9,7 +9,7 @@ use crate::erasure::code;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::ShardId;
 use crate::integrity::ShardHash;
-use crate::layout::{Codec, Profile, Stripe};
+use crate::layout::{Codec, Profile, Stripe, StripeShape};
 use crate::shard::FOLD_BYTES;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
@@ -49,10 +49,28 @@ pub(super) fn parity_fits(profile: Profile, shards: &[Bytes], len: usize) -> Res
     Ok(true)
 }
 
+/// Whether the parity does not fit the data, but would if one data shard had other bytes.
+fn blames_data(shape: StripeShape, folds: &[Bytes]) -> Result<bool> {
+    if parity_fits(shape.profile, folds, FOLD_BYTES)? {
+        return Ok(false);
+    }
+    let data = usize::from(shape.profile.data);
+    for suspect in shape.stored_shards().filter(|&index| index < data) {
+        let source = |index: usize| (index != suspect && index <= data).then(|| &folds[index][..]);
+        let sources: Vec<_> = (0..folds.len()).map(source).collect();
+        let mut corrected = folds.to_vec();
+        corrected[suspect] = code(shape.profile)?.reconstruct(&sources, FOLD_BYTES, &[suspect])?.remove(0).into();
+        if parity_fits(shape.profile, &corrected, FOLD_BYTES)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 impl StripeIo {
     /// Returns the parity shards of a stored stripe that do not fit its data, with the hashes that they should have. Each node
-    /// reads its whole shard, and sends the fold. Only a mismatch costs a read of the data. If that has no hashes, nothing
-    /// shows which shard is wrong, and the result is the first parity shard without a hash.
+    /// reads its whole shard, and sends the fold. Only a mismatch costs a read of the data. If nothing shows which shard
+    /// is wrong, the result is the first parity shard without a hash.
     ///
     /// # Errors
     /// If a shard cannot be read now, or its node is of a release without folds.
@@ -60,7 +78,7 @@ impl StripeIo {
     pub fn check_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<Vec<WrongParity>>> {
         Box::pin(async move {
             check_range(stripe, &(0..0))?;
-            let folds = try_join_all((0..stripe.nodes.len()).map(|index| self.read_fold(stripe, index))).await?;
+            let folds = self.read_folds(stripe).await?;
             if parity_fits(stripe.shape.profile, &folds, FOLD_BYTES)? {
                 return Ok(Vec::new());
             }
@@ -78,7 +96,7 @@ impl StripeIo {
     }
 
     /// Reads and verifies the data of a stripe, and returns the hash that each parity shard should have. `None` if the data
-    /// has no hashes.
+    /// has no hashes, or if all parity agrees on other data: a shard may have been wrong before it was hashed.
     ///
     /// # Errors
     /// As [`StripeIo::read`].
@@ -91,7 +109,17 @@ impl StripeIo {
         }
         let wanted = WantedRanges { ranges: shape.covering(0..shape.data_bytes), file_hash: None };
         let content = self.read_verified(&Arc::new(stripe.clone()), &wanted).await?;
-        parity_hashes(stripe, content).await.map(Some)
+        let right = parity_hashes(stripe, content).await?;
+
+        let is_all_wrong = right.iter().all(|(shard, hash)| stripe.hash(shard.index.into()) != Some(*hash));
+        if right.len() >= 2 && is_all_wrong && blames_data(shape, &self.read_folds(stripe).await?)? {
+            return Ok(None);
+        }
+        Ok(Some(right))
+    }
+
+    async fn read_folds(&self, stripe: &Stripe) -> Result<Vec<Bytes>> {
+        try_join_all((0..stripe.nodes.len()).map(|index| self.read_fold(stripe, index))).await
     }
 
     async fn read_fold(&self, stripe: &Stripe, index: usize) -> Result<Bytes> {
