@@ -101,6 +101,11 @@ impl MetadataServer {
             Role::Meta(id) => self.check_member(id).map(|()| TokenId::NONE)?,
             Role::Admin | Role::Client(_) => admin_token,
         };
+        if let Ok(view) = self.state.view()
+            && !matches!(role, Role::Store(_))
+        {
+            state::check_restored_token(&*view, admin_token, role)?;
+        }
         // This checks the key before a token is stored.
         let reply = issue(&authority, token, &JoinRequest { role, key: request.key.clone(), token: None })?;
         if !matches!(role, Role::Meta(_)) {

@@ -399,7 +399,10 @@ impl MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
-        let revokes = command.op.ops().iter().any(|op| matches!(op, MetaOp::Security(SecurityOp::RevokeToken(_))));
+        let revoked = command.op.ops().iter().find_map(|op| match op {
+            MetaOp::Security(SecurityOp::RevokeToken(token)) => Some(*token),
+            _ => None,
+        });
         let author = author.filter(|_| changes_namespace || state::drops_versions(&command.op));
         let (reply, position) = self.proposer.propose((token, author), command).await?;
         if delegates {
@@ -409,8 +412,8 @@ impl MetadataServer {
         }
         self.note_stored_shards(&moves);
         self.note_registered(&reply);
-        if revokes && reply.outcomes().any(|outcome| outcome.is_ok()) {
-            Box::pin(self.wait_for_stored_revocation()).await?;
+        if let Some(revoked) = revoked.filter(|_| reply.outcomes().any(|outcome| outcome.is_ok())) {
+            Box::pin(self.wait_for_stored_revocation(revoked)).await?;
         }
         if changes_namespace {
             self.leases.leads(position.term);

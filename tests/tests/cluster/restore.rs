@@ -43,6 +43,11 @@ fn a_token_that_was_revoked_after_the_backup_never_gets_in() {
 
     // The first node misses the revocations, and all lose their power right after them.
     cluster.kill_store(0);
+    cluster.kill_store(1);
+    let failed = cluster.torchfs(["token", "revoke", &early_id]);
+    assert!(failed.code == Some(1) && failed.stderr.contains("a restore would undo it: start 1 more"), "{failed:?}");
+    cluster.start_store(1);
+    cluster.wait_for_stores("down", 1);
     cluster.torchfs(["token", "revoke", &early_id]).ok();
     cluster.torchfs(["token", "revoke", &late_id]).ok();
     cluster.kill_all();
@@ -112,4 +117,35 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     let (again, _) = admit(&cluster, "late", "admin");
     as_user(&again, &["mkdir", "/directory"]).ok();
     assert!(is_served_by_storage(&cluster, &again), "a new token works at once");
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_confirmation_lets_no_revoked_token_in() {
+    let mut cluster = Cluster::start_small();
+    let (kept, _) = admit(&cluster, "kept", "client");
+    let (fired, fired_id) = admit(&cluster, "fired", "admin");
+    let (file, data) = (cluster.dir().join("backup"), cluster.meta_dir(0));
+    let (file, data) = (file.to_str().expect("UTF-8"), data.to_str().expect("UTF-8"));
+    cluster.torchfs(["meta", "backup", file]).ok();
+    cluster.torchfs(["token", "revoke", &fired_id]).ok();
+    cluster.kill_all();
+    std::fs::remove_dir_all(data).expect("loses the disk");
+    cluster.torchfs(["meta", "restore", file, data]).ok();
+    cluster.start_meta(0);
+    wait_until("the metadata node leads", || cluster.torchfs(["ls", "/"]).code == Some(0));
+    cluster.torchfs(["meta", "confirm-restore"]).ok();
+    let message = refusal(&fired, &["ls", "/"]);
+    assert!(message.contains("may have been revoked since: start 2"), "{message}");
+
+    // Only one storage node is left.
+    let status = cluster.status();
+    for store in status["stores"].as_array().expect("a list") {
+        if store["addr"] != cluster.store_addr(0) {
+            cluster.torchfs(["node", "rm", &store["id"].to_string()]).ok();
+        }
+    }
+    cluster.start_store(0);
+    wait_until("the wait ends", || as_user(&kept, &["ls", "/"]).code == Some(0));
+    assert!(refusal(&fired, &["ls", "/"]).contains("was revoked"));
 }

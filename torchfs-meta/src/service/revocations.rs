@@ -1,22 +1,23 @@
 //! Gives the revoked tokens to the storage nodes, and takes them back after a restore. `state/revocations.rs` has the rules.
 
 use super::MetadataServer;
+use crate::node_tracker::Presence;
 use crate::state;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
-use torchfs_protocol::meta::{ExtendedOp, FORMAT_LEVEL_0_8, NodeState};
+use torchfs_protocol::meta::{ExtendedOp, FORMAT_LEVEL_0_8, NodeRecord, NodeState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::security::TokenId;
-use torchfs_protocol::{NodeUuid, Result};
+use torchfs_protocol::{Error, ErrorKind, NodeUuid, Result};
 
 /// How long a revocation waits for the storage nodes: three heartbeats, and less than the attempt of its client.
 const STORING_DEADLINE: Duration = Duration::from_millis(1500);
 
-/// When each storage node last had all revoked tokens on its disk.
-pub(super) type RevocationReports = watch::Sender<BTreeMap<NodeUuid, Instant>>;
+/// The revoked tokens that each storage node has on its disk.
+pub(super) type RevocationReports = watch::Sender<BTreeMap<NodeUuid, BTreeSet<TokenId>>>;
 
 impl MetadataServer {
     /// See [`MaintenanceQuery::Revocations`](torchfs_protocol::meta::maintenance::MaintenanceQuery::Revocations).
@@ -25,21 +26,19 @@ impl MetadataServer {
         node: NodeUuid,
         stored: Vec<TokenId>,
     ) -> Result<Vec<TokenId>, MetaFault> {
-        let began = Instant::now();
         let compare = self.read(move |view| {
             let revoked = state::access_rules(view)?.revoked;
             let lost = state::lost_revocations(view, node, &stored, &revoked)?;
-            let is_current = revoked.iter().eq(&stored) && state::nodes(view)?.iter().any(|known| known.uuid == node);
-            Ok((revoked, lost, is_current))
+            let stored: BTreeSet<TokenId> = stored.iter().copied().filter(|token| revoked.contains(token)).collect();
+            let known: BTreeSet<NodeUuid> = state::nodes(view)?.iter().map(|known| known.uuid).collect();
+            Ok((revoked, lost, stored, known))
         });
-        let (mut revoked, lost, is_current) = compare.await?;
+        let (mut revoked, lost, stored, known) = compare.await?;
 
-        if is_current {
-            self.revocation_reports.send_modify(|reports| {
-                reports.retain(|_, at| at.elapsed() < STORING_DEADLINE);
-                reports.insert(node, began);
-            });
-        }
+        self.revocation_reports.send_modify(|reports| {
+            reports.insert(node, stored);
+            reports.retain(|uuid, _| known.contains(uuid));
+        });
         if let Some(tokens) = lost {
             revoked.extend(&tokens);
             let recover = MaintenanceOp::RecoverRevocations { node, tokens };
@@ -48,20 +47,42 @@ impl MetadataServer {
         Ok(revoked.into_iter().collect())
     }
 
-    /// Waits until more than half of the storage nodes have stored a revocation, or all that are up. Late ones store it too.
-    pub(super) async fn wait_for_stored_revocation(&self) -> Result<()> {
-        let revoked_at = Instant::now();
+    /// Waits until the storage nodes that are up have stored the revoked tokens. Late ones store them too.
+    ///
+    /// # Errors
+    /// Unless more than half of all have: `Conflict` if too few are up, and otherwise `Unavailable`, which clients retry.
+    pub(super) async fn wait_for_stored_revocation(&self, token: TokenId) -> Result<()> {
+        let began = Instant::now();
         if self.state.format_level() < FORMAT_LEVEL_0_8
             || self.state.access_rules().borrow().allows_plain != Some(false)
         {
             return Ok(());
         }
         let nodes = state::nodes(&*self.state.view()?)?;
-        let needed = nodes.iter().filter(|node| node.state != NodeState::Down).count().min(nodes.len() / 2 + 1);
+        let revoked = state::access_rules(&*self.state.view()?)?.revoked;
+        let up: Vec<&NodeRecord> = nodes.iter().filter(|node| node.state != NodeState::Down).collect();
 
         let mut reports = self.revocation_reports.subscribe();
-        let stored = reports.wait_for(|reports| reports.values().filter(|at| **at >= revoked_at).count() >= needed);
-        drop(timeout(STORING_DEADLINE, stored).await);
-        Ok(())
+        let has_all = |stored: &BTreeSet<TokenId>| revoked.is_subset(stored);
+        let all = reports.wait_for(|reports| up.iter().all(|node| reports.get(&node.uuid).is_some_and(has_all)));
+        drop(timeout(STORING_DEADLINE, all).await);
+
+        let (reports, tracker) = (reports.borrow(), self.node_tracker.lock());
+        let has_stored = |node: &&NodeRecord| match reports.get(&node.uuid) {
+            Some(stored) => has_all(stored),
+            // It sends heartbeats and never asks, so it is from before 0.8. It stores them after its upgrade.
+            None => matches!(tracker.presence(node, began.elapsed(), Instant::now()), Presence::Seen(_)),
+        };
+        let (stored, needed) = (nodes.iter().filter(has_stored).count(), nodes.len() / 2 + 1);
+        if nodes.is_empty() || stored >= needed {
+            return Ok(());
+        }
+        let (kind, remedy) = match needed.saturating_sub(up.len()) {
+            0 => (ErrorKind::Unavailable, format!("only {stored} of {} storage nodes have stored that", nodes.len())),
+            missing => (ErrorKind::Conflict, format!("start {missing} more of the storage nodes")),
+        };
+        let message =
+            format!("token {token} is revoked now, but a restore would undo it: {remedy}; repeat with this id");
+        Err(Error::new(kind, message))
     }
 }

@@ -4,6 +4,7 @@ use super::EntryTimes;
 use super::inode::{counters, edit_counters};
 use super::keys;
 use super::record::{InodeBody, InodeRecord, StateCounters};
+use super::revocations;
 use super::totals::{cluster_id, node_records};
 use super::tree_cache::CountProgress;
 use super::tree_totals;
@@ -185,6 +186,7 @@ pub(super) fn set_removal(tx: &mut Tx<'_>, node: NodeId, has_begun: bool) -> TxR
 /// Removes a node that is down and that no stripe uses. Its id is remembered, so that it cannot register again.
 pub(super) fn remove_node(tx: &mut Tx<'_>, node: NodeId) -> TxResult<()> {
     let uuid = forget_node(tx, node)?;
+    revocations::stop_awaiting(tx, uuid)?;
     tx.put(keys::removed_node(uuid), &node)
 }
 

@@ -95,15 +95,28 @@ pub(super) fn recover(tx: &mut Tx<'_>, now: Timestamp, node: NodeUuid, tokens: &
     tx.put(keys::awaited_revocations(), &awaited)
 }
 
-/// Checks a token while a restore is not confirmed. Storage nodes do not wait, because they bring the revocations.
+/// A removed storage node never reports, so the wait ends when all others have.
+pub(super) fn stop_awaiting(tx: &mut Tx<'_>, node: NodeUuid) -> TxResult<()> {
+    let mut awaited = awaited(tx)?;
+    if !awaited.nodes.remove(&node) {
+        return Ok(());
+    }
+    awaited.needed = awaited.needed.min(awaited.nodes.len());
+    tx.put(keys::awaited_revocations(), &awaited)
+}
+
+/// Checks a token in restored metadata. Storage nodes do not wait, because they bring the revocations.
 ///
 /// # Errors
 /// `Unavailable` while the token waits, and `PermissionDenied` if it is revoked.
 pub(crate) fn check_restored_token(view: &dyn KvRead, token: TokenId, role: Role) -> Result<()> {
     let tx = Tx::new(view);
-    if token == TokenId::NONE || !is_unconfirmed(&tx)? {
+    if token == TokenId::NONE {
         return Ok(());
     }
+    let Some(AwaitedRevocations { needed, last_created, .. }) = tx.get(&keys::awaited_revocations())? else {
+        return Ok(());
+    };
     let record: Option<TokenRecord> = tx.get(&keys::token(token))?;
     // Connections learn of a revocation a moment later than the state, in which the wait has ended.
     let is_revoked = match &record {
@@ -114,7 +127,6 @@ pub(crate) fn check_restored_token(view: &dyn KvRead, token: TokenId, role: Role
         return Err(Error::new(ErrorKind::PermissionDenied, format!("the certificate was revoked (token {token})")));
     }
 
-    let AwaitedRevocations { needed, last_created, .. } = awaited(&tx)?;
     let is_new = record.is_some_and(|record| record.listed(token).created > last_created);
     if needed == 0 || is_new || matches!(role, Role::Store(_)) {
         return Ok(());
