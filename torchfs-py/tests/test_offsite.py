@@ -209,6 +209,7 @@ def test_a_receive_goes_back_only_with_force(near, far, data, tmp_path):
     near.sync(f"{data}@v2", f"s3://vault{data}-v2")
     for url, label in [(data, "v1"), (f"{data}-v2", "v2")]:
         far.sync(f"s3://vault{url}", f"{data}@{label}")
+        far.run("snapshot", data, f"{label}-daily")
     for flags in [[], ["--dry-run"]]:
         errors = far.exits_with(10, "sync", *flags, f"s3://vault{data}", f"{data}@v1-again")
         assert f"{data}@v2" in errors and "--force" in errors

@@ -2,13 +2,17 @@
 
 use super::comparison::is_excluded;
 use super::report::MANIFEST_KEY;
+use super::upload::has_same_bytes;
 use crate::exclusions::Exclusions;
 use crate::sync::options::SyncOptions;
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use std::cmp::Ordering;
 use std::iter::{once, successors};
+use std::sync::Arc;
+use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
 use torchfs_objects::{ObjectInfo, ObjectTarget, ObjectUrl};
 
@@ -20,6 +24,17 @@ pub async fn refuse_export_above(target: &ObjectTarget, url: &ObjectUrl) -> Resu
     try_join_all(successors(url.parent(), ObjectUrl::parent).map(check)).await.map(drop)
 }
 
+/// The exports of which the source has a copy, and whose manifest stays. So their other objects must stay too.
+#[derive(Clone, Default)]
+pub struct KeptExports(Arc<Mutex<Vec<(String, ObjectUrl)>>>);
+
+impl KeptExports {
+    /// Fails if a key, which the [listing](ExportGuard::listing) has returned, is in one of them.
+    pub fn check(&self, key: &str) -> Result<()> {
+        self.0.lock().iter().find(|(prefix, _)| key.starts_with(prefix)).map_or(Ok(()), |(_, url)| Err(refusal(url)))
+    }
+}
+
 /// Protects the exports at and below the target of a copy of a directory.
 pub struct ExportGuard {
     client: Client,
@@ -27,6 +42,7 @@ pub struct ExportGuard {
     target: ObjectTarget,
     is_delete: bool,
     exclusions: Exclusions,
+    pub kept: KeptExports,
 }
 
 impl ExportGuard {
@@ -37,6 +53,7 @@ impl ExportGuard {
             target: target.clone(),
             is_delete: options.is_delete,
             exclusions: options.exclusions.clone(),
+            kept: KeptExports::default(),
         }
     }
 
@@ -67,9 +84,25 @@ impl ExportGuard {
             };
             if is_export {
                 self.check_export(prefix).await?;
+                if !Box::pin(self.replaces_manifest(prefix)).await? {
+                    self.kept.0.lock().push((prefix.to_owned(), self.target.source().url().join(prefix)));
+                }
             }
         }
         Ok(())
+    }
+
+    async fn replaces_manifest(&self, prefix: &str) -> Result<bool> {
+        let key = format!("{prefix}{MANIFEST_KEY}");
+        if self.leaves_alone(prefix).await? || is_excluded(&self.exclusions, &key) {
+            return Ok(false);
+        }
+        let copy = self.client.lstat(self.source.join(key.as_bytes()).bytes()).await?;
+        if copy.kind != FileKind::File {
+            return Ok(false);
+        }
+        let (content, object) = (self.client.content().open(copy.ino).await?, self.target.source().head(&key).await?);
+        Ok(!has_same_bytes(&self.client, &self.target, &content, &object).await?)
     }
 
     /// Fails if the copy would change the export at `prefix`, which is empty or ends with a slash.

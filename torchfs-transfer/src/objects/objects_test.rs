@@ -371,6 +371,23 @@ impl BucketRig {
         self.proxy.clear_faults();
     }
 
+    async fn a_copy_of_an_export_replaces_it_only_with_its_manifest(&self) {
+        let export: Files = ["d/-edited", "d/.torchfs-manifest", "d/removed", "d/same"]
+            .map(|key| (key.to_owned(), b"old".to_vec()))
+            .into();
+        self.fill("mirror", &export).await;
+        for (name, content) in [("-edited", b"new"), (".torchfs-manifest", b"old"), ("same", b"old")] {
+            self.rig.write_file(&format!("/mirror/d/{name}"), content).await;
+        }
+        let report = self.export("/mirror", "mirror", deleting()).await.unwrap().sync;
+        assert_eq!((report.copied.failed.len(), report.not_deleted.len()), (1, 1));
+        assert!(self.objects_below("mirror").await == export);
+
+        self.rig.write_file("/mirror/d/.torchfs-manifest", b"new").await;
+        counts(self.export("/mirror", "mirror", deleting()).await);
+        assert!(self.objects_below("mirror").await == self.rig.files_below("/mirror").await);
+    }
+
     async fn lazy_files_outside_of_the_source_keep_their_bytes(&self) {
         let client = &self.rig.client;
         self.rig.write_file("/new/replaced", b"new").await;
@@ -477,6 +494,7 @@ impl BucketRig {
         Box::pin(self.a_changed_object_is_copied_in_its_new_version()).await;
         Box::pin(self.names_that_cannot_be_keys_are_reported()).await;
         Box::pin(self.no_copy_changes_an_exported_snapshot()).await;
+        Box::pin(self.a_copy_of_an_export_replaces_it_only_with_its_manifest()).await;
     }
 }
 

@@ -7,7 +7,7 @@
 use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
-use super::export_guard::{ExportGuard, refuse_export_above};
+use super::export_guard::{ExportGuard, KeptExports, refuse_export_above};
 use super::new_keys::NewKeys;
 use super::origin_guard::OriginGuard;
 use super::report::{ObjectReport, SkipReason};
@@ -56,10 +56,12 @@ pub fn upload_tree<'a>(
             ));
         }
         refuse_export_above(target, target.source().url()).await?;
-        let listing = ExportGuard::new(client, source, target, options).listing();
+        let guard = ExportGuard::new(client, source, target, options);
+        let (kept_exports, listing) = (guard.kept.clone(), guard.listing());
         let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
         let writer = ObjectWriter {
             is_dry_run: options.is_dry_run,
+            kept_exports,
             ..ObjectWriter::new(client, source, target, &options.copy.progress)
         };
         let upload = ObjectUpload {
@@ -186,7 +188,9 @@ impl ObjectUpload<'_> {
             }
         }
         for key in extra {
-            if self.options.is_dry_run {
+            if let Err(error) = self.writer.kept_exports.check(&key) {
+                self.report.sync.not_deleted.push((key.into(), error));
+            } else if self.options.is_dry_run {
                 self.report.sync.deleted += 1;
                 self.report.sync.planned.push((PlannedAction::Delete, key.into()));
             } else {
@@ -330,6 +334,7 @@ pub struct ObjectWriter {
     pub progress: Arc<Progress>,
     pub origins: OriginGuard,
     is_dry_run: bool,
+    kept_exports: KeptExports,
     queries: Semaphore,
     source: Vec<u8>,
 }
@@ -342,6 +347,7 @@ impl ObjectWriter {
             progress: Arc::clone(progress),
             origins: OriginGuard::new(client, source, target.source()),
             is_dry_run: false,
+            kept_exports: KeptExports::default(),
             queries: Semaphore::new(QUERIES_MAX),
             source: source.to_vec(),
         }
@@ -402,7 +408,7 @@ impl ObjectWriter {
 
     /// Returns the outcome for a file that is not written. Counts the others as found.
     async fn settle_without_writing(&self, file: &UploadedFile) -> Option<KeyOutcome> {
-        match self.is_unchanged(file).await {
+        match self.keeps_object(file).await {
             Ok(true) => Some(KeyOutcome::Unchanged),
             Ok(false) if self.is_dry_run => Some(KeyOutcome::Written(file.key.clone(), file.content.attr().size)),
             Ok(false) => {
@@ -416,6 +422,17 @@ impl ObjectWriter {
             }
             Err(error) => Some(KeyOutcome::Failed(file.key.clone(), error)),
         }
+    }
+
+    /// Fails if the object differs, and an export needs it.
+    async fn keeps_object(&self, file: &UploadedFile) -> Result<bool> {
+        if self.is_unchanged(file).await? {
+            return Ok(true);
+        }
+        let Some(object) = &file.object else { return Ok(false) };
+        let Err(refusal) = self.kept_exports.check(&file.key) else { return Ok(false) };
+        let is_same = Box::pin(has_same_bytes(&self.client, &self.target, &file.content, object)).await?;
+        if is_same { Ok(true) } else { Err(refusal) }
     }
 
     pub fn count_found(&self, content: &FileContent) {
@@ -432,7 +449,9 @@ impl ObjectWriter {
         if is_imported {
             // A later version is from a later import, or from a program that has set the time back.
             let is_as_imported = attr.version <= FIRST_VERSION || file.content.origin_bytes() == attr.size;
-            return Ok(is_as_imported || Box::pin(self.has_same_bytes(&file.content, object)).await?);
+            return Ok(
+                is_as_imported || Box::pin(has_same_bytes(&self.client, &self.target, &file.content, object)).await?
+            );
         }
         let label = match self.target.source().label(&file.key).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -452,18 +471,6 @@ impl ObjectWriter {
         format!("{}/{cluster}/{}/{}", time_label(attr.mtime), attr.ino, attr.version)
     }
 
-    /// Reads both a file and an object of its size.
-    async fn has_same_bytes(&self, content: &FileContent, object: &ObjectInfo) -> Result<bool> {
-        for start in (0..object.size).step_by(COMPARED_BYTES_MAX as usize) {
-            let range = start..object.size.min(start + COMPARED_BYTES_MAX);
-            let here = read_part(self.client.clone(), content.range(range.clone()), Arc::default()).await?;
-            if here != self.target.source().read(object, range).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
     pub async fn delete_object(&self, key: &str) -> Result<()> {
         self.origins.fill_files_of(key).await?;
         self.target.delete(key).await
@@ -475,6 +482,26 @@ impl ObjectWriter {
             Err(error) => KeyOutcome::NotDeleted(key, error),
         }]
     }
+}
+
+/// Reads both a file and an object, if they have the same size.
+pub async fn has_same_bytes(
+    client: &Client,
+    target: &ObjectTarget,
+    content: &FileContent,
+    object: &ObjectInfo,
+) -> Result<bool> {
+    if content.attr().size != object.size {
+        return Ok(false);
+    }
+    for start in (0..object.size).step_by(COMPARED_BYTES_MAX as usize) {
+        let range = start..object.size.min(start + COMPARED_BYTES_MAX);
+        let here = read_part(client.clone(), content.range(range.clone()), Arc::default()).await?;
+        if here != target.source().read(object, range).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 pub async fn read_part(client: Client, range: Result<FileRange>, progress: Arc<Progress>) -> Result<Bytes> {

@@ -194,7 +194,7 @@ impl SnapshotReceiver<'_> {
         // What an interrupted receive has yet to add reverts nothing.
         let may_revert = if is_resumed { plan.removals.count() > 0 } else { has_changes };
         if let Some(latest) = latest.filter(|_| is_protected && may_revert) {
-            self.target.refuse_newer_work(&latest, &self.manifest.header.ids).await?;
+            self.target.refuse_newer_work(&latest, &self.manifest.header.ids).boxed().await?;
         }
         Ok((base, plan))
     }

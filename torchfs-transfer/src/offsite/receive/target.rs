@@ -47,11 +47,22 @@ impl<'a> ReceiveTarget<'a> {
         Ok(())
     }
 
-    /// Fails unless the directory's latest snapshot is known to precede the one with these ids.
+    /// Fails unless the directory's latest snapshot is known to precede the one with these ids. One that was made here
+    /// stands for the last received one, if they are equal.
     pub async fn refuse_newer_work(&self, latest: &SnapshotInfo, received_ids: &[String]) -> Result<()> {
-        let original = self.client.snapshot_originals(&latest.path).await?.pop().unwrap_or_else(|| latest.id());
-        if received_ids.last().is_some_and(|received| is_same_or_later(received, &original)) {
+        let precedes = |id: &str| received_ids.last().is_some_and(|received| is_same_or_later(received, id));
+        let original = self.client.snapshot_originals(&latest.path).await?.pop();
+        if precedes(original.as_ref().unwrap_or(&latest.id())) {
             return Ok(());
+        }
+        if original.is_none()
+            && let Some((received, original)) = self.last_received().await?
+            && precedes(&original)
+        {
+            let mut diff = diff_trees(self.client, &received.path, &latest.path, Arc::default()).await?;
+            if diff.next_change().await?.is_none() {
+                return Ok(());
+            }
         }
         let latest = printable(&latest.path);
         Err(self.refusal(&format!("may have newer work: its snapshot {latest} is no earlier version of the source")))
@@ -81,12 +92,28 @@ impl<'a> ReceiveTarget<'a> {
     }
 
     pub async fn latest_snapshot(&self) -> Result<Option<SnapshotInfo>> {
+        Ok(self.snapshots().await?.pop())
+    }
+
+    /// The directory's latest snapshot that is a copy, with the id of its original.
+    async fn last_received(&self) -> Result<Option<(SnapshotInfo, String)>> {
+        for snapshot in self.snapshots().await?.into_iter().rev() {
+            if let Some(original) = self.client.snapshot_originals(&snapshot.path).await?.pop() {
+                return Ok(Some((snapshot, original)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Those of the directory, oldest first.
+    async fn snapshots(&self) -> Result<Vec<SnapshotInfo>> {
         let mut snapshots = self.client.snapshots().await?;
         snapshots.retain(|snapshot| {
             snapshot.state == SnapshotState::Ready
                 && split_label(&snapshot.path).is_some_and(|(source, _)| source.bytes() == self.directory.bytes())
         });
-        Ok(snapshots.into_iter().max_by_key(|snapshot| snapshot.number))
+        snapshots.sort_by_key(|snapshot| snapshot.number);
+        Ok(snapshots)
     }
 
     pub async fn is_empty(&self, root: &Attr) -> Result<bool> {
