@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FileKind, Name, NewKind};
 use torchfs_core::stripe::StripePacker;
-use torchfs_core::{IfFound, InodeId, Result};
+use torchfs_core::{ErrorKind, IfFound, InodeId, Result};
 
 /// So many files wait for their code at a time.
 const WEAKER_MAX: usize = 4096;
@@ -21,6 +21,8 @@ pub(super) struct TreeCodes {
     weaker: Vec<(InodeSlot, Name)>,
     /// The [`DirectoryCode::existing`] of the last file.
     last_existing: Option<InodeId>,
+    /// Whether the cluster has scopes. The first file with several names asks.
+    has_scopes: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -47,6 +49,12 @@ impl TreeUpload<'_> {
             _ => &[],
         };
         let DirectoryCode { profile, existing, .. } = self.code_in(entry.parent).await?;
+        if entry.linked.is_some() && self.codes.has_scopes.is_none() {
+            self.codes.has_scopes = Some(match Box::pin(self.client.meta().scope_directories()).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => false,
+                scopes => !scopes?.is_empty(),
+            });
+        }
         let leaves_scope = self.leaves_scope(existing).await?;
         if leaves_scope || profile != self.profile || self.codes.weaker.len() >= WEAKER_MAX {
             Box::pin(self.finish_begun()).await?;
@@ -58,6 +66,11 @@ impl TreeUpload<'_> {
             self.codes.weaker.push((entry.parent, entry.name.clone()));
         }
         Ok(())
+    }
+
+    /// Whether the other names of a file may be in other scopes.
+    pub(super) fn needs_own_stripe(&self, entry: &SourceEntry) -> bool {
+        entry.linked.is_some() && self.codes.has_scopes == Some(true)
     }
 
     /// Whether the next file may have other readers than the last one.

@@ -19,7 +19,10 @@ impl TreeUpload<'_> {
         let bytes = item.content.data_bytes();
         if bytes == 0 {
             self.create_file(item, WrittenContent::default());
-        } else if bytes <= PACK_BYTES_MAX && item.content.data.len() <= PACKED_PIECES_MAX {
+        } else if bytes <= PACK_BYTES_MAX
+            && item.content.data.len() <= PACKED_PIECES_MAX
+            && !self.needs_own_stripe(&item.entry)
+        {
             self.pack(item, bytes as u32);
         } else {
             self.large_seen += 1;

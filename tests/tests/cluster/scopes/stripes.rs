@@ -114,3 +114,34 @@ async fn no_writer_puts_files_of_two_scopes_into_one_stripe() {
     }
     assert!(mixing.is_empty() && scattering.is_empty(), "{mixing:?} mix scopes, and {scattering:?} do not pack");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn a_hard_link_across_scopes_shares_no_stripe() {
+    let (cluster, admin) = super::start().await;
+    for directory in ["/put/b", "/sync/b"] {
+        admin.mkdir_all(directory).await.expect("creates");
+    }
+    cluster.torchfs(["token", "create", "client", "--read=/put/b", "--read=/sync/b"]).ok();
+
+    let source = cluster.dir().join("source");
+    for directory in ["a", "b"] {
+        std::fs::create_dir_all(source.join(directory)).expect("creates");
+    }
+    for file in ["a/linked", "a/secret", "b/own"] {
+        write_file(&source.join(file), file.as_bytes());
+    }
+    std::fs::hard_link(source.join("a/linked"), source.join("b/link")).expect("links");
+    let source = source.display().to_string();
+    cluster.torchfs(["put", "-r", &format!("{source}/."), "/put"]).ok();
+    cluster.torchfs(["sync", &source, "torchfs:/sync"]).ok();
+
+    for writer in ["put", "sync"] {
+        let mut stripes = BTreeSet::new();
+        for file in ["a/secret", "b/link", "b/own"] {
+            let ino = admin.stat(&format!("/{writer}/{file}")).await.expect("is there").ino;
+            stripes.insert(admin.meta().open(ino).await.expect("opens").1.extents[0].stripe);
+        }
+        assert_eq!(stripes.len(), 3, "{writer}");
+    }
+}
