@@ -256,6 +256,13 @@ def test_a_save_during_another_leaves_one_whole_checkpoint(moment, fs, url, monk
     assert first.isdisjoint(fs.glob(f"{url}/*.distcp"))
 
 
+def test_saves_with_and_without_collectives_replace_each_other(fs, url):
+    for value, use_collectives in enumerate([True, False, False, True, False]):
+        dcp.save(filled(float(value)), storage_writer=CheckpointWriter(url), use_collectives=use_collectives)
+        assert loaded(url) == {value}
+    assert len(fs.ls(url)) == 2
+
+
 def test_a_truncated_checkpoint_is_an_error(fs, url):
     dcp.save(filled(1.0), storage_writer=CheckpointWriter(url))
     (data,) = fs.glob(f"{url}/*.distcp")

@@ -44,6 +44,7 @@ __all__ = ["CheckpointReader", "CheckpointWriter"]
 
 _METADATA = ".metadata"
 _NEW_METADATA = ".metadata.tmp"
+_DATA_FILE = re.compile(r"__\d+_[0-9a-f_]+\.distcp")
 # A save removes the files of unfinished saves that are so much older than its own.
 _EXPIRY = timedelta(hours=1)
 
@@ -86,15 +87,18 @@ class CheckpointWriter(FsspecWriter):
         own = {result.storage_data.relative_path for of_rank in results for result in of_rank}
         self._check_present(own)
         # Without collectives, each rank has metadata of its own.
-        is_alone = not self.use_collectives
-        ranks = str(self.rank) if is_alone else r"\d+"
-        data_file = re.compile(rf"__{ranks}_[0-9a-f_]+\.distcp")
-        replaced = self._names_in(_METADATA, data_file)
+        is_alone = not self.use_collectives and self.rank is not None
+        data_file = re.compile(rf"__{self.rank}_[0-9a-f_]+\.distcp") if is_alone else _DATA_FILE
+        replaced = self._names_in(_METADATA, _DATA_FILE)
         if is_alone:
             replaced |= self._names_in(f"__{self.rank}{_METADATA}", data_file)
 
         with self._durable():
             super().finish(metadata, results)
+            if is_alone:
+                # A reader would prefer it. Another rank may remove it first.
+                with suppress(FileNotFoundError):
+                    self.fs.fs.rm_file(posixpath.join(self.path, _METADATA))
 
         for name in self._names() - own:
             path = posixpath.join(self.path, name)
