@@ -2,10 +2,12 @@
 
 import os
 import signal
+import subprocess
 import threading
 import time
 from datetime import timedelta
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import fsspec
@@ -153,6 +155,84 @@ def test_an_earlier_import_of_the_search_skips_an_unfinished_checkpoint_too(fs, 
         print(*map(get_last_checkpoint, sys.argv[1:]))
     """
     assert run_python(program, run, tmp_path).stdout.split() == [f"{run}/checkpoint-10", f"{tmp_path}/checkpoint-11"]
+
+
+def test_the_search_skips_only_what_a_killed_trainer_has_left(fs, point):
+    run = point + new_directory(fs)
+    find = partial(transformers.trainer_utils.get_last_checkpoint, run)
+
+    def program():
+        trainer = trainer_for(run, [])
+        trainer._save_optimizer_and_scheduler = lambda _: 1 / 0
+        with pytest.raises(ZeroDivisionError):
+            trainer.train()
+
+    # As `Accelerator.save_state` writes it.
+    Path(run, "checkpoint-1").mkdir()
+    Path(run, "checkpoint-1/model.safetensors").touch()
+    run_ranks(program)
+    Path(run, "checkpoint-3").mkdir()
+    assert Path(run, "checkpoint-2").exists() and find() == f"{run}/checkpoint-1"
+    # As release 0.7 has left a killed save.
+    Path(run, "checkpoint-1/trainer_state.json").write_text("{}")
+    Path(run, "checkpoint-3/model.safetensors").touch()
+    assert find() == f"{run}/checkpoint-1"
+
+
+def test_a_rank_may_begin_a_second_save_of_a_step_while_rank_0_waits_for_the_first(fs, point):
+    run = point + new_directory(fs)
+
+    def program():
+        def save_late(directory):
+            time.sleep(0.5 * trainer.is_world_process_zero())
+            save(directory)
+
+        trainer = trainer_for(run, [], max_steps=1, save_strategy="no")
+        trainer.train()
+        save, trainer._save_rng_state, trainer.args.ddp_timeout = trainer._save_rng_state, save_late, 30
+        for _ in range(2):
+            trainer._save_checkpoint(trainer.model, None)
+
+    run_ranks(program, 2)
+
+
+def test_the_save_at_sigterm_does_not_overwrite_the_checkpoint_of_its_step(fs, point):
+    run = point + new_directory(fs)
+
+    def program(event, resume):
+        def request(_):
+            signal.getsignal(signal.SIGTERM).__self__.is_checkpoint_requested = True
+
+        def record(directory):
+            saves.append(os.path.basename(directory))
+            save(directory)
+
+        trainer = trainer_for(run, [Events(**{event: request})], enable_jit_checkpoint=True, save_total_limit=1)
+        saves, save, trainer._save_rng_state = [], trainer._save_rng_state, record
+        trainer.train(resume_from_checkpoint=resume)
+        return saves
+
+    assert run_ranks(partial(program, "on_save", None), 2) == [["checkpoint-2"]] * 2
+    assert run_ranks(partial(program, "on_train_begin", True), 2) == [[]] * 2
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_a_worker_ends_only_at_the_sigterm_of_its_parent(fs, tmp_path, method):
+    def use_worker(_):
+        batches = iter(torch.utils.data.DataLoader(range(9), batch_size=None, num_workers=1, multiprocessing_context=method))
+        # The worker is still starting.
+        subprocess.run(["sh", "-c", f"trap '' TERM; kill -TERM -{os.getpid()}"], check=True)
+        assert list(islice(batches, 8)) == list(range(8))
+        [worker] = batches._workers
+        worker.terminate()
+        worker.join(60)
+        assert worker.exitcode == 0
+
+    def program():
+        callbacks = [CheckpointCallback(f"torchfs://{new_directory(fs)}"), Events(on_step_begin=use_worker)]
+        trainer_for(str(tmp_path), callbacks, enable_jit_checkpoint=True, max_steps=1).train()
+
+    run_ranks(program)
 
 
 def test_lightning_finds_no_killed_save_and_the_next_one_removes_it(fs, point, tmp_path):

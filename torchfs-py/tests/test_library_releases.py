@@ -45,8 +45,9 @@ def test_the_package_declares_the_releases_that_are_tested():
 
 def test_each_adapter_finds_its_target():
     for name in _ADAPTERS:
-        # Each release of PyTorch needs only one of its two modules for fsspec.
-        if find_spec(name.partition(".")[0]) and (find_spec(name) or not name.endswith(".fsspec_filesystem")):
+        # Each release of PyTorch needs only one of its two modules for fsspec. Transformers 4 has no save at SIGTERM.
+        is_optional = name.endswith((".fsspec_filesystem", ".trainer_jit_checkpoint"))
+        if find_spec(name.partition(".")[0]) and (find_spec(name) or not is_optional):
             import_module(name)
     assert not URL_CHECKPOINTS.refusals and not SAMPLER_POSITIONS.refusals
 

@@ -43,7 +43,8 @@ def preempt(train, journal, number, choices, pids):
         wait_until(journal.saves)
     time.sleep(choices.uniform(0, DELAY_SECONDS_MAX))
     for pid in choices.sample(pids, len(pids)):
-        os.kill(pid, number)
+        # With its workers, as torchrun does.
+        os.killpg(pid, number)
     if train is with_lightning and number == signal.SIGTERM:
         # Its handler starts a collective, in which the ranks can hang until the end of the grace period.
         time.sleep(LIGHTNING_GRACE_SECONDS)
@@ -68,7 +69,8 @@ def test_a_preempted_job_loses_no_saved_step_and_resumes_exactly(point, tmp_path
         # A job begins on an empty disk, or on what the previous one has left.
         disk = f"{tmp_path}/disk-{start // 2}{disks}"
         journals.append(journal := Journal(tmp_path / f"start-{start}"))
-        endless = partial(program, end=10**6, disk=disk, enable_jit_checkpoint=saves_at_signal)
+        workers = choices.choice([0, 1, 2]) if saves_at_signal else 0
+        endless = partial(program, end=10**6, disk=disk, enable_jit_checkpoint=saves_at_signal, dataloader_num_workers=workers)
         codes = run_job(endless, journal, partial(preempt, train, journal, number, choices))
         steps, saves = journal.steps(), journal.saves()
         print(f"{number.name}: steps {min(steps)} to {max(steps)}, saves {saves}, codes {codes}: {names(fs, directory)}")

@@ -170,6 +170,7 @@ _ADAPTERS = {
     "transformers.modeling_utils": _adapt_models,
     "transformers.trainer": _adapt_trainer_loop,
     "transformers.trainer_callback": _adapt_trainer,
+    "transformers.trainer_jit_checkpoint": trainer_mounts.adapt_sigterm_save,
     "transformers.trainer_utils": trainer_mounts.adapt_search,
     "webdataset.gopen": _adapt_webdataset,
 }

@@ -12,6 +12,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from torchfs._frameworks.ranks import gather
+from torchfs._frameworks.worker_signals import begin_shielding, end_shielding
 
 
 def saves_at_sigterm(args: Any) -> bool:
@@ -26,6 +27,7 @@ def coordinate_sigterm_save() -> None:
             # A new list, because the handler is iterating over the old one. As the last callback, this one keeps the
             # handler of SIGTERM until `CheckpointCallback` has finished its upload.
             handler.callbacks = [*(each for each in handler.callbacks if each is not callback), _SigtermSave(callback)]
+            begin_shielding()
 
 
 def calling_handler() -> Any:
@@ -58,6 +60,7 @@ class _SigtermSave(TrainerCallback):
         self._saved_step = state.global_step
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        end_shielding()
         self._saved_step = None
         self._replaced.jit_manager.is_checkpoint_requested = False
         self._replaced.on_train_end(args, state, control, **kwargs)
