@@ -1,13 +1,14 @@
-//! Creates files whose content is an object at an origin.
+//! Creates files whose content is an object at an origin, and reverts them to it.
 
 use super::dir::{self, EntryLocation};
 use super::inode::{self, edit_counters};
 use super::record::ObjectRecord;
 use super::tx::{Tx, TxResult, fail};
-use super::{EntryTimes, extent, keys, origin, xattr};
-use torchfs_protocol::ErrorKind;
+use super::{EntryTimes, content, extent, keys, origin, xattr};
+use torchfs_protocol::meta::publish::REVERTED_ATTRIBUTE;
 use torchfs_protocol::meta::{Attr, IfExists, NewInode, NewKind, OriginObject, OriginObjectId, XattrMode, XattrName};
 use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
+use torchfs_protocol::{ErrorKind, InodeId, Version};
 
 /// See [`AddedOp::CreateLazy`](torchfs_protocol::meta::AddedOp::CreateLazy).
 pub(super) fn create(
@@ -49,12 +50,42 @@ pub(super) fn create(
     Ok(inode::get_named(tx, attr.ino)?.attr(attr.ino))
 }
 
+/// See [`ExtendedOp::RevertToOrigin`](torchfs_protocol::meta::ExtendedOp::RevertToOrigin).
+pub(super) fn revert(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, version: Version) -> TxResult<Attr> {
+    let file = inode::get(tx, ino)?;
+    inode::require_file(ino, &file)?;
+    if version != file.version {
+        return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", file.version));
+    }
+    let mark = XattrName::new(REVERTED_ATTRIBUTE)?;
+    let is_unwritten = version == Version(1)
+        || xattr::find(tx, ino, &mark)?.is_some()
+        || origin::bytes_of(tx, ino, &file)? == file.size;
+    let old_id = extent::all(tx, ino)?.iter().find_map(|extent| OriginObjectId::of(extent.stripe));
+    let object = origin::objects(tx, old_id.as_slice())?.pop();
+    let Some((_, object)) = object.filter(|(_, object)| is_unwritten && object.size == file.size) else {
+        return fail(ErrorKind::Conflict, format!("inode {ino} is not lazy, or may have been written to"));
+    };
+
+    // Only a new object can be named in an extent.
+    let id = edit_counters(tx, |counters| {
+        counters.next_stripe.0 += 1;
+        OriginObjectId(counters.next_stripe.0 - 1)
+    })?;
+    let change = object.replacing_content(id, file.mtime);
+    tx.put(keys::object(id), &ObjectRecord { object, live_bytes: 0 })?;
+    tx.put(keys::TreeTable::ObjectFiles.key(id.0), &ino)?;
+    extent::count_new(tx, change.extents.len())?;
+    content::commit(tx, times, ino, Some(version), &change)?;
+    xattr::set(tx, times, ino, &mark, &[], XattrMode::Either)?;
+    Ok(inode::get(tx, ino)?.attr(ino))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::state_test::{Machine, file, name, one_stripe};
     use super::*;
-    use torchfs_protocol::InodeId;
-    use torchfs_protocol::meta::{AddedOp, ContentChange, InternalOp, MetaOp, OriginRecord};
+    use torchfs_protocol::meta::{AddedOp, ContentChange, ExtendedOp, InternalOp, MetaOp, OriginRecord};
 
     fn lazy(machine: &mut Machine, text: &str, size: u64) -> MetaOp {
         let origin = OriginRecord::new("s3://bucket", "");
@@ -88,6 +119,24 @@ mod tests {
             machine.sound();
         }
         assert_eq!(records(&machine), 0);
+    }
+
+    #[test]
+    fn a_revert_drops_stored_parts_but_no_write() {
+        let mut machine = Machine::founded();
+        let create = lazy(&mut machine, "a", 5000);
+        let ino = machine.run(create).expect("creates").attr().expect("an inode").ino;
+        let revert = |version| MetaOp::from(ExtendedOp::RevertToOrigin { ino, version: Version(version) });
+        for version in [1, 2] {
+            let change = one_stripe(version, 0, 1000);
+            machine.run(MetaOp::MoveExtents { ino, version: Version(version), change }).expect("fills");
+            machine.run(revert(version)).expect("reverts");
+            machine.sound();
+            assert_eq!(origin::totals(&Tx::new(&machine.kv)).expect("reads").bytes, 5000);
+        }
+        machine.run(MetaOp::Commit { ino, change: one_stripe(3, 0, 1000) }).expect("writes");
+        let kinds = [3, 4].map(|version| machine.run(revert(version)).expect_err("is refused").kind());
+        assert_eq!(kinds, [ErrorKind::Stale, ErrorKind::Conflict]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::rule_checker::RuleChecker;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
 use super::{
-    EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, lost_entries, parity_claims,
+    EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, lost_entries, origin, parity_claims,
     revocations, scope, scope_borders, stripe, tolerance,
 };
 use crate::kv::KvRead;
@@ -157,6 +157,17 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
         }
         MaintenanceQuery::StagedBelow(ino) => MaintenanceAnswer::StagedBelow(super::staging_names::below(tx, *ino)?),
         MaintenanceQuery::ScopeBorders(inodes) => MaintenanceAnswer::ScopeBorders(scope_borders::of(tx, inodes)?),
+        MaintenanceQuery::MayBeAtOrigin(location) => MaintenanceAnswer::MayBeAtOrigin(origin::may_have(tx, location)?),
+        MaintenanceQuery::LazyFiles(files) => {
+            health::check_count(files.len())?;
+            let mut lazy = Vec::new();
+            for &ino in files {
+                if tx.get::<u64>(&keys::origin_bytes(ino))?.is_some() && scope::permits(tx, ino, Right::Read)? {
+                    lazy.push(ino);
+                }
+            }
+            MaintenanceAnswer::LazyFiles(lazy)
+        }
         MaintenanceQuery::Authors(versions) => {
             health::check_count(versions.len())?;
             let of = |ino: &InodeId| {

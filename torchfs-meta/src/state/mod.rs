@@ -417,6 +417,9 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
         ExtendedOp::Publish(PublishOp::Transaction { .. }) => {
             fail(ErrorKind::InvalidInput, "a transaction must be the first operation of a batch")
         }
+        ExtendedOp::RevertToOrigin { ino, version } => {
+            lazy_file::revert(tx, times, *ino, *version).map(|attr| OpReply::Attr(attr).into())
+        }
         ExtendedOp::Maintenance(op) => maintenance::run(tx, times, op).map(|()| OpReply::Done.into()),
         ExtendedOp::RecordFileHashes(stripe, hashes) => {
             let allocated_bytes = allocation::bytes_of_sender(tx, *stripe)?;

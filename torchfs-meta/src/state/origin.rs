@@ -5,10 +5,13 @@
 
 use super::keys;
 use super::record::{InodeRecord, ObjectRecord};
-use super::tx::{Tx, TxResult, broken, fail};
+use super::tx::{Tx, TxResult, broken, decode, fail};
 use torchfs_protocol::meta::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{ErrorKind, InodeId};
+
+/// A query compares so many origins. In a cluster with more, any location may be at one.
+const COMPARED_ORIGINS_MAX: usize = 4096;
 
 /// See [`AddedOp::CreateOrigin`](torchfs_protocol::meta::AddedOp::CreateOrigin).
 pub(super) fn create(tx: &mut Tx<'_>, origin: &OriginRecord) -> TxResult<()> {
@@ -26,6 +29,19 @@ pub(super) fn get(tx: &Tx<'_>, id: OriginId) -> TxResult<OriginRecord> {
         Some(origin) => Ok(origin),
         None => fail(ErrorKind::NotFound, format!("there is no origin {id}")),
     }
+}
+
+/// Answers [`MaintenanceQuery::MayBeAtOrigin`](torchfs_protocol::meta::maintenance::MaintenanceQuery::MayBeAtOrigin).
+pub(super) fn may_have(tx: &Tx<'_>, location: &str) -> TxResult<bool> {
+    let origins = tx.scan(&[keys::ORIGINS], &[keys::ORIGINS + 1], COMPARED_ORIGINS_MAX + 1)?;
+    for (key, value) in &origins {
+        let origin: OriginRecord = decode(key, value)?;
+        let own = origin.url.split_once("://").map_or(origin.url.as_str(), |(_, own)| own).trim_end_matches('/');
+        if location.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+            return Ok(true);
+        }
+    }
+    Ok(origins.len() > COMPARED_ORIGINS_MAX)
 }
 
 /// Whether the present operation is creating this object.

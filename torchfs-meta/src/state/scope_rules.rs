@@ -118,6 +118,7 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
         ExtendedOp::Added(AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. })
         | ExtendedOp::HoldAppends { directory: ino, .. }
         | ExtendedOp::Publish(PublishOp::MarkFailedSave { ino, .. })
+        | ExtendedOp::RevertToOrigin { ino, .. }
         | ExtendedOp::Snapshot(
             SnapshotOp::SetDigest { root: ino, .. }
             | SnapshotOp::RemoveIndex { root: ino }
@@ -242,7 +243,10 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             // Its answer leaves out the files of other scopes.
             MaintenanceQuery::FileProfiles(_)
             | MaintenanceQuery::StripeFates(_)
+            | MaintenanceQuery::LazyFiles(_)
             | MaintenanceQuery::ScopeBorders(_) => Ok(()),
+            // Like the id of an origin, it only confirms a URL that the sender knows.
+            MaintenanceQuery::MayBeAtOrigin(_) => Ok(()),
             // Their answers leave out other tokens.
             MaintenanceQuery::Authors(_) | MaintenanceQuery::Peers | MaintenanceQuery::Report(_) => Ok(()),
             // Numbers about the whole cluster.

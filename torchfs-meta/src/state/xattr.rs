@@ -206,7 +206,7 @@ pub(super) fn list_bytes(name: &XattrName) -> u32 {
     name.as_bytes().len() as u32 + 1
 }
 
-fn find(tx: &Tx<'_>, ino: InodeId, name: &XattrName) -> TxResult<Option<Vec<u8>>> {
+pub(super) fn find(tx: &Tx<'_>, ino: InodeId, name: &XattrName) -> TxResult<Option<Vec<u8>>> {
     tx.get(&keys::xattr(ino, name))
 }
 

@@ -10,7 +10,7 @@ use super::maintenance::MaintenanceOp;
 use super::publish::PublishOp;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
-use crate::ids::{InodeId, StripeId};
+use crate::ids::{InodeId, StripeId, Version};
 use crate::integrity::FileHashes;
 use crate::security::{NewToken, ScopeDirectory, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,13 @@ pub enum ExtendedOp {
     /// Gives a stripe the hashes of its small files, before its first commit. It passes over any other stripe, and over
     /// those of other tokens. Answers `Done`.
     RecordFileHashes(StripeId, FileHashes),
+    /// Drops the stored parts of a lazy file that has failed its checksum. It gets a new version, which no cache has,
+    /// and the attribute [`REVERTED_ATTRIBUTE`](super::publish::REVERTED_ATTRIBUTE). Answers `Attr`. Fails with `Stale`
+    /// for another version, and with `Conflict` if the file is not lazy, or may have been written to.
+    RevertToOrigin {
+        ino: InodeId,
+        version: Version,
+    },
 }
 
 impl ExtendedOp {
@@ -78,6 +85,7 @@ impl ExtendedOp {
             | ExtendedOp::Maintenance(_)
             | ExtendedOp::Allocation(_)
             | ExtendedOp::RecordFileHashes(..)
+            | ExtendedOp::RevertToOrigin { .. }
             | ExtendedOp::HoldAppends { .. }
             | ExtendedOp::AbandonDelegation(_)
             | ExtendedOp::CreateToken(..) => None,

@@ -175,9 +175,12 @@ impl ExtendedQuery {
                 | MaintenanceQuery::LostEntries(_)
                 | MaintenanceQuery::StagedBelow(_),
             ) => Some(FORMAT_LEVEL_0_7),
-            ExtendedQuery::Maintenance(MaintenanceQuery::ScopeBorders(_) | MaintenanceQuery::Revocations { .. }) => {
-                Some(FORMAT_LEVEL_0_8)
-            }
+            ExtendedQuery::Maintenance(
+                MaintenanceQuery::ScopeBorders(_)
+                | MaintenanceQuery::Revocations { .. }
+                | MaintenanceQuery::MayBeAtOrigin(_)
+                | MaintenanceQuery::LazyFiles(_),
+            ) => Some(FORMAT_LEVEL_0_8),
             ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
                 Some(FORMAT_LEVEL_0_5)
             }

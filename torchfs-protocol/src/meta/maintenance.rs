@@ -169,6 +169,10 @@ pub enum MaintenanceQuery {
         node: NodeUuid,
         stored: Vec<TokenId>,
     },
+    /// Whether an origin may have the objects below this URL without its scheme, whatever the endpoint of that origin.
+    MayBeAtOrigin(String),
+    /// Those of these files that have bytes only at an origin, and that the sender may read.
+    LazyFiles(Vec<InodeId>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +198,8 @@ pub enum MaintenanceAnswer {
     StagedBelow(Option<Vec<InodeId>>),
     ScopeBorders(Vec<InodeId>),
     Revocations(Vec<TokenId>),
+    MayBeAtOrigin(bool),
+    LazyFiles(Vec<InodeId>),
 }
 
 /// What a directory remembers of its deleted entries that are no earlier versions. The times are wall times.

@@ -612,6 +612,9 @@ impl ExtendedOp {
                 ..file
             },
             ExtendedOp::RecordFileHashes(..) => OpRules { format_level: FORMAT_LEVEL_0_5, is_batched: false, ..file },
+            ExtendedOp::RevertToOrigin { .. } => {
+                OpRules { format_level: FORMAT_LEVEL_0_8, is_batched: false, adds_records: true, ..file }
+            }
             ExtendedOp::Allocation(op) => {
                 let usual = if op.is_public() { file } else { cluster };
                 OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: false, ..usual }
@@ -665,7 +668,7 @@ impl ExtendedOp {
             ExtendedOp::SetSnapshotQuota { .. } | ExtendedOp::Publish(_) => true,
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
-            ExtendedOp::RecordFileHashes(..) => true,
+            ExtendedOp::RecordFileHashes(..) | ExtendedOp::RevertToOrigin { .. } => true,
             ExtendedOp::Maintenance(op) => !matches!(
                 op,
                 MaintenanceOp::Backup(_)
@@ -685,6 +688,7 @@ impl ExtendedOp {
             ExtendedOp::Publish(op) => op.touches(),
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
+            ExtendedOp::RevertToOrigin { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
             ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) | ExtendedOp::CreateToken(..) => Vec::new(),
@@ -698,7 +702,7 @@ impl ExtendedOp {
             ExtendedOp::Added(op) => op.inodes_mut(),
             ExtendedOp::Publish(op) => op.inodes_mut(),
             ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
-            ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ino],
+            ExtendedOp::SetSnapshotQuota { ino, .. } | ExtendedOp::RevertToOrigin { ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),
             ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
             ExtendedOp::RecoverScope(_, scope) => scope.iter_mut().map(|each| &mut each.ino).collect(),

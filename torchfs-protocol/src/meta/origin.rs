@@ -3,7 +3,7 @@
 //! A lazy file has ordinary extents, whose stripe id names an [`OriginObject`]. Metadata sends no stripe for such an id,
 //! so a client that does not know objects reports an error. A byte has the same offset in the file and in the object.
 
-use super::types::{ContentChange, Timestamp};
+use super::types::{ContentChange, SetTime, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::layout::Extent;
@@ -140,6 +140,13 @@ impl OriginObject {
             Extent { offset, len: (self.size - offset).min(EXTENT_BYTES) as u32, stripe: id.stripe(), stripe_offset: 0 }
         };
         ContentChange { extents: (0..self.extent_count()).map(extent).collect(), ..ContentChange::nothing() }
+    }
+
+    /// The change that replaces all bytes of a file with this time by those of the object.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replacing_content(&self, id: OriginObjectId, mtime: Timestamp) -> ContentChange {
+        ContentChange { mtime: SetTime::At(mtime), size_min: self.size, ..self.content(id) }
     }
 
     pub(super) fn extent_count(&self) -> u64 {

@@ -27,6 +27,10 @@ pub const CONTENT_ATTRIBUTE_PREFIX: &str = "user.torchfs.content.";
 /// program takes one along to a copy that it may change.
 pub const DIGEST_ATTRIBUTE_PREFIX: &str = "user.torchfs.content.digest.";
 
+/// The content attribute of a lazy file that was reverted to its origin. Like the version 1, it shows
+/// that the file must have the checksum of its object.
+pub const REVERTED_ATTRIBUTE: &str = "user.torchfs.content.digest.origin";
+
 /// The extended attribute that holds a [`PublicationReceipt`].
 pub const RECEIPT_ATTRIBUTE: &str = "user.torchfs.published";
 

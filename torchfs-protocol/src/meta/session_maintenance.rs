@@ -130,6 +130,26 @@ impl MetaSession {
         Ok(inodes.iter().map(|ino| *borders.get(ino).unwrap_or(ino)).collect())
     }
 
+    /// Below format level 14, any location may be.
+    pub async fn may_be_at_origin(&self, location: &str) -> Result<bool> {
+        match self.inquire(MaintenanceQuery::MayBeAtOrigin(location.to_owned())).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(true),
+            answer => expect_variant!(answer?, MaintenanceAnswer::MayBeAtOrigin(may_be) => may_be),
+        }
+    }
+
+    /// Below format level 14, it finds none.
+    pub async fn lazy_files(&self, files: &[InodeId]) -> Result<Vec<InodeId>> {
+        let mut lazy = Vec::new();
+        for page in files.chunks(STRIPE_CONDITIONS_MAX) {
+            match self.inquire(MaintenanceQuery::LazyFiles(page.to_vec())).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => break,
+                answer => lazy.extend(expect_variant!(answer?, MaintenanceAnswer::LazyFiles(found) => found)?),
+            }
+        }
+        Ok(lazy)
+    }
+
     pub async fn exchange_revocations(&self, node: NodeUuid, stored: Vec<TokenId>) -> Result<Vec<TokenId>> {
         let answer = self.inquire(MaintenanceQuery::Revocations { node, stored }).await?;
         expect_variant!(answer, MaintenanceAnswer::Revocations(revoked) => revoked)

@@ -335,6 +335,8 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
                 node: torchfs_core::NodeUuid(1), stored: Vec::new(),
             })),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::ScopeBorders(Vec::new()))),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::LazyFiles(Vec::new()))),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::MayBeAtOrigin("bucket".to_owned()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Tolerance)),
@@ -504,6 +506,9 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         ],
         ExtendedOp::SetSnapshotQuota { .. } => [
             (NOWHERE, ExtendedOp::SetSnapshotQuota { ino: parent, bytes: Some(0), path: at.path.to_owned() }),
+        ],
+        ExtendedOp::RevertToOrigin { .. } => [
+            ([STALE, NO, NO, NO], ExtendedOp::RevertToOrigin { ino: at.file.ino, version: torchfs_core::Version(0) }),
         ],
         ExtendedOp::RecordFileHashes(..) => [
             (ANYWHERE, ExtendedOp::RecordFileHashes(torchfs_core::StripeId(1), Default::default())),

@@ -267,6 +267,9 @@ pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
             ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/a/a".to_owned() }.into()
         }),
         6 => added_op().prop_map(MetaOp::from),
+        2 => (file(), 1u64..4).prop_map(|(ino, version)| {
+            ExtendedOp::RevertToOrigin { ino, version: Version(version) }.into()
+        }),
         8 => publication(),
         3 => (file(), directory(), name()).prop_map(|(ino, parent, name)| MetaOp::Link { ino, parent, name }),
         3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Unlink { parent, name }),

@@ -370,6 +370,9 @@ impl NamespaceModel {
             MetaOp::NestedBatch(_) => match op.extended() {
                 Some(ExtendedOp::Added(op)) => self.run_added(op),
                 Some(ExtendedOp::Publish(op)) => self.run_publish(op),
+                Some(ExtendedOp::RevertToOrigin { ino, version }) => {
+                    self.revert_to_origin(*ino, *version).map(OpReply::Attr)
+                }
                 Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
                 // The model counts on request.
                 Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),

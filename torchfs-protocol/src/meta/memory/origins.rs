@@ -2,7 +2,8 @@
 
 use super::{Inode, NamespaceModel, fail};
 use crate::error::{ErrorKind, Result};
-use crate::ids::InodeId;
+use crate::ids::{InodeId, Version};
+use crate::meta::publish::REVERTED_ATTRIBUTE;
 use crate::meta::{
     Attr, IfExists, Name, NewInode, NewKind, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals,
     XattrMode, XattrName,
@@ -40,6 +41,32 @@ impl NamespaceModel {
         if let Some((name, value)) = xattr {
             self.set_xattr(ino, name, value, XattrMode::Either)?;
         }
+        self.attr(ino)
+    }
+
+    pub(super) fn revert_to_origin(&mut self, ino: InodeId, version: Version) -> Result<Attr> {
+        self.require_file(ino)?;
+        let inode = self.inode(ino)?;
+        if version != inode.version {
+            return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
+        }
+        let mark = XattrName::new(REVERTED_ATTRIBUTE)?;
+        let is_unwritten =
+            version == Version(1) || inode.xattrs.contains_key(&mark) || inode.origin_bytes() == inode.size;
+        let object = inode.extents.extents().iter().find_map(|it| self.objects.get(&OriginObjectId::of(it.stripe)?));
+        let Some(object) = object.filter(|object| is_unwritten && object.size == inode.size).cloned() else {
+            return fail(ErrorKind::Conflict, "the file is not lazy, or may have been written to");
+        };
+
+        let id = OriginObjectId(self.next_stripe);
+        let change = object.replacing_content(id, inode.mtime);
+        self.new_object = Some(id);
+        let committed = self.commit(ino, Some(version), &change);
+        self.new_object = None;
+        committed?;
+        self.next_stripe += 1;
+        self.objects.insert(id, object);
+        self.set_xattr(ino, &mark, &[], XattrMode::Either)?;
         self.attr(ino)
     }
 
