@@ -108,7 +108,7 @@ impl ChecksumAlgorithm {
         Some(ObjectChecksum::new(self, &whole.to_be_bytes()[8 - bytes..]))
     }
 
-    fn crc(self) -> Option<(CrcAlgorithm, usize)> {
+    pub(crate) fn crc(self) -> Option<(CrcAlgorithm, usize)> {
         match self {
             Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
             Self::Crc32c => Some((CrcAlgorithm::Crc32Iscsi, 4)),

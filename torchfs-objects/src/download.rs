@@ -103,9 +103,14 @@ impl ObjectDownload {
         self.range == (0..self.object.size)
     }
 
+    /// Whether its responses have shown which checksum the object has, if any.
+    pub(crate) fn knows_checksum_offer(&self) -> bool {
+        self.offer.is_some() || self.has_requested_whole || self.checksum_mode().is_none()
+    }
+
     /// The checksum of the object. After a request for a range, that takes a HEAD request at S3.
     pub(crate) async fn checksum_offer(&self) -> Result<Option<ChecksumOffer>> {
-        if self.offer.is_some() || self.has_requested_whole || self.checksum_mode().is_none() {
+        if self.knows_checksum_offer() {
             return Ok(self.offer.clone());
         }
         let mut request = self.object_request().await?;

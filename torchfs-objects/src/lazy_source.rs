@@ -7,7 +7,7 @@ use crate::provider::error_page::START_BYTES;
 use crate::provider::object_headers;
 use crate::source::ObjectSource;
 use crate::transport::header;
-use crate::verification::{self, ChecksumCache, ContentVerifier};
+use crate::verification::{self, ChecksumCache, ChecksumLookup, ContentVerifier, PassRead};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::ops::Range;
@@ -59,11 +59,31 @@ impl LazySource {
     /// # Errors
     /// `Stale` if the version is gone, and `Unsupported` if it is archived.
     pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
+        self.read_range(object, range).await.map(|(bytes, _)| bytes)
+    }
+
+    /// Like [`LazySource::read`], for an object of several parts. The read that completes a pass verifies it, and the
+    /// inner error is a mismatch.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub async fn read_in_pass(&self, object: &ObjectInfo, read: PassRead) -> Result<Result<Bytes>> {
+        let (bytes, lookup) = self.read_range(object, read.range()).await?;
+        let verdict = Box::pin(read.finish(&bytes, &lookup)).await?;
+        Ok(verdict.map(|()| bytes))
+    }
+
+    async fn read_range(&self, object: &ObjectInfo, range: Range<u64>) -> Result<(Bytes, ChecksumLookup<'_>)> {
         self.source.check_range(object, &range)?;
         let part_end = object.size.min(range.start.saturating_add(self.part_bytes));
         let is_part = range.start.is_multiple_of(self.part_bytes) && range.end == part_end;
-        let cache = is_part.then_some(&*self.checksums);
-        self.with_download(object, range, |download| verification::read(download.hedged(), cache)).await
+        let cache = &*self.checksums;
+        let read = |download: ObjectDownload| async move {
+            let mut download = download.hedged();
+            let bytes = verification::read(&mut download, is_part.then_some(cache)).await?;
+            Ok((bytes, ChecksumLookup { download, cache, part_bytes: is_part.then_some(self.part_bytes) }))
+        };
+        self.with_download(object, range, read).await
     }
 
     /// A verifier for all bytes of an object of several parts. `None` if it has no checksum beyond those that

@@ -58,4 +58,4 @@ pub use target::ObjectTarget;
 #[doc(hidden)]
 pub use torchfs_protocol::text_file::decode_paths;
 #[doc(hidden)]
-pub use verification::{CHECKSUM_ATTEMPTS_MAX, ContentVerifier};
+pub use verification::{CHECKSUM_ATTEMPTS_MAX, ContentVerifier, PassRead, ReadPasses};

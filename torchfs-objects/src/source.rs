@@ -125,7 +125,7 @@ impl ObjectSource {
     /// each attempt ends with a checksum mismatch.
     pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
         self.check_range(object, &range)?;
-        verification::read(ObjectDownload::new(self.provider.clone(), object.clone(), range), None).await
+        verification::read(&mut ObjectDownload::new(self.provider.clone(), object.clone(), range), None).await
     }
 
     /// Like [`read`](Self::read), in order and in pieces of up to 8 MiB. Eight pieces are fetched in parallel. From a

@@ -2,7 +2,10 @@
 //!
 //! Checksums are requested only after the first bytes have arrived, so no request waits while it holds a permit.
 
+mod ordered_hash;
 mod part_list;
+mod pass;
+mod range_crcs;
 mod verifier;
 
 use crate::download::ObjectDownload;
@@ -12,6 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
+pub use pass::{PassRead, ReadPasses};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -46,7 +50,10 @@ impl ChecksumCache {
 }
 
 /// Reads the range of a download, and fetches it again after a mismatch. Without a cache, it verifies only a whole object.
-pub(crate) fn read(mut download: ObjectDownload, cache: Option<&ChecksumCache>) -> BoxFuture<'_, Result<Bytes>> {
+pub(crate) fn read<'a>(
+    download: &'a mut ObjectDownload,
+    cache: Option<&'a ChecksumCache>,
+) -> BoxFuture<'a, Result<Bytes>> {
     Box::pin(async move {
         let range = download.range.clone();
         let is_whole = download.is_whole();
@@ -58,8 +65,8 @@ pub(crate) fn read(mut download: ObjectDownload, cache: Option<&ChecksumCache>) 
         let mut attempts = 1;
         loop {
             let bytes = download.read(u64::MAX).await?;
-            let shared = cache.map(|cache| cache.entry(&download)).unwrap_or_default();
-            let checksums = shared.get_or_try_init(|| find_checksums(&download)).await?;
+            let shared = cache.map(|cache| cache.entry(download)).unwrap_or_default();
+            let checksums = shared.get_or_try_init(|| find_checksums(download)).await?;
             let verifier = ContentVerifier::new(checksums, &range);
             match verifier.verify(bytes.clone()).await.map_err(|error| download.describe(error)) {
                 Err(error) if error.kind() == ErrorKind::Corrupt && attempts < CHECKSUM_ATTEMPTS_MAX => {
@@ -85,11 +92,40 @@ pub(crate) async fn across_parts(
         download.read(u64::MAX).await?;
         find_checksums(&download).await
     };
-    let checksums = shared.get_or_try_init(|| find).await?;
-
-    let is_covered = |range: &Range<u64>| range.end <= (range.start / part_bytes + 1) * part_bytes;
-    let others = Vec::from_iter(checksums.iter().filter(|checksum| !is_covered(&checksum.range)).cloned());
+    let others = beyond_parts(shared.get_or_try_init(|| find).await?, part_bytes);
     Ok((!others.is_empty()).then(|| ContentVerifier::new(&others, &whole)))
+}
+
+fn beyond_parts(checksums: &[RangeChecksum], part_bytes: u64) -> Vec<RangeChecksum> {
+    let is_covered = |range: &Range<u64>| range.end <= (range.start / part_bytes + 1) * part_bytes;
+    checksums.iter().filter(|checksum| !is_covered(&checksum.range)).cloned().collect()
+}
+
+/// Finds the checksums that the read of a range has left unverified.
+pub(crate) struct ChecksumLookup<'a> {
+    /// It has got a response.
+    pub(crate) download: ObjectDownload,
+    pub(crate) cache: &'a ChecksumCache,
+    /// The size of a part, if the range was one.
+    pub(crate) part_bytes: Option<u64>,
+}
+
+impl ChecksumLookup<'_> {
+    /// The part size, if the read has verified the uploaded parts inside of its range.
+    fn verified_part_bytes(&self) -> Option<u64> {
+        self.part_bytes.filter(|_| is_multipart(&self.download.object.etag))
+    }
+
+    /// Whether it needs no request.
+    fn is_free(&self) -> bool {
+        self.download.knows_checksum_offer() || self.verified_part_bytes().is_some()
+    }
+
+    async fn find(&self) -> Result<Vec<RangeChecksum>> {
+        let shared = self.cache.entry(&self.download);
+        let checksums = shared.get_or_try_init(|| find_checksums(&self.download)).await?;
+        Ok(self.verified_part_bytes().map_or_else(|| checksums.clone(), |bytes| beyond_parts(checksums, bytes)))
+    }
 }
 
 /// Passes on all pieces of an object. `first` knows the response for the first one. A mismatch takes the place of

@@ -39,6 +39,8 @@ pub fn attr(ino: u64, kind: FileKind) -> Attr {
 pub struct TransferRig {
     pub client: Client,
     pub faults: Vec<Arc<FaultyStore>>,
+    meta: Arc<StandaloneMetaStore>,
+    stores: Arc<MemoryStores>,
 }
 
 impl TransferRig {
@@ -59,8 +61,12 @@ impl TransferRig {
             stores.insert(NodeId(number), store.clone());
             faults.push(store);
         }
-        let client = builder.build_with(meta, stores).await.expect("a client");
-        TransferRig { client, faults }
+        let client = builder.build_with(meta.clone(), stores.clone()).await.expect("a client");
+        TransferRig { client, faults, meta, stores }
+    }
+
+    pub async fn other_client(&self, builder: ClientBuilder) -> Client {
+        builder.build_with(self.meta.clone(), self.stores.clone()).await.expect("a client")
     }
 
     /// Makes the first `count` nodes fail every request. The others work.

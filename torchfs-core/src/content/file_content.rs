@@ -71,10 +71,11 @@ impl FileContent {
         let is_complete = extents.extents().iter().map(|extent| u64::from(extent.len)).sum::<u64>() >= attr.allocated;
         let key = FileKey { ino: attr.ino, version: attr.version };
         let origin_bytes = origin_bytes(extents.extents());
+        let has_several_parts = attr.size > ORIGIN_PART_BYTES;
         // A later version is from a later import, or from a write.
-        let is_verified_whole =
-            attr.size > ORIGIN_PART_BYTES && (attr.version == Version(1) || origin_bytes == attr.size);
-        let lazy = |profile| Arc::new(LazyFile { key, profile, is_verified_whole, stored: Default::default() });
+        let is_unwritten = attr.version == Version(1) || origin_bytes == attr.size;
+        let lazy =
+            |profile| Arc::new(LazyFile { key, profile, has_several_parts, is_unwritten, stored: Default::default() });
         let lazy = attr.profile.filter(|_| origin_bytes > 0).map(lazy);
         FileContent { attr, provenance: Provenance::Cluster, extents, stripes, lazy, is_complete }
     }

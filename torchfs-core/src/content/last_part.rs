@@ -1,53 +1,35 @@
-//! Verifies a lazy file of several parts when its last missing part has arrived, in whatever order they were read.
+//! The bytes with which the last missing part of a lazy file verifies it, whichever clients have fetched the others.
 //!
-//! The other parts are in memory or in the cluster by then, so no byte is fetched from the origin for it.
+//! Those are in the cluster by then, so no byte is fetched from the origin for it.
 
 use super::file_content::FileContent;
-use super::location::{Location, stripe_range};
-use super::origin_objects::OriginObjects;
+use super::location::{Location, OriginPart, stripe_range};
 use crate::error::Result;
 use crate::stripe::StripeIo;
 use bytes::Bytes;
 use futures::future::ready;
-use futures::{FutureExt, StreamExt, stream};
-use std::collections::HashMap;
-use std::ops::Range;
-use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
 
 /// Stored parts that are read at a time.
 const READS_MAX: usize = 2;
 
-/// The bytes of a fetched part, with their share of the memory for parts.
-#[derive(Clone, Debug)]
-pub(super) struct ArrivedPart {
-    pub bytes: Bytes,
-    pub _memory: Arc<OwnedSemaphorePermit>,
-}
-
-/// Verifies a file if all its parts are stored or have arrived. The inner error is a mismatch.
-pub(super) async fn verify_if_complete(
+/// All bytes of a file, in order. It has none if another part than this one is not stored.
+pub(super) fn completed_content<'a>(
     file: &FileContent,
-    arrived: &HashMap<Range<u64>, ArrivedPart>,
-    stripes: &StripeIo,
-    objects: &OriginObjects,
-) -> Result<Result<()>> {
-    let arrived_bytes: u64 = arrived.values().map(|part| part.bytes.len() as u64).sum();
-    let Some(id) = file.origin_object().filter(|_| file.origin_bytes() <= arrived_bytes) else { return Ok(Ok(())) };
-
+    part: &OriginPart,
+    bytes: &Bytes,
+    stripes: &'a StripeIo,
+) -> Result<BoxStream<'a, Result<Bytes>>> {
     let mut reads = Vec::new();
     for (range, location) in file.locate(0..file.attr.size)? {
-        reads.push(match (location, arrived.get(&range)) {
-            (_, Some(part)) => ready(Ok(part.bytes.clone())).boxed(),
-            (Location::Stripe { stripe, at }, None) => {
+        reads.push(match location {
+            Location::Origin(_) if range == part.range => ready(Ok(bytes.clone())).boxed(),
+            Location::Stripe { stripe, at } => {
                 async move { stripes.read(&stripe, stripe_range(&range, at)).await }.boxed()
             }
-            (Location::Origin(_) | Location::Hole, None) => return Ok(Ok(())),
+            Location::Origin(_) | Location::Hole => return Ok(stream::empty().boxed()),
         });
     }
-    // A truncated file has no checksum.
-    let Some(object) = objects.find(id).await?.filter(|object| object.size == file.attr.size) else {
-        return Ok(Ok(()));
-    };
-    objects.verify(&object, stream::iter(reads).buffered(READS_MAX).boxed()).await
+    Ok(stream::iter(reads).buffered(READS_MAX).boxed())
 }

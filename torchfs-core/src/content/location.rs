@@ -45,8 +45,9 @@ impl OriginPart {
 pub(crate) struct LazyFile {
     pub key: FileKey,
     pub profile: Profile,
-    /// Whether it has several parts, and is known to have no writes since its import.
-    pub is_verified_whole: bool,
+    pub has_several_parts: bool,
+    /// Whether its attributes and extents show that it has no writes since its import.
+    pub is_unwritten: bool,
     /// The parts that were found stored since, by their first offset.
     pub stored: Mutex<BTreeMap<u64, FileRange>>,
 }

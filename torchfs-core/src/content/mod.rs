@@ -17,6 +17,7 @@
 //! ```
 
 mod coalescing;
+mod damaged_files;
 mod file_content;
 mod indexed;
 mod last_part;

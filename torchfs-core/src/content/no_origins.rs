@@ -10,8 +10,16 @@ use std::ops::Range;
 #[derive(Debug, Default)]
 pub(crate) struct Access;
 
+#[derive(Debug, Default)]
+pub(crate) struct OriginSettings {
+    pub is_bucket_listing: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct OriginObjects;
+
+#[derive(Debug)]
+pub(super) struct PassRead;
 
 fn unsupported<T>() -> Result<T> {
     let message = "the file is only at its origin, and reading that needs the feature `client` of torchfs-core: \
@@ -20,8 +28,12 @@ fn unsupported<T>() -> Result<T> {
 }
 
 impl OriginObjects {
-    pub fn new(_: MetaSession, _: Access) -> Self {
+    pub fn new(_: MetaSession, _: OriginSettings) -> Self {
         OriginObjects
+    }
+
+    pub fn is_bucket_listing(&self) -> bool {
+        false
     }
 
     pub async fn find(&self, _: OriginObjectId) -> Result<Option<OriginObject>> {
@@ -34,6 +46,18 @@ impl OriginObjects {
 
     pub async fn read(&self, _: &OriginObject, _: Range<u64>) -> Result<Bytes> {
         unsupported()
+    }
+
+    pub fn begin_read(&self, _: OriginObjectId, _: Range<u64>) -> PassRead {
+        PassRead
+    }
+
+    pub async fn read_in_pass(&self, _: &OriginObject, _: PassRead) -> Result<Result<Bytes>> {
+        unsupported()
+    }
+
+    pub fn is_verified(&self, _: OriginObjectId) -> bool {
+        false
     }
 
     pub async fn verify(&self, _: &OriginObject, _: BoxStream<'_, Result<Bytes>>) -> Result<Result<()>> {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 pub(crate) use torchfs_objects::Access;
-use torchfs_objects::{LazySource, ObjectInfo, ObjectSource, ObjectUrl};
+use torchfs_objects::{LazySource, ObjectInfo, ObjectSource, ObjectUrl, PassRead, ReadPasses};
 
 /// The record with which all clients reach the objects of a source. It has nothing about credentials, except that none
 /// are needed.
@@ -56,6 +56,7 @@ pub(super) struct OriginObjects {
     records: Batcher<OriginObjectId, Option<OriginObject>>,
     /// All reads from one origin share its connections and its limit of requests.
     sources: Mutex<HashMap<OriginId, Arc<OnceCell<OriginSource>>>>,
+    passes: ReadPasses,
 }
 
 /// An origin that this client has opened.
@@ -79,7 +80,7 @@ impl OriginObjects {
                 ids.iter().map(record).collect()
             }
         });
-        OriginObjects { session, settings, records, sources: Mutex::default() }
+        OriginObjects { session, settings, records, sources: Mutex::default(), passes: ReadPasses::default() }
     }
 
     pub fn is_bucket_listing(&self) -> bool {
@@ -92,13 +93,31 @@ impl OriginObjects {
     }
 
     pub async fn url(&self, object: &OriginObject) -> Result<String> {
-        Ok(self.source(object.origin).await?.objects.source().url().join(&object.key).to_string())
+        Ok(self.source(object.origin).await?.url_of(object).to_string())
     }
 
     /// Reads bytes of the version of the object that was imported.
     pub async fn read(&self, object: &OriginObject, range: Range<u64>) -> Result<Bytes> {
         let source = self.source(object.origin).await?;
         source.objects.read(&imported_version(object), range).await.map_err(|error| source.explained(&error, object))
+    }
+
+    /// Announces a [read of an object of several parts](Self::read_in_pass).
+    pub fn begin_read(&self, id: OriginObjectId, range: Range<u64>) -> PassRead {
+        self.passes.begin(id.0, range)
+    }
+
+    /// Like [`OriginObjects::read`]. If this client has now received the whole object, the inner error is a mismatch.
+    pub async fn read_in_pass(&self, object: &OriginObject, read: PassRead) -> Result<Result<Bytes>> {
+        let source = self.source(object.origin).await?;
+        let read = source.objects.read_in_pass(&imported_version(object), read).await;
+        let verified = read.map_err(|error| source.explained(&error, object))?;
+        Ok(verified.map_err(|mismatch| mismatch.context(source.url_of(object))))
+    }
+
+    /// Whether this client has just received the whole object, and has verified it.
+    pub fn is_verified(&self, id: OriginObjectId) -> bool {
+        self.passes.is_verified(id.0)
     }
 
     /// Verifies all bytes of an object of several parts. It takes none if the reads of its parts have verified them, or
@@ -110,11 +129,10 @@ impl OriginObjects {
         // The kinds of storage nodes would pass for those of the origin.
         while let Some(piece) = pieces.try_next().await.map_err(|error| error.with_kind(ErrorKind::Io))? {
             verifier = match verifier.verify(piece).await {
-                Ok(verifier) => verifier,
-                Err(mismatch) => {
-                    let remedy = "if the next read fails too, remove the file and import it again";
-                    return Ok(Err(hinted(mismatch.context(source.objects.source().url().join(&object.key)), remedy)));
+                Err(mismatch) if mismatch.kind() == ErrorKind::Corrupt => {
+                    return Ok(Err(mismatch.context(source.url_of(object))));
                 }
+                verifier => verifier?,
             };
         }
         Ok(Ok(()))
@@ -156,6 +174,10 @@ fn imported_version(object: &OriginObject) -> ObjectInfo {
 }
 
 impl OriginSource {
+    fn url_of(&self, object: &OriginObject) -> ObjectUrl {
+        self.objects.source().url().join(&object.key)
+    }
+
     /// Adds the remedy to an error of the origin. Its kinds would blame the file or the cluster: a missing file, moved
     /// content, or storage nodes to wait for.
     fn explained(&self, error: &Error, object: &OriginObject) -> Error {

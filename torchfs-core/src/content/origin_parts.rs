@@ -3,23 +3,25 @@
 //! A part leaves the table of pending parts only after its commit, and metadata is asked only after a part has entered
 //! the table. So a reader finds the part in memory or in the cluster, and never fetches it again.
 
+use super::damaged_files::DamagedFiles;
 use super::file_content::FileContent;
-use super::last_part::{ArrivedPart, verify_if_complete};
+use super::last_part::completed_content;
 use super::location::{FileRange, OriginPart};
 use super::origin_objects::{OriginObjects, OriginSettings};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::meta::{ContentChange, OriginObject, OriginObjectId};
+use crate::meta::publish::REVERTED_ATTRIBUTE;
+use crate::meta::{ContentChange, OriginObject, OriginObjectId, XattrName};
 use crate::namespace::Namespace;
 use crate::security::TokenId;
 use crate::stripe::StripeIo;
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
+use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +40,10 @@ const WINDOW_LIFETIME: Duration = Duration::from_secs(5);
 
 /// A reader waits this long for memory. Then it fetches only its own bytes, which are not stored.
 const MEMORY_DEADLINE: Duration = Duration::from_secs(20);
+
+/// The reader of the last missing part of a file waits this long for the verification of the file. Then only the
+/// storing of that part waits.
+const VERIFICATION_WAIT: Duration = Duration::from_secs(5);
 
 /// After a failure to store, readers store nothing for this long.
 const FAILURE_PAUSE: Duration = Duration::from_secs(30);
@@ -95,6 +101,7 @@ struct PartFetcher {
     namespace: Namespace,
     stripes: StripeIo,
     objects: OriginObjects,
+    damaged: DamagedFiles,
     /// Its length is limited by the memory for parts.
     queue: mpsc::UnboundedSender<FillMessage>,
     table: Arc<Mutex<PartTable>>,
@@ -103,8 +110,8 @@ struct PartFetcher {
 #[derive(Debug, Default)]
 struct PartTable {
     pending: HashMap<PartKey, PendingOriginPart>,
-    /// The pending parts that were fetched, of the files that are verified whole.
-    arrived: HashMap<PartKey, ArrivedPart>,
+    /// The pending parts that were fetched, of the files with several parts.
+    arrived: HashSet<PartKey>,
     stats: OriginStats,
     fetched_at: Option<Instant>,
     /// The latest failure to store.
@@ -118,15 +125,17 @@ type PartKey = (FileKey, Range<u64>);
 #[derive(Clone, Debug)]
 struct PendingOriginPart {
     content: Shared<BoxFuture<'static, Result<PartContent>>>,
-    stored: Shared<BoxFuture<'static, Result<()>>>,
+    stored: StoreOutcome,
 }
+
+type StoreOutcome = Shared<BoxFuture<'static, Result<()>>>;
 
 /// The place of a part in the table and in memory, which it leaves when this is dropped.
 #[derive(Debug)]
 struct PartSlot {
     table: Arc<Mutex<PartTable>>,
     key: PartKey,
-    memory: Arc<OwnedSemaphorePermit>,
+    _memory: OwnedSemaphorePermit,
 }
 
 impl Drop for PartSlot {
@@ -190,6 +199,11 @@ impl UnstoredPart {
             }
         }
         drop(table);
+        self.release(outcome);
+    }
+
+    /// Frees its memory, and then wakes those who wait until it is stored.
+    fn release(self, outcome: Result<()>) {
         drop(self.slot);
         self.stored.send(outcome).ok();
     }
@@ -203,6 +217,14 @@ impl OriginPart {
 }
 
 impl PartTable {
+    /// Notes that a part was fetched. Returns the parts of its file that were fetched before, and are still pending.
+    fn note_arrived(&mut self, part: &OriginPart) -> HashMap<Range<u64>, StoreOutcome> {
+        let of_file = self.arrived.iter().filter(|(file, _)| *file == part.file.key);
+        let earlier = of_file.filter_map(|key| Some((key.1.clone(), self.pending.get(key)?.stored.clone()))).collect();
+        self.arrived.insert(key_of(part));
+        earlier
+    }
+
     fn recent_failure(&self) -> Option<Error> {
         let (at, error) = self.failure.as_ref()?;
         let pause = if error.kind() == ErrorKind::PermissionDenied { REFUSAL_PAUSE } else { FAILURE_PAUSE };
@@ -220,7 +242,8 @@ impl OriginParts {
     ) -> (Arc<Self>, FetchedParts) {
         let (queue, fetched) = mpsc::unbounded_channel();
         let objects = OriginObjects::new(namespace.session().clone(), settings);
-        let shared = Arc::new(PartFetcher { namespace, stripes, objects, queue, table: Arc::default() });
+        let damaged = DamagedFiles::default();
+        let shared = Arc::new(PartFetcher { namespace, stripes, objects, damaged, queue, table: Arc::default() });
         let bytes = budget.share_bytes(MemoryUse::OriginParts);
         let (memory, window_bytes) = (Arc::new(Semaphore::new(bytes as usize)), bytes / WINDOW_PART);
         (Arc::new(OriginParts { shared, policy, memory, window_bytes, fetches: Mutex::default() }), fetched)
@@ -349,20 +372,28 @@ impl OriginParts {
             let pending = PendingOriginPart { content: shared_result(fetched), stored: shared_result(committed) };
             table.pending.insert(key_of(part), pending.clone());
             drop(table);
-            let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), memory: Arc::new(memory) };
+            let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), _memory: memory };
             let (shared, part, is_requested) = (self.shared.clone(), part.clone(), purpose == FetchPurpose::Fill);
             let mut fetches = self.fetches.lock();
             while fetches.try_join_next().is_some() {}
             fetches.spawn(async move {
-                let mut fetched = shared.fetch(&part, part.range.clone()).await;
-                if let Ok(PartContent::Fetched(bytes)) = &fetched {
-                    let unstored = UnstoredPart { part, bytes: bytes.clone(), is_requested, slot, stored };
-                    fetched = shared.queue_verified(unstored).await.and(fetched);
-                } else {
+                let fetched = shared.fetch(&part, part.range.clone()).await;
+                let Ok(PartContent::Fetched(bytes)) = &fetched else {
                     drop(slot);
                     stored.send(fetched.clone().map(drop)).ok();
+                    content.send(fetched).ok();
+                    return;
+                };
+                let unstored = UnstoredPart { part, bytes: bytes.clone(), is_requested, slot, stored };
+                let mut verdict = shared.queue_verified(unstored);
+                if let Ok(verdict) = timeout(VERIFICATION_WAIT, &mut verdict).await {
+                    content.send(verdict.and(fetched)).ok();
+                    return;
                 }
                 content.send(fetched).ok();
+                if let Err(mismatch) = verdict.await {
+                    tracing::error!("{mismatch}");
+                }
             });
             pending
         })
@@ -379,7 +410,10 @@ impl PartFetcher {
     /// Fetches bytes of a part, unless some client has stored it since it was located.
     fn fetch<'a>(&'a self, part: &'a OriginPart, wanted: Range<u64>) -> BoxFuture<'a, Result<PartContent>> {
         Box::pin(async move {
+            // It comes first, so that the reads of later ranges find it in flight.
+            let in_pass = part.file.has_several_parts.then(|| self.objects.begin_read(part.object, wanted.clone()));
             let object = self.objects.find(part.object).await?;
+            self.damaged.check(part.file.key.ino, object.as_ref())?;
             // The record of an object is deleted when its last part is stored.
             let is_only_part = |object: &OriginObject| object.size == part.bytes();
             if !object.as_ref().is_some_and(is_only_part)
@@ -391,7 +425,13 @@ impl PartFetcher {
             let object =
                 object.ok_or_else(|| Error::new(ErrorKind::Stale, "the file was replaced while it was read"))?;
             self.table.lock().fetched_at = Some(Instant::now());
-            let bytes = self.objects.read(&object, wanted).await?;
+            let bytes = match in_pass {
+                None => self.objects.read(&object, wanted).await?,
+                Some(read) => match self.objects.read_in_pass(&object, read).await? {
+                    Ok(bytes) => bytes,
+                    Err(mismatch) => return Err(self.reject(part, &object, mismatch).await),
+                },
+            };
             let mut table = self.table.lock();
             table.stats.fetches += 1;
             table.stats.fetched_bytes += bytes.len() as u64;
@@ -400,13 +440,14 @@ impl PartFetcher {
     }
 
     /// Passes a part on to be stored. The one that completes its file is stored only if the file is verified, and the
-    /// error is a mismatch. So each later reader of that part verifies the file again.
+    /// error is a mismatch.
     fn queue_verified(&self, unstored: UnstoredPart) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            match self.verify_file(&unstored).await {
-                Ok(verdict) => {
-                    verdict?;
-                    self.queue.send(FillMessage::Part(unstored)).ok();
+            match self.verify_file(&unstored.part, &unstored.bytes).await {
+                Ok(Ok(())) => drop(self.queue.send(FillMessage::Part(unstored))),
+                Ok(Err(mismatch)) => {
+                    unstored.release(Err(mismatch.clone()));
+                    return Err(mismatch);
                 }
                 // Reads continue from the origin while the cluster is down.
                 Err(error) => unstored.finish(Err(error.context("verify the file"))),
@@ -415,19 +456,58 @@ impl PartFetcher {
         })
     }
 
-    async fn verify_file(&self, UnstoredPart { part, bytes, slot, .. }: &UnstoredPart) -> Result<Result<()>> {
-        if !part.file.is_verified_whole {
+    /// Verifies the file that a part completes. The inner error is a mismatch.
+    async fn verify_file(&self, part: &OriginPart, bytes: &Bytes) -> Result<Result<()>> {
+        if !part.file.has_several_parts {
             return Ok(Ok(()));
         }
         // The table comes before metadata, so that a part which is committed meanwhile is found in one of them.
-        let arrived = {
-            let mut table = self.table.lock();
-            table.arrived.insert(key_of(part), ArrivedPart { bytes: bytes.clone(), _memory: slot.memory.clone() });
-            let of_file = table.arrived.iter().filter(|((file, _), _)| *file == part.file.key);
-            HashMap::from_iter(of_file.map(|((_, range), arrived)| (range.clone(), arrived.clone())))
+        let earlier = self.table.lock().note_arrived(part);
+        if self.objects.is_verified(part.object) {
+            return Ok(Ok(()));
+        }
+        let Some(object) = self.completed_object(part, &earlier).await? else { return Ok(Ok(())) };
+
+        // Waiting for the earlier parts frees their memory, which a long verification would keep from other readers.
+        let content = async {
+            self.queue.send(FillMessage::Flush).ok();
+            join_all(earlier.into_values()).await;
+            match self.open_again(part.file.key).await? {
+                Some(file) => completed_content(&file, part, bytes, &self.stripes),
+                None => Ok(stream::empty().boxed()),
+            }
         };
-        let Some(file) = self.open_again(part.file.key).await? else { return Ok(Ok(())) };
-        verify_if_complete(&file, &arrived, &self.stripes, &self.objects).await
+        Ok(match self.objects.verify(&object, content.try_flatten_stream().boxed()).await? {
+            Ok(()) => Ok(()),
+            Err(mismatch) => Err(self.reject(part, &object, mismatch).await),
+        })
+    }
+
+    /// The object of a file that lacks only this part and the `earlier` ones, if the file must have its checksum.
+    async fn completed_object(
+        &self,
+        part: &OriginPart,
+        earlier: &HashMap<Range<u64>, StoreOutcome>,
+    ) -> Result<Option<OriginObject>> {
+        let Some(file) = self.open_again(part.file.key).await? else { return Ok(None) };
+        let arrived_bytes = part.bytes() + earlier.keys().map(|range| range.end - range.start).sum::<u64>();
+        let has_arrived = |other: &OriginPart| other.range == part.range || earlier.contains_key(&other.range);
+        if file.origin_bytes() > arrived_bytes || !file.range(0..file.attr.size)?.origin_parts().all(has_arrived) {
+            return Ok(None);
+        }
+
+        if !part.file.is_unwritten {
+            match self.namespace.xattr(file.attr.ino, XattrName::new(REVERTED_ATTRIBUTE)?).await {
+                Err(error) if matches!(error.kind(), ErrorKind::NoAttribute | ErrorKind::NotFound) => return Ok(None),
+                mark => drop(mark?),
+            }
+        }
+        // A truncated file has no checksum.
+        Ok(self.objects.find(part.object).await?.filter(|object| object.size == file.attr.size))
+    }
+
+    async fn reject(&self, part: &OriginPart, object: &OriginObject, mismatch: Error) -> Error {
+        self.damaged.add(&self.namespace, part.file.key, object, mismatch).await
     }
 
     /// The place of a part in the cluster, if its file still has the same version.

@@ -64,7 +64,7 @@ impl ContentVerifier {
                 self.hasher = Some(hasher);
                 break;
             }
-            next.check(hasher)?;
+            next.check(&hasher.finish())?;
             self.pending.pop_front();
         }
         Ok(())
@@ -78,8 +78,8 @@ impl RangeChecksum {
         hasher
     }
 
-    fn check(&self, hasher: ContentHasher) -> Result<()> {
-        let received = ObjectChecksum::new(self.checksum.algorithm, &hasher.finish());
+    pub(super) fn check(&self, digest: &[u8]) -> Result<()> {
+        let received = ObjectChecksum::new(self.checksum.algorithm, digest);
         if received == self.checksum {
             return Ok(());
         }

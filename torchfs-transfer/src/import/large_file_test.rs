@@ -4,98 +4,176 @@ use crate::rig_test::{TransferRig, bytes};
 use crate::{TreeOptions, import_object_lazy};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::content::ORIGIN_PART_BYTES;
+use torchfs_core::content::{FileContent, ORIGIN_PART_BYTES};
+use torchfs_core::shard::fault::Fault;
 use torchfs_core::{Client, ErrorKind, OpenOptions, Result};
-use torchfs_objects::checksum::{ChecksumAlgorithm, ObjectChecksum};
+use torchfs_objects::checksum::ChecksumAlgorithm::{self, Crc32c, Sha256};
+use torchfs_objects::checksum::ObjectChecksum;
 use torchfs_objects::testing::{MockResponse, MockServer};
 use torchfs_objects::{Access, ObjectInfo, ObjectSource};
 
 const SIZE: u64 = 2 * ORIGIN_PART_BYTES + 5;
 
+const DEADLINE: Duration = Duration::from_secs(120);
+
 #[derive(Default)]
 struct OriginState {
-    /// The part in which it sends a wrong byte.
+    /// The offset of a byte that it sends wrong.
     damaged: Option<u64>,
     sent_bytes: u64,
+    checksum_requests: u64,
 }
 
 struct LargeFileRig {
-    client: Client,
+    cluster: TransferRig,
     source: ObjectSource,
     state: Arc<Mutex<OriginState>>,
     _server: MockServer,
 }
 
 impl LargeFileRig {
-    async fn new() -> Self {
+    /// Like S3, its origin states no checksum in the response for a range.
+    async fn new(algorithm: ChecksumAlgorithm) -> Self {
         let content = Bytes::from(bytes(1, 1_000_003).repeat(34)).slice(..SIZE as usize);
-        let checksum = ObjectChecksum::new(ChecksumAlgorithm::Crc32c, &crc32c::crc32c(&content).to_be_bytes()).value;
+        let checksum = ObjectChecksum::new(algorithm, &algorithm.digest(&content)).value;
         let state = Arc::new(Mutex::new(OriginState::default()));
         let shared = state.clone();
         let server = MockServer::start(move |request| {
-            let range = request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
-            let Some((first, last)) = range else { return MockResponse::new(200, content.clone()).header("etag", "e") };
-            let first: u64 = first.parse().unwrap();
-            let mut body = content[first as usize..=last.parse().unwrap()].to_vec();
+            // An import lists a page to find the region.
+            if !request.target.starts_with("/bucket/key") {
+                let root = if request.target.contains("versions") { "ListVersionsResult" } else { "ListBucketResult" };
+                return MockResponse::new(200, format!("<{root}><IsTruncated>false</IsTruncated></{root}>"));
+            }
             let mut state = shared.lock();
+            let range = request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+            let Some((first, last)) = range else {
+                state.checksum_requests += 1;
+                let response = MockResponse::new(200, content.clone()).header("etag", "e");
+                return response.header(&algorithm.header(), &checksum);
+            };
+            let range = first.parse::<u64>().unwrap()..last.parse::<u64>().unwrap() + 1;
+            let mut body = content[range.start as usize..range.end as usize].to_vec();
             state.sent_bytes += body.len() as u64;
-            body[0] ^= u8::from(state.damaged == Some(first / ORIGIN_PART_BYTES));
+            if let Some(offset) = state.damaged.filter(|offset| range.contains(offset)) {
+                body[(offset - range.start) as usize] ^= 1;
+            }
             let response = MockResponse::new(206, body).header("content-range", format!("bytes {first}-{last}/{SIZE}"));
-            response.header("etag", "e").header("x-goog-hash", format!("crc32c={checksum}"))
+            response.header("etag", "e")
         });
 
         let mut access = Access::default();
         access.endpoint = Some(format!("http://{}", server.address()));
+        access.region = Some("us-east-1".to_owned());
         access.anonymous = true;
-        let source = ObjectSource::open(&"gs://bucket".parse().unwrap(), &access).unwrap();
-        LargeFileRig { client: TransferRig::new().await.client, source, state, _server: server }
+        let source = ObjectSource::open(&"s3://bucket".parse().unwrap(), &access).unwrap();
+        LargeFileRig { cluster: TransferRig::new().await, source, state, _server: server }
     }
 
     async fn import(&self, path: &str, damaged: Option<u64>) {
         let object = ObjectInfo::new("key", SIZE, "e");
-        let report =
-            import_object_lazy(&self.client, &self.source, object, path, TreeOptions::default()).await.unwrap();
-        assert_eq!(report.sync.copied.files, 1, "{report:?}");
-        *self.state.lock() = OriginState { damaged, sent_bytes: 0 };
+        let report = import_object_lazy(&self.cluster.client, &self.source, object, path, TreeOptions::default()).await;
+        assert_eq!(report.unwrap().sync.copied.files, 1);
+        *self.state.lock() = OriginState { damaged, ..OriginState::default() };
     }
 
-    /// Reads a byte, and waits until its part is stored.
-    async fn read_part(&self, path: &str, part: u64) -> Result<()> {
-        let file = self.client.content().open(self.client.stat(path).await?.ino).await?;
-        let start = part * ORIGIN_PART_BYTES;
-        self.client.content().read_pieces(file.range(start..start + 1)?).await?;
-        assert!(self.client.finish_filling(Duration::from_secs(60)).await);
-        Ok(())
+    async fn client(&self) -> Client {
+        self.cluster.other_client(Client::builder()).await
     }
+
+    /// Stores the parts with these numbers, through a client of their own.
+    async fn store_parts(&self, path: &str, parts: &[u64]) {
+        let client = self.client().await;
+        for part in parts {
+            read(&client, path, part * ORIGIN_PART_BYTES..part * ORIGIN_PART_BYTES + 1).await.unwrap();
+        }
+        assert!(client.finish_filling(DEADLINE).await);
+    }
+
+    async fn origin_bytes(&self, path: &str) -> u64 {
+        open(&self.client().await, path).await.origin_bytes()
+    }
+}
+
+async fn open(client: &Client, path: &str) -> FileContent {
+    client.content().open(client.stat(path).await.unwrap().ino).await.unwrap()
+}
+
+async fn read(client: &Client, path: &str, range: Range<u64>) -> Result<()> {
+    client.content().read_pieces(open(client, path).await.range(range)?).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier"]
-async fn the_part_that_completes_a_lazy_file_verifies_it() {
-    let rig = LargeFileRig::new().await;
-    rig.import("/ranges", Some(2)).await;
-    rig.read_part("/ranges", 2).await.unwrap();
-    assert_eq!(rig.state.lock().sent_bytes, 5);
-    rig.read_part("/ranges", 0).await.unwrap();
-    rig.state.lock().damaged = None;
-    for _ in 0..2 {
-        assert_eq!(rig.read_part("/ranges", 1).await.unwrap_err().kind(), ErrorKind::Corrupt);
+async fn a_mismatch_drops_the_stored_parts_of_a_lazy_file() {
+    let rig = LargeFileRig::new(Sha256).await;
+    rig.import("/file", Some(SIZE - 1)).await;
+    for _ in ["as imported", "after a mismatch"] {
+        rig.store_parts("/file", &[2]).await;
+        let client = rig.client().await;
+        let failed = client.fill_tree("/file", Arc::default()).await.unwrap().failed;
+        assert!(failed.len() == 1 && failed[0].1.to_string().contains("checksum mismatch"), "{failed:?}");
+        assert_eq!(rig.origin_bytes("/file").await, SIZE);
+        assert_eq!(client.read_file("/file").await.unwrap_err().kind(), ErrorKind::Corrupt);
     }
-
-    rig.import("/filled", Some(1)).await;
-    let failed = rig.client.fill_tree("/filled", Arc::default()).await.unwrap().failed;
-    assert!(failed.len() == 1 && failed[0].1.to_string().contains("checksum mismatch"), "{failed:?}");
-
-    rig.import("/intact", None).await;
-    rig.read_part("/intact", 0).await.unwrap();
-    assert_eq!(rig.client.fill_tree("/intact", Arc::default()).await.unwrap().files, 1);
-    assert!(rig.state.lock().sent_bytes <= SIZE + 1);
+    rig.state.lock().damaged = None;
+    assert_eq!(rig.client().await.fill_tree("/file", Arc::default()).await.unwrap().files, 1);
 
     rig.import("/written", None).await;
-    let file = OpenOptions::new().write(true).open(&rig.client, "/written").await.unwrap();
+    let client = rig.client().await;
+    let file = OpenOptions::new().write(true).open(&client, "/written").await.unwrap();
     file.write_at(SIZE - 5, "other".into()).await.unwrap();
     file.close().await.unwrap();
-    assert_eq!(rig.client.fill_tree("/written", Arc::default()).await.unwrap().files, 1);
+    assert_eq!(client.fill_tree("/written", Arc::default()).await.unwrap().files, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn only_the_storing_of_the_last_part_waits_for_a_slow_verification() {
+    let rig = LargeFileRig::new(Sha256).await;
+    rig.import("/file", Some(7)).await;
+    rig.store_parts("/file", &[0, 1]).await;
+    let client = rig.client().await;
+    rig.cluster.fail(6, Fault::Delay(Duration::from_secs(6)));
+    read(&client, "/file", SIZE - 1..SIZE).await.unwrap();
+    rig.cluster.fail(0, Fault::Hang);
+    assert!(client.finish_filling(DEADLINE).await);
+    assert_eq!(rig.origin_bytes("/file").await, SIZE);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn a_client_that_receives_a_whole_object_verifies_it_without_further_bytes() {
+    let in_order = [0..1000, 1000..ORIGIN_PART_BYTES, ORIGIN_PART_BYTES..SIZE - 5, SIZE - 5..SIZE];
+    for (algorithm, order) in [(Sha256, [0, 1, 2, 3]), (Crc32c, [3, 1, 2, 0])] {
+        let rig = LargeFileRig::new(algorithm).await;
+        let reader = rig.cluster.other_client(Client::builder().without_filling()).await;
+        rig.import("/ranges", Some(7)).await;
+        for range in [0..1000, SIZE - 1000..SIZE, 5000..5_000_000] {
+            read(&reader, "/ranges", range).await.unwrap();
+        }
+        assert_eq!(rig.state.lock().checksum_requests, 0);
+
+        for (path, damaged) in [("/intact", None), ("/damaged", Some(7))] {
+            rig.import(path, damaged).await;
+            let mut kinds = Vec::new();
+            for number in order {
+                kinds.push(read(&reader, path, in_order[number].clone()).await.err().map(|error| error.kind()));
+            }
+            assert_eq!(kinds, [None, None, None, damaged.map(|_| ErrorKind::Corrupt)], "{algorithm:?}");
+            assert_eq!(rig.state.lock().sent_bytes, SIZE);
+        }
+        assert_eq!(read(&reader, "/damaged", 0..1).await.unwrap_err().kind(), ErrorKind::Corrupt);
+
+        // The responses for its parts arrive in any order.
+        rig.import("/at-once", Some(7)).await;
+        assert_eq!(read(&reader, "/at-once", 0..SIZE).await.unwrap_err().kind(), ErrorKind::Corrupt);
+
+        rig.import("/filled", None).await;
+        let client = rig.client().await;
+        assert_eq!(client.fill_tree("/filled", Arc::default()).await.unwrap().files, 1);
+        assert_eq!((rig.state.lock().sent_bytes, client.traffic().received_bytes), (SIZE, 0));
+    }
 }
