@@ -5,9 +5,9 @@ use super::report::MANIFEST_KEY;
 use super::upload::has_same_bytes;
 use crate::exclusions::Exclusions;
 use crate::sync::options::SyncOptions;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use std::cmp::Ordering;
 use std::iter::{once, successors};
@@ -15,6 +15,9 @@ use std::sync::Arc;
 use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
 use torchfs_objects::{ObjectInfo, ObjectTarget, ObjectUrl};
+
+/// Listed objects whose prefixes are checked concurrently. The transport limits their requests.
+const CHECKED_OBJECTS_MAX: usize = 1000;
 
 /// Fails if a prefix above `url`, which is in the bucket of `target`, has an export.
 pub async fn refuse_export_above(target: &ObjectTarget, url: &ObjectUrl) -> Result<()> {
@@ -59,15 +62,26 @@ impl ExportGuard {
 
     /// Lists the target. An error takes the place of the first object of an export that the copy would change.
     pub fn listing(self) -> BoxStream<'static, Result<ObjectInfo>> {
-        let start = (self.target.source().list(), self, None::<String>);
-        let checked = stream::try_unfold(start, |(mut objects, guard, previous)| async move {
-            let Some(object) = objects.try_next().await? else { return Ok(None) };
-            // The marker of a directory says nothing about its other objects.
-            let key = object.key.trim_end_matches('/').to_owned();
-            guard.check_new_prefixes(previous.as_deref(), &key).await?;
-            Ok(Some((object, (objects, guard, Some(key)))))
+        let pages = self.target.source().list().ready_chunks(CHECKED_OBJECTS_MAX);
+        let guard = Arc::new(self);
+        let mut last_key = None::<String>;
+        // A page ends before its objects are returned, because a request that is not polled would keep its permit.
+        let checked = pages.then(move |page| {
+            let mut checks = Vec::with_capacity(page.len());
+            for object in page {
+                // The marker of a directory says nothing about its other objects.
+                let key = object.as_ref().map_or("", |object| object.key.trim_end_matches('/')).to_owned();
+                let previous = last_key.replace(key.clone());
+                let guard = Arc::clone(&guard);
+                let check = async move {
+                    let object = object?;
+                    guard.check_new_prefixes(previous.as_deref(), &key).await.map(|()| object)
+                };
+                checks.push(check.boxed());
+            }
+            join_all(checks)
         });
-        checked.boxed()
+        checked.flat_map(stream::iter).boxed()
     }
 
     /// Checks each prefix whose first key this is. Most such keys show that no manifest follows them.
