@@ -103,8 +103,8 @@ struct LazyFileMaker {
 
 /// An origin whose URL is that of the import, or a prefix above it.
 #[derive(Clone, Debug)]
-pub struct EnclosingOrigin {
-    pub id: OriginId,
+struct EnclosingOrigin {
+    id: OriginId,
     /// What the keys of the import begin with there.
     prefix: String,
 }
@@ -164,7 +164,7 @@ impl LazyFileMaker {
     }
 }
 
-pub fn enclosing_origins(record: &OriginRecord) -> Result<Vec<EnclosingOrigin>> {
+fn enclosing_origins(record: &OriginRecord) -> Result<Vec<EnclosingOrigin>> {
     let url = ObjectUrl::parse(&record.url)?;
     let (mut found, mut prefix) = (Vec::new(), String::new());
     for above in std::iter::successors(Some(url.clone()), ObjectUrl::parent) {

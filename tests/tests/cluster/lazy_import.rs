@@ -181,8 +181,9 @@ fn lazy_files_can_be_changed_on_a_mount_and_errors_name_the_remedy() {
     fs::rename(path("1"), path("renamed")).expect("renames");
     fs::hard_link(path("renamed"), path("linked")).expect("links");
     fs::write(path("2"), "replaced").expect("writes");
-    host.torchfs(&["undelete", "/train/2"]).ok();
     assert_eq!(host.take_fetches(), 0);
+    host.torchfs(&["undelete", "/train/2"]).ok();
+    assert_eq!(host.take_fetches(), 1);
     fs::copy(path("3"), path("copy")).expect("copies");
     let appended = [&files[0][..], b"more"].concat();
     for (name, expected) in
@@ -190,8 +191,7 @@ fn lazy_files_can_be_changed_on_a_mount_and_errors_name_the_remedy() {
     {
         assert!(fs::read(read_only.join("train").join(name)).expect("reads") == expected, "{name}");
     }
-    // The large file has two parts, and a request for one byte finds its checksum.
-    assert_eq!(host.take_fetches(), 7);
+    assert_eq!(host.take_fetches(), 6);
 
     let log = |name: &str| fs::read_to_string(host.cluster.dir().join(name)).expect("a log");
     let stranger = Mount::start(&host.cluster, "stranger");

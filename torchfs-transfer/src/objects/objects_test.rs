@@ -515,6 +515,47 @@ async fn no_copy_takes_the_object_of_a_lazy_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier"]
+async fn a_lazy_file_is_found_whatever_the_endpoint_of_its_import() {
+    let bucket = BucketRig::new(TestServer::minio().await).await;
+    let (server, files) = (&bucket.server, Files::from([("d/x".to_owned(), bytes(1, 2000))]));
+    bucket.fill("in", &files).await;
+    let without_proxy = ObjectSource::open(&server.url("bucket/in"), &server.access(server.address())).unwrap();
+    counts(crate::import_lazy(&bucket.rig.client, &without_proxy, "/lazy", deleting()).await);
+    bucket.rig.write_file("/new/other", b"new").await;
+    assert_eq!(counts(bucket.export("/new", "in", deleting()).await), (1, 0, 1));
+    assert!(bucket.rig.files_below("/lazy").await == files);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn a_lazy_file_without_its_object_stays_deleted() {
+    let bucket = BucketRig::new(TestServer::minio().await).await;
+    let client = &bucket.rig.client;
+    bucket.fill("in", &["gone", "kept"].map(|key| (key.to_owned(), bytes(1, 2000))).into()).await;
+    counts(crate::import_lazy(client, bucket.target("in").source(), "/in", deleting()).await);
+    client.unlink("/in/gone").await.unwrap();
+    assert_eq!(counts(bucket.export("/in", "in", deleting()).await), (0, 1, 1));
+    client.unlink("/in/kept").await.unwrap();
+
+    let version = client.versions("/in/gone").await.unwrap().remove(0);
+    assert_eq!(client.restore_version(&version, "/in/gone").await.unwrap_err().kind(), ErrorKind::DataLoss);
+    assert_eq!(client.restore_contents("/in").await.unwrap_err().kind(), ErrorKind::DataLoss);
+    assert!(bucket.rig.files_below("/in").await.keys().eq(["kept"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn directories_are_checked_for_exports_concurrently() {
+    let bucket = BucketRig::new(TestServer::minio().await).await;
+    bucket.fill("steps", &(0..30).map(|step| (format!("{step}/.metadata"), vec![1])).collect()).await;
+    bucket.rig.client.mkdir("/empty").await.unwrap();
+    bucket.proxy.set_delay(Duration::from_millis(300));
+    counts(bucket.export("/empty", "steps", SyncOptions::default()).await);
+    assert!(bucket.proxy.connections() >= 10, "{}", bucket.proxy.connections());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn copies_work_with_garage() {
     let bucket = BucketRig::new(TestServer::garage().await).await;
     bucket.check_all().await;

@@ -1,48 +1,38 @@
 //! [`OriginGuard`]: fills the lazy files that need an object, before a copy replaces or deletes that object.
 //!
-//! Metadata knows the object of a file, but not the files of an object. So the first loss of an object begins a walk:
-//! through the cluster if the target is one of its origins, and otherwise through the source.
+//! Metadata knows the object of a file, but not the files of an object. So the first loss of an object at an origin
+//! begins a walk through the cluster. Endpoints and regions do not count, because a server has many names.
 
-use crate::import::enclosing_origins;
 use crate::scratch::ScratchTable;
 use futures::FutureExt;
 use futures::future::{BoxFuture, try_join_all};
 use std::collections::hash_map::{Entry, HashMap};
 use tokio::sync::{Mutex, OnceCell};
-use torchfs_core::content::origin_record;
-use torchfs_core::meta::{DirEntry, FileKind, OriginId, OriginObjectId, OriginRecord};
+use torchfs_core::meta::{DirEntry, OriginObjectId};
 use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
-use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, InodeId, RemotePath, Result};
-use torchfs_objects::{Access, ObjectSource, ObjectUrl};
+use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_objects::{ObjectSource, ObjectUrl};
 
 /// The inodes and paths of the files that need an object, by its [location].
 type LazyFileTable = ScratchTable<str, Vec<(InodeId, String)>>;
 
 pub struct OriginGuard {
     client: Client,
-    source: RemotePath,
     target: ObjectSource,
     has_lazy_files: OnceCell<Result<bool>>,
-    /// Those that an import of the target would have: with credentials, and without.
-    origin_options: OnceCell<Result<[String; 2]>>,
-    /// Whether the cluster has an origin. The lock makes concurrent tasks ask once.
-    origins: Mutex<ScratchTable<OriginId, bool>>,
-    in_cluster: OnceCell<Result<LazyFileTable>>,
-    /// It finds the files of an origin that names the target's server in another way.
-    in_source: OnceCell<Result<LazyFileTable>>,
+    /// Whether a prefix may be at an origin, by its [location]. The lock makes concurrent tasks ask once.
+    prefixes: Mutex<ScratchTable<str, bool>>,
+    lazy_files: OnceCell<Result<LazyFileTable>>,
 }
 
 impl OriginGuard {
-    pub fn new(client: &Client, source: &[u8], target: &ObjectSource) -> Self {
+    pub fn new(client: &Client, target: &ObjectSource) -> Self {
         OriginGuard {
             client: client.clone(),
-            source: RemotePath::new(source),
             target: target.clone(),
             has_lazy_files: OnceCell::new(),
-            origin_options: OnceCell::new(),
-            origins: Mutex::default(),
-            in_cluster: OnceCell::new(),
-            in_source: OnceCell::new(),
+            prefixes: Mutex::default(),
+            lazy_files: OnceCell::new(),
         }
     }
 
@@ -58,12 +48,11 @@ impl OriginGuard {
                 return Ok(());
             }
             let url = self.target.url().join(key);
-            let table = if self.in_cluster.initialized() || self.may_be_at_origin(&url).await? {
-                self.in_cluster.get_or_init(|| self.find_lazy_files(RemotePath::new(b"/"))).await
-            } else {
-                self.in_source.get_or_init(|| self.find_lazy_files(self.source.clone())).await
-            };
+            if !self.lazy_files.initialized() && !self.may_be_at_origin(&url).await? {
+                return Ok(());
+            }
 
+            let table = self.lazy_files.get_or_init(|| self.find_lazy_files()).await;
             let table = table.as_ref().map_err(Error::clone).context(|| "find the lazy files that need the object")?;
             for (ino, path) in table.get(&location(&url))?.unwrap_or_default() {
                 match self.client.fill_packed(ino).await {
@@ -77,37 +66,22 @@ impl OriginGuard {
     }
 
     async fn may_be_at_origin(&self, object: &ObjectUrl) -> Result<bool> {
-        // Credentials that cannot list do not show the region.
-        let Ok(options) = self.origin_options.get_or_init(|| origin_options(&self.target).boxed()).await else {
-            return Ok(true);
-        };
-        let prefix = object.parent().unwrap_or_else(|| object.clone()).to_string();
-        let mut candidates = Vec::new();
-        for options in options {
-            candidates.extend(enclosing_origins(&OriginRecord::new(&prefix, options))?);
+        let prefix = location(&object.parent().unwrap_or_else(|| object.clone()));
+        let known = self.prefixes.lock().await;
+        if let Some(may_be) = known.get(&prefix)? {
+            return Ok(may_be);
         }
-
-        let known = self.origins.lock().await;
-        let exists = |id: OriginId| {
-            let known = &known;
-            async move {
-                if let Some(exists) = known.get(&id)? {
-                    return Ok(exists);
-                }
-                let exists = self.client.namespace().origin(id).await.if_found()?.is_some();
-                known.insert(&id, &exists).map(|()| exists)
-            }
-        };
-        let queries = Vec::from_iter(candidates.into_iter().map(|origin| exists(origin.id)));
-        Ok(try_join_all(queries).await?.contains(&true))
+        let may_be = self.client.meta().may_be_at_origin(&prefix).await?;
+        known.insert(&prefix, &may_be).map(|()| may_be)
     }
 
     /// Snapshots have no lazy files.
-    fn find_lazy_files(&self, top: RemotePath) -> BoxFuture<'_, Result<LazyFileTable>> {
+    fn find_lazy_files(&self) -> BoxFuture<'_, Result<LazyFileTable>> {
         Box::pin(async move {
             let files = LazyFileTable::default();
+            let top = RemotePath::new(b"/");
             let attr = self.client.stat(top.bytes()).await?;
-            if attr.kind != FileKind::Directory || attr.is_frozen() {
+            if attr.is_frozen() {
                 return Ok(files);
             }
 
@@ -134,14 +108,6 @@ impl OriginGuard {
             Ok(files)
         })
     }
-}
-
-async fn origin_options(target: &ObjectSource) -> Result<[String; 2]> {
-    let invalid = |error| Error::caused(ErrorKind::InvalidInput, "the options of an origin", error);
-    let own = origin_record(target).await?.options;
-    let mut other: Access = serde_json::from_str(&own).map_err(invalid)?;
-    other.anonymous = !other.anonymous;
-    Ok([own, serde_json::to_string(&other).map_err(invalid)?])
 }
 
 fn object_of(entry: &DirEntry) -> Option<OriginObjectId> {

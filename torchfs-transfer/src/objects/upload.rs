@@ -345,7 +345,7 @@ impl ObjectWriter {
             client: client.clone(),
             target: target.clone(),
             progress: Arc::clone(progress),
-            origins: OriginGuard::new(client, source, target.source()),
+            origins: OriginGuard::new(client, target.source()),
             is_dry_run: false,
             kept_exports: KeptExports::default(),
             queries: Semaphore::new(QUERIES_MAX),

@@ -3,6 +3,7 @@
 use crate::AsPath;
 use crate::RemotePath;
 use crate::client::Client;
+use crate::client::lazy::version_check::VersionCheck;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::maintenance::EntryLoss;
@@ -87,10 +88,26 @@ struct TreeUndelete {
     emptied: HashMap<InodeId, FileVersion>,
     /// The directories that a publication has exchanged, by their paths. They have the deleted files of their successors.
     exchanged: HashMap<RemotePath, Vec<FileVersion>>,
+    origins: VersionCheck,
     report: UndeleteReport,
 }
 
 impl TreeUndelete {
+    /// The lazy files among some versions in a directory whose objects are gone.
+    async fn find_lost(
+        &mut self,
+        client: &Client,
+        directory: &RemotePath,
+        versions: &[&FileVersion],
+    ) -> Result<HashMap<InodeId, Error>> {
+        let had_given_up = self.origins.has_given_up;
+        let lost = self.origins.find_lost(client, versions).await?;
+        if self.origins.has_given_up && !had_given_up {
+            self.report.doubt(directory, "an origin has not confirmed that it still has the objects of lazy files");
+        }
+        Ok(lost)
+    }
+
     /// Notes the directories among some versions in the directory at `path`.
     fn note_exchanged<'a>(&mut self, path: &RemotePath, versions: impl Iterator<Item = &'a FileVersion>) {
         for version in versions.filter(|it| it.attr.kind == FileKind::Directory && Some(it.ended) >= self.since) {
@@ -312,9 +329,11 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` if the version is no longer kept; `NotEmpty`, `IsDirectory` or `NotDirectory` if it cannot replace what
-    /// has the name; `Exists` if that would be lost, because the retention of its directory is zero.
+    /// has the name; `Exists` if that would be lost, because the retention of its directory is zero. `DataLoss` for a
+    /// lazy file whose object is gone.
     ///
-    /// Also `NotFound`, `NoSpace` or `PermissionDenied` if a file of a directory stays deleted. All others are restored then.
+    /// Also `NotFound`, `NoSpace`, `PermissionDenied` or `DataLoss` if a file of a directory stays deleted. All others
+    /// are restored then.
     pub async fn restore_version<F>(&self, version: &FileVersion, path: impl AsPath<F>) -> Result<RestoredFiles> {
         let path = path.path_bytes();
         self.undelete(version, path).await?.into_files()
@@ -331,6 +350,12 @@ impl Client {
                 FileKind::Directory => self.deletion_start(version).await?,
                 _ => version.ended,
             };
+            let mut tree = TreeUndelete { since: Some(since), ..TreeUndelete::default() };
+            let mut lost = tree.find_lost(self, &RemotePath::new(path).parent(), &[version]).await?;
+            if let Some(error) = lost.remove(&version.attr.ino) {
+                return Err(error);
+            }
+
             let (parent, name) = self.entry(path).await?;
             let may_replace = !self.namespace().retention(parent).await?.0.is_zero();
             let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
@@ -340,7 +365,6 @@ impl Client {
                 }
                 _ => error,
             })?;
-            let mut tree = TreeUndelete { since: Some(since), ..TreeUndelete::default() };
             tree.report.files.restored = 1;
             if version.attr.kind == FileKind::Directory {
                 tree.emptied.insert(version.attr.ino, version.clone());
@@ -541,14 +565,27 @@ impl Client {
         versions: &[(&Name, &FileVersion)],
         undelete: &mut TreeUndelete,
     ) -> Result<()> {
+        let all = Vec::from_iter(versions.iter().map(|(_, version)| *version));
+        let mut lost = undelete.find_lost(self, path, &all).await?;
+        let mut readable = Vec::with_capacity(versions.len());
+        for &(name, version) in versions {
+            match lost.remove(&version.attr.ino) {
+                Some(error) => undelete.report.fail(path.join(name.as_bytes()), error),
+                None => readable.push((name, version)),
+            }
+        }
+        if readable.is_empty() {
+            return Ok(());
+        }
+
         let op = |&(name, version): &(&Name, &FileVersion)| MetaOp::RestoreVersion {
             version: version.attr.ino,
             parent,
             name: name.clone(),
             may_replace: false,
         };
-        let replies = self.namespace().batch(versions.iter().map(op).collect()).await?;
-        for (&(name, version), reply) in versions.iter().zip(replies) {
+        let replies = self.namespace().batch(readable.iter().map(op).collect()).await?;
+        for ((name, version), reply) in readable.into_iter().zip(replies) {
             let Err(error) = reply else {
                 undelete.report.files.restored += 1;
                 if version.attr.kind == FileKind::Directory {
